@@ -1,5 +1,12 @@
-//! Tests for the address lifecycle: each address is assigned once, quarantined after use and eventually
-//! released. The test cluster also checks all invariants after every applied entry.
+//! Tests for the address lifecycle: each address is assigned once, quarantined for a minute after use, and
+//! eventually released.
+//!
+//! Tasks and the virtual IP of each service take their addresses from the lower half of a subnet, so a /26
+//! has 31. The upper half is split into *blocks*, one for each node that uses the network.
+//!
+//! `World` is an in-memory cluster with the real leader and simulated agents. It checks all invariants after
+//! every applied entry. `settle` runs it until it is idle, and `advance` also moves its clock by that many
+//! milliseconds.
 
 mod world;
 
@@ -49,6 +56,7 @@ fn fail_task(world: &mut World, task: &Task) {
     world.end_task(task, TaskState::Failed, Fault::Own, None);
 }
 
+/// Returns the addresses of the service's non-terminal tasks.
 fn addresses(state: &State, service: ServiceId) -> Vec<Ipv4Addr> {
     let unfinished = state
         .tasks_of_service(service)
@@ -89,6 +97,8 @@ fn failing_slot_uses_every_address_before_reusing_one() {
     spec.settings.restart.max_attempts = 100;
     let web = world.operator(|request| revise::create(request, spec, None));
     let web = web.expect("a valid service");
+    // The virtual IP leaves 30 addresses. Each round must get a new one, even after older ones leave
+    // quarantine.
     let mut seen = BTreeSet::new();
     for round in 0..30 {
         world.advance(10_000);
@@ -107,13 +117,14 @@ fn tasks_on_a_full_network_wait_until_quarantine_ends() {
     let web = create_service(&mut world, "web", 20, &["net"]);
     let api = create_service(&mut world, "api", 20, &["net"]);
     world.advance(10_000);
-    // 31 addresses, minus two virtual IPs.
+    // 31 addresses, minus two virtual IPs. The other 11 of the 40 tasks wait.
     assert_eq!(world.running(web).len() + world.running(api).len(), 29);
     let pending = world
         .state
         .tasks()
         .filter(|task| matches!(task.plan.pending.as_deref(), Some(Reason::NetworkFull { .. })));
     assert_eq!(pending.count(), 11);
+    // The addresses of `web` go to the rest of `api`, once their quarantine has ended.
     world.operator(|request| revise::remove(request, web));
     world.advance(30_000);
     let before = world.running(api).len();
@@ -125,10 +136,14 @@ fn tasks_on_a_full_network_wait_until_quarantine_ends() {
     );
 }
 
+/// One random action. Service `i` is named `s{i}`.
 #[derive(Debug, Clone)]
 enum Action {
+    /// Scales a service to this many replicas, or creates it.
     Scale(usize, u64),
+    /// Crashes the nth running task.
     Fail(usize),
+    /// Advances time by this many milliseconds.
     Wait(u64),
     Remove(usize),
     ChangeLeader,

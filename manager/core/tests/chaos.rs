@@ -1,5 +1,8 @@
 //! Property test with random sequences of operator actions and failures. No invariant may be violated at any
 //! point, and the cluster must converge to its desired state once all failures are healed.
+//!
+//! `World` is an in-memory cluster with the real leader and simulated agents. It checks the invariants after
+//! every applied entry.
 
 mod world;
 
@@ -93,6 +96,7 @@ fn event() -> impl Strategy<Value = Event> {
     let service = 0..SERVICES.len();
     let node = 0..NODES;
     prop_oneof![
+        // Only `web` and `api` are scaled.
         1 => (0_usize..2, 0_u64..7).prop_map(|(service, replicas)| Event::Scale(service, replicas)),
         4 => (service.clone(), 1_u8..5, update_params()).prop_map(|(service, image, params)| Event::Update(service, image, params)),
         1 => service.clone().prop_map(Event::Rollback),
@@ -114,6 +118,13 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
+/// Creates `NODES` nodes and these services:
+///
+/// - `web`: four replicas with a CPU reservation.
+/// - `api`: three replicas with a host port.
+/// - `agent`: a global service.
+/// - `db`: one replica with a local volume.
+/// - `batch`: a job with five completions, two at a time.
 fn cluster(seed: u64) -> World {
     let mut world = World::new(seed);
     let resources = Resources {
@@ -264,6 +275,7 @@ fn fail_task(world: &mut World, nth: usize, fault: Fault, reason: Option<Reason>
     }
 }
 
+/// Updates the named service to the image with the tag `image`.
 fn update(world: &mut World, name: &str, image: u8, params: &UpdateParams) {
     let service = world.service_named(name);
     let revision = world.state.revision(service.revision).expect("its revision");
@@ -395,6 +407,8 @@ fn check_content(world: &World, service: &Service, task: &Task) {
     );
 }
 
+/// Asserts that the job is complete, that every other service runs its desired tasks, and that a new leader
+/// has nothing left to do.
 fn check_healed(world: &mut World) {
     for name in SERVICES {
         let service = world.service_named(name);
@@ -434,6 +448,7 @@ fn converges_after_a_scale_down_during_an_update_step() {
         constrained: false,
         heavy: false,
     };
+    // Service 0 is `web`: update all its replicas at once to image 1, and scale it to one replica midway.
     assert_heals_after(
         0,
         &[

@@ -1,5 +1,8 @@
-//! Tests that the leader retries transactions that were rejected with a conflict, without needing another event,
-//! and reaches the same result. The test cluster also checks all invariants after every applied entry.
+//! Tests that the leader retries transactions that were rejected with a conflict, without needing another
+//! event, and reaches the same result.
+//!
+//! `World` is an in-memory cluster with the real leader and simulated agents. With `contention` set to n, it
+//! drops every nth transaction of the leader. It checks all invariants after every applied entry.
 
 mod world;
 

@@ -1,5 +1,9 @@
-//! Property tests for `shoal why` on random clusters. Each suggested fix is applied to a copy of the state,
-//! and the real scheduler must then place the task.
+//! Property tests for `shoal why`, which explains why a task is pending and suggests fixes. On random
+//! clusters, each suggested fix is applied to a copy of the state, and the real scheduler must then place the
+//! task.
+//!
+//! `World` is an in-memory cluster with the real leader and simulated agents. An *obstacle* is the reason why
+//! a placement filter rejects a node.
 
 mod world;
 
@@ -233,6 +237,7 @@ fn disrupt_nodes(world: &mut World, hosts: &[Host]) {
     world.advance(20_000);
 }
 
+/// Applies one transaction to `state`, and asserts that it succeeds.
 fn write(state: &mut State, now: Timestamp, build: impl FnOnce(&mut Transaction)) {
     let mut transaction = Transaction::new();
     build(&mut transaction);
@@ -255,6 +260,7 @@ fn state_with_fix(world: &World, task: TaskId, fix: &Fix) -> State {
                 });
             }
             SuggestedChange::Service(_, edit) => {
+                // Give the pending task a new revision with the edited template. The id seed is arbitrary.
                 let mut task = Task::clone(state.task(task).expect("the task"));
                 let mut revision = (**state.revision(task.plan.revision).expect("its revision")).clone();
                 let mut template = TaskTemplate::clone(&revision.template);
@@ -290,6 +296,7 @@ fn state_with_fix(world: &World, task: TaskId, fix: &Fix) -> State {
     state
 }
 
+/// Marks a node as ready, and applies `edit` to its description.
 fn recover_node(state: &mut State, now: Timestamp, id: NodeId, edit: impl FnOnce(&mut NodeDescription)) {
     let mut status = state.node(id).expect("the node").status.clone();
     status.state = NodeState::Ready;
@@ -362,6 +369,7 @@ fn check_fixes(world: &World) -> Result<(), TestCaseError> {
             !can_be_placed(&world.state, world.now, id),
             "a pending task could be scheduled"
         );
+        // The explanation has an obstacle for every node, and a fix unless the task has constraints.
         let explanation = ctx.explain_task(id).expect("the task");
         prop_assert!(
             explanation
@@ -417,6 +425,7 @@ fn suggested_node_names_a_usable_zone() {
         generic_request: "gpu=2",
         limits_skew: true,
     };
+    // The first node has no zone and is drained. The second is active in zone 0.
     let hosts = [host(None, 0, "gpu=a,b,licence=2"), host(Some(0), 2, "")];
     check_fixes(&cluster(0, &hosts, &[params])).unwrap();
 }

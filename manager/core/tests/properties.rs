@@ -1,5 +1,8 @@
-//! Property tests for placement and rolling updates on random clusters. The test cluster also checks all
-//! invariants after every applied entry.
+//! Property tests for placement and rolling updates on random clusters.
+//!
+//! `World` is an in-memory cluster with the real leader and simulated agents. It checks all invariants after
+//! every applied entry. `settle` runs it until it is idle, and `advance` also moves its clock by that many
+//! milliseconds. An update parallelism of 0 means all replicas at once.
 
 mod world;
 
@@ -241,11 +244,11 @@ proptest! {
         let mut by_zone: BTreeMap<String, (usize, BTreeMap<NodeId, usize>)> = BTreeMap::new();
         for node in world.state.nodes() {
             let on_node = running.iter().filter(|task| task.plan.node == Some(node.id)).count();
-            let zone = by_zone.entry(node.plan.labels["zone"].clone()).or_default();
-            zone.0 += on_node;
-            zone.1.insert(node.id, on_node);
+            let (zone_total, by_node) = by_zone.entry(node.plan.labels["zone"].clone()).or_default();
+            *zone_total += on_node;
+            by_node.insert(node.id, on_node);
         }
-        let zones: Vec<usize> = by_zone.values().map(|zone| zone.0).collect();
+        let zones: Vec<usize> = by_zone.values().map(|(zone_total, _)| *zone_total).collect();
         prop_assert!(differ_by_at_most_one(&zones), "{zones:?}");
         for (_, nodes) in by_zone.into_values() {
             let counts: Vec<usize> = nodes.into_values().collect();
@@ -293,6 +296,7 @@ proptest! {
         let (fewest, most) = *extremes.borrow();
         let replicas = rollout.replicas as usize;
         let parallelism = if rollout.parallelism == 0 { replicas } else { rollout.parallelism as usize };
+        // Stop-first may lack up to `parallelism` tasks, and start-first may have that many extra.
         match rollout.order {
             UpdateOrder::StopFirst => {
                 prop_assert!(fewest + parallelism >= replicas, "{fewest} of {replicas} ran\n{}", world.log_text());
@@ -319,6 +323,7 @@ proptest! {
         let mut baseline = start_update(&rollout, behavior);
         let steps = run_steps(&mut baseline, None);
         let expected = outcome(&baseline);
+        // Repeat the run with a failover at up to twelve evenly spaced steps.
         for failover_step in (0..steps).step_by(1 + steps / 12) {
             let mut world = start_update(&rollout, behavior);
             run_steps(&mut world, Some(failover_step));
@@ -327,6 +332,7 @@ proptest! {
     }
 }
 
+/// A random rolling update, and the cluster on which it runs.
 #[derive(Debug, Clone)]
 struct Update {
     seed: u64,
@@ -360,7 +366,8 @@ fn update() -> impl Strategy<Value = Update> {
     )
 }
 
-/// Creates a converged service and submits an update of it.
+/// Creates a converged service `web` with the image `app:1`, and submits its update to `app:2`. `behavior`
+/// makes the new image fail.
 fn start_update(update: &Update, behavior: Option<ImageBehavior>) -> World {
     let mut world = World::new(update.seed);
     for number in 0..update.nodes {

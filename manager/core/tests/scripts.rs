@@ -111,7 +111,10 @@ fn env_number(variable: &str, default: usize) -> usize {
     std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
 }
 
-/// Tests a failover at every `SHOAL_CUT_STRIDE`th step. `SHOAL_TEST_SAMPLE` sets the offset, and
+/// Reruns each script that replaces tasks with a leader change before one *step*, which is a reconcile pass
+/// that saw or made a change. The final state must equal that of the run without a leader change.
+///
+/// To save time, only every `SHOAL_CUT_STRIDE`th step is tested. `SHOAL_TEST_SAMPLE` sets the offset, and
 /// `deploy/test` derives it from the commit.
 #[test]
 fn failover_at_any_step_gives_the_same_outcome() {

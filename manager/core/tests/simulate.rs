@@ -1,5 +1,7 @@
 //! Property test for the what-if simulator. Simulates a node failure or drain, then performs it, and checks
 //! that the tasks end up where predicted.
+//!
+//! `World` is an in-memory cluster with the real leader and simulated agents.
 
 mod world;
 
@@ -32,10 +34,11 @@ fn service_params() -> impl Strategy<Value = ServiceParams> {
     let port = prop::option::weighted(0.2, 80_u16..82);
     let zone = prop::option::weighted(0.3, 0_u8..2);
     (amounts, port, zone, prop::bool::weighted(0.15)).prop_map(|(amounts, host_port, zone, is_global)| {
+        let (replicas, half_cores, max_per_node) = amounts;
         ServiceParams {
-            replicas: amounts.0,
-            half_cores: amounts.1,
-            max_per_node: if is_global { 0 } else { amounts.2 },
+            replicas,
+            half_cores,
+            max_per_node: if is_global { 0 } else { max_per_node },
             host_port,
             zone,
             is_global,
@@ -146,6 +149,8 @@ proptest! {
             .collect();
         for (slot, from) in &before {
             let found = after.get(slot);
+            // A slot runs on its predicted node, runs nowhere for any other outcome, and stays put without
+            // one.
             match outcomes.get(slot) {
                 Some(SlotResult::Moved(to)) => prop_assert_eq!(found, Some(to), "{:?}", predicted),
                 Some(_) => prop_assert_eq!(found, None, "{:?}", predicted),

@@ -1,4 +1,5 @@
-//! The gRPC client through which the routes reach the cluster.
+//! The gRPC client through which the routes of the Docker API reach the cluster. Its calls stay inside the
+//! manager process: they go to the manager's own `Control` service, with the rights of the original caller.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -58,6 +59,8 @@ impl Cluster {
     }
 }
 
+/// Returns whether a retry may succeed. A manager that has lacked a quorum for longer than an election marks
+/// its error, which is then final.
 fn is_transient(status: &Status) -> bool {
     status.code() == Code::Unavailable && !status.metadata().contains_key(wire::NO_QUORUM_METADATA)
 }
@@ -98,10 +101,12 @@ impl tower::Service<http::Request<Body>> for Transport {
     }
 }
 
+/// Returns a new idempotency key for a write.
 pub(crate) fn request_id() -> String {
     RequestId::new(now(), rand::random()).to_string()
 }
 
+/// Returns a request for a linearizable read of one object.
 pub(crate) fn get_request(name_or_id: &str) -> wire::GetRequest {
     wire::GetRequest {
         r#ref: name_or_id.to_owned(),
@@ -116,8 +121,8 @@ pub(crate) const fn list_request(filters: Vec<String>) -> wire::ListRequest {
     }
 }
 
-/// `docker stack rm` removes networks, secrets and configs right after their services, so the request waits for the
-/// tasks to stop.
+/// Returns a request to remove an object. `docker stack rm` removes networks, secrets and configs right after
+/// their services, so the request waits for the tasks to stop.
 pub(crate) fn remove_request(name_or_id: &str) -> wire::RemoveRequest {
     wire::RemoveRequest {
         request_id: request_id(),

@@ -1,4 +1,5 @@
-//! Forwards requests from a Unix socket to a manager. The agent and `shoal docker-api` both use it.
+//! Forwards Docker API requests from a Unix socket to a manager. The agent and `shoal docker-api` both use
+//! it.
 //!
 //! Each request has an HTTP/2 connection to itself until its response ends. On a shared connection, a few clients that
 //! stop reading would use up the flow-control window and block all others.
@@ -117,6 +118,7 @@ impl Forwarder {
         let response = result.map_err(|_| {
             ApiError::unavailable("lost the connection to the manager; a change may still have been applied")
         })?;
+        // A manager without the Docker API treats the path as an unknown gRPC method.
         if response.headers().contains_key("grpc-status") {
             let message = "the manager is too old for the Docker API: upgrade every manager";
             return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, message));
@@ -130,6 +132,7 @@ impl Forwarder {
             idle: self.idle.clone(),
             _permit: permit,
         };
+        // Tie the lease to the response body: the body owns this closure, which passes errors on unchanged.
         let hold_lease = move |error| {
             let _held_until_the_body_is_dropped = &lease;
             error
@@ -176,6 +179,7 @@ impl Forwarder {
     }
 }
 
+/// Returns whether the manager responds to a ping on this connection in time.
 async fn responds(channel: Channel) -> bool {
     let mut ping = http::Request::new(Body::empty());
     *ping.uri_mut() = format!("{PATH_PREFIX}/_ping").parse().unwrap_or_default();

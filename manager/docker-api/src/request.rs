@@ -1,4 +1,4 @@
-//! Parses a request's API version, path, query and body.
+//! Parses the API version, path, query and body of a Docker API request.
 
 use std::collections::BTreeMap;
 
@@ -114,7 +114,8 @@ pub(crate) fn format_version((major, minor): ApiVersion) -> String {
     format!("{major}.{minor}")
 }
 
-/// Clients match the wording of the first sentence of both errors.
+/// Parses a version such as `1.41`, and rejects one outside the supported range. Clients match the wording of
+/// the first sentence of both errors.
 fn parse_version(text: &str) -> ApiResult<ApiVersion> {
     let (major, minor) = text.split_once('.').unwrap_or((text, "0"));
     let version = (major.parse().unwrap_or(0), minor.parse().unwrap_or(0));

@@ -42,11 +42,13 @@ pub fn from_json(body: &[u8], stored: Option<&ServiceSpec>) -> ApiResult<Request
         if spec.name.is_empty() {
             spec.name.clone_from(&stored.name);
         }
+        // `shown` is the part of the stored spec that survives a round trip through Docker's form.
         let shown = read::service_spec(write::service_spec(
             &stored.name,
             &stored.settings,
             &stored.template,
         ))?;
+        // Another spelling of the same image is not a change.
         let image = &mut spec.template.container.image;
         if to_familiar(image) == to_familiar(&shown.template.container.image) {
             image.clone_from(&shown.template.container.image);

@@ -1,7 +1,13 @@
 //! Applies the core's per-object permission checks to a request, and records denials in the audit log.
 //!
-//! [`Api::write`] checks every planned change. A handler calls [`Api::authorize`] as well if the request may write
-//! nothing: a read, an exec, or an update that changes nothing and would thereby confirm a guessed spec.
+//! The checks concern *restricted* callers: operators with the role viewer or deployer, as opposed to admins.
+//! A deployer may manage only its own stacks, and needs a *grant* from an admin for *host access* such as
+//! bind mounts or privileged mode. `intent` holds a write's caller and action. It has no caller if the leader
+//! itself writes, and such a write skips the caller's checks.
+//!
+//! [`Api::write`] checks every planned change. A handler calls [`Api::authorize`] as well if the request may
+//! write nothing: a read, an exec, or an update that changes nothing and would thereby confirm a guessed
+//! spec.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -25,7 +31,8 @@ use super::{Api, refs};
 /// Number of deployers' uploads that the leader remembers.
 const UPLOADS_MAX: usize = 10_000;
 
-/// The blobs that deployers have recently uploaded to this manager.
+/// The blobs (contents of secrets and configs) that deployers have recently uploaded to this manager. An
+/// upload proves that the deployer knows the content, and not only its digest.
 #[derive(Default)]
 pub(crate) struct Uploads(Mutex<VecDeque<(OperatorId, Digest)>>);
 

@@ -1,7 +1,8 @@
-//! Gives the orchestrator access to node capacity, so that it can predict whether a task would be placed.
+//! Gives the orchestrator access to node capacity, so that a rolling update can predict whether a new task
+//! would be placed.
 //!
-//! The orchestrator borrows the scheduler's node cache for one step. Its reservations are tentative and assign
-//! no task to a node.
+//! The orchestrator borrows the scheduler's node cache (each node with its current usage) for one *step*,
+//! which is one reconcile pass of the leader. Its reservations are tentative and assign no task to a node.
 
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::Meta;
@@ -40,6 +41,7 @@ impl TentativeCapacity {
     /// Reserves capacity on a node for a task that does not exist yet, so that no other slot counts on the same
     /// capacity.
     pub(super) fn reserve(&mut self, node: NodeId, plan: TaskPlan, demand: &TaskDemand, now: Timestamp) {
+        // The cache counts tasks, so build a placeholder. The number of reservations makes its id unique.
         let task = Task {
             id: TaskId::new(now, self.claimed.len() as u128),
             meta: Meta::default(),

@@ -8,6 +8,10 @@
 //!
 //! The last task of a service that accepts connections is not drained. Other modules decide which tasks to
 //! stop.
+//!
+//! A drain spans several *steps* (reconcile passes of the leader). Its progress is stored on the task, and
+//! the `Draft` buffers the changes of one step. `Seen` is the leader's in-memory record of the log index that
+//! each node has acknowledged.
 
 use std::collections::BTreeSet;
 

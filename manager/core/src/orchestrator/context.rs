@@ -1,5 +1,8 @@
 //! Read-only context for reconciling one service: its settings, its desired revision, and checks of its tasks
 //! against their nodes.
+//!
+//! A *revision* is one version of the service's task template, and a *slot* is one replica. The context lasts
+//! for one *step*, which is one reconcile pass of the leader.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -67,8 +70,9 @@ impl<'a> ServiceContext<'a> {
         })
     }
 
-    /// Creates the context for the service's live replica set. Until a release is promoted, that set keeps the
-    /// revision from which the release started.
+    /// Creates the context for the service's live replica set, which is the set of tasks that serves its
+    /// traffic. Until a canary or blue-green release is promoted, that set keeps the revision from which the
+    /// release started.
     #[must_use]
     pub fn for_live_set(state: &'a State, service: &'a Arc<Service>) -> Option<Self> {
         let mut scope = Self::new(state, service)?;
@@ -243,6 +247,7 @@ impl<'a> ServiceContext<'a> {
             volume: volume.to_owned(),
             node: id,
         };
+        // Each obstacle is paired with the number of nodes that it rules out.
         let mut obstacles = vec![(current_node_obstacle, 1)];
         if other_nodes > 0 {
             obstacles.insert(

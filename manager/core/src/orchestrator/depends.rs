@@ -1,8 +1,9 @@
-//! Service dependencies (`depends_on`). A newly deployed service's tasks stay prepared until its dependencies
-//! meet their conditions.
+//! Service dependencies (`depends_on`). The tasks of a newly deployed service stay *prepared* until its
+//! dependencies meet their conditions: their desired state is `Ready`, so the agent pulls the image but does
+//! not start them.
 //!
-//! A dependency that is met is removed from the service permanently, so a later failure of that dependency
-//! does not block the service.
+//! `Service::waits_for` lists the dependencies that are not met yet. One that is met is removed from that
+//! list permanently, so a later failure of that dependency does not block the service.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -180,9 +181,9 @@ fn evaluate(state: &State, waiting: &Service, dependency: &Dependency) -> Depend
     })
 }
 
-/// Returns the dependency's state if its rollout determines it. A rollout must complete first. If it failed
-/// and rolled back after `waiting` was deployed, the dependency is stuck, because it lacks the version that
-/// `waiting` was deployed with.
+/// Returns the dependency's state if the rollout of `target`, the service that `waiting` depends on,
+/// determines it. A rollout must complete first. If it failed and rolled back after `waiting` was deployed,
+/// the dependency is stuck, because it lacks the version that `waiting` was deployed with.
 fn state_from_rollout(waiting: &Service, target: &Service) -> Option<DependencyState> {
     let rollout = target.rollout.as_ref()?;
     let cause = || rollout.reason.clone().unwrap_or(Reason::Updated);

@@ -1,4 +1,5 @@
-//! Rate limit for evicting tasks from lost nodes.
+//! Rate limit for evictions. An *eviction* replaces a task on a lost node, which is a node that is down or
+//! whose Docker Engine is down.
 //!
 //! When many nodes fail at once the fault is probably elsewhere, and a burst of replacements would overload
 //! the remaining nodes. Evictions are counted from stored tasks, so the limit survives a leader change.
@@ -74,11 +75,11 @@ fn eviction_by(state: &State, task: &Task) -> Option<(TaskId, Timestamp)> {
             );
             // `updated_at` is the time when the task was allowed to start, or later if its plan changed
             // again.
-            let released_at = task.meta.updated_at;
+            let promoted_at = task.meta.updated_at;
             let at = task
                 .status
                 .running_since
-                .map_or(released_at, |since| since.min(released_at));
+                .map_or(promoted_at, |since| since.min(promoted_at));
             (is_lost(node) && caused_by_loss).then_some((old, at))
         }
         _ => None,
@@ -94,6 +95,7 @@ mod tests {
     fn default_limit_applies_during_a_mass_failure() {
         let mut fixture = Fixture::new();
         let nodes: Vec<_> = (0..8).map(|_| fixture.node()).collect();
+        // Record the limit with 0, 1, 2 and 3 of the 8 nodes lost. Only 3 is a mass failure.
         let mut limits = vec![limit(&fixture.state)];
         for node in &nodes[..3] {
             fixture.mark_down(*node);

@@ -1,5 +1,5 @@
-//! Computes the desired slots of a global service: one per suitable node. The caller creates and stops the
-//! tasks.
+//! Computes the desired slots of a global service. A *slot* is one replica, and a global service has one per
+//! suitable node. The caller creates and stops the tasks.
 
 use std::collections::BTreeMap;
 

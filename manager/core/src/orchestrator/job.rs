@@ -3,6 +3,9 @@
 //! Each revision is one iteration of the job. Tasks of older iterations are stopped and their results do not
 //! count. A completed task is kept as the record that its slot is done, and the slot never runs again in that
 //! iteration. A failed task is retried according to the restart policy, as in any other service.
+//!
+//! A *slot* is one unit of the job's work: a numbered completion of a replicated job, or a node of a global
+//! job. A *step* is one reconcile pass of the leader, and the `Draft` buffers its changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -101,6 +104,7 @@ pub(super) fn reconcile<'a>(
     if !stop_old_iterations(draft, scope, slots) {
         return slots.keys().copied().collect();
     }
+    // Classify the slots, and plan which ones to keep, start and remove.
     let stages = slots
         .values()
         .map(|slot_tasks| (slot_tasks.key, stage(scope, slot_tasks, draft.now)));
@@ -120,6 +124,7 @@ pub(super) fn reconcile<'a>(
         }
         _ => plan_global(scope, &stages),
     };
+    // Apply the plan.
     for (key, surplus) in &job_plan.desired.surplus {
         if let Some(slot_tasks) = slots.get(key) {
             remove_slot(draft, slot_tasks, surplus);
@@ -178,6 +183,8 @@ fn plan_replicated(
     filled.sort_unstable();
     filled.truncate(total);
     let kept: BTreeSet<SlotKey> = filled.into_iter().map(|(_, key)| key).collect();
+    // The remaining work goes to the lowest slot numbers that are not kept. Start as many as the limit
+    // allows.
     let free = (1_u64..).map(SlotKey::Number).filter(|key| !kept.contains(key));
     let free: Vec<SlotKey> = free.take(total - kept.len()).collect();
     // A stopping task counts against the concurrency limit, except for its own slot, where the new task waits
@@ -292,6 +299,7 @@ fn update_status(
     if let Some(until) = stopping.filter(|until| *until > draft.now).min() {
         draft.wake_by(until);
     }
+    // The job runs until no slot is active or waits to start. It has then failed if any slot is exhausted.
     let unfinished =
         job_plan.deferred + job_plan.desired.create.len() + kept_in_stage(JobSlotStage::Active).count();
     let failed = kept_in_stage(JobSlotStage::Exhausted).count();

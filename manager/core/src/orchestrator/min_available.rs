@@ -1,5 +1,9 @@
-//! Enforces `min_available`: updates, drains and moves must leave that many tasks of a service running. The
-//! count is derived from the stored tasks.
+//! Enforces `min_available`: updates, drains and moves must leave that many slots (replicas) of a service
+//! running.
+//!
+//! The count is derived from the stored tasks and from the `Draft`, which holds the changes of the current
+//! reconcile pass. It covers only the live replica set, not the extra tasks of a canary or blue-green
+//! release.
 
 use std::collections::BTreeSet;
 
@@ -109,6 +113,7 @@ mod tests {
         });
         let mut ids = IdSource::from_seed(7);
         let mut draft = Draft::new(&fixture.state, &mut ids, fixture.now);
+        // The down node leaves two desired slots. One may always be down, so the third node's task is enough.
         assert!(!draft.min_available_blocks_stop(tasks[1], &Reason::NodeDrained(drained)));
     }
 
@@ -125,6 +130,7 @@ mod tests {
         });
         let mut ids = IdSource::from_seed(7);
         let mut draft = Draft::new(&fixture.state, &mut ids, fixture.now);
+        // The other two tasks satisfy the minimum.
         assert!(!draft.min_available_blocks_stop(tasks[1], &Reason::NodeDrained(drained)));
         // Another task fails in the meantime.
         draft.task_mut(tasks[2]).unwrap().status.state = TaskState::Failed;

@@ -2,6 +2,8 @@
 //!
 //! Each move pulls an image and starts a container, so many at once would overload the destination nodes.
 //! Moves are counted from stored tasks, so the limit survives a leader change.
+//!
+//! The `Draft`, which buffers the changes of one reconcile pass, adds the moves that start in that pass.
 
 use shoal_proto::id::TaskId;
 use shoal_proto::object::reason::Reason;

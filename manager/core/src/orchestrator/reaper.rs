@@ -1,5 +1,8 @@
 //! Garbage collection: deletes terminal tasks beyond the history limit, unused slots and revisions, and
 //! removed services. A task that may still be running on a cluster node is never deleted.
+//!
+//! A *slot* is one replica, and a *revision* is one version of a service's task template. Deletions go to the
+//! `Draft`, which buffers the changes of one step (reconcile pass).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,6 +35,7 @@ pub fn reap(
         }
         reap_slot(draft, slot_tasks, spec.task_history_limit as usize);
     }
+    // Delete the record of an unwanted slot once it has no task left.
     for slot in state
         .slots_of(service)
         .filter(|slot| !desired_slots.contains(&slot.key))
@@ -129,7 +133,8 @@ fn reap_revisions(draft: &mut Draft<'_>, service: &Arc<Service>, limit: usize) {
     }
 }
 
-/// Deletes the check templates of earlier releases once their tasks are gone.
+/// Deletes the revisions that hold the check templates of earlier canary or blue-green releases, once their
+/// tasks are gone. Their number is 0, so they sort first.
 fn reap_check_revisions(draft: &mut Draft<'_>, service: &Service) {
     let state = draft.state;
     let revisions = state.all_revisions_of(service.id);

@@ -1,5 +1,10 @@
-//! Canary and blue-green releases. Runs a new replica set beside the live one, analyses it, and then promotes or
-//! aborts it.
+//! Canary and blue-green releases. Runs a new replica set beside the live one, analyses it, and then promotes
+//! or aborts it.
+//!
+//! A release advances in *steps*, each with a *weight*: the percentage of new connections that the new set
+//! gets. The tasks of the new set have the role `Preview`. The optional *check* is a one-shot task that tests
+//! them. After promotion, the old set is on *standby*: it runs without new connections, so that a rollback is
+//! instant.
 //!
 //! ```text
 //!            ┌── next step ───┐
@@ -48,7 +53,7 @@ pub use sets::is_new_set_up;
 /// Advances the service's release, if it has one, and reconciles its tasks outside the live set. `slots` are the
 /// desired slots, and `tasks` are all tasks of the service.
 ///
-/// Returns whether the service changed. The live set must then wait for the next step.
+/// Returns whether the service changed. The live set must then wait for the next reconcile pass.
 pub(super) fn reconcile(
     draft: &mut Draft<'_>,
     scope: &ServiceContext<'_>,
@@ -124,6 +129,7 @@ impl<'r> ReleaseProgress<'r, '_, '_> {
             return Err(format!("{} was scaled to zero", service.name));
         }
         self.find_failure(TaskRole::Preview)?;
+        // The members are the services that switch together. Wait until the new sets of all of them run.
         let members = switch::members(state, service);
         let starting = members.iter().find(|member| !is_new_set_up(state, member));
         if let Some(starting) = starting {
@@ -197,6 +203,7 @@ impl<'r> ReleaseProgress<'r, '_, '_> {
         if self.release.phase != ReleasePhase::Starting {
             self.enter(ReleasePhase::Starting);
         }
+        // The step starts again, so withdraw its request for promotion.
         if self.rollout.approval == Approval::Pending {
             self.rollout.approval = Approval::NotRequested;
             self.rollout.state = RolloutState::Running;
@@ -250,6 +257,8 @@ impl<'r> ReleaseProgress<'r, '_, '_> {
             return;
         }
         let is_approved = matches!(self.rollout.approval, Approval::Approved(_));
+        // The deadline ends a timed pause, and is `None` for a manual one. Its argument matters only after
+        // promotion.
         match self.release.deadline(0) {
             None if !is_approved => self.pause_for_promotion(),
             Some(until) if !is_approved && !self.draft.is_due(until) => {}
@@ -291,7 +300,7 @@ impl<'r> ReleaseProgress<'r, '_, '_> {
             let phase = member.release.as_ref().map(|release| release.phase);
             phase == Some(ReleasePhase::Ready) && rollout_state(member) == RolloutState::Running
         };
-        // This step may already have changed a member.
+        // This reconcile pass may already have changed a member.
         let mut latest = members.iter().filter_map(|member| self.draft.service(member.id));
         let Some(member) = latest.find(|member| !is_ready(member)) else {
             return Next::Promote;

@@ -1,5 +1,6 @@
-//! Computes the desired slots of a replicated service. Scaling up uses the lowest free slot numbers, and
-//! scaling down removes the least useful tasks first. The caller creates and stops the tasks.
+//! Computes the desired slots (numbered replicas) of a replicated service. Scaling up uses the lowest free
+//! slot numbers, and scaling down removes the least useful tasks first. The caller creates and stops the
+//! tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,6 +35,7 @@ pub(super) fn desired_slots(
     slots: &BTreeMap<SlotKey, SlotTasks<'_>>,
     replicas: u64,
 ) -> DesiredSlots {
+    // A slot is occupied if it has an active task (`main`), or if the restart policy leaves it empty.
     let is_occupied = |slot: &&SlotTasks<'_>| slot.main.is_some() || scope.exhausted_slot(slot.key).is_some();
     let occupied = slots.values().filter(is_occupied);
     let mut kept: Vec<SlotKey> = occupied.clone().map(|slot_tasks| slot_tasks.key).collect();
@@ -64,6 +66,8 @@ fn rank_for_keeping<'s, 'a: 's>(
 ) -> Vec<SlotKey> {
     let mut by_priority: Vec<_> = slots.map(|slot| (removal_priority(scope, slot), slot)).collect();
     by_priority.sort_by_key(|(priority, slot)| (*priority, slot.key));
+    // Number the slots on each node. Sorting by that number keeps every node's first replica before any
+    // second one.
     let mut replicas_by_node: BTreeMap<NodeId, u64> = BTreeMap::new();
     let mut ranked = Vec::new();
     for (priority, slot) in by_priority {

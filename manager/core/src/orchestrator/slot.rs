@@ -1,5 +1,8 @@
-//! Classifies the tasks of a slot as the main task, its replacement, or surplus. Read-only: the
-//! `slot_reconciler` module decides how to change them.
+//! Classifies the tasks of a slot (one replica of a service) as the main task, its replacement, or surplus.
+//! Read-only: the `slot_reconciler` module decides how to change them.
+//!
+//! A task is *active* while its desired state is `Ready`, `Running` or `Complete`, even if it has already
+//! ended.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,7 +45,8 @@ pub fn tasks_by_slot(state: &State, service: ServiceId) -> Vec<&Arc<Task>> {
     state.tasks_of_service(service).collect()
 }
 
-/// Returns the tasks of the service's live replica set, in the same order.
+/// Returns the tasks of the service's live replica set, in the same order. This excludes the extra tasks of a
+/// canary or blue-green release.
 #[must_use]
 pub fn live_tasks<'a>(service: &Service, tasks: &[&'a Arc<Task>]) -> Vec<&'a Arc<Task>> {
     let is_live = |task: &&Arc<Task>| service.role_of(&task.plan) == TaskRole::Live;
@@ -82,9 +86,9 @@ impl<'a> SlotTasks<'a> {
     /// Picks `main` and `next` among the slot's active tasks. `next` must replace another active task. Of the
     /// others, `main` is the one on a usable node that has progressed furthest.
     fn classify(scope: &ServiceContext<'a>, key: SlotKey, all: Vec<&'a Arc<Task>>) -> Self {
-        let live = all.iter().copied();
-        let mut live = live.filter(|task| task.plan.desired.wants_to_run());
-        let (main, second) = (live.next(), live.next());
+        let active = all.iter().copied();
+        let mut active = active.filter(|task| task.plan.desired.wants_to_run());
+        let (main, second) = (active.next(), active.next());
         if second.is_none() {
             // Fast path: most slots have at most one active task.
             return Self {
@@ -93,13 +97,13 @@ impl<'a> SlotTasks<'a> {
                 ..Self::empty(key)
             };
         }
-        let live: Vec<&'a Arc<Task>> = main.into_iter().chain(second).chain(live).collect();
-        let replaces_live = |task: &Task| {
+        let active: Vec<&'a Arc<Task>> = main.into_iter().chain(second).chain(active).collect();
+        let replaces_active = |task: &Task| {
             let old = task.plan.replaces().map(|(old, _)| old);
-            old.is_some_and(|old| live.iter().any(|other| other.id == old))
+            old.is_some_and(|old| active.iter().any(|other| other.id == old))
         };
         let (replacements, originals): (Vec<&'a Arc<Task>>, Vec<&'a Arc<Task>>) =
-            live.iter().copied().partition(|task| replaces_live(task));
+            active.iter().copied().partition(|task| replaces_active(task));
         let main = originals.iter().copied().max_by_key(|task| {
             (
                 scope.task_node_state(task).is_valid(),
@@ -113,7 +117,7 @@ impl<'a> SlotTasks<'a> {
             .copied()
             .max_by_key(|task| (scope.is_up_to_date(task), task.id));
         let kept = [main.map(|task| task.id), next.map(|task| task.id)];
-        let extra = live
+        let extra = active
             .iter()
             .copied()
             .filter(|task| !kept.contains(&Some(task.id)))

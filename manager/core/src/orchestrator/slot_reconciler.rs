@@ -1,10 +1,13 @@
-//! Reconciles one slot: fills it if it is empty, replaces a task that ended or must leave its node, and hands
-//! over to the replacement.
+//! Reconciles one slot (one replica of a service): fills it if it is empty, replaces a task that ended or
+//! must leave its node, and hands over to the replacement.
 //!
 //! A slot has a current task (`main`) and at most one replacement (`next`). A replacement is usually created
-//! with the desired state `Ready`, so that the agent prepares it, and is promoted when it may start.
+//! *prepared*: its desired state is `Ready`, so the agent pulls the image but does not start it. It is
+//! *promoted* to `Running` when it may start.
 //!
-//! Each step takes one action per slot. The next step follows immediately and sees the result.
+//! A *step* is one reconcile pass of the leader, and the `Draft` buffers its changes. Each step takes one
+//! action per slot. The next step follows immediately and sees the result. The `RolloutPlan` names the slots
+//! that a rolling update replaces now (`begin`), later (`deferred`), or again after a failure (`retry`).
 
 mod handover;
 mod termination;
@@ -205,6 +208,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             }
             TaskNodeState::Lost(_) | TaskNodeState::MustLeave(_) => self.stay_pinned(main),
             TaskNodeState::Valid => {
+                // Start a requested rebalance move, unless the update is going to replace the task anyway.
                 let plan = self.plan;
                 let rollout_slots = [&plan.begin, &plan.retry, &plan.deferred];
                 let awaits_update = rollout_slots.iter().any(|slots| slots.contains(&slot_tasks.key));
@@ -325,6 +329,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         self.create(main.plan.slot, revision, Some((main.id, reason)), start);
     }
 
+    /// Like `replace_now_with`, with the revision that `revision_for` selects.
     fn replace_now(&mut self, main: &'a Arc<Task>, reason: Reason) {
         self.replace_now_with(main, reason, self.revision_for(main));
     }
@@ -333,6 +338,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
     /// the replacement starts only after the old task is gone.
     fn replace_now_with(&mut self, main: &'a Arc<Task>, reason: Reason, revision: RevisionId) {
         let is_update = reason == Reason::Updated;
+        // The replacement inherits an unfinished restart delay, unless it is part of an update.
         let restart_delay = main
             .plan
             .start_after()

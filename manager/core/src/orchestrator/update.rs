@@ -1,9 +1,13 @@
 //! Rolling updates and rollbacks. Decides which slots may be replaced in this step and maintains the rollout
 //! status.
 //!
+//! A *rollout* is one update or rollback of a service. A *slot* is one replica, with a current task (`main`)
+//! and at most one replacement (`next`). A *step* is one reconcile pass of the leader, and the `Draft`
+//! buffers its changes.
+//!
 //! Each step recomputes the rollout's progress from the stored tasks, slots and rollout, so a new leader
-//! continues where the old one stopped. Unless the rollout is paused or waits for a dependency, `plan` does
-//! the following:
+//! continues where the old one stopped. Unless the rollout is paused, waits for a dependency, or is a canary
+//! or blue-green release, `plan` does the following:
 //!
 //! 1. It classifies the slots as outdated, in progress or failed. A slot is in progress from the creation of
 //!    its new task until that task runs and the old one has stopped. It has failed if the new task exited
@@ -210,6 +214,8 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
     /// Records whether a slot has failed, is in progress, is lagging or is outdated.
     fn classify_slot(&mut self, slot_tasks: &SlotTasks<'a>, draft: &Draft<'_>) {
         let (slot, now) = (draft.slot(self.scope.service.id, slot_tasks.key), draft.now);
+        // The slot has failed if it missed the deadline, or if a new task of this rollout failed now or
+        // earlier.
         let overdue = self.check_deadline(slot_tasks, draft);
         let rollout_started_at = self.scope.running_rollout().map(|rollout| rollout.started_at);
         let failed_earlier =
@@ -225,6 +231,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         if !failed {
             self.extend_monitoring(slot_tasks);
         }
+        // A slot that is in progress counts against the parallelism, and needs no further classification.
         if !failed && self.is_in_progress(slot_tasks, now) {
             self.in_progress += 1;
             self.stop_deadline = self
@@ -237,6 +244,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         // A slot that missed the deadline delays completion only while its old task is still active.
         self.lagging |= !overdue && (only_pending || self.is_restarting(slot_tasks));
         self.lagging |= (failed && slot_tasks.next.is_some()) || self.is_outdated_pair(slot_tasks);
+        // An outdated slot is retried, skipped for now, or queued for replacement.
         if !self.is_outdated(slot_tasks, slot) {
             return;
         }
@@ -291,6 +299,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
     /// task. The earlier exit need not have counted as a failure.
     fn is_restarting(&self, slot_tasks: &SlotTasks<'a>) -> bool {
         let main = slot_tasks.main.filter(|_| slot_tasks.next.is_none());
+        // If `main` is on a lost node, its replacement stands in for it.
         let substitute = slot_tasks
             .next
             .filter(|_| slot_tasks.main.is_some_and(|main| self.on_lost_node(main)));

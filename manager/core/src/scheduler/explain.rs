@@ -1,4 +1,5 @@
-//! Explains why no node can run a task, by aggregating the obstacles of all nodes. The result is
+//! Explains why no node can run a task, by aggregating the obstacles of all nodes. An *obstacle* is the
+//! reason why a placement filter rejects a node, such as a failed constraint or missing memory. The result is
 //! informational and never affects placement.
 
 use std::collections::BTreeMap;
@@ -12,7 +13,8 @@ use super::node_view::NodeView;
 /// Maximum number of distinct obstacles stored on a pending task.
 pub const OBSTACLES_MAX: usize = 16;
 
-/// Returns the pending reason for a task, built from the first obstacle on each node in `views`.
+/// Returns the pending reason for a task, built from the first obstacle on each node in `views`. The
+/// reservation of the task `inherits`, which this task replaces, counts as free.
 #[must_use]
 pub fn no_suitable_node<'v>(
     request: &PlacementRequest<'_>,

@@ -4,6 +4,10 @@
 //! The first obstacle wins. The order is: availability, constraints, platform, plugins, agent level, volumes,
 //! resources, generic resources, host ports, replicas per node, and skew. An agent's *level* is its
 //! compatibility level, which determines the template fields that it understands.
+//!
+//! A `NodeView` is a node with its current usage. A *class* is a group of nodes that agree in all attributes
+//! that filters check, except their identity. Where a function takes `inherits`, that is the task being
+//! replaced, whose reservation the new task would take over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};

@@ -2,6 +2,10 @@
 //!
 //! Each allocation is stored on its task, so the free resources of a node are derived from the tasks on it.
 //! This module only computes allocations; the caller stores them.
+//!
+//! A node advertises each kind either as a count (`ssd=4`) or as a list of names (`gpu=a,b`). A `NodeView` is
+//! a node with its current usage. Where a function takes `inherits`, that is the task being replaced, whose
+//! reservation the new task would take over.
 
 use std::collections::{BTreeMap, BTreeSet};
 

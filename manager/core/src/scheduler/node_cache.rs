@@ -1,5 +1,9 @@
-//! The scheduler's cache of node views (each node with its current usage). It lives across steps and is
-//! refreshed for nodes that changed. Dropping it costs time but changes no decision.
+//! The scheduler's cache of node views (each node with its current usage). It lives across reconcile passes
+//! and is refreshed for nodes that changed. Dropping it costs time but changes no decision.
+//!
+//! Nodes that agree in all attributes that placement filters check, except their identity, form a *class*.
+//! The index groups them into *buckets* by class and free capacity. Whether a class is *suitable* for a
+//! request (meets its constraints, platforms and plugins) is computed once and cached.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,10 @@
 //! The scheduler's view of one node: its capacity, its reservations and its recent task failures. Derived
-//! from the state and the current step's placements, and never stored.
+//! from the state and the placements of the current reconcile pass, and never stored.
+//!
+//! A task holds a *reservation* until it is terminal. A replacement may *inherit* its predecessor's
+//! reservation, because the two never run at once. They then share it, and it counts once under the id of its
+//! original *owner*. A task is *active* until it is requested to stop, and a reservation with an active task
+//! counts as one replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,16 @@
-//! Assigns nodes to unplaced tasks, in one batch per revision. Writes the assignments to the draft and counts
-//! them in the node views.
+//! Assigns nodes to unplaced tasks, in one batch per revision (version of a service's task template). Writes
+//! the assignments to the `Draft`, which buffers the changes of one reconcile pass, and counts them in the
+//! node views (each node with its current usage).
+//!
+//! Two structures find the best node, with the same result:
+//!
+//! - The *spread tree* ranks all nodes, which takes a visit to each. A batch shares one tree while its counts
+//!   are valid.
+//! - The *index* finds the least loaded node without visiting all. It is a shortcut for a service without
+//!   spread preferences or replacements in progress, while a node without a replica fits.
+//!
+//! A replacement may *inherit* (reuse) the reservation of its predecessor, so that an update works on a full
+//! node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -44,6 +55,7 @@ pub fn place(draft: &mut Draft<'_>, nodes: &mut NodeCache, unplaced: &[TaskId]) 
     let batches = tasks.chunk_by(|task, next| batch_key(task) == batch_key(next));
     let batches = batches.filter_map(|batch| Some((batch, revision(batch[0].plan.revision)?.as_ref())));
     let (batches, revisions): (Vec<_>, Vec<_>) = batches.unzip();
+    // The batches borrow the draft, so keep only their sizes and a flat list of their tasks.
     let sizes: Vec<usize> = batches.iter().map(|batch| batch.len()).collect();
     let tasks: Vec<Arc<Task>> = batches.into_iter().flatten().copied().cloned().collect();
     let mut tasks = tasks.into_iter();
@@ -109,6 +121,7 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
             let id = task.id;
             let binding = volumes::binding(self.draft, self.request.template, &task);
             let reuse = ReservationReuse::for_task(self.draft, self.request.template, &task);
+            // The slot must not count against its own `max_skew` limit.
             let previous_node = self.vacated_node(&task);
             if let Some(node) = &previous_node {
                 self.request.remove_replica(node);
@@ -259,6 +272,7 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
         self.nodes.least_loaded(request, suitability, &mut accepts)
     }
 
+    /// Returns whether any node passes the filters, including nodes that already have a replica.
     fn fits_anywhere(&mut self) -> bool {
         let request = &self.request;
         let (_, suitability) = self

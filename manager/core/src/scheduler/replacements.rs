@@ -1,7 +1,9 @@
-//! Tracks tasks that are being replaced, so that spreading counts a slot with two active tasks once, on the
-//! node of the new task. The per-node replica limit still counts both tasks, because both exist.
+//! Tracks tasks that are being replaced, so that spreading counts a slot (one replica) with two active tasks
+//! once, on the node of the new task. The per-node replica limit still counts both tasks, because both exist.
 //!
-//! Each replica set of a canary or blue-green release is spread by itself, because only one of them will remain.
+//! The counts here are subtracted from a node's replica count. Each replica set of a canary or blue-green
+//! release is spread by itself, because only one of them will remain, so the tasks of other sets are
+//! subtracted too.
 
 use std::collections::BTreeMap;
 
@@ -56,13 +58,14 @@ impl PendingReplacements {
         Self::count(draft, service, (live_set, false), &[])
     }
 
-    /// Counts the replacements in the replica set of `member`: the stored ones, and those in `successors` that were
-    /// created in this step.
+    /// Counts the replacements in the replica set of `member`: the stored ones, and those in `successors`
+    /// that were created in this reconcile pass.
     #[must_use]
     pub fn for_set_of(draft: &Draft<'_>, member: &Task, successors: &[TaskId]) -> Self {
         Self::count(draft, member.plan.service, set_of(member), successors)
     }
 
+    /// Counts the tasks to subtract when placing a task of `set`, which is a result of `set_of`.
     fn count(draft: &Draft<'_>, service: ServiceId, set: (u64, bool), successors: &[TaskId]) -> Self {
         let is_member = |task: &Task| set_of(task) == set;
         let stored = draft.state.replacements_of(service);
@@ -80,7 +83,7 @@ impl PendingReplacements {
                 *outgoing.entry(node).or_default() += 1;
             }
         }
-        // A service that was never updated has only one set.
+        // Add the tasks of other replica sets. A service that was never updated has only one set.
         if draft
             .state
             .service(service)

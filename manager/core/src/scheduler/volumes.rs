@@ -1,7 +1,8 @@
 //! Pins tasks to the nodes that hold their named local volumes.
 //!
-//! A slot never starts with an empty volume on another node unless an operator requests it. This module only
-//! reads; volume records are created when a task is placed.
+//! Each slot (one replica of a service) has its own copy of a volume, and records the node with its data as
+//! `volume_node`. A slot never starts with an empty volume on another node unless an operator requests it.
+//! This module only reads; volume records are created when a task is placed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,6 +51,7 @@ pub fn volume_node_of(state: &State, slot: &Slot, template: &TaskTemplate) -> Op
                 .unwrap_or_default()
         }
     };
+    // Find the newest copy that was restored after the loss, on a node that no other slot uses.
     let belongs_to_other_slot = |node: NodeId| {
         let mut slots = state.slots_of(slot.service);
         slots.any(|other| other.key != slot.key && other.volume_node == Some(node))
@@ -127,9 +129,12 @@ pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Volum
     if let Some(volume) = moving_volume(draft.state, template, volume_node) {
         return VolumeBinding::Moving(volume.to_owned());
     }
+    // A task of a global service is already tied to its node.
     if matches!(task.plan.slot, SlotKey::Node(_)) {
         return VolumeBinding::Free;
     }
+    // For each volume, allow the slot's volume node if it has a copy, and else any copy that the slot may
+    // use.
     let previous_node = slot.and_then(|slot| slot.volume_node);
     let locations = node_bound(template).filter_map(|name| {
         let volumes = draft.volumes_named(name);

@@ -1,3 +1,9 @@
+//! Tests for `Seen`, the leader's in-memory record of agent sessions, acknowledged log indexes and task
+//! progress.
+//!
+//! A session is opened with its epoch, which numbers the node's sessions. A heartbeat carries the log index
+//! that the agent has applied.
+
 use shoal_proto::object::task::TaskState;
 
 use super::{EngineHealth, Seen, SeenError, SessionState, TaskProgress};
@@ -55,6 +61,7 @@ fn progress_keeps_its_start_time_until_a_replicated_state() {
     report(TaskState::Preparing, "pulling", began);
     let later = report(TaskState::Preparing, "pulling 50%", began + 10).unwrap();
     assert_eq!((later.since, later.message.as_str()), (began, "pulling 50%"));
+    // `Ready` is stored in the replicated state, so it clears the in-memory entry.
     assert_eq!(report(TaskState::Ready, "prepared", began + 20), None);
 }
 
@@ -63,6 +70,7 @@ fn lagging_includes_unconnected_nodes() {
     let mut fixture = Fixture::new();
     let nodes = [fixture.node(), fixture.node(), fixture.node()];
     let mut seen = Seen::new(fixture.now);
+    // The first node has applied index 5 and the second index 4. The third never connects.
     for (node, applied) in nodes.into_iter().zip([5, 4]) {
         let session = fixture.ids.session(fixture.now);
         seen.session_opened(node, session, 1, fixture.now);

@@ -22,6 +22,7 @@ pub(super) struct DryRunCluster {
     pub(super) now: Timestamp,
     /// The time of the last change.
     pub(super) settled_at: Timestamp,
+    /// The leader's in-memory record of sessions and heartbeats.
     seen: Seen,
     leader: Leader,
     sessions: BTreeMap<NodeId, SessionId>,

@@ -1,5 +1,5 @@
-//! Checks that the new replica sets of releases fit beside the live ones, by running the scheduler on a copy of
-//! the state.
+//! Capacity check for canary and blue-green releases, which run a second set of replicas beside the live one.
+//! Predicts whether that new set fits, by running the scheduler on a copy of the state.
 
 use std::collections::BTreeMap;
 
@@ -52,6 +52,7 @@ pub(super) fn place_new_sets(
     if services.is_empty() {
         return BTreeMap::new();
     }
+    // Apply the transaction to a copy of the state, and delete the tasks of superseded sets.
     let mut transactions = vec![transaction.clone()];
     for service in &services {
         let tasks = state.tasks_of_service(service.id);
@@ -67,6 +68,7 @@ pub(super) fn place_new_sets(
         &Proposal::new(now.max(state.newest_time()), Cause::default(), transactions),
     );
 
+    // Create the new sets in a draft that is never committed, and place them.
     let mut ids = IdSource::from_seed(state.index());
     let mut draft = Draft::new(&after, &mut ids, now);
     let tasks: Vec<TaskId> = services
@@ -81,6 +83,7 @@ pub(super) fn place_new_sets(
     previews
 }
 
+/// Creates one task of the desired revision for each replica, and returns their ids.
 fn create_set(draft: &mut Draft<'_>, service: &Service) -> Vec<TaskId> {
     let create = |number| {
         draft.create(NewTask {

@@ -231,6 +231,7 @@ mod tests {
 
     #[test]
     fn passes_with_enough_capacity() {
+        // The tasks total 8 GiB, so they all fit on either node.
         let fixture = cluster_with_tasks(&[3, 3, 2]);
         let result = check_spare_capacity(&fixture.state, fixture.now);
         assert_eq!((result.nodes, result.checked, &result.loss), (2, 2, &None));
@@ -238,6 +239,7 @@ mod tests {
 
     #[test]
     fn reports_the_node_and_the_pending_task() {
+        // Node n1 has 3 GiB free, which is 1 GiB too little for the task on n2.
         let fixture = cluster_with_tasks(&[3, 4, 2]);
         let result = check_spare_capacity(&fixture.state, fixture.now);
         // The node with the largest task is checked first, not the node with the most tasks.
@@ -293,6 +295,7 @@ mod tests {
         fixture.task(db, 1, Some(node), TaskState::Running);
         let loss = check_spare_capacity(&fixture.state, fixture.now).loss.unwrap();
         assert_eq!((loss.task_name.as_str(), loss.is_pinned), ("db.1", true));
+        // One more GiB makes the total 9 GiB, which no longer fits on one node.
         let mut big = TaskTemplate::default();
         big.resources.reservations.memory_bytes = 1 << 30;
         let big = fixture.service_with("big", SchedulingMode::Replicated { replicas: 1 }, big);

@@ -1,3 +1,8 @@
+//! Tests for the what-if simulation, which predicts the outcome of each task if nodes fail or are drained.
+//!
+//! The fixture names its nodes `n1`, `n2` and so on. A *loss* is a task that needs a replacement and gets
+//! none.
+
 use std::collections::BTreeSet;
 
 use shoal_proto::id::NodeId;
@@ -31,6 +36,7 @@ fn add_running_tasks(fixture: &mut Fixture, service: TestService, nodes: &[NodeI
     }
 }
 
+/// Simulates `events`, and checks that the simulation is deterministic and leaves the state unchanged.
 fn what_if(fixture: &Fixture, events: &[SimulatedEvent]) -> SimulationResult {
     let before = fixture.state.clone();
     let events: BTreeSet<SimulatedEvent> = events.iter().copied().collect();
@@ -102,6 +108,7 @@ fn combined_events_leave_less_capacity() {
     add_running_tasks(&mut fixture, web, &nodes);
     let after_kill = what_if(&fixture, &[SimulatedEvent::Kill(nodes[0])]);
     assert_eq!(after_kill.losses(), 0, "{after_kill:?}");
+    // Two tasks must move, but the last node has one already and may have only two.
     let after_kill_and_drain = what_if(
         &fixture,
         &[SimulatedEvent::Kill(nodes[0]), SimulatedEvent::Drain(nodes[1])],
@@ -193,6 +200,7 @@ fn eviction_limit_extends_the_duration() {
     add_running_tasks(&mut fixture, web, &[nodes[0]; 3]);
     let outcome = what_if(&fixture, &[SimulatedEvent::Kill(nodes[0])]);
     assert_eq!((outcome.losses(), outcome.tasks.len()), (0, 3), "{outcome:?}");
+    // At one eviction per minute, the third comes two minutes after the first.
     assert!(outcome.duration_ms >= 120_000, "{outcome:?}");
 }
 

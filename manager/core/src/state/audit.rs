@@ -87,7 +87,8 @@ impl Eq for AuditLog {}
 
 impl RecordsByCaller {
     fn append(&mut self, record: Arc<AuditRecord>, limit: usize) {
-        // Nodes and unnamed contexts count as one caller each, because there can be thousands of them.
+        // All nodes (`node NAME`) share one queue, and so do all operators that have only an id, because
+        // there can be thousands of them.
         let caller = match record.operator.split_once(' ') {
             Some((kind, _)) => kind,
             None if record.operator.parse::<OperatorId>().is_ok() => "",
@@ -160,6 +161,7 @@ mod tests {
         }
         assert_eq!(log.iter().count(), AUDIT_ACTIONS_MAX + AUDIT_REJECTIONS_MAX);
         assert!(kept.iter().all(|kept| log.iter().any(|record| record == *kept)));
+        // The two kept actions leave `ci` with its newest `AUDIT_ACTIONS_MAX - 2` records.
         let oldest = log.iter().find(|record| record.operator == "ci").unwrap();
         assert_eq!(oldest.at.as_ms(), AUDIT_ACTIONS_MAX as u64 + 3);
     }
@@ -176,6 +178,7 @@ mod tests {
     #[test]
     fn record_commits_only_with_its_change_and_survives_a_snapshot() {
         let mut fixture = Fixture::new();
+        // The cluster object exists, so the first guard fails and the second holds.
         for (guard, expected) in [
             (Guard::Absent(ObjectKey::Cluster), 0),
             (Guard::Exists(ObjectKey::Cluster), 1),

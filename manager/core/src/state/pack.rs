@@ -76,6 +76,7 @@ mod tests {
             .map(|number| transaction(format!("{number:05}")))
             .collect();
         let proposals = pack(transactions.clone());
+        // A proposal holds at most 1,000 transactions.
         assert_eq!(proposals.len(), 3);
         assert!(proposals.iter().all(|proposal| proposal.to_bytes().is_ok()));
         let unpacked: Vec<_> = proposals
@@ -88,6 +89,7 @@ mod tests {
 
     #[test]
     fn splits_by_size_and_rejects_an_oversized_transaction() {
+        // The host is encoded in both the guard and the change, so two of these exceed the 1 MiB of an entry.
         let large = || transaction("x".repeat(300_000));
         assert_eq!(pack(vec![large(), large(), large()]).len(), 3);
         let huge = vec![transaction("x".repeat(1 << 20))];

@@ -38,6 +38,7 @@ impl StatusEvaluator<'_> {
             return ServiceStatus::default();
         };
         let tasks = live_tasks(service, &tasks_by_slot(self.state, service.id));
+        // Group the tasks by slot. The extra tasks of a canary or blue-green release are left out.
         let slots: Vec<_> = tasks
             .chunk_by(|task, next| task.plan.slot == next.plan.slot)
             .collect();
@@ -167,6 +168,7 @@ impl StatusEvaluator<'_> {
             .min_by_key(|slot| slot.since)
             .filter(|_| lacks_replicas);
         let update = self.rollout_health(scope).filter(|_| desired > 0);
+        // In order of precedence: down, paused rollout, degraded, running rollout, starting, healthy.
         match (broken, update) {
             (Some(slot), _) if available == 0 => Down.with_reason(&slot.reason, slot.since),
             (_, Some(update)) if update.state == Paused => update,

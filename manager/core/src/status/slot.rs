@@ -62,6 +62,8 @@ impl StatusEvaluator<'_> {
         let explain = |reason: &Reason| text::reason(self.state, reason);
         let deadline_ms = scope.policy().progress_deadline_ms;
         let replaced_for = task.plan.replaces().map(|(_, reason)| reason);
+        // Waiting for a dependency that can still be met, or for a volume move, is normal. Any other pending
+        // reason means that the task is stuck.
         match (task.plan.pending.as_deref(), replaced_for) {
             (Some(reason @ Reason::WaitsFor { obstacle: None, .. }), _) => {
                 Updating.with_reason(explain(reason), since)

@@ -1,3 +1,8 @@
+//! Tests for the health that is derived for nodes, services and the cluster.
+//!
+//! The fixture names its nodes `n1`, `n2` and so on. `fixture.settle` runs the leader, with agents that obey
+//! instantly, until the state stops changing.
+
 use shoal_proto::id::{ServiceId, SessionId};
 use shoal_proto::object::health::HealthState::{self, Degraded, Down, Healthy, Paused, Unknown, Updating};
 use shoal_proto::object::service::{CrashStreak, SchedulingMode, Slot, SlotKey, TaskTemplate};
@@ -20,6 +25,7 @@ fn summary(fixture: &Fixture, service: ServiceId) -> (HealthState, u64, u64) {
     (status.health.health.state, status.running, status.desired)
 }
 
+/// Returns the reports of `voters` managers, of which `working` are reachable.
 fn managers(working: usize, voters: usize) -> Vec<ManagerReport> {
     let report = |number| ManagerReport {
         name: format!("m{number}"),
@@ -32,6 +38,7 @@ fn managers(working: usize, voters: usize) -> Vec<ManagerReport> {
 fn node_loss_takes_down_a_volume_bound_service_and_degrades_others() {
     let mut fixture = Fixture::new();
     let mut leader = Leader::new(IdSource::from_seed(2));
+    // `db` starts while there is only one node, so its volume is there. `web` later spreads over both nodes.
     let lost = fixture.node();
     let mut template = TaskTemplate::default();
     template.container.mounts.push(volume_mount("data"));
@@ -80,6 +87,7 @@ fn crash_looping_service_is_down_until_a_task_stays_running() {
     let node = fixture.node();
     let web = fixture.service("web", 1);
     fixture.task(web, 1, Some(node), TaskState::Running);
+    // Pinning creates the slot record, which stores the crash count.
     fixture.pin_slot(web, 1, node);
     let record = Slot::clone(fixture.state.slot(web.id, SlotKey::Number(1)).unwrap());
     fixture.put(Slot {
@@ -94,6 +102,7 @@ fn crash_looping_service_is_down_until_a_task_stays_running() {
         (crashing.health.to_string(), crashing.crashing),
         ("down: crashed 4 times".to_owned(), 1)
     );
+    // A task in a crash loop counts as available after ten seconds of running.
     fixture.now = fixture.now + 10_000;
     assert_eq!(summary(&fixture, web.id), (Healthy, 1, 1));
 }
@@ -138,6 +147,7 @@ fn without_a_quorum_the_cluster_is_down_and_everything_else_is_unknown() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 0).id;
+    // This manager's state may lack the changes of the last five seconds.
     let stale = StatusEvaluator::new(&fixture.state, fixture.now).with_age(5_000);
     assert_eq!(stale.node(fixture.state.node(node).unwrap()).state, Unknown);
     assert_eq!(

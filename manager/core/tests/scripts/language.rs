@@ -2,6 +2,10 @@
 //!
 //! A line is a command, usually an object's name, and `key=value` settings, such as `service web replicas=3`.
 //! `run_command` and `inject_event` list the commands. A final `quietly` suppresses the line's output.
+//!
+//! The test cluster, `World`, has the real leader and simulated agents. They run only during `step` (one
+//! reconcile pass), `work` (the agents advance each task by one state), `settle` (both, until idle) and
+//! `advance` (settle while time passes). A line's output is the event log that it caused.
 
 use std::collections::BTreeMap;
 
@@ -37,6 +41,7 @@ use crate::world::{FailoverTimeouts, World, parse_generic_request, parse_generic
 #[path = "release.rs"]
 mod release;
 
+/// One run of a script, on its own cluster.
 pub(crate) struct Scenario {
     world: World,
 }
@@ -85,6 +90,7 @@ impl Scenario {
         line
     }
 
+    /// Executes `command` with the arguments in `rest`. The first argument is usually an object's name.
     fn run_command(&mut self, command: &str, rest: &[&str]) {
         let first = rest.first().copied().unwrap_or_default();
         match command {
@@ -104,6 +110,7 @@ impl Scenario {
                     .operator(|request| revise::scale(request, id, replicas));
             }
             "rollback" => self.rollback(first, &rest[1..]),
+            // Pauses, resumes, continues or aborts a rolling update.
             "steer" => self.control_rollout(first, rest[1]),
             "promote" | "promote-full" | "abort" => self.control_release(command, first),
             "routes" => self.show_routes(first),
@@ -190,6 +197,7 @@ impl Scenario {
             "lose" => self.world.disconnect(target),
             "return" => self.world.reconnect(target, Rebooted::No),
             "reboot" => self.world.reconnect(target, Rebooted::Yes),
+            // `removing` begins the graceful removal of a node, and `remove-node` deletes it at once.
             "removing" => {
                 let now = self.world.now;
                 self.world
@@ -250,6 +258,7 @@ impl Scenario {
                 self.world
                     .change_description(name, |description| description.plugins.push(value));
             } else if key == "lends" {
+                // The generic resources that the node advertises. A service requests them with `needs`.
                 let generic_resources = parse_generic_resources(&value);
                 self.world
                     .change_description(name, |description| description.generic = Some(generic_resources));

@@ -1,4 +1,5 @@
-//! Simulated agents. They execute their assignments immediately, unless a test injects a failure.
+//! Simulated agents of `World`, the in-memory test cluster. They run no containers: each call of
+//! `World::work` reports the next state of every assigned task, unless a test injects a failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,6 +34,7 @@ pub(crate) enum ImageBehavior {
 pub(crate) struct Agent {
     pub(crate) id: NodeId,
     pub(crate) session: SessionId,
+    /// The number of the agent's session, which increases at each reconnect.
     pub(crate) epoch: u64,
     /// Whether the agent can reach the managers.
     pub(crate) alive: bool,
@@ -69,6 +71,7 @@ impl Agent {
 }
 
 impl World {
+    /// Sends a heartbeat from each connected agent, with the log index that it acknowledges.
     pub(crate) fn heartbeats(&mut self) {
         for agent in self.agents.values().filter(|agent| agent.alive) {
             let index = agent.lags_since.unwrap_or(self.state.index());
@@ -134,6 +137,8 @@ impl World {
                 _ => Some(self.status(TaskState::Ready)),
             };
         }
+        // The task is prepared. It starts once the manager allows it, and the task whose reservation it
+        // inherits has stopped.
         let running_predecessor = task
             .plan
             .inherits_from
@@ -147,6 +152,8 @@ impl World {
         Some(self.status(TaskState::Running))
     }
 
+    /// Returns the next status of a task whose container runs. Records the exit time if its image runs for a
+    /// fixed duration.
     fn next_status_with_container(
         &mut self,
         id: NodeId,

@@ -1,5 +1,17 @@
 //! The event log of the test cluster, which is the output of the golden scripts. It records the leader's
 //! decisions and how tasks ended, and omits the agents' routine progress.
+//!
+//! A task is named like `web.1/2`, the second task of the slot (replica) `web.1`, and `r3` is revision 3 of
+//! its service. Some of the wording is terse:
+//!
+//! | text | meaning |
+//! | --- | --- |
+//! | `for X` | the task replaces X |
+//! | `in its place` | the task reuses its predecessor's reservation |
+//! | `held until` | the end of the restart delay |
+//! | `leaves`, `drains`, `stays` | a connection drain begins, ends its wait for acks, or is cancelled |
+//! | `forgotten` | the object was deleted |
+//! | `wants r3`, `r3 is good` | the revision is desired, or has run in all slots for the monitoring period |
 
 use shoal_core::state::State;
 use shoal_proto::id::NodeId;
@@ -11,6 +23,7 @@ use shoal_proto::spec::generic;
 
 use super::World;
 
+/// Appends a message to the log, with the seconds since the cluster was created.
 pub(crate) fn log_line(world: &mut World, message: String) {
     let ms = world.now.ms_since(world.started_at);
     world.log.push(format!("{:>6.1}s {message}", ms as f64 / 1e3));

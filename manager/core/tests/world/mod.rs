@@ -49,6 +49,7 @@ pub(crate) enum FailoverTimeouts {
 /// The simulated cluster.
 pub(crate) struct World {
     pub(crate) state: State,
+    /// The leader's in-memory record of agent sessions and heartbeats.
     pub(crate) seen: Seen,
     pub(crate) leader: Leader,
     pub(crate) ids: IdSource,
@@ -79,6 +80,7 @@ pub(crate) struct World {
     last_index: u64,
     /// The number of transactions that the leader has proposed under contention.
     proposed_transactions: usize,
+    /// The time at which the leader has requested its next pass.
     wake_at: Option<Timestamp>,
     /// Incremented at each leader change, so that each leader generates different ids.
     leader_seed: u64,

@@ -1,4 +1,4 @@
-//! Network helpers for the test cluster.
+//! Network helpers for `World`, the in-memory test cluster.
 
 use shoal_core::allocator::{address, subnet};
 use shoal_core::state::Transaction;

@@ -1,4 +1,5 @@
-//! `/secrets` and `/configs`. Docker sees only the current version of each.
+//! The Docker API's `/secrets` and `/configs` routes, translated to gRPC calls. Shoal stores several versions
+//! of a secret or config, and Docker sees only the current one.
 
 use data_encoding::BASE64;
 use http::StatusCode;
@@ -145,6 +146,7 @@ pub(super) async fn create(
     let spec: ContentSpec = request.strict_json()?;
     let template = spec.is_template()?;
     let data = spec.decode_data()?;
+    // Upload the data first. The new object refers to it by digest.
     let chunks = data.chunks(UPLOAD_CHUNK_BYTES).map(|chunk| wire::BlobChunk {
         bytes: chunk.to_vec(),
     });

@@ -1,4 +1,8 @@
-//! `/events`: changes of services, nodes, secrets, configs and networks, as one JSON object per line.
+//! The Docker API's `/events` route: changes of services, nodes, secrets, configs and networks, as one JSON
+//! object per line.
+//!
+//! The route opens a gRPC watch, which delivers each changed object before and after. It reduces both to an
+//! `ObjectSummary`, and emits an event if the two differ.
 
 use std::time::Duration;
 
@@ -38,6 +42,7 @@ struct ObjectSummary {
     spec_version: u64,
 }
 
+/// One event in Docker's terms.
 struct Event {
     object: ObjectSummary,
     action: &'static str,
@@ -49,6 +54,7 @@ pub(super) async fn stream(cluster: &Cluster, request: &ApiRequest) -> ApiResult
     let keys = [&KINDS[..], &ENGINE_FILTERS, &["type", "event", "scope", "label"]].concat();
     let filters = Filters::parse(&request.query, &keys)?;
     let (since, until) = (request.query.time_ns("since")?, request.query.time_ns("until")?);
+    // Request each object's previous state too. With a time range, start at the oldest retained change.
     let watch = wire::WatchRequest {
         kinds: KINDS.map(str::to_owned).into(),
         before: true,
@@ -58,14 +64,15 @@ pub(super) async fn stream(cluster: &Cluster, request: &ApiRequest) -> ApiResult
     let changes = rpc!(cluster, watch, watch)?;
     let period = since.unwrap_or_default()..=until.unwrap_or(u64::MAX);
     let lines = changes.filter_map(move |change| {
-        let event = change.map(to_event).transpose();
         let is_wanted = |event: &Event| period.contains(&event.time_ns) && event.matches(&filters);
-        let event = event.filter(|event| event.as_ref().map_or(true, is_wanted));
-        future::ready(event.map(|event| event.map(|event| event.to_line())))
+        // An error of the watch is passed on, and aborts the response.
+        let line = change.map(|change| to_event(change).filter(is_wanted).map(|event| event.to_line()));
+        future::ready(line.transpose())
     });
     Ok(response::stream(JSON, lines.take_until(end_of_stream(until))))
 }
 
+/// Completes when the stream should close: shortly after `until_ns`, or never without it.
 async fn end_of_stream(until_ns: Option<u64>) {
     let Some(until_ns) = until_ns else {
         return future::pending().await;
@@ -74,7 +81,7 @@ async fn end_of_stream(until_ns: Option<u64>) {
     tokio::time::sleep(remaining + REPLAY_TIME).await;
 }
 
-/// Returns `None` for a change that Swarm has no event for.
+/// Converts a change to an event. Returns `None` for a change that Swarm has no event for.
 fn to_event(change: wire::WatchEvent) -> Option<Event> {
     let before = change.before.and_then(|before| summarize(before.what?));
     let after = summarize(change.what?);
@@ -103,7 +110,8 @@ fn to_event(change: wire::WatchEvent) -> Option<Event> {
     })
 }
 
-/// Returns `None` if the message is not an object, or is a service that has been removed.
+/// Summarizes the object in a watch message. Returns `None` if the message is not an object, or is a service
+/// that has been removed.
 fn summarize(message: What) -> Option<ObjectSummary> {
     let version = |meta: Option<wire::Meta>| meta.unwrap_or_default().version;
     let (kind, id, name, tracked, spec_version) = match message {

@@ -1,4 +1,5 @@
-//! `/distribution`, which resolves an image tag to a digest, and the registry credentials of a request.
+//! The Docker API's `/distribution` route, which resolves an image tag to a digest. Also parses the registry
+//! credentials in a request's `X-Registry-Auth` header.
 
 use data_encoding::BASE64URL_NOPAD;
 use serde_json::json;

@@ -1,4 +1,5 @@
-//! The logs of a service or a task.
+//! The Docker API's routes for the logs of a service or a task. They convert the manager's gRPC stream of log
+//! lines to Docker's format.
 //!
 //! Unless the tasks have a terminal, each line is a frame: a stream number, three zero bytes, the payload's length as a
 //! big-endian `u32`, and the payload. The payload is `[TIME ][DETAILS ]TEXT\n`.
@@ -120,6 +121,10 @@ fn parse_tail(text: &str) -> ApiResult<Option<u64>> {
 }
 
 impl LogReader {
+    /// Returns the next frame to send, or `None` at the end.
+    ///
+    /// A message with `missing` set carries a note on unavailable output instead of a line. The note concerns
+    /// one task, or a whole node if it has no task id.
     async fn next_frame(&mut self) -> Option<Bytes> {
         loop {
             match self.lines.as_mut()?.message().await {
@@ -163,6 +168,7 @@ impl LogReader {
             }
             prefix += &details[&line.task_id];
         }
+        // A line that is too long for one message continues in the next.
         let terminator: &[u8] = if line.goes_on { b"" } else { b"\n" };
         [prefix.as_bytes(), &line.line, terminator].concat()
     }

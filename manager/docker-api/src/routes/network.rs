@@ -1,4 +1,5 @@
-//! `/networks`, for the cluster's networks. The agent adds those of the local Engine.
+//! The Docker API's `/networks` routes, translated to gRPC calls. They cover the cluster's networks. The
+//! agent adds those of the local Engine.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -120,7 +121,8 @@ pub(super) async fn list(cluster: &Cluster, request: &ApiRequest) -> ApiResult<R
     Ok(response::json(&matching))
 }
 
-/// Docker matches a regular expression. This supports a substring with optional `^` and `$`.
+/// Returns whether a `name` filter matches. Docker takes a regular expression. This supports a substring with
+/// optional `^` and `$`, by adding both characters to the name.
 fn matches_name(name: &str, pattern: &str) -> bool {
     format!("^{name}$").contains(pattern)
 }

@@ -1,4 +1,5 @@
-//! `/nodes`.
+//! The Docker API's `/nodes` routes, translated to gRPC calls. A node's `plan` holds the settings that
+//! operators choose, and its `status` holds the agent's reports.
 
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -133,6 +134,7 @@ pub(super) const fn state_name(state: NodeState) -> &'static str {
 }
 
 fn description(description: &NodeDescription) -> Value {
+    // Shoal stores a plugin as `volume/local`, and Docker shows its type as `Volume`.
     let plugins = description.plugins.iter().filter_map(|plugin| {
         let (kind, name) = plugin.split_once('/')?;
         let (initial, rest) = kind.split_at_checked(1)?;

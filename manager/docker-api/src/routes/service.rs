@@ -1,4 +1,5 @@
-//! `/services`.
+//! The Docker API's `/services` routes, translated to gRPC calls. The `spec` module converts service specs to
+//! and from Docker's JSON.
 
 mod stored;
 
@@ -23,6 +24,7 @@ use crate::spec::{self, RequestedSpec};
 pub(super) async fn list(cluster: &Cluster, request: &ApiRequest) -> ApiResult<Response> {
     let filters = Filters::parse(&request.query, &["id", "name", "label", "mode", "runtime"])?;
     if !filters.allows("runtime", "container") {
+        // Shoal runs only containers, so the list is empty.
         return Ok(response::json(&[(); 0]));
     }
     let query = wire::ListDockerServicesRequest {
@@ -86,6 +88,7 @@ pub(super) async fn remove(cluster: &Cluster, name_or_id: &str) -> ApiResult<Res
     Ok(response::empty(StatusCode::OK))
 }
 
+/// Updates the service to `spec`, unless it has changed since it was fetched.
 async fn replace_spec(
     cluster: &Cluster,
     stored: &StoredService,
@@ -112,7 +115,9 @@ async fn replace_spec(
     })
 }
 
-/// Restores `PreviousSpec`.
+/// Restores `PreviousSpec`, which undoes the last update. If that update changed the task template, this is a
+/// rollback to the previous revision. If it changed only settings, such as the replica count, it is an
+/// update.
 async fn roll_back(cluster: &Cluster, stored: &StoredService) -> ApiResult<wire::ServiceWritten> {
     let service = &stored.service;
     let undo = stored.undo_last_change();
@@ -141,7 +146,8 @@ async fn roll_back(cluster: &Cluster, stored: &StoredService) -> ApiResult<wire:
     }
 }
 
-/// As in Swarm, unusable credentials cause a warning and do not fail the request.
+/// Returns the request's registry credentials. As in Swarm, unusable ones cause a warning and do not fail the
+/// request.
 fn credential(request: &ApiRequest, requested: &mut RequestedSpec) -> Option<wire::RegistryCredential> {
     let credential = image::credential(request, &requested.spec.template.container.image);
     credential
@@ -149,7 +155,7 @@ fn credential(request: &ApiRequest, requested: &mut RequestedSpec) -> Option<wir
         .unwrap_or_default()
 }
 
-/// Swarm sends `null` if there are no warnings.
+/// Joins the warnings from the spec's translation and from the manager. Swarm sends `null` if there are none.
 fn to_warnings(mut of_translation: Vec<String>, of_manager: Vec<String>) -> Option<Vec<String>> {
     of_translation.extend(of_manager);
     (!of_translation.is_empty()).then_some(of_translation)

@@ -1,4 +1,5 @@
-//! `/swarm`: the cluster's settings, join tokens and unlock key.
+//! The Docker API's `/swarm` routes, translated to gRPC calls: the cluster's settings, join tokens and unlock
+//! key. Durations in Docker's JSON are in nanoseconds.
 
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -103,7 +104,8 @@ pub(super) fn cluster_info(status: &wire::ClusterStatus) -> ApiResult<Value> {
     }))
 }
 
-/// Only an admin gets the join tokens. Clients also call this route just to test for a manager.
+/// Returns the cluster's settings. Only an admin gets the join tokens. Other callers get placeholders instead
+/// of an error, because clients also call this route just to test for a manager.
 pub(super) async fn inspect(cluster: &Cluster) -> ApiResult<Response> {
     let mut swarm = cluster_info(&status(cluster).await?)?;
     swarm["JoinTokens"] = json!({"Worker": HIDDEN, "Manager": HIDDEN});
@@ -157,6 +159,7 @@ pub(super) async fn update(cluster: &Cluster, request: &ApiRequest) -> ApiResult
     Ok(response::empty(StatusCode::OK))
 }
 
+/// Applies the fields that are set in `requested` to the cluster's settings.
 fn updated_spec(mut spec: ClusterSpec, requested: &SwarmSpec) -> ApiResult<ClusterSpec> {
     let has_labels = requested.labels.as_ref().is_some_and(|labels| !labels.is_empty());
     if has_labels || !["", CLUSTER_NAME].contains(&requested.name.as_str()) {

@@ -1,4 +1,5 @@
-//! `/_ping`, `/version` and `/info`. On a manager's host, the agent combines them with those of the Engine.
+//! The Docker API's `/_ping`, `/version` and `/info` routes. On a manager's host, the agent combines them
+//! with those of the Engine.
 
 use http::{HeaderValue, Method, StatusCode};
 use serde_json::json;
@@ -44,7 +45,7 @@ pub(super) async fn info(cluster: &Cluster) -> ApiResult<Response> {
         brief: true,
     };
     let status = rpc!(cluster, get_cluster_status, request)?;
-    // A workstation is no node, so it sees the manager that responds.
+    // Describe the caller's node. A client on a workstation has none, so it gets the responding manager's.
     let request = wire::GetRequest {
         r#ref: cluster
             .node

@@ -1,4 +1,5 @@
-//! Sends random requests to the route table, over a cluster in which no object exists.
+//! Sends random requests to the Docker API's route table, over a fake cluster that fails every gRPC call with
+//! "not found". Each must end in a 4xx response with a JSON message, and never in a panic or a 5xx.
 
 use futures::FutureExt as _;
 use http_body_util::{BodyExt as _, Full};
@@ -10,6 +11,7 @@ use tonic::body::Body;
 
 use crate::{Cluster, handle};
 
+/// Generates a path and query from valid and malformed versions, segments and parameters.
 fn target() -> impl Strategy<Value = String> {
     let version = select(&["", "/v1.24", "/v1.56", "/v1.2", "/v99999999999.1", "/v."][..]);
     let kind = select(

@@ -14,6 +14,7 @@ use shoal_proto::object::service::ServiceSpec;
 
 use crate::response::{ApiError, ApiResult};
 
+/// Returns `stored` with the changes that lead from `shown` to `requested`.
 pub(super) fn apply_changes(
     stored: &ServiceSpec,
     shown: &ServiceSpec,
@@ -46,6 +47,7 @@ fn merge_objects(
     shown: &Map<String, Value>,
     requested: Map<String, Value>,
 ) -> Map<String, Value> {
+    // Keep the keys that the client could not see. Any other key exists only if the client sent it.
     let mut merged = stored.clone();
     merged.retain(|key, _| !shown.contains_key(key));
     for (key, requested) in requested {
@@ -58,8 +60,11 @@ fn merge_objects(
     merged
 }
 
-/// Entries are kept or replaced whole, because they have no key by which to pair a changed one with its original.
+/// Merges a list. Entries are kept or replaced whole, because they have no key by which to pair a changed one
+/// with its original.
 fn merge_lists(stored: &[Value], shown: &[Value], mut requested: Vec<Value>) -> Vec<Value> {
+    // Unless the entries of `shown` and `stored` correspond by position, append those that the client could
+    // not see.
     let shows_every_entry = stored.len() == shown.len() && stored.iter().all(Value::is_object);
     if !shows_every_entry {
         let hidden = stored
@@ -74,6 +79,7 @@ fn merge_lists(stored: &[Value], shown: &[Value], mut requested: Vec<Value>) -> 
     if is_reordered {
         return stored.to_vec();
     }
+    // An entry that the client did not change gets its stored form back.
     let restore = |entry: Value| match shown.iter().position(|other| *other == entry) {
         Some(index) => stored[index].clone(),
         None => entry,

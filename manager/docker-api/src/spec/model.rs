@@ -1,4 +1,7 @@
 //! The JSON objects of Docker's `ServiceSpec`. Durations are in nanoseconds.
+//!
+//! `json_objects!` turns each `"Key" name: Type` line into a struct field with that JSON key. A field with
+//! its zero value is omitted from responses, so `Option` marks those where zero differs from absent.
 
 use crate::json::{StringMap, json_objects};
 

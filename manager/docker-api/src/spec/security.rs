@@ -6,7 +6,8 @@ use super::model::Privileges;
 use super::names::unsupported_value;
 use crate::response::{ApiError, ApiResult};
 
-/// Omits the options that Swarm cannot express, such as a named AppArmor profile.
+/// Converts the Engine's options to `Privileges`. Omits those that Swarm cannot express, such as a named
+/// AppArmor profile.
 pub(super) fn to_privileges(options: &[String]) -> Privileges {
     let mut privileges = Privileges::default();
     for option in options {

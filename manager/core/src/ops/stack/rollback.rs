@@ -1,5 +1,10 @@
 //! Stack rollback and restart, each as one transaction. A rollback restores an earlier revision under a new
 //! number. A restart replaces tasks without changing their spec.
+//!
+//! A stack *revision* records one deployment: for each service, its task template and its *settings* (the
+//! rest of its spec, such as the replica count). The recorded settings are the *baseline* with which the next
+//! deployment compares the stack file. This module only plans: `StackPlanner` collects the changes, and
+//! applies them to its `scratch` copy of the state so that later services see them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -84,6 +89,7 @@ pub fn rollback(
     plan_services(&mut planner, &target_services, |planner, (name, id)| {
         restorer.restore_service(planner, plan, name, *id)
     })?;
+    // Reject a rollback that changes nothing. Revision number 0 selects the newest.
     let (services, names) = planner.services();
     let newest = history::find(stack, 0)?;
     if planner.transaction.is_empty() && newest.services == services && newest.settings == restorer.settings {

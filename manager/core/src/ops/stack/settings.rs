@@ -1,4 +1,9 @@
 //! Merges the service settings from a stack file or an earlier revision with changes made outside the stack.
+//!
+//! *Settings* are the parts of a service outside its task template, such as the replica count and the
+//! published ports. Each merge compares three versions: `current` is the stored service, `requested` is a
+//! deployment, and `previously_requested` is the deployment before it. The *baseline* is the version that the
+//! next deployment takes as `previously_requested`.
 
 use shoal_proto::object::service::{IngressPort, ServiceSettings};
 

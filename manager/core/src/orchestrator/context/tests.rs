@@ -1,4 +1,7 @@
-//! Property test of `ServiceContext::task_node_state` against a simple model of the placement rules.
+//! Property test of `ServiceContext::task_node_state`, which decides whether a task can stay on its node.
+//!
+//! The only node is in `zone`. Its task runs image 1 and may be constrained to `task_zone`. The service then
+//! gets a second revision, with `image` and an optional constraint to `desired_zone`.
 
 use proptest::prelude::*;
 use shoal_proto::object::service::{SchedulingMode, TaskTemplate};

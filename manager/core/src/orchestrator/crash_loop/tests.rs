@@ -43,7 +43,7 @@ fn ended(state: TaskState, ms: u64, ran_ms: Option<u64>) -> Task {
     }
 }
 
-/// Returns the restart delay after each of `failures` consecutive crashes.
+/// Returns the restart delay after each of `failures` consecutive crashes. Each task fails after 10 ms.
 fn delays(policy: &RestartPolicy, failures: u64) -> Vec<u64> {
     let mut slot = slot();
     let delays = (1..=failures).map(|nth| {
@@ -70,7 +70,9 @@ fn delay_doubles_from_the_third_failure_up_to_five_minutes() {
         5_000, 5_000, 10_000, 20_000, 40_000, 80_000, 160_000, 300_000, 300_000,
     ];
     assert_eq!(delays(&policy(5_000), 9), expected);
+    // A zero delay doubles from a base of 500 ms.
     assert_eq!(delays(&policy(0), 5), [0, 0, 1_000, 2_000, 4_000]);
+    // A policy delay above five minutes neither grows nor overflows.
     assert_eq!(delays(&policy(u64::MAX / 2), 100)[99], u64::MAX / 2);
     assert_eq!(delays(&policy(3_600_000), 4), [3_600_000; 4]);
 }
@@ -86,6 +88,7 @@ fn no_backoff_with_max_attempts() {
 
 #[test]
 fn stable_run_or_successful_exit_resets_the_backoff() {
+    // Three crashes are followed by `last`. A run of 60 seconds or more counts as stable.
     for (last, streak_continues) in [
         (ended(TaskState::Failed, 100_000, Some(59_999)), true),
         (ended(TaskState::Failed, 100_000, Some(60_000)), false),

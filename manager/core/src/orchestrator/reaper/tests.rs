@@ -1,4 +1,8 @@
-//! Property test for which tasks of a slot the reaper deletes.
+//! Property test for which tasks of a slot the reaper (the garbage collector) deletes.
+//!
+//! It must delete a task with the desired state `Remove` unless the task may still run on an existing node,
+//! and the oldest ended tasks with the desired state `Shutdown` beyond the history limit. It must keep all
+//! others.
 
 use std::collections::BTreeSet;
 

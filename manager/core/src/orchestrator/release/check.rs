@@ -1,7 +1,8 @@
-//! Runs the check of a release: a one-shot task that must succeed in each step, and is repeated at an interval.
+//! Runs the *check* of a canary or blue-green release: a one-shot task that tests the new replica set. It
+//! must succeed in each step of the release, and is repeated at an interval.
 //!
-//! A check that passes is deleted, and only its time is recorded. One that fails stays in the task history, so that
-//! its log can be read. One that loses its node is run again.
+//! A check that passes is deleted, and only its time is recorded. One that fails aborts the release, and
+//! stays in the task history so that its log can be read. One that loses its node is run again.
 
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::{CHECK_SLOT, ReleasePhase, TaskRole};
@@ -35,6 +36,7 @@ impl ReleaseProgress<'_, '_, '_> {
             _ if !is_unfinished(task) && task.status.fault == Fault::Own => {
                 Err(format!("{name}: {}", restart::end_reason(task)))
             }
+            // The check ended for an external reason. `reconcile` runs it again.
             _ if !is_unfinished(task) => Ok(()),
             (_, Some(since)) if self.draft.is_due(since + check.timeout_ms) => Err(format!(
                 "{name} timed out after {}",

@@ -1,12 +1,15 @@
-//! Creates and stops the tasks outside a service's live set.
+//! Creates and stops the extra tasks of a canary or blue-green release: those outside the service's *live
+//! set*, which is the replica set that serves its traffic.
 //!
-//! | role | handling |
-//! | --- | --- |
-//! | preview | one task in as many slots as the step needs; replaced if it loses its node |
-//! | standby | kept while it runs, but never replaced |
-//! | retired | drained and stopped |
+//! | role | meaning | handling |
+//! | --- | --- | --- |
+//! | preview | in the new set, before promotion | as many as the step needs; replaced if its node is lost |
+//! | standby | in the old set, after promotion | kept while it runs, but never replaced |
+//! | retired | in a set that was replaced or aborted | drained and stopped |
+//! | check | tests the new set | see the `check` module |
 //!
-//! None of these tasks is restarted under the restart policy, and none counts for `min_available`.
+//! Each of these replica sets has at most one active task per slot (replica). None of these tasks is
+//! restarted under the restart policy, and none counts for `min_available`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -71,6 +74,7 @@ pub(super) fn reconcile(
             TaskRole::Preview => drop(previews.insert(task.plan.slot, task)),
             TaskRole::Check => check_task = Some(task),
             TaskRole::Standby if task.status.state == TaskState::Running => keep(draft, scope, task),
+            // The remaining tasks are retired, or on standby and no longer running.
             _ if is_unfinished(task) => stop(
                 draft,
                 task,
@@ -114,6 +118,7 @@ fn reconcile_new_set(
             stop(draft, task, DesiredState::Remove, Reason::ScaledDown);
         }
     }
+    // Create no task while the service waits for its dependencies.
     if !service.waits_for.is_empty() {
         return;
     }

@@ -1,5 +1,8 @@
-//! Switches traffic between the two replica sets of a release. The blue-green services of a stack switch together,
-//! in one transaction.
+//! Switches traffic between the old and the new replica set of a canary or blue-green release.
+//!
+//! `Service::live_set` names the set that serves traffic, and `Release::other_set` the other one, so a switch
+//! is one write to the service. The blue-green services of a stack, called *members*, switch together in one
+//! transaction.
 
 use std::sync::Arc;
 
@@ -17,6 +20,8 @@ use crate::state::State;
 /// that await promotion, or that were promoted with it.
 #[must_use]
 pub fn members(state: &State, service: &Arc<Service>) -> Vec<Arc<Service>> {
+    // `None` without a blue-green release, `Some(None)` before its promotion, and `Some(Some(time))` after
+    // it. Members have the same value.
     let promoted_at = |service: &Service| {
         let release = service.release.as_deref()?;
         (release.policy.strategy == Strategy::BlueGreen)
@@ -54,6 +59,8 @@ pub(super) fn abort(draft: &mut Draft<'_>, service: &Arc<Service>, reason: &Reas
     });
 }
 
+/// Applies `change` to each member, and makes the writes commit in one transaction. A member for which
+/// `change` returns `None` stays as it is.
 fn change_members(
     draft: &mut Draft<'_>,
     service: &Arc<Service>,

@@ -1,4 +1,7 @@
-//! Unit tests for the restart policy.
+//! Unit tests for the restart policy. Times are in milliseconds.
+//!
+//! `Fault::Own` marks a task that caused its own end, which counts as an attempt. `Fault::None` marks an
+//! external cause, such as a reboot. A `max_attempts` of 0 means no limit.
 
 use shoal_proto::id::{RevisionId, ServiceId, TaskId};
 use shoal_proto::object::Meta;
@@ -102,6 +105,7 @@ fn attempts_outside_the_window_do_not_count() {
         window_ms: 100,
         ..RestartPolicy::default()
     };
+    // Only the failure at 50 follows another one within 100 ms.
     assert_eq!(restarts(&policy, &[0, 50, 200, 301]), [true, false, true, true]);
 }
 

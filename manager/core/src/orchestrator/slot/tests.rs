@@ -1,4 +1,6 @@
-//! Property test for the classification of a slot's tasks.
+//! Property test for the classification of the tasks of a slot (one replica). An *active* task is one whose
+//! desired state is to run. `main` fills the slot, `next` is its replacement, and any other active task is
+//! `extra`.
 
 use proptest::prelude::*;
 use shoal_proto::id::TaskId;
@@ -30,6 +32,7 @@ proptest! {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service_with("web", SchedulingMode::default(), TaskTemplate::default());
+        // Each entry is (id, whether it is active, state, the task that it replaces).
         let mut created: Vec<(TaskId, bool, TaskState, Option<TaskId>)> = Vec::new();
         for (is_active, state, replaced) in tasks {
             let old = replaced.and_then(|nth| Some(created.get(nth)?.0));
@@ -42,16 +45,17 @@ proptest! {
         }
         let scope = ServiceContext::new(&fixture.state, fixture.state.service(web.id).unwrap()).unwrap();
         let slots = classify_slots(&scope, &tasks_by_slot(&fixture.state, web.id));
-        let live = || created.iter().filter(|(_, is_active, ..)| *is_active);
-        let replaces_active = |old: &Option<TaskId>| live().any(|(other, ..)| Some(*other) == *old);
-        let main = live().filter(|(.., old)| !replaces_active(old));
+        // Compute the expected classification.
+        let active = || created.iter().filter(|(_, is_active, ..)| *is_active);
+        let replaces_active = |old: &Option<TaskId>| active().any(|(other, ..)| Some(*other) == *old);
+        let main = active().filter(|(.., old)| !replaces_active(old));
         let main = main.max_by_key(|(id, _, state, _)| (!state.is_terminal(), *state, *id));
-        let next = live().filter(|(.., old)| replaces_active(old)).map(|(id, ..)| *id).max();
+        let next = active().filter(|(.., old)| replaces_active(old)).map(|(id, ..)| *id).max();
         let slot_tasks = slots.get(&SlotKey::Number(1));
         prop_assert_eq!(slot_tasks.and_then(|slot_tasks| Some(slot_tasks.main?.id)), main.map(|(id, ..)| *id));
         prop_assert_eq!(slot_tasks.and_then(|slot_tasks| Some(slot_tasks.next?.id)), next);
         let extra_count = slot_tasks.map_or(0, |slot_tasks| slot_tasks.extra.len());
         let main_and_next_count = usize::from(main.is_some()) + usize::from(next.is_some());
-        prop_assert_eq!(extra_count, live().count() - main_and_next_count);
+        prop_assert_eq!(extra_count, active().count() - main_and_next_count);
     }
 }

@@ -1,5 +1,9 @@
-//! Handles a slot with both a current task (`main`) and a replacement (`next`). Decides when the replacement
-//! starts, when the old task stops, and how to proceed if either one ends.
+//! Handles a slot (one replica of a service) with both a current task (`main`) and a replacement (`next`).
+//! Decides when the replacement starts, when the old task stops, and how to proceed if either one ends.
+//!
+//! The replacement's `cause` is the reason why it was created: an update, a rebalance, or a node that is
+//! down, drained or unsuitable. It usually begins *prepared*, with the desired state `Ready`, and is
+//! *promoted* when it may start. Each *step* (reconcile pass) advances the handover by one action.
 
 use std::sync::Arc;
 
@@ -21,6 +25,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
             .replaces()
             .map_or(Reason::Updated, |(_, cause)| cause.clone());
         let is_rebalance = matches!(cause, Reason::Rebalanced(_));
+        // The replacement has ended.
         if !is_unfinished(next) && is_rebalance {
             // A failed rebalance move does not count as an attempt, because the slot was healthy.
             return self.abandon_replacement(main, next, restart::end_reason(next));
@@ -28,10 +33,12 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         if !is_unfinished(next) {
             return self.handle_ended_replacement(next);
         }
+        // The scheduler could not place the task on the target of the rebalance.
         if is_rebalance && next.plan.node.is_none() {
             let pending_reason = next.plan.pending.as_deref().cloned();
             return self.abandon_replacement(main, next, pending_reason.unwrap_or(cause));
         }
+        // The update needs another template than the replacement has.
         let is_update = cause == Reason::Updated || self.plan.begin.contains(&main.plan.slot);
         if is_update && !self.scope.is_up_to_date(next) {
             if let TaskNodeState::Lost(lost_reason) = self.scope.task_node_state(main) {
@@ -41,6 +48,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
             }
             return self.abandon_replacement(main, next, Reason::Updated);
         }
+        // The replacement must be able to stay on its node.
         match self.scope.task_node_state(next) {
             TaskNodeState::Valid => {}
             TaskNodeState::Lost(reason)
@@ -49,6 +57,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
                 return self.abandon_replacement(main, next, reason);
             }
         }
+        // The remaining cases depend on the old task.
         if self.must_fall_back(main, next, &cause) {
             let pending_reason = next.plan.pending.as_deref().cloned();
             return self.abandon_replacement(
@@ -110,6 +119,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
                 self.promote_after_delay(next);
             }
             TaskNodeState::Valid if is_rebalance => self.hand_over(main, next, cause),
+            // The old task can stay after all, and the replacement is not running yet.
             TaskNodeState::Valid
                 if !next_is_running && (!is_update || self.was_promoted_early(next, &cause)) =>
             {

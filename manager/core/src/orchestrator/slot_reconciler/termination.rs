@@ -1,4 +1,7 @@
 //! Handles a terminated task: counts an attempt if the task was at fault, and applies the restart policy.
+//!
+//! The slot (one replica of a service) stores the attempts. `main` is its current task, and `plan.begin`
+//! holds the slots that a rolling update replaces now.
 
 use std::sync::Arc;
 

@@ -1,4 +1,8 @@
-//! Tests for the guards and the connection draining of `Draft::stop`.
+//! Tests for `Draft::stop`. A `Draft` buffers the changes of one step (reconcile pass), and turns them into
+//! transactions that are rejected if the objects they relied on have changed.
+//!
+//! A *node drain* moves all tasks off a node. A *connection drain* takes one task out of load balancing
+//! before it stops, and is skipped for the last task that accepts connections.
 
 use std::net::Ipv4Addr;
 
@@ -18,6 +22,7 @@ fn stop_conflicts_if_the_node_drain_was_cancelled() {
     let mut draft = Draft::new(&fixture.state, &mut fixture.ids, fixture.now);
     draft.stop(task, DesiredState::Shutdown, Reason::NodeDrained(node));
     let transactions = draft.into_transactions();
+    // The operator cancels the drain before the stop commits.
     fixture.edit_node(node, |node| node.plan.availability = Availability::Active);
     assert!(matches!(fixture.transactions(transactions).results[..], [Err(_)]));
 }
@@ -33,6 +38,7 @@ fn drains_when_another_task_resumes_traffic_in_the_same_step() {
             task.plan.addresses = vec![(net, Ipv4Addr::new(10, 1, 0, slot))];
         })
     });
+    // `kept` is still draining from an earlier step.
     let connection_drain = ConnectionDrain {
         since: fixture.now,
         acked_at: None,
@@ -42,6 +48,8 @@ fn drains_when_another_task_resumes_traffic_in_the_same_step() {
         task.plan.connection_drain = Some(Box::new(connection_drain))
     });
     let mut draft = Draft::new(&fixture.state, &mut fixture.ids, fixture.now);
+    // This step stops the other task instead, and then returns `kept` to service. `stopped` is therefore not
+    // the last endpoint, and must drain first.
     draft.stop(stopped, DesiredState::Remove, Reason::ScaledDown);
     draft.cancel_drain(kept);
     let plan = &draft.task(stopped).unwrap().plan;

@@ -1,4 +1,8 @@
-//! Pauses a rollout for operator approval after a batch, for canary and staged releases.
+//! Pauses a rolling update for operator approval, after its first batch or after every batch, as the policy's
+//! `pause_after` specifies.
+//!
+//! A *slot* is one replica of the service. A batch is the group of slots that are replaced together, and the
+//! *outdated* slots are those that still wait for their turn.
 
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::update::{Approval, PauseAfter, Rollout, RolloutState};
@@ -14,6 +18,7 @@ impl RolloutProgress<'_, '_> {
         let Some(rollout) = self.scope.running_rollout().filter(|_| !self.outdated.is_empty()) else {
             return false;
         };
+        // The approved batch is the one that began at the last approval, or else at the start of the rollout.
         let since = match (self.scope.policy().pause_after, rollout.approval) {
             (PauseAfter::Never, _) | (PauseAfter::FirstBatch, Approval::Approved(_)) => return false,
             (_, Approval::Approved(at)) => at.max(rollout.started_at),

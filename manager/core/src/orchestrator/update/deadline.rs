@@ -1,7 +1,9 @@
-//! The progress deadline of a rollout.
+//! The progress deadline of a rollout (a rolling update or rollback).
 //!
-//! A slot counts as failed if its new task is not running in time, so a stalled update triggers the failure
-//! action. The deadline is computed from stored timestamps and from the agent's last progress report.
+//! A slot (one replica) counts as failed if its new task is not running in time, so a stalled update triggers
+//! the failure action. The deadline is computed from stored timestamps and from the agent's last progress
+//! report, which the leader keeps in memory in `draft.seen`. In a slot, `main` is the current task and `next`
+//! its replacement.
 
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::task::Task;
@@ -42,6 +44,7 @@ impl<'a> RolloutProgress<'_, 'a> {
         }
         let predecessor = task.plan.replaces();
         let predecessor = predecessor.and_then(|(predecessor, _)| self.scope.state.task(predecessor));
+        // The deadline counts from the latest of these times.
         let start_times = [
             Some(task.meta.created_at),
             Some(rollout.started_at),

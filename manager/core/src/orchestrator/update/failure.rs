@@ -1,6 +1,9 @@
 //! Automatic rollback and the other failure actions (pause, continue), which apply when too many slots of a
 //! rollout have failed. A rollback by an operator is in `ops/service/revise.rs`, and that of a stack in
 //! `ops/stack/rollback.rs`.
+//!
+//! A *rollout* is one update or rollback of a service, and a *slot* is one of its replicas. A *revision* is
+//! one version of the service's task template. A rollback copies an older revision under a new number.
 
 use std::sync::Arc;
 
@@ -139,7 +142,8 @@ mod tests {
     use crate::fixture::{Fixture, TestService};
     use crate::ids::IdSource;
 
-    /// Creates a service on an internal network, and publishes a port after its revision was created.
+    /// Creates a service on an internal network, and publishes a port after its revision was created. With
+    /// only internal networks, a published port needs the ingress network, which that revision lacks.
     fn service_with_late_port() -> (Fixture, TestService, NetworkId) {
         let mut fixture = Fixture::new();
         let ingress = subnet::ingress(fixture.state.cluster_spec()).unwrap();
@@ -176,6 +180,7 @@ mod tests {
         let (mut fixture, web, _) = service_with_late_port();
         let service = fixture.state.service(web.id).unwrap();
         let scope = ServiceContext::new(&fixture.state, service).unwrap();
+        // Revision 2 is revision 1 adjusted for the port, so the only rollback target would equal it.
         let failed = Revision {
             id: fixture.ids.revision(fixture.now),
             meta: Default::default(),

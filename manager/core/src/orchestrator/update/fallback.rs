@@ -1,7 +1,12 @@
-//! Handles outdated slots that lose their task during a rollout.
+//! Handles outdated slots (replicas that a rolling update has yet to replace) that lose their task during the
+//! update.
 //!
 //! Such slots get the new template first, because it may fix the failure. If the new template fits on no
 //! node, the slot falls back to its old template, and the rollout returns to it once that task is running.
+//!
+//! To predict whether the template fits, this module runs the scheduler's filters and reserves the capacity
+//! tentatively for the current *step* (reconcile pass). In a slot, `main` is the current task and `next` its
+//! replacement. A `NodeView` is a node with its current usage.
 
 use std::sync::Arc;
 
@@ -48,6 +53,8 @@ impl<'a> RolloutProgress<'_, 'a> {
         match slot_tasks.next {
             Some(_) => must_move,
             None if ran(main) => must_move || !is_unfinished(main),
+            // In the last two cases `main` has never run. It counts only while it starts in place of a task
+            // that did.
             None if !is_unfinished(main) => false,
             None => {
                 let replaced = main.plan.replaces();
@@ -77,6 +84,7 @@ impl<'a> RolloutProgress<'_, 'a> {
         let Some((node, inherits)) = self.find_node(&request, slot_tasks.key, old, draft) else {
             return false;
         };
+        // Count the new task on that node, so that later slots cannot use the same capacity.
         if let Some(view) = self.capacity.nodes.get(node) {
             request.add_replica(&view.node);
             let plan = TaskPlan {
@@ -113,6 +121,7 @@ impl<'a> RolloutProgress<'_, 'a> {
             return Some((slot_node.id(), Some(old.id)));
         }
         let nodes = &self.capacity.nodes;
+        // A slot of a global service can use only its own node.
         if let SlotKey::Node(node) = slot {
             let slot_node = nodes.get(node).filter(|view| fits(view, None));
             return slot_node.map(|view| (view.id(), None));

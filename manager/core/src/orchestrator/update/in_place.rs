@@ -1,7 +1,8 @@
-//! Reports why a start-first rollout fell back to stop-first.
+//! Reports why a start-first rolling update fell back to stop-first.
 //!
-//! If two tasks of a slot cannot run at once, the scheduler lets the new task reuse the old task's
-//! reservation. This module only records the reason in the rollout status.
+//! If two tasks of a slot (one replica) cannot run at once, the scheduler lets the new task reuse the old
+//! task's reservation, and sets its `inherits_from`. The new task then starts only after the old one has
+//! stopped. This module only records the reason in the rollout status.
 
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::task::Task;

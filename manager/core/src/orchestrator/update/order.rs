@@ -1,4 +1,4 @@
-//! Determines the order in which outdated slots are replaced.
+//! Determines the order in which a rolling update replaces its outdated slots (replicas).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +15,7 @@ impl RolloutProgress<'_, '_> {
     pub(super) fn sort_outdated(&mut self) {
         let (scope, slots) = (self.scope, self.slots);
         let zone_positions = self.zone_positions();
+        // `false` sorts before `true`.
         self.outdated.sort_by_cached_key(|key| {
             let slot_tasks = slots.get(key);
             let main = slot_tasks.and_then(|slot_tasks| slot_tasks.main);
@@ -29,7 +30,8 @@ impl RolloutProgress<'_, '_> {
     }
 
     /// Returns each slot's position within its zone, counting up-to-date slots first. A zone is a value of
-    /// the service's first spread preference.
+    /// the service's first spread preference. Sorting by position puts the first slot of every zone before
+    /// the second slot of any.
     fn zone_positions(&self) -> BTreeMap<SlotKey, u32> {
         let first_spread = self
             .scope

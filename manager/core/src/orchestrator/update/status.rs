@@ -1,4 +1,8 @@
 //! Updates the rollout status, detects completion, and tracks the last known good revision.
+//!
+//! A *rollout* is one update or rollback of a service, and a *slot* is one of its replicas. In a slot, `main`
+//! is the current task and `next` its replacement. `RolloutProgress` holds the classification of the slots in
+//! the current reconcile pass.
 
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::reason::Reason;
@@ -22,6 +26,7 @@ impl RolloutProgress<'_, '_> {
             rollout.failed_slots = self.failed.len() as u64;
             self.update_wait_reason(rollout);
             self.record_stop_first_reason(rollout);
+            // The rollout completes once no slot has work left and the monitoring period is over.
             let monitoring = self.monitored_until.filter(|until| *until > draft.now);
             let is_done = no_slots_started && self.outdated.is_empty() && self.in_progress == 0;
             let is_done = is_done && self.retry.is_empty() && !self.lagging;

@@ -1,4 +1,5 @@
-//! Property test for the aggregation of obstacles.
+//! Property test for `tally`, which summarizes why nodes reject a task. It must return one entry per kind of
+//! obstacle, with the smallest shortage and the number of nodes, most frequent first.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,6 +9,8 @@ use shoal_proto::object::reason::Obstacle;
 
 use super::tally;
 
+/// Returns the obstacle of a node that lacks `missing` units. Kinds 0 to 2 are CPU, memory and PIDs, and each
+/// higher one is a different generic resource.
 fn shortage(kind: u8, missing: u64) -> Obstacle {
     match kind {
         0 => Obstacle::Cpu {
@@ -29,6 +32,7 @@ proptest! {
 
     #[test]
     fn tally_reports_the_smallest_shortage_and_node_count(
+        // Each node is (kind, missing amount).
         shortages in prop::collection::vec((0_u8..5, 1_u64..9), 0..30),
     ) {
         let mut kinds = BTreeMap::<u8, (u64, u32)>::new();

@@ -1,4 +1,7 @@
 //! Tests for the allocation of generic resources.
+//!
+//! A node or a task holds either a count (`ssd=4`) or named units (`gpu=a,b`). A request is a count
+//! (`gpu=1`), a list of specific units (`gpu=b,1`), or `gpu=all`.
 
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::reason::Obstacle;
@@ -18,7 +21,8 @@ fn resources(text: &str) -> GenericResources {
     generic::parse(text).unwrap()
 }
 
-/// Returns the allocation that a new task with this request would get.
+/// Returns the allocation that a new task with the request `text` would get. `old` is the task whose
+/// reservation it inherits, if any.
 fn try_allocate(
     fixture: &Fixture,
     node: NodeId,
@@ -29,12 +33,13 @@ fn try_allocate(
     allocate(&view, &requests(text), old).map(|allocated| generic::format_resources(&allocated))
 }
 
+/// Returns the error for a shortage of `missing` units.
 fn missing(kind: &str, missing: u64) -> Result<String, Vec<Obstacle>> {
     let kind = kind.to_owned();
     Err(vec![Obstacle::GenericResources { kind, missing }])
 }
 
-/// Creates a node with two GPUs and four SSDs, and a task on it that holds `allocated`.
+/// Creates a node with the GPUs `a` and `b` and four SSDs, and a task on it that holds `allocated`.
 fn node_with_allocation(allocated: &str) -> (Fixture, NodeId, TaskId) {
     let mut fixture = Fixture::new();
     let node = fixture.node();
@@ -115,6 +120,7 @@ fn replacement_shares_its_predecessors_resources() {
         "gpu=a,b"
     );
     assert_eq!(try_allocate(&fixture, node, "ssd=4", Some(old)).unwrap(), "ssd=4");
+    // The two tasks count once: together they hold GPU `b` and three SSDs, the larger of their counts.
     let next = fixture.service("next", 1);
     fixture.task_with(next, 1, Some(node), |task| {
         task.plan.inherits_from = Some(old);

@@ -1,4 +1,7 @@
-//! Tests that the node cache stays bounded and does not change pending reasons.
+//! Tests that the scheduler's node cache stays bounded and does not change pending reasons.
+//!
+//! The cache groups nodes into *classes* by attributes such as labels, and into *buckets* by class and free
+//! capacity.
 
 use std::collections::BTreeSet;
 
@@ -19,6 +22,7 @@ fn repeated_label_changes_use_bounded_memory() {
     let mut template = TaskTemplate::default();
     template.placement.constraints = vec!["node.labels.round!=0".to_owned()];
     let request = PlacementRequest::for_template(&template);
+    // Each round creates a class. Near the end, the class table exceeds its limit and is rebuilt.
     for round in 0..=STALE_CLASSES_MAX + 2 {
         fixture.edit_node(node, |node| {
             node.plan.labels.insert("round".to_owned(), round.to_string());
@@ -42,6 +46,7 @@ proptest! {
         // Each edit is (node, free CPU, free memory, kind). Kind 0 pauses the node, and kind 1 sets the label
         // that the first constraint rejects.
         edits in prop::collection::vec((0..6_usize, 0..12_u64, 0..12_u64, 0..8_u8), 1..30),
+        // The task's CPU and memory reservation.
         requested in (0..14_u64, 0..14_u64),
         constraint in prop::sample::select(vec!["node.labels.kind!=1", "node.hostname!=n1", "node.role==worker"]),
     ) {

@@ -1,4 +1,5 @@
-//! Property test that an index search returns the same node as a full scan.
+//! Property test that a search of the scheduler's node index returns the same node as a full scan: of the
+//! nodes that pass the placement filters, the one with the fewest tasks and then the lowest id.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

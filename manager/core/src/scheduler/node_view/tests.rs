@@ -1,4 +1,5 @@
-//! Tests for a node's reservations as tasks start and stop.
+//! Tests for `NodeView`, the scheduler's account of a node's reservations, as tasks start and stop. The
+//! `None` in calls such as `shortfall` means that the new task inherits no other task's reservation.
 
 use proptest::prelude::*;
 use shoal_proto::object::service::{HostPort, Protocol, SchedulingMode, TaskTemplate};

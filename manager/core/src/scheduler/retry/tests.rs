@@ -35,6 +35,7 @@ fn add_pending_task(
     (service.id, task)
 }
 
+/// Returns the tasks that are retried after `services` have changed and `freed_nodes` have gained capacity.
 fn retried(fixture: &Fixture, services: &[ServiceId], freed_nodes: &[NodeId]) -> BTreeSet<TaskId> {
     let mut ids = IdSource::from_seed(1);
     let draft = Draft::new(&fixture.state, &mut ids, fixture.now);

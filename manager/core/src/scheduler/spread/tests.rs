@@ -1,4 +1,5 @@
-//! Property tests for the spread tree.
+//! Property tests for the spread tree, with which the scheduler ranks nodes. It has one level per spread
+//! preference, and each vertex counts the service's replicas below it.
 
 use std::collections::BTreeMap;
 
@@ -29,8 +30,11 @@ proptest! {
 
     #[test]
     fn branch_counts_stay_consistent_during_placement(
+        // Each node is (zone, rack).
         labels in prop::collection::vec((0_u8..3, 0_u8..3), 1..8),
+        // The number of spread preferences.
         levels in 0_usize..3,
+        // The number of replicas that already run, and the number to add.
         tasks in 0_u64..20,
         placements in 0_usize..20,
     ) {
@@ -47,6 +51,7 @@ proptest! {
             nodes.push(node);
         }
         for slot in 1..=tasks {
+            // The stride is arbitrary.
             let node = nodes[(slot as usize * 7) % nodes.len()];
             fixture.task(service, slot, Some(node), TaskState::Running);
         }
@@ -57,9 +62,9 @@ proptest! {
         prop_assert_eq!(u64::from(replicas_below(&tree.root)), tasks);
         for placed in 0..placements as u64 {
             // The first node never fits. The search must still terminate.
-            let chosen = tree.choose(&mut |node| node != nodes[0]);
-            prop_assert_eq!(chosen.is_some(), nodes.len() > 1);
-            if chosen.is_none() {
+            let chosen_node = tree.choose(&mut |node| node != nodes[0]);
+            prop_assert_eq!(chosen_node.is_some(), nodes.len() > 1);
+            if chosen_node.is_none() {
                 break;
             }
             let on_full_node = views.get(nodes[0]).map_or(0, |view| view.replicas(service.id));
@@ -89,6 +94,7 @@ proptest! {
         let web = fixture.service_with("web", SchedulingMode::default(), template);
         let services = [fixture.service("a", 1), fixture.service("b", 1), web];
         let mut web_tasks = BTreeMap::<NodeId, usize>::new();
+        // Start the running tasks in slots from 100 on, clear of those that are placed below.
         for (index, (node, service)) in running.into_iter().enumerate() {
             fixture.task(services[service], index as u64 + 100, Some(nodes[node]), TaskState::Running);
             *web_tasks.entry(nodes[node]).or_default() += usize::from(service == 2);
@@ -96,6 +102,7 @@ proptest! {
         let tasks: Vec<TaskId> = (1..=tasks).map(|slot| fixture.task(web, slot, None, TaskState::New)).collect();
         let mut views = NodeCache::new(&fixture.state);
         let subject = SpreadSubject { service: web.id, digest: Digest::of(&1_u64.to_be_bytes()), now: fixture.now };
+        // Compute the expected nodes with the tree alone.
         let mut tree = SpreadTree::new(&[], subject, views.iter(), &PendingReplacements::default());
         let mut fits = |node: NodeId| {
             let web_tasks = web_tasks.entry(node).or_default();
@@ -104,6 +111,7 @@ proptest! {
             fits
         };
         let expected: Vec<Option<NodeId>> = tasks.iter().map(|_| tree.choose(&mut fits)).collect();
+        // Run the real scheduler.
         let mut ids = IdSource::from_seed(1);
         let mut draft = Draft::new(&fixture.state, &mut ids, fixture.now);
         place(&mut draft, &mut views, &tasks);

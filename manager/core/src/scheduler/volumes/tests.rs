@@ -1,4 +1,7 @@
 //! Tests for volume pinning, including volumes on different nodes and on lost or removed nodes.
+//!
+//! A slot (one replica) is *pinned* to the node that holds its data. A task needs a node that has all of its
+//! existing volumes, even if another service created them.
 
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::object::node::Node;
@@ -25,7 +28,7 @@ fn pending_db_task(volumes: &[&str]) -> (Fixture, [NodeId; 3], (ServiceId, TaskI
     (fixture, nodes, (db.id, task))
 }
 
-/// Records a volume on a node.
+/// Advances the clock, and records a volume of `service` on a node.
 fn add_volume(fixture: &mut Fixture, service: ServiceId, name: &str, node: NodeId) {
     fixture.now = fixture.now + 1_000;
     let id = fixture.ids.volume(fixture.now);

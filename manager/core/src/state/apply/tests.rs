@@ -1,3 +1,10 @@
+//! Tests for applying log entries: versions, guards (preconditions), atomicity, events and idempotent
+//! retries.
+//!
+//! An object starts at version 1. `put` and `delete` guard it by the version at which it was read, and
+//! `rely_on` adds that guard without a write. `change` adds no guard. `fixture.transaction` applies one
+//! transaction as a log entry and returns its result, and `discard` only makes a closure return `()`.
+
 use std::sync::Arc;
 
 use shoal_proto::object::node::Availability;
@@ -354,10 +361,13 @@ fn idempotency_records_expire_by_age_and_count() {
         fixture.apply(&proposal);
         request
     };
+    // A record survives for exactly the TTL.
     let first = apply_request(&mut fixture);
     fixture.now = fixture.now + IDEMPOTENCY_TTL_MS;
     let second = apply_request(&mut fixture);
     assert!(fixture.state.idempotency_record(first).is_some());
+    // Now `first` is too old. An entry expires records before it stores its own, so `second` survives as one
+    // record over the limit, until a further entry.
     fixture.now = fixture.now + 1;
     for _ in 0..IDEMPOTENCY_RECORDS_MAX {
         apply_request(&mut fixture);

@@ -4,6 +4,16 @@
 //! struct with only empty fields, or the first variant of an enum if it has no data. Each type has at most
 //! one empty value, so different values never share an encoding. `Some` is never empty: an empty command
 //! differs from the image's default command.
+//!
+//! | value | encoding |
+//! | --- | --- |
+//! | unsigned integer, `bool`, `char` | `u`, 8 bytes |
+//! | signed integer | `i`, 8 bytes |
+//! | string, bytes | `s` or `b`, length, content |
+//! | `None` or unit, `Some` | `-`, or `+` and the value |
+//! | sequence or tuple, map, struct | the elements within `[]`, `{}` or `()` |
+//! | struct field | `f`, length, name, value |
+//! | enum variant | `v`, length, name, and any data within `()` |
 
 use std::fmt::Error;
 

@@ -1,4 +1,5 @@
-//! Tests that template digests are unique and stable across versions.
+//! Tests that the digest of a task template is unique and stable across versions. The managers compare
+//! digests to decide whether an update must replace a service's tasks.
 
 use std::collections::BTreeSet;
 

@@ -1,3 +1,9 @@
+//! Tests for the encoding of log entries and snapshots, including data from older and newer builds.
+//!
+//! The header holds the *format* (the encoding version, 1 in this build) and the compatibility *level*, which
+//! determines the fields that the content has (at most 2 in this build). The first argument of `encode` is
+//! the level.
+
 use serde::{Deserialize, Serialize};
 use shoal_proto::id::TaskId;
 use shoal_proto::object::Cause;

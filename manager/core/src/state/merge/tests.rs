@@ -1,3 +1,9 @@
+//! Tests for merging status reports into stored tasks and nodes.
+//!
+//! Tasks and nodes have a *plan*, which the managers write, and a *status*, which agents report. Each has its
+//! own version, starting at 1. The last argument of `fixture.report` is the *epoch*, which numbers the
+//! sessions of the node's agent. A new node has epoch 1.
+
 use shoal_proto::object::container_id::ContainerId;
 use shoal_proto::object::node::{NodeState, NodeStatus};
 use shoal_proto::object::task::{Fault, TaskState, TaskStatus};
@@ -17,6 +23,7 @@ fn report_never_moves_a_task_backwards() {
     fixture.report(task, node, TaskState::Failed, 1);
     fixture.report(task, node, TaskState::Orphaned, 1);
     let status = fixture.get_task(task).status;
+    // Only `Running` and `Failed` took effect.
     assert_eq!((status.state, status.version), (TaskState::Failed, 3));
 }
 
@@ -26,12 +33,13 @@ fn ignores_a_report_from_an_older_epoch_or_another_node() {
     let (node, other) = (fixture.node(), fixture.node());
     let web = fixture.service("web", 1);
     let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
-    // The last argument of `report` is the epoch.
     fixture.report(task, other, TaskState::Running, 9);
     assert_eq!(fixture.get_task(task).status.state, TaskState::Assigned);
+    // A report with epoch 3 makes epoch 2 stale.
     fixture.report(task, node, TaskState::Ready, 3);
     fixture.report(task, node, TaskState::Running, 2);
     assert_eq!(fixture.get_task(task).status.state, TaskState::Ready);
+    // So does a newer epoch of the node: after 7, epoch 6 is stale.
     let status = Box::new(NodeStatus {
         epoch: 7,
         state: NodeState::Ready,

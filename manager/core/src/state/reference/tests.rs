@@ -1,3 +1,6 @@
+//! Tests for `State::referrer`, which returns an object that prevents the deletion of another. A *revision*
+//! is one version of a service's task template, and a stack's history lists the revisions of each deployment.
+
 use shoal_proto::digest::Digest;
 use shoal_proto::id::SecretId;
 use shoal_proto::object::content::ContentVersion;
@@ -89,6 +92,7 @@ fn rotated_secret_is_released_after_rollout_and_task_exit() {
     let web = fixture.service_with("web", SchedulingMode::default(), template);
     let node = fixture.node();
     let task = fixture.task(web, 1, Some(node), TaskState::Running);
+    // Revision 2 no longer uses the secret.
     let new = fixture.revision(web.id, 2, TaskTemplate::default());
     let started_at = fixture.now;
     let rollout = move |state| Rollout {
@@ -110,11 +114,13 @@ fn rotated_secret_is_released_after_rollout_and_task_exit() {
         (web.revision, web.previous_revision) = (new, Some(web.revision));
         web.rollout = Some(rollout(RolloutState::Running));
     });
+    // The secret is held by the unfinished rollout, and then by the old task until it ends.
     assert_eq!(fixture.state.referrer(&key), Some(ObjectKey::Service(web.id)));
     fixture.edit_service(web.id, |web| web.rollout = Some(rollout(RolloutState::Completed)));
     assert_eq!(fixture.state.referrer(&key), Some(ObjectKey::Task(task)));
     fixture.report(task, node, TaskState::Shutdown, 1);
     assert_eq!(fixture.state.referrer(&key), None);
+    // The old revision itself is kept, as the service's previous revision.
     assert_eq!(
         fixture.state.referrer(&ObjectKey::Revision(web.revision)),
         Some(ObjectKey::Service(web.id))
@@ -206,10 +212,12 @@ fn stack_history_pins_a_revision_until_removal() {
         fixture.state.referrer(&ObjectKey::Revision(second)),
         Some(holder.clone())
     );
+    // Drop one of the two deployments that list `second`. Copying `meta` gives the write the current version.
     shop.meta = fixture.state.stack(shop.id).unwrap().meta.clone();
     shop.revisions.remove(1);
     fixture.put(shop.clone());
     assert_eq!(fixture.state.referrer(&ObjectKey::Revision(second)), Some(holder));
+    // A removed stack pins no revision.
     shop.meta = fixture.state.stack(shop.id).unwrap().meta.clone();
     shop.removed_at = Some(fixture.now);
     fixture.put(shop);
@@ -223,6 +231,7 @@ fn only_revisions_of_deleted_services_are_orphaned() {
     let old = fixture.service("old", 1);
     let shop = stack(&mut fixture, &[web, old]);
     let deleted = fixture.state.service(old.id).unwrap().clone();
+    // The arguments are the dropped and the kept deployments.
     assert!(fixture.state.orphaned_revisions(&shop.revisions, &[]).is_empty());
     fixture
         .transaction(|transaction| {

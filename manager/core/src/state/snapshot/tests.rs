@@ -1,3 +1,6 @@
+//! Tests that a snapshot restores an equal state, including the indexes that it omits, and that the same log
+//! entries produce the same snapshot. The property tests build their states from random actions.
+
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -177,13 +180,13 @@ proptest! {
     fn same_entries_give_the_same_checksum_and_snapshot(
         actions in prop::collection::vec(action(), 0..40),
     ) {
-        let (mut one, mut other) = (Fixture::new(), Fixture::new());
+        let (mut first, mut second) = (Fixture::new(), Fixture::new());
         for action in actions {
-            act(&mut one, action.clone());
-            act(&mut other, action);
-            prop_assert_eq!(one.state.checksum(), other.state.checksum());
+            act(&mut first, action.clone());
+            act(&mut second, action);
+            prop_assert_eq!(first.state.checksum(), second.state.checksum());
         }
-        prop_assert_eq!(one.state.to_snapshot().unwrap(), other.state.to_snapshot().unwrap());
+        prop_assert_eq!(first.state.to_snapshot().unwrap(), second.state.to_snapshot().unwrap());
     }
 }
 
@@ -196,6 +199,7 @@ fn restored_state_keeps_task_order_across_pages() {
     let restored = State::from_snapshot(&fixture.state.to_snapshot().unwrap()).unwrap();
     assert_eq!(restored, fixture.state);
     let all: Vec<_> = restored.tasks_of_service(web.id).map(|task| task.id).collect();
+    // The tasks are ordered by slot (1, 63, 64, 64, 200) and then by id.
     assert_eq!(all, [2, 3, 1, 4, 0].map(|nth| task_ids[nth]));
     let slot_64_tasks = restored.tasks_of_slot(web.id, restored.task(task_ids[1]).unwrap().plan.slot);
     assert!(slot_64_tasks.map(|task| task.id).eq([task_ids[1], task_ids[4]]));
@@ -208,8 +212,8 @@ fn restored_objects_share_their_cause() {
     let web = fixture.service("web", 2);
     let tasks = [1, 2].map(|slot| fixture.task(web, slot, Some(node), TaskState::Assigned));
     let restored = State::from_snapshot(&fixture.state.to_snapshot().unwrap()).unwrap();
-    let [one, other] = tasks.map(|task| &restored.task(task).unwrap().meta.cause);
-    assert!(Arc::ptr_eq(one, other));
+    let [first, second] = tasks.map(|task| &restored.task(task).unwrap().meta.cause);
+    assert!(Arc::ptr_eq(first, second));
 }
 
 #[test]
@@ -219,6 +223,7 @@ fn restored_state_applies_entries_identically() {
     let web = fixture.service("web", 1);
     let mut restored = State::from_snapshot(&fixture.state.to_snapshot().unwrap()).unwrap();
     let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
+    // The fixture has created the task after the snapshot. Apply an equal entry to the restored state.
     let mut transaction = Transaction::new();
     transaction.put(shoal_proto::object::task::Task {
         meta: Default::default(),

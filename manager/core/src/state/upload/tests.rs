@@ -1,3 +1,6 @@
+//! Tests for the chunked upload, expiry and eviction of blobs, which hold the content of secrets and configs
+//! and are addressed by digest.
+
 use shoal_proto::digest::Digest;
 use shoal_proto::object::config::Config;
 use shoal_proto::object::content::ContentVersion;
@@ -6,6 +9,7 @@ use crate::fixture::Fixture;
 use crate::state::blob::{BLOB_BYTES_MAX, BLOB_RETENTION_MS, Chunk};
 use crate::state::{Change, Conflict, Guard, ObjectKey, Transaction, TransactionResult};
 
+/// Returns the chunk with the bytes `from..to` of the blob `whole`.
 fn chunk(whole: &[u8], from: usize, to: usize) -> Chunk {
     Chunk {
         digest: Digest::of(whole),
@@ -37,6 +41,7 @@ fn blob_is_available_after_its_last_chunk() {
         check_guard(&mut fixture, Guard::HasBlob(digest)),
         Err(Conflict::BlobMissing(digest))
     );
+    // Repeating a chunk is harmless, before and after the blob is complete.
     upload(&mut fixture, chunk(whole, 0, 4)).unwrap();
     upload(&mut fixture, chunk(whole, 4, 10)).unwrap();
     upload(&mut fixture, chunk(whole, 4, 10)).unwrap();
@@ -100,6 +105,8 @@ fn blob_expires_an_hour_after_its_last_reference() {
         labels: Default::default(),
         versions: vec![version],
     });
+    // A referenced blob never expires. `expired_blobs` returns the expired blobs and the time of the next
+    // expiry.
     fixture.now = fixture.now + 2 * BLOB_RETENTION_MS;
     assert_eq!(fixture.state.expired_blobs(fixture.now), (vec![], None));
     let used = Err(Conflict::BlobUsed {
@@ -107,6 +114,7 @@ fn blob_expires_an_hour_after_its_last_reference() {
         by: ObjectKey::Config(id),
     });
     assert_eq!(check_guard(&mut fixture, Guard::BlobUnused(digest)), used);
+    // Deleting the config starts the retention period.
     let config = fixture.state.config(id).unwrap().clone();
     let mut transaction = Transaction::new();
     transaction.delete(config);

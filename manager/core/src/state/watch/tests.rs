@@ -1,3 +1,5 @@
+//! Tests for `EventRing`, the bounded buffer of recent state changes from which watchers resume by log index.
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -8,7 +10,8 @@ use super::{EventRing, WatchFilter, WatchResult};
 use crate::fixture::Fixture;
 use crate::state::{ObjectKey, Transaction};
 
-/// Creates three registries. Returns a buffer that received their events, and the log index before the first.
+/// Creates the registries `a`, `b` and `c`, in one log entry each. Returns a buffer for `events_max` events
+/// that received those entries, and the log index before the first.
 fn ring_with_three_events(events_max: usize) -> (EventRing, u64) {
     let mut fixture = Fixture::new();
     let start_index = fixture.state.index();
@@ -51,6 +54,7 @@ fn returns_events_after_the_index_in_order() {
 
 #[test]
 fn index_outside_the_buffer_requires_a_resync() {
+    // The buffer has dropped `a`, so the oldest index to resume from is that of `a`: `start_index + 1`.
     let (ring, start_index) = ring_with_three_events(2);
     let newest = ring.newest();
     assert_eq!(
@@ -95,6 +99,7 @@ fn filter_matches_deleted_objects() {
     let mut transaction = Transaction::new();
     transaction.delete(stored);
     let applied = fixture.transactions(vec![transaction]);
+    // The buffer receives only this event: the deletion of the task of `web` on `node`.
     ring.push(applied.index, fixture.now, applied.events.clone());
     let count_events = |filter: WatchFilter| match ring.since(applied.index - 2, &filter) {
         WatchResult::Events { events, .. } => events.len(),

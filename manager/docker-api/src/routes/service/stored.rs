@@ -1,7 +1,8 @@
-//! A stored service, and its JSON with `PreviousSpec` and `UpdateStatus`.
+//! Converts a stored service to the Docker API's JSON, including `PreviousSpec` and `UpdateStatus`.
 //!
-//! Swarm keeps one previous spec, and every update replaces it. Shoal keeps the template and the settings apart, and
-//! changes each only when it differs. The times of those changes show which of the two the last update touched.
+//! Swarm keeps one previous spec, and every update replaces it. Shoal keeps the task template, whose versions
+//! are *revisions*, apart from the *settings*, such as the replica count. It changes each only when it
+//! differs. The times of those changes show which of the two the last update touched.
 
 use std::sync::Arc;
 
@@ -123,6 +124,8 @@ impl StoredService {
         }
     }
 
+    /// Returns the previous value of the part that changed last: the template, the settings, or both if they
+    /// changed at the same time.
     pub(super) fn undo_last_change(&self) -> Undo<'_> {
         let template_changed_at = Some(self.revision.meta.created_at);
         let settings_changed_at = self.settings_changed_at();

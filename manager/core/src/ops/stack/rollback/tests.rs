@@ -1,5 +1,10 @@
 //! Tests for stack rollback and restart. A rollback to revision 0 selects the default target: the newest
 //! earlier revision that did not fail.
+//!
+//! In the fixture, revision 1 of the stack `shop` has the services `shop_web` and `shop_api`. Each has one
+//! replica of `nginx:1`, a published port and the secret `shop_key`. `deploy`, `rollback` and `restart`
+//! return one line per object. `scale` and `edit` change a service outside the stack.
+//! `RollbackScope::Template` leaves settings such as the replica count as they are.
 
 use shoal_proto::object::release::{ReleasePolicy, ReleaseStep, Strategy};
 use shoal_proto::object::service::{SchedulingMode, Service, ServiceSpec};
@@ -14,7 +19,7 @@ use crate::ops::stack::fixture::{
 };
 use crate::state::Transaction;
 
-/// Deploys twice. The second deployment changes one image and adds a service.
+/// Deploys twice, and returns both specs. Revision 2 changes `shop_web` to `nginx:2` and adds `shop_extra`.
 fn fixture_with_two_revisions() -> (StackFixture, StackSpec, StackSpec) {
     let (mut fixture, first) = fixture_with_shop();
     let mut second = first.clone();
@@ -128,6 +133,7 @@ fn recreates_a_pruned_service() {
         Some(secret.versions[0].id)
     );
     assert_eq!(api.settings.ingress_ports.len(), 1);
+    // The history has two deployments and the rollback. This deployment must not add a fourth revision.
     fixture.deploy(&first, Prune::Services).unwrap();
     assert_eq!(
         fixture.stack().revisions.len(),
@@ -169,6 +175,7 @@ fn same_content_reuses_the_older_secret_version() {
         let secret = fixture.state.secret_named("shop_key").unwrap();
         secret.versions.iter().map(|version| version.number).collect()
     };
+    // The current version comes last. Version 1 has moved there, and no version 3 was created.
     assert_eq!(numbers(&fixture), [2, 1]);
     // A new service gets the version that the file specifies, although a higher version number exists.
     second.secrets[0].digest = first.secrets[0].digest;
@@ -210,6 +217,7 @@ fn rejects_an_invalid_target_with_a_reason() {
 #[test]
 fn default_target_skips_failed_revisions() {
     let (mut fixture, first, second) = fixture_with_two_revisions();
+    // Add revisions 3 and 4, and mark 2 and 3 as failed. The rollback from 4 then becomes revision 5.
     fixture.deploy(&first, Prune::Nothing).unwrap();
     fixture.set_outcome(2, DeployState::RolledBack);
     fixture.deploy(&second, Prune::Nothing).unwrap();
@@ -281,7 +289,7 @@ fn plan_includes_specs_before_and_after() {
 #[test]
 fn default_target_skips_a_preview_that_was_never_promoted() {
     let (mut fixture, mut spec) = fixture_with_shop();
-    // Only a service that has run is released.
+    // A blue-green release starts only for a service that has run, so mark its revision as good.
     let mut web = Service::clone(fixture.state.service_named("shop_web").unwrap());
     web.good_revision = Some(web.revision);
     let mut transaction = Transaction::new();
@@ -296,6 +304,7 @@ fn default_target_skips_a_preview_that_was_never_promoted() {
         check: None,
         keep_old_ms: 0,
     }));
+    // Each deployment starts a release that waits for a manual promotion.
     for image in ["nginx:2", "nginx:3"] {
         spec.services[0].template.container.image = image.to_owned();
         fixture.deploy(&spec, Prune::Nothing).unwrap();
@@ -315,6 +324,7 @@ fn default_target_skips_a_preview_that_was_never_promoted() {
 #[test]
 fn restart_is_not_reverted_by_the_next_deploy() {
     let (mut fixture, spec) = fixture_with_shop();
+    // A restart gives only the named service a new revision.
     assert_eq!(fixture.restart(&["web"]).unwrap(), ["restarted service shop_web"]);
     assert_eq!(
         fixture
@@ -332,9 +342,11 @@ fn restart_is_not_reverted_by_the_next_deploy() {
             .last_revision_number,
         1
     );
+    // Deploying the same file writes no log entry.
     let index = fixture.state.index();
     fixture.deploy(&spec, Prune::Nothing).unwrap();
     assert_eq!(fixture.state.index(), index);
+    // An empty list restarts all services.
     fixture.restart(&[]).unwrap();
     assert_eq!(
         fixture

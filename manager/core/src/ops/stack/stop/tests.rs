@@ -1,4 +1,7 @@
 //! Tests for stopping and starting a stack.
+//!
+//! The fixture's stack has the services `shop_web` and `shop_api`, with one replica each. `fixture.stop` sets
+//! the given run state, so with `Started` it starts services. An empty list selects all of them.
 
 use shoal_proto::object::service::SchedulingMode;
 
@@ -10,6 +13,7 @@ const fn replicated(replicas: u64) -> SchedulingMode {
     SchedulingMode::Replicated { replicas }
 }
 
+/// Returns the scheduling modes of `shop_web` and `shop_api`.
 fn modes(fixture: &StackFixture) -> [SchedulingMode; 2] {
     ["shop_web", "shop_api"].map(|name| replicas(fixture, name))
 }
