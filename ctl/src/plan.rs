@@ -47,7 +47,7 @@ pub enum ChangeKind {
     Rolled,
     /// The service's tasks are replaced by a canary or blue-green release.
     Released,
-    /// The service returns to the old tasks of its release, which are still running.
+    /// A canary or blue-green release is undone, and all traffic returns to the old tasks that still run.
     Reverted,
     /// The secret or config gets a new version.
     NewVersion,
@@ -132,7 +132,8 @@ pub fn from_deployment(deployed: &DeployResult) -> Vec<PlannedChange> {
     deployed.changes.iter().map(change).collect()
 }
 
-/// Returns the remarks on a change: reverted drift, kept replicas, new image digests and predicted placement.
+/// Returns the remarks on a change: reverted drift (changes made outside the stack's deploys), kept replicas,
+/// new image digests, the steps of a canary or blue-green release, and predicted placement.
 fn notes(change: &StackChange) -> Vec<String> {
     let mut notes = Vec::new();
     if let Some((cause, at)) = &change.drift {

@@ -11,6 +11,9 @@
 //! counts as progress. A separate crash timeout ends the wait when only crash loops remain.
 //!
 //! Ctrl-C and timeouts end only the wait. The operation continues in the cluster.
+//!
+//! Two terms come from updates. The monitor period is the time in which new tasks are watched for failures. A
+//! release is a canary or blue-green update, which may pause for a set time or until an operator promotes it.
 
 mod args;
 mod poll;
@@ -152,6 +155,8 @@ where
     loop {
         let step = async {
             let mut snapshots = poll::poll(cluster, &waiting.goals).await?;
+            // Once the managers report the request as complete, stop waiting for unchanged services that are
+            // unhealthy.
             if snapshots
                 .iter()
                 .any(|progress| waiting.has_preexisting_problem(progress))
@@ -281,6 +286,7 @@ impl WaitState {
         self.warn_of_down_nodes(&snapshots);
         if snapshots != self.snapshots {
             self.snapshots = snapshots;
+            // A release in a timed pause is not stalled, so it also restarts the timeout.
             let is_counting_down =
                 |progress: &Progress| progress.release.as_ref().is_some_and(ReleaseStatus::is_timed);
             if self.stall_detector.record(&self.snapshots) || self.snapshots.iter().any(is_counting_down) {
@@ -367,6 +373,7 @@ impl WaitState {
         {
             return timed_out();
         }
+        // No service is in progress. Sort the services by result.
         let (mut failed, mut rolled_back, mut blocked) = (Vec::new(), Vec::new(), Vec::new());
         let mut promotions = BTreeSet::new();
         for progress in &self.snapshots {
@@ -384,6 +391,7 @@ impl WaitState {
                 ProgressState::RolledBack(_) | ProgressState::Converged | ProgressState::InProgress => {}
             }
         }
+        // Without a failure, a blocked service may still start, so the wait continues until the timeout.
         if failed.is_empty() && rolled_back.is_empty() {
             return if !promotions.is_empty() {
                 Some(WaitOutcome::AwaitingPromotion(promotions))

@@ -88,7 +88,7 @@ struct SortableRow {
     /// Identifies and orders the task's slot: by replica number, or by node name in a global service.
     slot: (u64, String, SlotKey),
     item: ListItem,
-    /// Whether the task belongs to a replica set that was aborted or replaced.
+    /// Whether the task is left over from a canary or blue-green release that aborted or replaced it.
     is_retired: bool,
     /// The task's service, if the task is part of a canary or blue-green release.
     releasing: Option<ServiceId>,
@@ -170,6 +170,7 @@ async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[Stri
         cluster.name_nodes_at(data, &["/Error", "/Replaces/Reason"]).await;
     }
     let exit = print_list(&list.print, &HEADERS, items)?;
+    // Below the default table, print the state of each canary or blue-green release that has a listed task.
     if !list.print.quiet && !needs_json && !releasing.is_empty() {
         for row in cluster
             .services(releasing.iter().map(|id| format!("id={id}")).collect())

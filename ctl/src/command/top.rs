@@ -226,6 +226,8 @@ mod tests {
         args: TopArgs,
     }
 
+    /// Returns a sample of `web.NUMBER` at second `at_s`, with `cpu_ms` of CPU time used so far. The task
+    /// receives 2 KiB per second.
     fn task(number: u64, at_s: u64, cpu_ms: u64) -> TaskUsage {
         TaskUsage {
             task: format!("t{number}"),
@@ -252,6 +254,7 @@ mod tests {
 
     #[test]
     fn shows_rates_sorted_by_cpu() {
+        // In 2 s, `web.1` uses 100 ms of CPU (5%) and `web.2` 3,000 ms (150%). `web.3` has no earlier sample.
         let before = sample(vec![task(1, 10, 500), task(2, 10, 0)]);
         let now = sample(vec![task(1, 12, 600), task(2, 12, 3_000), task(3, 12, 900)]);
         let rows = rows(&before, &now);
@@ -278,6 +281,7 @@ mod tests {
         let mut now = sample((1..=20).map(|number| task(number, 12, number)).collect());
         now.missing = vec!["node h3 did not respond".to_owned()];
         let before = sample((1..=20).map(|number| task(number, 10, 0)).collect());
+        // The 8 rows hold the header, 4 of the 20 tasks, the count of the others, the warning and the cursor.
         let lines = screen_lines(&before, &now, 8, 80);
         assert_eq!(lines.len(), 7, "{lines:?}");
         assert!(lines[1].starts_with("web.20 "), "{lines:?}");

@@ -199,6 +199,7 @@ fn load_into(options: &LoadOptions, report: &mut LoadReport) -> Option<LoadedSta
     };
     let mut model = read::model(&active_tree, &mut reader);
     let mut builds = read::builds(&tree, &mut reader);
+    // Record the uses of unset variables, so that a deploy can refuse to blank a running service's values.
     let mut unset = unset::find(&active_tree, &reader);
     unset.append(&mut reader.env_files.unset);
     let unset_in_configs = unset::find_in_configs(&active_tree, &reader);

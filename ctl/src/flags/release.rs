@@ -1,4 +1,8 @@
 //! Flags for canary and blue-green releases. The strategy is applied first, because the other flags refine it.
+//!
+//! In a release, the new tasks start alongside the old ones and pass through steps, each with a weight (a
+//! percentage of new connections) and a pause. Promotion then gives them all traffic. A blue-green release
+//! has one step, the preview, with a weight of zero.
 
 use anyhow::{Context as _, ensure};
 use shoal_proto::object::release::{ReleaseCheck, ReleasePolicy, ReleaseStep, Strategy};
@@ -75,16 +79,19 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
 ];
 
+/// Returns the release policy for editing. Fails if the service uses rolling updates.
 fn policy(spec: &mut ServiceSpec) -> anyhow::Result<&mut ReleasePolicy> {
     let policy = spec.settings.release.as_deref_mut();
     policy.context("needs --update-strategy canary or blue-green")
 }
 
+/// Like `policy`, but fails unless the policy has this strategy.
 fn policy_of(spec: &mut ServiceSpec, strategy: Strategy) -> anyhow::Result<&mut ReleasePolicy> {
     let policy = policy(spec).ok().filter(|policy| policy.strategy == strategy);
     policy.with_context(|| format!("needs --update-strategy {strategy}"))
 }
 
+/// Returns the release's check for editing. Fails if there is none.
 fn check(spec: &mut ServiceSpec) -> anyhow::Result<&mut ReleaseCheck> {
     policy(spec)?.check.as_mut().context("needs --update-check")
 }
@@ -131,8 +138,10 @@ fn preview_ports(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
         !text.contains('='),
         "expected PUBLISHED:TARGET, or several separated by commas"
     );
+    // Fail unless the service has a release strategy.
     policy(spec)?;
     spec.settings.ingress_ports.retain(|port| !port.preview);
+    // Append the ports as ordinary ingress ports, and then mark the appended ones.
     let first = spec.settings.ingress_ports.len();
     for port in text.split(',').filter(|_| text != "none") {
         publish_add(spec, port)?;

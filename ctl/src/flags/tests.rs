@@ -1,5 +1,5 @@
-//! Tests of the flag table. Given its own example value, each flag must either change the spec or be rejected
-//! with a reason.
+//! Tests of the table that defines the flags of `service create` and `service update`. Given its own example
+//! value, each flag must either change the spec or be rejected with a reason.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -19,6 +19,7 @@ fn empty() -> ServiceSpec {
     }
 }
 
+/// Applies `args` to an empty spec, as `service create` or `service update` would.
 fn parse_flags(scope: FlagScope, args: &[&str]) -> anyhow::Result<ServiceSpec> {
     let mut spec = empty();
     let matches =
@@ -49,6 +50,7 @@ fn example_arg(name: &str, example: &str) -> Vec<String> {
 
 #[test]
 fn every_create_flag_changes_the_spec_or_is_rejected() {
+    // The example of `--env-file` names a file that does not exist, so that flag has its own test.
     for flag in all_flags().filter(|f| applies_to(f, FlagScope::Create) && f.name != "env-file") {
         let flag_args = example_arg(flag.name, flag.example);
         let args: Vec<&str> = prerequisites(flag.name)
@@ -137,6 +139,7 @@ fn gpus_flag_accepts_docker_run_syntax() {
         (Quantity::Count(2), "nvidia")
     );
     assert_eq!(long.capabilities, ["compute", "utility"]);
+    // `--gpus 0` removes the GPU request and keeps the others.
     let mut spec = parse_flags(
         FlagScope::Create,
         &["--gpus", "all", "--generic-resource", "ssd=1"],
@@ -284,6 +287,8 @@ fn parses_driver_opt_and_bind_recursive() {
 
 #[test]
 fn args_and_ulimits_are_parsed_like_dockers_flags() {
+    // Unlike in a Compose file, a backslash in double quotes escapes any character, and a ulimit may be below
+    // -1.
     let flags = [r#"--args=echo "a\.b" #c"#, "--ulimit-add=core=-2"];
     let container = parse_flags(FlagScope::Update, &flags).unwrap().template.container;
     assert_eq!(

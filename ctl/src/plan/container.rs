@@ -2,6 +2,10 @@
 //! appear by version number, never by content.
 //!
 //! The test `every_container_field_appears_in_a_plan` fails if a field is missing here.
+//!
+//! A plan is the diff that a dry run prints, and it compares the fields of the old and the new spec. In
+//! `SpecFields`, `optional`, `flag`, `nonzero` and `duration` skip an unset value, and `entry` adds a list
+//! item under a key that identifies it in both specs.
 
 use shoal_proto::id::VersionId;
 use shoal_proto::spec::container::{

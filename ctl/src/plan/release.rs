@@ -1,11 +1,12 @@
-//! Describes the steps of a planned canary or blue-green release.
+//! Describes the steps of a canary or blue-green release, as notes in the plan that a dry run prints.
 
 use shoal_proto::object::release::{ReleaseStep, Strategy};
 use shoal_proto::object::service::ServiceSettings;
 
 use crate::values::format_duration;
 
-/// Returns one note for each step, and one for the promotion. The managers reject a plan whose new tasks do not fit.
+/// Returns one note for each step, one for the promotion and one on capacity. The last always reports that
+/// the new tasks fit, because the managers reject the deploy otherwise.
 pub(super) fn notes(settings: &ServiceSettings) -> Vec<String> {
     let (Some(policy), Some(replicas)) = (&settings.release, settings.mode.scale()) else {
         return Vec::new();
@@ -24,6 +25,7 @@ pub(super) fn notes(settings: &ServiceSettings) -> Vec<String> {
         }
     };
     let mut notes: Vec<String> = (0..).zip(&policy.steps).map(describe).collect();
+    // After promotion, the old tasks stay at least for the monitor period.
     let standby = format_duration(policy.keep_old_ms.max(settings.update.monitor_ms));
     notes.push(format!(
         "promotion: all connections to the new tasks; the old ones stay for {standby}"

@@ -1,4 +1,7 @@
 //! Tests of plan computation and rendering.
+//!
+//! A plan lists the changes that a deploy would make. The tests build the managers' response to a dry run (a
+//! `DeployResult`) by hand, and compare the printed plan.
 
 use serde_json::{Value, json};
 use shoal_proto::id::{SecretId, StackId, VersionId};
@@ -16,6 +19,7 @@ use super::{ChangeKind, PlannedChange, SpecFields, TaskImpact, between_revisions
 use crate::client::{DeployResult, SpecNames, StackChange, StackRevisionDetail};
 use crate::render;
 
+/// Returns `shop_web` with one replica of `nginx:1`, and the variables `LEVEL=info` and `OLD=1`.
 fn web() -> ServiceSpec {
     let mut spec = ServiceSpec {
         name: "shop_web".to_owned(),
@@ -28,6 +32,7 @@ fn web() -> ServiceSpec {
     spec
 }
 
+/// Returns the managers' response for stack revision 2. `names` maps the ids in the specs to display names.
 fn deployed(changes: Vec<StackChange>, names: SpecNames) -> DeployResult {
     DeployResult {
         id: String::new(),
@@ -39,6 +44,7 @@ fn deployed(changes: Vec<StackChange>, names: SpecNames) -> DeployResult {
     }
 }
 
+/// Returns a change to `shop_web`. It replaces tasks if the two task templates differ.
 fn change(action: &str, before: Option<ServiceSpec>, after: Option<ServiceSpec>) -> StackChange {
     let replaces_tasks = match (&before, &after) {
         (Some(before), Some(after)) => before.template != after.template,
@@ -67,6 +73,7 @@ fn version(number: u128) -> VersionId {
     VersionId::new(Timestamp::from_ms(1), number)
 }
 
+/// Returns a reference to version `number` of the secret `shop_key`.
 fn secret(number: u128) -> SecretUse {
     SecretUse {
         name: "shop_key".to_owned(),
@@ -81,6 +88,7 @@ fn secret(number: u128) -> SecretUse {
     }
 }
 
+/// Returns revision `number` of the stack `shop`.
 fn detail(number: u64, services: Vec<ServiceSpec>) -> StackRevisionDetail {
     StackRevisionDetail {
         name: "shop".to_owned(),
@@ -381,6 +389,7 @@ fn json_values_are_not_truncated() {
     assert!(render::plan::text(&changes).contains('…'));
     let data = &render::plan::json(&changes)[0];
     assert_eq!(data["Action"], "rolling update");
+    // `Change` and `Field` are the keys of release 0.1.0, which the output keeps.
     assert_eq!(data["Change"], "rolled");
     assert_eq!(data["Fields"][0]["Field"], "environment.LEVEL");
     assert_eq!(data["Fields"][0]["After"].as_str().unwrap().len(), 500);
@@ -442,6 +451,8 @@ fn every_container_field_appears_in_a_plan() {
         SpecFields::from_spec(&spec, &SpecNames::default()).values
     };
     let full: Value = serde_json::from_str(FULL_CONTAINER).unwrap();
+    // The structs still to check, each as its JSON pointer and its default value. `health` and the hooks are
+    // listed explicitly, because the default container has none.
     let mut structs = vec![
         (String::new(), json!(ContainerSpec::default())),
         ("/health".to_owned(), json!(HealthCheck::default())),

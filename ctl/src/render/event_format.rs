@@ -237,6 +237,7 @@ fn node_events(before: &Node, after: &Node) -> Vec<EventRow> {
     events
 }
 
+/// Returns the events for a service that is removed, scaled or updated, or whose update makes progress.
 fn service_events(before: &Service, after: &Service) -> Vec<Event> {
     let mut events = Vec::new();
     let author = author_suffix(&after.meta);
@@ -263,6 +264,7 @@ fn service_events(before: &Service, after: &Service) -> Vec<Event> {
         let number = after.last_revision_number;
         events.push(event("updated", format!("updating to revision {number}{author}")));
     }
+    // Report an update or rollback when its target revision or its state changes.
     let old_state = before.rollout.as_ref().map(|old| (old.to, old.state));
     if let Some(rollout) = &after.rollout
         && old_state != Some((rollout.to, rollout.state))
@@ -279,6 +281,7 @@ fn service_events(before: &Service, after: &Service) -> Vec<Event> {
         let reason = suffix(": ", &text_or_empty(rollout.reason.as_ref()));
         events.push(event(&name, format!("{name}{reason}")));
     }
+    // Report each new phase of a canary or blue-green release.
     let stage = |service: &Service| {
         service
             .release
@@ -313,6 +316,7 @@ fn stack_events(before: Option<&Stack>, after: &Stack) -> Vec<Event> {
     }
 }
 
+/// Returns the event for a new version of a secret or config.
 fn content_events(before: &ContentRow, after: &ContentRow) -> Vec<Event> {
     let newest = |row: &ContentRow| row.versions.last().map(|version| version.number);
     let Some(number) = newest(after).filter(|number| newest(before) != Some(*number)) else {

@@ -1,4 +1,5 @@
-//! Renders plans as text and as JSON. Neither contains secret values.
+//! Renders a plan, the changes that a deploy makes or would make, as text and as JSON. Neither contains
+//! secret values.
 
 use serde_json::{Value, json};
 

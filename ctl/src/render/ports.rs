@@ -81,6 +81,7 @@ mod tests {
 
     #[test]
     fn formats_tcp_and_udp_ports_separately() {
+        // The Engine reports `(container port, node port)` pairs without the protocol.
         assert_eq!(dns(53, &[(53, 53), (53, 32768)]), "*:53->53/tcp,*:32768->53/udp");
     }
 

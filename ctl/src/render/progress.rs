@@ -206,6 +206,7 @@ mod tests {
     fn repeated_failure_is_printed_once() {
         let mut printed = PrintedLines::default();
         let mut should_print = |progress: Progress| printed.record(&progress);
+        // The first start and failure are printed, and the identical retry is not.
         assert!(
             should_print(snapshot(0, TaskState::Starting)) && should_print(snapshot(0, TaskState::Failed))
         );
@@ -253,9 +254,11 @@ mod tests {
         assert_eq!(to_json(&monitored)["MonitorMs"], serde_json::Value::Null);
         monitored.monitor_ms = Some(1_000);
         let json = to_json(&monitored);
+        // `WatchedMs` is the key of release 0.1.0, which the output keeps.
         assert_eq!([&json["MonitorMs"], &json["WatchedMs"]], [1_000, 1_000]);
     }
 
+    /// Returns the progress of `web` with `done` of 2 slots running, and the task of `web.1` in `state`.
     fn snapshot(done: u64, state: TaskState) -> Progress {
         Progress {
             id: "1".to_owned(),

@@ -15,6 +15,7 @@ pub(super) async fn poll(
     cluster: &mut ClusterClient,
     goals: &BTreeMap<String, Goal>,
 ) -> anyhow::Result<Vec<Progress>> {
+    // Removals and drains are polled one id at a time, and all other services together.
     let (removed, others): (Vec<_>, Vec<_>) = goals.iter().partition(|(_, goal)| **goal == Goal::Removed);
     let (drained, service_goals): (Vec<_>, Vec<_>) =
         others.into_iter().partition(|(_, goal)| **goal == Goal::Drained);
@@ -39,6 +40,7 @@ pub(super) async fn poll(
             let mut progress = progress::for_service(row, tasks);
             let is_moving =
                 |row: &TaskRow| row.task.plan.moves_to.is_some() && row.task.plan.desired.wants_to_run();
+            // This goal ignores health. It is reached once no task that should run has a pending move.
             if goals.get(&id) == Some(&Goal::Moved) {
                 progress.state = ProgressState::converged_if(!tasks.iter().any(is_moving));
             }
@@ -70,6 +72,7 @@ async fn poll_node(cluster: &mut ClusterClient, id: &str) -> anyhow::Result<Opti
         Err(error) => return Err(error),
     };
     let on_node = cluster.tasks(vec![format!("node={id}")]).await?;
+    // Fetch all tasks of the node's services, so that the progress can show the replacements on other nodes.
     let services: BTreeSet<String> = on_node
         .iter()
         .map(|row| row.task.plan.service.to_string())

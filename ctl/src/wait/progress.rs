@@ -4,6 +4,10 @@
 //! Progress is counted in slots. A slot is one replica of a service, such as `web.2`, and is filled by one
 //! task after another. A task's `plan` holds the managers' decisions about it, and its `status` the observed
 //! state.
+//!
+//! A revision is one version of a service's task template, and a task is up to date if it matches the desired
+//! one. A rollout is an update or rollback to another revision. A release is a canary or blue-green rollout,
+//! which runs the new tasks alongside the old ones until it is promoted.
 
 mod job;
 mod release;
@@ -137,7 +141,7 @@ pub enum ProgressState {
     Failed(String),
     /// A release is at a manual pause. Holds the commands that promote and abort it.
     AwaitingPromotion(String),
-    /// The service is waiting for a dependency, or for the services that it switches with.
+    /// The service is waiting for a dependency, or for its stack's other blue-green services.
     Blocked(String),
 }
 
@@ -167,7 +171,8 @@ pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
         return release::for_release(row, release, tasks);
     }
     let failed = release::failed_check(row, tasks).or_else(|| relevant_failure(row, tasks));
-    // The old tasks of a promoted release keep running after the update is complete.
+    // Ignore the tasks that run a release's check, and the old tasks of a promoted release, which keep
+    // running after the update is complete.
     let is_replica = |row: &&TaskRow| row.role != TaskRole::Standby && row.task.plan.slot != CHECK_SLOT;
     let tasks: &[TaskRow] = &Vec::from_iter(tasks.iter().filter(is_replica).cloned());
     let newest = newest_per_slot(tasks);
@@ -275,6 +280,8 @@ fn relevant_failure(row: &ServiceRow, tasks: &[TaskRow]) -> Option<TaskFailure> 
             && rollout.state != RolloutState::Paused
     });
     match rollback {
+        // Report the failure that caused the rollback, unless the restored tasks crash after it has
+        // completed.
         Some(rollback) if rollback.state == RolloutState::Running || row.status.crashing == 0 => {
             let cause = last_failed(tasks.iter().filter(|t| t.task.plan.revision == rollback.from));
             cause

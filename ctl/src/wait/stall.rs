@@ -62,6 +62,8 @@ mod tests {
     use super::*;
     use crate::wait::progress::{ProgressState, SlotStatus};
 
+    /// Returns one poll of `web`, with `done` of 1 slots running. `task` is the id of the slot's task. The
+    /// note counts as an agent's progress message only in the state `Assigned`.
     fn snapshot(done: u64, state: TaskState, note: &str, task: u32) -> Vec<Progress> {
         let slot = SlotStatus {
             slot: "web.1".to_owned(),

@@ -1,11 +1,12 @@
-//! Tests of when a wait ends and how its outcome is reported.
+//! Tests of when the CLI stops waiting for services to converge, and of how it reports the outcome.
 
 use serde_json::json;
 
 use super::args::outcome_json;
 use super::*;
 
-/// Returns a wait for services `s0`, `s1` and so on in the given states. Its crash timeout is zero.
+/// Returns a wait for services `s0`, `s1` and so on in the given states. Their ids are `0`, `1` and so on,
+/// and their goal is `Converged`. The timeout is a minute, and the crash timeout is zero.
 fn waiting(states: &[ProgressState]) -> WaitState {
     let goals = (0..states.len()).map(|index| (index.to_string(), Goal::Converged));
     let mut waiting = WaitState::new(
@@ -55,6 +56,7 @@ fn skips_unchanged_services_with_preexisting_problems() {
         ProgressState::InProgress,
         ProgressState::Converged,
     ]);
+    // The request changed only `s1`. Of the other two, `s0` is unhealthy and `s2` has converged.
     let unchanged = [("0", Goal::Unchanged), ("2", Goal::Unchanged)];
     waiting
         .goals
@@ -94,6 +96,7 @@ fn json_outcome_covers_success_failure_and_detach() {
 fn waits_for_blocked_services_until_a_failure() {
     let blocked = ProgressState::Blocked("waits for s0".to_owned());
     let outcome_with = |first: ProgressState| waiting(&[first, blocked.clone()]).outcome();
+    // `None` means that the wait continues.
     assert_eq!(outcome_with(ProgressState::InProgress), None);
     assert_eq!(outcome_with(ProgressState::Converged), None);
     let message = "s0: exit code 1; s1 waits for s0".to_owned();
@@ -110,10 +113,12 @@ fn crash_loop_ends_the_wait_only_after_other_services_settle() {
         ProgressState::InProgress,
         ProgressState::Blocked("waits for s0".to_owned()),
     ]);
+    // `s0` crashes and blocks `s2`. The wait continues while `s1` still makes progress.
     waiting.snapshots[0].is_crashing = true;
     assert_eq!(waiting.crash_loop(), None);
     waiting.snapshots[1].state = ProgressState::Converged;
     assert!(matches!(waiting.crash_loop(), Some(WaitOutcome::Crashing(_))));
+    // It also continues until the crash timeout has passed.
     waiting.crash_timeout = Duration::from_secs(3_600);
     assert_eq!(waiting.crash_loop(), None);
 }

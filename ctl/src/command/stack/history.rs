@@ -62,11 +62,13 @@ pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow
     let mut cluster = session.cluster().await?;
     let stack = cluster.stack(&args.stack).await?;
     let services = cluster.services(vec![format!("stack={}", stack.name)]).await?;
+    // Describe the canary and blue-green releases in progress. They are shown with the current revision.
     let releases = services
         .iter()
         .filter_map(|row| Some(format!("{}: {}", row.service.name, row.release_status()?)));
     let releases: Vec<String> = releases.collect();
     let mut items = Vec::new();
+    // List the newest revision first. It is the current one.
     for revision in stack.revisions.iter().rev() {
         let action = revision.restores.map(|number| format!("rollback to {number}"));
         let is_current = items.is_empty();
@@ -139,8 +141,8 @@ async fn rollback_and_wait(session: &Session, args: StackRollbackArgs) -> anyhow
     outcome::wait_and_report(&mut cluster, &result, goals(&result), args.wait).await
 }
 
-/// Selects the wait goal for each service. A rollback is the requested result here, so it does not count as a
-/// failure.
+/// Selects the condition to wait for, by service id. Updated services get `Goal::Settled`, for which a
+/// rollback is not a failure, because here it is the requested result.
 pub(super) fn goals(result: &DeployResult) -> BTreeMap<String, Goal> {
     let services = result.changes.iter().filter(|change| change.kind == "service");
     let goal = |action: &str| match action {

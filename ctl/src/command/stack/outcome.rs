@@ -3,6 +3,10 @@
 //! The managers decide the outcome and record it in the stack revision. The CLI first waits for the
 //! individual services, then combines that result with the recorded outcome to choose its message and exit
 //! code.
+//!
+//! Each deploy or rollback adds a numbered stack revision, and other operators may add more during the wait.
+//! A later revision that keeps this deploy's changes is equivalent, and its outcome counts too. One that
+//! changes the same services again, or rolls back to before the deploy, supersedes it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -45,6 +49,7 @@ async fn wait_for_outcome(
     goals: BTreeMap<String, Goal>,
     wait: WaitArgs,
 ) -> anyhow::Result<Exit> {
+    // The closure reports whether the managers have recorded the deploy as converged.
     let observed = wait::until_complete(cluster, goals, wait, async |cluster| {
         let stack = cluster.stack(&deployed.id).await;
         stack.is_ok_and(|stack| has_converged(&equivalent_revisions(&stack, deployed)))
@@ -63,11 +68,13 @@ async fn resolve_outcome(
 ) -> anyhow::Result<Exit> {
     let exit = observed.as_ref().map_or_else(exit::from_error, |exit| *exit);
     let failed = matches!(exit, Exit::RolloutFailed | Exit::RolledBack | Exit::Failure);
-    // The managers keep restarting a crashing task, so its deploy never gets an outcome.
+    // Only a success or a failure is checked against the record, not a timeout or an interruption. A crash
+    // loop is not checked either: the managers keep restarting the task, so the deploy never gets an outcome.
     let keeps_crashing = observed.as_ref().is_err_and(anyhow::Error::is::<CrashLoop>);
     if keeps_crashing || (!failed && !matches!(exit, Exit::Success | Exit::AwaitingPromotion)) {
         return observed;
     }
+    // The record may lag behind the services, so reread the stack on each change until its outcome is final.
     let mut changes = ChangeWatcher::new(Vec::new());
     let (start, timeout) = (Instant::now(), Duration::from_millis(wait.timeout_ms()));
     loop {
@@ -90,6 +97,7 @@ async fn resolve_outcome(
         // Return if the outcome is final. Otherwise wait for the next change, until this deadline.
         let deadline = match outcome.state {
             DeployState::RolledBack => return wait_for_rollback(cluster, &stack, outcome, wait).await,
+            // The managers are about to add the revision that rolls the stack back.
             DeployState::RollingBack => start + timeout,
             _ if superseded_error.is_none() && has_converged(&equivalent) => {
                 return downgrade_failure(observed);
@@ -99,7 +107,9 @@ async fn resolve_outcome(
                 return Err(ExitError::with(Exit::RolledBack, failure));
             }
             DeployState::Failed if failed => return observed,
+            // The CLI saw the failure first. Give the managers time to record it or to start a rollback.
             DeployState::InProgress if failed && superseded_error.is_none() => start + OUTCOME_TIMEOUT,
+            // The record adds nothing to the observed result, unless the deploy was superseded.
             DeployState::InProgress | DeployState::Converged | DeployState::Failed => {
                 return superseded_error.map_or(observed, Err);
             }
@@ -287,7 +297,10 @@ mod tests {
 
     #[test]
     fn later_change_to_the_same_service_supersedes_a_deploy() {
+        // Ann's revision 2 changes service 1, Bob's revision 3 only service 2, and Eve's revision 4 service 1
+        // again.
         let stack = stack(&[("ann", [1, 1]), ("ann", [2, 1]), ("bob", [2, 2]), ("eve", [3, 2])]);
+        // Returns the error for a deploy at the time when the stack's latest revision is `newest`.
         let error_at = |deployed: &DeployResult, newest: usize| {
             let mut stack = stack.clone();
             stack.revisions.truncate(newest);
@@ -296,9 +309,9 @@ mod tests {
             assert_eq!(exit::from_error(&error), Exit::StalePlan);
             Some(error.to_string())
         };
-        let first = deployed(2, ["updated", "unchanged"]);
-        assert_eq!((error_at(&first, 2), error_at(&first, 3)), (None, None));
-        let by_eve = error_at(&first, 4).unwrap();
+        let by_ann = deployed(2, ["updated", "unchanged"]);
+        assert_eq!((error_at(&by_ann, 2), error_at(&by_ann, 3)), (None, None));
+        let by_eve = error_at(&by_ann, 4).unwrap();
         assert!(
             by_eve.starts_with("revision 2 of stack shop was superseded by revision 4 (deployed by eve); "),
             "{by_eve}"
@@ -311,7 +324,7 @@ mod tests {
         let mut rollback = stack.clone();
         rollback.revisions.truncate(3);
         rollback.revisions[2].restores = Some(1);
-        assert!(error_if_superseded(&rollback, 2, &equivalent_revisions(&rollback, &first)).is_some());
+        assert!(error_if_superseded(&rollback, 2, &equivalent_revisions(&rollback, &by_ann)).is_some());
         // The deploy's revision may have been pruned from the history.
         assert!(error_at(&deployed(0, ["updated"; 2]), 3).is_some());
     }

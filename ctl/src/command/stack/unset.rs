@@ -149,6 +149,8 @@ mod tests {
 
     #[test]
     fn only_an_unset_variable_that_blanks_a_running_value_is_refused() {
+        // Each file is first deployed with `PW=8080`, and then again without the variable. `NEVER_SET` is
+        // blank both times, and an explicit default such as `${PW:-}` is always accepted.
         for (body, is_refused) in [
             ("environment: {PASSWORD: '${PW}'}", true),
             ("environment: ['URL=postgres://app:${PW}@db']", true),

@@ -29,6 +29,8 @@ impl StackVolumes {
         Ok(Self::classify(found.rows, stacks, services))
     }
 
+    /// Splits `rows` into the volumes that one of `stacks` (names) created, and the other volumes whose data
+    /// belongs to one of `services` (ids). Drops the rest.
     fn classify(rows: Vec<VolumeRow>, stacks: &[String], services: &[String]) -> Self {
         let mut volumes = Self::default();
         for row in rows {
@@ -55,7 +57,8 @@ impl StackVolumes {
         (!names.is_empty()).then(|| format!("the data in these volumes will be permanently deleted: {names}"))
     }
 
-    /// Prints the volumes that are kept, with their nodes.
+    /// Prints the volumes that are kept, with their nodes: the external ones, and the stacks' own unless
+    /// `deletes_owned` is set.
     pub(super) fn print_kept(&self, deletes_owned: bool) {
         let owned = self.owned.iter().filter(|_| !deletes_owned);
         let names = describe(owned.chain(&self.external));
@@ -96,6 +99,8 @@ mod tests {
 
     use super::{StackVolumes, VolumeRow};
 
+    /// Returns a volume on `h1` that `stack` created (empty for none). `service` is the timestamp in the id
+    /// of the service that uses it.
     fn row(name: &str, stack: &str, service: u64) -> VolumeRow {
         let at = Timestamp::from_ms(service);
         VolumeRow {
@@ -114,6 +119,7 @@ mod tests {
 
     #[test]
     fn deletes_only_volumes_that_the_stack_created() {
+        // Stack `shop` has service 1. That service also uses the external volume `shared`.
         let rows = vec![
             row("shop_data", "shop", 1),
             row("shared", "", 1),

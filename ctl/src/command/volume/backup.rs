@@ -201,9 +201,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("db.tar.gz");
         std::fs::write(&path, "older").unwrap();
+        // A valid backup is any data followed by its checksum trailer.
         let mut sum = Checksum::default();
         sum.update(b"the files of a volume");
         let complete = [b"the files of a volume".as_slice(), &sum.finish()].concat();
+        // A truncated stream and a stream that ends with an error both leave the older file in place.
         let mut disconnected = chunks(&complete);
         disconnected.truncate(3);
         disconnected.push(Err(anyhow::anyhow!("the node went away")));
@@ -218,6 +220,7 @@ mod tests {
                 "no partial file remains"
             );
         }
+        // A complete stream replaces it.
         let bytes = write_verified(iter(chunks(&complete)), OutputFile::create(&path).unwrap())
             .await
             .unwrap();
@@ -242,6 +245,7 @@ mod tests {
             "/dev/null was not replaced"
         );
 
+        // A symlink is kept, and its target is replaced.
         let dir = tempfile::tempdir().unwrap();
         let (path, link) = (dir.path().join("db.tar.gz"), dir.path().join("newest"));
         std::fs::write(&path, "older").unwrap();
@@ -262,6 +266,7 @@ mod tests {
     async fn interrupted_restore_reports_no_change_only_if_bytes_are_unsent() {
         use futures::StreamExt as _;
         let mut file = tempfile::tempfile().unwrap();
+        // The file is read in two chunks of at most 64 KiB, so bytes are unsent only after the first.
         std::io::Write::write_all(&mut file, &[1; 100_000]).unwrap();
         std::io::Seek::rewind(&mut file).unwrap();
         let progress = new_spinner();

@@ -79,6 +79,7 @@ async fn wait_for_move(
 ) -> anyhow::Result<()> {
     let mut printed = BTreeSet::new();
     loop {
+        // The result is `None` until the connected manager has applied the start of the move.
         if let Some(volumes) = cluster.moved_volumes(started).await? {
             for (volume, node) in &volumes {
                 let line = progress_line(volume, node)?;
@@ -86,6 +87,7 @@ async fn wait_for_move(
                     anstream::eprintln!("{line}");
                 }
             }
+            // The leader clears `relocation` when a move succeeds.
             if volumes.iter().all(|(volume, _)| volume.relocation.is_none()) {
                 return Ok(());
             }
@@ -104,6 +106,7 @@ fn progress_line(volume: &Volume, node: &str) -> anyhow::Result<String> {
     match state {
         RelocationState::Copying => Ok(format!("{name}: stopping its tasks and copying it from {node}")),
         RelocationState::RemovingSource => Ok(format!("{name}: copied to {node}; deleting the source")),
+        // The data has reached the destination, so only the deletion of the source failed.
         RelocationState::Failed(error) if volume.node == *to => Err(ExitError::with(
             Exit::RolloutFailed,
             format!(

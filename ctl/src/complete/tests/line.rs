@@ -1,4 +1,7 @@
 //! Tests of completion without a cluster: subcommands, options, enumerated values and files.
+//!
+//! The last word of each command line is the text at the cursor. The results `:files` and `:folders` are not
+//! candidates, but directives that make the shell complete paths itself.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,12 @@
 //! Tests of name completion against fake managers, including timeouts and the choice of cluster.
+//!
+//! `FakeManager::Populated` serves the stack `shop` with the services `shop_web` and `shop_api`, the service
+//! `web` with the tasks `web.2` (short id `yyyyyyyyyyyy`) and `web.10`, the task `shop_api.h2`, the nodes
+//! `h1` and `h2`, and one network, volume, secret, config and registry. Every service runs 2 of 3 tasks of
+//! `nginx:1.27`.
+//!
+//! The last word of each command line is the text at the cursor. `:nospace` in a result is not a candidate,
+//! but the directive to append no space after the completed word.
 
 use std::path::Path;
 use std::time::Duration;

@@ -14,7 +14,9 @@ pub(super) fn apply(model: &mut ComposeModel, findings: &mut Findings) {
     for (name, service) in &mut model.services {
         clamp_limits(name, service, findings);
     }
+    // Drop the ingress ports of services on the `host` or `none` network.
     ports::drop_unreachable(model, findings);
+    // Break each `depends_on` cycle by dropping the edge that closes it.
     for (name, dependency_name) in find_cycle_edges(model) {
         let service = model.services.get_mut(&name);
         let dependency = service.and_then(|service| service.depends_on.remove(&dependency_name));
@@ -54,6 +56,8 @@ fn clamp_limits(name: &str, service: &mut Service, findings: &mut Findings) {
         let message = "is ignored: a global service runs once on every node";
         warn("placement.max_replicas_per_node", message);
     }
+    // To count restarts within a window, the managers store the time of each attempt, up to a limit per
+    // replica.
     let attempts_max = SLOT_ATTEMPTS_MAX as u64 - 1;
     if let Some(restart) = &mut service.restart
         && restart.window_ms > 0

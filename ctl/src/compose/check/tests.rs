@@ -1,11 +1,15 @@
 //! Tests of the key table's consistency and of the diagnostics that it produces.
+//!
+//! The table (`keys::all`) lists every known Compose key as a pattern with its level of support. In a pattern
+//! such as `services.*.ports[].target`, `*` is a user-defined name and `[]` a list item.
 
 use super::*;
 use crate::compose::finding::Severity;
 use crate::compose::source::Sources;
 use crate::compose::yaml::parse::parse;
 
-/// Returns a minimal YAML document that contains a key matching `pattern`.
+/// Returns a minimal YAML document that contains a key matching `pattern`, such as
+/// `{services: {a: {pre_start: x}}}` for `services.*.pre_start`.
 fn file_with(pattern: &str) -> String {
     pattern.rsplit('.').fold("x".to_owned(), |value, key| {
         let key = key.replace('*', "a");
@@ -63,6 +67,7 @@ fn reasons_are_well_formed() {
             | KeySupport::Rejected(reason_text)
             | KeySupport::DependsOnValue(reason_text) => reason_text,
         };
+        // A reason is a phrase without a final full stop. A double space indicates a badly wrapped literal.
         assert!(
             reason.len() > 10 && !reason.ends_with('.') && !reason.contains("  "),
             "{pattern}: {reason}"

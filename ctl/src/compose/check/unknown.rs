@@ -1,4 +1,7 @@
-//! Builds the error for an unknown key, with a suggestion where possible.
+//! Builds the error for an unknown key in a Compose file, with a suggestion where possible.
+//!
+//! A pattern is a position in the table of known keys, such as `services.*.deploy`. `*` stands for a
+//! user-defined name, and the empty pattern is the top level.
 
 use crate::compose::finding::Finding;
 use crate::compose::keys;
@@ -6,7 +9,8 @@ use crate::compose::yaml::key_path::KeyPath;
 use crate::compose::yaml::tree::Entry;
 use shoal_proto::suggest::nearest;
 
-/// Returns the error for a key that is not in the key table. `siblings` are the valid keys at the same level.
+/// Returns the error for a key that is not in the key table. `pattern` is the position of the mapping that
+/// contains `entry`, and `siblings` are the valid keys there.
 pub(super) fn unknown_key_error(
     pattern: &str,
     siblings: &[&str],
@@ -55,6 +59,7 @@ fn valid_parent(pattern: &str, key: &str) -> Option<String> {
     // Accept a key below the current position. Within a service, accept a key anywhere in the table.
     let is_in_scope =
         |candidate: &&str| candidate.starts_with(pattern) || pattern.starts_with(service_pattern);
+    // If the key is valid in several places, suggest the one with the shortest pattern.
     let candidate = matches
         .filter(is_in_scope)
         .min_by_key(|candidate| candidate.len())?;

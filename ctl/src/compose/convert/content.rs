@@ -1,4 +1,8 @@
 //! Converts secrets, configs and mounted local files into specs, service references and blobs to upload.
+//!
+//! A local file is a bind mount source on the machine that runs the CLI. The nodes do not have it, so it is
+//! shipped: uploaded as a secret if only its owner may read it (`LocalFile::owner` is set), and otherwise as
+//! a config. A blob is the contents of a secret or config, which the specs refer to by digest.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -69,6 +73,7 @@ impl Converter<'_> {
         }
     }
 
+    /// Returns the local directories that services mount without `:ro`.
     pub(super) fn writable_directories(&self) -> Vec<WritableDirectory> {
         let mounts = self
             .model
@@ -160,6 +165,7 @@ fn local_files(service: &Service) -> impl Iterator<Item = (String, &LocalFile)> 
         MountSource::File(local) => vec![(mount.value.target.clone(), local)],
         MountSource::Directory(directory) => {
             let root = mount.value.target.trim_end_matches('/');
+            // Find the targets of the other mounts, secrets and configs that lie inside this directory.
             let references = service.secrets.iter().chain(&service.configs);
             let mounts = service.mounts.iter().map(|other| &other.value.target);
             let targets = mounts

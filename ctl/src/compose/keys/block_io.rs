@@ -1,4 +1,7 @@
 //! Key table entries for a service's `blkio_config:`.
+//!
+//! The key table lists every known Compose key with its level of support. In a key, `*` stands for a
+//! user-defined name and `[]` for a list item.
 
 use super::KeySupport;
 use super::KeySupport::Supported;

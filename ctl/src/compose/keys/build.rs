@@ -1,5 +1,8 @@
 //! Key table entries for a service's `build:`. They apply with `--build`; without that flag the section is
 //! ignored.
+//!
+//! The key table lists every known Compose key with its level of support. In a key, `*` stands for a
+//! user-defined name.
 
 use super::KeySupport;
 use super::KeySupport::{DependsOnValue, Supported};

@@ -1,4 +1,7 @@
 //! Key table entries for the top-level `networks:`.
+//!
+//! The key table lists every known Compose key with its level of support. In a key, `*` stands for a
+//! user-defined name and `[]` for a list item.
 
 use super::KeySupport;
 use super::KeySupport::{DependsOnValue, Supported, Warning};

@@ -100,6 +100,7 @@ fn load_item(
     if project.include_stack.len() > MAX_DEPTH {
         return Err(format!("includes are nested more than {MAX_DEPTH} levels deep"));
     }
+    // Resolve the paths, and check that each file may be included.
     let mut files = Vec::new();
     for path in &item.paths {
         require_local(path)?;
@@ -108,6 +109,7 @@ fn load_item(
     for (path, display_path) in files.iter().zip(&item.paths) {
         check_includable(state, project, path, display_path)?;
     }
+    // Determine the included project's directory and environment files.
     let first_file_dir = files[0].parent().map(PathBuf::from).unwrap_or_default();
     let dir = item
         .dir

@@ -31,6 +31,7 @@ enum MergeRule {
     Source,
 }
 
+/// Returns the rule for a key pattern, which is a key path with `*` for each user-defined name.
 fn rule(pattern: &str) -> MergeRule {
     match pattern {
         "services.*.command" | "services.*.entrypoint" | "services.*.healthcheck.test" => MergeRule::Replace,
@@ -135,6 +136,7 @@ fn merge_nodes(base: Node, over: Node, pattern: &str, path: KeyPath<'_>, finding
             tag: base.tag,
             value,
         },
+        // The types differ. Report an error, and continue with the later value.
         (earlier, later) => {
             let over = Node {
                 span: over.span,
@@ -216,6 +218,8 @@ fn merge_maps(base: Map, over: Map, pattern: &str, path: KeyPath<'_>, findings: 
     merged
 }
 
+/// Appends the items of `over` to `base`. If `rule` gives items a key, an item instead replaces the first
+/// item of `base` that has the same key.
 fn merge_lists(base: Vec<Node>, over: Vec<Node>, rule: MergeRule) -> Vec<Node> {
     let key: fn(&Node) -> Option<String> = match rule {
         MergeRule::ByItemKey(key) => key,

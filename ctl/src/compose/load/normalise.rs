@@ -39,7 +39,8 @@ const USER_NAMED: &[&str] = &[
     "services.*.ulimits",
 ];
 
-/// Returns the pattern of `key` under the pattern `parent`. A user-defined name becomes `*`.
+/// Returns the pattern of `key` under the pattern `parent`. A pattern is a key path with `*` for each
+/// user-defined name and `[]` for each list index, such as `services.*.ports[]`.
 #[must_use]
 pub fn child_pattern(parent: &str, key: &str) -> String {
     let name = if USER_NAMED.contains(&parent) { "*" } else { key };
@@ -173,6 +174,7 @@ fn list_to_map(node: &mut Node, form: LongForm, path: KeyPath<'_>, findings: &mu
             _ => (&*scalar.text, Node::null_at(item.span)),
         };
         value.tag = item.tag;
+        // Keep the item's text from before interpolation, for error messages and for finding unset variables.
         if let (Value::Scalar(value), Some(template)) = (&mut value.value, &scalar.template) {
             value.template = Some(template.clone());
         }

@@ -1,4 +1,5 @@
-//! End-to-end tests of loading, including malformed, oversized and randomly mutated files.
+//! End-to-end tests of loading Compose files, including malformed, oversized and randomly mutated ones. A
+//! finding is an error or warning about a file.
 
 use std::time::Duration;
 
@@ -48,6 +49,7 @@ pub(super) fn thread_cpu_time() -> Duration {
     Duration::from_nanos(stats.split(' ').next().unwrap().parse().unwrap())
 }
 
+/// Loads the texts as the files `0.yml`, `1.yml` and so on of stack `st`, with the variable `KEY` set.
 fn load_text(files: &[&str]) -> Result<LoadedStack, Box<LoadReport>> {
     let input =
         |(index, text): (usize, &&str)| ComposeInput::Text(format!("{index}.yml"), (*text).to_owned());
@@ -233,6 +235,7 @@ fn shared_env_file_is_read_and_reported_once() {
         ..LoadOptions::default()
     });
     let loaded = loaded.unwrap();
+    // Despite 50 uses, only `c.yml` and one copy of `app.env` were read, with one warning about `NOPE`.
     assert_eq!(loaded.report.sources.names().count(), 2);
     assert_eq!(loaded.report.findings.sorted().len(), 1);
     assert_eq!(loaded.model.services["s9"].template.container.env[0], "A=");
@@ -241,6 +244,7 @@ fn shared_env_file_is_read_and_reported_once() {
 #[test]
 fn limits_the_interpolated_size() {
     let folder = tempfile::tempdir().unwrap();
+    // Both files use a variable of 1 MB 10,000 times, which would expand to 10 GB.
     let lines: String = (0..10_000).map(|n| format!("V{n}=$LONG\n")).collect();
     std::fs::write(folder.path().join("many.env"), lines).unwrap();
     let labels: String = (0..10_000).map(|n| format!("l{n}: $LONG, ")).collect();
@@ -272,22 +276,22 @@ fn rejects_pathological_files_quickly() {
     for level in 1..40 {
         bomb.push_str(&format!("a{level}: &a{level} [*a{0}, *a{0}, *a{0}]\n", level - 1));
     }
-    let anchors: String = (0..100_000).map(|n| format!("k{n}: &k{n} x\n")).collect();
-    let keys: String = (0..50_000).map(|n| format!("k{n}: x\n")).collect();
-    let flow = format!("a: [{}]", "1,".repeat(1_000_000));
-    let merge = "a: &a\n  <<: *a\n  b: 1\n".to_owned();
-    let quotes = format!("a: \"{}", "\\x".repeat(100_000));
+    let many_anchors: String = (0..100_000).map(|n| format!("k{n}: &k{n} x\n")).collect();
+    let many_keys: String = (0..50_000).map(|n| format!("k{n}: x\n")).collect();
+    let long_list = format!("a: [{}]", "1,".repeat(1_000_000));
+    let recursive_merge = "a: &a\n  <<: *a\n  b: 1\n".to_owned();
+    let bad_escapes = format!("a: \"{}", "\\x".repeat(100_000));
     let nested_variables = format!("a: {}", "${A:-".repeat(50_000));
-    let indented: String = (0..2_000).map(|n| format!("{}a:\n", " ".repeat(n))).collect();
+    let deep_nesting: String = (0..2_000).map(|n| format!("{}a:\n", " ".repeat(n))).collect();
     for text in [
         bomb,
-        anchors,
-        keys,
-        flow,
-        merge,
-        quotes,
+        many_anchors,
+        many_keys,
+        long_list,
+        recursive_merge,
+        bad_escapes,
         nested_variables,
-        indented,
+        deep_nesting,
     ] {
         let started = thread_cpu_time();
         assert!(load_text(&[&text]).is_err());
@@ -305,6 +309,7 @@ fn inserted_syntax_errors_never_panic() {
     let fragments = [
         "\t", "{", "]", "*nope", "&a", "<<: 1", "${", "\u{0}", "!reset", "- ", ": ", "'", "\n---\n", "~", "é",
     ];
+    // Insert one fragment at every seventh character, cycling through the fragments.
     let starts: Vec<usize> = LARGE
         .char_indices()
         .map(|(offset, _)| offset)

@@ -1,4 +1,8 @@
-//! Finds uses of variables that are unset and have no default.
+//! Finds the places where a Compose project uses variables that are unset and have no default.
+//!
+//! Interpolation replaces such a variable with an empty string. `stack deploy` uses this list to reject a
+//! deploy that would blank a value of a running service. Each interpolated scalar keeps its original text in
+//! `template`, so the search runs on the merged YAML tree.
 
 use super::interpolate::expand;
 use crate::compose::read::ModelReader;

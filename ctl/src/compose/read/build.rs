@@ -70,6 +70,7 @@ pub(super) fn read(
     options.extend(build_args(reader, section, entry.span, &mut environment));
     options.extend(key_value_options(reader, root, section, &mut bases));
     options.extend(secrets);
+    // Select the Dockerfile. A path is relative to the context, and `-` is standard input, for an inline one.
     match (reader.text(section, "dockerfile"), &inline_dockerfile) {
         (Some(_), Some(_)) => {
             let message = "dockerfile: and dockerfile_inline: are mutually exclusive";
@@ -190,7 +191,8 @@ fn affects_docker(name: &str) -> bool {
         || DOCKER_ENV_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// Returns the options for labels, additional contexts, extra hosts and ulimits.
+/// Returns the options for labels, additional contexts, extra hosts and ulimits. `bases` receives the
+/// services that must be built first, by context name.
 fn key_value_options(
     reader: &mut ModelReader<'_>,
     root: &Map,
@@ -252,6 +254,7 @@ fn contexts(
 }
 
 /// Returns the `--secret` options. They refer to a file path or a variable name and never contain the value.
+/// The values of those variables are added to `environment`.
 fn secrets(
     reader: &mut ModelReader<'_>,
     root: &Map,

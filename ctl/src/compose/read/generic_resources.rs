@@ -31,6 +31,7 @@ pub(super) fn read(
     reservations: &Section<'_, '_>,
 ) -> ResourceRequests {
     let mut requests = ResourceRequests::new();
+    // The lists are read only for the side effect of `add`, which records each request.
     reader.list(reservations, "devices", |reader, item, path| {
         let request = read_device(reader, item, path)?;
         add(reader, item, path, &mut requests, request)

@@ -1,4 +1,7 @@
 //! Reads a service's `volumes:`, in short and long syntax, and its `tmpfs:`.
+//!
+//! A bind source is either an absolute path on the node, or a local path on the machine that runs the CLI.
+//! `local::read` loads a local path, whose files are then shipped to the nodes as configs or secrets.
 
 use std::collections::BTreeMap;
 
@@ -206,6 +209,7 @@ fn tmpfs(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option
     };
     let (target, options) = scalar.text.split_once(':').unwrap_or((&scalar.text, ""));
     let (mut size_bytes, mut mode, mut read_only) = (0, 0, false);
+    // The options that have no field of their own, and go to the Engine as written.
     let mut passed_through = Vec::new();
     for option in options.split(',').filter(|option| !option.is_empty()) {
         let (name, value) = option.split_once('=').unwrap_or((option, ""));

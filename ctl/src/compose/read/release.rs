@@ -1,4 +1,8 @@
-//! Reads the canary and blue-green settings in `deploy.update_config.x-shoal`.
+//! Reads the canary and blue-green settings in a Compose service's `deploy.update_config.x-shoal`.
+//!
+//! Such an update is called a release. The new tasks start alongside the old ones, pass through steps that
+//! each have a weight (a percentage of new connections) and a pause, and are then promoted to take all
+//! traffic. Preview ports reach the new tasks before that.
 
 use shoal_proto::object::release::{ReleaseCheck, ReleasePolicy, ReleaseStep, Strategy};
 
@@ -7,7 +11,7 @@ use crate::compose::model::Service;
 use crate::compose::yaml::tree::Value;
 use crate::values::{parse_pause_ms, parse_strategy, parse_weight, shell_command};
 
-/// The keys that only one strategy has, or with `None` either of the two.
+/// The release keys, each with the strategy that it requires. `None` means either canary or blue-green.
 const STRATEGY_KEYS: [(&str, Option<Strategy>); 5] = [
     ("steps", Some(Strategy::Canary)),
     ("promote_after", Some(Strategy::BlueGreen)),
@@ -18,7 +22,7 @@ const STRATEGY_KEYS: [(&str, Option<Strategy>); 5] = [
 
 /// Reads the release policy and the preview ports into `service`.
 pub(super) fn read(reader: &mut ModelReader<'_>, deploy: &Section<'_, '_>, service: &mut Service) {
-    // `update_policy` has reported a value that is not a mapping.
+    // A value that is not a mapping has already been reported by `deploy::update_policy`.
     let Some(map) = deploy
         .map
         .get("update_config")
@@ -31,10 +35,12 @@ pub(super) fn read(reader: &mut ModelReader<'_>, deploy: &Section<'_, '_>, servi
         map,
         path: update_path.key("x-shoal"),
     };
+    // `declared` is `None` if the key is absent or invalid. `strategy` is also `None` for `rolling`.
     let declared = reader.parse_spanned(section, "strategy", parse_strategy);
     let strategy = declared.as_ref().and_then(|declared| declared.value);
+    // Skip this check after an invalid strategy, which would only cause follow-up errors.
     if declared.is_some() || section.get("strategy").is_none() {
-        reject_foreign_keys(reader, section, strategy);
+        reject_ignored_keys(reader, section, strategy);
     }
     let Some(strategy) = strategy else {
         return;
@@ -43,6 +49,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, deploy: &Section<'_, '_>, servi
     match strategy {
         Strategy::Canary => policy.steps = steps(reader, section),
         Strategy::BlueGreen => {
+            // A blue-green policy has exactly one step. Without a pause, it waits for manual promotion.
             policy.steps[0].pause_ms = reader.parse(section, "promote_after", parse_pause_ms).flatten();
         }
     }
@@ -59,7 +66,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, deploy: &Section<'_, '_>, servi
 }
 
 /// Reports the keys that `strategy` would ignore. `None` is a rolling update.
-fn reject_foreign_keys(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, strategy: Option<Strategy>) {
+fn reject_ignored_keys(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, strategy: Option<Strategy>) {
     for (key, required) in STRATEGY_KEYS {
         let applies = strategy.is_some() && (required.is_none() || required == strategy);
         if let Some(span) = section.key_span(key).filter(|_| !applies) {
@@ -74,6 +81,8 @@ fn reject_foreign_keys(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, 
     }
 }
 
+/// Reads a canary's `steps:`. The weights must rise. A step without `pause:` does not pause, and a `pause_ms`
+/// of `None` means `manual`.
 fn steps(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) -> Vec<ReleaseStep> {
     let mut previous = 0;
     reader.list(section, "steps", |reader, item, path| {

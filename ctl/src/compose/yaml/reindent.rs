@@ -1,5 +1,9 @@
 //! Compatibility with Docker's YAML parser, which ignores indentation inside multi-line brackets and quotes.
 //! YAML 1.2 requires that indentation, so a file that fails to parse is retried with those lines indented.
+//!
+//! For example, if `ports: [` is indented by four spaces, every following line up to and including the one
+//! with `]` gets five more. This is not a YAML parser. It only tracks enough to tell the brackets and quotes
+//! that open a value from those inside a plain or block scalar.
 
 use std::collections::BTreeMap;
 
@@ -28,10 +32,12 @@ pub(super) fn indent(text: &str) -> Option<Indented> {
         let is_blank_or_comment = content.trim().is_empty() || content.starts_with('#');
         let continues_scalar = in_scalar && depth > parent_indent;
         if scanner.is_open() {
+            // The line continues a bracket or quote. Indent it beyond the key or dash that owns the value.
             out.text.extend(std::iter::repeat_n(' ', parent_indent + 1));
             out.added.insert(index + 1, parent_indent + 1);
             scanner.scan(line);
         } else if !is_blank_or_comment && !continues_scalar {
+            // The line starts a new entry. Scan its value, unless that is a plain or block scalar.
             let (column, value) = split_value(line);
             parent_indent = column.unwrap_or(parent_indent);
             in_scalar = !value.is_empty() && !value.starts_with(['[', '{', '"', '\'', '#']);

@@ -1,4 +1,4 @@
-//! Tests of the events derived from object changes.
+//! Tests of the lines that `shoal events` derives from an object's state before and after a change.
 
 use std::sync::Arc;
 
@@ -14,6 +14,7 @@ use shoal_proto::time::Timestamp;
 use super::events_for_change;
 use crate::client::{TaskRow, WatchedObject};
 
+/// Returns the task `web.2` on node `h1`.
 fn task(state: TaskState) -> TaskRow {
     let (service, revision) = (
         ServiceId::new(Timestamp::ZERO, 1),
@@ -43,6 +44,7 @@ fn task(state: TaskState) -> TaskRow {
     }
 }
 
+/// Returns a node that Ann last changed with `node update h1`.
 fn node(state: NodeState, availability: Availability) -> WatchedObject {
     let mut node = Node {
         id: NodeId::new(Timestamp::ZERO, 1),
@@ -65,6 +67,7 @@ fn by_ann(action: &str) -> Meta {
     }
 }
 
+/// Returns the service `web`, which Ann last changed with `service scale web=5`.
 fn service(replicas: u64) -> Service {
     let fields = json!({
         "id": ServiceId::new(Timestamp::ZERO, 1).to_string(),
@@ -86,6 +89,7 @@ fn service(replicas: u64) -> Service {
     service
 }
 
+/// Formats the events of a change. `before` is `None` for a creation, and `after` for a deletion.
 fn event_lines(before: Option<&WatchedObject>, after: Option<&WatchedObject>) -> Vec<String> {
     let events = events_for_change(before, after).into_iter();
     events

@@ -1,11 +1,13 @@
-//! The JSON of canary and blue-green releases. Durations are in nanoseconds in a spec, as in Docker.
+//! Converts canary and blue-green releases to JSON, for `service inspect` and progress output. Durations in
+//! a policy are in nanoseconds, as in Docker's specs.
 
 use serde_json::{Value, json};
 use shoal_proto::object::release::{Release, ReleaseCheck, ReleasePolicy, ReleaseStep};
 
 use super::NANOS_PER_MS;
 
-/// Converts a policy. The `Pause` of a manual step is null.
+/// Converts a service's release settings. `Weight` is the percentage of new connections that the new tasks
+/// get, and `Pause` is null for a step that waits for an operator.
 pub(super) fn policy(policy: &ReleasePolicy) -> Value {
     let step = |step: &ReleaseStep| json!({"Weight": step.weight, "Pause": step.pause_ms.map(|ms| ms * NANOS_PER_MS)});
     let check = |check: &ReleaseCheck| {
@@ -24,7 +26,8 @@ pub(super) fn policy(policy: &ReleasePolicy) -> Value {
     })
 }
 
-/// Converts the state of a release. `Step` counts from 1, and is null after the last step.
+/// Converts the state of a release in progress. `Step` counts from 1, and is null after the last step.
+/// `left_ms` is the time left in a timed pause, or until the old tasks stop after promotion.
 #[must_use]
 pub fn status(release: &Release, left_ms: Option<u64>) -> Value {
     json!({

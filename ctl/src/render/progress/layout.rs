@@ -157,6 +157,7 @@ mod tests {
     use super::{Screen, lines};
     use crate::wait::progress::{Progress, ProgressState, SlotStatus};
 
+    /// Returns `svcNUMBER` with two slots in `state`. It has converged if they are running.
     fn service(number: usize, state: TaskState) -> Progress {
         let slot = |slot: u64| SlotStatus {
             slot: format!("svc{number}.{slot}"),
@@ -235,6 +236,8 @@ mod tests {
         let mut services: Vec<Progress> = (1..=20).map(|n| service(n, TaskState::Starting)).collect();
         services[0] = service(1, TaskState::Running);
         services[18] = service(19, TaskState::Failed);
+        // Five rows leave four lines: the count, two of the 19 unconverged services, and a line for the other
+        // 17.
         let shown = lines(&services, screen(40, 5));
         assert_eq!(shown[0], "1 of 20 services are done");
         assert_eq!(shown[1], "svc19  0/2 running  svc19.1: failed: e…");

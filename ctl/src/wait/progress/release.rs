@@ -1,4 +1,10 @@
-//! The progress of a canary or blue-green release until its promotion. It counts the new tasks of the current step.
+//! Computes the progress of a canary or blue-green release until its promotion, by counting the new tasks of
+//! the current step.
+//!
+//! A release runs two sets of tasks. The live set is the old one, which serves the traffic, and the preview
+//! set is the new one. Each step sets the preview's size and its weight, a percentage of new connections, and
+//! may pause for a set time or for an operator. Promotion makes the preview set live. A check is a task that
+//! tests the preview, and a slot is one replica of the service.
 
 use std::collections::BTreeMap;
 
@@ -34,6 +40,7 @@ impl ReleaseStatus {
     }
 }
 
+/// Computes the progress of a service whose release is not promoted yet, from all of its tasks.
 pub(super) fn for_release(row: &ServiceRow, release: &Release, tasks: &[TaskRow]) -> Progress {
     let is_new = |row: &&TaskRow| {
         matches!(row.role, TaskRole::Preview | TaskRole::Check) && row.task.plan.desired.wants_to_run()
@@ -42,10 +49,8 @@ pub(super) fn for_release(row: &ServiceRow, release: &Release, tasks: &[TaskRow]
     let running = newest
         .values()
         .filter(|row| row.role == TaskRole::Preview && is_settled(row));
-    let (done, total) = (
-        running.count() as u64,
-        release.policy.replicas_at(release.step, row.desired),
-    );
+    let done = running.count() as u64;
+    let total = release.policy.replicas_at(release.step, row.desired);
     let state = match state(row, release) {
         // The pause was reached before a change of the replica count, which is still being applied.
         ProgressState::AwaitingPromotion(_) if done < total || is_scaling(row, tasks) => {
@@ -89,6 +94,8 @@ pub(super) fn retiring(tasks: &[TaskRow]) -> BTreeMap<SlotKey, &TaskRow> {
     per_slot(tasks.iter().filter(is_retiring), |row| row.task.id)
 }
 
+/// Derives the overall state from the managers' record of the update. A release is blocked while it waits for
+/// a dependency, or is `Ready` and waits for its stack's other blue-green services.
 fn state(row: &ServiceRow, release: &Release) -> ProgressState {
     let Some(rollout) = &row.service.rollout else {
         return ProgressState::InProgress;
@@ -120,6 +127,7 @@ pub(super) fn failed_check(row: &ServiceRow, tasks: &[TaskRow]) -> Option<TaskFa
     };
     let checks = tasks.iter().filter(|row| row.task.plan.slot == CHECK_SLOT);
     let check = checks.max_by_key(|row| row.task.id)?;
+    // The failure message starts with the task's name only if the check was the cause.
     failure.starts_with(&check.name()).then(|| TaskFailure {
         task: check.task.id.to_string(),
         name: check.name(),

@@ -1,4 +1,8 @@
 //! Tests of the progress computed from service and task listings.
+//!
+//! A slot is one replica of a service, which successive tasks fill. `task(2, 1, NEW, desired, state)` is the
+//! task with id 2 in slot 1, of the desired revision, and `service(2, None)` is a service with two replicas
+//! and no rollout (update or rollback).
 
 use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
 use shoal_proto::object::Meta;
@@ -22,6 +26,9 @@ fn revision(revision_number: u128) -> RevisionId {
     RevisionId::new(Timestamp::ZERO, revision_number)
 }
 
+/// Returns `web`, whose desired revision `NEW` has already run well, so its tasks need no monitor period. A
+/// rollout gets the reason `2 of 3 slots failed`. The row has no health report, so only the tasks decide
+/// which slots are done.
 fn service(replicas: u64, rollout: Option<(RolloutDirection, RolloutState)>) -> ServiceRow {
     let reason = Reason::Other("2 of 3 slots failed".to_owned());
     let rollout = rollout.map(|(direction, state)| Rollout {
@@ -150,6 +157,7 @@ fn converges_when_only_desired_tasks_run() {
 fn converges_only_after_the_manager_reports_the_slot_updated() {
     let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
     let mut row = service(1, None);
+    // With a health report, the manager's count of updated slots applies too. It starts at zero.
     row.status.health =
         shoal_proto::object::health::HealthState::Down.with_reason("crashed 3 times", Timestamp::ZERO);
     assert_eq!(for_service(&row, &tasks).state, ProgressState::InProgress);
@@ -212,6 +220,7 @@ fn scale_down_lists_stopping_tasks() {
 #[test]
 fn monitors_the_first_tasks_of_a_new_service() {
     let mut row = service(1, None);
+    // No revision has run well yet, so the first task is monitored for the default period of 5 s.
     row.service.good_revision = None;
     let mut first_task = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
     let progress = for_service(&row, std::slice::from_ref(&first_task));
@@ -227,6 +236,7 @@ fn monitors_the_first_tasks_of_a_new_service() {
         for_service(&row, std::slice::from_ref(&first_task)).state,
         ProgressState::Converged
     );
+    // A monitor period of zero turns monitoring off.
     let first_task = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
     row.service.settings.update.monitor_ms = 0;
     assert_eq!(for_service(&row, &[first_task]).state, ProgressState::Converged);
@@ -327,6 +337,7 @@ fn periodic_task_converges_between_runs() {
         ProgressState::InProgress,
         "the next task has no restart delay"
     );
+    // A restart delay of one day counts as converged, but only if the previous run succeeded.
     next.task.plan.start_after = Some(Box::new((Timestamp::ZERO, 86_400_000)));
     assert_eq!(progress(&ended, &next), ProgressState::Converged);
     ended.task.status.state = TaskState::Failed;

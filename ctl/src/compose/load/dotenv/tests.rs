@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
+/// The caller's environment. It has only `HOME=/root`.
 fn lookup(name: &str) -> Option<String> {
     (name == "HOME").then(|| "/root".to_owned())
 }
@@ -47,6 +48,7 @@ fn strips_quotes_comments_and_whitespace() {
         ("A='\\n'", "\\n"),
         ("A=\"a\\nb\\t\\\"c\\\" \\$HOME\"", "a\nb\t\"c\" $HOME"),
         ("A=\"two\nlines\"", "two\nlines"),
+        // Unknown escapes are kept. `\0101` is octal for `A`, but `\0` and `\09` lack three octal digits.
         (r#"A="^\d+\.\w$""#, r"^\d+\.\w$"),
         (r#"A="a\\b\'c\0101\0\09\v""#, "a\\b\\'cA\\0\\09\u{b}"),
         ("A=1\r\n", "1"),

@@ -33,6 +33,7 @@ fn chain(length: usize) -> String {
 
 #[test]
 fn limits_the_chain_length() {
+    // The limit, `MAX_CHAIN`, is 32 services.
     let loaded = load_text(&chain(20)).unwrap();
     assert_eq!(loaded.model.services["s0"].template.container.env.len(), 20);
     let report = load_text(&chain(200)).unwrap_err();
@@ -47,6 +48,7 @@ fn limits_the_chain_length() {
 
 #[test]
 fn limits_the_expanded_size() {
+    // Copying 2,000 variables into 20,000 services would create 40 million values.
     let variables: String = (0..2_000).map(|index| format!("V{index}: x, ")).collect();
     let mut text = format!("services:\n  base: {{image: x, environment: {{{variables}}}}}\n");
     for index in 0..20_000 {
@@ -83,5 +85,6 @@ fn reads_a_shared_file_once() {
     };
     let loaded = load(&options).unwrap();
     assert_eq!(loaded.model.services.len(), 300);
+    // Only `compose.yaml` and one copy of `common.yaml` were read.
     assert_eq!(loaded.report.sources.names().count(), 2);
 }

@@ -1,4 +1,5 @@
-//! Tests of each merge rule. Results are compared as single-line YAML, ignoring source locations.
+//! Tests of the rules for merging a later Compose file over an earlier one. Results are compared as
+//! single-line YAML without quotes, ignoring source locations.
 
 use proptest::prelude::*;
 
@@ -253,6 +254,7 @@ fn service_file() -> impl Strategy<Value = String> {
             .prop_map(|n| format!("deploy: {{labels: {{{n}: x}}, mode: global}}")),
         name.prop_map(|n| format!("cap_add: [{n}]")),
     ];
+    // Pick up to four entries, and drop those that repeat a key, because YAML forbids duplicates.
     prop::collection::btree_map(0..8_usize, key, 0..5).prop_map(|keys| {
         let mut seen = std::collections::BTreeSet::new();
         let keys = keys

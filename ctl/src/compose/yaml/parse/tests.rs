@@ -28,6 +28,7 @@ fn read(text: &str) -> (Option<Node>, Vec<String>) {
     (tree, messages)
 }
 
+/// Returns the diagnostic for a file, and asserts that there is exactly one.
 fn only_error(text: &str) -> String {
     let (_, messages) = read(text);
     assert_eq!(messages.len(), 1, "{messages:?}");
@@ -150,20 +151,24 @@ fn suggests_quotes_for_a_variable_in_a_flow_list() {
 
 #[test]
 fn enforces_limits() {
+    // Deep nesting in the text.
     let deep = "[".repeat(100_000);
     let message = only_error(&deep);
     assert!(message.contains("levels deep"), "{message}");
+    // An alias bomb that would expand to 9^9 values.
     let mut bomb = String::from("a0: &a0 [x, x, x, x, x, x, x, x, x]\n");
     for level in 1..9 {
         let refs = vec![format!("*a{}", level - 1); 9].join(", ");
         bomb.push_str(&format!("a{level}: &a{level} [{refs}]\n"));
     }
     assert!(only_error(&bomb).contains("after expanding aliases"));
+    // Nesting through aliases: each adds one level, and the limit is 64.
     let chain: String = (1..80)
         .map(|n| format!("a{n}: &a{n} [*a{}]\n", n - 1))
         .collect::<Vec<_>>()
         .concat();
     assert!(only_error(&format!("a0: &a0 x\n{chain}")).contains("levels deep"));
+    // Oversized, empty and binary files.
     assert!(only_error(&" ".repeat(MAX_FILE_BYTES + 1)).contains("the limit is"));
     assert!(only_error("").contains("empty"));
     assert!(only_error("# only a comment\n").contains("empty"));
@@ -211,6 +216,8 @@ proptest! {
 
 #[test]
 fn indentation_is_free_inside_brackets_and_quotes() {
+    // Docker accepts each of these spellings of `[x, y z]`. The quote and bracket in block scalar `c` are
+    // text, and must not be mistaken for the start of another such value.
     let expected = read("a:\n  b: [x, y z]\n  c: |\n    it's [\n  d: 1\n").0.unwrap();
     for list in [
         "[\n    x,\n    y z\n  ]",
@@ -224,12 +231,14 @@ fn indentation_is_free_inside_brackets_and_quotes() {
             "{list}: {messages:?}"
         );
     }
+    // Columns refer to the original text, although the parser works on a reindented copy.
     let tree = read("a:\n  b: [\n x\n  ]\n").0.unwrap();
     assert_eq!(node_at(&tree, &["a", "b"]).as_list().unwrap()[0].span.column, 2);
 }
 
 #[test]
 fn limits_the_bytes_of_expanded_aliases() {
+    // `c` would expand to 100 * 100 copies of 500 kB, but to only about 10,000 values.
     let hundred = |alias: &str| vec![alias; 100].join(",");
     let text = format!(
         "a: &a \"{}\"\nb: &b [{}]\nc: [{}]\n",
