@@ -70,6 +70,7 @@ pub struct AgentDeps {
 /// The event loop and the state that it owns.
 pub struct Agent {
     deps: AgentDeps,
+    /// The manager's assignments, each task's state machine, and the cache of the Engine's containers.
     local: LocalState,
     /// The epoch of the node's latest session with a manager.
     epoch: u64,
@@ -80,6 +81,7 @@ pub struct Agent {
     cache_sync: CacheSync,
     network: NodeNetwork,
     executor: Executor,
+    /// Deletes the networks and files that no task needs any more.
     sweeper: Sweeper,
     outbox: Arc<Outbox>,
     progress: watch::Sender<AgentProgress>,
@@ -360,6 +362,7 @@ impl Agent {
     /// Runs one reconcile pass and dispatches its results. Returns the time until the next pass is due.
     fn run_pass(&mut self) -> Duration {
         let now = clock::now();
+        // Without an instance id, `reconcile` does not act on containers.
         let instance = self
             .instance
             .clone()
@@ -369,6 +372,7 @@ impl Agent {
             boot: self.deps.node_info.boot.clone(),
             instance,
         };
+        let is_synced = env.instance.is_some();
         self.network.warn(&mut self.local);
         let plan = reconcile(&mut self.local, &env);
         // Update the network first, so that traffic is diverted before a container is stopped.
@@ -384,15 +388,15 @@ impl Agent {
             .into_iter()
             .map(|unknown| (unknown.task, unknown.name))
             .collect();
-        self.report(unknown, env.instance.is_some());
-        if env.instance.is_some() {
+        self.report(unknown, is_synced);
+        if is_synced {
             let live = tasks_needing_files(&self.local);
             self.sweeper.sweep(&live, &self.local.assignments.networks, now);
             if let Some(sockets) = &self.deps.docker_sockets {
                 sockets.reconcile(&live, &self.local);
             }
         }
-        self.publish_progress(env.instance.is_some());
+        self.publish_progress(is_synced);
         self.save();
         let tick = Duration::from_millis(if self.leaving { LEAVING_TICK_MS } else { TICK_MS });
         plan.wake_at

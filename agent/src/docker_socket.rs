@@ -1,4 +1,5 @@
-//! The sockets on which the agent serves the Docker API.
+//! The sockets on which the agent serves the Docker API, so that tools written for Swarm work with Shoal.
+//! The table shows where each socket sends the Swarm routes, such as `/services`, and all other routes.
 //!
 //! | socket | exists for | Swarm routes | other routes |
 //! | --- | --- | --- | --- |
@@ -143,6 +144,8 @@ impl DockerSockets {
         }
     }
 
+    /// Serves a task's socket again after an agent restart. `pid` is the main process of its container, if
+    /// that is running. The container still has the dead socket file mounted, so a new file goes on top.
     fn reopen(&self, task: TaskId, template: &TaskTemplate, pid: Option<u32>) -> io::Result<()> {
         let Some(pid) = pid else {
             // The container has not started, so it will mount the first file.
@@ -205,6 +208,7 @@ fn destinations(template: &TaskTemplate) -> Vec<&str> {
     }
 }
 
+/// Serves `listener` until the returned handle is dropped.
 fn spawn_server(listener: UnixListener, router: Router) -> AbortOnDropHandle<()> {
     let router = Arc::new(router);
     let handler = move |request| Arc::clone(&router).handle(request);

@@ -40,7 +40,7 @@
 //! | 5 | `reconciler` | The loops that keep the kernel, the host firewalls and WireGuard in line with the view |
 //! | 4 | `kernel` | The `Kernel` trait and its implementations |
 //! | 3 | `dns`, `firewall` | The DNS server, and the rules for the host's firewalls |
-//! | 2 | `host`, `nftables`, `probe`, `wireguard` | Host test_node_info, Shoal's tables, peer probes, keys and peers |
+//! | 2 | `host`, `nftables`, `probe`, `wireguard` | Host facts, Shoal's tables, peer probes, keys and peers |
 //! | 1 | `model`, `util` | Shared types, names and helpers |
 //!
 //! # Invariants

@@ -1,5 +1,9 @@
-//! Tests of the agent's event loop against the fake Engine and the fake kernel. Tasks are referred to by
-//! number, as in `assigned(1, ..)`.
+//! Tests of the agent's event loop against the fake Engine and the fake kernel. The test plays the manager:
+//! it sends assignments and reads the status reports.
+//!
+//! Tasks are referred to by number. `assigned(n, desired)` is task `n`, replica `n` of the service
+//! `stack_web`, and `update(index, tasks)` is a complete assignment set at a Raft index. A task that a
+//! complete set omits is *unassigned*: its container keeps running until the manager removes it explicitly.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -91,12 +95,14 @@ impl TestNode {
         }
     }
 
+    /// Sends `tasks` as the next complete assignment set.
     fn assign(&mut self, tasks: Vec<AssignedTask>) {
         self.index += 1;
         self.handle
             .send(ManagerCommand::Update(Box::new(update(self.index, tasks))));
     }
 
+    /// Moves the queued task reports into `states`.
     fn take_reports(&mut self) {
         while let Some(report) = self.handle.outbox.reporter().take_next() {
             let Report::Tasks(batch) = report else { continue };
@@ -207,6 +213,7 @@ async fn reports_an_unreachable_engine_without_failing_tasks() {
     node.engine.with(|core| core.set_unreachable(false));
     node.until_state(2, TaskState::Running).await;
     assert_eq!(node.states[&1], TaskState::Running);
+    // A new session starts with the status of both tasks, and the Engine's status follows.
     assert_eq!(node.handle.outbox.reporter().start_session().len(), 2);
     assert_eq!(
         node.handle.outbox.reporter().take_next(),
@@ -337,6 +344,7 @@ async fn remove_slow_task(commands: Vec<ManagerCommand>) -> (usize, Option<u64>)
 async fn assert_graceful_removal(commands: Vec<ManagerCommand>) {
     let (hook_runs, grace_ms) = remove_slow_task(commands).await;
     assert_eq!(hook_runs, 1);
+    // Nearly all of the task's 10 minutes remain after the hook.
     assert!(grace_ms > Some(500_000), "{grace_ms:?}");
 }
 
@@ -344,6 +352,7 @@ async fn assert_graceful_removal(commands: Vec<ManagerCommand>) {
 async fn forced_leave_skips_pre_stop_hooks_and_the_grace_period() {
     let (hook_runs, grace_ms) = remove_slow_task(vec![ManagerCommand::RemoveAll { forced: true }]).await;
     assert_eq!(hook_runs, 0);
+    // The default grace period is 10 s.
     assert!(grace_ms.is_some_and(|ms| ms <= 10_000), "{grace_ms:?}");
 }
 
@@ -380,6 +389,7 @@ async fn host_shutdown_without_a_manager_stops_tasks_and_persists_their_status()
     assert_eq!(node.count("stop"), 2);
     node.restart().await;
     node.until_state(1, TaskState::Failed).await;
+    // `Fault::None` means that the tasks did not cause their own end.
     let statuses = node.handle.outbox.reporter().start_session();
     let faults: Vec<_> = statuses.iter().map(|(_, status)| status.fault).collect();
     assert_eq!(faults, [shoal_proto::object::task::Fault::None; 2]);
@@ -441,6 +451,7 @@ async fn no_task_starts_on_a_volume_that_an_unassigned_container_holds() {
     let mut node = TestNode::new();
     node.assign(vec![with_volume(1)]);
     node.until_state(1, TaskState::Running).await;
+    // Task 1 becomes unassigned, but its container keeps running with the volume.
     node.assign(vec![with_volume(2)]);
     node.until_message(2, "waiting for volume data").await;
     assert_eq!(node.count("start"), 1);
@@ -452,6 +463,7 @@ async fn no_task_starts_on_a_volume_that_an_unassigned_container_holds() {
 async fn does_not_create_a_missing_required_volume() {
     let mut node = TestNode::new();
     let mut task = with_volume(1);
+    // A required volume held data when the cluster was restored, so an empty one must not replace it.
     task.required_volumes = vec!["data".to_owned()];
     node.assign(vec![task]);
     node.until_message(1, "shoal volume restore data FILE").await;

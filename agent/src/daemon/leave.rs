@@ -109,6 +109,7 @@ mod tests {
 
     #[tokio::test]
     async fn unreachable_and_slow_engines_have_separate_timeouts() {
+        // In each case one timeout is 50 ms and the other 600 s. Ending within 300 s shows which applied.
         let started = Instant::now();
         let unreachable_timeouts = LeaveTimeouts {
             total_ms: 600_000,
@@ -150,6 +151,7 @@ mod tests {
                 leave_grace_ms: Some(600_000),
                 ..progress(true, 1)
             });
+            // The cleanup ends after 200 ms, so only the added grace period can keep the wait alive.
             let timeouts = LeaveTimeouts {
                 total_ms: 10,
                 ..timeouts

@@ -1,5 +1,7 @@
-//! The routes that combine the Engine's data with the cluster's, as dockerd does in Swarm mode.
+//! The Docker API routes that combine the local Engine's data with the cluster's, as dockerd does in Swarm
+//! mode. The agent's Docker socket uses them on a node that is also a manager.
 //!
+//! Each handler takes the client's request `head`, and sends it to the Engine, to a manager or to both.
 //! Local data stays available while the managers are not.
 
 mod events;
@@ -25,12 +27,15 @@ const SHORT_ID_LEN: usize = 12;
 
 /// The two sources of a combined response.
 pub(super) struct Merger<'a> {
+    /// The Engine's socket.
     pub(super) engine: &'a Path,
+    /// Sends requests to a manager.
     pub(super) forwarder: &'a Arc<Forwarder>,
 }
 
 impl Merger<'_> {
-    /// The Engine's response sets the API version, because a client uses one version for all routes.
+    /// Handles `/_ping`, and reports the node as an active Swarm manager. The Engine's response sets the API
+    /// version, because a client uses one version for all routes.
     pub(super) async fn ping(&self, head: Parts) -> Response {
         let mut response = self.send_to_engine(&head).await;
         if !response.status().is_success() {
@@ -42,6 +47,7 @@ impl Merger<'_> {
         response
     }
 
+    /// Returns the Engine's `/info` with the `Swarm` section of the cluster.
     pub(super) async fn info(&self, head: Parts) -> Response {
         let (local, cluster) = self.fetch_both(&head).await;
         let swarm = match cluster {
@@ -57,6 +63,8 @@ impl Merger<'_> {
         }
     }
 
+    /// Lists the Engine's own networks followed by the cluster's. If one source fails, returns the other's
+    /// list.
     pub(super) async fn list_networks(&self, head: Parts) -> Response {
         let networks = match self.fetch_both(&head).await {
             (Ok(Value::Array(mut local)), Ok(Value::Array(cluster))) => {
@@ -74,11 +82,13 @@ impl Merger<'_> {
         response::json(&networks)
     }
 
-    /// Inspects or removes a network of either kind.
-    pub(super) async fn one_network(&self, head: Parts, name_or_id: &str) -> Response {
+    /// Inspects (`GET`) or removes (`DELETE`) a network of the Engine or of the cluster.
+    pub(super) async fn inspect_or_remove_network(&self, head: Parts, name_or_id: &str) -> Response {
         if Query::parse(head.uri.query().unwrap_or_default()).get("scope") == Some("swarm") {
             return self.send_to_manager(&head).await;
         }
+
+        // A network that exists only on the Engine is the Engine's to handle.
         let mut inspection = head.clone();
         inspection.method = Method::GET;
         let local = read_json(self.send_to_engine(&inspection).await).await.ok();
@@ -90,6 +100,8 @@ impl Merger<'_> {
         if is_local {
             return self.send_to_engine(&head).await;
         }
+
+        // Otherwise try the cluster, and fall back to the Engine's match if there is one.
         let response = self.send_to_manager(&head).await;
         let Some(mut local) = local else {
             return response;
@@ -103,6 +115,8 @@ impl Merger<'_> {
         let Ok(mut network) = read_json(response).await else {
             return response::json(&local);
         };
+
+        // Complete the cluster's network with the containers that the Engine lists on this node.
         network["Containers"] = local["Containers"].take();
         // Each node has a gateway of its own.
         if let (Some(Value::Object(pool)), Some(gateway)) = (
@@ -114,7 +128,7 @@ impl Merger<'_> {
         response::json(&network)
     }
 
-    /// An overlay network belongs to the cluster, and any other to the Engine.
+    /// Creates an overlay or Swarm-scoped network in the cluster, and any other network on the Engine.
     pub(super) async fn create_network(&self, request: Request<Body>) -> Response {
         let (head, body) = request.into_parts();
         let body = match read_body(body).await {
@@ -133,6 +147,7 @@ impl Merger<'_> {
         pass_through(self.engine, Request::from_parts(head, Body::new(Full::new(body)))).await
     }
 
+    /// Prunes the networks of both the Engine and the cluster, and returns one combined report.
     pub(super) async fn prune_networks(&self, head: Parts) -> Response {
         let mut deleted = Vec::new();
         let (local, cluster) = self.fetch_both(&head).await;
@@ -163,11 +178,12 @@ impl Merger<'_> {
     }
 }
 
-/// The agent creates one bridge network on the Engine for each cluster network that the node uses.
+/// Returns whether an Engine network is the bridge that the agent created for a cluster network on this node.
 fn is_bridge_of_cluster_network(network: &Value) -> bool {
     network["Labels"].get(LABEL_CLUSTER).is_some()
 }
 
+/// Returns the JSON body of a successful response, or else the error that the response carries.
 async fn read_json(response: Response) -> ApiResult<Value> {
     let status = response.status();
     let body = response.into_body().collect().await?.to_bytes();

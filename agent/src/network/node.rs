@@ -1,6 +1,9 @@
 //! Interface between the agent's main loop and the network subsystem. It passes the manager's view of the
 //! networks, services and endpoints to each component, and collects their status. Its only decision is which
 //! local tasks accept connections.
+//!
+//! The view arrives as part of an *assignment set*, the manager's list of this node's tasks, which is
+//! versioned by a Raft index.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -164,6 +167,8 @@ impl NodeNetwork {
             accepting_tasks,
             tunnel_mtu: self.reconcile_status.borrow().mtu,
         };
+        // With unchanged inputs, reuse the same `Arc`. The reconciler can then acknowledge the new index
+        // without a pass.
         let local_view = match &self.published {
             PublishedView::Set {
                 index: last_index,
@@ -279,7 +284,8 @@ impl NodeNetwork {
         }
     }
 
-    /// Sets the warning of each task to the network problem that affects it, if any.
+    /// Sets the warning of each task to the network problem that affects it, if any. In order of precedence:
+    /// a WireGuard failure, a wrong default route, an unavailable port, an outage, and missing IPv6.
     pub fn warn(&self, local: &mut LocalState) {
         let view = local.assignments.view.as_ref();
         let network = |id: &NetworkId| view?.networks.get(id);

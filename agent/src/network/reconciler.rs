@@ -18,6 +18,9 @@
 //! Operations that are needed although the desired state has not changed are repairs, and are reported to the
 //! operator.
 //!
+//! Each view comes with the Raft index of its *assignment set*, the manager's list of this node's tasks. The
+//! status reports the index that is applied, so that the agent can acknowledge it to the manager.
+//!
 //! The host firewalls and the WireGuard device have reconcilers of their own, in `firewall` and `wireguard`.
 
 pub mod desired;
@@ -359,7 +362,7 @@ impl ReconcileLoop {
     /// Runs one reconcile pass and returns the delay until the next.
     async fn reconcile(&mut self) -> Duration {
         let target = self.targets.borrow_and_update().clone();
-        let (mut view, ports_index) = match target {
+        let (mut view, index) = match target {
             NetworkTarget::Unknown => return Duration::from_millis(self.timing.resync_ms),
             NetworkTarget::Clear => (None, 0),
             NetworkTarget::Apply { view, index } => (Some(View::clone(&view)), index),
@@ -378,7 +381,7 @@ impl ReconcileLoop {
         // the first operation is applied.
         let mut status = self.status.borrow().clone();
         status.ports = port_problems.clone();
-        status.ports_index = ports_index;
+        status.ports_index = index;
         status.routable.extend(&routable);
         send_if_changed(&self.status, status);
 
@@ -391,7 +394,7 @@ impl ReconcileLoop {
             }
         };
         tracing::debug!(
-            index = ports_index,
+            index,
             problems = problems.len(),
             "network reconcile finished"
         );
@@ -404,8 +407,8 @@ impl ReconcileLoop {
             .flat_map(|observed| observed.local.bridges.keys());
         let previous = self.status.borrow().clone();
         let mut status = ReconcileStatus {
-            applied: ports_index,
-            ports_index,
+            applied: index,
+            ports_index: index,
             cleared: view.is_none() && problems.is_empty(),
             mtu: mtu(TunnelKind::Plain).unwrap_or(previous.mtu),
             encrypted_mtu: mtu(TunnelKind::Encrypted).unwrap_or_default(),

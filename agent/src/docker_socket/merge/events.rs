@@ -1,4 +1,5 @@
-//! Merges the Engine's event stream with the cluster's.
+//! Serves `GET /events` of the Docker API by merging the local Engine's event stream with the cluster's,
+//! which comes from a manager. Both streams hold one JSON event per line.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,6 +22,7 @@ use crate::clock;
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 impl Merger<'_> {
+    /// Responds with the events of both sources, interleaved in order of arrival.
     pub(in crate::docker_socket) async fn events(&self, mut head: Parts) -> Response {
         // Without this header, every version of the Engine sends one JSON object per line.
         head.headers.remove(ACCEPT);
@@ -28,6 +30,7 @@ impl Merger<'_> {
         if !local.status().is_success() {
             return local;
         }
+        // With `until`, both streams end by themselves, so there is no need to reconnect.
         if Query::parse(head.uri.query().unwrap_or_default())
             .get("until")
             .is_some()
@@ -46,8 +49,10 @@ impl Merger<'_> {
 /// Streams the cluster's events, and resumes after the last one whenever the manager's stream breaks. Ends if the
 /// manager rejects the request.
 fn follow_cluster(forwarder: Arc<Forwarder>, head: Parts) -> impl Stream<Item = Bytes> {
+    // The end of the pipeline records the time of each event, and a reconnect reads it.
     let last_event_ns = Arc::new(AtomicU64::new(clock::now().as_ms() * 1_000_000));
     let resume_after = Arc::clone(&last_event_ns);
+    // An endless series of requests. The next one is sent when the previous response has ended.
     let responses = stream::iter(0_u64..).then(move |attempt| {
         let (forwarder, mut head) = (Arc::clone(&forwarder), head.clone());
         let since = Duration::from_nanos(resume_after.load(Ordering::Relaxed) + 1);

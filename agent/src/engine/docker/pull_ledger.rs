@@ -1,5 +1,8 @@
 //! The ledger of the images that this agent pulled. Only these are pruned, never an image that was uploaded,
 //! built or already on the node.
+//!
+//! The ledger is a JSON file. `prune` deletes an image once no revision (a stored version of a service's
+//! spec) references it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -45,7 +48,7 @@ fn save(file: &Path, ledger: &PullLedger) {
     }
 }
 
-/// Returns the digest of a reference, or the whole reference if it has none.
+/// Returns the key by which references are compared: the digest, or the whole reference if it has none.
 fn key(reference: &str) -> &str {
     reference.split_once('@').map_or(reference, |(_, digest)| digest)
 }

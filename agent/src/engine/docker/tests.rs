@@ -23,6 +23,7 @@ struct RecordedRequest {
     body: Value,
 }
 
+/// An HTTP server on a Unix socket that plays the Engine, and a client that is connected to it.
 struct MockEngine {
     client: DockerEngine,
     last: Arc<Mutex<RecordedRequest>>,
@@ -61,6 +62,7 @@ impl MockEngine {
     }
 }
 
+/// Serves one request: records it, and sends the response of the first matching route.
 async fn respond(stream: UnixStream, routes: &[MockRoute], recorded: &Mutex<RecordedRequest>) {
     let mut stream = BufReader::new(stream);
     let mut head = String::new();
@@ -86,6 +88,7 @@ async fn respond(stream: UnixStream, routes: &[MockRoute], recorded: &Mutex<Reco
     stream.write_all(response.as_bytes()).await.unwrap();
 }
 
+/// Returns the configuration of a minimal container, without networks or mounts.
 fn container() -> ContainerPlan {
     plan(
         &assigned(1, DesiredState::Running),
@@ -95,6 +98,7 @@ fn container() -> ContainerPlan {
     .unwrap()
 }
 
+/// Pulls an image with these credentials, and returns them as the Engine decodes them.
 async fn auth_of_pull(username: &str, password: &str) -> Value {
     let engine = MockEngine::start(Vec::new());
     let credentials = RegistryCredentials {
@@ -138,6 +142,9 @@ async fn reads_a_volume_with_a_plugin_status_field() {
 
 #[tokio::test]
 async fn keeps_the_default_log_driver_and_limits_json_file_size() {
+    // Each case is the Engine's default driver, the task's `max-size` option and the expected log config.
+    // The task names no driver. Shoal limits `json-file` to 3 files of 10 MB, and an empty type selects the
+    // Engine's default.
     let limits = |size| json!({"Type": "json-file", "Config": {"max-size": size, "max-file": "3"}});
     for (default, size, expected) in [
         ("json-file", None, limits("10m")),

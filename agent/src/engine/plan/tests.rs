@@ -1,3 +1,8 @@
+//! Tests of `plan`, which turns a task's assignment into the configuration of its container on one node.
+//!
+//! `assigned(n, desired)` is replica `n` of the service `stack_web` in the stack `stack`, without networks or
+//! mounts. `test_node_info()` is the host `h1`, which has IPv6.
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -85,6 +90,7 @@ fn networks_use_the_node_block_and_the_task_address() {
     };
     assert_eq!(bridges[0].network, "stack_net");
     assert_eq!(bridges[0].address, Some(address));
+    // The gateway is the first address of the node's block.
     assert_eq!(planned.gateway, Some([10, 128, 8, 16].into()));
     let network_plan = &planned.networks[0];
     assert_eq!(network_plan.labels["io.shoal.network"], id.to_string());

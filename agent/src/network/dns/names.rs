@@ -1,4 +1,6 @@
-//! Resolves cluster names against the lookup tables of one view. Deterministic and free of I/O.
+//! Resolves cluster names for the DNS server, against lookup tables that are built from the node's view (the
+//! networks, services and tasks that the manager sends). Each network is a *zone*, and a service's tasks are
+//! its *members*. Deterministic and free of I/O.
 //!
 //! A name is looked up on the networks of the querying container. A known name never returns `NXDOMAIN` and
 //! is never forwarded. In the table, `SERVICE` is a service name or an alias, and `SLOT` is the number of a
@@ -13,8 +15,8 @@
 //! | `SERVICE.SLOT.TASK`, `SERVICE.NODE.TASK` | That task |
 //! | A hostname or short container id | The tasks with that name |
 //!
-//! During a release the other names select live tasks. For a new task of a blue-green stack, they select that
-//! stack's new tasks.
+//! A release runs a service's new (*preview*) tasks beside its old (*live*) ones. During a release the other
+//! names select live tasks. For a new task of a blue-green stack, they select that stack's new tasks.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -146,8 +148,9 @@ impl ClusterNames {
         })
     }
 
-    /// Looks up tasks by hostname or short container id. Tasks of the client's replica set hide the others. Among
-    /// those, ready tasks hide the rest, so that a name moves to a replacement task.
+    /// Looks up tasks by hostname or short container id. If several tasks have the name, those on the
+    /// client's side of a release (live or preview) hide the others. Among those, ready tasks hide the rest,
+    /// so that a name moves to a replacement task.
     fn lookup_host(&self, client: &DnsClient, name: &str, kind: QueryType) -> Option<Answer> {
         let (zone, tasks) = self
             .zones(client)
@@ -169,7 +172,8 @@ impl ClusterNames {
         let best = members.iter().map(rank).max();
         let selected = members
             .into_iter()
-            .filter(|found| Some(rank(found)) == best && (kind != QueryType::Aaaa || found.1.has_ipv6));
+            .filter(|candidate| Some(rank(candidate)) == best)
+            .filter(|(_, member)| kind != QueryType::Aaaa || member.has_ipv6);
         let addresses = selected.filter_map(|(service, member)| service.address_for(member.address, kind));
         Some(Answer::Addresses(addresses.collect()))
     }
@@ -325,6 +329,7 @@ impl ZoneService {
     ) -> Vec<Ipv4Addr> {
         let has_family = |member: &&ZoneTask| kind != QueryType::Aaaa || member.has_ipv6;
         let members = self.members.iter().filter(has_family);
+        // Outside a release, all tasks are live. During one, select either the live or the preview tasks.
         let is_in_set = |member: &ZoneTask| match selector {
             TaskSelector::Task(_) => true,
             TaskSelector::Preview => member.is_preview == self.preview.is_some(),
@@ -355,7 +360,7 @@ fn preferred_task<'a>(members: impl Iterator<Item = &'a ZoneTask>) -> Vec<Ipv4Ad
     best.map(|member| member.address).into_iter().collect()
 }
 
-/// Filters services with a common alias down to those in the client's stack.
+/// Filters services with a common alias down to those in the stack of `client`, which is a service name.
 ///
 /// If two stacks on a network both define `db`, each resolves it to its own. A stack names a service
 /// `STACK_SERVICE` and gives it the alias `SERVICE`. Other services of the stack with the same alias match as

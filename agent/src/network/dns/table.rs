@@ -1,5 +1,9 @@
-//! DNS lookup tables. They are built once per view, so that the cost of a query does not grow with the number
-//! of tasks in the view. The resolution rules are in `names`.
+//! DNS lookup tables. They are built once per view (the networks, services and tasks that the manager sends
+//! to this node), so that the cost of a query does not grow with the number of tasks. The resolution rules
+//! are in `names`.
+//!
+//! A *release* is a canary or blue-green update. Its new tasks are the *preview* until they are promoted to
+//! replace the *live* ones.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -81,6 +85,7 @@ pub(super) struct ZoneService {
 #[derive(Debug)]
 pub(super) struct ZoneTask {
     pub(super) task: TaskId,
+    /// The replica number, or `None` in a global service.
     pub(super) slot: Option<u64>,
     pub(super) node: NodeId,
     pub(super) address: Ipv4Addr,
@@ -134,6 +139,7 @@ impl NameTable {
         table
     }
 
+    /// Adds each task to the zones of its networks, and registers its addresses as a client.
     fn add_tasks(&mut self, view: &View) {
         let zone_indexes = self.zones.iter().enumerate();
         let zone_indexes: HashMap<NetworkId, usize> =
@@ -205,6 +211,7 @@ impl Zone {
         }
     }
 
+    /// Adds a task's records. Does nothing if its service has no records in this zone.
     fn add_task(&mut self, id: TaskId, endpoint: &Endpoint, address: Ipv4Addr, has_ipv6: bool) {
         let aliases = endpoint.aliases.get(&self.network).into_iter().flatten();
         let aliases: Vec<String> = aliases.map(|alias| alias.to_lowercase()).collect();

@@ -3,6 +3,15 @@
 //!
 //! The module runs sample packets through the rules that `nft -j` lists, which include those of
 //! `iptables-nft`. It reports a rule only if it understands all of the rule's matches.
+//!
+//! A rule's `expr` is a list of statements. For example, `udp dport 4788 drop` is listed as:
+//!
+//! ```text
+//! [{"match": {"op": "==", "left": {"payload": {"protocol": "udp", "field": "dport"}}, "right": 4788}},
+//!  {"drop": null}]
+//! ```
+//!
+//! Matching is three-valued: `Some(true)`, `Some(false)`, or `None` for a match that is not understood.
 
 use std::net::Ipv4Addr;
 
@@ -209,8 +218,8 @@ mod tests {
         payload("udp", "dport", "==", right)
     }
 
-    /// Returns the rule that is reported for a base chain with the rules `early` and a regular chain with the
-    /// rules `more`.
+    /// Returns the rule that is reported as dropping `PACKET` in the table `ip raw`. Its base chain `early`
+    /// has rules with handles from 1, and its regular chain `more` has rules with handles from 101.
     fn blocking_rule(early: &[Value], more: &[Value]) -> Option<String> {
         let chain = |name: &str, hook: Value| {
             json!({ "chain": { "family": "ip", "table": "raw", "name": name, "type": "filter",
@@ -257,6 +266,7 @@ mod tests {
         }
         let device =
             json!({ "match": { "op": "==", "left": { "meta": { "key": "iifname" } }, "right": "eth1" } });
+        // These conditions do not match, or are not understood.
         for conditions in [
             vec![dport(53.into())],
             vec![payload("ip", "saddr", "!=", prefix)],
@@ -282,12 +292,14 @@ mod tests {
         let device =
             json!({ "match": { "op": "==", "left": { "meta": { "key": "iifname" } }, "right": "eth1" } });
         let drop_all = drop_rule(&[]);
+        // An accept rule that does not match leaves the drop certain. One that may match does not.
         let dns = rule(Some(dport(53.into())), accept.clone());
         assert!(blocking_rule(&[dns, drop_all.clone()], &[]).is_some());
         assert_eq!(
             blocking_rule(&[rule(Some(device), accept), drop_all.clone()], &[]),
             None
         );
+        // A jump leads to a drop in `more`, or returns to a drop in `early`.
         let reported = blocking_rule(&[rule(None, jump.clone())], std::slice::from_ref(&drop_all));
         assert_eq!(reported.as_deref(), Some("ip raw more handle 101"));
         let return_rule = rule(None, json!({ "return": null }));

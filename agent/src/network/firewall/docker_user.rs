@@ -265,7 +265,8 @@ mod tests {
     use super::{AllowRules, IpFamily, IptablesTable, blocking_rules};
     use crate::network::testing::view;
 
-    /// Returns the rules that are reported for a `DOCKER-USER` chain with these rules.
+    /// Returns the rules that are reported for a `DOCKER-USER` chain with these rules. The node has one
+    /// network, 10.128.16.0/20, on devices named `shl*`. The chain `deny` logs and drops every packet.
     fn reported(rules: &[&str]) -> Vec<String> {
         let mut saved: Vec<_> = rules
             .iter()

@@ -19,8 +19,9 @@ use crate::network::model::naming::{TABLE, fnv};
 
 const FAMILY: &str = "bridge";
 
-/// Returns the `nft -f` commands that install the isolation rules for `blocks`, or that remove them for
-/// `None`. `listing` is the output of `nft -j list chains`. The result is empty if the table is up to date.
+/// Returns the `nft -f` commands that install the isolation rules for `blocks`, the subnets of the node's
+/// networks, or that remove the rules for `None`. `listing` is the output of `nft -j list chains`. The result
+/// is empty if the table is up to date.
 pub(super) fn commands(listing: &Value, blocks: Option<&BTreeSet<IpNet>>) -> Vec<String> {
     let mut existing =
         objects(listing, "chain").filter(|chain| chain["family"] == FAMILY && chain["table"] == TABLE);
@@ -80,6 +81,7 @@ mod tests {
     use super::commands;
     use crate::network::model::addressing::FamilyAddressing;
 
+    /// Returns a listing with these chains in the isolation table, and one chain of another table.
     fn listing(names: &[&str]) -> Value {
         let chain = |name: &&str| json!({ "chain": { "family": "bridge", "table": "shoal", "name": name } });
         let other = json!({ "chain": { "family": "ip", "table": "shoal", "name": "guard" } });
@@ -91,6 +93,7 @@ mod tests {
     fn creates_replaces_and_removes_the_isolation_table() {
         let ipv4_block = |text: &str| FamilyAddressing::V4.block(text.parse().unwrap());
         let blocks = BTreeSet::from([ipv4_block("10.1.0.0/20")]);
+        // The table is created once, and a listing with its chain needs no commands.
         let created = commands(&listing(&[]), Some(&blocks));
         let chain = created
             .iter()
@@ -104,6 +107,8 @@ mod tests {
             "{created:?}"
         );
         assert_eq!(commands(&listing(&[name]), Some(&blocks)), Vec::<String>::new());
+
+        // An IPv6 subnet gets rules of its own.
         let ipv6_block =
             FamilyAddressing::V6("fd12::/96".parse().unwrap()).block("10.1.0.0/20".parse().unwrap());
         let dual = commands(
@@ -113,6 +118,8 @@ mod tests {
         let has = |text: &str| dual.iter().any(|line| line.contains(text));
         assert!(has("ip6 daddr { fd12::a01:0/116 } drop"), "{dual:?}");
         assert!(has("nd-neighbor-solicit drop"), "{dual:?}");
+
+        // Another subnet changes the rules, so the table is replaced.
         let more = BTreeSet::from([ipv4_block("10.1.0.0/20"), ipv4_block("10.2.0.0/20")]);
         assert!(commands(&listing(&[name]), Some(&more)).contains(&"delete table bridge shoal".to_owned()));
         // Removal takes two commands: `add table` and `delete table`.

@@ -1,4 +1,11 @@
 //! One stateless pass over all host firewalls, which reads their rules and repairs any drift.
+//!
+//! Shoal needs accept rules for cluster traffic in every firewall that could drop it. The pass lists the
+//! nftables base chains of other programs (`bases`), and changes each through the tool that manages it:
+//!
+//! 1. firewalld, through its configuration files, if it owns its table.
+//! 2. iptables, for each *variant*: a backend (nft or legacy) and an IP family.
+//! 3. `nft`, for all remaining chains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

@@ -2,6 +2,10 @@
 //!
 //! It encodes the netlink messages itself, because it needs little of the protocol: dump the table, compare
 //! addresses, and send a tuple back.
+//!
+//! An entry has an original and a reply tuple. After DNAT to a task, the original destination is still the
+//! virtual IP or host address that the client dialled, and the *reply source* is the task's address. Entries
+//! are therefore selected by their reply source.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -1,4 +1,13 @@
-//! Minimal framing of nfnetlink messages and attributes.
+//! Minimal framing of nfnetlink (netfilter netlink) messages and attributes, for the conntrack client and the
+//! nftables watcher. The header fields are in native byte order, and the sizes are in bytes:
+//!
+//! ```text
+//! netlink header     length (4), type (2), flags (2), sequence number (4), port id (4)
+//! nfnetlink header   address family (1), version (1), resource id (2)
+//! each attribute     length (2), type (2), value, padding to a multiple of 4
+//! ```
+//!
+//! A length includes its own header, but not the padding.
 
 /// Combined length of the netlink and nfnetlink headers.
 pub(super) const HEADERS_LEN: usize = NETLINK_HEADER_LEN + 4;

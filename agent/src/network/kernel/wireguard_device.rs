@@ -65,7 +65,7 @@ struct WireguardLink {
 
 impl LinuxKernel {
     /// Configures the device, or removes it if the configuration is `None`. If that fails, encrypted networks
-    /// send no traffic.
+    /// send no traffic. `before` is the last configuration that was applied.
     pub(super) async fn reconcile_wireguard(
         &self,
         config: Option<&WireguardConfig>,
@@ -107,6 +107,7 @@ impl LinuxKernel {
         before: Option<&WireguardConfig>,
         drift: &mut Option<&str>,
     ) -> Result<WireguardBackend, WireguardError> {
+        // Make sure that a working device exists.
         let mut device = self.wireguard_link().await?;
         if device.as_ref().is_none_or(|device| !device.up) {
             *drift = Some("device");
@@ -126,7 +127,9 @@ impl LinuxKernel {
         };
         let (device, observed) = self.restart_if_needed(device, config).await?;
         let backend = device.backend;
-        // Peers keep the endpoints that they roamed to only if the device is up.
+
+        // Update the key, the port and the peers. Peers keep the endpoints that they roamed to only if the
+        // device is up.
         let before = before.filter(|_| device.up);
         if let Some(change) = change(config, &observed, before) {
             drift.get_or_insert("keys and peers of");
@@ -152,6 +155,7 @@ impl LinuxKernel {
         config: &WireguardConfig,
     ) -> Result<(WireguardLink, ObservedWireguard), WireguardError> {
         let observed = self.exchange_config(device.backend, None).await?;
+        // A process without a key has just started, and accepts its first configuration without a restart.
         let differs =
             observed.key.is_some_and(|key| key != config.key.public()) || observed.port != config.port;
         if device.backend == WireguardBackend::Kernel || observed.key.is_none() || !differs {
@@ -184,6 +188,7 @@ impl LinuxKernel {
         observed.map_err(WireguardError::Netlink)
     }
 
+    /// Creates the device in the kernel, or starts the userspace process if the kernel has no WireGuard.
     async fn create_wireguard(&self, port: u16) -> Result<WireguardLink, WireguardError> {
         // After its device is deleted, the process keeps running for a moment and still holds the port.
         self.userspace.stop().await?;

@@ -221,6 +221,7 @@ mod tests {
 
     #[test]
     fn configuration_round_trips() {
+        // `config(&[1, 2])` has two peers, and `observed(&config)` is a device that matches it.
         let config = config(&[1, 2]);
         let initial = change(&config, &ObservedWireguard::default(), None)
             .expect("a new device needs the full configuration");

@@ -1,5 +1,9 @@
 //! Names and numbers that identify Shoal's devices, routes, rules, tables and marks. The agent leaves all
 //! other kernel objects alone.
+//!
+//! Each node has an *overlay number*, unique in the cluster. A connection that another node forwards to a
+//! local task gets a *mark* that encodes that node's number. The routing rules below match the mark of the
+//! replies, and select a routing table that leads back through that node.
 
 use shoal_proto::id::NetworkId;
 pub use shoal_proto::net::overlay::DEVICE_PREFIX;

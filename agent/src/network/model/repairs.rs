@@ -165,6 +165,7 @@ mod tests {
 
     /// Applies `damage` to a converged kernel state and returns the description of the repair.
     fn repair_after(damage: impl FnOnce(&mut ObservedNetworkState)) -> String {
+        // Two nodes and one network. Service 1 has a virtual IP, and three ready tasks on the other node.
         let mut cluster = view(2, 1);
         virtual_ip(&mut cluster, 1, 1);
         (1..=3).for_each(|task| put_task(&mut cluster, (task, 1, 1, 2), EndpointState::Ready));

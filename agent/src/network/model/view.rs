@@ -1,6 +1,9 @@
 //! Re-exports the network view that the manager sends to each node, and adds the queries that only the agent
 //! needs. A view lists the peers, networks, services and endpoints (task addresses) that are relevant to one
 //! node.
+//!
+//! An endpoint's `mesh` is the network on which published ports reach the task. It is the one with the task's
+//! default route.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -111,8 +114,8 @@ pub fn local_endpoints(view: &View) -> impl Iterator<Item = (TaskId, &Endpoint)>
     endpoints.filter(|(_, endpoint)| endpoint.node == view.node)
 }
 
-/// Returns the stack whose new tasks this endpoint reaches instead of the live ones. That is its own stack, if it is
-/// a new task or a check of a blue-green release.
+/// Returns the stack whose new tasks this endpoint reaches instead of the live ones. That is its own stack,
+/// if the endpoint is a new task of a blue-green release or a one-shot task that tests the new ones.
 #[must_use]
 pub fn preview_stack(view: &View, endpoint: &Endpoint) -> Option<StackId> {
     let service = view

@@ -29,7 +29,7 @@ struct Pool<'a> {
     members: &'a BTreeSet<IpAddr>,
 }
 
-/// The ready tasks of one replica set.
+/// The ready tasks of one replica set: a service's live tasks, or the new (preview) tasks of its release.
 #[derive(Default)]
 struct Backends {
     /// The addresses on each network.
@@ -41,12 +41,16 @@ struct Backends {
     local_mesh: BTreeSet<IpAddr>,
 }
 
-/// A service, and whether its new tasks are meant instead of its live ones.
+/// A service, and which of its tasks are meant: `LIVE` or `PREVIEW`.
 type ReplicaSet = (ServiceId, bool);
+const LIVE: bool = false;
+const PREVIEW: bool = true;
 
 /// The destination of one chain.
 struct Route<'a> {
+    /// The ready live tasks, if there are any.
     live: Option<Pool<'a>>,
+    /// The ready new tasks of a release, if there are any.
     preview: Option<Pool<'a>>,
     /// The percentage of connections for `preview`.
     weight: u32,
@@ -55,7 +59,7 @@ struct Route<'a> {
     /// The protocols to match. Several must be given as a named set: for each anonymous set, the kernel searches
     /// all sets of the table for a free name.
     protocols: String,
-    /// The container port, if it differs from the dialled one.
+    /// The container port of a published port. `None` for a virtual IP, which keeps the dialled port.
     port: Option<u16>,
 }
 
@@ -67,8 +71,8 @@ pub(super) fn add_chains(ruleset: &mut Ruleset, view: &View, addressing: FamilyA
         let pool = |set| backends.get(&set)?.on_network(set, network);
         let stack = preview.and_then(|preview| preview.stack);
         let route = Route {
-            live: pool((service, false)),
-            preview: pool((service, true)),
+            live: pool((service, LIVE)),
+            preview: pool((service, PREVIEW)),
             weight: preview.map_or(0, |preview| preview.weight),
             preview_clients: stack.map(|stack| add_preview_clients(ruleset, view, addressing, stack)),
             protocols: "@transports".to_owned(),
@@ -80,10 +84,11 @@ pub(super) fn add_chains(ruleset: &mut Ruleset, view: &View, addressing: FamilyA
     for (service, port) in published_ports(view, addressing.family()) {
         let preview = view.services[&service].preview;
         let pool = |set| backends.get(&set)?.for_port(set, port);
+        // A preview port sends all connections to the new tasks during a release.
         let leads_to_preview = port.preview && preview.is_some();
         let route = Route {
-            live: pool((service, false)).filter(|_| !leads_to_preview),
-            preview: pool((service, true)),
+            live: pool((service, LIVE)).filter(|_| !leads_to_preview),
+            preview: pool((service, PREVIEW)),
             weight: if leads_to_preview {
                 100
             } else {
@@ -123,6 +128,7 @@ fn backends(view: &View, addressing: FamilyAddressing) -> BTreeMap<ReplicaSet, B
 }
 
 impl Backends {
+    /// Returns the pool of a virtual IP on `network`, or `None` if no task is ready there.
     fn on_network(&self, set: ReplicaSet, network: NetworkId) -> Option<Pool<'_>> {
         Some(Pool {
             name: format!("pool-{}-{network}", set_name(set)),
@@ -130,8 +136,8 @@ impl Backends {
         })
     }
 
-    /// Returns the pool of a published port. It is a virtual IP's pool if the members are equal, because the kernel
-    /// looks up sets with a linear search.
+    /// Returns the pool of a published port. It reuses a virtual IP's pool if the members are equal, because
+    /// the kernel looks up sets with a linear search, so fewer sets are faster.
     fn for_port(&self, set: ReplicaSet, port: &IngressPort) -> Option<Pool<'_>> {
         let named = |prefix, members| Pool {
             name: format!("{prefix}-{}", set_name(set)),
@@ -171,11 +177,12 @@ fn add_preview_clients(
 }
 
 impl Route<'_> {
-    /// Adds the chain and its pools, and the `element` of a verdict map that leads to it. Adds nothing if no task
-    /// is ready. A connection that no rule translates is rejected later.
+    /// Adds the chain and its pools, and an element `key` in the verdict map `map` that leads to the chain.
+    /// Adds no chain that would have no rules. A connection that no rule translates is rejected later.
     fn add_to(self, ruleset: &mut Ruleset, chain: String, (map, key): (&str, String)) {
         let ip = ruleset.family.nft_keyword();
         let port = self.port.map(|port| format!(" : {port}")).unwrap_or_default();
+        // Adds a pool to the table, and returns the statement that picks a random member of it.
         let mut dnat = |Pool { name, members }: &Pool<'_>| {
             ruleset.pools.insert(name.clone(), (*members).clone());
             let (protocols, count) = (&self.protocols, members.len());
@@ -189,6 +196,7 @@ impl Route<'_> {
                 .map_or_else(|| "return".to_owned(), &mut dnat);
             rules.push(format!("{ip} saddr @{clients} {verdict}"));
         }
+        // Split by weight if both pools are usable. A preview with weight 0 is not, even as a fallback.
         match (&self.live, self.preview.as_ref().filter(|_| self.weight > 0)) {
             (Some(live), Some(preview)) if self.weight < 100 => {
                 rules.push(format!("{} {}", share(self.weight), dnat(preview)));

@@ -12,8 +12,19 @@
 //! | postrouting (NAT) | `leave` | masquerading |
 //! | postrouting | `seal` | drops cleartext traffic of encrypted networks |
 //!
-//! In chain and set names, `sealed` means encrypted. `shl*` matches all of Shoal's devices. The contents of
-//! each `@set` are described in `ruleset`.
+//! In chain and set names, `sealed` means encrypted. `shl*` matches all of Shoal's devices.
+//!
+//! | set or map | contents |
+//! | --- | --- |
+//! | `@subnets`, `@sealed` | the subnets of the networks and the overlay; those of encrypted networks |
+//! | `@own`, `@gateways` | each bridge with the subnet that its tasks may reach; with its gateway |
+//! | `@closed` | the bridges of internal networks |
+//! | `@answering` | task addresses that may reply but not open connections |
+//! | `@by_hand`, `@resolvers` | each bridge with its standalone containers' addresses; their resolver |
+//! | `@peers`, `@entries` | the other nodes' host addresses; their connection marks, by MAC address |
+//! | `@selves` | each local task address paired with itself |
+//! | `@virtual`, `@balanced` | all virtual IPs; the DNAT chains of those with ready tasks |
+//! | `@claimed`, `@open` | the same for published ports, with `_at` for ports bound to one address |
 
 use std::collections::BTreeMap;
 
@@ -98,6 +109,8 @@ fn guard(family: IpFamily) -> Vec<String> {
             "iifname vmap {{ \"{VXLAN_DEVICE}\" : goto tunnel, \"{ENCRYPTED_DEVICE}\" : goto sealed-tunnel, \"{WIREGUARD_DEVICE}\" : \
              goto sealing }}"
         ),
+        // The rest is from tasks. Copy the connection's mark to a reply, so that policy routing sends it
+        // back through the node at which the connection entered.
         format!("ct direction reply ct mark & {MARK_FLAG:#x} != 0 meta mark set ct mark & {MARK_MASK:#x}"),
         "ct direction reply accept".to_owned(),
         "goto own-network".to_owned(),

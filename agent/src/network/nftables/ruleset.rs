@@ -1,7 +1,9 @@
-//! Builds the desired nftables table from a view, without running `nft`.
+//! Builds the desired nftables table from a view (the networks, services, tasks and peers that the manager
+//! sends to this node), without running `nft`.
 //!
-//! The static chains match packets against sets and maps, which hold the cluster state. `balance` adds the chains
-//! that send connections to tasks.
+//! The static chains in `chains` match packets against sets and maps, which hold the cluster state. This
+//! module fills those, and `balance` adds the chains that send connections to tasks. Each constant below is
+//! the type of a set. The set has the constant's name in lowercase, unless the comment gives an `@name`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -146,7 +148,8 @@ fn add_sets(table: &mut Ruleset, view: &View, addressing: FamilyAddressing) {
     }
 }
 
-/// Adds the sets that are keyed by bridge.
+/// Adds the sets that are keyed by bridge. A *block* is the part of a subnet that belongs to one node. Its
+/// first address is the gateway, and the rest is for standalone containers.
 fn add_bridge_sets(table: &mut Ruleset, view: &View, addressing: FamilyAddressing) {
     let (mut reachable_subnets, mut internal_bridges, mut gateways, mut standalone) =
         (vec![], vec![], vec![], vec![]);

@@ -1,5 +1,10 @@
 //! Computes the desired kernel network state of a node from its view of the cluster: tunnel devices, routes,
 //! policy rules, sysctls and nftables tables. Does no I/O.
+//!
+//! The view lists the peers, networks, services and endpoints (tasks) that the manager sends to this node.
+//! Traffic to other nodes is routed through one of two VXLAN tunnels: the plain one, or the encrypted one
+//! that runs over WireGuard. A node's *overlay address* is its address on the plain tunnel. A node's *block*
+//! is its part of a network's subnet, which holds its gateway and its standalone containers.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -238,6 +243,7 @@ fn routes(
         };
         address.map(|address| addressing.address(address))
     };
+    // Returns `None` for this node, and if the tunnel of the network is unavailable.
     let route_via_node = |network, node, destination: IpNet| {
         let tunnel_kind = view::tunnel_for(view, network);
         let peer = view.peers.get(node)?;
@@ -262,6 +268,7 @@ fn routes(
         let blocks = network.blocks.iter();
         blocks.filter_map(move |(node, block)| route_via_node(*id, node, addressing.block(*block)))
     });
+    // A connection to a virtual IP that no rule translates is delivered locally, where it is rejected.
     let services = view.services.values();
     let virtual_ips = services.flat_map(|service| service.addresses.values());
     let local_routes = virtual_ips.map(|virtual_ip| TunnelRoute {
@@ -272,6 +279,7 @@ fn routes(
             source: addressing.address(overlay_address),
         },
     });
+    // One table per peer and tunnel, with a default route through that peer. `rules` selects the table.
     let return_routes = view::overlay_peers(view).flat_map(|(_, peer, _)| {
         let tunnel_kinds = tunnel_kinds.iter();
         tunnel_kinds.filter_map(move |tunnel_kind| {
@@ -292,7 +300,19 @@ fn routes(
 
 /// Returns the policy rules that send a task's replies back through the node where the connection entered,
 /// over WireGuard for encrypted networks. Only marked packets traverse the rules for each bridge and node.
-/// All others evaluate two rules.
+/// All others evaluate two rules. In order of preference:
+///
+/// ```text
+/// UNMARKED        no mark             goto END
+/// ENTER           from each bridge    goto PLAIN or ENCRYPTED
+/// LEAVE                               goto END
+/// PLAIN                               nop
+/// PLAIN_NODE      each peer's mark    look up the peer's plain table
+/// PLAIN_LEAVE                         goto END
+/// ENCRYPTED                           nop
+/// ENCRYPTED_NODE  each peer's mark    look up the peer's encrypted table
+/// END                                 nop
+/// ```
 fn rules(view: &View, family: IpFamily) -> BTreeSet<RoutingRule> {
     let rule = |preference, action| RoutingRule {
         family,

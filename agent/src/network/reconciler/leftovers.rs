@@ -1,5 +1,8 @@
 //! Finds state that the desired state does not cover: bridges that the Engine left behind, and the connection
 //! marks of release 0.1.0.
+//!
+//! A connection's mark records the node through which it entered the cluster. Release 0.1.0 used other bits
+//! for it, so the marks of open connections must be converted when the agent is upgraded.
 
 use std::collections::BTreeSet;
 

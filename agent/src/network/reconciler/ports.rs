@@ -231,6 +231,7 @@ mod tests {
     use crate::network::model::view::{EndpointState, View};
     use crate::network::testing::{enable_ipv6, port, publish, put_task, service, service_mut, view};
 
+    /// Returns the view of a single node, in which service 1 publishes this port on 127.0.0.1.
     fn published(number: u16, protocol: Protocol) -> View {
         let mut cluster = view(1, 1);
         let mut port = port(number);
@@ -257,6 +258,7 @@ mod tests {
         assert!(message.contains(&process), "{message}");
         assert!(service_mut(&mut cluster, 1).ports.is_empty());
         assert_eq!(check_conflict(&port(number)), None, "this process holds the port");
+        // With another pid as the agent, the same port is a conflict.
         assert_eq!(super::conflict_ignoring(&port(number), 0).as_ref(), Some(message));
         let mut on_loopback = port(number);
         on_loopback.host_ip = Some(Ipv6Addr::LOCALHOST.into());
@@ -350,6 +352,7 @@ mod tests {
 
     #[test]
     fn rejects_ipv6_port_if_the_default_route_is_ipv4_only() {
+        // Service 1 has a task with its default route on network 2, but only network 1 gets IPv6.
         let mut cluster = view(1, 2);
         publish(&mut cluster, 1, 2, port(8_080));
         put_task(&mut cluster, (1, 1, 2, 1), EndpointState::Ready);

@@ -1,7 +1,10 @@
-//! Tests of the reconcile loop against a fake kernel.
+//! Tests of the network reconciler's loop against a fake kernel. A *view* is the network state that the
+//! manager sends to a node, and each one has an increasing index. A *full read* loads all kernel state, which
+//! the reconciler otherwise caches.
 //!
-//! The fixtures take numbers: `view(nodes, networks)` is node 1's view of a cluster, and `put_task` takes
-//! `(task, service, network, node)`.
+//! The fixtures take numbers. `view(nodes, networks)` is node 1's view of a cluster, and `put_task` takes
+//! `(task, service, network, node)`. Task `t` has the address `address(network, 100 + t)`.
+//! `wait_for(|_| true)` returns the current status.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -164,6 +167,7 @@ async fn repairs_drift_after_a_kernel_event() {
 async fn reports_a_non_converging_repair_as_a_bug() {
     let mut scenario = ReconcilerScenario::with_resync_interval(5);
     scenario.settle(&with_tasks(4)).await;
+    // Every read now returns wrong set types, so the reconciler recreates the table again and again.
     scenario.kernel.misread(Some(|observed| {
         let sets = observed
             .rulesets
@@ -240,6 +244,7 @@ async fn task_stays_routable_until_its_rules_are_removed() {
         scenario.wait_for(|_| true).await.routable.contains(&task(2)),
         "the task is on this node"
     );
+    // The local task stops accepting connections, but the nftables update fails.
     scenario.kernel.fail_ops(&["Ruleset"]);
     scenario.set_view(&with_local_readiness(&with_tasks(2), |_| false));
     assert!(

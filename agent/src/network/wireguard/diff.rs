@@ -89,6 +89,7 @@ pub(in crate::network) mod tests {
         WireGuardKey::from_bytes([n; 32]).expect("not zero")
     }
 
+    /// Returns the configuration of node 9 with these peers. Peer `n` has `key(n)` and the host `192.0.2.n`.
     pub(in crate::network) fn config(peers: &[u8]) -> WireguardConfig {
         let peer = |n: u8| PeerConfig {
             endpoint: SocketAddrV4::new([192, 0, 2, n].into(), 4_787),

@@ -152,6 +152,7 @@ mod tests {
 
     #[test]
     fn set_request_lists_each_key_once_and_ends_with_a_blank_line() {
+        // Peer `n` has a key of 32 bytes `n`, the host `192.0.2.n` and the tunnel address `10.255.128.n`.
         let desired = config(&[1, 2]);
         let mut update = change(&desired, &ObservedWireguard::default(), None)
             .expect("a new device needs the full configuration");

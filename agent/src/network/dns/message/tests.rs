@@ -1,3 +1,9 @@
+//! Tests of DNS query parsing and response encoding. A test builds a query with `hickory_proto`, parses it,
+//! passes an `Answer` to `reply`, and decodes the result.
+//!
+//! A UDP response may have 512 bytes, or the client's EDNS size within 512 to 1,232 bytes. A TCP response may
+//! have 65,535 bytes.
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
@@ -15,6 +21,7 @@ fn query(name: &str, kind: RecordType) -> Message {
     message
 }
 
+/// Adds an EDNS record that advertises a UDP payload size of `bytes`.
 fn with_payload(mut message: Message, bytes: u16) -> Message {
     let mut edns = Edns::new();
     edns.set_max_payload(bytes);
@@ -22,6 +29,7 @@ fn with_payload(mut message: Message, bytes: u16) -> Message {
     message
 }
 
+/// Parses a query that must be valid.
 fn request(message: &Message, transport: DnsTransport) -> Box<DnsRequest> {
     match parse(&message.to_vec().unwrap(), transport) {
         ParsedMessage::Request(request) => request,
@@ -29,6 +37,7 @@ fn request(message: &Message, transport: DnsTransport) -> Box<DnsRequest> {
     }
 }
 
+/// Parses a query that must be invalid, and returns the code of the error response.
 fn error_code(message: &Message) -> ResponseCode {
     match parse(&message.to_vec().unwrap(), DnsTransport::Udp) {
         ParsedMessage::Invalid(reply) => {
@@ -40,6 +49,7 @@ fn error_code(message: &Message) -> ResponseCode {
     }
 }
 
+/// Returns `count` distinct IPv4 addresses.
 fn addresses(count: u32) -> Vec<IpAddr> {
     let address = |n| Ipv4Addr::from_bits(0x0a00_0000 + n).into();
     (0..count).map(address).collect()
@@ -175,6 +185,7 @@ fn aaaa_response_fits_the_size_limit() {
 
 #[test]
 fn tcp_response_fits_with_long_names() {
+    // Only the first 100 records have a compressed name, so a longer name leaves room for fewer records.
     for (labels, min_count) in [(1, 1_500), (25, 200)] {
         let name = "123456789.".repeat(labels);
         let request = request(&query(&name, RecordType::AAAA), DnsTransport::Tcp);
@@ -241,13 +252,14 @@ fn ignores_responses_and_rejects_malformed_names() {
     for bytes in [&reply[..], &[], &[0; 11]] {
         assert!(matches!(parse(bytes, DnsTransport::Udp), ParsedMessage::Ignored));
     }
-    // A compression pointer into the header.
+    // Replace the name, which is in bytes 12 to 16, with a compression pointer into the header.
     let mut compressed = query("web.", RecordType::A).to_vec().unwrap();
     compressed.splice(12..17, [0xc0, 0x05]);
     assert!(matches!(
         parse(&compressed, DnsTransport::Udp),
         ParsedMessage::Invalid(_)
     ));
+    // Cut the message off inside the name.
     let mut truncated = query("web.", RecordType::A).to_vec().unwrap();
     truncated.truncate(14);
     assert!(matches!(

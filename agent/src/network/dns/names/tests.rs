@@ -1,3 +1,15 @@
+//! Tests of cluster name resolution. Each test builds a view (the networks, services and tasks that one node
+//! knows) and resolves names from a client's address. `Answer::External` means that the name is not a cluster
+//! name for that client, so the query would be forwarded.
+//!
+//! The fixtures refer to networks, services and tasks by number:
+//!
+//! - `address(n, host)` is `127.n.0.host`, on network `n`. `gateway(n)` is the node's own address there.
+//! - `add_service(view, s, name, &[(n, aliases)])` gives service `s` the virtual IP `address(n, 200 + s)`.
+//! - `add_task(view, t, s, slot)` adds a ready task of service `s` on node 1, at `address(n, t)` on each of
+//!   the service's networks. `slot` is the replica number, or `None` in a global service. A task with a
+//!   higher number is newer.
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use shoal_proto::id::StackId;
@@ -13,10 +25,10 @@ use crate::network::model::view::{Isolation, Preview, View};
 
 /// Returns a view with four services:
 ///
-/// - `shop_web` (alias `web`, tasks 1 and 2) on the front network.
-/// - `shop_db` (alias `db`, task 3) on the back network.
-/// - `shop_api` (alias `api`, task 4) on both.
-/// - `lone` (no aliases, no tasks) on the front network.
+/// 1. `shop_web` (alias `web`, tasks 1 and 2) on network 1, the front network.
+/// 2. `shop_db` (aliases `db` and `Primary.DB`, task 3) on network 2, the back network.
+/// 3. `shop_api` (alias `api`, task 4) on both.
+/// 4. `lone` (no aliases, no tasks) on the front network.
 fn shop() -> View {
     let mut view = view();
     add_network(&mut view, 1, "shop_front");
@@ -43,8 +55,7 @@ fn weighted(shares: &[(Ipv4Addr, usize)]) -> Answer {
     Answer::Weighted(shares.collect())
 }
 
-/// The last byte of each virtual IP in `shop`. Service `s` has `address(network, 200 + s)`, and task `t` has
-/// `address(network, t)`.
+/// The last byte of each virtual IP in `shop`.
 const WEB: u8 = 201;
 const DB: u8 = 202;
 const API: u8 = 203;
@@ -152,6 +163,7 @@ fn round_robin_returns_ready_tasks() {
 #[test]
 fn slot_prefers_ready_then_newest_task() {
     let mut shop = shop();
+    // Task 12 replaces task 2 in slot 2, and is not ready yet.
     add_task(&mut shop, 12, 1, Some(2));
     set_not_ready(&mut shop, 12);
     let client = address(1, 1);
@@ -243,6 +255,7 @@ fn resolves_aaaa_on_dual_stack_networks() {
 fn no_aaaa_for_tasks_on_ipv4_only_hosts() {
     let (mut shop, prefix) = dual_shop();
     let web = address(1, 1);
+    // Task 2 moves to node 2, for which the view lists no IPv6 address.
     shop.endpoints
         .get_mut(&task(2))
         .expect("the endpoint exists")

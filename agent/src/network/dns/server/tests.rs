@@ -1,3 +1,9 @@
+//! Tests of the DNS server over real loopback sockets, with mock upstream resolvers.
+//!
+//! Network `n` is `127.n.0.0/16`, and `address(n, host)` is `127.n.0.host`. The server listens on
+//! `gateway(n)`, which is `127.n.128.0`. Queries come from task 1 of the service `web`, at `address(n, 1)`.
+//! The virtual IP of `web` is `address(n, 201)`, and mock resolvers use the hosts from 51 up.
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -118,7 +124,8 @@ impl TestServer {
     }
 }
 
-/// Returns a view with the services `web` (virtual IP) and `many` (1,000 tasks) on network `n`.
+/// Returns a view with two services on network `n`: service 1 is `web`, with a virtual IP and task 1, and
+/// service 2 is `many`, with 1,000 tasks in DNS round-robin mode.
 fn cluster(n: u8) -> View {
     let mut view = super::super::testing::view();
     add_network(&mut view, n, "net");
@@ -223,6 +230,7 @@ impl Drop for MockResolver {
     }
 }
 
+/// Returns the messages that a mock resolver sends for one query, in order.
 fn replies(message: &[u8], behaviour: ResolverBehaviour, over_udp: bool) -> Vec<Vec<u8>> {
     let request = Message::from_vec(message).unwrap();
     let mut reply = Message::response(request.metadata.id, request.metadata.op_code);
@@ -266,6 +274,7 @@ async fn names_are_answered_by_udp_and_tcp() {
 #[tokio::test]
 async fn large_answer_is_truncated_over_udp_only() {
     let server = TestServer::new(32, None).await;
+    // An A record takes 16 bytes, so about 30 fit the default 512 bytes, and about 75 fit 1,232 bytes.
     let plain = server.resolve("many.").await.unwrap();
     assert!(plain.metadata.truncation && (20..40).contains(&plain.answers.len()));
     let mut large = query("tasks.many.");
@@ -284,6 +293,7 @@ async fn large_answer_is_truncated_over_udp_only() {
 async fn records_and_listeners_follow_the_view() {
     let server = TestServer::new(33, None).await;
     let mut view = cluster(33);
+    // `web` gets a second task.
     add_task(&mut view, 2, 1, Some(2));
     server.dns.set_view(Arc::new(view.clone()));
     server.wait_for("tasks.web.", 2).await;
@@ -351,6 +361,8 @@ async fn forwards_external_names_to_host_resolvers() {
         addresses_in(&over_tcp[0]),
         BTreeSet::from([[192, 0, 2, 1].into()])
     );
+
+    // The second resolver first sends mismatched messages, which the server must skip.
     server.set_resolvers(&[b]);
     let deadline = Instant::now() + DEADLINE;
     while addresses_in(&server.resolve("example.org.").await.unwrap())
@@ -396,6 +408,7 @@ async fn truncated_upstream_response_is_complete_over_tcp() {
 
 #[tokio::test]
 async fn skips_dead_failing_and_hanging_resolvers() {
+    // No socket listens on `dead`.
     let [dead, failing, unresponsive, good] = [51, 52, 53, 54].map(|host| address(39, host));
     let port = free_port(dead);
     let server = TestServer::new(39, Some(port)).await;

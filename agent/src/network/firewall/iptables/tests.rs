@@ -1,3 +1,9 @@
+//! Tests of the `iptables-restore` scripts that maintain Shoal's chains in a host's firewall. Each test
+//! starts from `iptables-save` output. Passing `None` instead of allow rules requests a cleanup.
+//!
+//! `view(nodes, networks)` describes a cluster as node 1 sees it. Node `k` has the host address
+//! `10.99.0.(10 + k)`.
+
 use super::IptablesTable;
 use crate::network::firewall::allow_rules::AllowRules;
 use crate::network::model::addressing::IpFamily;
@@ -6,6 +12,7 @@ use crate::network::testing::{enable_ipv6, view};
 const IPTABLES: (&str, IpFamily) = ("iptables", IpFamily::V4);
 const IP6TABLES: (&str, IpFamily) = ("ip6tables", IpFamily::V6);
 
+/// Returns the traffic that node 1 of three must allow, with one IPv4 network.
 fn allow_rules() -> AllowRules {
     AllowRules::from_view(&view(3, 1))
 }
@@ -50,7 +57,8 @@ fn jumps_are_inserted_before_foreign_rules() {
     assert_eq!(installed[0], expected);
 }
 
-/// Simulates `iptables-restore` and returns the table as `iptables-save` would print it.
+/// Simulates `iptables-restore` and returns the table as `iptables-save` would print it. Supports `-I` only
+/// at position 1.
 fn apply_script(text: &str, lines: &[String]) -> String {
     let mut saved: Vec<String> = text.lines().map(str::to_owned).collect();
     for line in lines {
@@ -86,6 +94,7 @@ fn correct_rules_are_kept_and_drift_is_repaired() {
 
 #[test]
 fn rules_of_release_0_1_0_are_kept() {
+    // That release wrote other descriptions. Only the hash before the description identifies a rule.
     let current = apply_script(UFW, &script(UFW));
     let old = current.replace("DNS queries from containers", "containers ask for names");
     assert!(

@@ -1,3 +1,11 @@
+//! Tests of the accept rules that Shoal inserts into a host's own nftables chains. The inputs imitate the
+//! output of `nft -j list`. `TableRules::plan` returns the `nft` commands and a description of the installed
+//! rules, and passing it `None` requests a cleanup.
+//!
+//! The node is 10.99.0.11, and its peers are 10.99.0.12 and 10.99.0.13. An input chain needs two rules: one
+//! for DNS queries from containers (port 4753), and one for the peers' tunnel (4788) and probes (4603). A
+//! forward chain needs four.
+
 use serde_json::{Value, json};
 
 use super::{ForeignBaseChain, TableRules, base_chains};
@@ -17,10 +25,12 @@ fn listing(objects: &[Value]) -> Value {
     json!({ "nftables": objects })
 }
 
+/// Returns the base chain `inet firewalld filter` with this hook and policy.
 fn base(hook: &str, policy: &str) -> ForeignBaseChain {
     base_chains(&listing(&[chain("firewalld", "filter", hook, policy)])).remove(0)
 }
 
+/// Returns the traffic that node 1 of three must allow, with one IPv4 network.
 fn allow_rules() -> AllowRules {
     AllowRules::from_view(&view(3, 1))
 }
@@ -155,6 +165,7 @@ fn managed_rules_are_kept_first_in_the_chain() {
 
 #[test]
 fn rules_of_release_0_1_0_are_kept_and_removed() {
+    // That release wrote other descriptions. Only the hash before the description identifies a rule.
     let comments = [
         "shoal 01193fd0ca31ad4c containers ask for names",
         "shoal 69d1f86cdb5c518d tunnel and probes of the nodes",

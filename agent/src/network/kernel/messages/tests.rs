@@ -1,3 +1,10 @@
+//! Tests that the rtnetlink messages for Shoal's routes, rules, neighbours and addresses parse back to the
+//! same values, and that the parsers skip objects of other programs. Shoal's objects are recognised by its
+//! protocol number and, for rules, by its range of preferences.
+//!
+//! The builders take a device index as their first argument: 2 is the plain tunnel, 3 the encrypted tunnel
+//! and 5 a bridge.
+
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -15,6 +22,7 @@ use crate::network::model::{MarkMatch, NextHop, RoutingAction, RoutingRule, Tunn
 
 const MAIN_TABLE: u32 = 254;
 
+/// Returns an arbitrary peer's node number, from which its packet mark and routing table derive.
 fn number() -> OverlayNumber {
     OverlayNumber::new(7).expect("in range")
 }
@@ -27,6 +35,7 @@ fn block(first: &str, length: u8) -> IpNet {
     IpNet::new_assert(first.parse().expect("an address"), length)
 }
 
+/// Returns one rule for each action: no-op, table lookup by mark, and goto by input device.
 fn sample_rules() -> Vec<RoutingRule> {
     let plain = RoutingRule {
         family: IpFamily::V4,

@@ -1,4 +1,17 @@
-//! Tests of the DNAT chains during a release. `ruleset` tests those of a service without one.
+//! Tests of the DNAT chains during a canary or blue-green release, when a service has live tasks and new
+//! (preview) tasks. `ruleset` tests the chains of a service without a release.
+//!
+//! Rules are compared in a short form, `CONDITION TARGET`:
+//!
+//! | text | meaning |
+//! | --- | --- |
+//! | `all` | every connection |
+//! | `numgen inc` | the percentage of connections given by the weight |
+//! | `ip saddr` | connections from the new tasks of a blue-green stack |
+//! | `@pool`, `@pool-new` | DNAT to a live task, or to a new task |
+//! | `return` | no DNAT, so the connection is rejected |
+//!
+//! `put_task` takes `(task, service, network, node)`. The table is that of node 1.
 
 use shoal_proto::id::StackId;
 use shoal_proto::object::service::IngressPort;
@@ -10,7 +23,9 @@ use crate::network::model::addressing::FamilyAddressing;
 use crate::network::model::view::{EndpointState, Preview, View};
 use crate::network::testing::{port, publish, put_task, service_mut, task, view, virtual_ip};
 
-/// Returns a view of a service with the live task 1 and the new task 2, which publishes 8080 and previews on 8081.
+/// Returns a view of a service with the live task 1 on node 2, and the new task 2 at 10.128.16.102 on node 1.
+/// It has a virtual IP, publishes port 8080, and has the preview port 8081. The new task gets `weight`
+/// percent of the connections. `stack` is set for a blue-green release.
 fn releasing(weight: u32, stack: Option<StackId>) -> View {
     let mut cluster = view(2, 1);
     virtual_ip(&mut cluster, 1, 1);
@@ -75,14 +90,15 @@ fn splits_the_virtual_ip_and_the_port_by_weight() {
 
 #[test]
 fn falls_back_to_the_other_set_only_if_it_has_a_weight() {
-    let without = |weight, number| {
+    // Task 1 is the live one and task 2 the new one.
+    let without_task = |weight, number| {
         let mut cluster = releasing(weight, None);
         cluster.endpoints.remove(&task(number));
         rules(&cluster, "vip-")
     };
-    assert_eq!(without(100, 2), ["all @pool"]);
-    assert_eq!(without(5, 1), ["all @pool-new"]);
-    assert_eq!(without(0, 1), [""; 0]);
+    assert_eq!(without_task(100, 2), ["all @pool"]);
+    assert_eq!(without_task(5, 1), ["all @pool-new"]);
+    assert_eq!(without_task(0, 1), [""; 0]);
 }
 
 #[test]

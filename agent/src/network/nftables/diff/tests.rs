@@ -1,7 +1,8 @@
-//! Tests of the nftables transactions.
+//! Tests of the nftables transactions that turn an observed table into the desired one.
 //!
-//! The fixtures take numbers: `view(nodes, networks)` is node 1's view of a cluster, and `put_task` takes
-//! `(task, service, network, node)`.
+//! The fixtures take numbers: `view(nodes, networks)` is node 1's view of a cluster, `virtual_ip` takes a
+//! service and a network, and `put_task` takes `(task, service, network, node)`. Networks 1 and 2 are
+//! 10.128.16.0/20 and 10.128.32.0/20, and the overlay between the nodes is 10.255.0.0/16.
 
 use super::difference;
 use crate::network::model::addressing::{FamilyAddressing, IpFamily};
@@ -10,6 +11,7 @@ use crate::network::model::view::EndpointState;
 use crate::network::nftables::{ruleset, script};
 use crate::network::testing::{put_task, view, virtual_ip};
 
+/// Returns the desired table of a small cluster, and the transactions that create it from nothing.
 fn initial_changes() -> (Ruleset, Vec<Vec<NftChange>>) {
     let mut cluster = view(2, 2);
     virtual_ip(&mut cluster, 1, 1);
@@ -24,6 +26,7 @@ fn initial_changes() -> (Ruleset, Vec<Vec<NftChange>>) {
 fn recreates_an_incompatible_table_atomically() {
     let (wanted, _) = initial_changes();
     let mut observed = ObservedRuleset::default();
+    // The desired `subnets` is an interval set, but this one is a plain set.
     observed
         .sets
         .insert("subnets".to_owned(), ("ipv4_addr".to_owned(), [].into()));

@@ -1,7 +1,21 @@
-//! Tests of the desired nftables table.
+//! Tests of the desired nftables table, mostly through the contents of its sets and maps:
 //!
-//! The fixtures take numbers: `view(nodes, networks)` is node 1's view of a cluster, and `put_task` takes
-//! `(task, service, network, node)`.
+//! | set or map | contents |
+//! | --- | --- |
+//! | `virtual`, `claimed` | all virtual IPs and published ports; a connection without a task is refused |
+//! | `balanced`, `open` | those that have a ready task, each with its DNAT chain |
+//! | `claimed_at`, `open_at` | the same for ports that are published on one host address |
+//! | `own`, `gateways` | each bridge with the subnet that its tasks may reach; with its gateway |
+//! | `answering` | task addresses that may reply but not open connections |
+//! | `selves` | the addresses of local tasks, for hairpin NAT |
+//!
+//! A *pool* holds the task addresses among which a DNAT chain picks.
+//!
+//! The fixtures take numbers. `view(nodes, networks)` is node 1's view of a cluster, in which network `n` is
+//! `10.128.(16n).0/20` and has the gateway `10.128.(16n + 8).16`. `virtual_ip` and `publish` take a service
+//! and a network, and `enable_ipv6` a network. `put_task` takes `(task, service, network, node)`, and gives
+//! task `t` the host part `100 + t`. Calling it again adds a network. If the service publishes a port, the
+//! network of the latest call has the task's default route.
 
 use std::net::IpAddr;
 
@@ -153,6 +167,7 @@ fn ipv6_table_mirrors_ipv4_on_a_dual_stack_network() {
     let (ipv4, ipv6) = (build(&cluster, FamilyAddressing::V4), ipv6_table(&cluster));
     assert!(ipv4.sets.keys().eq(ipv6.sets.keys()), "the same sets");
     assert!(ipv4.chains.keys().eq(ipv6.chains.keys()), "the same chains");
+    // The virtual IP 10.128.16.11, embedded in the cluster's IPv6 prefix.
     assert!(
         ipv6.sets["balanced"]
             .elements
@@ -173,7 +188,7 @@ fn ipv6_pool_omits_tasks_on_ipv4_only_hosts() {
         let pools = table.pools.values().map(std::collections::BTreeSet::len);
         pools.collect::<Vec<_>>()
     };
-    assert_eq!(pool_sizes(&ipv6_table(&cluster)), [2], "port and virtual IP");
+    assert_eq!(pool_sizes(&ipv6_table(&cluster)), [2], "one pool with both tasks");
     cluster.peers.get_mut(&node(2)).expect("the peer exists").ipv6 = None;
     assert_eq!(
         (

@@ -1,7 +1,9 @@
-//! Tests of the operations that reconcile a fake kernel.
+//! Tests of `diff`, which computes the operations that bring a kernel to the desired network state. They are
+//! applied to a fake kernel, which rejects an operation if its prerequisites are missing.
 //!
-//! The fixtures take numbers: `view(nodes, networks)` is node 1's view of a cluster, and `put_task` takes
-//! `(task, service, network, node)`.
+//! The fixtures take numbers. `view(nodes, networks)` is node 1's view of a cluster, `virtual_ip` takes a
+//! service and a network, `enable_ipv6` a network, and `put_task` takes `(task, service, network, node)`.
+//! `local(view, ports)` is a host with one bridge per network, each with that many ports.
 
 use futures::executor::block_on;
 use proptest::prelude::{ProptestConfig, prop_assert, prop_assert_eq, proptest};
@@ -86,6 +88,7 @@ fn new_remote_task_adds_one_route_and_two_nftables_changes() {
     let NetworkOp::Ruleset(_, changes) = &ops[1] else {
         panic!("{ops:?}");
     };
+    // The task joins the service's pool of addresses, and the rule that picks from it gets the new count.
     assert_eq!((ops.len(), changes.len()), (2, 2), "{ops:?}");
 }
 
@@ -154,6 +157,7 @@ fn disables_ipv6_on_a_tunnel_below_the_minimum_mtu() {
     let mut cluster_view = view(2, 1);
     enable_ipv6(&mut cluster_view, 1);
     let local = HostNetwork {
+        // VXLAN takes 50 bytes, which leaves 1,250. IPv6 needs 1,280.
         underlay_mtu: 1_300,
         ..local(&cluster_view, 1)
     };
@@ -175,6 +179,7 @@ fn removing_a_backend_moves_only_one_other() {
         put_task(&mut cluster_view, (t, 1, 1, 2), EndpointState::Ready);
     }
     let (kernel, _) = converged(&cluster_view);
+    // The pool maps the indexes 0 to 4 to the tasks, so the last task moves into the gap.
     put_task(&mut cluster_view, (2, 1, 1, 2), EndpointState::NotReady);
     let wanted = desired(&cluster_view, &kernel.state().local.clone());
     let ops = reconcile(&kernel, &wanted);
@@ -213,6 +218,7 @@ fn recreates_a_misconfigured_device_with_its_routes() {
 #[test]
 fn desired_state_is_empty_without_an_overlay_number() {
     let mut cluster_view = view(2, 1);
+    // The view has no peer entry for node 9.
     cluster_view.node = node(9);
     assert_eq!(
         desired(&cluster_view, &local(&cluster_view, 1)),

@@ -1,3 +1,7 @@
+//! Tests of the UDP sender of userspace WireGuard, over loopback sockets. With generic segmentation offload
+//! (GSO), it passes a *batch* of packets to the kernel in one call. A batch has one destination and one
+//! packet length, except that its last packet may be shorter.
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -116,6 +120,7 @@ async fn rejected_batch_does_not_disable_gso() {
 fn computes_batch_lengths() {
     let to = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
     let other = SocketAddr::from((Ipv4Addr::LOCALHOST, 2));
+    // `batch_len` is the number of packets in the first batch.
     for (lengths, expected) in [
         (vec![9], 1),
         (vec![9, 9, 9], 3),
@@ -129,6 +134,7 @@ fn computes_batch_lengths() {
     let mut mixed = packets(&[9, 9], to);
     mixed.extend(packets(&[9], other));
     assert_eq!(batch_len(&mixed), 2);
+    // `unbatched_len` is the number of packets before the first batch of two or more.
     for (lengths, expected) in [(vec![9, 9], 0), (vec![1, 2, 3], 3), (vec![1, 2, 3, 3], 2)] {
         assert_eq!(unbatched_len(&packets(&lengths, to)), expected, "{lengths:?}");
     }
