@@ -180,19 +180,19 @@ pub(super) static FLAGS: &[Flag] = &[
     Flag::new(
         "cap-add",
         "CAP_NET_ADMIN",
-        "Add a capability",
+        "Add a capability; RESET clears the added ones",
         Set(|s, v| {
-            container(s).cap_drop.retain(|c| c != &capability(v));
-            push_unique(&mut container(s).cap_add, &capability(v))
+            let container = container(s);
+            move_capability(v, &mut container.cap_drop, &mut container.cap_add)
         }),
     ),
     Flag::new(
         "cap-drop",
         "CAP_CHOWN",
-        "Drop a capability",
+        "Drop a capability; RESET clears the dropped ones",
         Set(|s, v| {
-            container(s).cap_add.retain(|c| c != &capability(v));
-            push_unique(&mut container(s).cap_drop, &capability(v))
+            let container = container(s);
+            move_capability(v, &mut container.cap_add, &mut container.cap_drop)
         }),
     ),
     Flag::update(
@@ -230,12 +230,15 @@ fn push_unique(list: &mut Vec<String>, value: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Normalises a capability name. The flags also accept Docker's `RESET`.
-fn capability(name: &str) -> String {
+/// Moves a capability to the list `to`. As in Docker, the name `RESET` empties that list instead.
+fn move_capability(name: &str, from: &mut Vec<String>, to: &mut Vec<String>) -> anyhow::Result<()> {
     if name.eq_ignore_ascii_case("RESET") {
-        return "RESET".to_owned();
+        to.clear();
+        return Ok(());
     }
-    normalize_capability(name)
+    let capability = normalize_capability(name);
+    from.retain(|other| *other != capability);
+    push_unique(to, &capability)
 }
 
 fn key_of(entry: &str) -> &str {

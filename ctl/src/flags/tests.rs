@@ -297,3 +297,17 @@ fn args_and_ulimits_are_parsed_like_dockers_flags() {
     );
     assert_eq!((container.ulimits[0].soft, container.ulimits[0].hard), (-2, -2));
 }
+
+#[test]
+fn reset_clears_a_list_of_capabilities() {
+    let args = [
+        "--cap-add=net_admin",
+        "--cap-add=reset",
+        "--cap-add=kill",
+        "--cap-drop=chown",
+        "--cap-drop=RESET",
+    ];
+    let container = parse_flags(FlagScope::Update, &args).unwrap().template.container;
+    assert_eq!(container.cap_add, ["CAP_KILL"]);
+    assert_eq!(container.cap_drop, [""; 0]);
+}
