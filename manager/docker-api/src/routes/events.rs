@@ -13,6 +13,7 @@ use shoal_proto::object::node::Node;
 use shoal_proto::object::service::Service;
 use shoal_proto::wire;
 use shoal_proto::wire::watch_event::What;
+use tonic::Status;
 
 use super::node::state_name;
 use super::service::rollout_state_name;
@@ -66,10 +67,22 @@ pub(super) async fn stream(cluster: &Cluster, request: &ApiRequest) -> ApiResult
     let lines = changes.filter_map(move |change| {
         let is_wanted = |event: &Event| period.contains(&event.time_ns) && event.matches(&filters);
         // An error of the watch is passed on, and aborts the response.
-        let line = change.map(|change| to_event(change).filter(is_wanted).map(|event| event.to_line()));
+        let event = change.and_then(reject_gap).map(to_event);
+        let line = event.map(|event| event.filter(is_wanted).map(|event| event.to_line()));
         future::ready(line.transpose())
     });
     Ok(response::stream(JSON, lines.take_until(end_of_stream(until))))
+}
+
+/// Fails if the manager has discarded changes that the client was too slow to read. Docker has no event for such a
+/// gap, and only a broken stream makes a client list the objects again.
+fn reject_gap(change: wire::WatchEvent) -> Result<wire::WatchEvent, Status> {
+    match change.what {
+        Some(What::Resync(_)) => Err(Status::data_loss(
+            "the client has fallen too far behind the events",
+        )),
+        _ => Ok(change),
+    }
 }
 
 /// Completes when the stream should close: shortly after `until_ns`, or never without it.
@@ -194,5 +207,20 @@ impl Event {
             "timeNano": self.time_ns,
         });
         format!("{event}\n").into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{What, reject_gap, wire};
+
+    #[test]
+    fn missed_changes_end_the_stream() {
+        let message = |what| wire::WatchEvent {
+            what: Some(what),
+            ..wire::WatchEvent::default()
+        };
+        assert!(reject_gap(message(What::Resync(true))).is_err());
+        assert!(reject_gap(message(What::Service(wire::Service::default()))).is_ok());
     }
 }
