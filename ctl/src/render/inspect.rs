@@ -26,7 +26,7 @@ use self::task_template as template;
 pub(crate) use self::task_template::{NANOS_PER_MS, generic_resources};
 use crate::client::{ContentRow, NetworkRow, NodeRow, ServiceDetail, StackRevisionDetail};
 use crate::content_template::TEMPLATE_DRIVER;
-use crate::render::legacy::{Output, current_value, with_old_keys};
+use crate::render::legacy::{Output, with_old_keys};
 
 /// JSON pointers to the fields that hold a reason. A reason may mention nodes by id, which the caller
 /// replaces with their names.
@@ -138,7 +138,7 @@ pub fn stack(detail: &StackRevisionDetail) -> Value {
     let revision = &detail.revision;
     let outcome = revision.outcome.as_ref().map(|outcome| {
         let object = json!({
-            "Status": current_value("State", &outcome.state.to_string()),
+            "Status": outcome.state.to_string(),
             "Since": time(outcome.since),
             "Service": outcome.failure.as_ref().map(|(service, _)| service),
             "Reason": outcome.failure.as_ref().map(|(_, reason)| reason.to_string()),

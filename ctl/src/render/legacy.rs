@@ -109,7 +109,7 @@ pub(crate) fn old_value<'a>(old_key: &str, value: &'a str) -> &'a str {
     row.map_or(value, |(_, _, old)| old)
 }
 
-/// The inverse of [`old_value`], for values that the managers or `shoal_proto` give in their old spelling.
+/// The inverse of [`old_value`], for values that the managers give in their old spelling.
 pub(crate) fn current_value(old_key: &str, value: &str) -> String {
     let row = VALUES
         .iter()

@@ -132,8 +132,8 @@ pub struct StackRevision {
     pub deployed_by: String,
     /// The desired revision of each service.
     pub services: BTreeMap<ServiceId, RevisionId>,
-    /// Each service's settings as specified in the stack file. The next deployment applies only the settings
-    /// that differ from these.
+    /// Each service's settings as specified in the stack file. The next deployment keeps a manually scaled
+    /// replica count if the file's count is still the one stored here.
     pub settings: BTreeMap<ServiceId, ServiceSettings>,
     /// The name of each service, retained after the service is removed.
     #[serde(default)]
@@ -153,10 +153,10 @@ pub struct StackRevision {
 impl fmt::Display for DeployState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
-            Self::InProgress => "going",
+            Self::InProgress => "in progress",
             Self::Converged => "converged",
             Self::Failed => "failed",
-            Self::RollingBack => "turns back",
+            Self::RollingBack => "rolling back",
             Self::RolledBack => "rolled back",
         })
     }

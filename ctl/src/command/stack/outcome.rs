@@ -20,7 +20,6 @@ use crate::client::{ChangeWatcher, ClusterClient, DeployResult, StackChange};
 use crate::command::warn;
 use crate::exit::{self, Exit, ExitError};
 use crate::render::escape;
-use crate::render::legacy::current_value;
 use crate::wait::{self, CrashLoop, Goal, WaitArgs};
 
 /// How long to wait for the managers to record a failure that the CLI has already observed.
@@ -229,7 +228,7 @@ pub(crate) fn status_label(stack: &Stack, revision: &StackRevision) -> String {
         Some(outcome) if outcome.state == DeployState::InProgress && newest != Some(revision.number) => {
             "superseded".to_owned()
         }
-        Some(outcome) => current_value("Outcome", &outcome.state.to_string()),
+        Some(outcome) => outcome.state.to_string(),
     }
 }
 
@@ -337,13 +336,5 @@ mod tests {
             exit::from_error(&failed(Exit::Failure).unwrap_err()),
             Exit::Failure
         );
-    }
-
-    #[test]
-    fn formats_deploy_states_for_tables() {
-        let label = |state: DeployState| current_value("Outcome", &state.to_string());
-        assert_eq!(label(DeployState::InProgress), "in progress");
-        assert_eq!(label(DeployState::RollingBack), "rolling back");
-        assert_eq!(label(DeployState::RolledBack), "rolled back");
     }
 }

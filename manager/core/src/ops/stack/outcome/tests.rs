@@ -79,10 +79,9 @@ fn one_failed_service_rolls_back_the_stack() {
     fixture.deploy(&spec, Prune::Nothing).unwrap();
     assert_eq!(drive(&mut fixture), [""; 0]);
     fail_rollout(&mut fixture, "shop_api");
-    // "turns back" is how `DeployState::RollingBack` is displayed.
     assert_eq!(
         drive(&mut fixture),
-        ["stack shop turns back", "stack rollback --to 2 shop"]
+        ["stack shop rolling back", "stack rollback --to 2 shop"]
     );
     let images = ["shop_web", "shop_api"].map(|name| image(&fixture, name));
     assert_eq!(images, ["nginx:1", "nginx:1"]);
@@ -172,7 +171,7 @@ fn revision_complete_when_superseded_is_a_rollback_target() {
     fail_rollout(&mut fixture, "shop_api");
     assert_eq!(
         drive(&mut fixture),
-        ["stack shop turns back", "stack rollback --to 3 shop"]
+        ["stack shop rolling back", "stack rollback --to 3 shop"]
     );
 }
 
