@@ -83,8 +83,8 @@ fn wait_full_connectivity(cluster: &Cluster, within: Duration) -> Result<()> {
 }
 
 /// Captures a host's traffic while `action` runs. Returns the number of lines with a plaintext response, and
-/// the number of packets to UDP `port`.
-fn capture(host: &Host, port: u16, action: impl FnOnce() -> Result<()>) -> Result<(usize, usize)> {
+/// the number of packets that match the pcap `filter`.
+fn capture(host: &Host, filter: &str, action: impl FnOnce() -> Result<()>) -> Result<(usize, usize)> {
     let tcpdump = "tcpdump -q --immediate-mode -U -i eth0 -s 0 -w /tmp/wire";
     host.sh(&format!(
         "rm -f /tmp/wire; setsid {tcpdump} >/dev/null 2>&1 </dev/null &"
@@ -93,9 +93,7 @@ fn capture(host: &Host, port: u16, action: impl FnOnce() -> Result<()>) -> Resul
     action()?;
     host.sh("pkill -INT -x tcpdump; while pgrep -x tcpdump >/dev/null; do sleep 0.1; done")?;
     let plaintext_lines = host.sh(&format!("grep -a -c '{PLAINTEXT}' /tmp/wire || true"))?;
-    let sent = host.sh(&format!(
-        "tcpdump -n -r /tmp/wire udp dst port {port} 2>/dev/null | wc -l"
-    ))?;
+    let sent = host.sh(&format!("tcpdump -n -r /tmp/wire '{filter}' 2>/dev/null | wc -l"))?;
     Ok((
         plaintext_lines.trim().parse().unwrap_or(0),
         sent.trim().parse().unwrap_or(0),
@@ -187,7 +185,7 @@ fn captured_traffic_is_encrypted(cluster: &Cluster) -> Result<()> {
     ] {
         for address_of in [address, ipv6_address] {
             let to = address_of(cluster, 2, service, network)?;
-            let (plaintext_lines, sent) = capture(host, port, || {
+            let (plaintext_lines, sent) = capture(host, &format!("udp dst port {port}"), || {
                 let flags = format!("--tcp {to}:9000 --count 40 --fresh yes");
                 let text = send_requests(cluster, (1, service), &flags)?;
                 assert!(!text.contains("lost"), "{to}: {text}");
@@ -210,11 +208,13 @@ fn plaintext_is_neither_sent_nor_accepted(cluster: &Cluster) -> Result<()> {
     let (host, to) = (cluster.bed.host(2), address(cluster, 1, "web", "sealed")?);
     let to6 = ipv6_address(cluster, 1, "web", "sealed")?;
     let flags = |to: &str| format!("--udp {to}:9000 --count 8 --wait 200");
+    // Inside a VXLAN packet, the destination port is at offset 52 for IPv4 and at 72 for IPv6.
+    let plaintext_requests = format!("udp dst port {VXLAN_PORT} and (udp[52:2] = 9000 or udp[72:2] = 9000)");
     host.sh("systemctl stop shoal-agent")?;
     host.sh(KILL_WIREGUARD)?;
     // With WireGuard down on h2, requests from there get no response.
     for to in [&to, &to6] {
-        let (plaintext_lines, _) = capture(host, VXLAN_PORT, || {
+        let (_, leaked) = capture(host, &plaintext_requests, || {
             let text = send_requests(cluster, (2, "web"), &flags(to))?;
             assert!(
                 responders(&text).is_empty(),
@@ -222,13 +222,13 @@ fn plaintext_is_neither_sent_nor_accepted(cluster: &Cluster) -> Result<()> {
             );
             Ok(())
         })?;
-        assert_eq!(plaintext_lines, 0, "traffic was sent in plaintext");
+        assert_eq!(leaked, 0, "traffic was sent in plaintext");
     }
     // Simulate a compromised host that routes the traffic through the unencrypted tunnel.
     host.sh(&format!(
         "nft flush chain ip shoal seal; ip route replace {to} via 10.255.0.1 dev shlvx onlink proto 171"
     ))?;
-    let (_, sent) = capture(cluster.bed.host(1), VXLAN_PORT, || {
+    let (_, sent) = capture(cluster.bed.host(1), &plaintext_requests, || {
         let text = send_requests(cluster, (2, "web"), &flags(&to))?;
         assert!(
             responders(&text).is_empty(),

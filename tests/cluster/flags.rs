@@ -665,8 +665,13 @@ fn assert_flag_effects(cluster: &Cluster, service: &str, rows: &[Row]) -> Result
             InContainer(_, expected) | Engine(_, expected) | Stored(_, expected) => expected,
             Responds(_) => "version",
         };
+        // A stored number must match exactly, because `0` is a part of most default durations.
+        let is_match = match expectation {
+            Stored(..) if expected.parse::<f64>().is_ok() => actual == expected,
+            _ => actual.contains(expected),
+        };
         assert!(
-            actual.contains(expected),
+            is_match,
             "--{flag} {value}: expected {expected:?}, found {actual:?}"
         );
     }

@@ -144,12 +144,11 @@ fn add_hosts(world: &mut World, hosts: &[Host]) {
 }
 
 /// Returns the number of tasks on each of the `eligible` nodes.
-fn tasks_per_node(state: &State, tasks: &[Task], eligible: &BTreeSet<NodeId>) -> Vec<usize> {
+fn tasks_per_node(tasks: &[Task], eligible: &BTreeSet<NodeId>) -> Vec<usize> {
     let mut counts: BTreeMap<NodeId, usize> = eligible.iter().map(|node| (*node, 0)).collect();
     for task in tasks {
         *counts.entry(task.plan.node.expect("placed")).or_default() += 1;
     }
-    assert!(state.index() > 0);
     counts.into_values().collect()
 }
 
@@ -236,7 +235,7 @@ proptest! {
         prop_assert_eq!(running.len() as u64, first + added);
         let eligible: BTreeSet<NodeId> = world.state.nodes().map(|node| node.id).collect();
         if !spread {
-            let counts = tasks_per_node(&world.state, &running, &eligible);
+            let counts = tasks_per_node(&running, &eligible);
             prop_assert!(differ_by_at_most_one(&counts), "{counts:?}");
             return Ok(());
         }

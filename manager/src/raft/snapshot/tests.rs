@@ -73,7 +73,7 @@ fn falls_back_from_a_damaged_snapshot() {
         );
     }
     // Flip one bit at a time in a sample of its bytes.
-    for offset in (0..original.len()).step_by(997) {
+    for offset in (0..original.len()).step_by(997).chain(8..12) {
         let mut changed = original.clone();
         changed[offset] ^= 0x20;
         fs::write(&newest.path, &changed).unwrap();

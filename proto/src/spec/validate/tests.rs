@@ -303,11 +303,11 @@ fn rejects_invalid_mounts_and_env() {
 
 #[test]
 fn returns_the_first_error() {
-    let error = validate(&ServiceSpec {
-        name: String::new(),
-        ..spec()
-    });
-    assert_eq!(error, Err(SpecError::Name(String::new())));
+    let mut spec = spec();
+    spec.template.container.image.clear();
+    assert!(validate(&spec).is_err());
+    spec.name.clear();
+    assert_eq!(validate(&spec), Err(SpecError::Name(String::new())));
 }
 
 #[test]
