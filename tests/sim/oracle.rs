@@ -167,7 +167,7 @@ impl World {
         }
     }
 
-    /// Checks invariant 12: an agent starts a container only for a task that the log assigned to its node. It
+    /// Checks that an agent starts a container only for a task that the log assigned to its node. It
     /// stops or removes a running container only on a committed decision, or because its health check or hook
     /// failed or was interrupted.
     pub(crate) fn check_action(&self, agent: usize, action: &TaskAction) {

@@ -74,7 +74,11 @@ impl Router {
             ("GET", ["info"]) => merger.info(request.into_parts().0).await,
             ("GET", ["events"]) => merger.events(request.into_parts().0).await,
             ("GET", ["networks"]) => merger.list_networks(request.into_parts().0).await,
-            ("GET" | "DELETE", ["networks", name]) => merger.inspect_or_remove_network(request.into_parts().0, name).await,
+            ("GET" | "DELETE", ["networks", name]) => {
+                merger
+                    .inspect_or_remove_network(request.into_parts().0, name)
+                    .await
+            }
             ("POST", ["networks", "prune"]) => merger.prune_networks(request.into_parts().0).await,
             ("POST", ["networks", "create"]) => merger.create_network(request).await,
             _ => pass_through(engine, request).await,

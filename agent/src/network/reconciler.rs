@@ -393,11 +393,7 @@ impl ReconcileLoop {
                 vec![error_chain(&error)]
             }
         };
-        tracing::debug!(
-            index,
-            problems = problems.len(),
-            "network reconcile finished"
-        );
+        tracing::debug!(index, problems = problems.len(), "network reconcile finished");
 
         // Publish the result.
         let observed = self.observed.as_ref();

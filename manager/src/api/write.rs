@@ -182,7 +182,9 @@ impl Api {
             self.authorize_transaction(&state, context, &transaction)?;
             // A real write fails during encoding if the cluster's level lacks a feature that it uses. A dry
             // run is never encoded, so check it here.
-            if context.dry_run && let Some(addition) = level::missing_at(state.level(), &transaction) {
+            if context.dry_run
+                && let Some(addition) = level::missing_at(state.level(), &transaction)
+            {
                 return Err(error::upgrade_required(addition));
             }
             if transaction.is_empty() || context.dry_run {

@@ -277,7 +277,13 @@ async fn joins_idempotently_and_leaves() {
     let joined = daemon.join(&fixture, Role::Manager, NO_RESET).await.unwrap();
     assert_eq!(joined.cluster_id, fixture.cluster().id.to_string());
     assert_eq!(fixture.manager.raft.members().voters.len(), 2);
-    assert!(daemon.join(&fixture, Role::Manager, NO_RESET).await.unwrap().already);
+    assert!(
+        daemon
+            .join(&fixture, Role::Manager, NO_RESET)
+            .await
+            .unwrap()
+            .already
+    );
     daemon
         .wait_for_state_with("running", |status| status.managers.len() == 2)
         .await;

@@ -192,20 +192,29 @@ mod tests {
 
     #[test]
     fn healthy_cluster_has_no_findings() {
-        let reports = [node(1, vec![reach(2, OK, OK, OK)]), node(2, vec![reach(1, OK, OK, OK)])];
+        let reports = [
+            node(1, vec![reach(2, OK, OK, OK)]),
+            node(2, vec![reach(1, OK, OK, OK)]),
+        ];
         assert_eq!(findings(&reports), Vec::<String>::new());
     }
 
     #[test]
     fn reports_a_broken_pair_once_with_its_cause() {
-        let reports = [node(1, vec![reach(2, OK, BROKEN, BROKEN)]), node(2, vec![reach(1, OK, BROKEN, BROKEN)])];
+        let reports = [
+            node(1, vec![reach(2, OK, BROKEN, BROKEN)]),
+            node(2, vec![reach(1, OK, BROKEN, BROKEN)]),
+        ];
         let lines = findings(&reports);
         assert_eq!(lines.len(), 1, "{lines:?}");
         assert!(
             lines[0].starts_with("h1 <-> h2: the host is reachable, but the overlay is not"),
             "{lines:?}"
         );
-        let one_way = [node(1, vec![reach(2, OK, OK, BROKEN)]), node(2, vec![reach(1, OK, OK, OK)])];
+        let one_way = [
+            node(1, vec![reach(2, OK, OK, BROKEN)]),
+            node(2, vec![reach(1, OK, OK, OK)]),
+        ];
         let lines = findings(&one_way);
         assert!(
             lines[0].starts_with("h1 -> h2: small packets pass, but packets of 1450 bytes"),
