@@ -13,7 +13,6 @@ use std::rc::Rc;
 use proptest::prelude::*;
 use shoal_core::invariants;
 use shoal_core::ops::service::revise;
-use shoal_core::state::State;
 use shoal_proto::id::NodeId;
 use shoal_proto::object::node::Availability;
 use shoal_proto::object::reason::Reason;

@@ -117,10 +117,7 @@ fn evaluate_service(
     let Some(ctx) = ServiceContext::new(state, service) else {
         return DeployProgress::InProgress;
     };
-    let preexisting = PreexistingProblems {
-        ctx: &ctx,
-        revision,
-    };
+    let preexisting = PreexistingProblems { ctx: &ctx, revision };
     // The service is waiting for its dependencies.
     if !service.waits_for.is_empty() {
         return converged_if(preexisting.has_stuck_dependency());
@@ -252,9 +249,8 @@ impl PreexistingProblems<'_, '_> {
     /// Returns whether at least one slot has a pre-existing problem and all other slots are healthy.
     fn are_the_only_problems(&self) -> bool {
         let mut tasks = self.ctx.state.tasks_of_service(self.ctx.service.id);
-        let is_acceptable = |task: &Task| {
-            self.affects_task(task) || is_current_and_meets(self.ctx, task, Condition::Healthy)
-        };
+        let is_acceptable =
+            |task: &Task| self.affects_task(task) || is_current_and_meets(self.ctx, task, Condition::Healthy);
         tasks.any(|task| self.affects_task(task)) && all_slots_match(self.ctx, is_acceptable)
     }
 }

@@ -19,8 +19,8 @@ use shoal_proto::time::Timestamp;
 use super::Prune;
 use crate::ops::ErrorKind;
 use crate::ops::service::revise::RollbackScope;
-use crate::ops::stack::fixture::{StackFixture, describe_change, fixture_with_shop, replicas, service, shop};
 use crate::ops::stack::RequestMode;
+use crate::ops::stack::fixture::{StackFixture, describe_change, fixture_with_shop, replicas, service, shop};
 use crate::state::Transaction;
 
 #[test]

@@ -10,9 +10,9 @@ use shoal_proto::time::Timestamp;
 
 use super::stored_bytes;
 use crate::ops::service::revise::RollbackScope;
+use crate::ops::stack::RequestMode;
 use crate::ops::stack::deploy::Prune;
 use crate::ops::stack::fixture::{StackFixture, fixture_with_shop, service};
-use crate::ops::stack::RequestMode;
 use crate::state::Proposal;
 
 /// Returns the numbers of the stack revisions that are kept.
