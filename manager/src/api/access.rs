@@ -2,7 +2,7 @@
 //!
 //! The checks concern *restricted* callers: operators with the role viewer or deployer, as opposed to admins.
 //! A deployer may manage only its own stacks, and needs a *grant* from an admin for *host access* such as
-//! bind mounts or privileged mode. `intent` holds a write's caller and action. It has no caller if the leader
+//! bind mounts or privileged mode. `context` holds a write's caller and action. It has no caller if the leader
 //! itself writes, and such a write skips the caller's checks.
 //!
 //! [`Api::write`] checks every planned change. A handler calls [`Api::authorize`] as well if the request may
@@ -52,9 +52,9 @@ impl Uploads {
 }
 
 /// Returns whether the cluster's policy or the caller's role may refuse host access.
-pub(crate) fn limits_host_access(state: &State, intent: &WriteContext) -> bool {
+pub(crate) fn limits_host_access(state: &State, context: &WriteContext) -> bool {
     state.cluster_spec().privileged != PrivilegedPolicy::Allow
-        || intent.caller.as_ref().and_then(Caller::restricted).is_some()
+        || context.caller.as_ref().and_then(Caller::restricted).is_some()
 }
 
 impl Api {
@@ -83,23 +83,23 @@ impl Api {
     }
 
     /// Checks that the caller of a write may change the referenced service, if it exists.
-    pub(crate) fn authorize_service(&self, intent: &WriteContext, reference: &str) -> Result<(), Status> {
-        let Some(caller) = &intent.caller else {
+    pub(crate) fn authorize_service(&self, context: &WriteContext, reference: &str) -> Result<(), Status> {
+        let Some(caller) = &context.caller else {
             return Ok(());
         };
         let state = self.state();
-        self.authorize(&state, caller, &intent.cause.action, |permissions| {
+        self.authorize(&state, caller, &context.cause.action, |permissions| {
             refs::service(&state, reference).map_or(Ok(()), |service| permissions.check_service(&service))
         })
     }
 
     /// Checks that the caller of a write may manage the referenced stack, if it exists.
-    pub(crate) fn authorize_stack(&self, intent: &WriteContext, reference: &str) -> Result<(), Status> {
-        let Some(caller) = &intent.caller else {
+    pub(crate) fn authorize_stack(&self, context: &WriteContext, reference: &str) -> Result<(), Status> {
+        let Some(caller) = &context.caller else {
             return Ok(());
         };
         let state = self.state();
-        self.authorize(&state, caller, &intent.cause.action, |permissions| {
+        self.authorize(&state, caller, &context.cause.action, |permissions| {
             refs::stack(&state, reference).map_or(Ok(()), |stack| permissions.check_stack(&stack.name))
         })
     }
@@ -107,13 +107,13 @@ impl Api {
     /// Checks host access that a service gets from outside its template.
     pub(crate) fn authorize_host_access(
         &self,
-        intent: &WriteContext,
+        context: &WriteContext,
         service: &str,
         grants: Vec<RequiredGrant>,
     ) -> Result<(), Status> {
         let state = self.state();
-        if let Some(caller) = &intent.caller {
-            self.authorize(&state, caller, &intent.cause.action, |permissions| {
+        if let Some(caller) = &context.caller {
+            self.authorize(&state, caller, &context.cause.action, |permissions| {
                 permissions.check_grants(&format!("service {service}"), grants.clone())
             })?;
         }
@@ -124,16 +124,16 @@ impl Api {
     pub(super) fn authorize_transaction(
         &self,
         state: &State,
-        intent: &WriteContext,
+        context: &WriteContext,
         transaction: &Transaction,
     ) -> Result<(), Status> {
-        let Some(caller) = &intent.caller else {
+        let Some(caller) = &context.caller else {
             return Ok(());
         };
         let Some(operator) = caller.restricted() else {
             return Ok(());
         };
-        self.authorize(state, caller, &intent.cause.action, |permissions| {
+        self.authorize(state, caller, &context.cause.action, |permissions| {
             permissions.check_transaction(transaction)
         })?;
         // Blobs are shared by digest. Without this check, knowing a digest would be enough to copy another

@@ -100,10 +100,10 @@ pub(super) async fn status(
 /// Applies `edit` to the cluster object and writes the result if it changed.
 pub(super) async fn modify_cluster(
     api: &Api,
-    intent: &WriteContext,
+    context: &WriteContext,
     edit: impl Fn(&mut Cluster) -> Result<(), Status> + Send + Sync,
 ) -> Result<WriteOutcome, Status> {
-    let written = api.write(intent, |plan| {
+    let written = api.write(context, |plan| {
         let before = require_cluster(plan.state)?;
         let mut next = before.clone();
         edit(&mut next)?;
@@ -193,8 +193,8 @@ fn stray_task_warnings(api: &Api, state: &State) -> impl Iterator<Item = String>
 /// Handles `PurgeCluster`: requests the removal of the tasks whose records were lost in a cluster recovery.
 pub(super) async fn purge(api: &Api, request: Request<wire::PurgeClusterRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(&caller, &request.request_id, "cluster purge".to_owned())?;
-    let outcome = modify_cluster(api, &intent, |cluster| {
+    let context = WriteContext::new(&caller, &request.request_id, "cluster purge".to_owned())?;
+    let outcome = modify_cluster(api, &context, |cluster| {
         let never_recovered =
             || Status::failed_precondition("this cluster was never recovered: there is nothing to purge");
         *cluster.recovery.as_mut().ok_or_else(never_recovered)? = Recovery::Purged;
@@ -231,8 +231,8 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateClusterReques
         "cluster update{}",
         changed_settings(api.state().cluster_spec(), &spec)
     );
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
-    let outcome = modify_cluster(api, &intent, |cluster| {
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
+    let outcome = modify_cluster(api, &context, |cluster| {
         check_version("the cluster", request.version, cluster.meta.version)?;
         if cluster.spec.overlay_subnet != spec.overlay_subnet {
             overlay::validate_subnet(&api.state(), spec.overlay_subnet)
@@ -289,8 +289,8 @@ pub(super) async fn join_token(
     let disclosure = format!("cluster join-token {role}");
     let state = if request.rotate {
         let action = format!("cluster join-token --rotate {role}");
-        let intent = WriteContext::new(&caller, &request.request_id, action)?;
-        let outcome = modify_cluster(api, &intent, |cluster| {
+        let context = WriteContext::new(&caller, &request.request_id, action)?;
+        let outcome = modify_cluster(api, &context, |cluster| {
             rotate_token(cluster, role);
             Ok(())
         });
@@ -328,11 +328,11 @@ async fn one_use_token(
         .into());
     }
     let action = format!("cluster join-token --one-use {role}");
-    let intent = WriteContext::new(caller, &request.request_id, action)?;
+    let context = WriteContext::new(caller, &request.request_id, action)?;
     let outcome = api
-        .write(&intent, |plan| {
+        .write(&context, |plan| {
             let mut cluster = require_cluster(plan.state)?.clone();
-            let token = token_for_request(&authority(&cluster)?, role, intent.request);
+            let token = token_for_request(&authority(&cluster)?, role, context.request);
             let stored = token_record(&token, None, plan.now + request.one_use_ms);
             add_one_use_token(&mut cluster, stored, plan.now)
                 .map_err(|error| Status::resource_exhausted(error.to_string()))?;
@@ -344,7 +344,7 @@ async fn one_use_token(
     let cluster = require_cluster(&outcome.state)?;
     Ok(token_response(
         api,
-        &token_for_request(&authority(cluster)?, role, intent.request),
+        &token_for_request(&authority(cluster)?, role, context.request),
     ))
 }
 

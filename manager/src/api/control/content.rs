@@ -70,9 +70,9 @@ pub(super) async fn create<I: ContentId>(
     let spec = ContentSpec::try_from(spec).map_err(|error| error.within("content"))?;
     member::validate_stack_name(&request.stack)?;
     let action = format!("{} create {}", I::NAME, spec.name);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
     let outcome = api
-        .write(&intent, |plan| {
+        .write(&context, |plan| {
             let mut transaction = Transaction::new();
             let stack = membership::join(plan, &mut transaction, &request.stack);
             put_new::<I>(&mut transaction, plan, (&spec, BlobCheck::Required), stack)
@@ -91,9 +91,9 @@ pub(super) async fn relabel<I: ContentId>(
     let (caller, request) = split_request(request)?;
     let labels = wire::labels(request.labels)?;
     let action = format!("{} update {}", I::NAME, request.r#ref);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
     let outcome = api
-        .write(&intent, |plan| {
+        .write(&context, |plan| {
             let stored = refs::content::<I>(plan.state, &request.r#ref)?;
             check_version(
                 &format!("{} {}", I::NAME, stored.name),
@@ -126,9 +126,9 @@ pub(super) async fn remove<I: ContentId>(
         member::wait_for_stopping_tasks(api, content.id.key()).await?;
     }
     let action = format!("{} rm {}", I::NAME, request.r#ref);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
     let outcome = api
-        .write(&intent, |plan| {
+        .write(&context, |plan| {
             let content = refs::content::<I>(plan.state, &request.r#ref)?;
             let mut transaction = Transaction::new();
             transaction

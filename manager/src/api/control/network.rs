@@ -76,10 +76,10 @@ pub(super) async fn create(
     let spec: NetworkSpec = required("spec", request.spec)?;
     member::validate_stack_name(&request.stack)?;
     let action = format!("network create {}", spec.name);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
     check_mtu(api, &[&spec]).await?;
     let outcome = api
-        .write(&intent, |plan| {
+        .write(&context, |plan| {
             let mut transaction = Transaction::new();
             let id = plan.ids.network(plan.now);
             let stack = ops::stack::membership::join(plan, &mut transaction, &request.stack);
@@ -138,9 +138,9 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> 
         member::wait_for_stopping_tasks(api, ObjectKey::Network(network.id)).await?;
     }
     let action = format!("network rm {}", request.r#ref);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
     let outcome = api
-        .write(&intent, |plan| {
+        .write(&context, |plan| {
             let network = refs::network(plan.state, &request.r#ref)?;
             if network.id == ingress_network() {
                 return Err(Status::failed_precondition(format!(

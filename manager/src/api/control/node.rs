@@ -109,7 +109,7 @@ pub(super) fn resolve(api: &Api, state: &State, reference: &str) -> Result<Arc<N
 pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
     let action = format!("node update {}", request.r#ref);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
     let availabilities = [Availability::Active, Availability::Pause, Availability::Drain];
     let availability = parse_choice("availability", &request.availability, &availabilities)?;
     let role = parse_choice("role", &request.role, &[NodeRole::Worker, NodeRole::Manager])?;
@@ -120,7 +120,7 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>)
     }
     let mut promotion_token = None;
     let outcome = api
-        .write(&intent, |plan| {
+        .write(&context, |plan| {
             let node = refs::node(plan.state, &request.r#ref)?;
             check_version(&format!("node {}", node.id), request.version, node.meta.version)?;
             // Only an update that sets the availability cancels a pending removal.

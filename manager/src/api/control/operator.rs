@@ -123,18 +123,18 @@ pub(super) async fn add(api: &Api, request: Request<wire::AddOperatorRequest>) -
         name: None,
         ..settings.clone()
     });
-    let intent = WriteContext::new(
+    let context = WriteContext::new(
         &caller,
         &request.request_id,
         format!("operator add{flags} {}", request.name),
     )?;
-    let outcome = api.write(&intent, |plan| {
-        let secret = Digest::of(one_use_token(plan.state, &intent)?.secret());
+    let outcome = api.write(&context, |plan| {
+        let secret = Digest::of(one_use_token(plan.state, &context)?.secret());
         operator::add(plan, &settings, secret).map_err(from_rejection)
     });
     Ok(token_response(
         api,
-        &one_use_token(&outcome.await?.state, &intent)?,
+        &one_use_token(&outcome.await?.state, &context)?,
     ))
 }
 
@@ -160,7 +160,7 @@ pub(super) async fn update(
         expires_in_ms: check_expiry(request.expires_in_ms)?,
     };
     let action = format!("operator update{} {}", to_flags(&changes), request.r#ref);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
     let is_restricting = changes.role.is_some_and(|role| role != OperatorRole::Admin);
     let mut warnings = former_admin_warnings(&api.state(), &request.r#ref, is_restricting);
     let was_deployer = refs::operator(&api.state(), &request.r#ref)
@@ -168,7 +168,7 @@ pub(super) async fn update(
     if changes.role == Some(OperatorRole::Deployer) && !was_deployer && changes.stacks.is_none() {
         warnings.push(ALL_STACKS_WARNING.to_owned());
     }
-    let outcome = write_keeping_an_admin(api, &caller, &intent, |plan| {
+    let outcome = write_keeping_an_admin(api, &caller, &context, |plan| {
         let stored = refs::operator(plan.state, &request.r#ref)?;
         operator::update(plan, &stored, &changes).map_err(from_rejection)
     });
@@ -184,31 +184,31 @@ pub(super) async fn replace_token(
     request: Request<wire::ReplaceOperatorTokenRequest>,
 ) -> RpcResult<wire::JoinToken> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(
+    let context = WriteContext::new(
         &caller,
         &request.request_id,
         format!("operator token {}", request.r#ref),
     )?;
-    let outcome = write_keeping_an_admin(api, &caller, &intent, |plan| {
+    let outcome = write_keeping_an_admin(api, &caller, &context, |plan| {
         let stored = refs::operator(plan.state, &request.r#ref)?;
-        let secret = Digest::of(one_use_token(plan.state, &intent)?.secret());
+        let secret = Digest::of(one_use_token(plan.state, &context)?.secret());
         operator::replace_token(plan, &stored, secret).map_err(from_rejection)
     });
     Ok(token_response(
         api,
-        &one_use_token(&outcome.await?.state, &intent)?,
+        &one_use_token(&outcome.await?.state, &context)?,
     ))
 }
 
 pub(super) async fn revoke(api: &Api, request: Request<wire::RemoveRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(
+    let context = WriteContext::new(
         &caller,
         &request.request_id,
         format!("operator revoke {}", request.r#ref),
     )?;
     let warnings = former_admin_warnings(&api.state(), &request.r#ref, true);
-    let outcome = write_keeping_an_admin(api, &caller, &intent, |plan| {
+    let outcome = write_keeping_an_admin(api, &caller, &context, |plan| {
         Ok(operator::revoke(
             plan,
             &*refs::operator(plan.state, &request.r#ref)?,
@@ -226,12 +226,12 @@ pub(super) async fn revoke_shared(
     request: Request<wire::RevokeSharedAccessRequest>,
 ) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(
+    let context = WriteContext::new(
         &caller,
         &request.request_id,
         "operator revoke --shared".to_owned(),
     )?;
-    let outcome = write_keeping_an_admin(api, &caller, &intent, |plan| {
+    let outcome = write_keeping_an_admin(api, &caller, &context, |plan| {
         let cluster = require_cluster(plan.state)?;
         let mut transaction = Transaction::new();
         if !cluster.shared_access_revoked {
@@ -249,12 +249,12 @@ pub(super) async fn revoke_shared(
 async fn write_keeping_an_admin(
     api: &Api,
     caller: &Caller,
-    intent: &WriteContext,
+    context: &WriteContext,
     plan_change: impl Fn(&PlanContext<'_>) -> Result<Transaction, Status> + Send + Sync,
 ) -> Result<WriteOutcome, Status> {
     // The caller may be an admin whose first use is still queued.
     api.auditor.flush().await;
-    let written = api.write(intent, |plan| {
+    let written = api.write(context, |plan| {
         let mut transaction = plan_change(plan)?;
         if !matches!(caller.principal, Principal::Local { .. }) {
             operator::keep_an_admin(plan, &mut transaction).map_err(from_rejection)?;
@@ -279,9 +279,9 @@ fn former_admin_warnings(state: &State, reference: &str, is_restricting: bool) -
 }
 
 /// Derives the one-use token from the request's id, so that a retry returns the same token.
-fn one_use_token(state: &State, intent: &WriteContext) -> Result<JoinToken, Status> {
+fn one_use_token(state: &State, context: &WriteContext) -> Result<JoinToken, Status> {
     let authority = authority(require_cluster(state)?)?;
-    Ok(token_for_request(&authority, Role::Operator, intent.request))
+    Ok(token_for_request(&authority, Role::Operator, context.request))
 }
 
 /// Formats the changes as the CLI's flags, each with a leading space, for the audit log.

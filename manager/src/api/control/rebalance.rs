@@ -19,7 +19,7 @@ pub(super) async fn rebalance(
     request: Request<wire::RebalanceRequest>,
 ) -> RpcResult<wire::Rebalanced> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(&caller, &request.request_id, "rebalance".to_owned())?;
+    let context = WriteContext::new(&caller, &request.request_id, "rebalance".to_owned())?;
     let view = api.linearizable_view().await?;
     let now = api.leader.now();
     let planned =
@@ -29,7 +29,7 @@ pub(super) async fn rebalance(
         return Ok(view.respond(response));
     }
     let outcome = api
-        .write(&intent, |plan| {
+        .write(&context, |plan| {
             Ok(rebalance::request_moves(plan.state, &planned.moves))
         })
         .await?;

@@ -47,9 +47,9 @@ pub(super) async fn login(api: &Api, request: Request<wire::LoginRegistryRequest
         .ok_or_else(|| InvalidField::new("credential", "is missing"))?;
     let credentials = parse_credential(credential).map_err(|error| error.within("credential"))?;
     let action = format!("registry login {}", credentials.host);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
     let outcome = api
-        .write(&intent, |plan| {
+        .write(&context, |plan| {
             let mut transaction = Transaction::new();
             put_credentials(&mut transaction, plan.state, credentials.clone());
             Ok(transaction)
@@ -61,9 +61,9 @@ pub(super) async fn login(api: &Api, request: Request<wire::LoginRegistryRequest
 pub(super) async fn logout(api: &Api, request: Request<wire::RemoveRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
     let host = canonical_host(&request.r#ref).to_owned();
-    let intent = WriteContext::new(&caller, &request.request_id, format!("registry logout {host}"))?;
+    let context = WriteContext::new(&caller, &request.request_id, format!("registry logout {host}"))?;
     let outcome = api
-        .write(&intent, |plan| {
+        .write(&context, |plan| {
             let stored = plan.state.registry(&host);
             let stored = stored.ok_or_else(|| {
                 Status::not_found(format!("no credentials are stored for registry {host:?}"))

@@ -19,9 +19,9 @@ pub(super) async fn control_service(
     api: &Api,
     request: Request<wire::ControlReleaseRequest>,
 ) -> RpcResult<wire::ControlReleaseResponse> {
-    let (intent, reference, action) = parse("service", request)?;
-    api.authorize_service(&intent, &reference)?;
-    control(api, &intent, action, |state| {
+    let (context, reference, action) = parse("service", request)?;
+    api.authorize_service(&context, &reference)?;
+    control(api, &context, action, |state| {
         let service = refs::service(state, &reference)?;
         Ok((format!("service {}", service.name), vec![service]))
     })
@@ -32,9 +32,9 @@ pub(super) async fn control_stack(
     api: &Api,
     request: Request<wire::ControlReleaseRequest>,
 ) -> RpcResult<wire::ControlReleaseResponse> {
-    let (intent, reference, action) = parse("stack", request)?;
-    api.authorize_stack(&intent, &reference)?;
-    control(api, &intent, action, |state| {
+    let (context, reference, action) = parse("stack", request)?;
+    api.authorize_stack(&context, &reference)?;
+    control(api, &context, action, |state| {
         let stack = refs::stack(state, &reference)?;
         Ok((format!("stack {}", stack.name), state.live_services(stack.id)))
     })
@@ -56,25 +56,25 @@ fn parse(
         wire::ReleaseAction::PromoteFull => "promote --full",
         wire::ReleaseAction::Abort => "abort",
     };
-    let intent = WriteContext::new(
+    let context = WriteContext::new(
         &caller,
         &request.request_id,
         format!("{kind} {verb} {}", request.r#ref),
     )?;
-    Ok((intent, request.r#ref, action.into()))
+    Ok((context, request.r#ref, action.into()))
 }
 
 /// Applies the action to the services that `select` returns, and responds with the ids of those that changed.
 /// `select` also returns the target's name for messages, such as `stack shop`.
 async fn control(
     api: &Api,
-    intent: &WriteContext,
+    context: &WriteContext,
     action: ReleaseAction,
     select: impl Fn(&State) -> Result<(String, Vec<Arc<Service>>), Status> + Send + Sync,
 ) -> RpcResult<wire::ControlReleaseResponse> {
-    let writer = intent.writer();
+    let writer = context.writer();
     let outcome = api
-        .write(intent, |plan| {
+        .write(context, |plan| {
             let (subject, services) = select(plan.state)?;
             release::control(&mut plan.revise_as(&writer), &services, &subject, action)
                 .map_err(from_rejection)

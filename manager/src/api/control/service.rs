@@ -163,15 +163,15 @@ pub(super) async fn create(
     let spec: ServiceSpec = required("spec", request.spec)?;
     member::validate_stack_name(&request.stack)?;
     let action = format!("service create {}", spec.name);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
-    let writer = intent.writer();
-    let volumes = discovery::discover(api, &intent, std::slice::from_ref(&spec), &[]).await?;
+    let context = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
+    let writer = context.writer();
+    let volumes = discovery::discover(api, &context, std::slice::from_ref(&spec), &[]).await?;
     let port_warnings = match request.dry_run {
         true => Vec::new(),
         false => port_warnings(api, &spec).await,
     };
     let outcome = api
-        .write(&intent, |plan| {
+        .write(&context, |plan| {
             let mut transaction = Transaction::new();
             let stack = membership::join(plan, &mut transaction, &request.stack);
             let planned =
@@ -224,18 +224,18 @@ pub(super) async fn update(
     }
     let spec: ServiceSpec = required("spec", request.spec)?;
     let action = format!("service update {}", spec.name);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
+    let context = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
     let port_warnings = port_warnings(api, &spec).await;
     let side_writes = SideWrites {
         credential: request.credential.as_ref(),
-        volumes: discovery::discover(api, &intent, std::slice::from_ref(&spec), &[]).await?,
+        volumes: discovery::discover(api, &context, std::slice::from_ref(&spec), &[]).await?,
     };
     let changed = revise_service(
         api,
-        &intent,
+        &context,
         (&request.r#ref, request.version),
         &side_writes,
-        |context, id| revise::update(context, id, spec.clone()),
+        |plan, id| revise::update(plan, id, spec.clone()),
     );
     let mut response = changed.await?;
     response.get_mut().warnings.extend(port_warnings);
@@ -248,15 +248,15 @@ pub(super) async fn rollback(
 ) -> RpcResult<wire::ServiceWritten> {
     let (caller, request) = split_request(request)?;
     let action = format!("service rollback {}", request.r#ref);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
     let to = (request.to_revision != 0).then_some(request.to_revision);
     let scope = rollback_scope(request.settings);
     revise_service(
         api,
-        &intent,
+        &context,
         (&request.r#ref, request.version),
         &SideWrites::default(),
-        |context, id| revise::rollback(context, id, to, scope),
+        |plan, id| revise::rollback(plan, id, to, scope),
     )
     .await
 }
@@ -282,13 +282,13 @@ pub(super) async fn control_rollout(
         InvalidField::new("steering", reason)
     })?;
     let action = format!("service update --{action_kind} {}", request.r#ref);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
     revise_service(
         api,
-        &intent,
+        &context,
         (&request.r#ref, ANY_VERSION),
         &SideWrites::default(),
-        |context, id| rollout_action::apply_rollout_action(context, id, action_kind),
+        |plan, id| rollout_action::apply_rollout_action(plan, id, action_kind),
     )
     .await
 }
@@ -296,10 +296,10 @@ pub(super) async fn control_rollout(
 pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
     let action = format!("service rm {}", request.r#ref);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
-    let writer = intent.writer();
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
+    let writer = context.writer();
     let outcome = api
-        .write(&intent, |plan| {
+        .write(&context, |plan| {
             let service = refs::service(plan.state, &request.r#ref)?;
             revise::remove(&mut plan.revise_as(&writer), service.id)
                 .map(|planned| planned.transaction)
@@ -324,14 +324,14 @@ pub(super) async fn scale(api: &Api, request: Request<wire::ScaleServicesRequest
         .map(|entry| format!("{}={}", entry.r#ref, entry.replicas))
         .collect();
     let action = format!("service scale {}", arguments.join(" "));
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
     request
         .scales
         .iter()
-        .try_for_each(|entry| api.authorize_service(&intent, &entry.r#ref))?;
-    let writer = intent.writer();
+        .try_for_each(|entry| api.authorize_service(&context, &entry.r#ref))?;
+    let writer = context.writer();
     let outcome = api
-        .write(&intent, |plan| plan_scaling(plan, &request.scales, &writer))
+        .write(&context, |plan| plan_scaling(plan, &request.scales, &writer))
         .await?;
     Ok(Response::new(outcome.to_done()))
 }
@@ -372,16 +372,16 @@ struct SideWrites<'a> {
 /// Applies `revise` to one service. Fails unless the service is at `version`, or that is `ANY_VERSION`.
 async fn revise_service(
     api: &Api,
-    intent: &WriteContext,
+    context: &WriteContext,
     (reference, version): (&str, u64),
     side_writes: &SideWrites<'_>,
     mut revise: impl FnMut(&mut revise::ReviseRequest<'_>, ServiceId) -> Result<ServicePlan, ReviseError> + Send,
 ) -> RpcResult<wire::ServiceWritten> {
-    api.authorize_service(intent, reference)?;
-    let writer = intent.writer();
+    api.authorize_service(context, reference)?;
+    let writer = context.writer();
     let mut service_id = None;
     let outcome = api
-        .write(intent, |plan| {
+        .write(context, |plan| {
             let service = refs::service(plan.state, reference)?;
             check_version(
                 &format!("service {}", service.name),

@@ -72,12 +72,12 @@ pub(super) async fn deploy(
     let (caller, request) = split_request(request)?;
     let spec: StackSpec = required("spec", request.spec)?;
     let action = format!("stack deploy {}", spec.name);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
+    let context = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
     let state = api.state();
-    api.authorize(&state, &caller, &intent.cause.action, |permissions| {
+    api.authorize(&state, &caller, &context.cause.action, |permissions| {
         permissions.check_stack(&spec.name)
     })?;
-    let writer = intent.writer();
+    let writer = context.writer();
     let command = DeployRequest {
         spec: &spec,
         prune: if request.prune {
@@ -85,7 +85,7 @@ pub(super) async fn deploy(
         } else {
             Prune::Nothing
         },
-        caller: stack_caller(&intent, &writer, request.dry_run),
+        caller: stack_caller(&context, &writer, request.dry_run),
     };
     // Check the spec against the nodes.
     let new_networks = spec.networks.iter();
@@ -94,10 +94,10 @@ pub(super) async fn deploy(
         .collect();
     check_mtu(api, &new_networks).await?;
     let port_warnings = port_conflicts::warnings(api, &state, &spec.services).await;
-    let volumes = discovery::discover(api, &intent, &spec.services, &request.external_volumes).await?;
+    let volumes = discovery::discover(api, &context, &spec.services, &request.external_volumes).await?;
     // Commit the deploy.
     let mut dry_run_plan = None;
-    let mut response = commit_plan(api, &intent, &spec.name, |plan| {
+    let mut response = commit_plan(api, &context, &spec.name, |plan| {
         check_revision(plan.state, &spec.name, request.if_revision)?;
         let mut planned = stack::deploy::deploy(plan, &command).map_err(from_rejection)?;
         validate_capacity(plan.state, &planned.transaction, plan.now).map_err(from_rejection)?;
@@ -161,16 +161,16 @@ pub(super) async fn rollback(
 ) -> RpcResult<wire::StackDeployed> {
     let (caller, request) = split_request(request)?;
     let action = format!("stack rollback {}", request.r#ref);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
-    let writer = intent.writer();
-    api.authorize_stack(&intent, &request.r#ref)?;
-    commit_plan(api, &intent, &request.r#ref, |plan| {
+    let context = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
+    let writer = context.writer();
+    api.authorize_stack(&context, &request.r#ref)?;
+    commit_plan(api, &context, &request.r#ref, |plan| {
         let stack = refs::stack(plan.state, &request.r#ref)?;
         let command = StackRollbackRequest {
             stack: &stack,
             to: request.to_revision,
             cause: RollbackCause::Requested(rollback_scope(request.settings)),
-            caller: stack_caller(&intent, &writer, request.dry_run),
+            caller: stack_caller(&context, &writer, request.dry_run),
         };
         stack::rollback::rollback(plan, &command).map_err(from_rejection)
     })
@@ -183,11 +183,11 @@ pub(super) async fn restart(
 ) -> RpcResult<wire::StackDeployed> {
     let (caller, request) = split_request(request)?;
     let action = format!("stack restart {}", request.r#ref);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
-    let writer = intent.writer();
-    let stack_caller = stack_caller(&intent, &writer, false);
-    api.authorize_stack(&intent, &request.r#ref)?;
-    commit_plan(api, &intent, &request.r#ref, |plan| {
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
+    let writer = context.writer();
+    let stack_caller = stack_caller(&context, &writer, false);
+    api.authorize_stack(&context, &request.r#ref)?;
+    commit_plan(api, &context, &request.r#ref, |plan| {
         let stack = refs::stack(plan.state, &request.r#ref)?;
         stack::rollback::restart(plan, (&stack, &request.services), stack_caller).map_err(from_rejection)
     })
@@ -205,11 +205,11 @@ pub(super) async fn stop(
         false => ("stop", RunState::Stopped),
     };
     let action = format!("stack {verb} {}", request.r#ref);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
-    let writer = intent.writer();
-    let stack_caller = stack_caller(&intent, &writer, false);
-    api.authorize_stack(&intent, &request.r#ref)?;
-    commit_plan(api, &intent, &request.r#ref, |plan| {
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
+    let writer = context.writer();
+    let stack_caller = stack_caller(&context, &writer, false);
+    api.authorize_stack(&context, &request.r#ref)?;
+    commit_plan(api, &context, &request.r#ref, |plan| {
         let stack = refs::stack(plan.state, &request.r#ref)?;
         stack::stop::set_run_state(plan, (&stack, &request.services), run_state, stack_caller)
             .map_err(from_rejection)
@@ -217,10 +217,10 @@ pub(super) async fn stop(
     .await
 }
 
-fn stack_caller<'a>(intent: &'a WriteContext, writer: &'a str, dry_run: bool) -> StackCaller<'a> {
+fn stack_caller<'a>(context: &'a WriteContext, writer: &'a str, dry_run: bool) -> StackCaller<'a> {
     StackCaller {
         writer,
-        cause: &intent.cause,
+        cause: &context.cause,
         mode: if dry_run {
             RequestMode::DryRun
         } else {
@@ -232,13 +232,13 @@ fn stack_caller<'a>(intent: &'a WriteContext, writer: &'a str, dry_run: bool) ->
 /// Commits the plan that `make_plan` returns, and responds with the change to each object.
 async fn commit_plan(
     api: &Api,
-    intent: &WriteContext,
+    context: &WriteContext,
     stack: &str,
     mut make_plan: impl FnMut(&mut PlanContext<'_>) -> Result<StackPlan, Status> + Send,
 ) -> RpcResult<wire::StackDeployed> {
     let mut planned_response = None;
     let outcome = api
-        .write(intent, |plan| {
+        .write(context, |plan| {
             let planned = make_plan(plan)?;
             planned_response = Some(planned.response);
             Ok(planned.transaction)
@@ -286,10 +286,10 @@ fn rebuild_response(outcome: &WriteOutcome, stack: &str) -> Result<StackResponse
 pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
     let action = format!("stack rm {}", request.r#ref);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
-    let writer = intent.writer();
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
+    let writer = context.writer();
     let outcome = api
-        .write(&intent, |plan| {
+        .write(&context, |plan| {
             let stack = refs::stack(plan.state, &request.r#ref)?;
             stack::remove::remove(plan, &stack, &writer).map_err(from_rejection)
         })

@@ -97,13 +97,13 @@ fn unresponsive_nodes(state: &State, node_volumes: &NodeVolumes) -> Vec<wire::Si
 pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
     let action = format!("volume rm {}", request.name);
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
     let state = api.linearizable_view().await?.state;
     let node_volumes = list_on_all_nodes(api, &state, false).await;
     // A retry finds no volume if the first attempt removed it. The data is known to be gone only if every
     // node has responded.
     let all_responded = node_volumes.values().all(Result::is_ok);
-    let is_retry = state.idempotency_record(intent.request).is_some();
+    let is_retry = state.idempotency_record(context.request).is_some();
     let row = match select(
         &state,
         node_volumes,
@@ -113,7 +113,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
     ) {
         Err(status) if status.code() == Code::NotFound && is_retry && all_responded => {
             // The write returns the result of the first attempt.
-            let outcome = api.write(&intent, |_| Ok(Transaction::new())).await?;
+            let outcome = api.write(&context, |_| Ok(Transaction::new())).await?;
             return Ok(Response::new(outcome.to_done()));
         }
         row => row?,
@@ -137,7 +137,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
     // Delete the record first, unless a task has started to use the volume. If deleting the data then fails,
     // the volume is still listed and the removal can be retried.
     let outcome = api
-        .write(&intent, |plan| {
+        .write(&context, |plan| {
             check_no_task_or_move(plan.state)?;
             let mut transaction = Transaction::new();
             let records = plan.state.volumes_named(&row.name);
@@ -153,7 +153,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
     if outcome.written.is_empty() {
         // The volume had no record, so the write left no trace in the audit log.
         api.auditor
-            .record_access(&caller, &intent.cause.action, &format!("volume {}", row.name))
+            .record_access(&caller, &context.cause.action, &format!("volume {}", row.name))
             .await;
     }
     // `seen` is set if the node reported the volume, so there is data to delete.

@@ -58,8 +58,8 @@ async fn record_backup_time(api: Api, created_at: Timestamp) {
     if api.state().level() < 2 {
         return;
     }
-    let intent = WriteContext::for_leader(&api, "cluster backup".to_owned());
-    let written = cluster::modify_cluster(&api, &intent, |cluster| {
+    let context = WriteContext::for_leader(&api, "cluster backup".to_owned());
+    let written = cluster::modify_cluster(&api, &context, |cluster| {
         cluster.last_backup_at = Some(created_at);
         Ok(())
     });

@@ -19,7 +19,7 @@ use crate::clock::system_now;
 /// Generates a new root CA and starts the rotation to it, unless a rotation is in progress.
 pub(crate) async fn rotate_ca(api: &Api, request: Request<wire::RotateCaRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(&caller, &request.request_id, "cluster ca --rotate".to_owned())?;
+    let context = WriteContext::new(&caller, &request.request_id, "cluster ca --rotate".to_owned())?;
     let next = Authority::create(api.cluster, api.leader.now());
     let next = next.map_err(error::internal)?.to_state();
     // The rotation revokes all existing operator certificates except the caller's.
@@ -27,7 +27,7 @@ pub(crate) async fn rotate_ca(api: &Api, request: Request<wire::RotateCaRequest>
         before: system_now().max(api.leader.now()),
         except: caller.key,
     };
-    let outcome = modify_cluster(api, &intent, |cluster| {
+    let outcome = modify_cluster(api, &context, |cluster| {
         rotation::begin(cluster, next.clone(), revocation);
         Ok(())
     });
@@ -58,8 +58,8 @@ pub(crate) async fn autolock(
         Change::Off => "cluster update --autolock=false",
         Change::Rotate => "cluster unlock-key --rotate",
     };
-    let intent = WriteContext::new(&caller, &request.request_id, action.to_owned())?;
-    let outcome = modify_cluster(api, &intent, |cluster| {
+    let context = WriteContext::new(&caller, &request.request_id, action.to_owned())?;
+    let outcome = modify_cluster(api, &context, |cluster| {
         apply_autolock_change(&mut cluster.autolock, requested_change)
     });
     let WriteOutcome {

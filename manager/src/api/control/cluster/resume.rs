@@ -101,12 +101,12 @@ pub(crate) async fn resume(
     request: Request<wire::ResumeSchedulingRequest>,
 ) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(&caller, &request.request_id, "cluster resume".to_owned())?;
+    let context = WriteContext::new(&caller, &request.request_id, "cluster resume".to_owned())?;
     let deadline = Instant::now() + SESSION_GRACE;
     while !request.force && Instant::now() < deadline && api.state().nodes().any(|node| is_absent(node)) {
         sleep(Duration::from_millis(100)).await;
     }
-    let outcome = modify_cluster(api, &intent, |cluster| {
+    let outcome = modify_cluster(api, &context, |cluster| {
         let Some(restore) = cluster.restore.as_mut().filter(|restore| restore.paused) else {
             return Ok(());
         };

@@ -12,8 +12,8 @@ use crate::api::{Api, RpcResult, managers};
 pub(crate) async fn finish(api: &Api, request: Request<wire::FinishUpgradeRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
     let action = "cluster upgrade --finish".to_owned();
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
-    let outcome = modify_cluster(api, &intent, |cluster| {
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
+    let outcome = modify_cluster(api, &context, |cluster| {
         if cluster.level < level::CURRENT {
             let blockers = blockers(&managers::rows(api, &api.state()));
             if !blockers.is_empty() {

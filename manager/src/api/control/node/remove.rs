@@ -27,10 +27,10 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// Removes a node, immediately or after a drain. Unless `detach` is set, waits for the drain.
 pub(crate) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(&caller, &request.request_id, format!("node rm {}", request.r#ref))?;
+    let context = WriteContext::new(&caller, &request.request_id, format!("node rm {}", request.r#ref))?;
     let state = api.state();
     // Skip the checks on a retry, because the node may already be gone.
-    if state.idempotency_record(intent.request).is_none() {
+    if state.idempotency_record(context.request).is_none() {
         let node = refs::node(&state, &request.r#ref)?;
         if !request.force {
             check_volumes(&state, &node)?;
@@ -39,7 +39,7 @@ pub(crate) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
             api.raft.check_removal(manager.raft_id).await?;
         }
         if request.force || is_lost(&node) {
-            let mut done = force_remove(api, &intent, &node).await?;
+            let mut done = force_remove(api, &context, &node).await?;
             done.warnings.extend(needed_volumes_on(&state, node.id).into_iter().map(|(volume, service)| {
                 format!("{service} cannot start without its volume {volume}; `shoal why {service}` shows how to restore it or start empty")
             }));
@@ -49,7 +49,7 @@ pub(crate) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
     // Mark the node for removal. The leader's housekeeping loop does the rest.
     let mut node_id = None;
     let outcome = api
-        .write(&intent, |plan| {
+        .write(&context, |plan| {
             let node = refs::node(plan.state, &request.r#ref)?;
             node_id = Some(node.id);
             let mut next = Node::clone(&node);
@@ -130,13 +130,13 @@ async fn wait_for_removal(api: &Api, id: NodeId) -> Result<Option<String>, Statu
 }
 
 /// Removes the node from Raft if it is a manager, and deletes it without a drain.
-async fn force_remove(api: &Api, intent: &WriteContext, node: &Node) -> Result<wire::Done, Status> {
+async fn force_remove(api: &Api, context: &WriteContext, node: &Node) -> Result<wire::Done, Status> {
     if let Some(manager) = &node.plan.manager {
         api.raft.ensure_removed(manager.raft_id).await?;
     }
     let id = node.id;
     let outcome = api
-        .write(intent, |plan| {
+        .write(context, |plan| {
             let node = plan
                 .state
                 .node(id)

@@ -39,11 +39,11 @@ pub(crate) async fn pull(
         Some(spec) => {
             let spec = StackSpec::try_from(spec).map_err(|error| error.within("spec"))?;
             let action = format!("stack pull {}", spec.name);
-            let intent = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(true);
-            api.authorize(&api.state(), &caller, &intent.cause.action, |permissions| {
+            let context = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(true);
+            api.authorize(&api.state(), &caller, &context.cause.action, |permissions| {
                 permissions.check_stack(&spec.name)
             })?;
-            (state_after_deploy(api, &intent, &spec).await?, spec.name)
+            (state_after_deploy(api, &context, &spec).await?, spec.name)
         }
         None => (
             State::clone(&api.linearizable_view().await?.state),
@@ -97,24 +97,24 @@ pub(crate) async fn pull(
 }
 
 /// Returns the state that would result from deploying `spec`.
-async fn state_after_deploy(api: &Api, intent: &WriteContext, spec: &StackSpec) -> Result<State, Status> {
-    let writer = intent.writer();
+async fn state_after_deploy(api: &Api, context: &WriteContext, spec: &StackSpec) -> Result<State, Status> {
+    let writer = context.writer();
     let command = DeployRequest {
         spec,
         prune: Prune::Nothing,
         caller: StackCaller {
             writer: &writer,
-            cause: &intent.cause,
+            cause: &context.cause,
             mode: RequestMode::DryRun,
         },
     };
     // The write is a dry run, so it validates and authorizes the deploy without committing it. The
     // transaction is applied to a copy of the state instead.
     let mut after = None;
-    api.write(intent, |plan| {
+    api.write(context, |plan| {
         let transaction = deploy(plan, &command).map_err(from_rejection)?.transaction;
         let mut state = plan.state.clone();
-        let proposal = Proposal::new(plan.now, intent.cause.clone(), vec![transaction.clone()]);
+        let proposal = Proposal::new(plan.now, context.cause.clone(), vec![transaction.clone()]);
         state.apply(state.index() + 1, &proposal);
         after = Some(state);
         Ok(transaction)

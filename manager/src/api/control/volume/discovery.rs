@@ -48,7 +48,7 @@ pub(crate) struct DiscoveredVolumes(BTreeSet<(String, NodeId)>);
 /// nodes than the service has replicas, or if it gives host access that is not permitted.
 pub(crate) async fn discover(
     api: &Api,
-    intent: &WriteContext,
+    context: &WriteContext,
     services: &[ServiceSpec],
     external: &[String],
 ) -> Result<DiscoveredVolumes, Status> {
@@ -64,7 +64,7 @@ pub(crate) async fn discover(
     // If host access is restricted, a newly mounted volume must not already exist as a bind of a host path.
     let added_patterns: Vec<_> = services
         .iter()
-        .filter(|_| limits_host_access(&state, intent))
+        .filter(|_| limits_host_access(&state, context))
         .map(|spec| (spec, added_mounts(&state, spec)))
         .filter(|(_, patterns)| !patterns.is_empty())
         .collect();
@@ -79,7 +79,7 @@ pub(crate) async fn discover(
     let inventory = query_with_retries(api).await;
     let state = api.state();
     for (spec, patterns) in added_patterns {
-        api.authorize_host_access(intent, &spec.name, inventory.host_access(&patterns))?;
+        api.authorize_host_access(context, &spec.name, inventory.host_access(&patterns))?;
     }
     for mount in changed_volumes {
         inventory.check_options(&state, mount)?;

@@ -88,8 +88,8 @@ async fn run_step(api: Api, volume: Arc<Volume>, relocation: Relocation) {
         };
         transaction
     };
-    let intent = WriteContext::for_leader(&api, format!("volume move {}", volume.name));
-    while let Err(status) = api.write(&intent, |plan| Ok(record_result(plan.state))).await {
+    let context = WriteContext::for_leader(&api, format!("volume move {}", volume.name));
+    while let Err(status) = api.write(&context, |plan| Ok(record_result(plan.state))).await {
         tracing::warn!(
             volume = volume.name,
             error = status.message(),

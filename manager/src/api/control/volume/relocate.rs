@@ -35,7 +35,7 @@ pub(crate) async fn handle(
         return Err(InvalidField::new("names", format!("must name 1 to {VOLUMES_MAX} volumes")).into());
     }
     let action = format!("volume move {}", request.names.join(" "));
-    let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
     let state = api.linearizable_view().await?.state;
     if state.level() < LEVEL_MIN {
         let message = level::upgrade_needed("`shoal volume move`", LEVEL_MIN);
@@ -51,7 +51,7 @@ pub(crate) async fn handle(
     let volumes = volumes.collect::<Result<Vec<_>, _>>()?;
 
     let outcome = if request.cancel {
-        api.write(&intent, |plan| cancel(&reload(plan.state, &volumes)?))
+        api.write(&context, |plan| cancel(&reload(plan.state, &volumes)?))
             .await?
     } else {
         let to = refs::node(&state, &request.to)?;
@@ -67,7 +67,7 @@ pub(crate) async fn handle(
             volumes.retain(|volume| needs_copy(volume, to.id));
             relocation::begin(state, &volumes, &to, request.remove_source).map_err(error::from_rejection)
         };
-        api.write(&intent, |plan| begin(plan.state)).await?
+        api.write(&context, |plan| begin(plan.state)).await?
     };
     let services = volumes
         .iter()

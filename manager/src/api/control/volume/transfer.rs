@@ -58,7 +58,7 @@ pub(crate) async fn restore(
         ));
     };
     let action = format!("volume restore {}", start.name);
-    let intent = WriteContext::new(&caller, &start.request_id, action)?;
+    let context = WriteContext::new(&caller, &start.request_id, action)?;
     let node = target_node(api, &start).await?;
     let hostname = node_name(&api.state(), node);
     // The data changes before the write below, which may never happen.
@@ -83,7 +83,7 @@ pub(crate) async fn restore(
     // Record the volume only after all data has arrived, because a task that waits for the volume is
     // scheduled immediately.
     let outcome = api
-        .write(&intent, |plan| {
+        .write(&context, |plan| {
             let mut transaction = Transaction::new();
             let existing = plan.state.volumes_named(&name).find(|volume| volume.node == node);
             let volume = existing.map_or_else(
