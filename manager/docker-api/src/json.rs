@@ -132,8 +132,45 @@ fn is_zero_json(value: &Value) -> bool {
     }
 }
 
-pub(crate) fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
+/// A type with a zero value in Go's sense.
+///
+/// A comparison with `Default::default()` would give the same result, but it calls `memcmp` with the dangling pointers
+/// of empty strings, which is very slow with AVX-512.
+pub(crate) trait IsZero {
+    fn is_zero(&self) -> bool;
+}
+
+pub(crate) fn is_zero(value: &impl IsZero) -> bool {
+    value.is_zero()
+}
+
+macro_rules! zero_by_default {
+    ($($scalar:ty),+) => {$(
+        impl IsZero for $scalar {
+            fn is_zero(&self) -> bool {
+                *self == Self::default()
+            }
+        }
+    )+};
+}
+zero_by_default!(bool, u16, u32, u64, i64, f64, StringMap);
+
+impl IsZero for String {
+    fn is_zero(&self) -> bool {
+        self.is_empty()
+    }
+}
+
+impl<T> IsZero for Vec<T> {
+    fn is_zero(&self) -> bool {
+        self.is_empty()
+    }
+}
+
+impl<T> IsZero for Option<T> {
+    fn is_zero(&self) -> bool {
+        self.is_none()
+    }
 }
 
 /// Defines structs for Docker's JSON objects. Each field is written as `"Key" name: Type`.
@@ -148,6 +185,12 @@ macro_rules! json_objects {
             #[serde(rename = $key, skip_serializing_if = "crate::json::is_zero")]
             pub(crate) $field: $type,
         )*}
+
+        impl crate::json::IsZero for $name {
+            fn is_zero(&self) -> bool {
+                true $(&& crate::json::is_zero(&self.$field))*
+            }
+        }
 
         impl crate::json::FromJson for $name {
             #[allow(unused_mut, reason = "some objects have no fields")]

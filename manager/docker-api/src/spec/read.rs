@@ -16,7 +16,7 @@ use shoal_proto::spec::resources::{ResourceSpec, Resources};
 
 use super::names::{DockerName as _, unsupported_value};
 use super::{model, security};
-use crate::json::is_zero;
+use crate::json::{IsZero, is_zero};
 use crate::response::{ApiError, ApiResult};
 use crate::time::to_ms;
 
@@ -267,7 +267,7 @@ fn container_spec(json: model::ContainerSpec) -> ApiResult<ContainerSpec> {
     })
 }
 
-fn unless_zero<T: Default + PartialEq>(value: T) -> Option<T> {
+fn unless_zero<T: IsZero>(value: T) -> Option<T> {
     (!is_zero(&value)).then_some(value)
 }
 
