@@ -32,6 +32,10 @@ services:
     domainname: shop.example
     volumes: ['data:/data']
     deploy: {update_config: {monitor: 0s}}
+  proxy:
+    image: shoal/idle:1
+    volumes: ['/var/run/docker.sock:/var/run/docker.sock']
+    deploy: {placement: {constraints: [node.hostname == h2]}, update_config: {monitor: 0s}}
 volumes: {data: {}}
 secrets: {key: {file: /etc/os-release}}
 ";
@@ -74,6 +78,7 @@ fn upgrades_from_the_first_release_without_downtime() -> Result<()> {
         cluster.bed.host(host).sh(DEPLOY)?;
     }
     assert_eq!(containers(&cluster), before);
+    mounted_socket_changes_only_with_its_task(&cluster)?;
     old_programs_work_at_the_new_level(&cluster)?;
     old_managers_are_refused(&cluster)
 }
@@ -122,10 +127,10 @@ fn install(host: &Host, package: &str) -> Result<()> {
 }
 
 fn containers(cluster: &Cluster) -> Vec<RunningContainer> {
-    let running = ["shop_web", "shop_db"]
+    let running = ["shop_web", "shop_db", "shop_proxy"]
         .map(|service| cluster.running(service))
         .concat();
-    assert_eq!(running.len(), 5, "{running:?}");
+    assert_eq!(running.len(), 6, "{running:?}");
     running
 }
 
@@ -251,6 +256,25 @@ fn upgrade(cluster: &Cluster) -> Result<()> {
     run_section(&cluster.bed, "upgrade.md", "Finish the upgrade")?;
     assert_eq!(cluster.list("cluster status")?[0]["Level"], 2);
     first.sh("SHOAL_CREDENTIAL=$(shoal operator add ann --role viewer --credential) shoal operator whoami | grep viewer")?;
+    Ok(())
+}
+
+/// A task from before the upgrade still reaches the plain Engine. Its replacement gets the Swarm API.
+fn mounted_socket_changes_only_with_its_task(cluster: &Cluster) -> Result<()> {
+    let get_services = || {
+        let container = cluster
+            .wait_running("shop_proxy", 1, TIMEOUT)?
+            .remove(0)
+            .container;
+        let root = format!("/proc/$(docker inspect --format '{{{{.State.Pid}}}}' {container})/root");
+        let curl = format!("curl -sS --unix-socket {root}/var/run/docker.sock http://api/services");
+        cluster.bed.host(2).sh(&curl)
+    };
+    let from_engine = get_services()?;
+    assert!(from_engine.contains("not a swarm manager"), "{from_engine}");
+    cluster.ok("service update --force shop_proxy")?;
+    let from_shoal = get_services()?;
+    assert!(from_shoal.contains("shop_web"), "{from_shoal}");
     Ok(())
 }
 
