@@ -53,6 +53,8 @@ pub(crate) fn list(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
 /// tasks pending, so that no container competes for the CPU.
 pub(crate) fn list_tasks(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
     const SERVICES: usize = 1_000;
+    /// Writes with and without polling take turns, so that changes in the machine's speed affect both alike.
+    const ALTERNATIONS: u32 = 5;
     let host = target.leader()?;
     let curl = format!("curl -sf --unix-socket {}", target.orchestrator.docker_socket());
     let spec = r#"{"Name": "s'$n'", "TaskTemplate": {"ContainerSpec": {"Image": "shoal/idle:1"},
@@ -68,15 +70,17 @@ pub(crate) fn list_tasks(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
     let get_tasks = docker_get_ms(target, "/tasks")?;
 
     let write = format!("{{ n=0; {curl} {create} && {curl} -X DELETE http://api/services/s0; }}");
-    let write_alone = mean_ms(host, &write)?;
     // The docker CLI polls the tasks of one service in this way while it shows progress.
     let filters = "%7B%22service%22%3A%7B%22s1%22%3Atrue%7D%7D";
-    let poller = host.sh(&format!(
-        "{curl} --rate 280/s 'http://api/tasks?filters={filters}&n=[1-8400]' </dev/null >/dev/null 2>&1 & echo $!"
-    ))?;
-    let write_polled = mean_ms(host, &write)?;
-    // This fails unless the polling lasted through the measurement.
-    host.sh(&format!("kill {poller}"))?;
+    let poll = format!("{curl} --rate 280/s 'http://api/tasks?filters={filters}&n=[1-8400]'");
+    let (mut write_alone, mut write_polled) = (0.0, 0.0);
+    for _ in 0..ALTERNATIONS {
+        write_alone += mean_ms(host, &write)? / f64::from(ALTERNATIONS);
+        let poller = host.sh(&format!("{poll} </dev/null >/dev/null 2>&1 & echo $!"))?;
+        write_polled += mean_ms(host, &write)? / f64::from(ALTERNATIONS);
+        // This fails unless the polling lasted through the measurement.
+        host.sh(&format!("kill {poller}"))?;
+    }
 
     for_each_service("-X DELETE http://api/services/s$n")?;
     Ok(vec![
