@@ -28,8 +28,8 @@ use crate::raft::RaftHandle;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the `join` command waits for the manager to join the Raft group.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(90);
-/// Consecutive "removed" or "superseded" responses after which a joining manager accepts its eviction. It has
-/// no log in which to verify them.
+/// Consecutive denials after which a joining manager accepts that its node was removed, or that the cluster no
+/// longer records its key. It has no log in which to verify them.
 const EVICTION_CONFIRMATIONS: u32 = 5;
 /// Interval for checking with the other managers that this one is still a member.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -13,33 +13,33 @@ use crate::network::model::naming::{self, LEGACY_MARK_MASK};
 use crate::network::model::view::View;
 use crate::network::model::{HostNetwork, NetworkOp};
 
-/// Returns operations that delete stale bridges. With no view, the node is leaving and every empty bridge is
-/// stale.
+/// Returns operations that delete stale bridges. A bridge is stale if it has no ports and shadows another bridge.
+/// With no view (the cluster's network state), the node is leaving and every bridge without ports is stale.
 ///
 /// The Engine leaves a bridge behind when creating its network fails halfway, and it never deletes a bridge
 /// that it found already there. The bridge keeps its route, which captures the traffic of the next network
-/// with that subnet. Other unknown bridges stay, because the Engine keeps an unused network for a while and
-/// may use it again.
+/// with that subnet. An unknown bridge that shadows nothing stays, because the Engine keeps an unused network for a
+/// while and may use it again.
 pub(super) fn stale_bridges(view: Option<&View>, local: &HostNetwork) -> Vec<NetworkOp> {
-    // Stale: its gateway address is in the subnet of a network that has another bridge on this host.
-    let is_stale = |bridge: &String| {
-        view.is_none_or(|view| {
-            let mut gateways = local.gateways.iter().filter(|(name, _)| name == bridge);
-            gateways.any(|(_, gateway)| {
-                let mut networks = view.networks.iter();
-                let owner = networks.find(|(_, network)| network.subnet.contains(*gateway));
-                let owner = owner.map(|(id, _)| naming::bridge(*id));
-                owner.is_some_and(|owner| owner != *bridge && local.bridges.contains_key(&owner))
-            })
-        })
-    };
-    let stale = local
-        .bridges
-        .iter()
-        .filter(|(bridge, ports)| ports.is_empty() && is_stale(bridge));
+    let stale = local.bridges.iter().filter(|(bridge, ports)| {
+        ports.is_empty() && view.is_none_or(|view| shadows_another_bridge(bridge, view, local))
+    });
     stale
         .map(|(bridge, _)| NetworkOp::RemoveBridge(bridge.clone()))
         .collect()
+}
+
+/// Returns whether `bridge` has an address in the subnet of a network that uses a different bridge on this host.
+fn shadows_another_bridge(bridge: &str, view: &View, local: &HostNetwork) -> bool {
+    let mut addresses = local.gateways.iter().filter(|(name, _)| name == bridge);
+    addresses.any(|(_, address)| {
+        let mut networks = view.networks.iter();
+        let Some((id, _)) = networks.find(|(_, network)| network.subnet.contains(*address)) else {
+            return false;
+        };
+        let network_bridge = naming::bridge(*id);
+        network_bridge != bridge && local.bridges.contains_key(&network_bridge)
+    })
 }
 
 /// Returns the subnets with connections that need new marks, if these operations replace the routing rules of
@@ -48,6 +48,7 @@ pub(super) fn subnets_with_legacy_marks(view: &View, ops: &[NetworkOp]) -> Optio
     let is_upgrade = ops.iter().any(
         |op| matches!(op, NetworkOp::RemoveRule(rule) if rule.mark.is_some_and(|mark| mark.mask == LEGACY_MARK_MASK)),
     );
+    // Each network's IPv4 subnet, and its IPv6 subnet if it has one.
     let subnets = view.networks.values().flat_map(|network| {
         FamilyAddressing::all(network.prefix).map(|addressing| addressing.block(network.subnet))
     });

@@ -1,6 +1,9 @@
-//! WireGuard reconciler. While the view contains an encrypted network, it generates and rotates the node's
-//! key and keeps the device and its peers configured. It polls every second, because WireGuard sends no
-//! change notifications.
+//! WireGuard reconciler. While the view (the cluster's network state, as the managers send it) contains an encrypted
+//! network, it generates and rotates the node's key and keeps the device and its peers configured. It polls every
+//! second, because WireGuard sends no change notifications.
+//!
+//! A new key is first reported to the managers. The device switches to it only when it comes back in the view, which
+//! is also when the peers learn it.
 
 use std::net::SocketAddrV4;
 use std::path::PathBuf;
@@ -175,15 +178,15 @@ impl WireguardLoop {
         let address = local.number.wireguard_address_in(subnet).ok_or_else(|| {
             format!("encrypted networks: overlay subnet {subnet} is too small, it must be a /{ENCRYPTED_PREFIX_MAX} or larger")
         })?;
-        let advertised = local.key;
-        let keys = self.keys(advertised);
+        let key_in_view = local.key;
+        let keys = self.keys(key_in_view);
         let keys = keys.map_err(|error| format!("encrypted networks: {}", error_chain(&error)))?;
         let peers = view::encrypted_peers(view).filter_map(|(_, peer, address)| {
             let endpoint = SocketAddrV4::new(peer.host, WIREGUARD_PORT);
             Some((peer.key?, PeerConfig { endpoint, address }))
         });
         Ok(WireguardConfig {
-            key: keys.active(advertised),
+            key: keys.active(key_in_view),
             host: local.host,
             // WireGuard addresses take one half of the overlay subnet.
             address: IpNet::new_assert(address.into(), subnet.prefix() + 1),
@@ -193,13 +196,13 @@ impl WireguardLoop {
     }
 
     /// Returns the keyring, after loading it and rotating the key if needed.
-    fn keys(&mut self, advertised: Option<WireGuardKey>) -> Result<&Keyring, KeyError> {
+    fn keys(&mut self, key_in_view: Option<WireGuardKey>) -> Result<&Keyring, KeyError> {
         let now = clock::wall();
         let mut keys = match self.keys.take() {
             Some(keys) => keys,
             None => Keyring::open(self.path.clone(), now)?,
         };
-        let rotated = keys.rotate(advertised, now);
+        let rotated = keys.rotate(key_in_view, now);
         // Keep the keyring even if the rotation failed.
         let keys = self.keys.insert(keys);
         rotated?;

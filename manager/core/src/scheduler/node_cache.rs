@@ -134,10 +134,12 @@ impl NodeCache {
     /// Returns whether the cache reflects the task's current state, so that its node needs no refresh.
     #[must_use]
     pub fn reflects(&self, task: &Task) -> bool {
-        // The cache has no entry for a terminal task, and records whether any other task is active.
+        // A task is active if it should run. The cache has no entry for a terminal task.
         let cached_active = task.plan.node.and_then(|node| self.get(node)?.is_active(task.id));
-        let is_unfinished = !task.status.state.is_terminal();
-        cached_active == is_unfinished.then(|| task.plan.desired.wants_to_run())
+        if task.status.state.is_terminal() {
+            return cached_active.is_none();
+        }
+        cached_active == Some(task.plan.desired.wants_to_run())
     }
 
     /// Returns the view of a node.
@@ -175,6 +177,8 @@ impl NodeCache {
 
     /// Takes the suitability cache for `request`, with its index. The caller must return it with
     /// `return_suitability` before taking another or refreshing nodes.
+    ///
+    /// It is moved out so that `least_loaded` can fill it while the node cache is borrowed.
     #[must_use]
     pub fn take_suitability(&mut self, request: &PlacementRequest<'_>) -> (usize, SuitabilityCache) {
         if self.request_keys.len() >= REQUEST_KEYS_MAX {
@@ -202,6 +206,8 @@ impl NodeCache {
         }
         let (bucket_obstacles, mut unsummarised_nodes) =
             self.buckets.summarise(request, |node| &self.views[node].view);
+        // Check the nodes of the other buckets and the unavailable nodes one by one; each counts as one node.
+        // The sort makes the result independent of the order within the buckets.
         unsummarised_nodes.sort_unstable();
         let unsummarised_nodes = unsummarised_nodes.into_iter().map(|node| &self.views[node].view);
         let views = unsummarised_nodes.chain(self.unavailable.iter().filter_map(|node| self.get(*node)));

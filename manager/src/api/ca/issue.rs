@@ -47,8 +47,8 @@ impl CaService {
                     other => other?,
                 }
             }
-            // Sign with the state after the commit. A CA rotation may have advanced without waiting for this
-            // node.
+            // Sign with the state after the commit. A CA rotation does not wait for a requester that is not
+            // yet in the state, so the signing CA may have changed since the decision.
             let issued = sign(&self.machine.state(), key, &admission.identity)?;
             return Ok((issued, admission.warnings));
         }
@@ -78,6 +78,7 @@ impl CaService {
             caller: self.vouching_identity(caller)?,
             address: caller.address.map(|address| address.ip()),
             hostname: request.hostname,
+            // An operator sends no machine id.
             machine: request.machine.try_into().ok().map(Digest::from_bytes),
             labels: request.labels.into_iter().collect(),
             clock: Timestamp::from_ms(request.clock_ms),
@@ -87,9 +88,13 @@ impl CaService {
     /// Returns the identity that vouches for the joining host, if any: the manager that received the call on
     /// its local socket, or the member that presented a certificate. Fails if that certificate is expired or
     /// no longer valid.
+    ///
+    /// The requester joins as the node of that identity, so that both daemons of a host share one node. An agent
+    /// for which a manager vouches needs no token.
     fn vouching_identity(&self, caller: &Caller) -> Result<Option<Identity>, Status> {
         if let Principal::Local { .. } = caller.principal {
             let this_manager = self.identity;
+            // A follower forwards its local calls to the leader. In that case the follower vouches.
             let subject = caller.forwarded_by.map_or(this_manager.subject, Subject::Manager);
             return Ok(Some(Identity {
                 subject,
@@ -167,6 +172,7 @@ impl CaService {
         let held = HeldCredentials {
             key: key.digest(),
             presented_key: caller.key,
+            // Without a valid digest, the caller confirms no roots.
             roots: request.roots.as_slice().try_into().ok().map(Digest::from_bytes),
         };
         let decide =
