@@ -15,8 +15,8 @@ use crate::engine::{Engine, EngineError, EngineEvent, ListedContainer};
 pub const LIST_PERIOD_MS: u64 = 10_000;
 /// Timeout of a container list or a liveness check.
 const POLL_TIMEOUT_MS: u64 = 5_000;
-/// Delay before reconnecting to an unresponsive Engine.
-const RETRY_MS: u64 = 500;
+/// Minimum interval between subscriptions, and the delay before reconnecting to an unresponsive Engine.
+pub(super) const RETRY_MS: u64 = 500;
 
 /// An observation of the Engine.
 #[derive(Debug)]
@@ -35,7 +35,10 @@ pub async fn watch(
     cluster: ClusterId,
     sender: mpsc::UnboundedSender<EngineObservation>,
 ) {
+    let mut attempts = tokio::time::interval(Duration::from_millis(RETRY_MS));
+    attempts.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while !sender.is_closed() {
+        attempts.tick().await;
         let result = follow(engine.as_ref(), cluster, &sender).await;
         let stream_error = result
             .err()

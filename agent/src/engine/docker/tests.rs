@@ -2,6 +2,7 @@
 //! another kind of host.
 
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use shoal_proto::object::task::DesiredState;
@@ -10,7 +11,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{UnixListener, UnixStream};
 
 use super::DockerEngine;
-use crate::engine::{ContainerPlan, Engine as _, Networks, RegistryCredentials, plan, support};
+use crate::engine::{ContainerPlan, Engine as _, Networks, RegistryCredentials, plan, support, watcher};
 use crate::testing::{assigned, cluster, test_node_info};
 
 /// A substring of the request line, and the status and body of the response.
@@ -211,4 +212,24 @@ async fn rejects_a_rootless_or_old_engine_with_a_remedy() {
         let error = support::until_unsupported(&engine.client).await.to_string();
         assert!(error.contains(expected), "{error}");
     }
+}
+
+#[tokio::test]
+async fn watcher_does_not_spin_if_only_the_event_stream_fails() {
+    let engine = MockEngine::start(vec![
+        ("/events", 500, json!({"message": "broken"})),
+        ("/containers/json", 200, json!([])),
+    ]);
+    let (sender, mut observations) = tokio::sync::mpsc::unbounded_channel();
+    let started = Instant::now();
+    tokio::spawn(watcher::watch(Arc::new(engine.client), cluster(), sender));
+    // Each subscription lists the containers at most once.
+    for _ in 0..2 {
+        let observation = observations.recv().await.unwrap();
+        assert!(
+            matches!(observation, watcher::EngineObservation::List(..)),
+            "{observation:?}"
+        );
+    }
+    assert!(started.elapsed() >= Duration::from_millis(watcher::RETRY_MS));
 }
