@@ -51,7 +51,8 @@ impl MockEngine {
         let recorded = Arc::clone(&last);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                respond(stream, &routes, &recorded).await;
+                let (routes, recorded) = (routes.clone(), Arc::clone(&recorded));
+                tokio::spawn(async move { respond(stream, &routes, &recorded).await });
             }
         });
         let client = DockerEngine::new(&socket.to_string_lossy());
