@@ -118,10 +118,22 @@ macro_rules! finders {
 
 finders! {
     node(nodes) -> Node, "node", |node| Some(node.name());
-    service_or_removed(services) -> Service, "service", |service| service.removed_at.is_none().then_some(service.name.as_str().into());
+    scan_services(services) -> Service, "service", |service| service.removed_at.is_none().then_some(service.name.as_str().into());
     task(tasks) -> Task, "task", |_| None;
     network(networks) -> Network, "network", |network| Some(network.spec.name.as_str().into());
     stack_or_removed(stacks) -> Stack, "stack", |stack| stack.removed_at.is_none().then_some(stack.name.as_str().into());
+}
+
+/// Resolves a reference to a service, which may have been removed. Clients poll by name or full id, so those two are
+/// looked up in the indexes instead of among all services.
+pub(crate) fn service_or_removed(state: &State, reference: &str) -> Result<Arc<Service>, Status> {
+    let named = state
+        .service_named(reference)
+        .filter(|service| service.removed_at.is_none());
+    match named.or_else(|| state.service(reference.parse().ok()?)) {
+        Some(service) => Ok(Arc::clone(service)),
+        None => scan_services(state, reference),
+    }
 }
 
 /// Resolves a reference to an operator. A name that has been reused selects the operator that is not revoked, or
