@@ -127,9 +127,7 @@ finders! {
 /// Resolves a reference to a service, which may have been removed. Clients poll by name or full id, so those two are
 /// looked up in the indexes instead of among all services.
 pub(crate) fn service_or_removed(state: &State, reference: &str) -> Result<Arc<Service>, Status> {
-    let named = state
-        .service_named(reference)
-        .filter(|service| service.removed_at.is_none());
+    let named = state.service_named(reference);
     match named.or_else(|| state.service(reference.parse().ok()?)) {
         Some(service) => Ok(Arc::clone(service)),
         None => scan_services(state, reference),
