@@ -11,7 +11,8 @@ use shoal_tests::cluster::{Cluster, RunningContainer};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Where to observe the effect of a flag, and text that the observed value must contain.
+/// Where to observe the effect of a flag, and text that the observed value must contain. A stored number must
+/// equal it.
 enum Expectation {
     /// A shell command to run in the container, and its expected output.
     InContainer(&'static str, &'static str),
