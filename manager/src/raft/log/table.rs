@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, RwLock};
 
 use redb::{
-    Builder, Database, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition, WriteTransaction,
+    Builder, Database, ReadableDatabase, ReadableTable, StorageBackend, Table, TableDefinition,
+    WriteTransaction,
 };
 
 use super::check;
@@ -102,6 +103,21 @@ struct OpenDatabase {
     health: FileHealth,
 }
 
+/// The tables of a write transaction. They are opened once per batch, and must be dropped before the commit.
+struct WriteTables<'tx> {
+    entries: Table<'tx, u64, &'static [u8]>,
+    meta: Table<'tx, &'static str, &'static [u8]>,
+}
+
+impl<'tx> WriteTables<'tx> {
+    fn open(tx: &'tx WriteTransaction) -> Result<Self, TableError> {
+        Ok(Self {
+            entries: tx.open_table(ENTRIES)?,
+            meta: tx.open_table(META)?,
+        })
+    }
+}
+
 /// The open log file. Readers share it, and the single writer may close and reopen it.
 pub(crate) struct LogTable {
     path: PathBuf,
@@ -162,11 +178,12 @@ impl LogTable {
     pub(crate) fn write(&self, changes: &[LogChange], writes: u64) -> Result<(), TableError> {
         self.with_db(|db| {
             let tx = db.begin_write()?;
+            let mut tables = WriteTables::open(&tx)?;
             for change in changes {
-                self.apply_change(&tx, change)?;
+                self.apply_change(&mut tables, change)?;
             }
-            tx.open_table(META)?
-                .insert(KEY_WRITES, writes.to_le_bytes().as_slice())?;
+            tables.meta.insert(KEY_WRITES, writes.to_le_bytes().as_slice())?;
+            drop(tables);
             Ok(tx.commit()?)
         })
     }
@@ -223,61 +240,56 @@ impl LogTable {
     fn initialize(&self, raft_id: u64) -> Result<(), TableError> {
         self.with_db(|db| {
             let tx = db.begin_write()?;
-            tx.open_table(ENTRIES)?;
-            {
-                let mut meta = tx.open_table(META)?;
-                meta.insert(KEY_FORMAT, FORMAT.to_le_bytes().as_slice())?;
-                meta.insert(KEY_WRITES, 0u64.to_le_bytes().as_slice())?;
-            }
-            self.put_meta(&tx, KEY_RAFT_ID, &raft_id.to_le_bytes())?;
+            let mut tables = WriteTables::open(&tx)?;
+            tables.meta.insert(KEY_FORMAT, FORMAT.to_le_bytes().as_slice())?;
+            tables.meta.insert(KEY_WRITES, 0u64.to_le_bytes().as_slice())?;
+            self.put_meta(&mut tables, KEY_RAFT_ID, &raft_id.to_le_bytes())?;
+            drop(tables);
             Ok(tx.commit()?)
         })
     }
 
     /// Applies one change within a transaction.
-    fn apply_change(&self, tx: &WriteTransaction, change: &LogChange) -> Result<(), TableError> {
+    fn apply_change(&self, tables: &mut WriteTables<'_>, change: &LogChange) -> Result<(), TableError> {
         match change {
             LogChange::Put(entry) => {
                 let index = entry.log_id.index;
                 let sealed = self.sealer.seal(&entry_context(index), &encode_entry(entry));
-                tx.open_table(ENTRIES)?.insert(index, sealed.as_slice())?;
+                tables.entries.insert(index, sealed.as_slice())?;
             }
-            LogChange::Vote(vote) => self.put_meta(tx, KEY_VOTE, &encode_vote(vote))?,
-            LogChange::Committed(Some(id)) => self.put_meta(tx, KEY_COMMITTED, &encode_log_id(id))?,
+            LogChange::Vote(vote) => self.put_meta(tables, KEY_VOTE, &encode_vote(vote))?,
+            LogChange::Committed(Some(id)) => self.put_meta(tables, KEY_COMMITTED, &encode_log_id(id))?,
             LogChange::Committed(None) => {
-                tx.open_table(META)?.remove(KEY_COMMITTED)?;
+                tables.meta.remove(KEY_COMMITTED)?;
             }
             LogChange::TruncateAfter(last) => {
                 let from = last.map_or(0, |index| index + 1);
-                tx.open_table(ENTRIES)?.retain_in(from.., |_, _| false)?;
+                tables.entries.retain_in(from.., |_, _| false)?;
             }
-            LogChange::Reseal(range) => self.reseal(tx, range.clone())?,
+            LogChange::Reseal(range) => self.reseal(tables, range.clone())?,
             LogChange::Purge(upto) => {
-                tx.open_table(ENTRIES)?.retain_in(..=upto.index, |_, _| false)?;
-                self.put_meta(tx, KEY_PURGED, &encode_log_id(upto))?;
+                tables.entries.retain_in(..=upto.index, |_, _| false)?;
+                self.put_meta(tables, KEY_PURGED, &encode_log_id(upto))?;
             }
         }
         Ok(())
     }
 
-    fn reseal(&self, tx: &WriteTransaction, range: Range<u64>) -> Result<(), TableError> {
+    fn reseal(&self, tables: &mut WriteTables<'_>, range: Range<u64>) -> Result<(), TableError> {
         let mut entries = Vec::new();
-        for item in tx.open_table(ENTRIES)?.range(range)? {
+        for item in tables.entries.range(range)? {
             let (index, sealed) = item?;
             entries.push(open_entry(&self.sealer, index.value(), sealed.value())?);
         }
         for entry in entries {
-            self.apply_change(tx, &LogChange::Put(entry))?;
+            self.apply_change(tables, &LogChange::Put(entry))?;
         }
         for key in [KEY_RAFT_ID, KEY_VOTE, KEY_COMMITTED, KEY_PURGED] {
-            let sealed = tx
-                .open_table(META)?
-                .get(key)?
-                .map(|sealed| sealed.value().to_vec());
+            let sealed = tables.meta.get(key)?.map(|sealed| sealed.value().to_vec());
             let Some(sealed) = sealed else { continue };
             let plain = self.sealer.open_record(&meta_context(key), &sealed);
             self.put_meta(
-                tx,
+                tables,
                 key,
                 &plain.map_err(|source| TableError::Meta { key, source })?,
             )?;
@@ -285,9 +297,9 @@ impl LogTable {
         Ok(())
     }
 
-    fn put_meta(&self, tx: &WriteTransaction, key: &str, plain: &[u8]) -> Result<(), TableError> {
+    fn put_meta(&self, tables: &mut WriteTables<'_>, key: &str, plain: &[u8]) -> Result<(), TableError> {
         let sealed = self.sealer.seal(&meta_context(key), plain);
-        tx.open_table(META)?.insert(key, sealed.as_slice())?;
+        tables.meta.insert(key, sealed.as_slice())?;
         Ok(())
     }
 }
