@@ -11,6 +11,7 @@ use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::task::{TaskState, TaskStatus};
 use shoal_proto::object::{Actor, Cause};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -22,6 +23,11 @@ use crate::state_machine::new_cause;
 const QUEUE_CAPACITY: usize = 10_000;
 /// Maximum number of reports per proposal.
 const BATCH_MAX: usize = 500;
+/// Number of reports in one batch from which the cluster counts as busy.
+const BUSY_BATCH: usize = 16;
+/// Minimum interval between two batches of a busy cluster, unless a full batch is waiting. Each entry costs every
+/// manager an fsync, and wakes the leader's loop.
+const BUSY_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay before retrying a proposal that failed temporarily or has an unknown outcome.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Number of attempts before a batch is dropped. The full report of each node's next session makes up for the
@@ -72,7 +78,11 @@ async fn drain(mut receiver: mpsc::Receiver<QueuedReport>, raft: &RaftHandle, le
             return;
         }
         let batch = next_batch(&mut pending);
+        let started = Instant::now();
         write(&batch, raft, leader).await;
+        if batch.len() >= BUSY_BATCH && receiver.len() < BATCH_MAX {
+            tokio::time::sleep_until(started + BUSY_INTERVAL).await;
+        }
     }
 }
 
