@@ -215,6 +215,8 @@ impl Executor {
     /// Runs a job in the background and sends its outcome to the loop.
     fn spawn(&self, task: TaskId, job: impl Future<Output = JobResult> + Send + 'static) {
         let events = self.events.clone();
+        // The future of a preparation takes many kilobytes, and spawning copies it several times.
+        let job = Box::pin(job);
         let handle = tokio::spawn(async move {
             let (Ok(outcome) | Err(outcome)) = job.await;
             events.send(ExecutorEvent::Outcome(task, outcome)).ok();
