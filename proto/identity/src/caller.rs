@@ -99,8 +99,7 @@ pub struct Caller {
     pub signed_at: SignedAt,
     /// Whether the caller's certificate has expired.
     pub validity: Validity,
-    /// The remote address of the TLS connection. For a forwarded request, this is the forwarding manager's
-    /// address.
+    /// The remote address of the TLS connection. For a forwarded request, this is the original caller's.
     pub address: Option<SocketAddr>,
     /// The manager that forwarded the request, if any.
     pub forwarded_by: Option<NodeId>,

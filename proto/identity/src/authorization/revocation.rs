@@ -1,13 +1,14 @@
 //! Ends a running call when its caller loses the right to it.
 //!
-//! The request body, the handler and the response body are each cut off on their own. A client that stops reading
-//! would otherwise keep sending, for example to the standard input of a shell.
+//! In a streaming call, the request body, the handler and the response body are each cut off on their own. A client
+//! that stops reading would otherwise keep sending, for example to the standard input of a shell. In a unary call it
+//! is enough, and cheaper, to cancel the handler, which also reads the request.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
+use futures::{FutureExt as _, TryFutureExt as _};
 use http_body::Frame;
 use tonic::Status;
 use tonic::body::Body;
@@ -19,22 +20,48 @@ use super::Response;
 type Revoked = Shared<BoxFuture<'static, Status>>;
 type FrameResult = Result<Frame<Bytes>, Status>;
 
+/// The streaming methods that an operator can call.
+const STREAMING_METHODS: &[&str] = &[
+    "/shoal.v1.Control/BackupCluster",
+    "/shoal.v1.Control/BackupVolume",
+    "/shoal.v1.Control/Exec",
+    "/shoal.v1.Control/ListDockerServices",
+    "/shoal.v1.Control/ListDockerTasks",
+    "/shoal.v1.Control/ListTaskPages",
+    "/shoal.v1.Control/PullStack",
+    "/shoal.v1.Control/ReadServiceLogs",
+    "/shoal.v1.Control/RestoreVolume",
+    "/shoal.v1.Control/SendImage",
+    "/shoal.v1.Control/UploadBlob",
+    "/shoal.v1.Control/Watch",
+];
+
 /// Runs `call`, and ends it with the status that `revoked` yields, if it ever does.
 pub(super) fn call_until<F: Future<Output = Response> + Send + 'static>(
     revoked: impl Future<Output = Status> + Send + 'static,
     request: http::Request<Body>,
     call: impl FnOnce(http::Request<Body>) -> F,
 ) -> BoxFuture<'static, Response> {
+    if !STREAMING_METHODS.contains(&request.uri().path()) {
+        return respond_until(revoked, call(request)).boxed();
+    }
     let revoked = revoked.boxed().shared();
     let response = call(request.map(|body| RevocableBody::wrap(body, revoked.clone(), Err)));
-    let respond = async move {
-        tokio::select! {
-            biased;
-            status = revoked.clone() => Ok(status.into_http()),
-            response = response => Ok(response?.map(|body| RevocableBody::wrap(body, revoked, to_trailers))),
-        }
-    };
-    respond.boxed()
+    let revoked_before_response = revoked.clone();
+    let response =
+        response.map_ok(|response| response.map(|body| RevocableBody::wrap(body, revoked, to_trailers)));
+    respond_until(revoked_before_response, response).boxed()
+}
+
+async fn respond_until(
+    revoked: impl Future<Output = Status>,
+    response: impl Future<Output = Response>,
+) -> Response {
+    tokio::select! {
+        biased;
+        status = revoked => Ok(status.into_http()),
+        response = response => response,
+    }
 }
 
 /// A gRPC response ends with its status in the trailers.
@@ -76,5 +103,88 @@ impl http_body::Body for RevocableBody {
 
     fn is_end_stream(&self) -> bool {
         self.open.as_ref().is_none_or(|(body, _)| body.is_end_stream())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use shoal_proto::digest::Digest;
+    use shoal_proto::id::{ClusterId, OperatorId};
+    use shoal_proto::time::Timestamp;
+    use tokio::time::{Instant, timeout_at};
+    use tower::{Layer as _, ServiceExt as _, service_fn};
+
+    use super::{Body, Response, STREAMING_METHODS, Status};
+    use crate::authorization::{AuthorizationLayer, MembershipLookup};
+    use crate::caller::{ConnectionPeer, PeerCertificate};
+    use crate::signed_at::SignedAt;
+    use crate::{Identity, MembershipState, Subject, Validity};
+
+    /// A cluster state in which every caller is revoked at this time.
+    struct RevokedAt(Instant);
+
+    impl MembershipLookup for RevokedAt {
+        fn membership_status(&self, _: &Identity, _: &Digest, _: SignedAt) -> MembershipState {
+            if Instant::now() < self.0 {
+                MembershipState::Current
+            } else {
+                MembershipState::Removed
+            }
+        }
+    }
+
+    fn operator_request(method: &str) -> http::Request<Body> {
+        let peer = ConnectionPeer::Tls {
+            address: ([127, 0, 0, 1], 1).into(),
+            client_cert: Some(PeerCertificate {
+                identity: Identity {
+                    cluster: ClusterId::new(Timestamp::ZERO, 1),
+                    subject: Subject::Operator(OperatorId::new(Timestamp::ZERO, 1)),
+                },
+                key: Digest::of(b"key"),
+                signed_at: SignedAt::default(),
+                validity: Validity::Valid,
+            }),
+        };
+        http::Request::post(method)
+            .extension(peer)
+            .body(Body::empty())
+            .unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ends_unary_and_streaming_calls_within_two_seconds() {
+        for method in ["/shoal.v1.Control/CreateService", "/shoal.v1.Control/Exec"] {
+            let revoked_at = Instant::now() + Duration::from_millis(1);
+            let handler = service_fn(|_| pending::<Response>());
+            let service = AuthorizationLayer::new(Arc::new(RevokedAt(revoked_at))).layer(handler);
+            let call = service.oneshot(operator_request(method));
+            let response = timeout_at(revoked_at + Duration::from_secs(2), call)
+                .await
+                .unwrap()
+                .unwrap();
+            assert!(Instant::now() >= revoked_at, "{method} was denied from the start");
+            let status = Status::from_header_map(response.headers()).unwrap();
+            assert_eq!(status.code(), tonic::Code::PermissionDenied, "{method}");
+        }
+    }
+
+    #[test]
+    fn streaming_methods_match_the_schema() {
+        let schema = include_str!("../../../shoal/v1/control.proto");
+        let declarations = schema
+            .split("  rpc ")
+            .skip(1)
+            .filter_map(|rest| rest.split(';').next());
+        let mut streaming: Vec<String> = declarations
+            .filter(|declaration| declaration.contains("(stream "))
+            .map(|declaration| format!("/shoal.v1.Control/{}", declaration.split('(').next().unwrap()))
+            .collect();
+        streaming.sort();
+        assert_eq!(streaming, STREAMING_METHODS);
     }
 }
