@@ -38,6 +38,7 @@
 //! - A manager with a full disk rejects new commands, but still votes and responds to heartbeats. If it is
 //!   the leader, it transfers the leadership to a voter with disk space.
 
+mod batching;
 mod config;
 mod crypto;
 mod disk;
@@ -65,7 +66,7 @@ pub use crypto::keyring::Keyring;
 pub use disk::{DiskFull, DiskReserve};
 pub use error::{MembershipError, OpenError, RequestError};
 pub(crate) use file::{sync_parent_dir, write_atomically};
-pub use handle::{RaftHandle, RaftMetrics};
+pub use handle::{LeaderCheck, RaftHandle, RaftMetrics};
 pub use leadership::{Leadership, LocalRole};
 pub use machine::{Machine, MachineError, SnapshotEncoder};
 pub use membership::{MAX_MANAGERS, RaftMembers};

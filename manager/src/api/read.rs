@@ -13,6 +13,7 @@ use tonic::{Response, Status};
 
 use super::{Api, ResponseStream, error};
 use crate::ca::{AdmissionError, Authority};
+use crate::raft::LeaderCheck;
 
 /// Response metadata key for the index of the state that the response was read from.
 pub(crate) const INDEX_METADATA: &str = "shoal-index";
@@ -34,16 +35,21 @@ pub(crate) struct ReadView {
 impl Api {
     /// Returns the local view if the request allows a stale read, and a linearizable view otherwise.
     pub(crate) async fn view(&self, stale: bool) -> Result<ReadView, Status> {
+        self.view_with(stale, LeaderCheck::Quorum).await
+    }
+
+    /// Like [`Self::view`], with a choice of how the leadership is confirmed.
+    pub(crate) async fn view_with(&self, stale: bool, check: LeaderCheck) -> Result<ReadView, Status> {
         if stale {
             return Ok(self.local_view());
         }
-        self.linearizable_view().await
+        self.raft.read_barrier_with(check).await?;
+        Ok(self.view_with_age(None))
     }
 
     /// Returns a view that reflects every write that was acknowledged before the call.
     pub(crate) async fn linearizable_view(&self) -> Result<ReadView, Status> {
-        self.raft.read_barrier().await?;
-        Ok(self.view_with_age(None))
+        self.view(false).await
     }
 
     /// Returns a view of this manager's local state, with its age.

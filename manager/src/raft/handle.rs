@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::batching::BatchWindow;
 use super::config::MAX_ENTRY_BYTES;
 use super::crypto::keyring::Keyring;
 use super::disk::{DiskFull, DiskMonitor};
@@ -48,6 +49,20 @@ pub(crate) const REACHABLE_WITHIN: Duration = Duration::from_millis(1500);
 /// Maximum number of concurrent proposals.
 pub(super) const MAX_PROPOSALS: usize = 1024;
 
+/// How long a quorum's response confirms the leadership for [`LeaderCheck::Lease`]. It spans two heartbeats, and is
+/// less than half the time for which a follower refuses to vote for another manager.
+const READ_LEASE: Duration = Duration::from_millis(250);
+
+/// How a read confirms that this manager is still the leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LeaderCheck {
+    /// A quorum responds to a new heartbeat (Raft's `ReadIndex`).
+    Quorum,
+    /// A quorum has responded recently. This needs no message, but the read can be stale if the leader's clock has
+    /// stood still, as in a suspended virtual machine.
+    Lease,
+}
+
 /// A handle to the local Raft instance. Clones share the instance.
 #[derive(Clone)]
 pub struct RaftHandle {
@@ -67,6 +82,7 @@ pub(crate) struct HandleInner {
     pub(crate) leadership: watch::Receiver<Leadership>,
     /// Limits concurrent proposals to `MAX_PROPOSALS`.
     pub(crate) proposals: Semaphore,
+    pub(crate) batch_window: BatchWindow,
     // Serializes membership changes.
     pub(crate) membership_lock: Mutex<()>,
     pub(crate) stop: CancellationToken,
@@ -152,6 +168,8 @@ impl RaftHandle {
         let started = Instant::now();
         let leader_deadline = started + LEADER_WAIT;
         let deadline = started + PROPOSE_TIMEOUT;
+        let in_flight = MAX_PROPOSALS - self.inner.proposals.available_permits();
+        self.inner.batch_window.wait(in_flight).await;
         loop {
             if let Some(full) = self.disk_full_error() {
                 return Err(full);
@@ -196,11 +214,21 @@ impl RaftHandle {
     /// Waits until the local state includes every write that was acknowledged before the call, and returns
     /// the confirmed index. Succeeds only on the leader.
     pub async fn read_barrier(&self) -> Result<u64, RequestError> {
+        self.read_barrier_with(LeaderCheck::Quorum).await
+    }
+
+    /// Like [`Self::read_barrier`], with a choice of how the leadership is confirmed.
+    pub async fn read_barrier_with(&self, check: LeaderCheck) -> Result<u64, RequestError> {
+        let policy = match check {
+            LeaderCheck::Quorum => LinearizerOption::from(ReadPolicy::ReadIndex),
+            // `true` sends a heartbeat if the lease has expired.
+            LeaderCheck::Lease => LinearizerOption::new(Some(READ_LEASE), true),
+        };
         let deadline = Instant::now() + LEADER_WAIT;
         loop {
             // A read can take two round trips, which may be longer than the default wait of one leader lease.
-            let read_index = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(LEADER_WAIT);
-            let result = timeout_at(deadline, self.inner.raft.get_read_linearizer(read_index)).await;
+            let options = policy.clone().with_wait_timeout(LEADER_WAIT);
+            let result = timeout_at(deadline, self.inner.raft.get_read_linearizer(options)).await;
             let redirect = match result {
                 Ok(Ok(linearizer)) => {
                     let ready = linearizer
@@ -267,17 +295,13 @@ impl RaftHandle {
     /// Waits for a fatal error, such as a disk failure or an unsupported entry, and returns its message.
     /// Stays pending while Raft is healthy and after [`Self::shutdown`].
     pub async fn wait_for_failure(&self) -> String {
-        let mut metrics = self.inner.raft.metrics();
-        loop {
-            let state = metrics.borrow_watched().running_state.clone();
-            match state {
-                Err(openraft::errors::Fatal::Stopped) => std::future::pending().await,
-                Err(fatal) => return fatal.to_string(),
-                Ok(()) => {}
-            }
-            if metrics.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
+        // This channel closes when Raft stops. The full metrics would wake this task for every entry.
+        let mut server_metrics = self.inner.raft.server_metrics();
+        while server_metrics.changed().await.is_ok() {}
+        let state = self.inner.raft.metrics().borrow_watched().running_state.clone();
+        match state {
+            Ok(()) | Err(openraft::errors::Fatal::Stopped) => std::future::pending().await,
+            Err(fatal) => fatal.to_string(),
         }
     }
 

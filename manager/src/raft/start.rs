@@ -11,6 +11,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::batching::BatchWindow;
 use super::config::{HEARTBEAT_INTERVAL, RaftConfig};
 use super::crypto::keyring::Keyring;
 use super::disk::DiskMonitor;
@@ -98,6 +99,7 @@ pub async fn start(
         service,
         leadership: leadership_receiver,
         proposals: Semaphore::new(MAX_PROPOSALS),
+        batch_window: BatchWindow::default(),
         membership_lock: tokio::sync::Mutex::new(()),
         stop: CancellationToken::new(),
         tasks: TaskTracker::new(),

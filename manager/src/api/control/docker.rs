@@ -1,5 +1,7 @@
 //! Handlers for the two long lists of the Docker API. They respond in Docker's JSON, because encoding each object as
 //! protobuf and decoding it again would cost more than the rest of the request.
+//!
+//! Docker clients poll these lists hundreds of times a second, so the reads use the leader's lease.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,6 +16,7 @@ use tonic::Request;
 use super::{service, task};
 use crate::api::redact::Redactor;
 use crate::api::{Api, ResponseStream, RpcResult};
+use crate::raft::LeaderCheck;
 
 /// Number of objects per page. Small pages stay in the CPU's cache.
 const PAGE_OBJECTS: usize = 50;
@@ -28,7 +31,8 @@ pub(super) async fn list_services(
         stale,
         with_status,
     } = request.into_inner();
-    let (view, services) = service::select(api, wire::ListRequest { filters, stale }).await?;
+    let (view, services) =
+        service::select(api, wire::ListRequest { filters, stale }, LeaderCheck::Lease).await?;
     Ok(
         view.respond_in_pages(services, PAGE_OBJECTS, move |view, services| {
             let state = &view.state;
@@ -66,7 +70,8 @@ pub(super) async fn list_tasks(
         stale,
         desired_states,
     } = request.into_inner();
-    let (view, tasks) = task::select(api, wire::ListTasksRequest { filters, stale }).await?;
+    let (view, tasks) =
+        task::select(api, wire::ListTasksRequest { filters, stale }, LeaderCheck::Lease).await?;
     let api = api.clone();
     Ok(view.respond_in_pages(tasks, PAGE_OBJECTS, move |view, tasks| {
         let state = &view.state;

@@ -36,6 +36,7 @@ use crate::api::write::{
     WriteContext, WriteOutcome, check_version, client_level, keep_newer_fields, split_request,
 };
 use crate::api::{Api, RpcResult, refs, required};
+use crate::raft::LeaderCheck;
 
 /// Maximum number of services in one scale request.
 const SCALES_MAX: usize = 200;
@@ -46,7 +47,7 @@ pub(super) async fn list(
     api: &Api,
     request: Request<wire::ListRequest>,
 ) -> RpcResult<wire::ListServicesResponse> {
-    let (view, services) = select(api, request.into_inner()).await?;
+    let (view, services) = select(api, request.into_inner(), LeaderCheck::Quorum).await?;
     Ok(view.respond(wire::ListServicesResponse {
         services: services.iter().map(|service| row(&view, service)).collect(),
         index: view.index(),
@@ -57,10 +58,11 @@ pub(super) async fn list(
 pub(super) async fn select(
     api: &Api,
     request: wire::ListRequest,
+    check: LeaderCheck,
 ) -> Result<(ReadView, Vec<Arc<Service>>), Status> {
     let filters = Filters::parse(&request.filters, &["id", "name", "label", "mode", "stack"])?;
     filters.validate_values("mode", &["replicated", "global", "replicated-job", "global-job"])?;
-    let view = api.view(request.stale).await?;
+    let view = api.view_with(request.stale, check).await?;
     let is_match = |service: &&Arc<Service>| {
         service.removed_at.is_none()
             && filters.matches_id(&service.id.text())

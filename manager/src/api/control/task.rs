@@ -22,6 +22,7 @@ use crate::api::read::ReadView;
 use crate::api::redact::Redactor;
 use crate::api::{Api, ResponseStream, RpcResult, refs};
 use crate::names::{node_name, task_name};
+use crate::raft::LeaderCheck;
 
 const FILTERS: &[&str] = &[
     "id",
@@ -45,7 +46,7 @@ pub(super) async fn list(
     api: &Api,
     request: Request<wire::ListTasksRequest>,
 ) -> RpcResult<wire::ListTasksResponse> {
-    let (view, tasks) = select(api, request.into_inner()).await?;
+    let (view, tasks) = select(api, request.into_inner(), LeaderCheck::Quorum).await?;
     Ok(view.respond(page(api, &view.state, &tasks)))
 }
 
@@ -53,7 +54,7 @@ pub(super) async fn list_pages(
     api: &Api,
     request: Request<wire::ListTasksRequest>,
 ) -> RpcResult<ResponseStream<wire::ListTasksResponse>> {
-    let (view, tasks) = select(api, request.into_inner()).await?;
+    let (view, tasks) = select(api, request.into_inner(), LeaderCheck::Quorum).await?;
     let api = api.clone();
     Ok(view.respond_in_pages(tasks, PAGE_TASKS, move |view, tasks| {
         page(&api, &view.state, tasks)
@@ -76,6 +77,7 @@ fn page(api: &Api, state: &State, tasks: &[Arc<Task>]) -> wire::ListTasksRespons
 pub(super) async fn select(
     api: &Api,
     request: wire::ListTasksRequest,
+    check: LeaderCheck,
 ) -> Result<(ReadView, Vec<Arc<Task>>), Status> {
     let filters = Filters::parse(&request.filters, FILTERS)?;
     filters.validate_values("up-to-date", &["true", "false"])?;
@@ -83,7 +85,7 @@ pub(super) async fn select(
         "desired-state",
         &["ready", "running", "complete", "shutdown", "remove"],
     )?;
-    let view = api.view(request.stale).await?;
+    let view = api.view_with(request.stale, check).await?;
     let selector = TaskSelector::resolve(api, &view.state, &filters)?;
     let tasks: Vec<Arc<Task>> = selector
         .candidates(&view.state)

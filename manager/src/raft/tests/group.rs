@@ -11,7 +11,7 @@ use openraft::network::{RPCOption, RaftNetworkV2 as _};
 
 use super::bed::{TEST_TIMEOUT, TestGroup, UNSUPPORTED_ENTRY, default_config, eventually, reachable_voters};
 use crate::raft::transport::pool::ChannelClass;
-use crate::raft::{MAX_ENTRY_BYTES, RaftHandle, RequestError};
+use crate::raft::{LeaderCheck, MAX_ENTRY_BYTES, RaftHandle, RequestError};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_writes_survive_a_restart() {
@@ -188,6 +188,26 @@ async fn rejects_writes_and_reads_without_a_quorum() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lease_read_needs_no_message_to_the_followers() {
+    let mut group = TestGroup::start(3, default_config).await;
+    // On a busy machine the lease can expire before the read, so the test makes several attempts.
+    for _ in 0..10 {
+        group.write("renews the lease").await;
+        let leader = group.leader().await;
+        group.isolate(leader);
+        let read = group.hosts[leader]
+            .raft()
+            .read_barrier_with(LeaderCheck::Lease)
+            .await;
+        group.reconnect();
+        if read.is_ok() {
+            return group.stop().await;
+        }
+    }
+    panic!("no read succeeded within the lease");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitioned_leader_rejoins_without_an_election() {
     let mut group = TestGroup::start(3, default_config).await;
     group.write("before").await;
@@ -207,7 +227,14 @@ async fn partitioned_leader_rejoins_without_an_election() {
         .propose(b"while it was away".to_vec())
         .await
         .unwrap();
-    // The old leader must not serve linearizable reads.
+    // The old leader must not serve reads, neither from its lease nor with a quorum.
+    assert!(
+        group.hosts[old]
+            .raft()
+            .read_barrier_with(LeaderCheck::Lease)
+            .await
+            .is_err()
+    );
     assert!(group.hosts[old].raft().read_barrier().await.is_err());
     let term = group.leadership(new).term;
     group.reconnect();

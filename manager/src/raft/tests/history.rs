@@ -16,7 +16,7 @@ use crate::raft::*;
 
 const ROUNDS: usize = 12;
 const WRITERS: usize = 3;
-const READERS: usize = 2;
+const READERS: [LeaderCheck; 3] = [LeaderCheck::Quorum, LeaderCheck::Quorum, LeaderCheck::Lease];
 
 /// The managers that clients can use. A stopped manager is `None`.
 type Endpoints = Arc<Mutex<Vec<Option<(RaftHandle, Arc<Ledger>)>>>>;
@@ -70,6 +70,7 @@ async fn write(endpoints: Endpoints, history: Arc<History>, writer: usize) {
 /// A reading client. Tries the managers in turn, and checks each linearizable read against the writes and
 /// reads that completed before it began.
 async fn read(endpoints: Endpoints, history: Arc<History>, reader: usize) {
+    let check = READERS[reader];
     let mut host = reader;
     while !history.finished.load(Ordering::SeqCst) {
         host += 1;
@@ -80,7 +81,7 @@ async fn read(endpoints: Endpoints, history: Arc<History>, reader: usize) {
         };
         let acknowledged = history.acknowledged.lock().unwrap().clone();
         let longest_read = history.longest_read.load(Ordering::SeqCst);
-        if raft.read_barrier().await.is_err() {
+        if raft.read_barrier_with(check).await.is_err() {
             tokio::time::sleep(Duration::from_millis(2)).await;
             continue;
         }
@@ -140,7 +141,7 @@ async fn history_stays_consistent_across_leader_failures() {
     update_endpoints(&group, &endpoints);
     let mut clients = Vec::new();
     clients.extend((0..WRITERS).map(|n| tokio::spawn(write(endpoints.clone(), history.clone(), n))));
-    clients.extend((0..READERS).map(|n| tokio::spawn(read(endpoints.clone(), history.clone(), n))));
+    clients.extend((0..READERS.len()).map(|n| tokio::spawn(read(endpoints.clone(), history.clone(), n))));
 
     let mut failover_times = Vec::new();
     for round in 0..ROUNDS {
