@@ -111,10 +111,10 @@ impl Scenario {
             }
             "rollback" => self.rollback(first, &rest[1..]),
             // Pauses, resumes, continues or aborts a rolling update.
-            "steer" => self.control_rollout(first, rest[1]),
+            "rollout" => self.control_rollout(first, rest[1]),
             "promote" | "promote-full" | "abort" => self.control_release(command, first),
             "routes" => self.show_routes(first),
-            "rehome" => self.abandon_volumes(first),
+            "abandon-volumes" => self.abandon_volumes(first),
             "restore" => self.restore(first, &rest[1..]),
             "remove" => {
                 let id = self.service_id(first);
@@ -172,7 +172,7 @@ impl Scenario {
                     Some(Reason::EngineRestarted),
                 );
             }
-            "gone" => self.end_task(
+            "remove-container" => self.end_task(
                 target,
                 TaskState::Failed,
                 Fault::None,
@@ -187,8 +187,8 @@ impl Scenario {
             "activate" => self
                 .world
                 .change_node(target, set_availability(Availability::Active)),
-            // `lag` freezes the agent's acknowledgements, and `heed` resumes them.
-            "lag" | "heed" => {
+            // `lag` freezes the agent's acknowledgements, and `catch-up` resumes them.
+            "lag" | "catch-up" => {
                 let index = self.world.state.index();
                 let node = self.world.node_named(target).id;
                 let agent = self.world.agents.get_mut(&node).expect("an agent");
@@ -257,7 +257,7 @@ impl Scenario {
             } else if key == "plugin" {
                 self.world
                     .change_description(name, |description| description.plugins.push(value));
-            } else if key == "lends" {
+            } else if key == "resources" {
                 // The generic resources that the node advertises. A service requests them with `needs`.
                 let generic_resources = parse_generic_resources(&value);
                 self.world
@@ -525,7 +525,7 @@ fn apply_service_setting(spec: &mut ServiceSpec, key: &str, value: &str) -> bool
         "publish" => settings.ingress_ports.push(net::published(value)),
         "mode" if value == "global-job" => settings.mode = SchedulingMode::GlobalJob,
         "mode" => settings.mode = SchedulingMode::Global,
-        "completions" | "at-once" => {
+        "completions" | "max-concurrent" => {
             let number = value.parse().expect("a number");
             let (mut total_completions, mut max_concurrent) = match settings.mode {
                 SchedulingMode::ReplicatedJob {

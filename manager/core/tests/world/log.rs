@@ -7,11 +7,9 @@
 //! | text | meaning |
 //! | --- | --- |
 //! | `for X` | the task replaces X |
-//! | `in its place` | the task reuses its predecessor's reservation |
-//! | `held until` | the end of the restart delay |
-//! | `leaves`, `drains`, `stays` | a connection drain begins, ends its wait for acks, or is cancelled |
-//! | `forgotten` | the object was deleted |
-//! | `wants r3`, `r3 is good` | the revision is desired, or has run in all slots for the monitoring period |
+//! | `reuses reservation` | the task reuses its predecessor's reservation |
+//! | `delayed until` | the end of the restart delay |
+//! | `desired r3`, `r3 is good` | the revision is desired, or has run in all slots for the monitoring period |
 
 use shoal_core::state::State;
 use shoal_proto::id::NodeId;
@@ -54,7 +52,7 @@ pub(crate) fn log_changes(world: &mut World, before: &State) {
             }
             (Some(old), Some(new)) => log_task_change(world, &state, old, new),
             (Some(old), None) => {
-                let message = format!("{} forgotten", world.names[&old.id]);
+                let message = format!("{} deleted", world.names[&old.id]);
                 log_line(world, message);
             }
             (None, None) => {}
@@ -63,7 +61,7 @@ pub(crate) fn log_changes(world: &mut World, before: &State) {
     for (old, new) in state.services_since(before) {
         match (old, new) {
             (Some(old), Some(new)) => log_service_change(world, &state, old, new),
-            (Some(old), None) => log_line(world, format!("{}: forgotten", old.name)),
+            (Some(old), None) => log_line(world, format!("{}: deleted", old.name)),
             _ => {}
         }
     }
@@ -117,11 +115,11 @@ fn describe_new_task(world: &World, state: &State, task: &Task) -> String {
         );
     }
     if task.plan.inherits_from.is_some() {
-        message += ", in its place";
+        message += ", reuses reservation";
     }
     if let Some((since, delay_ms)) = task.plan.start_after() {
         let until = (since + delay_ms).ms_since(world.started_at);
-        message += &format!(", held until {:.1}s", until as f64 / 1e3);
+        message += &format!(", delayed until {:.1}s", until as f64 / 1e3);
     }
     message
 }
@@ -145,7 +143,7 @@ fn log_task_change(world: &mut World, state: &State, old: &Task, new: &Task) {
         && let Some(node) = new.plan.node
     {
         let reuse_note = if new.plan.inherits_from.is_some() {
-            ", in its predecessor's place"
+            ", reuses reservation"
         } else {
             ""
         };
@@ -186,13 +184,13 @@ fn describe_generic_resources(task: &Task) -> String {
 
 fn log_drain(world: &mut World, name: &str, old: &Task, new: &Task) {
     match (&old.plan.connection_drain, &new.plan.connection_drain) {
-        (None, Some(_)) => log_line(world, format!("{name} leaves")),
-        (Some(_), None) => log_line(world, format!("{name} stays")),
+        (None, Some(_)) => log_line(world, format!("{name} removed from load balancing")),
+        (Some(_), None) => log_line(world, format!("{name} restored to load balancing")),
         (Some(old), Some(new)) if old != new => {
             let unacked: Vec<String> = new.unacked.iter().map(|node| world.nodes[node].clone()).collect();
             let message = match unacked.as_slice() {
-                [] => format!("{name} drains"),
-                nodes => format!("{name} drains, {} not waited for any longer", nodes.join(" ")),
+                [] => format!("{name} draining connections"),
+                nodes => format!("{name} draining connections, no ack from {}", nodes.join(" ")),
             };
             log_line(world, message);
         }
@@ -203,7 +201,7 @@ fn log_drain(world: &mut World, name: &str, old: &Task, new: &Task) {
 fn log_service_change(world: &mut World, state: &State, old: &Service, new: &Service) {
     let number = |id| state.revision(id).map_or(0, |revision| revision.number);
     if old.revision != new.revision {
-        log_line(world, format!("{}: wants r{}", new.name, number(new.revision)));
+        log_line(world, format!("{}: desired r{}", new.name, number(new.revision)));
     }
     log_rollout_change(world, old, new);
     let job_state = |service: &Service| service.job.as_ref().map(|job| (job.iteration, job.state));
