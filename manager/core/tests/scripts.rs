@@ -105,7 +105,7 @@ fn difference(path: &Path, expected: &str, actual: &str) -> String {
 const REPLACING_COMMANDS: [&str; 6] = ["update", "deploy", "rollback", "drain", "rebalance", "image"];
 
 /// Scripts that are too slow to rerun for every step. Smaller scripts cover the same steps.
-const LARGE_SCRIPTS: [&str; 2] = ["many.script", "rebalance_budget.script"];
+const LARGE_SCRIPTS: [&str; 2] = ["large_service.script", "rebalance_budget.script"];
 
 fn env_number(variable: &str, default: usize) -> usize {
     std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
