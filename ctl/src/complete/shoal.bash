@@ -1,12 +1,12 @@
-# Completion of shoal for bash: what could be typed next is asked of `shoal __complete`, which says nothing when no
-# manager answers.
+# Bash completion for shoal. Candidates come from `shoal __complete`, which fails silently if no manager
+# is reachable.
 
 _shoal() {
   local breaks= line=${COMP_LINE:0:COMP_POINT} at word rest last=-1 before= current cut= candidate
   local -a words=()
   [[ $COMP_WORDBREAKS != *=* ]] || breaks+='='
   [[ $COMP_WORDBREAKS != *:* ]] || breaks+=':'
-  # Bash breaks words at = and :, shoal does not: what touches is one word.
+  # Bash splits words at = and :, but shoal does not. Rejoin the parts that no whitespace separates.
   for ((at = 0; at <= COMP_CWORD; at++)); do
     word=${COMP_WORDS[at]}
     rest=${line#"${line%%[![:blank:]]*}"}

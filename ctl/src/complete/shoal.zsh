@@ -1,13 +1,13 @@
 #compdef shoal
-# Completion of shoal for zsh: what could be typed next is asked of `shoal __complete`, which says nothing when no manager
-# answers.
+# Zsh completion for shoal. Candidates come from `shoal __complete`, which fails silently if no manager
+# is reachable.
 
 _shoal() {
-  local answer word about
-  local -a asked described without
-  asked=("${(@Q)words[2,CURRENT-1]}" "${(Q)PREFIX}")
-  for answer in "${(@f)$(command shoal __complete -- "${asked[@]}" 2>/dev/null)}"; do
-    case $answer in
+  local candidate word description
+  local -a typed described suffix_options
+  typed=("${(@Q)words[2,CURRENT-1]}" "${(Q)PREFIX}")
+  for candidate in "${(@f)$(command shoal __complete -- "${typed[@]}" 2>/dev/null)}"; do
+    case $candidate in
       '') ;;
       :files)
         compset -P '--*='
@@ -19,19 +19,19 @@ _shoal() {
         _files -/
         return
         ;;
-      :nospace) without=(-S '') ;;
+      :nospace) suffix_options=(-S '') ;;
       *)
-        word=${answer%%$'\t'*}
-        about=
-        [[ $answer != *$'\t'* ]] || about=:${answer#*$'\t'}
-        described+=("${word//:/\\:}$about")
+        word=${candidate%%$'\t'*}
+        description=
+        [[ $candidate != *$'\t'* ]] || description=:${candidate#*$'\t'}
+        described+=("${word//:/\\:}$description")
         ;;
     esac
   done
-  _describe -t words shoal described "${without[@]}"
+  _describe -t words shoal described "${suffix_options[@]}"
 }
 
-# Found in $fpath, this file is the body of the function itself; read by hand, it names the function.
+# When autoloaded from $fpath, this file is the function body. When sourced, it registers the function.
 if [[ $funcstack[1] == _shoal ]]; then
   _shoal "$@"
 else
