@@ -154,7 +154,7 @@ fn hardening_options_take_effect(cluster: &Cluster) -> Result<()> {
 
 /// The deploy waits for `post_start` hooks and reports a failing one. The output of the `pre_stop` hook
 /// reaches the logs. The stack's `post_start` hooks print `the cache is warm` and exit with `$CODE`, and its
-/// `pre_stop` hook prints `the cache goes`.
+/// `pre_stop` hook prints `the cache is stopping`.
 fn lifecycle_hooks_run(cluster: &Cluster) -> Result<()> {
     copy_stack(cluster.bed.host(1), "hooks")?;
     deploy(cluster, "hooks", "")?;
@@ -181,7 +181,7 @@ fn lifecycle_hooks_run(cluster: &Cluster) -> Result<()> {
     );
     let logs_after_rollback = cluster.ok("service logs hooks_cache")?;
     assert!(
-        logs_after_rollback.contains("the cache goes"),
+        logs_after_rollback.contains("the cache is stopping"),
         "{logs_after_rollback}"
     );
     cluster.ok("stack rm hooks").map(drop)

@@ -1,5 +1,5 @@
-# The first stack: a web service that answers with a greeting and the name of its container.
-# Its image is made on this machine by deploy/quickstart, so nothing is pulled.
+# The first stack: a web service that responds with a greeting and the name of its container.
+# Its image is built on this machine by deploy/quickstart, so nothing is pulled.
 services:
   web:
     image: shoal/hello:1

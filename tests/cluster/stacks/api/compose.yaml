@@ -1,4 +1,4 @@
-# An API that is scaled, and found without a virtual IP: its name has the address of every task.
+# A replicated API with DNS round robin instead of a virtual IP: its name resolves to the address of every task.
 services:
   api:
     image: shoal/web:1

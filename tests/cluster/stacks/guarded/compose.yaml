@@ -1,4 +1,4 @@
-# The checklist of every tutorial on security: nobody is root, nothing is writable, no password stands in the file.
+# A hardened service: a non-root user, a read-only root file system, and passwords in secrets.
 services:
   api:
     image: shoal/web:1

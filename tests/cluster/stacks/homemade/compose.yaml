@@ -1,4 +1,4 @@
-# An image that no registry has: it is built where the stack is deployed, and sent to the nodes that could run it.
+# An image that is in no registry. The deploy builds it locally and sends it to the eligible nodes.
 services:
   greeter:
     build:

@@ -1,4 +1,4 @@
-# A cache that is warmed before anybody asks it, and says that it goes before it does.
+# A cache with lifecycle hooks: `post_start` warms it before it gets traffic, and `pre_stop` logs its shutdown.
 services:
   cache:
     image: shoal/web:1
@@ -10,7 +10,7 @@ services:
       - command: [sh, -c, 'cat warm > /proc/1/fd/1; exit $$(cat code 2> /dev/null || echo 0)']
         working_dir: /tmp
     pre_stop:
-      - command: sh -c 'echo the cache goes > /proc/1/fd/1'
+      - command: sh -c 'echo the cache is stopping > /proc/1/fd/1'
         user: root
     configs:
       - source: code

@@ -1,4 +1,4 @@
-# An exporter on each node, and one Prometheus beside the managers that asks them all.
+# An exporter on each node, and one Prometheus on a manager that scrapes them all.
 services:
   node-exporter:
     image: shoal/web:1

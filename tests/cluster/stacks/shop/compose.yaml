@@ -1,4 +1,4 @@
-# A shop, as it is everywhere. What differs stands in compose.dev.yaml and compose.prod.yaml, what is secret in .env.
+# The base file of a shop. Overrides are in compose.dev.yaml and compose.prod.yaml, and credentials are in .env.
 services:
   web:
     image: shoal/web:${VERSION:-2}
@@ -12,8 +12,8 @@ services:
   db:
     image: shoal/idle:1
     environment:
-      - POSTGRES_USER=${POSTGRES_USER:?say who owns the database}
-      - POSTGRES_PASSWORD=${POSTGRES_PASSWORD:?say it in .env}
+      - POSTGRES_USER=${POSTGRES_USER:?set the database owner}
+      - POSTGRES_PASSWORD=${POSTGRES_PASSWORD:?set it in .env}
     volumes:
       - db_data:/var/lib/postgresql/data
     healthcheck:

@@ -1,4 +1,4 @@
-# A GPU for a model, as `docker compose` and Swarm's tutorials ask for one.
+# A training service that reserves a GPU, in the syntax of `docker compose` and Swarm tutorials.
 services:
   train:
     image: shoal/idle:1
