@@ -38,7 +38,6 @@ use crate::world::log;
 use crate::world::net;
 use crate::world::{FailoverTimeouts, World, parse_generic_request, parse_generic_resources};
 
-#[path = "release.rs"]
 mod release;
 
 /// One run of a script, on its own cluster.

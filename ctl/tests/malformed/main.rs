@@ -1,9 +1,7 @@
 //! Runs the `shoal` binary on malformed and hostile Compose files, under CPU and memory limits. Each file
 //! must be rejected with a specific error and within the limits.
 
-#[path = "malformed/corpus.rs"]
 mod corpus;
-#[path = "malformed/large.rs"]
 mod large;
 
 use std::fs;

@@ -6,9 +6,7 @@
 //! is stack revision `n`, deployed by `bob`, in which the service runs its own revision `s`.
 #![cfg(unix)]
 
-#[path = "mock_manager/responses.rs"]
 mod responses;
-#[path = "mock_manager/server.rs"]
 mod server;
 
 use std::process::{Child, Command, Output, Stdio};

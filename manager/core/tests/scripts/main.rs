@@ -4,8 +4,8 @@
 //! `SHOAL_SCRIPT` selects scripts by name. `SHOAL_BLESS=1` rewrites the expected output; review the diff
 //! before committing it.
 
-#[path = "scripts/language.rs"]
 mod language;
+#[path = "../world/mod.rs"]
 mod world;
 
 use std::path::{Path, PathBuf};

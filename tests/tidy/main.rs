@@ -2,11 +2,8 @@
 //! top-level layout. Each failure names the file, the line and the rule. Rules that rustc or clippy can check
 //! are lints instead.
 
-#[path = "tidy/conformance.rs"]
 mod conformance;
-#[path = "tidy/layers.rs"]
 mod layers;
-#[path = "tidy/mutants.rs"]
 mod mutants;
 
 use std::collections::BTreeSet;
