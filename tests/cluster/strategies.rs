@@ -311,7 +311,7 @@ fn refuses_a_release_without_capacity_or_a_free_port(cluster: &Cluster) -> Resul
     );
     cluster.ok("service rm other")?;
     assert_eq!(inspect()?[0]["Spec"], before[0]["Spec"]);
-    // With room for both sets, the release is promoted after its time.
+    // With capacity for both sets, the release is promoted after its time.
     let released = cluster.shoal("service update --env-add A=1 --replicas-max-per-node 2 tight")?;
     assert_exit(&released, SUCCESS, &["converged"]);
     assert_exit(

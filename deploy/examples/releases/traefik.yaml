@@ -32,14 +32,14 @@ services:
           strategy: canary
           steps: [{weight: 10, pause: manual}]
 
-  colours:
+  bluegreen:
     image: ${IMAGE:-nginx:1.27-alpine}
     deploy:
       replicas: 2
       labels:
         traefik.enable: "true"
-        traefik.http.routers.colours.rule: Host(`colours.example.com`)
-        traefik.http.services.colours.loadbalancer.server.port: ${PORT:-80}
+        traefik.http.routers.bluegreen.rule: Host(`bluegreen.example.com`)
+        traefik.http.services.bluegreen.loadbalancer.server.port: ${PORT:-80}
       update_config:
         x-shoal:
           strategy: blue-green

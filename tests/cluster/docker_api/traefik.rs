@@ -124,7 +124,7 @@ pub(super) fn traefik_3_runs_the_example(cluster: &Cluster) -> Result<()> {
 }
 
 /// Runs `deploy/examples/releases/traefik.yaml`, which has two services of two tasks each. `canary` gives a
-/// new version 10% of the connections, and Traefik reaches it through the virtual IP. `colours` is a
+/// new version 10% of the connections, and Traefik reaches it through the virtual IP. `bluegreen` is a
 /// blue-green service, whose tasks Traefik dials directly. Both wait for a manual promotion.
 pub(super) fn traefik_3_follows_releases(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
@@ -149,12 +149,12 @@ pub(super) fn traefik_3_follows_releases(cluster: &Cluster) -> Result<()> {
     };
     deploy(1)?;
     wait_for_backends(cluster, 80, "canary", 2)?;
-    wait_for_backends(cluster, 80, "colours", 2)?;
+    wait_for_backends(cluster, 80, "bluegreen", 2)?;
 
     // The deploy takes longer than a poll, so Traefik has seen the new tasks when it returns.
     deploy(2)?;
     assert_versions("canary", &[("1", 90), ("2", 10)])?;
-    assert_versions("colours", &[("1", 20)])?;
+    assert_versions("bluegreen", &[("1", 20)])?;
 
     // No request fails during the abort of one service and the promotion of the other.
     let get_status = |name: &str| {
@@ -164,16 +164,16 @@ pub(super) fn traefik_3_follows_releases(cluster: &Cluster) -> Result<()> {
         )
     };
     let command = format!(
-        "(shoal service abort edge_canary && shoal service promote edge_colours) >/root/release.log 2>&1 & \
+        "(shoal service abort edge_canary && shoal service promote edge_bluegreen) >/root/release.log 2>&1 & \
          while kill -0 $! 2>/dev/null; do {}; {}; sleep 0.05; done; wait $!",
         get_status("canary"),
-        get_status("colours")
+        get_status("bluegreen")
     );
     let statuses = host.exec_with_timeout(TIMEOUT, &command)?.ok()?;
     assert_eq!(statuses.lines().collect::<BTreeSet<_>>(), ["200"].into());
     assert_versions("canary", &[("1", 40)])?;
     wait_for("Traefik to follow the promotion", TIMEOUT, || {
-        let responses = get(cluster, 80, "colours", 6)
+        let responses = get(cluster, 80, "bluegreen", 6)
             .map_err(|error| error.to_string())?
             .join("\n");
         (by_version(&responses) == [("2", 6)].into())

@@ -56,7 +56,8 @@ pub(super) fn is_eligible(template: &TaskTemplate, node: &Node) -> bool {
     is_schedulable(node) && !needs_drivers && has_platform && meets_constraints(template, node)
 }
 
-/// Returns whether `node` has room for `task`: replica limit, reservations, generic resources and host ports.
+/// Returns whether `node` has capacity for `task`: replica limit, reservations, generic resources and host
+/// ports.
 fn has_capacity(state: &State, task: &Task, template: &TaskTemplate, node: &Node) -> bool {
     let requested = template.resources.reservations;
     let reserved = total_reserved(state, node.id);
