@@ -16,7 +16,7 @@ mod comparison;
 
 use std::fmt;
 
-pub use comparison::{Comparison, ConstraintError, KEYS, NodeAttribute, Operator, normalize_arch};
+pub use comparison::{Comparison, ComparisonOperator, ConstraintError, KEYS, NodeAttribute, normalize_arch};
 
 use crate::object::node::Node;
 
@@ -140,7 +140,7 @@ impl Constraint {
 
     /// Returns the label name, operator and value if the constraint is a single comparison of a node label.
     #[must_use]
-    pub fn node_label(&self) -> Option<(&str, Operator, &str)> {
+    pub fn node_label(&self) -> Option<(&str, ComparisonOperator, &str)> {
         match self {
             Self::Comparison(comparison) => comparison.node_label(),
             _ => None,

@@ -16,7 +16,7 @@ use shoal_proto::id::NodeId;
 use shoal_proto::object::node::{Node, NodeDescription, NodePlan, NodeState, NodeStatus};
 use shoal_proto::object::reason::Obstacle;
 use shoal_proto::object::service::{Platform, SlotKey};
-use shoal_proto::spec::constraint::{self, NodeAttribute, Operator};
+use shoal_proto::spec::constraint::{self, ComparisonOperator, NodeAttribute};
 use shoal_proto::spec::resources::Resources;
 
 use super::generic;
@@ -213,7 +213,7 @@ impl<'a> FixCandidate<'a> {
             self.service.constraints_rm.push(text.clone());
             return Some(weight::DROP_CONSTRAINT);
         };
-        if operator == Operator::NotEqual {
+        if operator == ComparisonOperator::NotEqual {
             self.node.labels_rm.insert(name.to_owned());
             return Some(weight::CHANGE_LABEL);
         }
@@ -399,7 +399,7 @@ fn new_node(query: &PlacementQuery<'_>) -> Option<SuggestedNode> {
     };
     for text in &template.placement.constraints {
         let parsed = constraint::parse(text).ok()?;
-        if let Some((name, Operator::Equal, value)) = parsed.node_label() {
+        if let Some((name, ComparisonOperator::Equal, value)) = parsed.node_label() {
             suggested.labels.insert(name.to_owned(), value.to_owned());
         }
     }

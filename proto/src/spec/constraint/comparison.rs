@@ -20,7 +20,7 @@ pub const KEYS: &str = "node.id, node.hostname, node.ip, node.role, node.platfor
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Comparison {
     attribute: NodeAttribute,
-    operator: Operator,
+    operator: ComparisonOperator,
     value: String,
 }
 
@@ -47,7 +47,7 @@ pub enum NodeAttribute {
 
 /// A comparison operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Operator {
+pub enum ComparisonOperator {
     /// `==`
     Equal,
     /// `!=`
@@ -138,8 +138,8 @@ impl Comparison {
     #[must_use]
     pub fn matches(&self, node: &Node) -> bool {
         match self.operator {
-            Operator::Equal => self.is_equal(node),
-            Operator::NotEqual => !self.is_equal(node),
+            ComparisonOperator::Equal => self.is_equal(node),
+            ComparisonOperator::NotEqual => !self.is_equal(node),
         }
     }
 
@@ -153,7 +153,7 @@ impl Comparison {
 
     /// Returns the label name, operator and value if this compares a node label.
     #[must_use]
-    pub fn node_label(&self) -> Option<(&str, Operator, &str)> {
+    pub fn node_label(&self) -> Option<(&str, ComparisonOperator, &str)> {
         match &self.attribute {
             NodeAttribute::NodeLabel(name) => Some((name, self.operator, &self.value)),
             _ => None,
@@ -205,9 +205,9 @@ pub fn normalize_arch(arch: &str) -> Cow<'_, str> {
 }
 
 /// Splits a comparison into key, operator and value at the first `==` or `!=`.
-fn split(text: &str) -> Result<(&str, Operator, &str), ConstraintError> {
-    let equal = text.find("==").map(|index| (index, Operator::Equal));
-    let not_equal = text.find("!=").map(|index| (index, Operator::NotEqual));
+fn split(text: &str) -> Result<(&str, ComparisonOperator, &str), ConstraintError> {
+    let equal = text.find("==").map(|index| (index, ComparisonOperator::Equal));
+    let not_equal = text.find("!=").map(|index| (index, ComparisonOperator::NotEqual));
     let first = equal.into_iter().chain(not_equal).min_by_key(|(index, _)| *index);
     let (index, operator) = first.ok_or_else(|| ConstraintError::NoOperator(text.to_owned()))?;
     Ok((text[..index].trim(), operator, text[index + 2..].trim()))
@@ -307,7 +307,7 @@ impl fmt::Display for Comparison {
             NodeAttribute::NodeLabel(name) => write!(f, "node.labels.{name}")?,
             NodeAttribute::EngineLabel(name) => write!(f, "engine.labels.{name}")?,
         }
-        let operator = if self.operator == Operator::Equal {
+        let operator = if self.operator == ComparisonOperator::Equal {
             "=="
         } else {
             "!="
