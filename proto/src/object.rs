@@ -1,4 +1,17 @@
-//! The metadata common to all objects in the cluster state, and the list of object kinds.
+//! The objects of the replicated cluster state. This file has their common metadata and the list of kinds.
+//!
+//! A stack groups services. A service stores its task template as immutable revisions and has one slot per
+//! replica. A task is one attempt to run a slot on a node.
+//!
+//! | topic | modules |
+//! | --- | --- |
+//! | cluster settings and members | `cluster`, `node` |
+//! | workloads | `stack`, `service`, `job`, `task`, `container_id` |
+//! | rollouts | `update` (rolling), `release` (canary and blue-green) |
+//! | resources that tasks use | `network`, `volume`, `registry`, `secret`, `config` |
+//! | versioning of secrets and configs | `content` |
+//! | access control | `operator`, `grant`, `audit` |
+//! | status for operators | `reason` (stored), `health` (derived) |
 
 pub mod audit;
 pub mod cluster;

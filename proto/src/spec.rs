@@ -1,4 +1,12 @@
-//! The parts of a service specification, and their validation.
+//! The parts of a service specification, and their validation. `ServiceSpec` itself is in `object::service`.
+//!
+//! | topic | modules |
+//! | --- | --- |
+//! | the container | `container`, `engine` (options that Swarm lacks), `docker_api` (API access) |
+//! | commands in a running container | `command`, `hook` |
+//! | scheduling | `constraint`, `resources`, `generic` (GPUs, licences), `dependency` |
+//! | placeholders such as `{{.Node.Hostname}}` | `placeholder` |
+//! | validation when a spec is written | `validate`, `release` (canary and blue-green policies) |
 
 pub mod command;
 pub mod constraint;

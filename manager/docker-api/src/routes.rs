@@ -1,4 +1,17 @@
-//! The route table. Each submodule translates the routes of one kind of object.
+//! The route table of the Docker API.
+//!
+//! `handle` parses an HTTP request, dispatches it by method and path, and adds Docker's response headers. The
+//! submodules translate requests to gRPC calls on `Cluster`, and the results to Docker's JSON.
+//!
+//! | routes | modules |
+//! | --- | --- |
+//! | `/_ping`, `/version`, `/info` | `system` |
+//! | `/swarm`, `/nodes` | `swarm`, `node` |
+//! | `/services`, `/tasks` and their logs | `service`, `task`, `logs` |
+//! | `/networks` | `network` |
+//! | `/secrets`, `/configs` | `content` |
+//! | `/distribution` | `image` |
+//! | `/events` | `events` |
 
 mod content;
 mod events;

@@ -1,4 +1,4 @@
-//! `/tasks`.
+//! The Docker API's `/tasks` routes, translated to gRPC calls.
 
 mod page;
 
