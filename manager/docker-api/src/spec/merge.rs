@@ -20,13 +20,23 @@ pub(super) fn apply_changes(
     shown: &ServiceSpec,
     requested: &ServiceSpec,
 ) -> ApiResult<ServiceSpec> {
-    let [stored, shown, requested] = [stored, shown, requested]
+    // Docker's form omits preview ports. Without them, the stored and the shown ports correspond by position.
+    let mut base = stored.clone();
+    base.settings.ingress_ports.retain(|port| !port.preview);
+    let [base, shown, requested] = [&base, shown, requested]
         .map(|spec| serde_json::to_value(spec).expect("a spec has only string keys"));
-    serde_json::from_value(merge(&stored, &shown, requested)).map_err(|error| {
+    let mut merged: ServiceSpec = serde_json::from_value(merge(&base, &shown, requested)).map_err(|error| {
         ApiError::bad_request(format!(
             "cannot combine the change with the service's Shoal settings ({error}): use `shoal service update`"
         ))
-    })
+    })?;
+    let ports = &mut merged.settings.ingress_ports;
+    for (index, port) in stored.settings.ingress_ports.iter().enumerate() {
+        if port.preview {
+            ports.insert(index.min(ports.len()), port.clone());
+        }
+    }
+    Ok(merged)
 }
 
 fn merge(stored: &Value, shown: &Value, requested: Value) -> Value {

@@ -6,7 +6,7 @@
 use serde_json::{Value, json};
 use shoal_compat::sampler::Sampler;
 use shoal_docker_api::spec::{from_json, to_json};
-use shoal_proto::object::service::ServiceSpec;
+use shoal_proto::object::service::{IngressPort, Protocol, RoutingPreference, ServiceSpec};
 
 fn random_specs(count: usize) -> impl Iterator<Item = ServiceSpec> {
     let mut sampler = Sampler::random(2);
@@ -50,6 +50,32 @@ fn update_changes_only_the_edited_fields() {
         expected.template.container.command = Some(vec!["serve".to_owned()]);
         assert_eq!(update(&stored, &json), expected);
     }
+}
+
+#[test]
+fn ports_can_be_added_removed_and_reordered_next_to_a_preview_port() {
+    // Each of the first three ports has a setting that Docker's form lacks.
+    let port = |number: u16| IngressPort {
+        name: String::new(),
+        protocol: Protocol::Tcp,
+        container_port: 80,
+        published_port: number,
+        host_ip: (number == 1).then_some(std::net::Ipv4Addr::LOCALHOST.into()),
+        preview: number == 2,
+        prefer: (number == 3).then_some(RoutingPreference::Local),
+    };
+    let mut stored = from_json(b"{}", None).expect("the spec is valid").spec;
+    stored.settings.ingress_ports = [1, 2, 3].map(port).to_vec();
+    let publish = |numbers: &[u16]| {
+        let mut json = docker_json(&stored);
+        let to_port = |number: &u16| json!({"Protocol": "tcp", "TargetPort": 80, "PublishedPort": number});
+        json["EndpointSpec"]["Ports"] = numbers.iter().map(to_port).collect();
+        update(&stored, &json).settings.ingress_ports
+    };
+    assert_eq!(publish(&[1, 3, 4]), [1, 2, 3, 4].map(port));
+    assert_eq!(publish(&[1]), [1, 2].map(port));
+    assert_eq!(publish(&[]), [port(2)]);
+    assert_eq!(publish(&[3, 1]), [1, 2, 3].map(port));
 }
 
 #[test]
