@@ -36,7 +36,8 @@ pub fn to_json(spec: &ServiceSpec) -> Vec<u8> {
 /// # Errors
 /// Fails if the JSON is malformed, or a field has a value that Shoal does not support.
 pub fn from_json(body: &[u8], stored: Option<&ServiceSpec>) -> ApiResult<RequestedSpec> {
-    let (json, ignored) = json::parse(body)?;
+    let (json, mut ignored) = json::parse::<model::ServiceSpec>(body)?;
+    ignored.extend(read::unsupported_fields(&json));
     let mut spec = read::service_spec(json)?;
     if let Some(stored) = stored {
         if spec.name.is_empty() {

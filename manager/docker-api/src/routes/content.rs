@@ -17,7 +17,6 @@ use crate::filters::Filters;
 use crate::json::{StringMap, json_objects};
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResult, Response};
-use crate::spec::model::Driver;
 
 const TEMPLATE_DRIVER: &str = "golang";
 const UPLOAD_CHUNK_BYTES: usize = 64 << 10;
@@ -28,7 +27,12 @@ json_objects! {
         "Labels" labels: Option<StringMap>,
         /// The content, in base64.
         "Data" data: String,
-        "Templating" templating: Driver,
+        "Templating" templating: Templating,
+    }
+
+    /// Has no `Options`, so a request that sets any is refused.
+    struct Templating {
+        "Name" name: String,
     }
 }
 

@@ -25,6 +25,33 @@ fn target() -> impl Strategy<Value = String> {
         .prop_map(|(version, kind, rest, query)| format!("/docker{version}/{kind}{rest}?{query}"))
 }
 
+/// Sends a request, asserts that the response is a 4xx error, and returns its message.
+fn client_error(method: &str, target: &str, body: Vec<u8>) -> String {
+    let cluster = Cluster::new(None, |_| {
+        async { Ok(Status::not_found("not found").into_http()) }.boxed()
+    });
+    let body = Body::new(Full::new(bytes::Bytes::from(body)));
+    let request = http::Request::builder()
+        .method(method)
+        .uri(target)
+        .body(body)
+        .unwrap();
+    let response = handle(cluster, request).now_or_never().unwrap();
+    assert!(response.status().is_client_error(), "{}", response.status());
+    let body = response.into_body().collect().now_or_never().unwrap().unwrap();
+    let error: Value = serde_json::from_slice(&body.to_bytes()).unwrap();
+    error["message"].as_str().unwrap().to_owned()
+}
+
+#[test]
+fn templating_options_are_refused() {
+    let body = br#"{"Name": "motd", "Templating": {"Name": "golang", "Options": {"a": "b"}}}"#;
+    assert_eq!(
+        client_error("POST", "/docker/configs/create", body.to_vec()),
+        "Shoal does not support Templating.Options: remove it from the request"
+    );
+}
+
 proptest! {
     #[test]
     fn every_request_gets_a_message_and_no_server_error(
@@ -32,12 +59,6 @@ proptest! {
         target in target(),
         body in proptest::prop_oneof![any::<Vec<u8>>(), "\\{(\"(Name|Data|Mode)\":(1|\"a\"|null|\\{\\}))?\\}".prop_map(Vec::from)],
     ) {
-        let cluster = Cluster::new(None, |_| async { Ok(Status::not_found("not found").into_http()) }.boxed());
-        let body = Body::new(Full::new(bytes::Bytes::from(body)));
-        let request = http::Request::builder().method(method).uri(&target).body(body).unwrap();
-        let response = handle(cluster, request).now_or_never().unwrap();
-        assert!(response.status().is_client_error(), "{}", response.status());
-        let body = response.into_body().collect().now_or_never().unwrap().unwrap().to_bytes();
-        assert!(serde_json::from_slice::<Value>(&body).unwrap()["message"].is_string());
+        assert!(!client_error(method, &target, body).is_empty());
     }
 }

@@ -73,6 +73,9 @@ json_objects! {
     struct ResourceSpec {
         "Limits" limits: Resources,
         "Reservations" reservations: Resources,
+        /// Unsupported, like the next field. Both are declared because their zero value also needs a warning.
+        "SwapBytes" swap_bytes: Option<i64>,
+        "MemorySwappiness" swappiness: Option<i64>,
     }
 
     struct Resources {
@@ -124,7 +127,7 @@ json_objects! {
         "DriverOpts" driver_options: StringMap,
     }
 
-    /// A log, volume or templating driver.
+    /// A log or volume driver.
     struct Driver {
         "Name" name: String,
         "Options" options: StringMap,

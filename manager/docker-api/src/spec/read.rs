@@ -16,7 +16,7 @@ use shoal_proto::spec::resources::{ResourceSpec, Resources};
 
 use super::names::{DockerName as _, unsupported_value};
 use super::{model, security};
-use crate::json::{IsZero, is_zero};
+use crate::json::{IgnoredFields, IsZero, is_zero};
 use crate::response::{ApiError, ApiResult};
 use crate::time::to_ms;
 
@@ -42,6 +42,25 @@ pub(super) fn service_spec(mut json: model::ServiceSpec) -> ApiResult<ServiceSpe
         settings,
         template,
     })
+}
+
+/// Returns the paths of the fields that are set in `json` and that [`service_spec`] does not convert.
+pub(super) fn unsupported_fields(json: &model::ServiceSpec) -> IgnoredFields {
+    let mut fields = IgnoredFields::new();
+    if let Some(resources) = &json.task.resources {
+        if resources.swap_bytes.is_some() {
+            fields.push("TaskTemplate.Resources.SwapBytes".to_owned());
+        }
+        if resources.swappiness.is_some() {
+            fields.push("TaskTemplate.Resources.MemorySwappiness".to_owned());
+        }
+    }
+    for (index, port) in json.endpoint.ports.iter().enumerate() {
+        if port.mode == "host" && !port.name.is_empty() {
+            fields.push(format!("EndpointSpec.Ports[{index}].Name"));
+        }
+    }
+    fields
 }
 
 fn mode(json: &model::Mode) -> ApiResult<SchedulingMode> {
@@ -125,7 +144,9 @@ fn task_template(json: model::TaskSpec) -> ApiResult<TaskTemplate> {
     if !["", "container"].contains(&json.runtime.as_str()) {
         return Err(unsupported_value("Runtime", &json.runtime, "container"));
     }
-    let model::ResourceSpec { limits, reservations } = json.resources.unwrap_or_default();
+    let model::ResourceSpec {
+        limits, reservations, ..
+    } = json.resources.unwrap_or_default();
     if !limits.generic.is_empty() {
         return Err(ApiError::bad_request(
             "GenericResources cannot be a limit: move them to Reservations",

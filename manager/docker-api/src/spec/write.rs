@@ -136,6 +136,8 @@ pub(crate) fn task_spec(template: &TaskTemplate) -> model::TaskSpec {
                 generic: generic.collect(),
                 ..resources(&template.resources.reservations)
             },
+            swap_bytes: None,
+            swappiness: None,
         }),
         restart: None,
         placement: Some(placement(&template.placement)),

@@ -152,3 +152,21 @@ fn warns_about_an_unsupported_field() {
         [format!("Shoal does not support {field}, so it has no effect")]
     );
 }
+
+#[test]
+fn warns_about_zero_swap_settings_and_the_name_of_a_host_port() {
+    let body = json!({
+        "TaskTemplate": {"Resources": {"SwapBytes": 0, "MemorySwappiness": 0}},
+        "EndpointSpec": {"Ports": [{"Name": "web"}, {"Name": "admin", "PublishMode": "host"}]},
+    });
+    let requested = from_json(body.to_string().as_bytes(), None).expect("the spec is valid");
+    let fields = [
+        "TaskTemplate.Resources.SwapBytes",
+        "TaskTemplate.Resources.MemorySwappiness",
+        "EndpointSpec.Ports[1].Name",
+    ];
+    assert_eq!(
+        requested.warnings,
+        fields.map(|field| format!("Shoal does not support {field}, so it has no effect"))
+    );
+}
