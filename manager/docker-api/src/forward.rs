@@ -2,7 +2,8 @@
 //! it.
 //!
 //! Each request has an HTTP/2 connection to itself until its response ends. On a shared connection, a few clients that
-//! stop reading would use up the flow-control window and block all others.
+//! stop reading would use up the flow-control window and block all others. For the same reason, log and event
+//! streams have a limit of their own: they stay open indefinitely, and must not use up the permits of other requests.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -19,10 +20,10 @@ use tonic::transport::Channel;
 use tower::ServiceExt as _;
 
 use crate::PATH_PREFIX;
-use crate::request::read_body;
+use crate::request::{read_body, split_version};
 use crate::response::{ApiError, ApiResult, Response};
 
-/// Maximum number of concurrent requests of one socket.
+/// Maximum number of concurrent requests of one socket. Streams and other requests are counted separately.
 const REQUESTS_MAX: usize = 64;
 /// How long a request waits for one of those to end.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,7 +43,8 @@ pub struct Forwarder {
     connect: Box<Connect>,
     /// Identifies an agent's socket to the manager, which derives the caller's rights from it.
     socket_id: Option<HeaderValue>,
-    permits: Arc<Semaphore>,
+    request_permits: Arc<Semaphore>,
+    stream_permits: Arc<Semaphore>,
     idle: IdleConnections,
 }
 
@@ -81,7 +83,8 @@ impl Forwarder {
         Self {
             connect: Box::new(connect),
             socket_id,
-            permits: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            request_permits: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            stream_permits: Arc::new(Semaphore::new(REQUESTS_MAX)),
             idle: IdleConnections::default(),
         }
     }
@@ -102,7 +105,7 @@ impl Forwarder {
     }
 
     async fn try_send(&self, head: &Parts, body: Bytes) -> ApiResult<Response> {
-        let permit = self.acquire().await?;
+        let permit = self.acquire(head.uri.path()).await?;
         let is_read = [Method::GET, Method::HEAD].contains(&head.method);
         let request = || self.to_manager_request(head, body.clone());
 
@@ -140,11 +143,15 @@ impl Forwarder {
         Ok(response.map(|body| Body::new(body.map_err(hold_lease))))
     }
 
-    async fn acquire(&self) -> ApiResult<OwnedSemaphorePermit> {
-        let permit = tokio::time::timeout(QUEUE_TIMEOUT, Arc::clone(&self.permits).acquire_owned()).await;
+    async fn acquire(&self, path: &str) -> ApiResult<OwnedSemaphorePermit> {
+        let (permits, kind) = match is_stream(path) {
+            true => (&self.stream_permits, "log and event streams"),
+            false => (&self.request_permits, "requests"),
+        };
+        let permit = tokio::time::timeout(QUEUE_TIMEOUT, Arc::clone(permits).acquire_owned()).await;
         permit.ok().and_then(Result::ok).ok_or_else(|| {
             ApiError::unavailable(format!(
-                "this socket has reached its limit of {REQUESTS_MAX} open requests: close some log or event streams"
+                "this socket has reached its limit of {REQUESTS_MAX} open {kind}: close some, or retry later"
             ))
         })
     }
@@ -179,10 +186,57 @@ impl Forwarder {
     }
 }
 
+/// Returns whether `path` is the route of a log or event stream.
+fn is_stream(path: &str) -> bool {
+    let (_, route) = split_version(path);
+    let segments: Vec<&str> = route.split('/').filter(|segment| !segment.is_empty()).collect();
+    matches!(
+        segments.as_slice(),
+        ["events"] | ["services" | "tasks", _, "logs"]
+    )
+}
+
 /// Returns whether the manager responds to a ping on this connection in time.
 async fn responds(channel: Channel) -> bool {
     let mut ping = http::Request::new(Body::empty());
     *ping.uri_mut() = format!("{PATH_PREFIX}/_ping").parse().unwrap_or_default();
     let response = tokio::time::timeout(PING_TIMEOUT, channel.oneshot(ping)).await;
     matches!(response, Ok(Ok(_)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use futures::FutureExt as _;
+    use tonic::body::Body;
+
+    use super::{Forwarder, REQUESTS_MAX};
+
+    #[tokio::test]
+    async fn open_streams_do_not_block_other_requests() {
+        static HAS_DIALED: AtomicBool = AtomicBool::new(false);
+        // No connection attempt ends, so each admitted request keeps its permit.
+        let forwarder = Forwarder::new(None, || {
+            HAS_DIALED.store(true, Ordering::Relaxed);
+            std::future::pending().boxed()
+        });
+        let streams = std::iter::repeat_n(("/v1.41/events?since=1", true), REQUESTS_MAX);
+        let others = [
+            ("/services/web/logs", false),
+            ("/tasks/1/logs", false),
+            ("/services", true),
+            ("/services/logs", true),
+        ];
+        let mut open = Vec::new();
+        for (target, is_admitted) in streams.chain(others) {
+            let request = http::Request::get(target).body(Body::empty()).unwrap();
+            let mut response = Box::pin(forwarder.forward(request));
+            assert!(response.as_mut().now_or_never().is_none());
+            assert_eq!(HAS_DIALED.swap(false, Ordering::Relaxed), is_admitted, "{target}");
+            open.push(response);
+            // Renew Tokio's cooperative budget, without which even a free permit is pending.
+            tokio::task::yield_now().await;
+        }
+    }
 }
