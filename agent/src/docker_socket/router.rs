@@ -7,7 +7,7 @@ use futures::FutureExt as _;
 use http::{HeaderValue, Request};
 use shoal_docker_api::forward::Forwarder;
 use shoal_docker_api::response::{ApiError, Response};
-use shoal_docker_api::split_version;
+use shoal_docker_api::{refuse_membership_change, split_version};
 use tonic::body::Body;
 
 use super::engine::pass_through;
@@ -41,6 +41,11 @@ impl Router {
     pub(super) async fn handle(self: Arc<Self>, request: Request<Body>) -> Response {
         let path = split_version(request.uri().path()).1.to_owned();
         let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
+        if let ("POST", ["swarm", action]) = (request.method().as_str(), segments.as_slice())
+            && let Some(error) = refuse_membership_change(action)
+        {
+            return error.into_response();
+        }
         let is_swarm_route = segments.first().is_some_and(|first| SWARM_ROUTES.contains(first));
         match &self.engine_socket {
             None => self.forwarder.forward(request).await,

@@ -25,7 +25,9 @@ mod time;
 
 pub use cluster::Cluster;
 pub use request::{Query, read_body, split_version};
-pub use routes::{Networks, ServicePage, ServiceStatus, StoredService, TaskPage, handle};
+pub use routes::{
+    Networks, ServicePage, ServiceStatus, StoredService, TaskPage, handle, refuse_membership_change,
+};
 
 /// The path prefix of Docker API requests on a manager's gRPC port.
 pub const PATH_PREFIX: &str = "/docker";

@@ -33,6 +33,7 @@ use tonic::body::Body;
 use self::content::ContentKind;
 pub use self::network::Networks;
 pub use self::service::{ServicePage, ServiceStatus, StoredService};
+pub use self::swarm::refuse_membership_change;
 pub use self::task::TaskPage;
 use crate::cluster::Cluster;
 use crate::json::StringMap;
@@ -73,7 +74,7 @@ async fn route(cluster: &Cluster, request: &ApiRequest) -> ApiResult<Response> {
         ("GET", ["swarm"]) => swarm::inspect(cluster).await,
         ("POST", ["swarm", "update"]) => swarm::update(cluster, request).await,
         ("GET", ["swarm", "unlockkey"]) => swarm::unlock_key(cluster).await,
-        ("POST", ["swarm", action]) => Err(swarm::refuse_membership_change(action)),
+        ("POST", ["swarm", action]) => Err(refuse_membership_change(action).unwrap_or_else(unknown_route)),
 
         ("GET", ["nodes"]) => node::list(cluster, request).await,
         ("GET", ["nodes", id]) => node::inspect(cluster, id).await,

@@ -114,6 +114,8 @@ pub(super) fn host_socket_serves_the_engine_and_swarm_apis(cluster: &Cluster) ->
         &worker.expect_failure(&through_shoal("docker service ls"))?,
         "not a swarm manager",
     );
+    assert_contains(&curl(worker, "-d '{}'", "/swarm/init")?, "`shoal-manager init`");
+    assert_contains(&curl(worker, "-d '{}'", "/swarm/join")?, "`shoal-agent join`");
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use shoal_proto::spec::container::LogDriver;
 use shoal_proto::wire;
 use shoal_proto::wire::autolock_request::Change as AutolockChange;
 
-use super::{HIDDEN, unknown_route};
+use super::HIDDEN;
 use crate::cluster::{Cluster, from_wire, request_id, rpc};
 use crate::json::{StringMap, json_objects};
 use crate::request::ApiRequest;
@@ -196,18 +196,19 @@ pub(super) async fn unlock_key(cluster: &Cluster) -> ApiResult<Response> {
     Ok(response::json(&json!({"UnlockKey": key})))
 }
 
-/// Returns the error for a route that would put the Engine into Swarm mode, or take it out.
-pub(super) fn refuse_membership_change(action: &str) -> ApiError {
+/// Returns the error for `POST /swarm/ACTION` if that would put the Engine into Swarm mode, or take it out.
+#[must_use]
+pub fn refuse_membership_change(action: &str) -> Option<ApiError> {
     let commands = match action {
         "init" => "`shoal-manager init`",
         "join" => "`shoal-agent join` or `shoal-manager join`",
         "leave" => "`shoal-agent leave` or `shoal-manager leave`",
         "unlock" => "`shoal-manager unlock`",
-        _ => return unknown_route(),
+        _ => return None,
     };
-    ApiError::unavailable(format!(
+    Some(ApiError::unavailable(format!(
         "this socket belongs to a Shoal cluster, so `docker swarm {action}` does not apply: use {commands}"
-    ))
+    )))
 }
 
 async fn status(cluster: &Cluster) -> ApiResult<wire::ClusterStatus> {
