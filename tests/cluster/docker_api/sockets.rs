@@ -92,13 +92,19 @@ pub(super) fn host_socket_serves_the_engine_and_swarm_apis(cluster: &Cluster) ->
         "`shoal-manager init`",
     );
 
-    // Bad requests get Docker's status codes.
+    // Bad requests get Docker's status codes. 1.24 is the oldest supported version.
     host.sh("head -c 3000000 /dev/zero >/root/large")?;
     for (arguments, path, expected) in [
         ("-d '{'", "/services/create", "400"),
         ("--data-binary @/root/large", "/services/create", "413"),
         ("", r#"/tasks?filters={"zork":["1"]}"#, "400"),
         ("", "/v1.23/services", "400"),
+        ("", "/v1.24/services", "]\n200"),
+        (
+            r#"-d '{"Name": "key", "Driver": {"Name": "vault"}}'"#,
+            "/secrets/create",
+            "does not support Driver: remove it from the request\"}\n400",
+        ),
         ("", "/services/nope", "404"),
         (
             "-d '{}'",
@@ -116,6 +122,20 @@ pub(super) fn host_socket_serves_the_engine_and_swarm_apis(cluster: &Cluster) ->
     );
     assert_contains(&curl(worker, "-d '{}'", "/swarm/init")?, "`shoal-manager init`");
     assert_contains(&curl(worker, "-d '{}'", "/swarm/join")?, "`shoal-agent join`");
+    check_config_update_and_removal(host)
+}
+
+/// The docker CLI has no command that updates a config, so that step uses curl.
+fn check_config_update_and_removal(host: &Host) -> Result<()> {
+    let docker = |script: &str| host.sh(&through_shoal(script));
+    docker("echo hello | docker config create motd -")?;
+    let version = docker("docker config inspect motd --format '{{.Version.Index}}'")?;
+    let path = format!("/configs/motd/update?version={}", version.trim());
+    let relabel = r#"-d '{"Name": "motd", "Labels": {"tier": "front"}}'"#;
+    assert_eq!(curl(host, relabel, &path)?, "200");
+    assert_contains(&curl(host, "", "/configs/motd")?, r#""tier":"front""#);
+    docker("docker config rm motd")?;
+    assert_eq!(curl(host, "-o /dev/null", "/configs/motd")?, "404");
     Ok(())
 }
 
@@ -136,6 +156,9 @@ pub(super) fn stalled_log_clients_do_not_block_other_clients(cluster: &Cluster) 
 
     let logs = host.sh(&through_shoal("docker service logs --raw chatty | wc -c"))?;
     assert_eq!(logs.trim(), (500 * 14_001).to_string());
+    let task_logs = "docker service logs --raw --tail 1 $(docker service ps -q --no-trunc chatty)";
+    let last_line = host.sh(&through_shoal(task_logs))?;
+    assert_eq!(last_line.trim().trim_start_matches('0'), "500");
     host.sh("systemctl stop stuck")?;
     host.sh(&through_shoal("docker service rm chatty")).map(drop)
 }
@@ -336,5 +359,12 @@ pub(super) fn demotion_revokes_swarm_api_access(cluster: &Cluster) -> Result<()>
         TIMEOUT,
         &format!("{} 2>&1 | grep 'not a swarm manager'", task.docker("service ls")),
     )?;
-    task.succeeds("ps").map(drop)
+    task.succeeds("ps")?;
+
+    // The demoted node can be removed.
+    let docker = |script: &str| cluster.bed.host(1).sh(&through_shoal(script));
+    docker("docker node rm --force h3")?;
+    let nodes = docker("docker node ls --format '{{.Hostname}}' | sort")?;
+    assert_eq!(nodes.trim(), "h1\nh2\nh4");
+    Ok(())
 }

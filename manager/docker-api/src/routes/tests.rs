@@ -5,6 +5,7 @@ use futures::FutureExt as _;
 use http_body_util::{BodyExt as _, Full};
 use proptest::prelude::{Strategy, any, proptest};
 use proptest::sample::select;
+use proptest::test_runner::{Config, RngSeed};
 use serde_json::Value;
 use tonic::Status;
 use tonic::body::Body;
@@ -53,6 +54,8 @@ fn templating_options_are_refused() {
 }
 
 proptest! {
+    #![proptest_config(Config { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() })]
+
     #[test]
     fn every_request_gets_a_message_and_no_server_error(
         method in select(&["GET", "POST", "DELETE", "PUT"][..]),
