@@ -8,7 +8,8 @@ use shoal_identity::Role;
 use shoal_proto::wire;
 
 use super::operators::{Control, local_admin, named_operator, new_request_id, remove_request};
-use super::roles::deploy_request_with_password;
+use super::roles::{deploy_request_with_password, deploy_shop_and_billing};
+use crate::clock::system_now;
 use crate::raft::tests::bed::eventually;
 use crate::tests::fixture::TestManager;
 
@@ -100,6 +101,60 @@ async fn changes_disclosures_and_rejections_are_recorded_once() {
         audit_lines(&mut ann, "result=denied").await,
         ["Denied | join worker | "]
     );
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn records_a_deployers_change_and_its_denial_in_another_stack() {
+    let fixture = TestManager::init().await;
+    let mut admin = local_admin(&fixture).await;
+    deploy_shop_and_billing(&mut admin).await;
+    let mut ann = named_operator(&fixture, "ann", "deployer", &["shop"]).await;
+    ann.remove_config(remove_request("shop_conf")).await.unwrap();
+    ann.remove_config(remove_request("billing_conf"))
+        .await
+        .unwrap_err();
+    let mut lines = audit_lines(&mut admin, "operator=ann").await;
+    // Both records may have the same time.
+    lines.sort();
+    let expected = [
+        "Denied | config rm billing_conf | config billing_conf",
+        "Ok | config rm shop_conf | config shop_conf",
+    ];
+    assert_eq!(lines, expected);
+    fixture.manager.stop().await;
+}
+
+/// Returns the records of the operator `ann` in a time range. Zero means no bound.
+async fn records_between(admin: &mut Control, since_ms: u64, until_ms: u64) -> Vec<wire::AuditRecord> {
+    let request = wire::ListAuditRecordsRequest {
+        filters: vec!["operator=ann".to_owned()],
+        since_ms,
+        until_ms,
+        ..Default::default()
+    };
+    let response = admin.list_audit_records(request).await.unwrap();
+    response.into_inner().records
+}
+
+#[tokio::test]
+async fn remote_record_has_its_source_address_and_is_selected_by_time() {
+    let fixture = TestManager::init().await;
+    let mut ann = named_operator(&fixture, "ann", "admin", &[]).await;
+    let start_ms = system_now().as_ms();
+    ann.deploy_stack(deploy_request_with_password("shop"))
+        .await
+        .unwrap();
+    let records = records_between(&mut ann, 0, 0).await;
+    assert_eq!(records.len(), 1, "{records:?}");
+    assert_eq!(records[0].source, "127.0.0.1");
+    let at_ms = records[0].at_ms;
+    assert!((start_ms..=system_now().as_ms()).contains(&at_ms), "{records:?}");
+
+    // Both bounds are inclusive.
+    assert_eq!(records_between(&mut ann, at_ms, at_ms).await, records);
+    assert!(records_between(&mut ann, at_ms + 1, 0).await.is_empty());
+    assert!(records_between(&mut ann, 0, at_ms - 1).await.is_empty());
     fixture.manager.stop().await;
 }
 

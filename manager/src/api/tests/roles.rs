@@ -68,7 +68,7 @@ pub(super) fn deploy_request_with_password(stack: &str) -> wire::DeployStackRequ
 
 /// Deploys the stacks `shop` and `billing`. Each has the service `STACK_web`, the secret `STACK_key` and the
 /// config `STACK_conf`, and all three contain `SECRET_VALUE`.
-async fn deploy_shop_and_billing(admin: &mut Control) {
+pub(super) async fn deploy_shop_and_billing(admin: &mut Control) {
     let digest = upload_data(admin, SECRET_VALUE).await;
     for stack in ["shop", "billing"] {
         let mut request = deploy_request_with_password(stack);
@@ -79,8 +79,20 @@ async fn deploy_shop_and_billing(admin: &mut Control) {
     }
 }
 
+/// Returns the JSON of a Docker list, which debug text would show as numbers. Asserts that it includes the
+/// service's environment, so that an empty list does not pass as redacted.
+async fn docker_json(response: tonic::Response<tonic::Streaming<wire::DockerPage>>) -> String {
+    let mut pages = response.into_inner();
+    let mut json = String::new();
+    while let Some(page) = pages.message().await.unwrap() {
+        json.push_str(&String::from_utf8_lossy(&page.json));
+    }
+    assert!(json.contains("PASSWORD="), "{json}");
+    json
+}
+
 /// Calls each read method whose response can contain the stack's confidential values or their digests.
-/// Returns the responses as debug text.
+/// Returns the responses as text.
 async fn sensitive_responses(control: &mut Control, stack: &str) -> Vec<String> {
     let get_request = |suffix: &str| wire::GetRequest {
         r#ref: format!("{stack}{suffix}"),
@@ -118,7 +130,17 @@ async fn sensitive_responses(control: &mut Control, stack: &str) -> Vec<String> 
         .await
         .unwrap()
         .into_inner();
+    let services = wire::ListDockerServicesRequest {
+        filters: list.filters.clone(),
+        ..Default::default()
+    };
+    let tasks = wire::ListDockerTasksRequest {
+        filters: list.filters.clone(),
+        ..Default::default()
+    };
     vec![
+        docker_json(control.list_docker_services(services).await.unwrap()).await,
+        docker_json(control.list_docker_tasks(tasks).await.unwrap()).await,
         format!("{service:?}"),
         format!("{event:?}"),
         format!("{:?} {}", config.config, String::from_utf8_lossy(&config.data)),
