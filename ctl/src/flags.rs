@@ -1,8 +1,8 @@
 //! The flags of `service create` and `service update`, defined as one table.
 //!
-//! Each entry has a name, an example, help text and a function that edits a `ServiceSpec`. The clap parser,
-//! the help output and the tests are all derived from the table. Flags are applied in table order, not in
-//! command-line order.
+//! Each entry has a name, a value name, an example, help text and a function that edits a `ServiceSpec`. The
+//! clap parser, the help output and the tests are all derived from the table. Flags are applied in table
+//! order, not in command-line order.
 //!
 //! Docker flags that Shoal does not support are listed too, and fail with a reason. No flag is accepted and
 //! then ignored.
@@ -51,6 +51,9 @@ enum FlagAction {
     Unsupported(&'static str),
 }
 
+/// A flag's value name and an example value.
+type FlagValue = (&'static str, &'static str);
+
 /// An entry of the flag table.
 #[derive(Clone, Copy)]
 struct Flag {
@@ -61,7 +64,9 @@ struct Flag {
     scope: FlagScope,
     /// The name under which `service update` accepts this `service create` flag, such as `dns-add` for `dns`.
     update_name: Option<&'static str>,
-    /// A valid value, shown in the help and used by the tests.
+    /// The value's placeholder in the help, such as `DURATION`.
+    value_name: &'static str,
+    /// A valid value, used by the tests and by [`Flag::help_text`].
     example: &'static str,
     /// One line of help text.
     help: &'static str,
@@ -70,12 +75,18 @@ struct Flag {
 
 impl Flag {
     /// Creates a flag that both commands accept.
-    const fn new(name: &'static str, example: &'static str, help: &'static str, action: FlagAction) -> Self {
+    const fn new(
+        name: &'static str,
+        (value_name, example): FlagValue,
+        help: &'static str,
+        action: FlagAction,
+    ) -> Self {
         Self {
             name,
             short: None,
             scope: FlagScope::Both,
             update_name: None,
+            value_name,
             example,
             help,
             action,
@@ -83,28 +94,18 @@ impl Flag {
     }
 
     /// Creates a flag of `service create`.
-    const fn create(
-        name: &'static str,
-        example: &'static str,
-        help: &'static str,
-        action: FlagAction,
-    ) -> Self {
+    const fn create(name: &'static str, value: FlagValue, help: &'static str, action: FlagAction) -> Self {
         Self {
             scope: FlagScope::Create,
-            ..Self::new(name, example, help, action)
+            ..Self::new(name, value, help, action)
         }
     }
 
     /// Creates a flag of `service update`.
-    const fn update(
-        name: &'static str,
-        example: &'static str,
-        help: &'static str,
-        action: FlagAction,
-    ) -> Self {
+    const fn update(name: &'static str, value: FlagValue, help: &'static str, action: FlagAction) -> Self {
         Self {
             scope: FlagScope::Update,
-            ..Self::new(name, example, help, action)
+            ..Self::new(name, value, help, action)
         }
     }
 
@@ -117,6 +118,16 @@ impl Flag {
     const fn on_update(mut self, name: &'static str) -> Self {
         self.update_name = Some(name);
         self
+    }
+
+    /// Returns the help text. Appends the example if it shows a syntax, or a unit that no default shows.
+    fn help_text(&self) -> String {
+        let has_unit = matches!(self.value_name, "BYTES" | "CPUS" | "DURATION");
+        if self.example.contains(['=', ':']) || (has_unit && !self.help.contains("default")) {
+            format!("{} [example: {}]", self.help, self.example)
+        } else {
+            self.help.to_owned()
+        }
     }
 }
 
@@ -133,7 +144,7 @@ fn all_flags() -> impl Iterator<Item = Flag> {
         release::FLAGS,
     ];
     tables.into_iter().flatten().flat_map(|flag| {
-        let for_update = |name| Flag::update(name, flag.example, flag.help, flag.action);
+        let for_update = |name| Flag::update(name, (flag.value_name, flag.example), flag.help, flag.action);
         std::iter::once(*flag).chain(flag.update_name.map(for_update))
     })
 }
@@ -156,18 +167,16 @@ pub fn add_to(mut command: Command, scope: FlagScope) -> Command {
         let arg = Arg::new(flag.name)
             .long(flag.name)
             .short(flag.short)
-            .help(flag.help)
+            .value_name(flag.value_name)
+            .help(flag.help_text())
             .hide(matches!(flag.action, FlagAction::Unsupported(_)))
             .action(ArgAction::Append);
         command = command.arg(match flag.action {
             FlagAction::Switch(_) => arg
                 .num_args(0..=1)
                 .require_equals(true)
-                .default_missing_value("true")
-                .value_name("BOOL"),
-            FlagAction::Set(_) | FlagAction::Unsupported(_) => {
-                arg.num_args(1).value_name(flag.example).allow_hyphen_values(true)
-            }
+                .default_missing_value("true"),
+            FlagAction::Set(_) | FlagAction::Unsupported(_) => arg.num_args(1).allow_hyphen_values(true),
         });
     }
     command

@@ -13,11 +13,11 @@ pub(super) fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {
     &mut spec.template.container
 }
 
-/// Each entry has a name, an example value, help text and an action that applies value `v` to spec `s`.
+/// Each entry has a name, a value name and example, help text and an action that applies `v` to spec `s`.
 pub(super) static FLAGS: &[Flag] = &[
     Flag::update(
         "image",
-        "shoal/web:2",
+        ("IMAGE", "nginx:1.27"),
         "Image to run",
         Set(|s, v| {
             container(s).image = v.to_owned();
@@ -27,83 +27,83 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::update(
         "args",
-        "httpd -f",
+        ("ARGS", "httpd -f"),
         "Command arguments, split using shell rules",
         Set(|s, v| set(&mut container(s).command, split_arguments(v))),
     ),
     Flag::new(
         "entrypoint",
-        "/bin/start -v",
+        ("COMMAND", "/bin/start -v"),
         "Replace the image's entrypoint",
         Set(|s, v| set(&mut container(s).entrypoint, split_arguments(v))),
     ),
     Flag::new(
         "hostname",
-        "web-{{.Task.Slot}}",
+        ("NAME", "web-{{.Task.Slot}}"),
         "Hostname of the container",
         Set(|s, v| set_text(&mut container(s).hostname, v)),
     ),
     Flag::new(
         "workdir",
-        "/srv",
+        ("DIR", "/srv"),
         "Working directory",
         Set(|s, v| set_text(&mut container(s).dir, v)),
     )
     .short('w'),
     Flag::new(
         "user",
-        "1000:1000",
+        ("USER", "1000:1000"),
         "User to run as, USER[:GROUP]",
         Set(|s, v| set_text(&mut container(s).user, v)),
     )
     .short('u'),
     Flag::update(
         "group-rm",
-        "audio",
+        ("GROUP", "audio"),
         "Remove a supplementary group",
         Set(|s, v| remove(&mut container(s).groups, "group", v)),
     ),
     Flag::create(
         "group",
-        "audio",
+        ("GROUP", "audio"),
         "Add a supplementary group",
         Set(|s, v| push_unique(&mut container(s).groups, v)),
     )
     .on_update("group-add"),
     Flag::new(
         "tty",
-        "true",
+        ("BOOL", "true"),
         "Allocate a terminal",
         Switch(|s, v| container(s).tty = v),
     )
     .short('t'),
     Flag::new(
         "read-only",
-        "true",
+        ("BOOL", "true"),
         "Make the root file system read-only",
         Switch(|s, v| container(s).read_only = v),
     ),
     Flag::new(
         "init",
-        "true",
+        ("BOOL", "true"),
         "Run an init as PID 1",
         Switch(|s, v| container(s).init = Some(v)),
     ),
     Flag::new(
         "stop-signal",
-        "SIGINT",
+        ("SIGNAL", "SIGINT"),
         "Signal that stops the container",
         Set(|s, v| set_text(&mut container(s).stop_signal, v)),
     ),
     Flag::new(
         "stop-grace-period",
-        "30s",
+        ("DURATION", "30s"),
         "Time to wait before killing a stopping container (default 10s)",
         Set(|s, v| set(&mut container(s).stop_grace_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "oom-score-adj",
-        "500",
+        ("N", "500"),
         "Adjust the host's out-of-memory score (-1000 to 1000)",
         Set(|s, v| {
             let score = v.parse::<i64>().context("expected a number from -1000 to 1000");
@@ -112,7 +112,7 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::new(
         "docker-api",
-        "read-only",
+        ("ACCESS", "read-only"),
         "Access to Shoal's Docker API: read-only (on any node), off, or auto (by a socket mount on a manager)",
         Set(|s, v| match v {
             "auto" => set(&mut s.template.docker_api, anyhow::Ok(None)),
@@ -121,13 +121,13 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::new(
         "isolation",
-        "default",
+        ("MODE", "default"),
         "Isolation technology",
         Unsupported("isolation applies only to Windows containers, which are not supported: remove the flag"),
     ),
     Flag::new(
         "credential-spec",
-        "file://x",
+        ("SPEC", "file://x"),
         "Windows credential spec",
         Unsupported(
             "credential specs apply only to Windows containers, which are not supported: remove the flag",
@@ -135,51 +135,51 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::update(
         "force",
-        "true",
+        ("BOOL", "true"),
         "Replace all tasks even if nothing changed",
         Switch(|s, v| s.template.force_update += u64::from(v)),
     ),
     Flag::create(
         "env-file",
-        "prod.env",
+        ("FILE", "prod.env"),
         "Read environment variables from a file",
         Set(|s, v| set_env_from_file(&mut container(s).env, v)),
     ),
     Flag::update(
         "env-rm",
-        "COLOR",
+        ("NAME", "COLOR"),
         "Remove an environment variable",
         Set(|s, v| remove_by(&mut container(s).env, "environment variable", v, |e| key_of(e))),
     ),
     Flag::create(
         "env",
-        "COLOR=blue",
+        ("KEY=VALUE", "COLOR=blue"),
         "Set an environment variable; a name alone takes its value from the local environment",
         Set(|s, v| set_env(&mut container(s).env, v)),
     )
     .short('e'),
     Flag::update(
         "env-add",
-        "COLOR=blue",
+        ("KEY=VALUE", "COLOR=blue"),
         "Set an environment variable",
         Set(|s, v| set_env(&mut container(s).env, v)),
     ),
     Flag::update(
         "container-label-rm",
-        "tier",
+        ("KEY", "tier"),
         "Remove a container label",
         Set(|s, v| remove_key(&mut container(s).labels, "container label", v)),
     ),
     Flag::create(
         "container-label",
-        "tier=front",
+        ("KEY=VALUE", "tier=front"),
         "Set a container label",
         Set(|s, v| insert(&mut container(s).labels, v)),
     )
     .on_update("container-label-add"),
     Flag::new(
         "cap-add",
-        "CAP_NET_ADMIN",
+        ("CAPABILITY", "CAP_NET_ADMIN"),
         "Add a capability; RESET clears the added ones",
         Set(|s, v| {
             let container = container(s);
@@ -188,7 +188,7 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::new(
         "cap-drop",
-        "CAP_CHOWN",
+        ("CAPABILITY", "CAP_CHOWN"),
         "Drop a capability; RESET clears the dropped ones",
         Set(|s, v| {
             let container = container(s);
@@ -197,24 +197,30 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::update(
         "sysctl-rm",
-        "net.core.somaxconn",
+        ("KEY", "net.core.somaxconn"),
         "Remove a kernel parameter (sysctl)",
         Set(|s, v| remove_key(&mut container(s).sysctls, "sysctl", v)),
     ),
     Flag::create(
         "sysctl",
-        "net.core.somaxconn=1024",
+        ("KEY=VALUE", "net.core.somaxconn=1024"),
         "Set a kernel parameter (sysctl) in the container",
         Set(|s, v| insert(&mut container(s).sysctls, v)),
     )
     .on_update("sysctl-add"),
     Flag::update(
         "ulimit-rm",
-        "nofile",
+        ("NAME", "nofile"),
         "Remove a ulimit",
         Set(|s, v| remove_by(&mut container(s).ulimits, "ulimit", v, |u| &u.name)),
     ),
-    Flag::create("ulimit", "nofile=1024:2048", "Set a ulimit", Set(ulimit_add)).on_update("ulimit-add"),
+    Flag::create(
+        "ulimit",
+        ("NAME=SOFT[:HARD]", "nofile=1024:2048"),
+        "Set a ulimit",
+        Set(ulimit_add),
+    )
+    .on_update("ulimit-add"),
 ];
 
 /// Sets an optional string. An empty value clears it.

@@ -12,20 +12,20 @@ use crate::values::GPU;
 pub(super) static FLAGS: &[Flag] = &[
     Flag::update(
         "generic-resource-rm",
-        "gpu",
+        ("KIND", "gpu"),
         "Remove a generic resource request",
         Set(remove),
     ),
     Flag::create(
         "generic-resource",
-        "gpu=1",
+        ("RESOURCE", "gpu=1"),
         "Generic resources to reserve for each task: KIND=COUNT, all, or names",
         Set(add),
     )
     .on_update("generic-resource-add"),
     Flag::new(
         "gpus",
-        "2",
+        ("GPUS", "2"),
         "GPUs to reserve for each task: a count, all, or device=NAME (0 for none)",
         Set(gpus),
     ),

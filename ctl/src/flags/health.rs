@@ -9,11 +9,11 @@ use super::container::container;
 use super::{Flag, insert, set};
 use crate::values::parse_duration_ms;
 
-/// Each entry has a name, an example value, help text and an action that applies value `v` to spec `s`.
+/// Each entry has a name, a value name and example, help text and an action that applies `v` to spec `s`.
 pub(super) static FLAGS: &[Flag] = &[
     Flag::new(
         "health-cmd",
-        "wget -q localhost",
+        ("COMMAND", "wget -q localhost"),
         "Command to run to check the container's health",
         Set(|s, v| {
             health(s).test = vec!["CMD-SHELL".to_owned(), v.to_owned()];
@@ -22,31 +22,31 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::new(
         "health-interval",
-        "10s",
+        ("DURATION", "10s"),
         "Time between two checks",
         Set(|s, v| set(&mut health(s).interval_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "health-timeout",
-        "3s",
+        ("DURATION", "3s"),
         "Time one check may take",
         Set(|s, v| set(&mut health(s).timeout_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "health-start-period",
-        "20s",
+        ("DURATION", "20s"),
         "Startup period during which failed checks do not count",
         Set(|s, v| set(&mut health(s).start_period_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "health-start-interval",
-        "1s",
+        ("DURATION", "1s"),
         "Time between two checks in the start period",
         Set(|s, v| set(&mut health(s).start_interval_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "health-retries",
-        "3",
+        ("N", "3"),
         "Consecutive failures needed to report unhealthy",
         Set(|s, v| {
             set(
@@ -57,13 +57,13 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::new(
         "no-healthcheck",
-        "true",
+        ("BOOL", "true"),
         "Disable the image's health check",
         Switch(no_healthcheck),
     ),
     Flag::new(
         "log-driver",
-        "json-file",
+        ("NAME", "json-file"),
         "Log driver for the containers",
         Set(|s, v| {
             s.template.log_driver.get_or_insert_default().name = v.to_owned();
@@ -72,7 +72,7 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::new(
         "log-opt",
-        "max-size=1m",
+        ("KEY=VALUE", "max-size=1m"),
         "Option of the log driver",
         Set(|s, v| match &mut s.template.log_driver {
             Some(driver) => insert(&mut driver.options, v),

@@ -10,43 +10,43 @@ use super::csv::CsvFields;
 use super::{Flag, parse_key_value, remove_by};
 use crate::values::{self, DEFAULT_FILE_MODE};
 
-/// Each entry has a name, an example value, help text and an action that applies value `v` to spec `s`.
+/// Each entry has a name, a value name and example, help text and an action that applies `v` to spec `s`.
 pub(super) static FLAGS: &[Flag] = &[
     Flag::update(
         "mount-rm",
-        "/data",
+        ("PATH", "/data"),
         "Remove the mount with this target",
         Set(|s, v| remove_by(&mut container(s).mounts, "mount at", v, |m| &m.destination)),
     ),
     Flag::create(
         "mount",
-        "type=volume,source=data,target=/data",
+        ("MOUNT", "type=volume,source=data,target=/data"),
         "Mount a volume, host path, tmpfs or image",
         Set(mount_add),
     )
     .on_update("mount-add"),
     Flag::update(
         "secret-rm",
-        "key",
+        ("NAME", "key"),
         "Remove a secret",
         Set(|s, v| remove_by(&mut container(s).secrets, "secret", v, |r| &r.name)),
     ),
     Flag::create(
         "secret",
-        "source=key,target=/run/key,mode=0400",
+        ("SECRET", "source=key,target=/run/key,mode=0400"),
         "Mount a secret as a file",
         Set(secret_add),
     )
     .on_update("secret-add"),
     Flag::update(
         "config-rm",
-        "conf",
+        ("NAME", "conf"),
         "Remove a config",
         Set(|s, v| remove_by(&mut container(s).configs, "config", v, |r| &r.name)),
     ),
     Flag::create(
         "config",
-        "source=conf,target=/etc/conf",
+        ("CONFIG", "source=conf,target=/etc/conf"),
         "Mount a config as a file",
         Set(config_add),
     )

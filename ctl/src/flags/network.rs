@@ -18,11 +18,11 @@ const PUBLISH_HELP: &str = "Publish a port: [[ADDRESS:]PUBLISHED:]PORT[/PROTOCOL
      published=,target=,protocol=,mode=ingress|host,host_ip=,prefer=local (a node with ready tasks routes \
      only to its own)";
 
-/// Each entry has a name, an example value, help text and an action that applies value `v` to spec `s`.
+/// Each entry has a name, a value name and example, help text and an action that applies `v` to spec `s`.
 pub(super) static FLAGS: &[Flag] = &[
     Flag::update(
         "network-rm",
-        "back",
+        ("NAME", "back"),
         "Detach the tasks from a network",
         Set(|s, v| {
             let target = network_target(v);
@@ -31,29 +31,29 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::create(
         "network",
-        "name=back,alias=db",
+        ("NETWORK", "name=back,alias=db"),
         "Attach the tasks to a network",
         Set(network_add),
     )
     .on_update("network-add"),
     Flag::update(
         "publish-rm",
-        "80",
+        ("PORT", "80"),
         "Stop publishing this container port",
         Set(publish_rm),
     ),
-    Flag::create("publish", "8080:80", PUBLISH_HELP, Set(publish_add))
+    Flag::create("publish", ("PORT", "8080:80"), PUBLISH_HELP, Set(publish_add))
         .short('p')
         .on_update("publish-add"),
     Flag::new(
         "endpoint-mode",
-        "dnsrr",
+        ("MODE", "dnsrr"),
         "Endpoint mode: vip or dnsrr",
         Set(|s, v| set(&mut s.settings.endpoint, parse_endpoint_mode(v))),
     ),
     Flag::update(
         "host-rm",
-        "db:10.0.0.9",
+        ("NAME:IP", "db:10.0.0.9"),
         "Remove a line from the hosts file",
         Set(|s, v| {
             let line = host_line(v)?;
@@ -62,46 +62,46 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::create(
         "host",
-        "db:10.0.0.9",
-        "Add a line to the hosts file, NAME:IP",
+        ("NAME:IP", "db:10.0.0.9"),
+        "Add a line to the hosts file",
         Set(|s, v| push(&mut container(s).hosts, &host_line(v)?)),
     )
     .on_update("host-add"),
     Flag::update(
         "dns-rm",
-        "10.0.0.2",
+        ("IP", "10.0.0.2"),
         "Remove a DNS server",
         Set(|s, v| remove(&mut container(s).dns.nameservers, "DNS server", v)),
     ),
     Flag::create(
         "dns",
-        "10.0.0.2",
+        ("IP", "10.0.0.2"),
         "Add a DNS server",
         Set(|s, v| parse_address(v).and_then(|_| push(&mut container(s).dns.nameservers, v))),
     )
     .on_update("dns-add"),
     Flag::update(
         "dns-search-rm",
-        "example.org",
+        ("DOMAIN", "example.org"),
         "Remove a DNS search domain",
         Set(|s, v| remove(&mut container(s).dns.search, "search domain", v)),
     ),
     Flag::create(
         "dns-search",
-        "example.org",
+        ("DOMAIN", "example.org"),
         "Add a DNS search domain",
         Set(|s, v| push(&mut container(s).dns.search, v)),
     )
     .on_update("dns-search-add"),
     Flag::update(
         "dns-option-rm",
-        "ndots:2",
+        ("OPTION", "ndots:2"),
         "Remove a DNS resolver option",
         Set(|s, v| remove(&mut container(s).dns.options, "resolver option", v)),
     ),
     Flag::create(
         "dns-option",
-        "ndots:2",
+        ("OPTION", "ndots:2"),
         "Add a DNS resolver option",
         Set(|s, v| push(&mut container(s).dns.options, v)),
     )

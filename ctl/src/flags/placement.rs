@@ -7,11 +7,11 @@ use super::FlagAction::{Set, Unsupported};
 use super::{Flag, push, remove_if, set, set_number};
 use crate::values::{parse_bytes, parse_nano_cpus};
 
-/// Each entry has a name, an example value, help text and an action that applies value `v` to spec `s`.
+/// Each entry has a name, a value name and example, help text and an action that applies `v` to spec `s`.
 pub(super) static FLAGS: &[Flag] = &[
     Flag::update(
         "constraint-rm",
-        "node.role==worker",
+        ("CONSTRAINT", "node.role==worker"),
         "Remove a constraint",
         Set(|s, v| {
             let list = &mut s.template.placement.constraints;
@@ -20,14 +20,14 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::create(
         "constraint",
-        "node.role==worker",
+        ("CONSTRAINT", "node.role==worker"),
         "Add a placement constraint",
         Set(constraint_add),
     )
     .on_update("constraint-add"),
     Flag::update(
         "placement-pref-rm",
-        "spread=node.labels.zone",
+        ("PREFERENCE", "spread=node.labels.zone"),
         "Remove a placement preference",
         Set(|s, v| {
             let (list, label) = (&mut s.template.placement.spread, parse_spread(v)?);
@@ -36,14 +36,14 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::create(
         "placement-pref",
-        "spread=node.labels.zone",
+        ("PREFERENCE", "spread=node.labels.zone"),
         "Spread over the values of a label",
         Set(|s, v| push(&mut s.template.placement.spread, parse_spread(v)?)),
     )
     .on_update("placement-pref-add"),
     Flag::new(
         "replicas-max-per-node",
-        "2",
+        ("N", "2"),
         "Maximum number of tasks per node (0 for unlimited)",
         Set(|s, v| match s.settings.mode.scale() {
             Some(_) => set_number(&mut s.template.placement.max_replicas_per_node, v),
@@ -52,31 +52,31 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::new(
         "max-skew",
-        "1",
+        ("N", "1"),
         "Maximum difference in task count between values of the first spread label (0 for unlimited)",
         Set(|s, v| set_number(&mut s.template.placement.max_skew, v)),
     ),
     Flag::new(
         "limit-cpu",
-        "0.5",
+        ("CPUS", "0.5"),
         "CPU limit per task",
         Set(|s, v| set(&mut s.template.resources.limits.nano_cpus, parse_nano_cpus(v))),
     ),
     Flag::new(
         "limit-memory",
-        "64m",
+        ("BYTES", "64m"),
         "Memory limit per task",
         Set(|s, v| set(&mut s.template.resources.limits.memory_bytes, parse_bytes(v))),
     ),
     Flag::new(
         "limit-pids",
-        "100",
+        ("N", "100"),
         "Process limit per task (0 for unlimited)",
         Set(|s, v| set_number(&mut s.template.resources.limits.pids, v)),
     ),
     Flag::new(
         "reserve-cpu",
-        "0.25",
+        ("CPUS", "0.25"),
         "CPUs to reserve per task",
         Set(|s, v| {
             set(
@@ -87,7 +87,7 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::new(
         "reserve-memory",
-        "32m",
+        ("BYTES", "32m"),
         "Memory to reserve per task",
         Set(|s, v| {
             set(
@@ -98,13 +98,13 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::new(
         "memory-swap",
-        "1g",
+        ("BYTES", "1g"),
         "Swap",
         Unsupported("swap cannot be set per task: use --limit-memory"),
     ),
     Flag::new(
         "memory-swappiness",
-        "0",
+        ("N", "0"),
         "Swappiness",
         Unsupported("swappiness cannot be set per task: use --limit-memory"),
     ),

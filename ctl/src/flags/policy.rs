@@ -13,35 +13,35 @@ use crate::values::{
     parse_update_order,
 };
 
-/// Each entry has a name, an example value, help text and an action that applies value `v` to spec `s`.
+/// Each entry has a name, a value name and example, help text and an action that applies `v` to spec `s`.
 pub(super) static FLAGS: &[Flag] = &[
     Flag::create(
         "mode",
-        "global",
+        ("MODE", "global"),
         "Service mode: replicated, global, replicated-job or global-job (default replicated)",
         Set(|s, v| set(&mut s.settings.mode, parse_mode(v))),
     ),
     Flag::new(
         "replicas",
-        "3",
+        ("N", "3"),
         "Number of tasks, or of completions for a job (default 1)",
         Set(replicas),
     ),
     Flag::new(
         "drain",
-        "3s",
+        ("DURATION", "3s"),
         "Time for a task to finish its open connections before it is stopped (default 2s)",
         Set(|s, v| set(&mut s.settings.drain_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "min-available",
-        "2",
+        ("N", "2"),
         "Minimum number of tasks to keep running during updates and moves (default 0)",
         Set(|s, v| set_number(&mut s.settings.min_available, v)),
     ),
     Flag::new(
         "max-concurrent",
-        "2",
+        ("N", "2"),
         "Maximum number of concurrent tasks of a replicated job (default all)",
         Set(|s, v| match &mut s.settings.mode {
             SchedulingMode::ReplicatedJob { max_concurrent, .. } => set_number(max_concurrent, v),
@@ -50,13 +50,13 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::update(
         "label-rm",
-        "team",
+        ("KEY", "team"),
         "Remove a service label",
         Set(|s, v| remove_key(&mut s.settings.labels, "label", v)),
     ),
     Flag::create(
         "label",
-        "team=blue",
+        ("KEY=VALUE", "team=blue"),
         "Set a service label",
         Set(|s, v| insert(&mut s.settings.labels, v)),
     )
@@ -64,110 +64,110 @@ pub(super) static FLAGS: &[Flag] = &[
     .on_update("label-add"),
     Flag::update(
         "depends-on-rm",
-        "db",
+        ("SERVICE", "db"),
         "Remove a dependency on a service",
         Set(|s, v| remove_by(&mut s.settings.depends_on, "dependency on", v, |d| &d.service)),
     ),
     Flag::create(
         "depends-on",
-        "db:healthy",
+        ("SERVICE[:CONDITION]", "db:healthy"),
         "Start only once another service has started, is healthy or has completed",
         Set(depends_on),
     )
     .on_update("depends-on-add"),
     Flag::new(
         "restart-condition",
-        "on-failure",
+        ("CONDITION", "on-failure"),
         "When to restart a task that exits: none, on-failure or any (default any)",
         Set(|s, v| set(&mut s.settings.restart.condition, parse_restart_condition(v))),
     ),
     Flag::new(
         "restart-delay",
-        "1s",
+        ("DURATION", "1s"),
         "Delay before a task is restarted (default 5s)",
         Set(|s, v| set(&mut s.settings.restart.delay_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "restart-max-attempts",
-        "3",
+        ("N", "3"),
         "Maximum number of restarts before giving up (0 for unlimited)",
         Set(|s, v| set_number(&mut s.settings.restart.max_attempts, v)),
     ),
     Flag::new(
         "restart-window",
-        "60s",
+        ("DURATION", "60s"),
         "Window in which restart attempts are counted (0 for unlimited)",
         Set(|s, v| set(&mut s.settings.restart.window_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "update-parallelism",
-        "2",
+        ("N", "2"),
         "Maximum number of tasks updated at once (0 for all; default 1)",
         Set(|s, v| set_number(&mut s.settings.update.parallelism, v)),
     ),
     Flag::new(
         "update-delay",
-        "1s",
+        ("DURATION", "1s"),
         "Delay between update batches (default 0s)",
         Set(|s, v| set(&mut s.settings.update.delay_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "update-monitor",
-        "3s",
+        ("DURATION", "3s"),
         "Time to monitor each new task for failure (default 5s)",
         Set(|s, v| set(&mut s.settings.update.monitor_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "update-failure-action",
-        "rollback",
+        ("ACTION", "rollback"),
         "Action when too many tasks fail: pause, continue or rollback (default pause)",
         Set(|s, v| set(&mut s.settings.update.failure_action, parse_failure_action(v))),
     ),
     Flag::new(
         "update-max-failure-ratio",
-        "0.25",
+        ("RATIO", "0.25"),
         "Fraction of tasks that may fail during an update (default 0)",
         Set(|s, v| set(&mut s.settings.update.max_failure_ratio_ppm, parse_ratio_ppm(v))),
     ),
     Flag::new(
         "update-order",
-        "start-first",
+        ("ORDER", "start-first"),
         "Update order: stop-first or start-first (default stop-first)",
         Set(|s, v| set(&mut s.settings.update.order, parse_update_order(v))),
     ),
     Flag::new(
         "update-progress-deadline",
-        "20m",
+        ("DURATION", "20m"),
         "Maximum time for a new task to start running (0 for unlimited; default 10m)",
         Set(|s, v| set(&mut s.settings.update.progress_deadline_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "update-pause-after",
-        "first-batch",
+        ("WHEN", "first-batch"),
         "When to pause until --resume: first-batch, each-batch or never (default never)",
         Set(|s, v| set(&mut s.settings.update.pause_after, v.parse::<PauseAfter>())),
     ),
     Flag::new(
         "rollback-parallelism",
-        "2",
+        ("N", "2"),
         "Maximum number of tasks rolled back at once (0 for all; default 1)",
         Set(|s, v| set_number(&mut s.settings.rollback.parallelism, v)),
     ),
     Flag::new(
         "rollback-delay",
-        "1s",
+        ("DURATION", "1s"),
         "Delay between rollback batches (default 0s)",
         Set(|s, v| set(&mut s.settings.rollback.delay_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "rollback-monitor",
-        "3s",
+        ("DURATION", "3s"),
         "Time to monitor each new task for failure (default 5s)",
         Set(|s, v| set(&mut s.settings.rollback.monitor_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "rollback-failure-action",
-        "continue",
+        ("ACTION", "continue"),
         "Action when too many tasks fail: pause or continue (default pause)",
         Set(|s, v| match parse_failure_action(v) {
             Ok(FailureAction::Rollback) => {
@@ -178,19 +178,19 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::new(
         "rollback-max-failure-ratio",
-        "0.25",
+        ("RATIO", "0.25"),
         "Fraction of tasks that may fail during a rollback (default 0)",
         Set(|s, v| set(&mut s.settings.rollback.max_failure_ratio_ppm, parse_ratio_ppm(v))),
     ),
     Flag::new(
         "rollback-order",
-        "start-first",
+        ("ORDER", "start-first"),
         "Rollback order: stop-first or start-first (default stop-first)",
         Set(|s, v| set(&mut s.settings.rollback.order, parse_update_order(v))),
     ),
     Flag::new(
         "rollback-progress-deadline",
-        "20m",
+        ("DURATION", "20m"),
         "Maximum time for a new task to start running (0 for unlimited; default 10m)",
         Set(|s, v| {
             set(

@@ -13,23 +13,23 @@ use super::network::publish_add;
 use super::{Flag, set};
 use crate::values::{parse_duration_ms, parse_pause_ms, parse_strategy, parse_weight, shell_command};
 
-/// Each entry has a name, an example value, help text and an action that applies value `v` to spec `s`.
+/// Each entry has a name, a value name and example, help text and an action that applies `v` to spec `s`.
 pub(super) static FLAGS: &[Flag] = &[
     Flag::new(
         "update-strategy",
-        "blue-green",
+        ("STRATEGY", "blue-green"),
         "Update strategy: rolling, canary or blue-green (default rolling)",
         Set(strategy),
     ),
     Flag::new(
         "update-steps",
-        "5:2m,50:manual",
+        ("STEPS", "5:2m,50:manual"),
         "Canary steps, each as WEIGHT:PAUSE: the percentage of new connections, and a duration or manual",
         Set(steps),
     ),
     Flag::new(
         "update-promote-after",
-        "10m",
+        ("DURATION", "10m"),
         "Time after which a blue-green preview is promoted, or manual (default manual)",
         Set(|s, v| {
             let steps = &mut policy_of(s, Strategy::BlueGreen)?.steps;
@@ -40,25 +40,25 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::new(
         "update-keep-old",
-        "1h",
+        ("DURATION", "1h"),
         "Time that the old tasks stay after promotion, for a fast rollback (default 5m for blue-green, 0s for canary)",
         Set(|s, v| set(&mut policy(s)?.keep_old_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "update-preview-ports",
-        "8081:80",
+        ("PORTS", "8081:80"),
         "Ports that lead to the new tasks during a release, separated by commas; none removes them",
         Set(preview_ports),
     ),
     Flag::new(
         "update-check",
-        "./smoke-test.sh",
+        ("COMMAND", "./smoke-test.sh"),
         "Shell command that must succeed in each step; it finds the new tasks at $SHOAL_PREVIEW_HOST. none removes it",
         Set(check_command),
     ),
     Flag::new(
         "update-check-image",
-        "curlimages/curl",
+        ("IMAGE", "curlimages/curl"),
         "Image of the check (default the image that is being released)",
         Set(|s, v| {
             check(s)?.image = (!v.is_empty()).then(|| v.to_owned());
@@ -67,13 +67,13 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
     Flag::new(
         "update-check-interval",
-        "1m",
+        ("DURATION", "1m"),
         "Time between runs of the check (default 30s)",
         Set(|s, v| set(&mut check(s)?.interval_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "update-check-timeout",
-        "5m",
+        ("DURATION", "5m"),
         "Maximum time for one run of the check (default 1m)",
         Set(|s, v| set(&mut check(s)?.timeout_ms, parse_duration_ms(v))),
     ),

@@ -94,6 +94,29 @@ fn every_add_flag_of_update_is_undone_by_its_rm_flag() {
 }
 
 #[test]
+fn value_names_are_placeholders() {
+    let is_allowed = |c: char| c.is_ascii_uppercase() || "=:[]".contains(c);
+    for flag in all_flags() {
+        assert!(flag.value_name.chars().all(is_allowed), "--{}", flag.name);
+        assert_ne!(flag.value_name, flag.example, "--{}", flag.name);
+    }
+}
+
+#[test]
+fn help_shows_value_names_and_examples() {
+    let mut command = add_to(Command::new("service"), FlagScope::Update);
+    let help = command.render_long_help().to_string();
+    let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
+    for expected in [
+        "--restart-delay <DURATION> Delay before a task is restarted (default 5s) --",
+        "--limit-memory <BYTES> Memory limit per task [example: 64m]",
+        "--label-add <KEY=VALUE> Set a service label [example: team=blue]",
+    ] {
+        assert!(help.contains(expected), "{expected:?} is missing from {help}");
+    }
+}
+
+#[test]
 fn removing_a_missing_entry_fails() {
     for rm in
         all_flags().filter(|f| f.name.ends_with("-rm") && !matches!(f.action, FlagAction::Unsupported(_)))

@@ -36,7 +36,7 @@ pub struct ComposeFileArgs {
     #[arg(long = "env-file", value_name = "FILE", value_hint = ValueHint::FilePath)]
     env_files: Vec<PathBuf>,
     /// Base directory for relative paths; defaults to the directory of the first Compose file
-    #[arg(long, value_name = "FOLDER", value_hint = ValueHint::DirPath)]
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     project_directory: Option<PathBuf>,
     /// Profile to enable, in addition to those in COMPOSE_PROFILES
     #[arg(long = "profile", value_name = "NAME")]
