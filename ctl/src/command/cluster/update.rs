@@ -18,34 +18,38 @@ use crate::values::{format_duration, parse_duration_ms};
 
 /// Arguments of `cluster update`. Omitted settings are left unchanged.
 #[derive(Debug, Args)]
+#[command(
+    after_help = "The defaults are those of a new cluster. An omitted flag leaves its setting unchanged."
+)]
 pub struct ClusterUpdateArgs {
-    /// Interval between agent heartbeats
+    /// Interval between agent heartbeats (default 2s)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     dispatcher_heartbeat: Option<u64>,
-    /// Number of missed heartbeats before a node is marked down
+    /// Number of missed heartbeats before a node is marked down (default 3)
     #[arg(long, value_name = "N")]
     heartbeat_misses: Option<u32>,
-    /// How long an Engine may be unresponsive before its node is marked down
+    /// How long an Engine may be unresponsive before its node is marked down (default 30s)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     engine_grace: Option<u64>,
-    /// How long an update waits for a node to acknowledge a network change
+    /// How long an update waits for a node to acknowledge a network change (default 5s)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     ack_timeout: Option<u64>,
     /// Maximum tasks evicted from lost nodes per minute; 0 is unlimited, or 60 while over a third of the
-    /// nodes are lost
+    /// nodes are lost (default 0)
     #[arg(long, value_name = "N")]
     evictions_per_minute: Option<u32>,
-    /// Number of terminated tasks to retain per slot
+    /// Number of terminated tasks to retain per slot (default 5)
     #[arg(long, value_name = "N")]
     task_history_limit: Option<u32>,
-    /// Number of revisions to retain per service
+    /// Number of revisions to retain per service (default 20)
     #[arg(long, value_name = "N")]
     revision_history_limit: Option<u32>,
     /// Number of versions to retain per secret or config, in addition to those that a revision references
+    /// (default 20)
     #[arg(long, value_name = "N")]
     content_history_limit: Option<u32>,
-    /// Allow privileged containers, host namespaces, devices and bind mounts
-    #[arg(long, value_enum)]
+    /// Allow privileged containers, host namespaces, devices and bind mounts (default allow)
+    #[arg(long, value_enum, value_name = "POLICY")]
     privileged: Option<PrivilegedArg>,
     /// Exception to `--privileged refuse`: path:PATH, path-ro:PATH, device:PATH, capability:NAME or option:KEY
     /// (repeatable)
@@ -54,29 +58,30 @@ pub struct ClusterUpdateArgs {
     /// Remove an exception; running services are not changed (repeatable)
     #[arg(long, value_name = "GRANT")]
     disallow: Vec<Grant>,
-    /// Address pool for networks without an explicit subnet, such as 10.128.0.0/9 (repeatable; replaces all
-    /// pools)
+    /// Address pool for networks without an explicit subnet (repeatable; replaces all pools; default
+    /// 10.128.0.0/9)
     #[arg(long, value_name = "SUBNET")]
     address_pool: Vec<Subnet>,
-    /// Prefix length of the subnets allocated from the address pools
+    /// Prefix length of the subnets allocated from the address pools (default 20)
     #[arg(long, value_name = "BITS")]
     address_pool_prefix: Option<u8>,
-    /// Subnet for the nodes' own overlay addresses
+    /// Subnet for the nodes' own overlay addresses (default 10.255.0.0/16)
     #[arg(long, value_name = "SUBNET")]
     overlay_subnet: Option<Subnet>,
-    /// Validity period of newly issued certificates
+    /// Validity period of newly issued certificates (default 2160h)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     cert_expiry: Option<u64>,
-    /// Require the unlock key to start a manager and decrypt its data
+    /// Require the unlock key to start a manager and decrypt its data (default false)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     autolock: Option<bool>,
-    /// When a deploy resolves image tags to digests; --resolve-image overrides it
+    /// When a deploy resolves image tags to digests; --resolve-image overrides it (default always)
     #[arg(long, value_name = "WHEN")]
     resolve_images: Option<ResolveImages>,
-    /// Delete images that Shoal pulled once no retained revision references them
+    /// Delete images that Shoal pulled once no retained revision references them (default true)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     prune_images: Option<bool>,
-    /// Default log driver for tasks; engine-default uses the default of each node's Engine
+    /// Default log driver for tasks; engine-default uses the default of each node's Engine (default
+    /// engine-default)
     #[arg(long, value_name = "NAME")]
     log_driver: Option<String>,
     /// Option for --log-driver (repeatable; replaces all options)
@@ -280,7 +285,7 @@ pub(super) fn to_json(spec: &ClusterSpec) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
+    use clap::{CommandFactory as _, Parser};
 
     use super::{ClusterSpec, ClusterUpdateArgs, apply, format_settings};
 
@@ -359,6 +364,27 @@ mod tests {
         apply(&mut spec, line.args).unwrap();
         assert_eq!(spec, ClusterSpec::default());
         assert!(format_settings(&spec).contains("engine-default"));
+    }
+
+    #[test]
+    fn help_states_the_defaults_of_a_new_cluster() {
+        let mut line = "update".to_owned();
+        for arg in TestCli::command().get_arguments() {
+            let help = arg.get_help().unwrap().to_string();
+            if let Some((_, value)) = help
+                .strip_suffix(')')
+                .and_then(|text| text.rsplit_once("default "))
+            {
+                line += &format!(" --{}={value}", arg.get_long().unwrap());
+            }
+        }
+        // `shoal-manager init` enables these two settings.
+        let expected = ClusterSpec {
+            always_resolve_images: true,
+            prune_images: true,
+            ..ClusterSpec::default()
+        };
+        assert_eq!(apply_flags(&line).unwrap(), (expected, true), "{line}");
     }
 
     #[test]
