@@ -43,7 +43,7 @@ pub enum FlagScope {
 /// The action that a flag performs on a spec.
 #[derive(Clone, Copy)]
 enum FlagAction {
-    /// Edits the spec. Called once per value, in command-line order.
+    /// Edits the spec. Called once per value, in command-line order except for a capability `RESET`.
     Set(fn(&mut ServiceSpec, &str) -> anyhow::Result<()>),
     /// A boolean flag, given bare or with `=true` or `=false`.
     Switch(fn(&mut ServiceSpec, bool)),
@@ -188,7 +188,12 @@ pub fn add_to(mut command: Command, scope: FlagScope) -> Command {
 /// If a value is invalid or a flag is unsupported. The error names the flag.
 pub fn apply(spec: &mut ServiceSpec, matches: &ArgMatches, scope: FlagScope) -> anyhow::Result<()> {
     for flag in all_flags().filter(|f| applies_to(f, scope)) {
-        for value in matches.get_many::<String>(flag.name).into_iter().flatten() {
+        let mut values: Vec<&String> = matches.get_many(flag.name).into_iter().flatten().collect();
+        if matches!(flag.name, "cap-add" | "cap-drop") {
+            // As in Docker, `RESET` clears only the service's existing list, so it is applied first.
+            values.sort_by_key(|value| !container::is_reset(value));
+        }
+        for value in values {
             apply_one(spec, flag, value).with_context(|| format!("--{} {value}", flag.name))?;
         }
     }

@@ -180,7 +180,7 @@ pub(super) static FLAGS: &[Flag] = &[
     Flag::new(
         "cap-add",
         ("CAPABILITY", "CAP_NET_ADMIN"),
-        "Add a capability; RESET clears the added ones",
+        "Add a capability; RESET clears the previously added ones",
         Set(|s, v| {
             let container = container(s);
             move_capability(v, &mut container.cap_drop, &mut container.cap_add)
@@ -189,7 +189,7 @@ pub(super) static FLAGS: &[Flag] = &[
     Flag::new(
         "cap-drop",
         ("CAPABILITY", "CAP_CHOWN"),
-        "Drop a capability; RESET clears the dropped ones",
+        "Drop a capability; RESET clears the previously dropped ones",
         Set(|s, v| {
             let container = container(s);
             move_capability(v, &mut container.cap_add, &mut container.cap_drop)
@@ -236,9 +236,13 @@ fn push_unique(list: &mut Vec<String>, value: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+pub(super) fn is_reset(capability: &str) -> bool {
+    capability.eq_ignore_ascii_case("RESET")
+}
+
 /// Moves a capability to the list `to`. As in Docker, the name `RESET` empties that list instead.
 fn move_capability(name: &str, from: &mut Vec<String>, to: &mut Vec<String>) -> anyhow::Result<()> {
-    if name.eq_ignore_ascii_case("RESET") {
+    if is_reset(name) {
         to.clear();
         return Ok(());
     }

@@ -322,15 +322,22 @@ fn args_and_ulimits_are_parsed_like_dockers_flags() {
 }
 
 #[test]
-fn reset_clears_a_list_of_capabilities() {
-    let args = [
-        "--cap-add=net_admin",
-        "--cap-add=reset",
-        "--cap-add=kill",
-        "--cap-drop=chown",
-        "--cap-drop=RESET",
-    ];
-    let container = parse_flags(FlagScope::Update, &args).unwrap().template.container;
-    assert_eq!(container.cap_add, ["CAP_KILL"]);
-    assert_eq!(container.cap_drop, [""; 0]);
+fn reset_clears_only_existing_capabilities() {
+    let update = |line: &str| {
+        let mut spec = parse_flags(FlagScope::Create, &["--cap-add=sys_time", "--cap-drop=mknod"]).unwrap();
+        let command = add_to(Command::new("update"), FlagScope::Update);
+        let matches = command.try_get_matches_from(line.split(' ')).unwrap();
+        apply(&mut spec, &matches, FlagScope::Update).unwrap();
+        let container = spec.template.container;
+        [container.cap_add.join(","), container.cap_drop.join(",")]
+    };
+    assert_eq!(update("update --cap-add=RESET"), ["", "CAP_MKNOD"]);
+    assert_eq!(
+        update("update --cap-add=net_admin --cap-add=reset --cap-add=kill"),
+        ["CAP_NET_ADMIN,CAP_KILL", "CAP_MKNOD"]
+    );
+    assert_eq!(
+        update("update --cap-drop=chown --cap-drop=RESET"),
+        ["CAP_SYS_TIME", "CAP_CHOWN"]
+    );
 }
