@@ -3,6 +3,7 @@
 
 use std::net::Ipv4Addr;
 
+use resolv_conf::{Config, ScopedIp};
 use shoal_proto::net::overlay::DEVICE_PREFIX;
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::node::ROUTES_MAX;
@@ -28,15 +29,11 @@ pub fn host_subnets(resolvers: &[Ipv4Addr]) -> Vec<Subnet> {
 /// Returns the distinct non-local IPv4 name servers in the text of a `resolv.conf`.
 #[must_use]
 pub fn resolvers(text: &str) -> Vec<Ipv4Addr> {
+    // As in libc, a malformed line does not affect the others.
+    let (config, _errors) = Config::parse_with_errors(text.as_bytes());
     let mut servers = Vec::new();
-    for line in text.lines() {
-        let mut fields = line.split_whitespace();
-        if fields.next() != Some("nameserver") {
-            continue;
-        }
-        let Some(address) = fields.next().and_then(|field| field.parse::<Ipv4Addr>().ok()) else {
-            continue;
-        };
+    for server in config.nameservers {
+        let ScopedIp::V4(address) = server else { continue };
         // 0.0.0.0 also refers to the local host.
         let is_local = address.is_loopback() || address.is_unspecified();
         if !is_local && !servers.contains(&address) {
@@ -159,6 +156,12 @@ mod tests {
     #[test]
     fn omits_local_resolvers() {
         let text = "# by hand\nnameserver 127.0.0.53\nnameserver 10.0.0.2 # first\noptions edns0\nnameserver ::1\nnameserver\n";
+        assert_eq!(resolvers(text), [std::net::Ipv4Addr::new(10, 0, 0, 2)]);
+    }
+
+    #[test]
+    fn tolerates_malformed_resolver_lines() {
+        let text = "nonsense\noptions ndots:x\nnameserver x\n\tnameserver 10.0.0.2 extra\r\n";
         assert_eq!(resolvers(text), [std::net::Ipv4Addr::new(10, 0, 0, 2)]);
     }
 
