@@ -428,7 +428,9 @@ impl Agent {
             .filter(|record| accepts_connections(record))
             .count();
         metrics::gauge!("shoal_agent_tasks_running").set(running as f64);
-        metrics::gauge!("shoal_agent_engine_answers").set(if engine_reachable { 1.0 } else { 0.0 });
+        for name in ["shoal_agent_engine_up", "shoal_agent_engine_answers"] {
+            metrics::gauge!(name).set(if engine_reachable { 1.0 } else { 0.0 });
+        }
         let version = self.local.assignments.index;
         self.progress.send_if_modified(|progress| {
             // An assignment set counts as applied once the kernel has its networks. Pulls and stops do not

@@ -71,6 +71,7 @@ fn service_down_alert_fires_and_resolves() -> Result<()> {
     ] {
         manager.wait_sh(expression, TIMEOUT, &query(expression))?;
     }
+    renamed_metrics_have_both_names(manager)?;
     // The manager's and the agent's metrics leak no environment variable, and pass `promtool`'s lint.
     for port in [9601, 9602] {
         let page = format!("curl -sf http://{}:{port}/metrics", manager.address());
@@ -94,6 +95,27 @@ fn service_down_alert_fires_and_resolves() -> Result<()> {
         TIMEOUT,
         &query(r#"absent(ALERTS{alertname="ShoalServiceDown"})"#),
     )?;
+    Ok(())
+}
+
+/// Checks that renamed metrics are also exported under their 0.1.0 names.
+fn renamed_metrics_have_both_names(manager: &Host) -> Result<()> {
+    let address = manager.address();
+    // Plain HTTP fails the TLS handshake, which counts as a rejected connection.
+    manager.sh(&format!(
+        "curl -s -m 5 -o /dev/null http://{address}:4600 || true"
+    ))?;
+    for (port, name) in [
+        (9601, "shoal_raft_is_leader"),
+        (9601, "shoal_raft_leads"),
+        (9601, "shoal_connections_rejected_total"),
+        (9601, "shoal_connections_turned_away"),
+        (9602, "shoal_agent_engine_up"),
+        (9602, "shoal_agent_engine_answers"),
+    ] {
+        let scrape = format!("curl -sf http://{address}:{port}/metrics | grep '^{name} [1-9]'");
+        manager.wait_sh(name, TIMEOUT, &scrape)?;
+    }
     Ok(())
 }
 

@@ -19,13 +19,6 @@ use super::names::{Answer, ClusterNames};
 /// Minimum interval between two failure log lines.
 const LOG_INTERVAL_S: u64 = 60;
 
-/// Counter of queries, labelled `about`: `cluster`, `outside` (an external name), `refused` or `wrong` (an
-/// invalid query).
-const QUERIES_METRIC: &str = "shoal_agent_dns_queries";
-/// Counter of failed queries and rejected connections, labelled `why`: `connections` for a rejected
-/// connection, or the value that `record_failure` gives to a `ForwardError`.
-const FAILURES_METRIC: &str = "shoal_agent_dns_failures";
-
 /// Resolves DNS queries. All listeners share one handler.
 #[derive(Debug)]
 pub(super) struct DnsHandler {
@@ -91,14 +84,14 @@ impl DnsHandler {
         let query = match parse(message, transport) {
             ParsedMessage::Request(query) => query,
             ParsedMessage::Invalid(reply) => {
-                count(QUERIES_METRIC, "about", "wrong");
+                count_query(None);
                 return QueryAction::Respond(reply);
             }
             ParsedMessage::Ignored => return QueryAction::Ignore,
         };
         let snapshot = self.snapshot.borrow().clone();
         let answer = snapshot.names.resolve(client, &query.question);
-        count(QUERIES_METRIC, "about", category(&answer));
+        count_query(Some(&answer));
         if answer != Answer::External {
             return QueryAction::Respond(query.reply(answer));
         }
@@ -141,20 +134,14 @@ impl DnsHandler {
 
     /// Records a TCP connection that was rejected because of the connection limit.
     pub(super) fn record_rejected_connection(&self) {
-        count(FAILURES_METRIC, "why", "connections");
+        count_error("connection_limit", "connections");
         if let Some(suppressed) = self.log_limiter.allow(Instant::now()) {
             tracing::warn!(suppressed, "DNS connection limit reached; rejected a connection");
         }
     }
 
     fn record_failure(&self, query: &DnsRequest, error: &ForwardError) {
-        let reason = match error {
-            ForwardError::Busy => "busy",
-            ForwardError::ResolvConf(_) => "list",
-            ForwardError::NoResolver => "nobody",
-            ForwardError::NoResponse(_) => "silent",
-        };
-        count(FAILURES_METRIC, "why", reason);
+        count_forward_error(error);
         if let Some(suppressed) = self.log_limiter.allow(Instant::now()) {
             let name = &query.question.name;
             tracing::warn!(%name, suppressed, "failed to forward DNS query: {error}");
@@ -162,15 +149,59 @@ impl DnsHandler {
     }
 }
 
-/// Returns the `about` label of `QUERIES_METRIC` for an answer.
-fn category(answer: &Answer) -> &'static str {
-    match answer {
-        Answer::Addresses(_) | Answer::Weighted(_) | Answer::Pointer(_) | Answer::NxDomain => "cluster",
-        Answer::External => "outside",
-        Answer::Refused => "refused",
+/// Counts a query by its answer, which is `None` for an invalid query. Also updates the metric of 0.1.0.
+fn count_query(answer: Option<&Answer>) {
+    let (kind, legacy) = match answer {
+        Some(Answer::Addresses(_) | Answer::Weighted(_) | Answer::Pointer(_) | Answer::NxDomain) => {
+            ("cluster", "cluster")
+        }
+        Some(Answer::External) => ("external", "outside"),
+        Some(Answer::Refused) => ("refused", "refused"),
+        None => ("invalid", "wrong"),
+    };
+    metrics::counter!("shoal_agent_dns_requests_total", "kind" => kind).increment(1);
+    metrics::counter!("shoal_agent_dns_queries", "about" => legacy).increment(1);
+}
+
+fn count_forward_error(error: &ForwardError) {
+    match error {
+        ForwardError::Busy => count_error("query_limit", "busy"),
+        ForwardError::ResolvConf(_) => count_error("resolv_conf", "list"),
+        ForwardError::NoResolver => count_error("no_resolver", "nobody"),
+        ForwardError::NoResponse(_) => count_error("no_response", "silent"),
     }
 }
 
-fn count(metric: &'static str, label: &'static str, value: &'static str) {
-    metrics::counter!(metric, label => value).increment(1);
+/// Counts a failed query or a rejected connection. `legacy` is the reason's name in the metric of 0.1.0.
+fn count_error(reason: &'static str, legacy: &'static str) {
+    metrics::counter!("shoal_agent_dns_errors_total", "reason" => reason).increment(1);
+    metrics::counter!("shoal_agent_dns_failures", "why" => legacy).increment(1);
+}
+
+#[cfg(test)]
+mod tests {
+    use metrics_exporter_prometheus::PrometheusBuilder;
+
+    use super::{Answer, ForwardError, count_forward_error, count_query};
+
+    #[test]
+    fn counts_under_current_and_legacy_names() {
+        let recorder = PrometheusBuilder::new().build_recorder();
+        metrics::with_local_recorder(&recorder, || {
+            count_query(Some(&Answer::External));
+            count_query(None);
+            count_forward_error(&ForwardError::NoResolver);
+        });
+        let page = recorder.handle().render();
+        for expected in [
+            r#"shoal_agent_dns_requests_total{kind="external"} 1"#,
+            r#"shoal_agent_dns_requests_total{kind="invalid"} 1"#,
+            r#"shoal_agent_dns_errors_total{reason="no_resolver"} 1"#,
+            r#"shoal_agent_dns_queries{about="outside"} 1"#,
+            r#"shoal_agent_dns_queries{about="wrong"} 1"#,
+            r#"shoal_agent_dns_failures{why="nobody"} 1"#,
+        ] {
+            assert!(page.contains(expected), "{expected} is missing from {page}");
+        }
+    }
 }
