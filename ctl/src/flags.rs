@@ -188,7 +188,8 @@ pub fn add_to(mut command: Command, scope: FlagScope) -> Command {
 /// If a value is invalid or a flag is unsupported. The error names the flag.
 pub fn apply(spec: &mut ServiceSpec, matches: &ArgMatches, scope: FlagScope) -> anyhow::Result<()> {
     for flag in all_flags().filter(|f| applies_to(f, scope)) {
-        let mut values: Vec<&String> = matches.get_many(flag.name).into_iter().flatten().collect();
+        let values = matches.get_many::<String>(flag.name);
+        let mut values: Vec<_> = values.into_iter().flatten().collect();
         if matches!(flag.name, "cap-add" | "cap-drop") {
             // As in Docker, `RESET` clears only the service's existing list, so it is applied first.
             values.sort_by_key(|value| !container::is_reset(value));
