@@ -22,6 +22,10 @@ pub struct RequestedSpec {
     pub spec: ServiceSpec,
     /// One message for each field that Shoal does not support.
     pub warnings: Vec<String>,
+    /// The name and the id of each secret in the request. `spec` has only the names.
+    pub(crate) secret_ids: Vec<(String, String)>,
+    /// The same for configs.
+    pub(crate) config_ids: Vec<(String, String)>,
 }
 
 /// Returns a spec in Docker's JSON.
@@ -38,6 +42,15 @@ pub fn to_json(spec: &ServiceSpec) -> Vec<u8> {
 pub fn from_json(body: &[u8], stored: Option<&ServiceSpec>) -> ApiResult<RequestedSpec> {
     let (json, mut ignored) = json::parse::<model::ServiceSpec>(body)?;
     ignored.extend(read::unsupported_fields(&json));
+    let model::ContainerSpec { secrets, configs, .. } = &json.task.container;
+    let secret_ids = secrets
+        .iter()
+        .map(|used| (used.name.clone(), used.id.clone()))
+        .collect();
+    let config_ids = configs
+        .iter()
+        .map(|used| (used.name.clone(), used.id.clone()))
+        .collect();
     let mut spec = read::service_spec(json)?;
     if let Some(stored) = stored {
         if spec.name.is_empty() {
@@ -58,7 +71,12 @@ pub fn from_json(body: &[u8], stored: Option<&ServiceSpec>) -> ApiResult<Request
     }
     let to_warning = |field| format!("Shoal does not support {field}, so it has no effect");
     let warnings = ignored.into_iter().map(to_warning).collect();
-    Ok(RequestedSpec { spec, warnings })
+    Ok(RequestedSpec {
+        spec,
+        warnings,
+        secret_ids,
+        config_ids,
+    })
 }
 
 /// Normalizes an image reference as Docker's Go client does in every update: `docker.io/library/nginx` becomes

@@ -122,7 +122,25 @@ pub(super) fn host_socket_serves_the_engine_and_swarm_apis(cluster: &Cluster) ->
     );
     assert_contains(&curl(worker, "-d '{}'", "/swarm/init")?, "`shoal-manager init`");
     assert_contains(&curl(worker, "-d '{}'", "/swarm/join")?, "`shoal-agent join`");
-    check_config_update_and_removal(host)
+    check_config_update_and_removal(host)?;
+    check_warning_about_a_wrong_secret_id(host)
+}
+
+fn check_warning_about_a_wrong_secret_id(host: &Host) -> Result<()> {
+    let right_id = host.sh(&through_shoal("echo 1 | docker secret create pin -"))?;
+    for (id, is_wrong) in [(right_id.trim(), false), ("other", true)] {
+        let secret =
+            serde_json::json!({"SecretID": id, "SecretName": "pin", "File": {"Name": "pin", "Mode": 292}});
+        let spec = serde_json::json!({
+            "Name": "pinned",
+            "Mode": {"Replicated": {"Replicas": 0}},
+            "TaskTemplate": {"ContainerSpec": {"Image": "shoal/idle:1", "Secrets": [secret]}},
+        });
+        let response = curl(host, &format!("-d '{spec}'"), "/services/create")?;
+        assert_eq!(response.contains("SecretID"), is_wrong, "{response}");
+        host.sh(&through_shoal("docker service rm pinned"))?;
+    }
+    host.sh(&through_shoal("docker secret rm pin")).map(drop)
 }
 
 /// The docker CLI has no command that updates a config, so that step uses curl.

@@ -17,6 +17,7 @@ use crate::filters::Filters;
 use crate::json::{StringMap, json_objects};
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResult, Response};
+use crate::spec::RequestedSpec;
 
 const TEMPLATE_DRIVER: &str = "golang";
 const UPLOAD_CHUNK_BYTES: usize = 64 << 10;
@@ -214,4 +215,26 @@ pub(super) async fn remove(cluster: &Cluster, kind: ContentKind, name_or_id: &st
         ContentKind::Config => rpc!(cluster, remove_config, remove_request(name_or_id))?,
     };
     Ok(response::empty(StatusCode::NO_CONTENT))
+}
+
+/// Adds a warning for each `SecretID` or `ConfigID` that does not belong to the name beside it. Swarm selects by id,
+/// and Shoal by name.
+pub(super) async fn warn_about_ignored_ids(cluster: &Cluster, requested: &mut RequestedSpec) {
+    for (kind, field, references) in [
+        (ContentKind::Secret, "SecretID", &requested.secret_ids),
+        (ContentKind::Config, "ConfigID", &requested.config_ids),
+    ] {
+        for (name, id) in references {
+            // The write itself reports an unknown name or an unreachable leader.
+            let Ok(stored) = StoredContent::fetch(cluster, kind, name).await else {
+                return;
+            };
+            if !id.is_empty() && stored.id != *id {
+                requested.warnings.push(format!(
+                    "{field} {id:?} has no effect: Shoal selects by name, and {name:?} has the id {}",
+                    stored.id
+                ));
+            }
+        }
+    }
 }

@@ -12,6 +12,7 @@ use shoal_proto::wire;
 
 pub(super) use self::stored::rollout_state_name;
 pub use self::stored::{ServicePage, ServiceStatus, StoredService};
+use super::content::warn_about_ignored_ids;
 use super::network::Networks;
 use super::{image, stack_of};
 use crate::cluster::{Cluster, remove_request, request_id, rpc};
@@ -47,6 +48,7 @@ pub(super) async fn inspect(cluster: &Cluster, name_or_id: &str) -> ApiResult<Re
 
 pub(super) async fn create(cluster: &Cluster, request: &ApiRequest) -> ApiResult<Response> {
     let mut requested = spec::from_json(&request.body, None)?;
+    warn_about_ignored_ids(cluster, &mut requested).await;
     if requested.spec.name.is_empty() {
         requested.spec.name = format!("service-{:08x}", rand::random::<u32>());
     }
@@ -69,6 +71,7 @@ pub(super) async fn update(cluster: &Cluster, request: &ApiRequest, name_or_id: 
     let warnings = match request.query.get("rollback") {
         None | Some("none") => {
             let mut requested = spec::from_json(&request.body, Some(&stored.spec()))?;
+            warn_about_ignored_ids(cluster, &mut requested).await;
             let credential = credential(request, &mut requested);
             let written = replace_spec(cluster, &stored, &requested.spec, credential).await?;
             to_warnings(requested.warnings, written.warnings)
