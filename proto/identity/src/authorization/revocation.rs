@@ -1,14 +1,13 @@
 //! Ends a running call when its caller loses the right to it.
 //!
-//! In a streaming call, the request body, the handler and the response body are each cut off on their own. A client
-//! that stops reading would otherwise keep sending, for example to the standard input of a shell. In a unary call it
-//! is enough, and cheaper, to cancel the handler, which also reads the request.
+//! The request body, the handler and the response body are each cut off on their own. A client that stops reading
+//! would otherwise keep sending, for example to the standard input of a shell.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
-use futures::{FutureExt as _, TryFutureExt as _};
 use http_body::Frame;
 use tonic::Status;
 use tonic::body::Body;
@@ -20,48 +19,22 @@ use super::Response;
 type Revoked = Shared<BoxFuture<'static, Status>>;
 type FrameResult = Result<Frame<Bytes>, Status>;
 
-/// The streaming methods that an operator can call.
-const STREAMING_METHODS: &[&str] = &[
-    "/shoal.v1.Control/BackupCluster",
-    "/shoal.v1.Control/BackupVolume",
-    "/shoal.v1.Control/Exec",
-    "/shoal.v1.Control/ListDockerServices",
-    "/shoal.v1.Control/ListDockerTasks",
-    "/shoal.v1.Control/ListTaskPages",
-    "/shoal.v1.Control/PullStack",
-    "/shoal.v1.Control/ReadServiceLogs",
-    "/shoal.v1.Control/RestoreVolume",
-    "/shoal.v1.Control/SendImage",
-    "/shoal.v1.Control/UploadBlob",
-    "/shoal.v1.Control/Watch",
-];
-
 /// Runs `call`, and ends it with the status that `revoked` yields, if it ever does.
 pub(super) fn call_until<F: Future<Output = Response> + Send + 'static>(
     revoked: impl Future<Output = Status> + Send + 'static,
     request: http::Request<Body>,
     call: impl FnOnce(http::Request<Body>) -> F,
 ) -> BoxFuture<'static, Response> {
-    if !STREAMING_METHODS.contains(&request.uri().path()) {
-        return respond_until(revoked, call(request)).boxed();
-    }
     let revoked = revoked.boxed().shared();
     let response = call(request.map(|body| RevocableBody::wrap(body, revoked.clone(), Err)));
-    let revoked_before_response = revoked.clone();
-    let response =
-        response.map_ok(|response| response.map(|body| RevocableBody::wrap(body, revoked, to_trailers)));
-    respond_until(revoked_before_response, response).boxed()
-}
-
-async fn respond_until(
-    revoked: impl Future<Output = Status>,
-    response: impl Future<Output = Response>,
-) -> Response {
-    tokio::select! {
-        biased;
-        status = revoked => Ok(status.into_http()),
-        response = response => response,
-    }
+    let respond = async move {
+        tokio::select! {
+            biased;
+            status = revoked.clone() => Ok(status.into_http()),
+            response = response => Ok(response?.map(|body| RevocableBody::wrap(body, revoked, to_trailers))),
+        }
+    };
+    respond.boxed()
 }
 
 /// A gRPC response ends with its status in the trailers.
@@ -118,7 +91,7 @@ mod tests {
     use tokio::time::{Instant, timeout_at};
     use tower::{Layer as _, ServiceExt as _, service_fn};
 
-    use super::{Body, Response, STREAMING_METHODS, Status};
+    use super::{Body, Response, Status};
     use crate::authorization::{AuthorizationLayer, MembershipLookup};
     use crate::caller::{ConnectionPeer, PeerCertificate};
     use crate::signed_at::SignedAt;
@@ -171,20 +144,5 @@ mod tests {
             let status = Status::from_header_map(response.headers()).unwrap();
             assert_eq!(status.code(), tonic::Code::PermissionDenied, "{method}");
         }
-    }
-
-    #[test]
-    fn streaming_methods_match_the_schema() {
-        let schema = include_str!("../../../shoal/v1/control.proto");
-        let declarations = schema
-            .split("  rpc ")
-            .skip(1)
-            .filter_map(|rest| rest.split(';').next());
-        let mut streaming: Vec<String> = declarations
-            .filter(|declaration| declaration.contains("(stream "))
-            .map(|declaration| format!("/shoal.v1.Control/{}", declaration.split('(').next().unwrap()))
-            .collect();
-        streaming.sort();
-        assert_eq!(streaming, STREAMING_METHODS);
     }
 }
