@@ -43,6 +43,14 @@ fn envelope(message: Up) -> wire::SessionUp {
     }
 }
 
+/// Distinguishes a manager's error response from a broken connection. Only the latter has a source error.
+fn disconnect_reason(address: &str, status: tonic::Status) -> DisconnectReason {
+    match std::error::Error::source(&status) {
+        Some(_) => DisconnectReason::Lost(format!("lost the connection to {address}: {}", status.message())),
+        None => DisconnectReason::Rejected(Box::new(status)),
+    }
+}
+
 /// One attempt at a session with the manager at `address`.
 pub(super) struct SessionStream<'a> {
     pub(super) context: &'a SessionContext,
@@ -71,7 +79,7 @@ impl SessionStream<'_> {
         let lost = |problem: &str| DisconnectReason::Lost(format!("{}: {problem}", self.address));
         match opened.await {
             Err(_) => lost(&format!("no response within {WELCOME_TIMEOUT_MS} ms")),
-            Ok(Err(status)) => DisconnectReason::Rejected(Box::new(status)),
+            Ok(Err(status)) => disconnect_reason(self.address, status),
             Ok(Ok((None, _))) => lost("session closed without a response"),
             Ok(Ok((Some(first), down))) => match self.handle_message(first) {
                 Some(reason) => reason,
@@ -118,7 +126,7 @@ impl SessionStream<'_> {
                     }
                     Ok(Some(_)) => return DisconnectReason::Lost(format!("{} sent an unknown message", self.address)),
                     Ok(None) => return DisconnectReason::Lost(format!("{} ended the session", self.address)),
-                    Err(status) => return DisconnectReason::Rejected(Box::new(status)),
+                    Err(status) => return disconnect_reason(self.address, status),
                 },
                 // Reserve queue space before taking a report, so that a full queue never blocks receiving.
                 permit = up.reserve(), if has_pending => {

@@ -124,3 +124,17 @@ async fn receives_a_view_of_twenty_thousand_endpoints() {
     let decoded = ViewChange::try_from(set.view.expect("a view")).expect("the view is valid");
     assert_eq!(decoded, view);
 }
+
+#[test]
+fn broken_connection_is_not_reported_as_a_rejection() {
+    let is_lost = |status| {
+        matches!(
+            super::disconnect_reason("h1", status),
+            super::DisconnectReason::Lost(_)
+        )
+    };
+    assert!(is_lost(tonic::Status::from_error(
+        std::io::Error::other("reset").into()
+    )));
+    assert!(!is_lost(tonic::Status::permission_denied("removed")));
+}
