@@ -158,10 +158,11 @@ fn port_range(text: &str) -> anyhow::Result<RangeInclusive<u16>> {
     values::parse_port_range(text).map_err(anyhow::Error::msg)
 }
 
-/// Applies `--publish` in the short syntax (`8080:80`) or the long one (`published=8080,target=80`).
-pub(super) fn publish_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
+/// Parses the short syntax (`8080:80`) or the long one (`published=8080,target=80`). Returns the port, its publish
+/// mode and its routing preference.
+fn parse_port(text: &str) -> anyhow::Result<(ShortPort, String, Option<RoutingPreference>)> {
     if !text.contains('=') {
-        return publish(spec, &short_syntax::port(text), "ingress", None);
+        return Ok((short_syntax::port(text), "ingress".to_owned(), None));
     }
     let mut fields = CsvFields::parse(text)?;
     let parts = ShortPort {
@@ -180,17 +181,13 @@ pub(super) fn publish_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<
         Some(other) => bail!("invalid routing preference prefer={other}: use local, or omit it"),
     };
     fields.finish("target, published, protocol, mode, host_ip, prefer")?;
-    publish(spec, &parts, &mode, prefer)
+    Ok((parts, mode, prefer))
 }
 
 /// Adds a port, or each port of a range. `0.0.0.0` and `::` bind all addresses of one family, and no address
 /// binds both families.
-fn publish(
-    spec: &mut ServiceSpec,
-    parts: &ShortPort,
-    mode: &str,
-    prefer: Option<RoutingPreference>,
-) -> anyhow::Result<()> {
+pub(super) fn publish_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
+    let (parts, mode, prefer) = parse_port(text)?;
     let protocol = protocol(&parts.protocol)?;
     let host_ip = Some(parts.host_ip.as_str()).filter(|text| !text.is_empty());
     let host_ip = host_ip.map(parse_address).transpose()?;
@@ -213,7 +210,7 @@ fn publish(
             prefer,
             preview: false,
         };
-        match mode {
+        match mode.as_str() {
             "ingress" => spec.settings.ingress_ports.push(port),
             "host" => spec.template.host_ports.push(values::to_host_port(&port)),
             other => bail!("invalid publish mode {other}: use ingress or host"),
@@ -222,10 +219,10 @@ fn publish(
     Ok(())
 }
 
-/// Removes the ingress and host-mode ports with this container port and protocol. The published port in
-/// `text`, if any, is ignored.
+/// Removes the ingress and host-mode ports with this container port and protocol. The other parts of
+/// `text`, such as the published port, are ignored.
 pub(super) fn publish_rm(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
-    let short = short_syntax::port(text);
+    let (short, ..) = parse_port(text)?;
     let port_protocol = protocol(&short.protocol)?;
     let (ingress, host) = (&mut spec.settings.ingress_ports, &mut spec.template.host_ports);
     for port in port_range(&short.target)? {
@@ -233,7 +230,10 @@ pub(super) fn publish_rm(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<(
         ingress.retain(|p| (p.container_port, p.protocol) != (port, port_protocol));
         host.retain(|p| (p.container_port, p.protocol) != (port, port_protocol));
         if ingress.len() + host.len() == count_before {
-            bail!("the service does not publish its port {port}/{port_protocol}");
+            bail!(
+                "the service does not publish container port {port}/{port_protocol}: specify the port inside \
+                 the container, such as 80 for 8080:80"
+            );
         }
     }
     Ok(())

@@ -341,3 +341,14 @@ fn reset_clears_only_existing_capabilities() {
         ["CAP_SYS_TIME", "CAP_CHOWN"]
     );
 }
+
+#[test]
+fn publish_rm_takes_the_container_port_in_either_syntax() {
+    for text in ["80", "published=8080,target=80"] {
+        let mut spec = parse_flags(FlagScope::Create, &["--publish", "8080:80"]).unwrap();
+        let error = publish_rm(&mut spec, "8080").unwrap_err().to_string();
+        assert!(error.contains("specify the port inside the container"), "{error}");
+        publish_rm(&mut spec, text).unwrap();
+        assert_eq!(spec.settings.ingress_ports, []);
+    }
+}
