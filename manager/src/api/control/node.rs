@@ -12,6 +12,7 @@ use std::sync::Arc;
 use shoal_core::scheduler::node_view::NodeView;
 use shoal_core::state::predicates::is_running;
 use shoal_core::state::{State, Transaction};
+use shoal_proto::id::NodeId;
 use shoal_proto::limits::{KEY_BYTES_MAX, MAP_ENTRIES_MAX};
 use shoal_proto::object::node::{Availability, Node, NodePlan, NodeRole};
 use shoal_proto::wire::{self, InvalidField};
@@ -36,14 +37,17 @@ pub(super) async fn list(
     api: &Api,
     request: Request<wire::ListRequest>,
 ) -> RpcResult<wire::ListNodesResponse> {
-    let request = request.into_inner();
+    let (caller, request) = split_request(request)?;
+    let contacted_node = caller.forwarded_by.unwrap_or(api.node);
     let filters = Filters::parse(&request.filters, FILTERS)?;
     filters.validate_values("role", &["manager", "worker"])?;
     filters.validate_values("membership", &["accepted"])?;
     let view = api.view(request.stale).await?;
     let managers = managers::rows(api, &view.state);
     let nodes = view.state.nodes().filter(|node| matches_filters(&filters, node));
-    let nodes = nodes.map(|node| node_row(api, &view, &managers, node)).collect();
+    let nodes = nodes
+        .map(|node| node_row(api, &view, &managers, node, contacted_node))
+        .collect();
     Ok(view.respond(wire::ListNodesResponse {
         nodes,
         index: view.index(),
@@ -66,8 +70,14 @@ fn matches_filters(filters: &Filters, node: &Node) -> bool {
 }
 
 /// Builds a node's row for `node ls`. `silent_ms` is the time since its last heartbeat, which only the leader
-/// knows.
-fn node_row(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus], node: &Arc<Node>) -> wire::NodeRow {
+/// knows. `contacted_node` is the manager that the client is connected to.
+fn node_row(
+    api: &Api,
+    view: &ReadView,
+    managers: &[wire::ManagerStatus],
+    node: &Arc<Node>,
+    contacted_node: NodeId,
+) -> wire::NodeRow {
     let state = &view.state;
     let running = state
         .tasks_on_node(node.id)
@@ -77,7 +87,7 @@ fn node_row(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus], node: 
     wire::NodeRow {
         node: Some(node.as_ref().into()),
         manager: managers.iter().find(|manager| manager.node_id == id).cloned(),
-        self_: node.id == api.node,
+        self_: node.id == contacted_node,
         tasks_running: running as u64,
         health: Some(view.status().node(node).into()),
         unreserved: Some((&NodeView::new(state, node).free(None)).into()),

@@ -514,3 +514,26 @@ async fn two_filters_for_the_same_object_list_each_task_once() {
     }
     fixture.manager.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn list_marks_the_contacted_manager_as_self() {
+    let leader = TestManager::init().await;
+    let follower = leader.add_manager("second").await;
+    for contacted in [&leader, &follower] {
+        let mut client = super::operators::local_admin(contacted).await;
+        let rows = client
+            .list_nodes(wire::ListRequest::default())
+            .await
+            .unwrap()
+            .into_inner()
+            .nodes;
+        let marked: Vec<_> = rows
+            .into_iter()
+            .filter(|row| row.self_)
+            .map(|row| row.node.unwrap().id)
+            .collect();
+        assert_eq!(marked, [contacted.manager.identity.node().unwrap().to_string()]);
+    }
+    follower.manager.stop().await;
+    leader.manager.stop().await;
+}
