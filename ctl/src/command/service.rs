@@ -46,7 +46,8 @@ pub enum ServiceCommand {
     Scale(ScaleArgs),
     /// Update a service
     #[command(
-        after_help = "Examples:\n  shoal service update --image nginx:1.28 --update-parallelism 2 web\n  \
+        after_help = "An omitted flag keeps the service's current value. The defaults are those of a new service.\n\n\
+                      Examples:\n  shoal service update --image nginx:1.28 --update-parallelism 2 web\n  \
                       shoal service update --pause web"
     )]
     Update(Box<update::ServiceUpdateArgs>),

@@ -58,7 +58,7 @@ pub fn render(
     .sample(&[], u8::from(quorum.tolerance().is_some()));
     page.family(
         "shoal_leader_changes_total",
-        "Elections since this manager started.",
+        "Leader changes since this manager started.",
     )
     .sample(&[], elections);
     page.family(

@@ -164,7 +164,8 @@ impl Sessions {
         let commands = self.lock().get(&node).map(|entry| entry.commands.clone());
         let commands = commands.ok_or_else(|| {
             Status::failed_precondition(format!(
-                "node {node} is not connected: check shoal-agent on that host, or run `shoal why {node}`"
+                "node {node} is not connected: if the leader has just changed, try again; otherwise check \
+                 shoal-agent on that host, or run `shoal why {node}`"
             ))
         })?;
         commands.try_send(Box::new(command)).map_err(|error| match error {
