@@ -28,12 +28,16 @@ fn get(cluster: &Cluster, port: u16, name: &str, count: usize) -> Result<Vec<Str
 
 /// Waits until the requests for `name` reach exactly `tasks` different tasks.
 fn wait_for_backends(cluster: &Cluster, port: u16, name: &str, tasks: usize) -> Result<()> {
-    wait_for(&format!("{tasks} backends of {name}"), TIMEOUT, || {
-        let responses = get(cluster, port, name, 12).map_err(|error| error.to_string())?;
-        let distinct: BTreeSet<&String> = responses.iter().collect();
-        let is_done = distinct.len() == tasks && distinct.iter().all(|line| line.contains(" version "));
-        is_done.then_some(()).ok_or(format!("{distinct:?}"))
-    })
+    wait_for(
+        &format!("{tasks} backends of {name} on port {port}"),
+        TIMEOUT,
+        || {
+            let responses = get(cluster, port, name, 12).map_err(|error| error.to_string())?;
+            let distinct: BTreeSet<&String> = responses.iter().collect();
+            let is_done = distinct.len() == tasks && distinct.iter().all(|line| line.contains(" version "));
+            is_done.then_some(()).ok_or(format!("{distinct:?}"))
+        },
+    )
 }
 
 /// Runs Traefik's Swarm and Docker providers from a Compose file written for Swarm. The file mounts the
@@ -56,6 +60,8 @@ services:
     <<: *traefik
     command: --providers.docker --global.checknewversion=false
     ports: ["8082:80"]
+    # This provider does not poll, so it misses a change between its first list and its subscription to events.
+    depends_on: {web: {condition: service_healthy}}
   web:
     image: shoal/web:1
     labels: &labels
