@@ -47,7 +47,6 @@ pub mod surge;
 pub mod up_to_date;
 pub mod update;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_proto::id::{ServiceId, TaskId};
@@ -70,8 +69,8 @@ const DEPENDENTS_POLL_MS: u64 = 250;
 /// The slots that a service should have.
 #[derive(Debug, Default)]
 struct DesiredSlots {
-    /// Existing slots to keep.
-    kept: BTreeSet<SlotKey>,
+    /// Existing slots to keep, sorted.
+    kept: Vec<SlotKey>,
     /// Slots that need a new task.
     create: Vec<SlotKey>,
     /// Slots to remove, each with the reason.
@@ -100,19 +99,19 @@ pub fn reconcile(draft: &mut Draft<'_>, capacity: &mut TentativeCapacity, id: Se
         Some(service) if service.removed_at.is_none() => reconcile_live(draft, capacity, service, &tasks),
         _ => {
             remove_all_tasks(draft, id);
-            BTreeSet::new()
+            Vec::new()
         }
     };
     reaper::reap(draft, id, &tasks, &kept);
 }
 
-/// Reconciles a service that has not been removed. Returns the slots that the reaper must keep.
+/// Reconciles a service that has not been removed. Returns the slots that the reaper must keep, sorted.
 fn reconcile_live(
     draft: &mut Draft<'_>,
     capacity: &mut TentativeCapacity,
     service: &Arc<Service>,
     tasks: &[&Arc<Task>],
-) -> BTreeSet<SlotKey> {
+) -> Vec<SlotKey> {
     let state = draft.state;
     // A release may have switched this service together with another one, earlier in this step.
     let is_unchanged = !draft.services.contains_key(&service.id);
@@ -124,7 +123,7 @@ fn reconcile_live(
         // A dependency was met. Reconcile the tasks in the next step, against the updated service.
         draft.put_service(updated);
         draft.wake_by(draft.now);
-        return slots.into_keys().collect();
+        return slots.keys().copied().collect();
     }
     let desired_slots = match &service.settings.mode {
         SchedulingMode::Replicated { replicas } => {
@@ -135,29 +134,20 @@ fn reconcile_live(
             return job::reconcile(draft, &scope, &slots);
         }
     };
-    let desired_keys: BTreeSet<SlotKey> = desired_slots
-        .kept
-        .iter()
-        .chain(&desired_slots.create)
-        .copied()
-        .collect();
+    let mut desired_keys = desired_slots.kept;
+    desired_keys.extend(desired_slots.create);
+    desired_keys.sort_unstable();
     if release::reconcile(draft, &scope, &desired_keys, tasks) {
         return desired_keys;
     }
     // Stop the tasks of surplus slots.
     for (key, surplus) in &desired_slots.surplus {
-        let is_recreated = desired_keys.contains(key);
+        let is_recreated = desired_keys.binary_search(key).is_ok();
         if let Some(slot_tasks) = slots.get(key).filter(|_| !is_recreated) {
             remove_slot(draft, slot_tasks, surplus);
         }
     }
-    // Reduce `slots` to the desired slots, and add an empty entry for each new one.
-    if !slots.keys().eq(&desired_keys) {
-        slots.retain(|key, _| desired_keys.contains(key));
-        for key in &desired_keys {
-            slots.entry(*key).or_insert_with(|| SlotTasks::empty(*key));
-        }
-    }
+    slots.set_keys(&desired_keys);
     let plan = update::plan(draft, capacity, &scope, &slots);
     if !plan.service_changed {
         SlotReconciler::new(draft, &scope, &plan).reconcile_all(slots.values(), desired_slots.truncated);

@@ -1,14 +1,12 @@
 //! Computes the desired slots of a global service. A *slot* is one replica, and a global service has one per
 //! suitable node. The caller creates and stops the tasks.
 
-use std::collections::BTreeMap;
-
 use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::SlotKey;
 
 use super::context::ServiceContext;
-use super::slot::SlotTasks;
+use super::slot::SlotMap;
 use super::{DesiredSlots, SlotRemoval};
 use crate::scheduler::filter;
 use crate::state::State;
@@ -19,10 +17,7 @@ use crate::state::predicates::is_drained;
 /// An existing slot is kept while its node is down or paused. A new slot is created only on an available
 /// node.
 #[must_use]
-pub(super) fn desired_slots(
-    scope: &ServiceContext<'_>,
-    slots: &BTreeMap<SlotKey, SlotTasks<'_>>,
-) -> DesiredSlots {
+pub(super) fn desired_slots(scope: &ServiceContext<'_>, slots: &SlotMap<'_>) -> DesiredSlots {
     let mut desired = DesiredSlots::default();
     for node in scope.state.nodes() {
         let key = SlotKey::Node(node.id);
@@ -33,7 +28,7 @@ pub(super) fn desired_slots(
                 .surplus
                 .extend(slot_tasks.map(|_| (key, SlotRemoval::Stopped(reason))));
         } else if is_active || scope.exhausted_slot(key).is_some() {
-            desired.kept.insert(key);
+            desired.kept.push(key);
         } else if filter::availability_obstacle(node).is_none() {
             desired.create.push(key);
         }

@@ -20,7 +20,7 @@ use shoal_proto::time::Timestamp;
 
 use super::context::{ServiceContext, TaskNodeState};
 use super::global::ineligible_reason;
-use super::slot::{SlotTasks, stop_timeout_ms};
+use super::slot::{SlotMap, SlotTasks, stop_timeout_ms};
 use super::slot_reconciler::SlotReconciler;
 use super::update::RolloutPlan;
 use super::{DesiredSlots, SlotRemoval, remove_slot, restart};
@@ -95,12 +95,12 @@ pub fn stage(scope: &ServiceContext<'_>, slot_tasks: &SlotTasks<'_>, now: Timest
     }
 }
 
-/// Reconciles one job and returns the keys of its desired slots.
+/// Reconciles one job and returns the sorted keys of its desired slots.
 pub(super) fn reconcile<'a>(
     draft: &mut Draft<'_>,
     scope: &ServiceContext<'a>,
-    slots: &BTreeMap<SlotKey, SlotTasks<'a>>,
-) -> BTreeSet<SlotKey> {
+    slots: &SlotMap<'a>,
+) -> Vec<SlotKey> {
     if !stop_old_iterations(draft, scope, slots) {
         return slots.keys().copied().collect();
     }
@@ -134,16 +134,15 @@ pub(super) fn reconcile<'a>(
     reconcile_slots(draft, scope, slots, &stages, &job_plan.desired);
     let removed: BTreeSet<&SlotKey> = job_plan.desired.surplus.iter().map(|(key, _)| key).collect();
     let remaining = slots.keys().filter(|key| !removed.contains(key));
-    remaining.chain(&job_plan.desired.create).copied().collect()
+    let mut keys: Vec<SlotKey> = remaining.chain(&job_plan.desired.create).copied().collect();
+    keys.sort_unstable();
+    keys.dedup();
+    keys
 }
 
 /// Stops the tasks of older iterations. Returns `true` if there were none to stop, so the new iteration can
 /// begin.
-fn stop_old_iterations(
-    draft: &mut Draft<'_>,
-    scope: &ServiceContext<'_>,
-    slots: &BTreeMap<SlotKey, SlotTasks<'_>>,
-) -> bool {
+fn stop_old_iterations(draft: &mut Draft<'_>, scope: &ServiceContext<'_>, slots: &SlotMap<'_>) -> bool {
     let tasks = slots.values().flat_map(|slot_tasks| &slot_tasks.all);
     let older =
         tasks.filter(|task| task.plan.desired.wants_to_run() && task.plan.revision != scope.desired.id);
@@ -207,7 +206,7 @@ fn plan_replicated(
     JobPlan {
         deferred: free.len() - create.len(),
         desired: DesiredSlots {
-            kept,
+            kept: kept.into_iter().collect(),
             create,
             surplus,
             truncated,
@@ -224,7 +223,7 @@ fn plan_global(scope: &ServiceContext<'_>, stages: &BTreeMap<SlotKey, JobSlotSta
         let stage = stages.get(&key).copied().unwrap_or(JobSlotStage::Empty);
         match (stage, ineligible_reason(scope, node)) {
             (JobSlotStage::Complete | JobSlotStage::Exhausted, _) | (JobSlotStage::Active, None) => {
-                desired.kept.insert(key);
+                desired.kept.push(key);
             }
             (JobSlotStage::Active, Some(reason)) => desired.surplus.push((key, SlotRemoval::Stopped(reason))),
             (_, None) if filter::availability_obstacle(node).is_none() => desired.create.push(key),
@@ -247,7 +246,7 @@ pub fn eligible_nodes<'a>(scope: &ServiceContext<'a>) -> impl Iterator<Item = &'
 fn reconcile_slots<'a>(
     draft: &mut Draft<'_>,
     scope: &ServiceContext<'a>,
-    slots: &BTreeMap<SlotKey, SlotTasks<'a>>,
+    slots: &SlotMap<'a>,
     stages: &BTreeMap<SlotKey, JobSlotStage>,
     desired: &DesiredSlots,
 ) {
@@ -277,7 +276,7 @@ fn reconcile_slots<'a>(
 fn update_status(
     draft: &mut Draft<'_>,
     scope: &ServiceContext<'_>,
-    slots: &BTreeMap<SlotKey, SlotTasks<'_>>,
+    slots: &SlotMap<'_>,
     stages: &BTreeMap<SlotKey, JobSlotStage>,
     job_plan: &JobPlan,
 ) {

@@ -4,7 +4,6 @@
 //! A *slot* is one replica, and a *revision* is one version of a service's task template. Deletions go to the
 //! `Draft`, which buffers the changes of one step (reconcile pass).
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_proto::id::{RevisionId, ServiceId};
@@ -20,13 +19,8 @@ use crate::state::ObjectKey;
 use crate::state::predicates::is_unfinished;
 
 /// Garbage-collects one service. `tasks` must hold all of its tasks, sorted by slot. The records of
-/// `desired_slots` are kept.
-pub fn reap(
-    draft: &mut Draft<'_>,
-    service: ServiceId,
-    tasks: &[&Arc<Task>],
-    desired_slots: &BTreeSet<SlotKey>,
-) {
+/// `desired_slots`, which must be sorted, are kept.
+pub fn reap(draft: &mut Draft<'_>, service: ServiceId, tasks: &[&Arc<Task>], desired_slots: &[SlotKey]) {
     let state = draft.state;
     let spec = state.cluster_spec();
     for slot_tasks in tasks.chunk_by(|task, next| task.plan.slot == next.plan.slot) {
@@ -38,7 +32,7 @@ pub fn reap(
     // Delete the record of an unwanted slot once it has no task left.
     for slot in state
         .slots_of(service)
-        .filter(|slot| !desired_slots.contains(&slot.key))
+        .filter(|slot| desired_slots.binary_search(&slot.key).is_err())
     {
         let mut slot_tasks = tasks_in(tasks, slot.key).iter();
         if slot_tasks.all(|task| draft.deleted.contains(&ObjectKey::Task(task.id))) {

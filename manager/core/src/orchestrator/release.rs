@@ -33,7 +33,6 @@ mod check;
 mod sets;
 pub mod switch;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_proto::object::reason::Reason;
@@ -51,13 +50,13 @@ use crate::text;
 pub use sets::is_new_set_up;
 
 /// Advances the service's release, if it has one, and reconciles its tasks outside the live set. `slots` are the
-/// desired slots, and `tasks` are all tasks of the service.
+/// sorted desired slots, and `tasks` are all tasks of the service.
 ///
 /// Returns whether the service changed. The live set must then wait for the next reconcile pass.
 pub(super) fn reconcile(
     draft: &mut Draft<'_>,
     scope: &ServiceContext<'_>,
-    slots: &BTreeSet<SlotKey>,
+    slots: &[SlotKey],
     tasks: &[&Arc<Task>],
 ) -> bool {
     let service = scope.service;

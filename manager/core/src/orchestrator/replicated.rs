@@ -2,13 +2,13 @@
 //! slot numbers, and scaling down removes the least useful tasks first. The caller creates and stops the
 //! tasks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use shoal_proto::id::NodeId;
 use shoal_proto::object::service::SlotKey;
 
 use super::context::ServiceContext;
-use super::slot::SlotTasks;
+use super::slot::{SlotMap, SlotTasks};
 use super::{DesiredSlots, SlotRemoval};
 use crate::draft::Draft;
 
@@ -32,23 +32,31 @@ enum RemovalPriority {
 pub(super) fn desired_slots(
     draft: &Draft<'_>,
     scope: &ServiceContext<'_>,
-    slots: &BTreeMap<SlotKey, SlotTasks<'_>>,
+    slots: &SlotMap<'_>,
     replicas: u64,
 ) -> DesiredSlots {
     // A slot is occupied if it has an active task (`main`), or if the restart policy leaves it empty.
     let is_occupied = |slot: &&SlotTasks<'_>| slot.main.is_some() || scope.exhausted_slot(slot.key).is_some();
     let occupied = slots.values().filter(is_occupied);
-    let mut kept: Vec<SlotKey> = occupied.clone().map(|slot_tasks| slot_tasks.key).collect();
+    let mut kept: Vec<SlotKey> = Vec::with_capacity(slots.len());
+    kept.extend(occupied.clone().map(|slot_tasks| slot_tasks.key));
     let wanted = usize::try_from(replicas).unwrap_or(usize::MAX);
     if kept.len() > wanted {
         kept = rank_for_keeping(scope, occupied);
         kept.truncate(wanted);
+        kept.sort_unstable();
     }
     let missing = wanted - kept.len();
-    let kept: BTreeSet<SlotKey> = kept.into_iter().collect();
-    let free = (1_u64..).map(SlotKey::Number).filter(|key| !kept.contains(key));
+    let free = (1_u64..)
+        .map(SlotKey::Number)
+        .filter(|key| kept.binary_search(key).is_err());
     let create = free.take(missing.min(draft.budget)).collect();
-    let surplus = slots.keys().copied().filter(|key| !kept.contains(key));
+    // `kept` is a subsequence of the slot keys, so one pass finds the other keys.
+    let mut remaining = kept.iter().copied().peekable();
+    let surplus = slots
+        .keys()
+        .copied()
+        .filter(|key| remaining.next_if_eq(key).is_none());
     let surplus = surplus.map(|key| (key, SlotRemoval::ScaledDown)).collect();
     DesiredSlots {
         kept,

@@ -4,7 +4,6 @@
 //! A task is *active* while its desired state is `Ready`, `Running` or `Complete`, even if it has already
 //! ended.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_proto::id::{ServiceId, TaskId};
@@ -33,10 +32,56 @@ pub struct SlotTasks<'a> {
     pub main: Option<&'a Arc<Task>>,
     /// The replacement for `main`, while both are active.
     pub next: Option<&'a Arc<Task>>,
-    /// Active tasks other than `main` and `next`.
-    pub extra: Vec<&'a Arc<Task>>,
     /// All tasks of the slot, oldest first.
-    pub all: Vec<&'a Arc<Task>>,
+    pub all: Box<[&'a Arc<Task>]>,
+}
+
+/// The slots of one service, sorted by key. Each step rebuilds them, and a vector is smaller and faster to
+/// build than a `BTreeMap`.
+#[derive(Debug)]
+pub struct SlotMap<'a>(Vec<SlotTasks<'a>>);
+
+impl<'a> SlotMap<'a> {
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(crate) fn get(&self, key: &SlotKey) -> Option<&SlotTasks<'a>> {
+        let index = self.0.binary_search_by(|slot| slot.key.cmp(key)).ok()?;
+        self.0.get(index)
+    }
+
+    pub(crate) fn contains_key(&self, key: &SlotKey) -> bool {
+        self.get(key).is_some()
+    }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &SlotKey> {
+        self.0.iter().map(|slot| &slot.key)
+    }
+
+    pub(crate) fn values(&self) -> std::slice::Iter<'_, SlotTasks<'a>> {
+        self.0.iter()
+    }
+
+    /// Removes the slots that are not in `keys`, and adds an empty slot for each new key. `keys` must be
+    /// sorted and distinct.
+    pub(super) fn set_keys(&mut self, keys: &[SlotKey]) {
+        // Usually all slots stay and any new keys follow them, so skip the common prefix.
+        let common = self.keys().zip(keys).take_while(|(old, new)| old == new).count();
+        if common < self.len() {
+            self.0.retain(|slot| keys.binary_search(&slot.key).is_ok());
+        }
+        self.insert_missing(keys[common..].iter().copied());
+    }
+
+    /// Adds an empty slot for each of the distinct `keys` that has no slot.
+    fn insert_missing(&mut self, keys: impl Iterator<Item = SlotKey>) {
+        let missing: Vec<SlotKey> = keys.filter(|key| !self.contains_key(key)).collect();
+        if !missing.is_empty() {
+            self.0.extend(missing.into_iter().map(SlotTasks::empty));
+            self.0.sort_unstable_by_key(|slot| slot.key);
+        }
+    }
 }
 
 /// Returns all tasks of a service, sorted by slot and then oldest first.
@@ -50,7 +95,9 @@ pub fn tasks_by_slot(state: &State, service: ServiceId) -> Vec<&Arc<Task>> {
 #[must_use]
 pub fn live_tasks<'a>(service: &Service, tasks: &[&'a Arc<Task>]) -> Vec<&'a Arc<Task>> {
     let is_live = |task: &&Arc<Task>| service.role_of(&task.plan) == TaskRole::Live;
-    tasks.iter().copied().filter(is_live).collect()
+    let mut live = tasks.to_vec();
+    live.retain(is_live);
+    live
 }
 
 /// Returns the tasks of one slot. `tasks` must be sorted by slot.
@@ -64,37 +111,33 @@ pub fn tasks_in<'t, 'a>(tasks: &'t [&'a Arc<Task>], slot: SlotKey) -> &'t [&'a A
 /// Classifies `tasks`, which must be sorted by slot. The result also includes exhausted slots that have no
 /// tasks.
 #[must_use]
-pub fn classify_slots<'a>(
-    scope: &ServiceContext<'a>,
-    tasks: &[&'a Arc<Task>],
-) -> BTreeMap<SlotKey, SlotTasks<'a>> {
-    let mut slots = BTreeMap::new();
+pub fn classify_slots<'a>(scope: &ServiceContext<'a>, tasks: &[&'a Arc<Task>]) -> SlotMap<'a> {
+    let mut slots = SlotMap(Vec::with_capacity(tasks.len()));
     for slot_tasks in tasks.chunk_by(|task, next| task.plan.slot == next.plan.slot) {
         let key = slot_tasks[0].plan.slot;
-        slots.insert(key, SlotTasks::classify(scope, key, slot_tasks.to_vec()));
+        slots.0.push(SlotTasks::classify(scope, key, slot_tasks));
     }
     let records = scope.state.slots_of(scope.service.id);
-    for exhausted in records.filter(|slot| slot.exhausted.is_some()) {
-        slots
-            .entry(exhausted.key)
-            .or_insert_with(|| SlotTasks::empty(exhausted.key));
-    }
+    let exhausted = records.filter(|slot| slot.exhausted.is_some());
+    slots.insert_missing(exhausted.map(|slot| slot.key));
     slots
 }
 
 impl<'a> SlotTasks<'a> {
     /// Picks `main` and `next` among the slot's active tasks. `next` must replace another active task. Of the
     /// others, `main` is the one on a usable node that has progressed furthest.
-    fn classify(scope: &ServiceContext<'a>, key: SlotKey, all: Vec<&'a Arc<Task>>) -> Self {
-        let active = all.iter().copied();
+    fn classify(scope: &ServiceContext<'a>, key: SlotKey, tasks: &[&'a Arc<Task>]) -> Self {
+        let all = Box::from(tasks);
+        let active = tasks.iter().copied();
         let mut active = active.filter(|task| task.plan.desired.wants_to_run());
         let (main, second) = (active.next(), active.next());
         if second.is_none() {
             // Fast path: most slots have at most one active task.
             return Self {
+                key,
                 main,
+                next: None,
                 all,
-                ..Self::empty(key)
             };
         }
         let active: Vec<&'a Arc<Task>> = main.into_iter().chain(second).chain(active).collect();
@@ -116,19 +159,7 @@ impl<'a> SlotTasks<'a> {
             .iter()
             .copied()
             .max_by_key(|task| (scope.is_up_to_date(task), task.id));
-        let kept = [main.map(|task| task.id), next.map(|task| task.id)];
-        let extra = active
-            .iter()
-            .copied()
-            .filter(|task| !kept.contains(&Some(task.id)))
-            .collect();
-        Self {
-            key,
-            main,
-            next,
-            extra,
-            all,
-        }
+        Self { key, main, next, all }
     }
 
     /// Creates a slot without tasks.
@@ -138,14 +169,21 @@ impl<'a> SlotTasks<'a> {
             key,
             main: None,
             next: None,
-            extra: Vec::new(),
-            all: Vec::new(),
+            all: Box::default(),
         }
     }
 
     /// Returns the main task and its replacement.
     pub fn live(&self) -> impl Iterator<Item = &'a Arc<Task>> + use<'a> {
         self.main.into_iter().chain(self.next)
+    }
+
+    /// Returns the active tasks other than `main` and `next`.
+    pub fn extra(&self) -> impl Iterator<Item = &'a Arc<Task>> {
+        let tasks = self.all.iter().copied();
+        tasks.filter(move |task| {
+            task.plan.desired.wants_to_run() && self.live().all(|live| live.id != task.id)
+        })
     }
 
     /// Returns whether the main task is running.

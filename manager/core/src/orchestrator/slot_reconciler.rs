@@ -74,7 +74,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
                 return self.draft.wake_by(self.draft.now);
             }
             self.reconcile(slot_tasks);
-            for task in slot_tasks.live().chain(slot_tasks.extra.iter().copied()) {
+            for task in slot_tasks.live().chain(slot_tasks.extra()) {
                 if self.draft.latest_task(task).plan.connection_drain.is_some() {
                     self.draft.cancel_drain(task.id);
                 }
@@ -87,7 +87,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
 
     /// Reconciles one desired slot.
     fn reconcile(&mut self, slot_tasks: &SlotTasks<'a>) {
-        for extra in &slot_tasks.extra {
+        for extra in slot_tasks.extra() {
             let kept = slot_tasks.main.map_or(extra.id, |main| main.id);
             self.draft
                 .stop(extra.id, DesiredState::Shutdown, Reason::Superseded(kept));

@@ -28,7 +28,7 @@ mod in_place;
 mod order;
 mod status;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_proto::id::RevisionId;
@@ -41,7 +41,7 @@ use shoal_proto::time::Timestamp;
 use super::capacity::TentativeCapacity;
 use super::context::{ServiceContext, TaskNodeState};
 use super::depends;
-use super::slot::{SlotTasks, stop_timeout_ms};
+use super::slot::{SlotMap, SlotTasks, stop_timeout_ms};
 use super::{release, restart};
 use crate::draft::Draft;
 use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
@@ -104,7 +104,7 @@ pub fn plan<'a>(
     draft: &mut Draft<'_>,
     capacity: &mut TentativeCapacity,
     scope: &ServiceContext<'a>,
-    slots: &BTreeMap<SlotKey, SlotTasks<'a>>,
+    slots: &SlotMap<'a>,
 ) -> RolloutPlan {
     let mut plan = RolloutPlan::default();
     if scope.is_paused() || release::is_in_progress(scope.service) || depends::blocks_rollout(draft, scope) {
@@ -145,7 +145,7 @@ pub fn plan<'a>(
 struct RolloutProgress<'r, 'a> {
     capacity: &'r mut TentativeCapacity,
     scope: &'r ServiceContext<'a>,
-    slots: &'r BTreeMap<SlotKey, SlotTasks<'a>>,
+    slots: &'r SlotMap<'a>,
     /// Outdated slots that have not been started, in replacement order.
     outdated: Vec<SlotKey>,
     /// Outdated slots that failed in this rollout.
@@ -183,7 +183,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         draft: &Draft<'_>,
         capacity: &'r mut TentativeCapacity,
         scope: &'r ServiceContext<'a>,
-        slots: &'r BTreeMap<SlotKey, SlotTasks<'a>>,
+        slots: &'r SlotMap<'a>,
     ) -> Self {
         let mut progress = Self {
             capacity,

@@ -59,7 +59,7 @@ proptest! {
         let mut ids = IdSource::from_seed(1);
         let mut draft = Draft::new(&fixture.state, &mut ids, fixture.now);
         let all = tasks_by_slot(&fixture.state, web.id);
-        reap(&mut draft, web.id, &all, &BTreeSet::from([SlotKey::Number(1)]));
+        reap(&mut draft, web.id, &all, &[SlotKey::Number(1)]);
         let deleted = draft.deleted.iter().map(|key| match key {
             ObjectKey::Task(id) => *id,
             other => panic!("unexpected deletion of {other}"),

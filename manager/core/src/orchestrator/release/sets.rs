@@ -11,7 +11,7 @@
 //! Each of these replica sets has at most one active task per slot (replica). None of these tasks is
 //! restarted under the restart policy, and none counts for `min_available`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_proto::object::reason::Reason;
@@ -49,11 +49,11 @@ pub fn is_new_set_up(state: &State, service: &Service) -> bool {
     count_serving(state, service, TaskRole::Preview) >= new_set_size(service)
 }
 
-/// Reconciles all tasks outside the live set. `slots` are the desired slots of the live set.
+/// Reconciles all tasks outside the live set. `slots` are the sorted desired slots of the live set.
 pub(super) fn reconcile(
     draft: &mut Draft<'_>,
     scope: &ServiceContext<'_>,
-    slots: &BTreeSet<SlotKey>,
+    slots: &[SlotKey],
     tasks: &[&Arc<Task>],
 ) {
     let (mut previews, mut check_task) = (BTreeMap::new(), None);
@@ -65,7 +65,7 @@ pub(super) fn reconcile(
         if draft.is_full() {
             return draft.wake_by(draft.now);
         }
-        if task.plan.slot != CHECK_SLOT && !slots.contains(&task.plan.slot) {
+        if task.plan.slot != CHECK_SLOT && slots.binary_search(&task.plan.slot).is_err() {
             stop(draft, task, DesiredState::Remove, Reason::ScaledDown);
             continue;
         }
@@ -103,7 +103,7 @@ fn retirement_reason(service: &Service, task: &Task) -> Reason {
 fn reconcile_new_set(
     draft: &mut Draft<'_>,
     scope: &ServiceContext<'_>,
-    slots: &BTreeSet<SlotKey>,
+    slots: &[SlotKey],
     previews: &BTreeMap<SlotKey, &Task>,
 ) {
     let service = scope.service;

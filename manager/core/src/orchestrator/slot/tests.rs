@@ -54,7 +54,7 @@ proptest! {
         let slot_tasks = slots.get(&SlotKey::Number(1));
         prop_assert_eq!(slot_tasks.and_then(|slot_tasks| Some(slot_tasks.main?.id)), main.map(|(id, ..)| *id));
         prop_assert_eq!(slot_tasks.and_then(|slot_tasks| Some(slot_tasks.next?.id)), next);
-        let extra_count = slot_tasks.map_or(0, |slot_tasks| slot_tasks.extra.len());
+        let extra_count = slot_tasks.map_or(0, |slot_tasks| slot_tasks.extra().count());
         let main_and_next_count = usize::from(main.is_some()) + usize::from(next.is_some());
         prop_assert_eq!(extra_count, active().count() - main_and_next_count);
     }
