@@ -202,13 +202,14 @@ impl<'a> ServiceContext<'a> {
         if is_drained(node) {
             return TaskNodeState::MustLeave(Reason::NodeDrained(id));
         }
-        let unmet = self
-            .request(task.plan.revision)
+        let request = self.request(task.plan.revision);
+        let unmet = request
+            .as_ref()
             .and_then(|request| request.constraint_obstacle(node))
             // Checked last, because it is slow and rarely changes the result.
             .filter(|_| !self.is_equivalent_on_node(task))
             .or_else(|| generic::find_withdrawn(node, &task.plan.generic_resources))
-            .or_else(|| self.request(task.plan.revision)?.agent_level_obstacle(node));
+            .or_else(|| request.as_ref()?.agent_level_obstacle(node));
         match unmet {
             Some(obstacle) => TaskNodeState::MustLeave(Reason::NodeUnsuitable(id, Box::new(obstacle))),
             None => TaskNodeState::Valid,
