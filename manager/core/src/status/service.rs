@@ -39,14 +39,11 @@ impl StatusEvaluator<'_> {
         };
         let tasks = live_tasks(service, &tasks_by_slot(self.state, service.id));
         // Group the tasks by slot. The extra tasks of a canary or blue-green release are left out.
-        let slots: Vec<_> = tasks
-            .chunk_by(|task, next| task.plan.slot == next.plan.slot)
-            .collect();
+        let slots = || tasks.chunk_by(|task, next| task.plan.slot == next.plan.slot);
         let count =
             |predicate: &dyn Fn(&Task) -> bool| tasks.iter().filter(|task| predicate(task)).count() as u64;
         let count_slots = |predicate: &dyn Fn(&Task) -> bool| {
-            slots
-                .iter()
+            slots()
                 .filter(|slot| slot.iter().any(|task| predicate(task)))
                 .count() as u64
         };
@@ -62,10 +59,13 @@ impl StatusEvaluator<'_> {
             SchedulingMode::Global => self.count_global_slots(&scope, &tasks),
             SchedulingMode::GlobalJob => count_slots(&|task| task.plan.desired.wants_to_run()),
         };
-        let slot_health: Vec<Health> = slots
-            .iter()
-            .filter_map(|slot| self.slot_health(&scope, slot))
-            .collect();
+        let mut slot_health: Vec<Health> = Vec::with_capacity(tasks.len());
+        let mut updated = 0;
+        for slot in slots() {
+            let health = self.slot_health(&scope, slot);
+            updated += u64::from(self.is_slot_updated(&scope, slot, health.as_ref()));
+            slot_health.extend(health);
+        }
         let available = slot_health.iter().filter(|slot| slot.state == Healthy).count() as u64;
         let health = match &service.job {
             Some(job) => self.job_health(job, &slot_health),
@@ -82,7 +82,7 @@ impl StatusEvaluator<'_> {
             health: ServiceHealth {
                 health: self.unknown_if_stale(health),
                 available,
-                updated: self.count_updated_slots(&scope, &slots),
+                updated,
                 crashing: count_slots(&|task| is_active_and_current(task) && self.crash_loop(task).is_some()),
             },
         }
@@ -111,18 +111,21 @@ impl StatusEvaluator<'_> {
         status.health.updated >= status.desired
     }
 
-    /// Counts the slots that would be available without the tasks of other revisions.
-    fn count_updated_slots(&self, scope: &ServiceContext<'_>, slots: &[&[&Arc<Task>]]) -> u64 {
-        let updated = slots.iter().filter(|slot| {
-            let current: Vec<_> = slot
-                .iter()
-                .copied()
-                .filter(|task| scope.is_up_to_date(task))
-                .collect();
-            self.slot_health(scope, &current)
-                .is_some_and(|health| health.state == Healthy)
-        });
-        updated.count() as u64
+    /// Returns whether a slot would be available without the tasks of other revisions. `health` is the slot's
+    /// health with all of its tasks.
+    fn is_slot_updated(
+        &self,
+        scope: &ServiceContext<'_>,
+        tasks: &[&Arc<Task>],
+        health: Option<&Health>,
+    ) -> bool {
+        if tasks.iter().all(|task| scope.is_up_to_date(task)) {
+            return health.is_some_and(|health| health.state == Healthy);
+        }
+        let mut current = tasks.to_vec();
+        current.retain(|task| scope.is_up_to_date(task));
+        self.slot_health(scope, &current)
+            .is_some_and(|health| health.state == Healthy)
     }
 
     /// Counts the desired slots of a global service. Includes slots that the leader has yet to fill, so that
