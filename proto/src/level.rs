@@ -13,7 +13,7 @@ mod filter;
 
 use serde::Serialize;
 
-pub use filter::{EncodeError, Layout, encode};
+pub use filter::{EncodeError, encode, encode_named};
 
 /// The level of release 0.1.0, and of any peer that announces none.
 pub const FIRST: u32 = 1;
@@ -117,9 +117,9 @@ pub fn missing_at(level: u32, value: &impl Serialize) -> Option<&'static Additio
     if level >= CURRENT {
         return None;
     }
-    match encode(&mut Vec::new(), level, Layout::Positional, value) {
+    match encode(&mut Vec::new(), level, value) {
         Err(EncodeError::Level(addition)) => Some(addition),
-        Ok(()) | Err(EncodeError::Encoder(_)) => None,
+        Ok(()) | Err(EncodeError::Encoder(_) | EncodeError::Io(_)) => None,
     }
 }
 
@@ -141,13 +141,13 @@ pub fn upgrade_needed(feature: &str, level: u32) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{CURRENT, EncodeError, FIRST, Layout, encode, missing_at, required};
+    use super::{CURRENT, EncodeError, FIRST, encode, missing_at, required};
     use crate::object::reason::{Obstacle, Reason};
     use crate::object::service::TaskTemplate;
 
     fn bytes_at(level: u32, template: &TaskTemplate) -> Result<Vec<u8>, EncodeError> {
         let mut bytes = Vec::new();
-        encode(&mut bytes, level, Layout::Positional, template).map(|()| bytes)
+        encode(&mut bytes, level, template).map(|()| bytes)
     }
 
     #[test]

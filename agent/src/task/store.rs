@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use shoal_proto::id::TaskId;
-use shoal_proto::level::{self, Layout};
+use shoal_proto::level;
 
 use crate::atomic_file;
 use crate::task::TaskRecord;
@@ -154,7 +154,7 @@ impl StateStore {
         }
         let encode = |format| {
             let mut bytes = Vec::new();
-            level::encode(&mut bytes, format, Layout::Named, &StateFileRef { format, saved })
+            level::encode_named(&mut bytes, format, &StateFileRef { format, saved })
                 .map(|()| bytes)
                 .ok()
         };

@@ -183,7 +183,7 @@ impl Api {
             // A real write fails during encoding if the cluster's level lacks a feature that it uses. A dry
             // run is never encoded, so check it here.
             if context.dry_run
-                && let Some(addition) = level::missing_at(state.level(), &transaction)
+                && let Some(addition) = transaction.missing_at(state.level())
             {
                 return Err(error::upgrade_required(addition));
             }

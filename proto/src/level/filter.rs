@@ -8,7 +8,9 @@
 //! Every nested value and serializer is wrapped again, so that the filter applies at any depth.
 
 use std::cell::Cell;
+use std::io::{self, BufWriter, IntoInnerError, Write};
 
+use rmp_serde::encode::{write, write_named};
 use serde::ser::{self, Error as _, Serialize, Serializer};
 
 use super::{ADDITIONS, Addition, CURRENT, upgrade_needed};
@@ -16,14 +18,10 @@ use super::{ADDITIONS, Addition, CURRENT, upgrade_needed};
 /// The MessagePack encodings of nil, false, zero, and the empty string, array and map.
 const DEFAULTS: [[u8; 1]; 6] = [[0xc0], [0xc2], [0x00], [0xa0], [0x90], [0x80]];
 
-/// The MessagePack representation of structs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Layout {
-    /// Arrays of field values.
-    Positional,
-    /// Maps keyed by field name.
-    Named,
-}
+/// The writer of every encoder. Each further writer type would add another copy of every stored type's encoder to
+/// the program, which is a large part of an idle daemon's memory.
+type Output<'a> = BufWriter<&'a mut dyn Write>;
+const BUFFER_BYTES: usize = 1024;
 
 /// A failure to encode a value.
 #[derive(Debug, thiserror::Error)]
@@ -34,33 +32,46 @@ pub enum EncodeError {
     /// The encoder failed, which indicates a bug.
     #[error(transparent)]
     Encoder(#[from] rmp_serde::encode::Error),
+    /// The writer failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
 }
 
-/// Appends `value` to `out`, exactly as a release of `level` would encode it.
+/// Appends `value` to `out`, exactly as a release of `level` would encode it. Structs become arrays of field values.
 ///
 /// # Errors
 /// Fails if the value uses a field or variant of a higher level.
-pub fn encode(
-    out: &mut impl std::io::Write,
-    level: u32,
-    layout: Layout,
-    value: &impl Serialize,
-) -> Result<(), EncodeError> {
-    if level >= CURRENT && layout == Layout::Positional {
-        return Ok(rmp_serde::encode::write(out, value)?);
+pub fn encode(out: &mut dyn Write, level: u32, value: &impl Serialize) -> Result<(), EncodeError> {
+    if level >= CURRENT {
+        return encode_with(out, level, |out, _| write(out, value));
     }
+    encode_with(out, level, |out, limit| write(out, &limit.wrap(value)))
+}
+
+/// Like [`encode`], but structs become maps keyed by field name.
+///
+/// # Errors
+/// Fails if the value uses a field or variant of a higher level.
+pub fn encode_named(out: &mut dyn Write, level: u32, value: &impl Serialize) -> Result<(), EncodeError> {
+    encode_with(out, level, |out, limit| write_named(out, &limit.wrap(value)))
+}
+
+fn encode_with(
+    out: &mut dyn Write,
+    level: u32,
+    encoder: impl FnOnce(&mut Output<'_>, &LevelLimit) -> Result<(), rmp_serde::encode::Error>,
+) -> Result<(), EncodeError> {
     let limit = LevelLimit {
         level,
         exceeded: Cell::new(None),
     };
-    let encoded = match layout {
-        Layout::Positional => rmp_serde::encode::write(out, &limit.wrap(value)),
-        Layout::Named => rmp_serde::encode::write_named(out, &limit.wrap(value)),
-    };
-    encoded.map_err(|error| match limit.exceeded.get() {
+    let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
+    encoder(&mut out, &limit).map_err(|error| match limit.exceeded.get() {
         Some(addition) => EncodeError::Level(addition),
         None => error.into(),
-    })
+    })?;
+    out.into_inner().map_err(IntoInnerError::into_error)?;
+    Ok(())
 }
 
 /// A struct or enum name, and the variant for a struct variant.
@@ -295,7 +306,8 @@ macro_rules! structs {
                 let Some(addition) = self.limit.newer_member(self.owner, name) else {
                     return self.inner.serialize_field(name, &self.limit.wrap(value));
                 };
-                let bytes = rmp_serde::to_vec(value).map_err(S::Error::custom)?;
+                let mut bytes = Vec::new();
+                encode_with(&mut bytes, CURRENT, |out, _| write(out, value)).map_err(S::Error::custom)?;
                 if DEFAULTS.iter().any(|default| bytes == default) {
                     return Ok(());
                 }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_proto::id::{ClusterId, NetworkId, NodeId, TaskId};
+use shoal_proto::level;
 use shoal_proto::net::view::View;
 use shoal_proto::object::network::Network;
 use shoal_proto::object::registry::{Registry, registry_of};
@@ -65,6 +66,14 @@ pub struct Assignment {
     /// The volumes that the task's node held at the last restore. They may have been deleted after the
     /// backup, and must not be created empty.
     pub required_volumes: Vec<String>,
+}
+
+impl Assignment {
+    /// Returns whether an agent of this level knows all of the task's options, or only has to stop the task.
+    #[must_use]
+    pub fn is_supported_at(&self, agent_level: u32) -> bool {
+        !self.task.plan.desired.wants_to_run() || level::missing_at(agent_level, &self.template).is_none()
+    }
 }
 
 /// Computes the complete assignment set of `node`.

@@ -4,7 +4,7 @@
 //! snapshot to the next.
 
 use shoal_proto::digest::Digest;
-use shoal_proto::level::{self, Layout};
+use shoal_proto::level;
 
 use super::State;
 use super::event::StateEvent;
@@ -44,7 +44,7 @@ impl State {
             let written = event.after().ok_or_else(|| event.key());
             // Managers of different releases must compute the same checksum. Encoding fails only in a dry run
             // with content above the cluster's level, and a dry run's checksum is never used.
-            let _dry_run = level::encode(&mut bytes, self.level(), Layout::Positional, &written);
+            let _dry_run = level::encode(&mut bytes, self.level(), &written);
         }
         self.checksum = Digest::of(&bytes);
     }

@@ -4,18 +4,19 @@
 //! The content has exactly the fields of its level (see [`shoal_proto::level`]), and newer fields decode as
 //! their default. An unknown field, variant, format or level is an error, and is never dropped.
 
-use std::io::{self, Read, Write};
+use std::io::{self, BufReader, Read, Write};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use shoal_proto::level::{self, Layout};
+use shoal_proto::level;
 
-use super::change::{Change, FORMAT, Proposal};
+use super::change::{Change, FORMAT, Proposal, Transaction};
 use super::limit::{ENTRY_BYTES_MAX, LimitError, check_limit};
 use super::{LEVEL, Object, State};
 
 /// The format (2 bytes) and the level (4 bytes), both big-endian.
 const HEADER_BYTES: usize = 6;
+const BUFFER_BYTES: usize = 1024;
 
 /// An error from encoding a proposal or snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -145,6 +146,14 @@ impl Proposal {
     }
 }
 
+impl Transaction {
+    /// Returns a field or variant that the transaction uses and that `level` lacks, if there is one.
+    #[must_use]
+    pub fn missing_at(&self, level: u32) -> Option<&'static level::Addition> {
+        level::missing_at(level, self)
+    }
+}
+
 /// Encodes a header followed by `content`.
 pub(super) fn encode(level: u32, content: &impl Serialize) -> Result<Vec<u8>, EncodeError> {
     let mut bytes = Vec::with_capacity(256);
@@ -153,13 +162,13 @@ pub(super) fn encode(level: u32, content: &impl Serialize) -> Result<Vec<u8>, En
 }
 
 pub(super) fn encode_to(
-    out: &mut impl Write,
+    out: &mut dyn Write,
     level: u32,
     content: &impl Serialize,
 ) -> Result<(), EncodeError> {
     out.write_all(&FORMAT.to_be_bytes())?;
     out.write_all(&level.to_be_bytes())?;
-    Ok(level::encode(out, level, Layout::Positional, content)?)
+    Ok(level::encode(out, level, content)?)
 }
 
 /// Returns the level from the header and the decoded content. Trailing bytes are an error.
@@ -167,6 +176,8 @@ pub(super) fn decode<T: DeserializeOwned>(
     what: &'static str,
     mut input: impl Read,
 ) -> Result<(u32, T), DecodeError> {
+    // With one reader type, the program contains each stored type's decoder only once.
+    let mut input = BufReader::with_capacity(BUFFER_BYTES, &mut input as &mut dyn Read);
     let io_error = |source| DecodeError::Io { what, source };
     let mut header = Vec::with_capacity(HEADER_BYTES);
     input

@@ -48,7 +48,7 @@ impl State {
     ///
     /// # Errors
     /// Fails if the writer or the encoder fails.
-    pub fn write_snapshot(&self, mut out: impl std::io::Write) -> Result<(), EncodeError> {
+    pub fn write_snapshot(&self, out: &mut dyn std::io::Write) -> Result<(), EncodeError> {
         let snapshot = Snapshot {
             index: self.index,
             newest_time: self.newest_time,
@@ -66,7 +66,7 @@ impl State {
                 .collect(),
             audit: self.audit.iter().collect(),
         };
-        encode_to(&mut out, self.level(), &snapshot)
+        encode_to(out, self.level(), &snapshot)
     }
 
     /// Decodes a snapshot.
@@ -74,15 +74,15 @@ impl State {
     /// # Errors
     /// Fails if the snapshot is corrupt, was written by a newer build, or contains an unknown field or
     /// variant.
-    pub fn from_snapshot(bytes: &[u8]) -> Result<Self, DecodeError> {
-        Self::read_snapshot(bytes)
+    pub fn from_snapshot(mut bytes: &[u8]) -> Result<Self, DecodeError> {
+        Self::read_snapshot(&mut bytes)
     }
 
     /// Like [`Self::from_snapshot`], but streams from a reader.
     ///
     /// # Errors
     /// Fails if the snapshot cannot be read or decoded.
-    pub fn read_snapshot(input: impl std::io::Read) -> Result<Self, DecodeError> {
+    pub fn read_snapshot(input: &mut dyn std::io::Read) -> Result<Self, DecodeError> {
         let (_, snapshot): (u32, Snapshot) = decode("snapshot", input)?;
         let mut state = Self {
             index: snapshot.index,

@@ -8,7 +8,7 @@ use shoal_core::dispatcher::assignment::{Assignment, AssignmentSet};
 use shoal_core::dispatcher::diff::AssignmentDiff;
 use shoal_proto::net::view::ViewChange;
 use shoal_proto::object::registry::Registry;
-use shoal_proto::{level, wire};
+use shoal_proto::wire;
 
 /// Builds a complete set, which replaces all of the agent's assignments.
 pub(super) fn complete(set: &AssignmentSet, agent_level: u32) -> wire::Assignments {
@@ -61,11 +61,10 @@ fn tasks_to_wire<'a>(
     assignments: impl Iterator<Item = &'a Assignment>,
     agent_level: u32,
 ) -> Vec<wire::TaskAssignment> {
-    let is_safe = |assignment: &&Assignment| {
-        !assignment.task.plan.desired.wants_to_run()
-            || level::missing_at(agent_level, &assignment.template).is_none()
-    };
-    assignments.filter(is_safe).map(task_to_wire).collect()
+    assignments
+        .filter(|assignment| assignment.is_supported_at(agent_level))
+        .map(task_to_wire)
+        .collect()
 }
 
 fn task_to_wire(assignment: &Assignment) -> wire::TaskAssignment {

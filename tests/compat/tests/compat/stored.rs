@@ -11,14 +11,14 @@ use shoal_agent::task::store::StateStore;
 use shoal_compat::fixtures::{self, Log, Snapshot};
 use shoal_core::state::template_digest;
 use shoal_core::state::{Object, Proposal, State};
-use shoal_proto::level::{self, Layout};
+use shoal_proto::level;
 
 use crate::{RELEASES, Release, assert_same_bytes};
 
 /// Encodes `value` with field names at the release's level. Fails if a newer field has a non-default value.
 fn named(release: &Release, value: &impl Serialize) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    level::encode(&mut bytes, release.level, Layout::Named, value)?;
+    level::encode_named(&mut bytes, release.level, value)?;
     Ok(bytes)
 }
 

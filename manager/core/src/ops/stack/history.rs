@@ -1,6 +1,7 @@
 //! A stack's revision history: lookup by number, choice of the rollback target, and pruning.
 
 use serde::Serialize;
+use shoal_proto::level;
 use shoal_proto::object::stack::{
     DeployOutcome, DeployState, STACK_HISTORY_BYTES_MAX, STACK_REVISIONS_MAX, Stack, StackRevision,
 };
@@ -119,9 +120,9 @@ pub(super) fn add(
 }
 
 fn stored_bytes(value: &impl Serialize) -> usize {
-    rmp_serde::to_vec(value)
-        .expect("stacks and transactions are made of plain data")
-        .len()
+    let mut bytes = Vec::new();
+    level::encode(&mut bytes, level::CURRENT, value).expect("stacks and transactions are made of plain data");
+    bytes.len()
 }
 
 #[cfg(test)]
