@@ -1,6 +1,8 @@
 //! Results of write requests, stored in the replicated state by request id. A retried request receives its
 //! original result and is not applied twice.
 
+use std::sync::Arc;
+
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use shoal_proto::id::RequestId;
@@ -53,18 +55,18 @@ pub struct IdempotencyRecord {
 /// The most recent results, bounded by [`IDEMPOTENCY_RECORDS_MAX`] and [`IDEMPOTENCY_TTL_MS`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct IdempotencyCache {
-    by_request: OrdMap<RequestId, IdempotencyRecord>,
+    by_request: OrdMap<RequestId, Arc<IdempotencyRecord>>,
     by_index: OrdMap<u64, RequestId>,
 }
 
 impl IdempotencyCache {
     pub(crate) fn get(&self, request: RequestId) -> Option<&IdempotencyRecord> {
-        self.by_request.get(&request)
+        self.by_request.get(&request).map(Arc::as_ref)
     }
 
     pub(crate) fn insert(&mut self, request: RequestId, record: IdempotencyRecord) {
         self.by_index.insert(record.index, request);
-        if let Some(old) = self.by_request.insert(request, record) {
+        if let Some(old) = self.by_request.insert(request, Arc::new(record)) {
             self.by_index.remove(&old.index);
         }
     }
