@@ -158,7 +158,7 @@ impl Auditor {
             .collect();
         let record = Arc::new(self.record(caller, &proposal.cause.action, &objects.join(", ")));
         if self.is_replicated() {
-            proposal.audit.push(Arc::clone(&record));
+            proposal.audit.push(record.as_ref().into());
         }
         let auditor = Arc::clone(&self.0);
         // The change is committed even if the caller disconnects, so the journal must get its record in that case too.
@@ -276,7 +276,7 @@ impl Auditor {
             let records = report
                 .records
                 .into_iter()
-                .map(|record| AuditRecord::try_from(record).map(Arc::new));
+                .map(|record| AuditRecord::try_from(record).map(|record| (&record).into()));
             let audit = records.collect::<Result<_, _>>()?;
             propose(
                 &self.0.raft,

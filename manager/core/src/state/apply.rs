@@ -73,7 +73,7 @@ impl State {
         }
         if results.iter().all(Result::is_ok) {
             for record in &proposal.audit {
-                self.audit.append(Arc::clone(record));
+                self.audit.append(record.clone());
             }
         }
         if let Some(request) = proposal.request

@@ -8,13 +8,16 @@
 //! tree nodes. New records therefore wait in a linked list, which needs no copy, and move to the queues in batches.
 //! Readers see the log as if they had all moved.
 
+mod stored;
+
 use std::iter::successors;
 use std::sync::Arc;
 
 use imbl::{OrdMap, Vector};
-use shoal_proto::id::OperatorId;
-use shoal_proto::object::audit::{AuditRecord, AuditResult};
+use shoal_proto::id::{ID_LEN, OperatorId};
+use shoal_proto::object::audit::AuditResult;
 
+pub use self::stored::StoredAuditRecord;
 use super::limit::{AUDIT_ACTIONS_MAX, AUDIT_REJECTIONS_MAX};
 
 /// Number of staged records that are moved to the queues together.
@@ -31,7 +34,7 @@ pub(crate) struct AuditLog {
 
 #[derive(Debug)]
 struct StagedRecord {
-    record: Arc<AuditRecord>,
+    record: StoredAuditRecord,
     older: Option<Arc<StagedRecord>>,
     /// The length of the list, including this record.
     count: usize,
@@ -40,12 +43,12 @@ struct StagedRecord {
 #[derive(Debug, Clone, Default)]
 struct RecordsByCaller {
     /// Each caller's records, oldest first.
-    queues: OrdMap<String, Vector<Arc<AuditRecord>>>,
+    queues: OrdMap<String, Vector<StoredAuditRecord>>,
     len: usize,
 }
 
 impl AuditLog {
-    pub(crate) fn append(&mut self, record: Arc<AuditRecord>) {
+    pub(crate) fn append(&mut self, record: StoredAuditRecord) {
         let older = self.staged.take();
         let count = older.as_ref().map_or(0, |older| older.count) + 1;
         self.staged = Some(Arc::new(StagedRecord { record, older, count }));
@@ -58,7 +61,7 @@ impl AuditLog {
         let newest = self.staged.take();
         let newest_first: Vec<_> = successors(newest.as_deref(), |staged| staged.older.as_deref()).collect();
         for staged in newest_first.into_iter().rev() {
-            let record = Arc::clone(&staged.record);
+            let record = staged.record.clone();
             match record.result {
                 AuditResult::Ok => self.actions.append(record, AUDIT_ACTIONS_MAX),
                 AuditResult::Denied | AuditResult::Failed => {
@@ -69,7 +72,7 @@ impl AuditLog {
     }
 
     /// Iterates over all records. Only the records of one caller are in order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = Arc<AuditRecord>> + use<> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = StoredAuditRecord> + use<> {
         let mut log = self.clone();
         log.move_staged_records();
         let queues = log.actions.queues.into_iter().chain(log.rejections.queues);
@@ -86,13 +89,14 @@ impl PartialEq for AuditLog {
 impl Eq for AuditLog {}
 
 impl RecordsByCaller {
-    fn append(&mut self, record: Arc<AuditRecord>, limit: usize) {
+    fn append(&mut self, record: StoredAuditRecord, limit: usize) {
         // All nodes (`node NAME`) share one queue, and so do all operators that have only an id, because
         // there can be thousands of them.
-        let caller = match record.operator.split_once(' ') {
+        let operator = record.operator();
+        let caller = match operator.split_once(' ') {
             Some((kind, _)) => kind,
-            None if record.operator.parse::<OperatorId>().is_ok() => "",
-            None => &record.operator,
+            None if operator.len() == ID_LEN && operator.parse::<OperatorId>().is_ok() => "",
+            None => operator,
         };
         let queue = self.queues.entry(caller.to_owned()).or_default();
         // A manager sends a batch again if it cannot tell whether it was committed. Equal rejections are always such
@@ -123,18 +127,16 @@ impl RecordsByCaller {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use shoal_proto::object::Cause;
     use shoal_proto::object::audit::{AuditRecord, AuditResult};
     use shoal_proto::time::Timestamp;
 
-    use super::{AUDIT_ACTIONS_MAX, AUDIT_REJECTIONS_MAX, AuditLog};
+    use super::{AUDIT_ACTIONS_MAX, AUDIT_REJECTIONS_MAX, AuditLog, StoredAuditRecord};
     use crate::fixture::Fixture;
     use crate::state::{Guard, ObjectKey, Proposal, State, Transaction};
 
-    fn record(operator: &str, result: AuditResult, at_ms: usize) -> Arc<AuditRecord> {
-        Arc::new(AuditRecord {
+    fn record(operator: &str, result: AuditResult, at_ms: usize) -> StoredAuditRecord {
+        StoredAuditRecord::from(&AuditRecord {
             at: Timestamp::from_ms(at_ms as u64),
             operator: operator.to_owned(),
             source: "192.0.2.1".to_owned(),
@@ -162,7 +164,7 @@ mod tests {
         assert_eq!(log.iter().count(), AUDIT_ACTIONS_MAX + AUDIT_REJECTIONS_MAX);
         assert!(kept.iter().all(|kept| log.iter().any(|record| record == *kept)));
         // The two kept actions leave `ci` with its newest `AUDIT_ACTIONS_MAX - 2` records.
-        let oldest = log.iter().find(|record| record.operator == "ci").unwrap();
+        let oldest = log.iter().find(|record| record.operator() == "ci").unwrap();
         assert_eq!(oldest.at.as_ms(), AUDIT_ACTIONS_MAX as u64 + 3);
     }
 

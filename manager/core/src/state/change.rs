@@ -9,13 +9,13 @@ use shoal_proto::digest::Digest;
 use shoal_proto::id::{NetworkId, NodeId, RequestId, ServiceId, TaskId};
 use shoal_proto::level;
 use shoal_proto::net::subnet::Subnet;
-use shoal_proto::object::audit::AuditRecord;
 use shoal_proto::object::node::{Node, NodeStatus};
 use shoal_proto::object::service::{Protocol, Service};
 use shoal_proto::object::task::{Task, TaskStatus};
 use shoal_proto::object::{Cause, ObjectKind};
 use shoal_proto::time::Timestamp;
 
+use super::audit::StoredAuditRecord;
 use super::blob::Chunk;
 use super::object::{Object, ObjectKey};
 
@@ -40,7 +40,7 @@ pub struct Proposal {
     pub transactions: Vec<Transaction>,
     /// Records for the audit log. They are appended unless a transaction is rejected.
     #[serde(default)]
-    pub audit: Vec<Arc<AuditRecord>>,
+    pub audit: Vec<StoredAuditRecord>,
 }
 
 impl Proposal {

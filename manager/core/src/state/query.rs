@@ -357,8 +357,8 @@ impl State {
     }
 
     /// Returns the retained audit records, in no particular order.
-    pub fn audit_records(&self) -> impl Iterator<Item = Arc<AuditRecord>> + use<> {
-        self.audit.iter()
+    pub fn audit_records(&self) -> impl Iterator<Item = AuditRecord> + use<> {
+        self.audit.iter().map(AuditRecord::from)
     }
 }
 

@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::RequestId;
 use shoal_proto::object::Cause;
-use shoal_proto::object::audit::AuditRecord;
 use shoal_proto::time::Timestamp;
 
 use super::State;
+use super::audit::StoredAuditRecord;
 use super::blob::Blob;
 use super::encode::{DecodeError, EncodeError, decode, encode_to};
 use super::idempotency::IdempotencyRecord;
@@ -30,7 +30,7 @@ struct Snapshot {
     idempotency_records: Vec<(RequestId, IdempotencyRecord)>,
     /// Always empty at level 1, whose snapshots therefore lack the field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    audit: Vec<Arc<AuditRecord>>,
+    audit: Vec<StoredAuditRecord>,
 }
 
 impl State {

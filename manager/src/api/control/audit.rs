@@ -1,7 +1,5 @@
 //! Handles `ListAuditRecords`: filters the replicated audit log.
 
-use std::sync::Arc;
-
 use shoal_proto::object::audit::AuditRecord;
 use shoal_proto::object::operator::LEVEL_MIN;
 use shoal_proto::{level, wire};
@@ -34,7 +32,7 @@ pub(super) async fn list(
         0 => u64::MAX,
         ms => ms,
     };
-    let is_match = |record: &Arc<AuditRecord>| {
+    let is_match = |record: &AuditRecord| {
         (request.since_ms..=until_ms).contains(&record.at.as_ms())
             && filters.matches("operator", |name| name.eq_ignore_ascii_case(&record.operator))
             && filters.matches("source", |source| source == record.source)
@@ -46,9 +44,6 @@ pub(super) async fn list(
     records.sort_by_key(|record| record.at);
     let tail = usize::try_from(request.tail).ok().filter(|tail| *tail > 0);
     let skipped = tail.map_or(0, |tail| records.len().saturating_sub(tail));
-    let records = records[skipped..]
-        .iter()
-        .map(|record| record.as_ref().into())
-        .collect();
+    let records = records[skipped..].iter().map(Into::into).collect();
     Ok(view.respond(wire::ListAuditRecordsResponse { records }))
 }
