@@ -28,6 +28,7 @@ mod access;
 mod audit;
 mod blob;
 pub mod ca;
+mod commit_queue;
 pub(crate) mod control;
 mod dispatcher;
 pub(crate) mod docker;
@@ -70,6 +71,7 @@ use crate::raft::{Dial, RaftHandle};
 use crate::state_machine::StateMachine;
 
 pub use audit::Auditor;
+pub use commit_queue::CommitQueue;
 pub use forward::Forwarder;
 
 type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
@@ -90,6 +92,8 @@ pub struct ApiConfig {
     pub leader: LeaderHandle,
     /// Opens connections to other managers.
     pub dial: Arc<dyn Dial>,
+    /// Commits writes in batches.
+    pub commits: CommitQueue,
     /// Writes the audit log.
     pub auditor: Auditor,
     /// Cancelled on shutdown, which ends open sessions and watches.
@@ -116,6 +120,7 @@ pub struct ApiState {
     pub(crate) raft: RaftHandle,
     pub(crate) leader: LeaderHandle,
     pub(crate) auditor: Auditor,
+    commits: CommitQueue,
     uploads: access::Uploads,
     pub(crate) ids: Mutex<IdSource>,
     pub(crate) sessions: dispatcher::Sessions,
@@ -147,6 +152,7 @@ impl Api {
             raft: config.raft,
             leader: config.leader,
             auditor: config.auditor,
+            commits: config.commits,
             uploads: access::Uploads::default(),
             ids: Mutex::new(IdSource::from_entropy(rand::random())),
             sessions: dispatcher::Sessions::default(),

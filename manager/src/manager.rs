@@ -29,7 +29,7 @@ use tower::layer::util::{Identity as NoLayer, Stack};
 
 use crate::api::ca::{CaConfig, CaService};
 use crate::api::docker::DockerApiLayer;
-use crate::api::{Api, ApiConfig, Auditor, Forwarder};
+use crate::api::{Api, ApiConfig, Auditor, CommitQueue, Forwarder};
 use crate::ca::{StateMembership, local_membership_state};
 use crate::daemon::autolock;
 use crate::daemon::gauges;
@@ -117,6 +117,8 @@ pub struct Manager {
     pub ca: CaService,
     /// Writes the audit log.
     pub auditor: Auditor,
+    /// Commits writes in batches.
+    pub commits: CommitQueue,
     config: ManagerConfig,
     tasks: BackgroundTasks,
     _raft_runtime: RaftRuntime,
@@ -154,13 +156,21 @@ impl Manager {
         let (raft_runtime, raft) =
             RaftRuntime::start(raft_config, machine.clone(), Arc::new(peers.clone())).await?;
         let node = identity.node().expect("a manager's certificate names its node");
-        let auditor = Auditor::new(node, raft.clone(), machine.clone(), Arc::new(peers.clone()));
+        let commits = CommitQueue::start(node, raft.clone(), machine.clone());
+        let auditor = Auditor::new(
+            node,
+            raft.clone(),
+            machine.clone(),
+            Arc::new(peers.clone()),
+            commits.clone(),
+        );
         let ca = CaService::new(CaConfig {
             identity,
             raft: raft.clone(),
             machine: machine.clone(),
             peers: peers.clone(),
             auditor: auditor.clone(),
+            commits: commits.clone(),
             join_rate: config.join_rate,
         });
         let mut manager = Self {
@@ -170,6 +180,7 @@ impl Manager {
             machine,
             ca,
             auditor,
+            commits,
             config,
             tasks: BackgroundTasks::default(),
             _raft_runtime: raft_runtime,
@@ -288,6 +299,7 @@ impl Manager {
             leader: leader.clone(),
             dial: Arc::new(peers),
             auditor: self.auditor.clone(),
+            commits: self.commits.clone(),
             stop: stop.clone(),
         };
         self.spawn(leader::run(

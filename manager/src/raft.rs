@@ -38,7 +38,6 @@
 //! - A manager with a full disk rejects new commands, but still votes and responds to heartbeats. If it is
 //!   the leader, it transfers the leadership to a voter with disk space.
 
-mod batching;
 mod config;
 mod crypto;
 mod disk;
@@ -50,6 +49,7 @@ mod log;
 mod machine;
 mod membership;
 mod noop;
+mod propose;
 mod quorum;
 mod record;
 mod runtime;
@@ -78,7 +78,7 @@ pub use transport::pool::{Dial, DialError};
 pub use transport::server::RaftRpcService;
 pub use types::RaftMember;
 
-pub(crate) use handle::COMMIT_DURATION;
+pub(crate) use propose::COMMIT_DURATION;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -9,7 +9,6 @@
 //! A follower sends its records to the leader through the `Audit` service. A record that cannot be replicated, for
 //! example without quorum, waits in a bounded queue in memory. The journal always gets it immediately.
 
-mod finish;
 mod record;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -17,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use shoal_core::ops::operator::{is_use_due, record_use};
-use shoal_core::state::{Proposal, State, Transaction};
+use shoal_core::state::{Proposal, Transaction};
 use shoal_identity::{AccessObserver, Caller, DeniedCall, Subject};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::Actor;
@@ -31,14 +30,12 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use self::finish::finish_if_dropped;
 pub(crate) use self::record::object_of_action;
-use self::record::{journal, objects_of};
-use super::write::propose;
-use super::{RpcResult, parse_field};
+pub(super) use self::record::{attach_record, journal};
+use super::{CommitQueue, RpcResult, parse_field};
 use crate::clock::system_now;
 use crate::raft::{Dial, RaftHandle};
-use crate::state_machine::{ApplyReply, StateMachine, new_cause};
+use crate::state_machine::{StateMachine, new_cause};
 
 /// Minimum interval between writes of queued records.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
@@ -60,6 +57,7 @@ struct AuditorState {
     raft: RaftHandle,
     machine: Arc<StateMachine>,
     dial: Arc<dyn Dial>,
+    commits: CommitQueue,
     queue: Mutex<RecordQueue>,
     queued: Notify,
     /// Held during a flush, so that a reader of the log can wait for one that is in progress.
@@ -109,12 +107,19 @@ impl RecordQueue {
 impl Auditor {
     /// Creates the auditor of the manager on `node`. Its queue is written only while [`Self::run`] runs.
     #[must_use]
-    pub fn new(node: NodeId, raft: RaftHandle, machine: Arc<StateMachine>, dial: Arc<dyn Dial>) -> Self {
+    pub fn new(
+        node: NodeId,
+        raft: RaftHandle,
+        machine: Arc<StateMachine>,
+        dial: Arc<dyn Dial>,
+        commits: CommitQueue,
+    ) -> Self {
         Self(Arc::new(AuditorState {
             node,
             raft,
             machine,
             dial,
+            commits,
             queue: Mutex::default(),
             queued: Notify::new(),
             flushing: tokio::sync::Mutex::default(),
@@ -142,34 +147,6 @@ impl Auditor {
     /// Returns the record of a successful `action`, without writing it.
     pub(crate) fn record(&self, caller: &Caller, action: &str, object: &str) -> AuditRecord {
         record::new(&self.0.machine.state(), self.0.node, caller, action, object)
-    }
-
-    /// Proposes a caller's change together with its record, and writes the record to the journal once it is committed.
-    pub(crate) async fn propose(
-        &self,
-        caller: &Caller,
-        state: &State,
-        mut proposal: Proposal,
-    ) -> Result<ApplyReply, Status> {
-        let objects: Vec<String> = proposal
-            .transactions
-            .iter()
-            .map(|transaction| objects_of(state, transaction))
-            .collect();
-        let record = Arc::new(self.record(caller, &proposal.cause.action, &objects.join(", ")));
-        if self.is_replicated() {
-            proposal.audit.push(record.as_ref().into());
-        }
-        let auditor = Arc::clone(&self.0);
-        // The change is committed even if the caller disconnects, so the journal must get its record in that case too.
-        finish_if_dropped(async move {
-            let reply = propose(&auditor.raft, &auditor.machine.state(), proposal).await?;
-            if !reply.repeated && reply.results.iter().all(Result::is_ok) {
-                journal(&record);
-            }
-            Ok(reply)
-        })
-        .await
     }
 
     /// Records an action that writes no change, and waits briefly for the record to be replicated.
@@ -270,7 +247,7 @@ impl Auditor {
         }
         transactions.retain(|transaction| !transaction.is_empty());
         if !transactions.is_empty() {
-            propose(&self.0.raft, &state, proposal(transactions)).await?;
+            self.0.commits.propose(None, proposal(transactions)).await?;
         }
         if !report.records.is_empty() {
             let records = report
@@ -278,15 +255,11 @@ impl Auditor {
                 .into_iter()
                 .map(|record| AuditRecord::try_from(record).map(|record| (&record).into()));
             let audit = records.collect::<Result<_, _>>()?;
-            propose(
-                &self.0.raft,
-                &state,
-                Proposal {
-                    audit,
-                    ..proposal(Vec::new())
-                },
-            )
-            .await?;
+            let proposal = Proposal {
+                audit,
+                ..proposal(Vec::new())
+            };
+            self.0.commits.propose(None, proposal).await?;
         }
         Ok(())
     }

@@ -11,7 +11,6 @@ use shoal_proto::object::Cause;
 use shoal_proto::wire;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::write::propose;
 use super::{Api, RpcResult};
 use crate::state_machine::new_cause;
 
@@ -55,7 +54,7 @@ async fn evict_unused(api: &Api, digest: Digest, size: u64, cause: &Cause) -> Re
         // error.
         let transactions = digests.iter().map(delete).collect();
         let proposal = Proposal::new(api.leader.now(), cause.clone(), transactions);
-        propose(&api.raft, &state, proposal).await?;
+        api.commits.propose(None, proposal).await?;
     }
     Ok(())
 }

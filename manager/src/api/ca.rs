@@ -20,10 +20,9 @@ use shoal_proto::wire;
 use shoal_proto::wire::ca_server::{Ca, CaServer};
 use tonic::{Code, Request, Response, Status};
 
-use super::RpcResult;
 use super::audit::Auditor;
 use super::read::{authority, require_cluster};
-use super::write::{check_applied, commit};
+use super::{CommitQueue, RpcResult};
 use crate::ca::RateLimiter;
 use crate::clock::system_now;
 use crate::peers::Peers;
@@ -45,6 +44,8 @@ pub struct CaConfig {
     pub machine: Arc<StateMachine>,
     /// Opens connections to other managers.
     pub peers: Peers,
+    /// Commits writes in batches.
+    pub commits: CommitQueue,
     /// Writes the audit log.
     pub auditor: Auditor,
     /// Maximum number of certificate requests per second.
@@ -58,6 +59,7 @@ pub struct CaService {
     raft: RaftHandle,
     machine: Arc<StateMachine>,
     peers: Peers,
+    commits: CommitQueue,
     auditor: Auditor,
     limit: Arc<RateLimiter>,
     ids: Arc<Mutex<IdSource>>,
@@ -72,6 +74,7 @@ impl CaService {
             raft: config.raft,
             machine: config.machine,
             peers: config.peers,
+            commits: config.commits,
             auditor: config.auditor,
             limit: Arc::new(RateLimiter::new(config.join_rate, Instant::now())),
             ids: Arc::new(Mutex::new(IdSource::from_entropy(rand::random()))),
@@ -87,7 +90,7 @@ impl CaService {
     pub(crate) async fn propose(&self, cause: &Cause, transaction: Transaction) -> Result<(), Status> {
         let state = self.machine.state();
         let proposal = Proposal::new(now(&state), cause.clone(), vec![transaction]);
-        commit(&self.raft, &state, proposal).await
+        self.commits.commit(None, proposal).await
     }
 
     /// Like [`Self::propose`], and records the change in the audit log.
@@ -99,7 +102,7 @@ impl CaService {
     ) -> Result<(), Status> {
         let state = self.machine.state();
         let proposal = Proposal::new(now(&state), new_cause(caller.actor(), action), vec![transaction]);
-        check_applied(&self.auditor.propose(caller, &state, proposal).await?)
+        self.commits.commit(Some(caller), proposal).await
     }
 }
 

@@ -437,6 +437,7 @@ mod tests {
         let fixture = TestManager::init().await;
         let manager = &fixture.manager;
         let api = Api::new(ApiConfig {
+            commits: manager.commits.clone(),
             cluster: manager.identity.cluster,
             node: manager.identity.node().unwrap(),
             machine: manager.machine.clone(),

@@ -20,8 +20,7 @@ use tonic::{Code, Request, Status};
 
 use super::audit::object_of_action;
 use super::{Api, error};
-use crate::raft::RaftHandle;
-use crate::state_machine::{ApplyReply, new_cause};
+use crate::state_machine::new_cause;
 
 /// Maximum number of times that a write is planned when it keeps conflicting with concurrent changes.
 const ATTEMPTS_MAX: usize = 8;
@@ -196,13 +195,9 @@ impl Api {
                     state,
                 });
             }
-            // Propose the transaction. The auditor adds the caller's audit record to the same entry.
             let proposal =
                 Proposal::new(now, context.cause.clone(), vec![transaction]).with_request(context.request);
-            let reply = match &context.caller {
-                Some(caller) => self.auditor.propose(caller, &state, proposal).await?,
-                None => propose(&self.raft, &self.state(), proposal).await?,
-            };
+            let reply = self.commits.propose(context.caller.as_ref(), proposal).await?;
             match reply.results.first() {
                 Some(Err(conflict)) if is_transient(conflict) => last_conflict = Some(conflict.clone()),
                 _ => return self.outcome(reply.index, &reply.results, reply.repeated),
@@ -215,7 +210,7 @@ impl Api {
     /// Commits one transaction without a request id or retries.
     pub(crate) async fn commit(&self, cause: Cause, transaction: Transaction) -> Result<(), Status> {
         let proposal = Proposal::new(self.leader.now(), cause, vec![transaction]);
-        commit(&self.raft, &self.state(), proposal).await
+        self.commits.commit(None, proposal).await
     }
 
     /// Converts the results of a log entry to an outcome, or to the error for its first conflict.
@@ -258,33 +253,6 @@ const fn failure_reason(code: Code) -> &'static str {
         Code::Unavailable => "no leader confirmed the change, which may still be applied",
         _ => "the cluster's state does not allow it",
     }
-}
-
-/// Proposes one log entry, encoded at the level of `state`, and decodes the state machine's reply.
-pub(super) async fn propose(
-    raft: &RaftHandle,
-    state: &State,
-    mut proposal: Proposal,
-) -> Result<ApplyReply, Status> {
-    let entry = state
-        .encode_entry(&mut proposal)
-        .map_err(error::from_encode_error)?;
-    let (_, reply) = raft.propose(entry).await?;
-    rmp_serde::from_slice(&reply)
-        .map_err(|error| Status::internal(format!("failed to decode the state machine's response: {error}")))
-}
-
-/// Like [`propose`], but fails if the state machine rejects a transaction.
-pub(super) async fn commit(raft: &RaftHandle, state: &State, proposal: Proposal) -> Result<(), Status> {
-    check_applied(&propose(raft, state, proposal).await?)
-}
-
-/// Fails if the state machine rejected a transaction.
-pub(super) fn check_applied(reply: &ApplyReply) -> Result<(), Status> {
-    for result in &reply.results {
-        result.as_ref().map_err(error::from_rejection)?;
-    }
-    Ok(())
 }
 
 impl WriteOutcome {

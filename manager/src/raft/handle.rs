@@ -1,4 +1,5 @@
-//! The interface to Raft for the rest of the manager: proposals, linearizable reads, status and shutdown.
+//! The interface to Raft for the rest of the manager: linearizable reads, status and shutdown. Writes are in
+//! `propose`.
 //!
 //! No openraft type appears in the public API.
 
@@ -6,9 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::errors::{
-    ClientWriteError, ForwardToLeader, InitializeError, LinearizableReadError, RaftError,
-};
+use openraft::errors::{ForwardToLeader, InitializeError, LinearizableReadError, RaftError};
 use openraft::rt::WatchReceiver;
 use openraft::{LinearizerOption, ReadPolicy};
 use tokio::sync::{Mutex, Semaphore, watch};
@@ -16,8 +15,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::batching::BatchWindow;
-use super::config::MAX_ENTRY_BYTES;
 use super::crypto::keyring::Keyring;
 use super::disk::{DiskFull, DiskMonitor};
 use super::error::RequestError;
@@ -27,27 +24,16 @@ use super::transport::NetworkFactory;
 use super::transport::latency::SlowPeer;
 use super::transport::pool::{ChannelClass, Links};
 use super::transport::server::RaftRpcService;
-use super::types::{Raft, RaftCommand, RaftMember, Types};
-
-/// Name of the histogram of the time from proposing an entry to applying it.
-pub(crate) const COMMIT_DURATION: &str = "shoal_raft_commit_duration_seconds";
-/// Timeout for committing and applying a proposal.
-const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
+use super::types::{Raft, RaftMember, Types};
 
 /// How long a proposal or read waits for a leader. It must be longer than an election.
-const LEADER_WAIT: Duration = Duration::from_secs(4);
+pub(super) const LEADER_WAIT: Duration = Duration::from_secs(4);
 
 /// Retry interval while waiting for a leader.
-const LEADER_POLL: Duration = Duration::from_millis(20);
-
-/// Interval for checking the quorum while a proposal is pending.
-const QUORUM_POLL: Duration = Duration::from_millis(200);
+pub(super) const LEADER_POLL: Duration = Duration::from_millis(20);
 
 /// A manager counts as reachable for this long after its last response.
 pub(crate) const REACHABLE_WITHIN: Duration = Duration::from_millis(1500);
-
-/// Maximum number of concurrent proposals.
-pub(super) const MAX_PROPOSALS: usize = 1024;
 
 /// How long a quorum's response confirms the leadership for [`LeaderCheck::Lease`]. It spans two heartbeats, and is
 /// less than half the time for which a follower refuses to vote for another manager.
@@ -82,7 +68,6 @@ pub(crate) struct HandleInner {
     pub(crate) leadership: watch::Receiver<Leadership>,
     /// Limits concurrent proposals to `MAX_PROPOSALS`.
     pub(crate) proposals: Semaphore,
-    pub(crate) batch_window: BatchWindow,
     // Serializes membership changes.
     pub(crate) membership_lock: Mutex<()>,
     pub(crate) stop: CancellationToken,
@@ -151,64 +136,6 @@ impl RaftHandle {
     /// Returns whether this manager has created a group or has received a vote request or entry from one.
     pub fn is_initialized(&self) -> bool {
         !self.inner.log.is_pristine()
-    }
-
-    /// Proposes an entry and waits until it is applied locally. Returns its index and the state machine's
-    /// reply.
-    pub async fn propose(&self, entry: Vec<u8>) -> Result<(u64, Vec<u8>), RequestError> {
-        if entry.len() > MAX_ENTRY_BYTES {
-            return Err(RequestError::TooLarge {
-                size: entry.len(),
-                limit: MAX_ENTRY_BYTES,
-            });
-        }
-        let permit = self.inner.proposals.acquire().await;
-        let _permit = permit.map_err(|_| RequestError::stopped("this manager is shutting down"))?;
-        let command = RaftCommand(Arc::from(entry));
-        let started = Instant::now();
-        let leader_deadline = started + LEADER_WAIT;
-        let deadline = started + PROPOSE_TIMEOUT;
-        let in_flight = MAX_PROPOSALS - self.inner.proposals.available_permits();
-        self.inner.batch_window.wait(in_flight).await;
-        loop {
-            if let Some(full) = self.disk_full_error() {
-                return Err(full);
-            }
-            let write = self.inner.raft.client_write(command.clone());
-            let written = tokio::select! {
-                written = timeout_at(deadline, write) => written,
-                reason = self.wait_for_quorum_loss() => return Err(RequestError::OutcomeUnknown { reason }),
-            };
-            let Ok(written) = written else {
-                let reason = format!(
-                    "not committed within {PROPOSE_TIMEOUT:?}, {}",
-                    self.no_quorum_error()
-                );
-                return Err(RequestError::OutcomeUnknown { reason });
-            };
-            let redirect = match written {
-                Ok(response) => {
-                    metrics::histogram!(COMMIT_DURATION).record(started.elapsed());
-                    return Ok((response.log_id.index, response.data.0));
-                }
-                Err(RaftError::APIError(ClientWriteError::ForwardToLeader(redirect))) => redirect,
-                Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
-                    return Err(RequestError::OutcomeUnknown {
-                        reason: "the leader changed".into(),
-                    });
-                }
-                Err(other) => return Err(RequestError::stopped(other)),
-            };
-            if let Some(leader) = self.other_leader(&redirect) {
-                return Err(RequestError::NotLeader { leader: Some(leader) });
-            }
-            // No leader is known, or this new leader is waiting for its first responses. The entry was not
-            // written, so a retry is safe.
-            if Instant::now() >= leader_deadline {
-                return Err(self.no_quorum_error());
-            }
-            tokio::time::sleep(LEADER_POLL).await;
-        }
     }
 
     /// Waits until the local state includes every write that was acknowledged before the call, and returns
@@ -345,7 +272,7 @@ impl RaftHandle {
 
     // Returns an error if this is the leader and its disk is full or too few voters have space for a quorum.
     // Proposals check this before writing.
-    fn disk_full_error(&self) -> Option<RequestError> {
+    pub(super) fn disk_full_error(&self) -> Option<RequestError> {
         if !self.current_leadership().is_leader() {
             return None;
         }
@@ -377,32 +304,8 @@ impl RaftHandle {
             .then(|| metrics.committed_index.unwrap_or(0))
     }
 
-    // Returns the reason once this leader has lost its quorum or the disk space to commit. The pending
-    // proposal then fails early, so that the client can try another manager.
-    async fn wait_for_quorum_loss(&self) -> String {
-        let mut failures = 0;
-        loop {
-            tokio::time::sleep(QUORUM_POLL).await;
-            let (reachable, voters) = self.voter_counts();
-            let below_quorum = reachable < voters / 2 + 1;
-            let error = match self.disk_full_error() {
-                Some(full) => Some(full),
-                None => {
-                    (self.current_leadership().is_leader() && below_quorum).then(|| self.no_quorum_error())
-                }
-            };
-            failures = if error.is_some() { failures + 1 } else { 0 };
-            // Require two consecutive failures, because a new leader has no responses from its followers yet.
-            if failures >= 2
-                && let Some(error) = error
-            {
-                return error.to_string();
-            }
-        }
-    }
-
     /// Returns the leader that openraft's redirect names, unless it is this manager.
-    fn other_leader(&self, redirect: &ForwardToLeader<Types>) -> Option<RaftMember> {
+    pub(super) fn other_leader(&self, redirect: &ForwardToLeader<Types>) -> Option<RaftMember> {
         redirect
             .leader_node
             .clone()

@@ -11,17 +11,17 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::batching::BatchWindow;
 use super::config::{HEARTBEAT_INTERVAL, RaftConfig};
 use super::crypto::keyring::Keyring;
 use super::disk::DiskMonitor;
 use super::error::OpenError;
 use super::file::sync_parent_dir;
-use super::handle::{HandleInner, MAX_PROPOSALS, RaftHandle};
+use super::handle::{HandleInner, RaftHandle};
 use super::leadership::Leadership;
 use super::log::{Log, LogConfig};
 use super::machine::Machine;
 use super::noop;
+use super::propose::MAX_PROPOSALS;
 use super::quorum::step_down_when_unreachable;
 use super::seed::new_raft_id;
 use super::snapshot::SnapshotStore;
@@ -99,7 +99,6 @@ pub async fn start(
         service,
         leadership: leadership_receiver,
         proposals: Semaphore::new(MAX_PROPOSALS),
-        batch_window: BatchWindow::default(),
         membership_lock: tokio::sync::Mutex::new(()),
         stop: CancellationToken::new(),
         tasks: TaskTracker::new(),

@@ -10,6 +10,7 @@ mod journal;
 pub mod kind;
 pub mod local;
 pub mod local_client;
+pub mod log_buffer;
 pub mod merge;
 pub mod program;
 pub mod routes;

@@ -8,6 +8,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::journal::{self, WithPriority};
 use crate::kind::DaemonKind;
+use crate::log_buffer::BufferOr;
 
 /// Exit code after the node was removed from the cluster. The systemd unit does not restart on it.
 const EXIT_REMOVED: u8 = 77;
@@ -33,17 +34,16 @@ pub trait FatalError: Display {
 /// journal carry a priority and no timestamp, because journald adds its own.
 pub fn log_to_stderr(default_filter: &str) {
     let filter = EnvFilter::try_from_env("SHOAL_LOG").unwrap_or_else(|_| EnvFilter::new(default_filter));
+    let stderr = || BufferOr(std::io::stderr());
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(stderr)
         .with_ansi(false)
         // The log reader may exit first. Reporting the failed write to standard error would then panic.
         .log_internal_errors(false);
     if journal::is_stderr() {
         journal::log_panics();
-        log.with_writer(WithPriority(std::io::stderr))
-            .without_time()
-            .init();
+        log.with_writer(WithPriority(stderr)).without_time().init();
     } else {
         log.init();
     }

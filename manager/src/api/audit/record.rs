@@ -3,11 +3,12 @@
 use std::borrow::Cow;
 
 use shoal_core::ops::access::describe;
-use shoal_core::state::{Change, Object, State, Transaction};
+use shoal_core::state::{Change, Object, Proposal, State, Transaction};
 use shoal_identity::Caller;
 use shoal_proto::id::NodeId;
 use shoal_proto::object::ObjectKind;
 use shoal_proto::object::audit::{AuditRecord, AuditResult};
+use shoal_proto::object::operator::LEVEL_MIN;
 
 use crate::api::write::actor_name;
 use crate::clock::system_now;
@@ -29,6 +30,24 @@ pub(super) fn new(state: &State, local: NodeId, caller: &Caller, action: &str, o
         reason: String::new(),
         count: 1,
     }
+}
+
+/// Returns the record of a caller's change, and adds it to the proposal if the cluster's level has an audit log.
+pub(in crate::api) fn attach_record(
+    state: &State,
+    local: NodeId,
+    caller: &Caller,
+    proposal: &mut Proposal,
+) -> AuditRecord {
+    let transactions = proposal.transactions.iter();
+    let objects: Vec<String> = transactions
+        .map(|transaction| objects_of(state, transaction))
+        .collect();
+    let record = new(state, local, caller, &proposal.cause.action, &objects.join(", "));
+    if state.level() >= LEVEL_MIN {
+        proposal.audit.push((&record).into());
+    }
+    record
 }
 
 /// Returns the caller's IP address, or `socket:HOST` for the Unix socket of a manager.
@@ -69,7 +88,7 @@ pub(super) fn is_repeat(one: &AuditRecord, other: &AuditRecord) -> bool {
 }
 
 /// Writes a record to the journal. The fields are quoted and escaped, so a name cannot forge a line.
-pub(super) fn journal(record: &AuditRecord) {
+pub(in crate::api) fn journal(record: &AuditRecord) {
     let AuditRecord {
         operator,
         source,
@@ -87,7 +106,7 @@ pub(super) fn journal(record: &AuditRecord) {
 }
 
 /// Lists the objects that a transaction writes or deletes, as users know them. A stack comes first.
-pub(super) fn objects_of(state: &State, transaction: &Transaction) -> String {
+fn objects_of(state: &State, transaction: &Transaction) -> String {
     let written = transaction.changes.iter().filter_map(|change| match change {
         Change::Put(object) => Some(object.clone()),
         Change::Delete(key) => state.object(key),
