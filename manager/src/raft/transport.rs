@@ -15,6 +15,7 @@
 //! Every request has a timeout. Every transport failure is reported as `Unreachable`, which makes openraft
 //! back off and retry.
 
+mod commit_delay;
 mod convert;
 pub(super) mod latency;
 pub(super) mod pool;
@@ -43,6 +44,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
+use self::commit_delay::delay_empty_appends;
 use self::convert::{
     AppendResult, append_result_from_wire, append_to_wire, snapshot_head_to_wire, transfer_to_wire,
     vote_from_wire, vote_request_to_wire, vote_response_from_wire,
@@ -380,7 +382,7 @@ impl RaftNetworkV2<Types> for Network {
             let network = &*self;
             let in_flight = InFlight::default();
             let reconnects = network.links.watch_reconnects(network.target.raft_id);
-            let (guard, requests) = revocable(input.boxed());
+            let (guard, requests) = revocable(delay_empty_appends(input).boxed());
             let responses = network.open_stream(requests, &in_flight).await?;
             let response_stream = AppendResponseStream {
                 network,
