@@ -49,7 +49,12 @@ mod wire {
             .open_files(files)?;
 
         let table = Path::new(&std::env::var("OUT_DIR")?).join("schema.rs");
-        std::fs::write(table, schema_table(&compiler.descriptor_pool())?)?;
+        let pool = compiler.descriptor_pool();
+        std::fs::write(&table, schema_table(&pool)?)?;
+        std::fs::write(
+            table.with_file_name("streaming_methods.rs"),
+            streaming_methods(&pool),
+        )?;
 
         let mut config = tonic_prost_build::Config::new();
         config.enable_type_names();
@@ -59,6 +64,22 @@ mod wire {
             .skip_debug(REDACTED.map(|message| format!("{PACKAGE}.{message}")))
             .compile_fds_with_config(compiler.file_descriptor_set(), config)?;
         Ok(())
+    }
+
+    fn path_of(method: &MethodDescriptor) -> String {
+        format!("/{}/{}", method.parent_service().full_name(), method.name())
+    }
+
+    /// Generates an array of the paths of all methods that stream in either direction.
+    fn streaming_methods(pool: &DescriptorPool) -> String {
+        let methods = pool
+            .services()
+            .flat_map(|service| service.methods().collect::<Vec<_>>());
+        let streaming = methods.filter(|method| method.is_client_streaming() || method.is_server_streaming());
+        format!(
+            "{:?}",
+            streaming.map(|method| path_of(&method)).collect::<Vec<_>>()
+        )
     }
 
     /// Generates the schema table that `src/wire/schema.rs` includes: a Rust expression that lists every
@@ -86,7 +107,7 @@ mod wire {
             let request_of: Vec<String> = operator_methods
                 .iter()
                 .filter(|method| method.input() == *message)
-                .map(|method| format!("/{}/{}", method.parent_service().full_name(), method.name()))
+                .map(path_of)
                 .collect();
             writeln!(
                 table,

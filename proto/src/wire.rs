@@ -29,6 +29,9 @@ pub const PAUSED_METADATA: &str = "shoal-paused";
 /// election takes.
 pub const NO_QUORUM_METADATA: &str = "shoal-no-quorum";
 
+/// The paths of the methods whose request or response is a stream.
+pub const STREAMING_METHODS: &[&str] = &include!(concat!(env!("OUT_DIR"), "/streaming_methods.rs"));
+
 mod generated {
     #![allow(
         missing_docs,

@@ -211,7 +211,6 @@ impl AuthorizationLayer {
 
     /// Completes with an error for the client once the operator has lost any of the rights that the call began with.
     async fn revocation_of(self, original: Caller, uri: http::Uri) -> Status {
-        let mut caller = original.clone();
         // `restricted` is `None` for an admin, so an admin loses rights by getting any restriction.
         let has_lost_rights = |caller: &Caller| match (original.restricted(), caller.restricted()) {
             (Some(before), Some(now)) => !now.rights.includes(&before.rights),
@@ -220,6 +219,7 @@ impl AuthorizationLayer {
         };
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
+            let mut caller = original.clone();
             let denied = match self.authorize(uri.path(), &mut caller) {
                 Ok(()) if has_lost_rights(&caller) => AccessDenied::RightsReduced,
                 Ok(()) => continue,

@@ -1,14 +1,16 @@
 //! Ends a running call when its caller loses the right to it.
 //!
-//! The request body, the handler and the response body are each cut off on their own. A client that stops reading
-//! would otherwise keep sending, for example to the standard input of a shell.
+//! A unary call ends with its handler. In a streaming call, the request body, the handler and the response body are
+//! each cut off on their own. A client that stops reading would otherwise keep sending, for example to the standard
+//! input of a shell.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
+use futures::{FutureExt as _, TryFutureExt as _};
 use http_body::Frame;
+use shoal_proto::wire::STREAMING_METHODS;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Bytes;
@@ -25,16 +27,26 @@ pub(super) fn call_until<F: Future<Output = Response> + Send + 'static>(
     request: http::Request<Body>,
     call: impl FnOnce(http::Request<Body>) -> F,
 ) -> BoxFuture<'static, Response> {
+    if !STREAMING_METHODS.contains(&request.uri().path()) {
+        return respond_until(revoked, call(request)).boxed();
+    }
     let revoked = revoked.boxed().shared();
     let response = call(request.map(|body| RevocableBody::wrap(body, revoked.clone(), Err)));
-    let respond = async move {
-        tokio::select! {
-            biased;
-            status = revoked.clone() => Ok(status.into_http()),
-            response = response => Ok(response?.map(|body| RevocableBody::wrap(body, revoked, to_trailers))),
-        }
-    };
-    respond.boxed()
+    let handler_revoked = revoked.clone();
+    let response =
+        response.map_ok(|response| response.map(|body| RevocableBody::wrap(body, revoked, to_trailers)));
+    respond_until(handler_revoked, response).boxed()
+}
+
+async fn respond_until(
+    revoked: impl Future<Output = Status>,
+    handler: impl Future<Output = Response>,
+) -> Response {
+    tokio::select! {
+        biased;
+        status = revoked => Ok(status.into_http()),
+        response = handler => response,
+    }
 }
 
 /// A gRPC response ends with its status in the trailers.
