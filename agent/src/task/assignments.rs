@@ -141,8 +141,8 @@ pub struct Assignments {
     pub cluster: Option<ClusterId>,
     /// The version of the newest accepted update.
     pub index: AssignmentVersion,
-    /// The tasks assigned to this node.
-    pub tasks: BTreeMap<TaskId, AssignedTask>,
+    /// The tasks assigned to this node. Jobs and snapshots of the state share the entries.
+    pub tasks: BTreeMap<TaskId, Arc<AssignedTask>>,
     /// Tasks to remove. An entry stays until the task's container is gone.
     pub removed: BTreeSet<TaskId>,
     /// Unassigned tasks that a manager has decided to keep.
@@ -180,7 +180,7 @@ impl Assignments {
         for task in update.tasks {
             self.removed.remove(&task.task);
             self.kept.remove(&task.task);
-            self.tasks.insert(task.task, task);
+            self.tasks.insert(task.task, Arc::new(task));
         }
         let networks = update.networks.into_iter();
         self.networks
@@ -207,7 +207,7 @@ impl Assignments {
     pub fn task_name(&self, task: TaskId) -> String {
         self.tasks
             .get(&task)
-            .map_or_else(|| task.to_string(), AssignedTask::task_name)
+            .map_or_else(|| task.to_string(), |assigned| assigned.task_name())
     }
 
     /// Marks a task for removal.

@@ -136,7 +136,7 @@ impl Executor {
             TaskAction::Prepare(_) => match local.assignments.tasks.get(&task) {
                 Some(assigned) => {
                     let plan = container_plan(assigned, local, node_info);
-                    let assigned = assigned.clone();
+                    let assigned = Arc::clone(assigned);
                     let cluster = node_info.cluster;
                     self.spawn(task, async move { this.prepare(&assigned, plan?, cluster).await });
                 }
@@ -215,7 +215,7 @@ impl Executor {
     /// Runs a job in the background and sends its outcome to the loop.
     fn spawn(&self, task: TaskId, job: impl Future<Output = JobResult> + Send + 'static) {
         let events = self.events.clone();
-        // The future of a preparation takes many kilobytes, and spawning copies it several times.
+        // The future of a preparation is large, and spawning copies it several times.
         let job = Box::pin(job);
         let handle = tokio::spawn(async move {
             let (Ok(outcome) | Err(outcome)) = job.await;
@@ -248,7 +248,7 @@ impl Executor {
     async fn prepare(
         &self,
         assigned: &AssignedTask,
-        mut plan: ContainerPlan,
+        mut plan: Box<ContainerPlan>,
         cluster: ClusterId,
     ) -> JobResult {
         self.check_required_volumes(cluster, &assigned.required_volumes)
@@ -411,16 +411,19 @@ impl Executor {
     }
 }
 
-/// Builds a task's container plan, with the devices of its generic resources.
+/// Builds a task's container plan, with the devices of its generic resources. The plan is boxed because
+/// a job's future would otherwise reserve space for several copies.
 fn container_plan(
     assigned: &AssignedTask,
     local: &LocalState,
     node_info: &NodeInfo,
-) -> EngineResult<ContainerPlan> {
+) -> EngineResult<Box<ContainerPlan>> {
     let planned = plan(assigned, &local.assignments.networks, node_info);
     let planned = planned.map_err(|error| EngineError::Rejected(error.to_string()))?;
     let complete = node_info.resource_sources.attach(assigned, planned);
-    complete.map_err(|error| EngineError::Rejected(error.to_string()))
+    complete
+        .map(Box::new)
+        .map_err(|error| EngineError::Rejected(error.to_string()))
 }
 
 /// Returns the time that a task has for its `pre_stop` hooks and its exit before it is killed.

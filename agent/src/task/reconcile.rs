@@ -223,7 +223,7 @@ fn volume_wait_message(
         .iter()
         .filter(|observed| observed.state == ContainerState::Running);
     let is_leaving =
-        |other: &AssignedTask| other.service != assigned.service && !other.desired.wants_to_run();
+        |other: &Arc<AssignedTask>| other.service != assigned.service && !other.desired.wants_to_run();
     let mut holders =
         running.filter(|observed| local.assignments.tasks.get(&observed.task).is_none_or(is_leaving));
     holders.find_map(|observed| {

@@ -226,7 +226,7 @@ mod tests {
         );
         let bytes = std::fs::read(&path).unwrap();
         assert!(!bytes.windows(8).any(|part| part == b"pa55word"));
-        saved.assignments.tasks.get_mut(&task_id(1)).unwrap().credential = None;
+        std::sync::Arc::make_mut(saved.assignments.tasks.get_mut(&task_id(1)).unwrap()).credential = None;
         // A record's template is not stored either. The reconciler copies it from the assignment.
         for record in saved.records.values_mut() {
             record.template = None;
@@ -262,7 +262,7 @@ mod tests {
         };
         let mut saved = sample_state();
         assert_eq!(format_of(&saved), 1);
-        let task = saved.assignments.tasks.get_mut(&task_id(1)).unwrap();
+        let task = std::sync::Arc::make_mut(saved.assignments.tasks.get_mut(&task_id(1)).unwrap());
         // `domain_name` was added in format 2.
         std::sync::Arc::make_mut(&mut task.template)
             .container
