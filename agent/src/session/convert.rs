@@ -1,12 +1,14 @@
 //! Conversions between wire messages and the agent's domain types. An invalid field produces an error that
 //! names it and is never ignored.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fs;
 use std::sync::Arc;
 
 use shoal_daemon::routes;
 use shoal_proto::digest::Digest;
-use shoal_proto::id::TaskId;
+use shoal_proto::id::{RevisionId, TaskId};
 use shoal_proto::level;
 use shoal_proto::net::view::ViewChange;
 use shoal_proto::object::network::Network;
@@ -55,9 +57,10 @@ pub(super) fn decode_update(set: wire::Assignments) -> Result<AssignmentUpdate, 
         },
         ..AssignmentUpdate::default()
     };
+    let mut templates = BTreeMap::new();
     for assignment in set.tasks {
         let id = assignment.task.as_ref().map_or("", |task| &task.id).to_owned();
-        match decode_task(assignment) {
+        match decode_task(assignment, &mut templates) {
             Ok(assigned) => update.tasks.push(assigned),
             Err(error) => {
                 tracing::error!(task = id, %error, "cannot decode a task; rejecting it");
@@ -85,11 +88,20 @@ pub(super) fn decode_update(set: wire::Assignments) -> Result<AssignmentUpdate, 
     Ok(update)
 }
 
-/// Decodes one task's assignment.
-fn decode_task(assignment: wire::TaskAssignment) -> Result<AssignedTask, InvalidField> {
+/// Decodes one task's assignment. The tasks of one revision share the template that `templates` caches.
+fn decode_task(
+    assignment: wire::TaskAssignment,
+    templates: &mut BTreeMap<RevisionId, Arc<TaskTemplate>>,
+) -> Result<AssignedTask, InvalidField> {
     let task = Task::try_from(required(assignment.task, "task")?).map_err(|error| error.within("task"))?;
     let template = required(assignment.template, "template")?;
-    let template = TaskTemplate::try_from(template).map_err(|error| error.within("template"))?;
+    let template = match templates.entry(task.plan.revision) {
+        Entry::Occupied(entry) => entry.into_mut(),
+        Entry::Vacant(entry) => {
+            let template = TaskTemplate::try_from(template).map_err(|error| error.within("template"))?;
+            entry.insert(Arc::new(template))
+        }
+    };
     let log = assignment.default_log_driver.map(LogDriver::try_from).transpose();
     let mut decoded = AssignedTask {
         task: task.id,
@@ -102,7 +114,7 @@ fn decode_task(assignment: wire::TaskAssignment) -> Result<AssignedTask, Invalid
         desired: task.plan.desired,
         inherits: task.plan.inherits_from,
         stop_reason: task.plan.stop_reason.map(|reason| *reason),
-        template: Arc::new(template),
+        template: Arc::clone(template),
         revision_number: assignment.revision_number,
         contents: Default::default(),
         credential: assignment.credential.map(decode_credentials),
@@ -273,28 +285,30 @@ mod tests {
 
     use crate::testing::{assigned, test_node_info};
 
+    fn assignment(number: u64, revision: u8) -> wire::TaskAssignment {
+        let known = assigned(number, DesiredState::Running);
+        let revision = super::RevisionId::new(crate::testing::at(3), revision.into());
+        let task = Task {
+            id: known.task,
+            meta: Meta::default(),
+            plan: TaskPlan::new(known.service, known.slot, revision, known.desired),
+            status: TaskStatus::default(),
+        };
+        wire::TaskAssignment {
+            task: Some((&task).into()),
+            template: Some(known.template.as_ref().into()),
+            ..Default::default()
+        }
+    }
+
     #[test]
     fn one_undecodable_task_does_not_reject_the_others() {
-        let assignment = |number| {
-            let known = assigned(number, DesiredState::Running);
-            let task = Task {
-                id: known.task,
-                meta: Meta::default(),
-                plan: TaskPlan::new(known.service, known.slot, known.revision, known.desired),
-                status: TaskStatus::default(),
-            };
-            wire::TaskAssignment {
-                task: Some((&task).into()),
-                template: Some(known.template.as_ref().into()),
-                ..Default::default()
-            }
-        };
-        let mut newer = assignment(1);
+        let mut newer = assignment(1, 1);
         // A pull policy that this version does not know.
         newer.template.as_mut().unwrap().container.as_mut().unwrap().pull = 99;
         let update = super::decode_update(wire::Assignments {
             cluster_id: test_node_info().cluster.to_string(),
-            tasks: vec![newer, assignment(2)],
+            tasks: vec![newer, assignment(2, 2)],
             ..Default::default()
         });
         let states: Vec<_> = update
@@ -304,5 +318,17 @@ mod tests {
             .map(|task| task.status.state)
             .collect();
         assert_eq!(states, [TaskState::Rejected, TaskState::New]);
+    }
+
+    #[test]
+    fn only_tasks_of_one_revision_share_a_template() {
+        let update = super::decode_update(wire::Assignments {
+            cluster_id: test_node_info().cluster.to_string(),
+            tasks: vec![assignment(1, 1), assignment(2, 2), assignment(3, 1)],
+            ..Default::default()
+        });
+        let tasks = update.unwrap().tasks;
+        assert!(std::sync::Arc::ptr_eq(&tasks[0].template, &tasks[2].template));
+        assert!(!std::sync::Arc::ptr_eq(&tasks[0].template, &tasks[1].template));
     }
 }
