@@ -213,11 +213,11 @@ fn volume_wait_message(
     by_task: &ContainersByTask<'_>,
     assigned: &AssignedTask,
 ) -> Option<String> {
-    if local.records.get(&assigned.task)?.status.state != TaskState::Ready {
+    let mounts = &assigned.template.container.mounts;
+    if mounts.is_empty() || local.records.get(&assigned.task)?.status.state != TaskState::Ready {
         return None;
     }
     // Among the running containers that are unassigned or leaving, find one that shares a volume.
-    let mounts = &assigned.template.container.mounts;
     let running = by_task
         .0
         .iter()
