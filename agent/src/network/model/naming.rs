@@ -111,7 +111,14 @@ pub fn bridge(network: NetworkId) -> String {
 /// Formats a MAC address as `nft` prints it.
 #[must_use]
 pub fn mac_text(mac: [u8; 6]) -> String {
-    mac.map(|byte| format!("{byte:02x}")).join(":")
+    // Each reconcile pass calls this for every peer, so it avoids `format!`.
+    let digit = |nibble: u8| char::from(b"0123456789abcdef"[usize::from(nibble)]);
+    let mut text = String::with_capacity(3 * mac.len());
+    for byte in mac {
+        text.extend([digit(byte >> 4), digit(byte & 0xf), ':']);
+    }
+    text.pop();
+    text
 }
 
 /// Computes the 64-bit FNV-1a hash, used to derive short names. It is not cryptographic.
@@ -149,5 +156,13 @@ mod tests {
                 .all(|mark| mark & (tailscale | kube_proxy | wg_quick) == 0)
         );
         assert_eq!(mark(OVERLAY_NUMBER_MAX), MARK_MASK);
+    }
+
+    #[test]
+    fn formats_a_mac_address() {
+        assert_eq!(
+            super::mac_text([0x02, 0, 0xab, 0x10, 0x9f, 0xff]),
+            "02:00:ab:10:9f:ff"
+        );
     }
 }

@@ -91,14 +91,24 @@ fn elements(changes: &mut Vec<NftChange>, desired: &Ruleset, observed: &Observed
 
 /// Updates the elements of one set. A map element with a new value is removed and added again.
 fn set_elements(changes: &mut Vec<NftChange>, set: &str, desired: &Elements, observed: &Elements) {
-    let stale = observed
-        .iter()
-        .filter(|(key, value)| desired.get(*key) != Some(value));
-    changes.extend(stale.map(|(key, _)| NftChange::RemoveElement(set.to_owned(), key.clone())));
-    let new = desired
-        .iter()
-        .filter(|(key, value)| observed.get(*key) != Some(value));
-    changes.extend(new.map(|(key, value)| NftChange::AddElement(set.to_owned(), key.clone(), value.clone())));
+    let remove = |key: &String| NftChange::RemoveElement(set.to_owned(), key.clone());
+    let mut additions = Vec::new();
+    // Both maps are sorted, so one pass over each finds all differences.
+    let mut existing = observed.iter().peekable();
+    for element in desired {
+        if existing.next_if_eq(&element).is_some() {
+            continue;
+        }
+        let (key, value) = element;
+        while let Some((stale, _)) = existing.next_if(|other| other.0 <= key && *other != element) {
+            changes.push(remove(stale));
+        }
+        if existing.next_if_eq(&element).is_none() {
+            additions.push(NftChange::AddElement(set.to_owned(), key.clone(), value.clone()));
+        }
+    }
+    changes.extend(existing.map(|(key, _)| remove(key)));
+    changes.extend(additions);
 }
 
 /// Assigns the indexes `0..n` to the members of a pool. Members keep their current index if it is still in

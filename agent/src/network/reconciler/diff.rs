@@ -4,6 +4,7 @@
 //! object blocks its replacement.
 
 use std::borrow::Cow;
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use crate::network::model::addressing::IpFamily;
@@ -125,8 +126,13 @@ fn update_routing(
     desired: &DesiredNetworkState,
     observed: &ObservedNetworkState,
 ) -> (Vec<NetworkOp>, Vec<NetworkOp>) {
+    // Most passes remove no route or rule, and need neither `destinations` nor `selectors`.
     let routes = desired.routes.iter();
-    let destinations: BTreeSet<_> = routes.map(|route| (route.table, route.destination)).collect();
+    let destinations = LazyCell::new(|| {
+        routes
+            .map(|route| (route.table, route.destination))
+            .collect::<BTreeSet<_>>()
+    });
     let mut route_removals = Vec::new();
     for route in observed.routes.difference(&desired.routes) {
         let replaced = destinations.contains(&(route.table, route.destination));
@@ -135,7 +141,13 @@ fn update_routing(
     }
     let wanted = desired.routes.difference(&observed.routes);
     ops.extend(wanted.map(|route| NetworkOp::AddRoute(*route)));
-    let selectors: BTreeSet<_> = desired.rules.iter().map(RoutingRule::selector).collect();
+    let selectors = LazyCell::new(|| {
+        desired
+            .rules
+            .iter()
+            .map(RoutingRule::selector)
+            .collect::<BTreeSet<_>>()
+    });
     let mut rule_removals = Vec::new();
     for rule in observed.rules.difference(&desired.rules) {
         let replaced = selectors.contains(&rule.selector());
@@ -143,9 +155,13 @@ fn update_routing(
         list.push(NetworkOp::RemoveRule(rule.clone()));
     }
     // Add the rules in reverse order, so that the target of each `goto` already exists.
-    let wanted = desired.rules.iter().rev();
-    let wanted = wanted.filter(|rule| !observed.rules.contains(*rule));
-    ops.extend(wanted.map(|rule| NetworkOp::AddRule(rule.clone())));
+    let wanted: Vec<_> = desired.rules.difference(&observed.rules).collect();
+    ops.extend(
+        wanted
+            .into_iter()
+            .rev()
+            .map(|rule| NetworkOp::AddRule(rule.clone())),
+    );
     (route_removals, rule_removals)
 }
 
