@@ -164,10 +164,9 @@ impl Kernel for FakeKernel {
 
     async fn apply(&self, op: &NetworkOp) -> Result<(), KernelError> {
         let mut state = self.state();
-        let name = format!("{op:?}");
         let is_failing = lock(&self.failing_ops)
             .iter()
-            .any(|prefix| name.starts_with(prefix));
+            .any(|prefix| format!("{op:?}").starts_with(prefix));
         require(!is_failing, "permission for this operation")?;
         if matches!(op, NetworkOp::CreateDevice(..))
             && lock(&self.missing_features).contains(&KernelFeature::Vxlan)
@@ -253,7 +252,10 @@ fn check(state: &ObservedNetworkState, op: &NetworkOp) -> Result<(), KernelError
         ),
         NetworkOp::RemoveProxy(proxy) => require(state.proxies.contains(proxy), "the proxy"),
         NetworkOp::Ruleset(family, changes) => {
-            let mut after = state.clone();
+            let mut after = ObservedNetworkState {
+                rulesets: state.rulesets.clone(),
+                ..ObservedNetworkState::default()
+            };
             changes.iter().try_for_each(|change| {
                 check_change(after.rulesets.get(family), change)?;
                 after.apply(&NetworkOp::Ruleset(*family, vec![change.clone()]));
