@@ -15,6 +15,9 @@
 //! cache does not explain triggers a full read, which is rate-limited. A failed pass discards the cache and
 //! is retried with exponential backoff.
 //!
+//! The cost of a pass grows with the number of peers, so passes that only add or update remote peers are
+//! rate-limited. A burst of joins then shares one pass.
+//!
 //! Operations that are needed although the desired state has not changed are repairs, and are reported to the
 //! operator.
 //!
@@ -88,6 +91,10 @@ const DRAIN_POLL: Duration = Duration::from_millis(50);
 const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of kernel events handled before the next pass.
 const EVENT_BATCH_MAX: usize = 1_024;
+/// Minimum time, per peer, between a pass and a following one that only adds or updates remote peers.
+const PEER_BATCH_MS_PER_PEER: u64 = 1;
+/// Upper limit of that time. It must stay well below `SETUP_TIMEOUT`.
+const PEER_BATCH_MAX_MS: u64 = 1_000;
 
 /// The state that the reconciler works towards.
 #[derive(Debug, Clone, Default)]
@@ -300,19 +307,28 @@ impl ReconcileLoop {
             }
             let view = self.targets.borrow().view();
             let wait = self.reconcile().await;
-            let next_pass = Instant::now() + wait;
+            let finished = Instant::now();
+            let mut next_pass = finished + wait;
             loop {
                 // Wait for a reason to run the next pass.
                 tokio::select! {
                     changed = self.targets.changed() => match changed {
                         Ok(()) if self.acknowledge_if_unchanged(view.as_ref()) => continue,
-                        Ok(()) => {}
+                        Ok(()) => {
+                            let delay = batch_delay(view.as_deref(), self.targets.borrow().view().as_deref());
+                            next_pass = next_pass.min(finished + delay);
+                        }
                         Err(_) => return,
                     },
-                    event = next_event(&mut events) => self.handle_events(event, &mut events),
-                    () = tokio::time::sleep_until(next_pass) => {}
+                    event = next_event(&mut events) => {
+                        self.handle_events(event, &mut events);
+                        break;
+                    }
+                    () = tokio::time::sleep_until(next_pass) => break,
                 }
-                break;
+                if next_pass <= Instant::now() {
+                    break;
+                }
             }
         }
     }
@@ -571,6 +587,20 @@ impl ReconcileLoop {
         };
         Duration::from_millis(wait_ms)
     }
+}
+
+/// Returns the minimum time between the passes for two views. It is zero unless the only changes are new or
+/// updated remote peers.
+fn batch_delay(before: Option<&View>, after: Option<&View>) -> Duration {
+    let (Some(before), Some(after)) = (before, after) else {
+        return Duration::ZERO;
+    };
+    let mut change = before.diff(after);
+    let peers = std::mem::take(&mut change.peers.changed);
+    if peers.is_empty() || peers.contains_key(&after.node) || !change.is_empty() {
+        return Duration::ZERO;
+    }
+    Duration::from_millis((after.peers.len() as u64 * PEER_BATCH_MS_PER_PEER).min(PEER_BATCH_MAX_MS))
 }
 
 /// Receives the next kernel event. Never completes if there is no subscription.
