@@ -30,6 +30,18 @@ pub fn local_networks(view: &View) -> impl Iterator<Item = (NetworkId, &ViewNetw
     local_networks.map(|(id, network)| (*id, network))
 }
 
+/// Returns the addresses of a task that a virtual IP or a published port can lead to. An isolated network has no
+/// virtual IPs.
+pub fn balanced_addresses(view: &View, endpoint: &Endpoint) -> impl Iterator<Item = Ipv4Addr> {
+    endpoint.addresses.iter().filter_map(|(id, address)| {
+        let is_isolated = view
+            .networks
+            .get(id)
+            .is_some_and(|network| network.isolation == Isolation::Isolated);
+        (!is_isolated || endpoint.mesh == Some(*id)).then_some(*address)
+    })
+}
+
 /// Returns whether the view contains an encrypted network.
 #[must_use]
 pub fn has_encrypted_network(view: &View) -> bool {

@@ -22,7 +22,7 @@
 //! | `@answering` | task addresses that may reply but not open connections |
 //! | `@by_hand`, `@resolvers` | each bridge with its standalone containers' addresses; their resolver |
 //! | `@peers`, `@entries` | the other nodes' host addresses; their connection marks, by MAC address |
-//! | `@selves` | each local task address paired with itself |
+//! | `@selves` | each load-balanced address of a local task, paired with itself |
 //! | `@virtual`, `@balanced` | all virtual IPs; the DNAT chains of those with ready tasks |
 //! | `@claimed`, `@open` | the same for published ports, with `_at` for ports bound to one address |
 

@@ -36,7 +36,7 @@ const TRANSPORTS: SetType = SetType::set("inet_proto");
 const VIRTUAL: SetType = SetType::set("address");
 /// Maps each virtual IP with ready tasks to its DNAT chain.
 const BALANCED: SetType = SetType::map("address", "verdict");
-/// `@selves`: each local task address paired with itself. Matches hairpin connections, where a task calls its
+/// `@selves`: each balanced local address paired with itself. Matches hairpin connections, where a task calls its
 /// own service and is picked.
 const HAIRPIN: SetType = SetType::set("address . address");
 /// Ports published on all addresses: the set of all of them, then the map of those with ready tasks.
@@ -122,11 +122,12 @@ fn add_sets(table: &mut Ruleset, view: &View, addressing: FamilyAddressing) {
     table.add_set("transports", TRANSPORTS, ["tcp", "udp", "sctp"]);
     let virtual_ips = virtual_ips(view).map(|(_, _, ip)| address(ip));
     table.add_set("virtual", VIRTUAL, virtual_ips);
-    let local = view::local_endpoints(view).flat_map(|(_, endpoint)| endpoint.addresses.values());
+    let local =
+        view::local_endpoints(view).flat_map(|(_, endpoint)| view::balanced_addresses(view, endpoint));
     table.add_set(
         "selves",
         HAIRPIN,
-        local.map(|ip| format!("{0} . {0}", address(*ip))),
+        local.map(|ip| format!("{0} . {0}", address(ip))),
     );
     let ports = published_ports(view, addressing.family()).map(|(_, port)| port);
     let (bound, unbound): (Vec<_>, Vec<_>) = ports.partition(|port| bound_to(port).is_some());

@@ -31,7 +31,7 @@ pub(super) fn routable_tasks(view: &View) -> BTreeSet<TaskId> {
     ready.map(|(task, _)| task).collect()
 }
 
-/// Returns the addresses of the tasks that were removed or stopped being ready between two views.
+/// Returns the addresses of the tasks that were removed or left load balancing between two views.
 pub(super) fn stale_flows(before: Option<&View>, after: Option<&View>) -> StaleFlows {
     let mut stale_flows = StaleFlows::default();
     let Some(before) = before else {
@@ -43,7 +43,9 @@ pub(super) fn stale_flows(before: Option<&View>, after: Option<&View>) -> StaleF
         match after.and_then(|view| view.endpoints.get(task)) {
             None => stale_flows.removed.extend(addresses),
             Some(current)
-                if current.state == EndpointState::NotReady && endpoint.state == EndpointState::Ready =>
+                if current.state == EndpointState::NotReady
+                    && endpoint.state == EndpointState::Ready
+                    && view::balanced_addresses(before, endpoint).next().is_some() =>
             {
                 stale_flows.draining.extend(addresses);
             }

@@ -292,6 +292,16 @@ fn finds_flows_of_removed_and_draining_tasks() {
 }
 
 #[test]
+fn task_outside_load_balancing_has_no_flows_to_drain() {
+    let [ready, stopping] = [EndpointState::Ready, EndpointState::NotReady].map(|state| {
+        let mut cluster = view(2, 2);
+        put_task(&mut cluster, (1, 1, 2, 1), state);
+        cluster
+    });
+    assert!(stale_flows(Some(&ready), Some(&stopping)).draining.is_empty());
+}
+
+#[test]
 fn delays_only_new_or_updated_remote_peers() {
     let delay = |after: Option<&View>| super::batch_delay(Some(&view(2, 0)), after).as_millis();
     assert_eq!(delay(Some(&view(5, 0))), 5);

@@ -66,6 +66,21 @@ fn routes_virtual_ip_and_published_port_to_a_ready_task() {
 }
 
 #[test]
+fn isolated_task_changes_the_table_only_if_it_serves_a_published_port() {
+    let mut cluster = view(2, 2);
+    let without_task = build(&cluster, FamilyAddressing::V4);
+    put_task(&mut cluster, (1, 1, 2, 1), EndpointState::Ready);
+    assert_eq!(build(&cluster, FamilyAddressing::V4), without_task);
+    publish(&mut cluster, 1, 2, port(8_080));
+    assert_eq!(
+        build(&cluster, FamilyAddressing::V4).sets["selves"]
+            .elements
+            .len(),
+        1
+    );
+}
+
+#[test]
 fn port_targets_each_task_on_its_default_route_network() {
     let mut cluster = view(2, 2);
     publish(&mut cluster, 1, 1, port(8_080));
