@@ -73,7 +73,7 @@ impl State {
         }
         if results.iter().all(Result::is_ok) {
             for record in &proposal.audit {
-                self.audit.append(record.clone());
+                self.audit.append(record);
             }
         }
         if let Some(request) = proposal.request

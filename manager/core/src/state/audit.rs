@@ -3,80 +3,50 @@
 //! Actions and rejected calls have separate limits, so rejections never displace actions. When a limit is
 //! reached, the oldest record of the caller with the most records is dropped. A caller that floods the log
 //! therefore displaces its own records before those of anyone else.
-//!
-//! The state is copied on write for each batch of log entries, and changing the per-caller queues copies several
-//! tree nodes. New records therefore wait in a linked list, which needs no copy, and move to the queues in batches.
-//! Readers see the log as if they had all moved.
 
+mod queue;
 mod stored;
 
-use std::iter::successors;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use imbl::{OrdMap, Vector};
 use shoal_proto::id::{ID_LEN, OperatorId};
 use shoal_proto::object::audit::AuditResult;
 
+use self::queue::RecordQueue;
 pub use self::stored::StoredAuditRecord;
 use super::limit::{AUDIT_ACTIONS_MAX, AUDIT_REJECTIONS_MAX};
 
-/// Number of staged records that are moved to the queues together.
-const STAGED_MAX: usize = 128;
-
-/// The retained audit records.
+/// The retained audit records. Clones share them until one is changed.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AuditLog {
-    actions: RecordsByCaller,
-    rejections: RecordsByCaller,
-    /// The newest record that is not in a queue yet.
-    staged: Option<Arc<StagedRecord>>,
-}
-
-#[derive(Debug)]
-struct StagedRecord {
-    record: StoredAuditRecord,
-    older: Option<Arc<StagedRecord>>,
-    /// The length of the list, including this record.
-    count: usize,
+    actions: Arc<RecordsByCaller>,
+    rejections: Arc<RecordsByCaller>,
 }
 
 #[derive(Debug, Clone, Default)]
 struct RecordsByCaller {
-    /// Each caller's records, oldest first.
-    queues: OrdMap<String, Vector<StoredAuditRecord>>,
+    queues: BTreeMap<Arc<str>, Arc<RecordQueue>>,
     len: usize,
 }
 
 impl AuditLog {
-    pub(crate) fn append(&mut self, record: StoredAuditRecord) {
-        let older = self.staged.take();
-        let count = older.as_ref().map_or(0, |older| older.count) + 1;
-        self.staged = Some(Arc::new(StagedRecord { record, older, count }));
-        if count == STAGED_MAX {
-            self.move_staged_records();
-        }
-    }
-
-    fn move_staged_records(&mut self) {
-        let newest = self.staged.take();
-        let newest_first: Vec<_> = successors(newest.as_deref(), |staged| staged.older.as_deref()).collect();
-        for staged in newest_first.into_iter().rev() {
-            let record = staged.record.clone();
-            match record.result {
-                AuditResult::Ok => self.actions.append(record, AUDIT_ACTIONS_MAX),
-                AuditResult::Denied | AuditResult::Failed => {
-                    self.rejections.append(record, AUDIT_REJECTIONS_MAX)
-                }
-            }
-        }
+    pub(crate) fn append(&mut self, record: &StoredAuditRecord) {
+        let (records, limit) = match record.header.result {
+            AuditResult::Ok => (&mut self.actions, AUDIT_ACTIONS_MAX),
+            AuditResult::Denied | AuditResult::Failed => (&mut self.rejections, AUDIT_REJECTIONS_MAX),
+        };
+        Arc::make_mut(records).append(record, limit);
     }
 
     /// Iterates over all records. Only the records of one caller are in order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = StoredAuditRecord> + use<> {
-        let mut log = self.clone();
-        log.move_staged_records();
-        let queues = log.actions.queues.into_iter().chain(log.rejections.queues);
-        queues.flat_map(|(_, queue)| queue)
+    pub(crate) fn iter(&self) -> impl Iterator<Item = StoredAuditRecord> {
+        let queues = self
+            .actions
+            .queues
+            .values()
+            .chain(self.rejections.queues.values());
+        queues.flat_map(|queue| queue.iter())
     }
 }
 
@@ -89,7 +59,7 @@ impl PartialEq for AuditLog {
 impl Eq for AuditLog {}
 
 impl RecordsByCaller {
-    fn append(&mut self, record: StoredAuditRecord, limit: usize) {
+    fn append(&mut self, record: &StoredAuditRecord, limit: usize) {
         // All nodes (`node NAME`) share one queue, and so do all operators that have only an id, because
         // there can be thousands of them.
         let operator = record.operator();
@@ -98,14 +68,14 @@ impl RecordsByCaller {
             None if operator.len() == ID_LEN && operator.parse::<OperatorId>().is_ok() => "",
             None => operator,
         };
-        let queue = self.queues.entry(caller.to_owned()).or_default();
-        // A manager sends a batch again if it cannot tell whether it was committed. Equal rejections are always such
-        // copies, because a manager merges real repeats into one record.
-        let mut recent = queue.iter().rev().take_while(|other| other.at >= record.at);
-        if record.result != AuditResult::Ok && recent.any(|other| *other == record) {
+        let queue = match self.queues.get_mut(caller) {
+            Some(queue) => queue,
+            None => self.queues.entry(caller.into()).or_default(),
+        };
+        if is_resent_rejection(queue, record) {
             return;
         }
-        queue.push_back(record);
+        Arc::make_mut(queue).push(record);
         self.len += 1;
         if self.len > limit {
             self.drop_oldest_of_busiest();
@@ -113,16 +83,24 @@ impl RecordsByCaller {
     }
 
     fn drop_oldest_of_busiest(&mut self) {
-        let busiest = self.queues.iter().max_by_key(|(_, queue)| queue.len());
-        let caller = busiest.map(|(caller, _)| caller.clone()).unwrap_or_default();
-        if let Some(queue) = self.queues.get_mut(&caller) {
-            queue.pop_front();
+        if let Some(queue) = self.queues.values_mut().max_by_key(|queue| queue.len()) {
+            Arc::make_mut(queue).drop_oldest();
             self.len -= 1;
-            if queue.is_empty() {
-                self.queues.remove(&caller);
+            if queue.len() == 0 {
+                self.queues.retain(|_, queue| queue.len() > 0);
             }
         }
     }
+}
+
+/// A manager sends a batch again if it cannot tell whether it was committed. Equal rejections are always such copies,
+/// because a manager merges real repeats into one record.
+fn is_resent_rejection(queue: &RecordQueue, record: &StoredAuditRecord) -> bool {
+    let mut recent = queue
+        .iter()
+        .rev()
+        .take_while(|other| other.header.at >= record.header.at);
+    record.header.result != AuditResult::Ok && recent.any(|other| other == *record)
 }
 
 #[cfg(test)]
@@ -156,23 +134,23 @@ mod tests {
             record("ann", AuditResult::Denied, 0),
             record("anonymous", AuditResult::Ok, 0),
         ];
-        kept.iter().for_each(|record| log.append(record.clone()));
+        kept.iter().for_each(|record| log.append(record));
         for at in 1..=2 * AUDIT_ACTIONS_MAX {
-            log.append(record("anonymous", AuditResult::Denied, at));
-            log.append(record("ci", AuditResult::Ok, at));
+            log.append(&record("anonymous", AuditResult::Denied, at));
+            log.append(&record("ci", AuditResult::Ok, at));
         }
         assert_eq!(log.iter().count(), AUDIT_ACTIONS_MAX + AUDIT_REJECTIONS_MAX);
         assert!(kept.iter().all(|kept| log.iter().any(|record| record == *kept)));
         // The two kept actions leave `ci` with its newest `AUDIT_ACTIONS_MAX - 2` records.
         let oldest = log.iter().find(|record| record.operator() == "ci").unwrap();
-        assert_eq!(oldest.at.as_ms(), AUDIT_ACTIONS_MAX as u64 + 3);
+        assert_eq!(oldest.header.at.as_ms(), AUDIT_ACTIONS_MAX as u64 + 3);
     }
 
     #[test]
     fn stores_a_duplicate_rejection_once() {
         let mut log = AuditLog::default();
         for at_ms in [1, 2, 1, 2] {
-            log.append(record("ann", AuditResult::Denied, at_ms));
+            log.append(&record("ann", AuditResult::Denied, at_ms));
         }
         assert_eq!(log.iter().count(), 2);
     }

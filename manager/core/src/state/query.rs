@@ -357,7 +357,7 @@ impl State {
     }
 
     /// Returns the retained audit records, in no particular order.
-    pub fn audit_records(&self) -> impl Iterator<Item = AuditRecord> + use<> {
+    pub fn audit_records(&self) -> impl Iterator<Item = AuditRecord> {
         self.audit.iter().map(AuditRecord::from)
     }
 }

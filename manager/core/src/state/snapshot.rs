@@ -102,7 +102,7 @@ impl State {
             state.idempotency.insert(request, record);
         }
         for record in snapshot.audit {
-            state.audit.append(record);
+            state.audit.append(&record);
         }
         Ok(state)
     }

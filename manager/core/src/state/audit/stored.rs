@@ -1,7 +1,5 @@
 //! The stored form of an audit record.
 
-use std::sync::Arc;
-
 use serde::{Deserialize, Serialize};
 use shoal_proto::object::audit::{AuditRecord, AuditResult};
 use shoal_proto::time::Timestamp;
@@ -12,11 +10,17 @@ const SEPARATOR: char = '\0';
 /// snapshot, but they are rarely read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredAuditRecord {
+    pub(super) header: RecordHeader,
+    /// The operator, source, action, object and reason, each followed by [`SEPARATOR`].
+    pub(super) text: String,
+}
+
+/// The fields of a record that have a fixed size.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RecordHeader {
     pub(super) at: Timestamp,
     pub(super) result: AuditResult,
     count: u64,
-    /// The operator, source, action, object and reason, each followed by [`SEPARATOR`].
-    text: Arc<str>,
 }
 
 impl StoredAuditRecord {
@@ -43,12 +47,12 @@ impl From<&AuditRecord> for StoredAuditRecord {
             }
             text.push(SEPARATOR);
         }
-        Self {
+        let header = RecordHeader {
             at: record.at,
             result: record.result,
             count: record.count,
-            text: text.into(),
-        }
+        };
+        Self { header, text }
     }
 }
 
@@ -58,14 +62,14 @@ impl From<StoredAuditRecord> for AuditRecord {
         let [operator, source, action, object, reason] =
             std::array::from_fn(|_| fields.next().unwrap_or_default().to_owned());
         Self {
-            at: stored.at,
+            at: stored.header.at,
             operator,
             source,
             action,
             object,
-            result: stored.result,
+            result: stored.header.result,
             reason,
-            count: stored.count,
+            count: stored.header.count,
         }
     }
 }
