@@ -175,7 +175,7 @@ impl Forwarder {
                 .headers_mut()
                 .insert(wire::PAUSED_METADATA, http::HeaderValue::from_static("true"));
         }
-        let addresses = self.0.raft.members().addresses();
+        let addresses = self.0.raft.voter_addresses();
         match http::HeaderValue::from_str(&addresses.join(",")) {
             Ok(value) => drop(response.headers_mut().insert(MANAGERS_METADATA, value)),
             Err(error) => {

@@ -41,12 +41,6 @@ pub struct RaftMembers {
 }
 
 impl RaftMembers {
-    /// Returns the `host:port` of each voter.
-    #[must_use]
-    pub fn addresses(self) -> Vec<String> {
-        self.voters.into_iter().map(|manager| manager.address).collect()
-    }
-
     /// Returns the voter or learner that runs on `node`.
     #[must_use]
     pub fn of_node(&self, node: &str) -> Option<&RaftMember> {
@@ -78,6 +72,34 @@ impl RaftHandle {
             voters: membership.voter_ids().filter_map(member_with_id).collect(),
             learners: membership.learner_ids().filter_map(member_with_id).collect(),
         }
+    }
+
+    /// Calls `map` for each voter, in the order of their Raft ids. Unlike [`Self::members`], it copies no member.
+    pub(crate) fn map_voters<T>(&self, map: impl Fn(&RaftMember) -> T) -> Vec<T> {
+        let stored = self
+            .inner
+            .raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .clone();
+        let membership = stored.membership();
+        let is_voter = |id| {
+            membership
+                .get_joint_config()
+                .iter()
+                .any(|voters| voters.contains(id))
+        };
+        membership
+            .nodes()
+            .filter(|(id, _)| is_voter(*id))
+            .map(|(_, member)| map(member))
+            .collect()
+    }
+
+    /// Returns the `host:port` of each voter.
+    pub(crate) fn voter_addresses(&self) -> Vec<String> {
+        self.map_voters(|voter| voter.address.clone())
     }
 
     /// Adds a manager that was started with an empty log, first as a learner and then, once it has caught up,

@@ -69,12 +69,7 @@ impl RaftHandle {
 
     /// Returns the time since a quorum of voters last responded.
     fn time_since_quorum(&self) -> Duration {
-        let mut ages: Vec<Duration> = self
-            .members()
-            .voters
-            .iter()
-            .map(|voter| self.time_since_response(voter.raft_id))
-            .collect();
+        let mut ages = self.map_voters(|voter| self.time_since_response(voter.raft_id));
         ages.sort_unstable();
         // The `len / 2 + 1` most recent responses form a quorum. Take the oldest of them.
         ages.get(ages.len() / 2).copied().unwrap_or_default()

@@ -355,6 +355,6 @@ pub(super) fn token_response(api: &Api, token: &JoinToken) -> Response<wire::Joi
     members.voters.sort_by_key(|voter| voter.raft_id != api.raft.id());
     Response::new(wire::JoinToken {
         token: token.reveal().to_string(),
-        managers: members.addresses(),
+        managers: members.voters.into_iter().map(|voter| voter.address).collect(),
     })
 }

@@ -453,7 +453,7 @@ impl AgentSession {
 
     /// Sends the manager addresses if they have changed.
     async fn send_managers(&mut self) -> Result<(), SessionEnd> {
-        let managers = self.api().raft.members().addresses();
+        let managers = self.api().raft.voter_addresses();
         if managers == self.sent_managers {
             return Ok(());
         }

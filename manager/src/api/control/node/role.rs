@@ -90,7 +90,7 @@ pub(super) async fn wait_for_role(
     promotion: Option<String>,
 ) -> Result<Vec<String>, Status> {
     if let Some(token) = promotion {
-        let managers = api.raft.members().addresses();
+        let managers = api.raft.voter_addresses();
         api.sessions
             .send_command(node, Message::Promote(wire::Promote { token, managers }))?;
     }
