@@ -294,6 +294,11 @@ fn journal_records_calls_without_quorum(cluster: &Cluster) -> Result<()> {
     add_operator(cluster, "bob", "--role viewer")?;
     let first = cluster.bed.host(1);
     first.sh("echo hunter2 | shoal secret create key - && shoal secret rm key")?;
+    cluster.bed.host(cluster.leader()?).wait_sh(
+        "the change in the leader's journal",
+        TIMEOUT,
+        "journalctl -u shoal-manager -p info | grep 'audit.*local:root.*secret rm key.*ok'",
+    )?;
     let as_bob = |line: &str| {
         run_as(
             cluster,

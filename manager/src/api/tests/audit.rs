@@ -244,3 +244,41 @@ async fn aggregates_a_flood_of_denials() {
     );
     fixture.manager.stop().await;
 }
+
+#[tokio::test]
+async fn concurrent_writes_each_get_their_own_result_and_record() {
+    let fixture = TestManager::init().await;
+    let ann = named_operator(&fixture, "ann", "admin", &[]).await;
+    let login = async |number: usize| {
+        let host = format!("registry-{number}.example");
+        let request = wire::LoginRegistryRequest {
+            request_id: new_request_id(),
+            credential: Some(wire::RegistryCredential {
+                host: host.clone(),
+                username: "ann".to_owned(),
+                password: "hunter2".to_owned(),
+            }),
+        };
+        (
+            host,
+            ann.clone()
+                .login_registry(request)
+                .await
+                .unwrap()
+                .into_inner()
+                .index,
+        )
+    };
+    let logins = futures::future::join_all((0..40).map(login)).await;
+    let state = fixture.manager.machine.state();
+    let lines = audit_lines(&mut ann.clone(), "operator=ann").await;
+    for (host, index) in logins {
+        assert_eq!(state.registry(&host).unwrap().meta.changed_at, index);
+        assert_eq!(
+            lines.iter().filter(|line| line.contains(&host)).count(),
+            1,
+            "{lines:?}"
+        );
+    }
+    fixture.manager.stop().await;
+}
