@@ -79,7 +79,7 @@ pub struct FakeCore {
 #[derive(Debug, Clone)]
 struct FakeContainer {
     observed: ObservedContainer,
-    plan: ContainerPlan,
+    plan: Box<ContainerPlan>,
 }
 
 impl FakeCore {
@@ -182,7 +182,7 @@ impl FakeCore {
     /// Returns the plan from which a container was created.
     #[must_use]
     pub fn plan_of(&self, container: &str) -> Option<&ContainerPlan> {
-        self.containers.get(container).map(|entry| &entry.plan)
+        self.containers.get(container).map(|entry| &*entry.plan)
     }
 
     /// Returns whether the Engine is reachable.
@@ -298,6 +298,7 @@ impl FakeCore {
             volumes: plan.volumes.iter().map(|volume| volume.name.clone()).collect(),
         };
         self.calls.push(format!("create {}", plan.name));
+        let plan = Box::new(plan);
         self.changed.insert(id.clone());
         self.containers
             .insert(id.clone(), FakeContainer { observed, plan });
