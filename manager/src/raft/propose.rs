@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use openraft::errors::ClientWriteError;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::config::MAX_ENTRY_BYTES;
 use super::error::RequestError;
@@ -41,15 +41,7 @@ impl RaftHandle {
             .map(|entry| RaftCommand(Arc::from(entry)))
             .collect();
         let (started, mut applied) = (Instant::now(), Vec::with_capacity(commands.len()));
-        let outcome = tokio::select! {
-            biased;
-            outcome = self.write_when_leader(&commands, &mut applied) => outcome,
-            reason = self.wait_for_quorum_loss() => Err(RequestError::OutcomeUnknown { reason }),
-            () = sleep(PROPOSE_TIMEOUT) => {
-                let reason = format!("not committed within {PROPOSE_TIMEOUT:?}, {}", self.no_quorum_error());
-                Err(RequestError::OutcomeUnknown { reason })
-            }
-        };
+        let outcome = self.write_when_leader(&commands, &mut applied).await;
         metrics::histogram!(COMMIT_DURATION).record_many(started.elapsed(), applied.len());
         let mut results: Vec<_> = applied.into_iter().map(Ok).collect();
         if let Err(error) = outcome {
@@ -73,10 +65,20 @@ impl RaftHandle {
         let count = commands.len().min(MAX_PROPOSALS) as u32;
         let permits = self.inner.proposals.acquire_many(count).await;
         let _permits = permits.map_err(|_| RequestError::stopped("this manager is shutting down"))?;
-        let deadline = Instant::now() + LEADER_WAIT;
+        let started = Instant::now();
         while applied.len() < commands.len() {
-            match self.write(&commands[applied.len()..], applied).await {
-                Err(RequestError::NotLeader { leader: None }) if Instant::now() >= deadline => {
+            // The outcome is unknown only during a write. Between attempts, no entry is pending.
+            let written = tokio::select! {
+                biased;
+                written = self.write(&commands[applied.len()..], applied) => written,
+                reason = self.wait_for_quorum_loss() => Err(RequestError::OutcomeUnknown { reason }),
+                () = sleep_until(started + PROPOSE_TIMEOUT) => {
+                    let reason = format!("not committed within {PROPOSE_TIMEOUT:?}, {}", self.no_quorum_error());
+                    Err(RequestError::OutcomeUnknown { reason })
+                }
+            };
+            match written {
+                Err(RequestError::NotLeader { leader: None }) if started.elapsed() >= LEADER_WAIT => {
                     return Err(self.no_quorum_error());
                 }
                 // No leader is known, or this new leader is waiting for its first responses. The entries were not
@@ -119,7 +121,7 @@ impl RaftHandle {
     async fn wait_for_quorum_loss(&self) -> String {
         let mut failures = 0;
         loop {
-            tokio::time::sleep(QUORUM_POLL).await;
+            sleep(QUORUM_POLL).await;
             let (reachable, voters) = self.voter_counts();
             let below_quorum = reachable < voters / 2 + 1;
             let error = match self.disk_full_error() {
