@@ -227,6 +227,8 @@ impl RaftHandle {
         while server_metrics.changed().await.is_ok() {}
         let state = self.inner.raft.metrics().borrow_watched().running_state.clone();
         match state {
+            // Only a panic ends the Raft task before it publishes a reason.
+            Ok(()) if !self.inner.stop.is_cancelled() => "the Raft task panicked".to_owned(),
             Ok(()) | Err(openraft::errors::Fatal::Stopped) => std::future::pending().await,
             Err(fatal) => fatal.to_string(),
         }

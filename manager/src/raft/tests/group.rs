@@ -317,3 +317,17 @@ async fn unsupported_entry_stops_raft() {
     let error = group.hosts[0].start().await.unwrap_err().to_string();
     assert!(error.contains("level 9"), "{error}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn panic_in_the_raft_task_is_a_failure() {
+    let mut group = TestGroup::start(1, default_config).await;
+    let raft = group.hosts[0].raft().clone();
+    raft.inner
+        .raft
+        .external_request(|_| panic!("a bug in Raft"))
+        .await
+        .unwrap();
+    let reason = tokio::time::timeout(TEST_TIMEOUT, raft.wait_for_failure()).await;
+    assert_eq!(reason.unwrap(), "the Raft task panicked");
+    group.stop().await;
+}
