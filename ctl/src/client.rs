@@ -47,7 +47,7 @@ pub use image::LocalImage;
 pub use keys::CaStatus;
 pub use names::{NameQuery, ObjectName};
 pub use node::TokenKind;
-pub use service::{ImageLookup, LogLine, ReleaseTarget, RollbackOptions};
+pub use service::{ImageLookup, LogLine, LogsUnreachable, ReleaseTarget, RollbackOptions};
 use shoal_proto::id::NodeId;
 use shoal_proto::level;
 use shoal_proto::wire::{self, control_client::ControlClient};

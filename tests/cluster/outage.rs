@@ -53,6 +53,12 @@ fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
     }
     manager.sh("shoal cluster status | grep '^Tasks: *3 running'")?;
 
+    assert_exit(
+        &cluster.shoal("service logs shop_db")?,
+        FAILURE,
+        &["on node h2 is missing", "no logs were read"],
+    );
+
     // A deploy still finishes, and the status commands explain the outage.
     let output = manager.sh(&deploy(2))?;
     assert!(

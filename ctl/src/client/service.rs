@@ -42,6 +42,11 @@ pub struct LogLine {
     pub is_partial: bool,
 }
 
+/// An error within a log stream: a node or its Engine does not respond. The other nodes' lines still follow.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct LogsUnreachable(String);
+
 /// The result of looking up an image tag in its registry.
 #[derive(Debug, Clone)]
 pub struct ImageLookup {
@@ -351,6 +356,7 @@ impl ClusterClient {
         let lines = self.call(request, async |c, r| c.read_service_logs(r).await);
         Ok(lines.await?.map(|line| {
             let line = line.map_err(status_to_error)?;
+            anyhow::ensure!(!line.node_unreachable, LogsUnreachable(line.missing));
             anyhow::ensure!(line.missing.is_empty(), line.missing);
             Ok(LogLine {
                 task: line.task_id,

@@ -368,7 +368,12 @@ impl ServiceLogReader {
             }
             text.push_str("; it resumes when the node responds");
         }
-        self.send_notice(text).await;
+        let notice = wire::LogLine {
+            missing: text,
+            node_unreachable: true,
+            ..wire::LogLine::default()
+        };
+        self.out.send(Ok(notice)).await.ok();
     }
 
     /// Fails if this manager has lost leadership, because agents keep sessions only with the leader. Open

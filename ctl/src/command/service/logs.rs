@@ -10,7 +10,7 @@ use clap::Args;
 use futures::StreamExt as _;
 use shoal_proto::object::service::SlotKey;
 
-use crate::client::{ClusterClient, LogLine, LogOptions, TaskRow};
+use crate::client::{ClusterClient, LogLine, LogOptions, LogsUnreachable, TaskRow};
 use crate::clock;
 use crate::command::log_filter::{LogFilter, TimeArg};
 use crate::command::warn;
@@ -193,7 +193,7 @@ impl<'a> LogPrinter<'a> {
     }
 
     /// Prints the log stream. If the connection is lost while following, returns the options with which to
-    /// resume.
+    /// resume. Without `--follow`, fails if a node is unreachable and no line was received.
     async fn print(
         &mut self,
         cluster: &mut ClusterClient,
@@ -201,12 +201,14 @@ impl<'a> LogPrinter<'a> {
         options: LogOptions,
     ) -> anyhow::Result<Option<LogOptions>> {
         let mut resume = options;
+        let (mut has_lines, mut has_unreachable_node) = (false, false);
         let mut lines = std::pin::pin!(cluster.logs(requested, options).await?);
         while let Some(line) = lines.next().await {
             let line = match line {
                 // Part of the log is unavailable, for example from a removed container or an unreachable
                 // node.
                 Err(error) if exit::from_error(&error) == Exit::Failure => {
+                    has_unreachable_node |= error.is::<LogsUnreachable>();
                     warn(&[error.to_string()]);
                     continue;
                 }
@@ -215,6 +217,7 @@ impl<'a> LogPrinter<'a> {
                 }
                 line => line?,
             };
+            has_lines = true;
             // After a reconnect, continue after this line, without applying `--tail` again.
             resume.since_ns = resume.since_ns.max(line.time_ns + 1);
             resume.tail = None;
@@ -232,6 +235,9 @@ impl<'a> LogPrinter<'a> {
             if self.write(line.stderr, &formatted)? == PipeState::Closed {
                 break;
             }
+        }
+        if has_unreachable_node && !has_lines && !options.follow {
+            anyhow::bail!("no logs were read because a node does not respond; check `shoal node ls`");
         }
         Ok(None)
     }
