@@ -1,5 +1,6 @@
 //! Compiles the `.proto` files with protox, so that the build does not need `protoc`. Also generates the
-//! table of message fields with which `src/wire/schema.rs` finds unknown and newer fields.
+//! table of message fields with which `src/wire/schema.rs` finds unknown and newer fields, and the list of
+//! streaming methods.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     #[cfg(feature = "wire")]
