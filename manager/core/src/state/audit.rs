@@ -10,6 +10,8 @@ mod stored;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use serde::ser::SerializeSeq as _;
+use serde::{Deserialize, Serialize, Serializer};
 use shoal_proto::id::{ID_LEN, OperatorId};
 use shoal_proto::object::audit::AuditResult;
 
@@ -17,8 +19,9 @@ use self::queue::RecordQueue;
 pub use self::stored::StoredAuditRecord;
 use super::limit::{AUDIT_ACTIONS_MAX, AUDIT_REJECTIONS_MAX};
 
-/// The retained audit records. Clones share them until one is changed.
-#[derive(Debug, Clone, Default)]
+/// The retained audit records. Clones share them until one is changed. The stored form is a list of records.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(from = "Vec<StoredAuditRecord>")]
 pub(crate) struct AuditLog {
     actions: Arc<RecordsByCaller>,
     rejections: Arc<RecordsByCaller>,
@@ -39,14 +42,35 @@ impl AuditLog {
         Arc::make_mut(records).append(record, limit);
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.iter().next().is_none()
+    }
+
     /// Iterates over all records. Only the records of one caller are in order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = StoredAuditRecord> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = StoredAuditRecord<&str>> {
         let queues = self
             .actions
             .queues
             .values()
             .chain(self.rejections.queues.values());
         queues.flat_map(|queue| queue.iter())
+    }
+}
+
+impl Serialize for AuditLog {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut list = serializer.serialize_seq(Some(self.actions.len + self.rejections.len))?;
+        self.iter()
+            .try_for_each(|record| list.serialize_element(&record))?;
+        list.end()
+    }
+}
+
+impl From<Vec<StoredAuditRecord>> for AuditLog {
+    fn from(records: Vec<StoredAuditRecord>) -> Self {
+        let mut log = Self::default();
+        records.iter().for_each(|record| log.append(record));
+        log
     }
 }
 
@@ -100,7 +124,7 @@ fn is_resent_rejection(queue: &RecordQueue, record: &StoredAuditRecord) -> bool 
         .iter()
         .rev()
         .take_while(|other| other.header.at >= record.header.at);
-    record.header.result != AuditResult::Ok && recent.any(|other| other == *record)
+    record.header.result != AuditResult::Ok && recent.any(|other| other == record.borrowed())
 }
 
 #[cfg(test)]
@@ -140,10 +164,17 @@ mod tests {
             log.append(&record("ci", AuditResult::Ok, at));
         }
         assert_eq!(log.iter().count(), AUDIT_ACTIONS_MAX + AUDIT_REJECTIONS_MAX);
-        assert!(kept.iter().all(|kept| log.iter().any(|record| record == *kept)));
+        assert!(
+            kept.iter()
+                .all(|kept| log.iter().any(|record| record == kept.borrowed()))
+        );
         // The two kept actions leave `ci` with its newest `AUDIT_ACTIONS_MAX - 2` records.
-        let oldest = log.iter().find(|record| record.operator() == "ci").unwrap();
-        assert_eq!(oldest.header.at.as_ms(), AUDIT_ACTIONS_MAX as u64 + 3);
+        let oldest = log
+            .iter()
+            .map(AuditRecord::from)
+            .find(|record| record.operator == "ci")
+            .unwrap();
+        assert_eq!(oldest.at.as_ms(), AUDIT_ACTIONS_MAX as u64 + 3);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 
 use super::State;
-use super::audit::StoredAuditRecord;
+use super::audit::AuditLog;
 use super::blob::Blob;
 use super::encode::{DecodeError, EncodeError, decode, encode_to};
 use super::idempotency::IdempotencyRecord;
@@ -29,8 +29,8 @@ struct Snapshot {
     #[serde(rename = "answers")]
     idempotency_records: Vec<(RequestId, IdempotencyRecord)>,
     /// Always empty at level 1, whose snapshots therefore lack the field.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    audit: Vec<StoredAuditRecord>,
+    #[serde(default, skip_serializing_if = "AuditLog::is_empty")]
+    audit: AuditLog,
 }
 
 impl State {
@@ -64,7 +64,7 @@ impl State {
                 .iter()
                 .map(|(request, record)| (request, record.clone()))
                 .collect(),
-            audit: self.audit.iter().collect(),
+            audit: self.audit.clone(),
         };
         encode_to(out, self.level(), &snapshot)
     }
@@ -88,6 +88,7 @@ impl State {
             index: snapshot.index,
             newest_time: snapshot.newest_time,
             checksum: snapshot.checksum,
+            audit: snapshot.audit,
             ..Self::default()
         };
         let mut causes = BTreeSet::new();
@@ -100,9 +101,6 @@ impl State {
         }
         for (request, record) in snapshot.idempotency_records {
             state.idempotency.insert(request, record);
-        }
-        for record in snapshot.audit {
-            state.audit.append(&record);
         }
         Ok(state)
     }

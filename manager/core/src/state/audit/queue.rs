@@ -3,9 +3,10 @@
 //! The state is copied on write for each batch of log entries. Records are therefore packed into chunks. Copies of
 //! the queue share the full chunks, and dropping a record only advances an offset.
 
-use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
+
+use imbl::Vector;
 
 use super::stored::{RecordHeader, StoredAuditRecord};
 
@@ -14,7 +15,7 @@ const CHUNK_RECORDS: usize = 128;
 /// Audit records, oldest first.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RecordQueue {
-    full: Arc<VecDeque<Arc<RecordChunk>>>,
+    full: Vector<Arc<RecordChunk>>,
     newest: RecordChunk,
     /// The number of records that were dropped from the oldest chunk.
     dropped: usize,
@@ -38,7 +39,7 @@ impl RecordQueue {
         text.push_str(&record.text);
         if records.len() == CHUNK_RECORDS {
             // A clone has no spare capacity.
-            Arc::make_mut(&mut self.full).push_back(Arc::new(self.newest.clone()));
+            self.full.push_back(Arc::new(self.newest.clone()));
             self.newest.records.clear();
             self.newest.text.clear();
         }
@@ -48,20 +49,21 @@ impl RecordQueue {
     pub(super) fn drop_oldest(&mut self) {
         self.dropped += 1;
         if self.dropped == CHUNK_RECORDS {
-            Arc::make_mut(&mut self.full).pop_front();
+            self.full.pop_front();
             self.dropped = 0;
         }
     }
 
-    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = StoredAuditRecord> {
-        (self.dropped..self.dropped + self.len()).map(|position| {
-            let chunk = self
-                .full
-                .get(position / CHUNK_RECORDS)
-                .map_or(&self.newest, Arc::as_ref);
-            let (header, range) = chunk.records[position % CHUNK_RECORDS].clone();
-            let text = chunk.text[range].to_owned();
-            StoredAuditRecord { header, text }
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = StoredAuditRecord<&str>> {
+        (0..=self.full.len()).flat_map(|position| {
+            let chunk = self.full.get(position).map_or(&self.newest, Arc::as_ref);
+            let first = if position == 0 { self.dropped } else { 0 };
+            chunk.records[first..]
+                .iter()
+                .map(|(header, range)| StoredAuditRecord {
+                    header: *header,
+                    text: &chunk.text[range.clone()],
+                })
         })
     }
 }

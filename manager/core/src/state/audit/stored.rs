@@ -7,12 +7,12 @@ use shoal_proto::time::Timestamp;
 const SEPARATOR: char = '\0';
 
 /// An audit record in a single allocation. Every manager decodes one for each write, and encodes all of them for each
-/// snapshot, but they are rarely read.
+/// snapshot, but they are rarely read. The log lends its records with a `Text` of `&str`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredAuditRecord {
+pub struct StoredAuditRecord<Text = String> {
     pub(super) header: RecordHeader,
     /// The operator, source, action, object and reason, each followed by [`SEPARATOR`].
-    pub(super) text: String,
+    pub(super) text: Text,
 }
 
 /// The fields of a record that have a fixed size.
@@ -24,6 +24,13 @@ pub(super) struct RecordHeader {
 }
 
 impl StoredAuditRecord {
+    pub(super) fn borrowed(&self) -> StoredAuditRecord<&str> {
+        StoredAuditRecord {
+            header: self.header,
+            text: &self.text,
+        }
+    }
+
     pub(super) fn operator(&self) -> &str {
         self.text.split(SEPARATOR).next().unwrap_or_default()
     }
@@ -56,8 +63,8 @@ impl From<&AuditRecord> for StoredAuditRecord {
     }
 }
 
-impl From<StoredAuditRecord> for AuditRecord {
-    fn from(stored: StoredAuditRecord) -> Self {
+impl From<StoredAuditRecord<&str>> for AuditRecord {
+    fn from(stored: StoredAuditRecord<&str>) -> Self {
         let mut fields = stored.text.split(SEPARATOR);
         let [operator, source, action, object, reason] =
             std::array::from_fn(|_| fields.next().unwrap_or_default().to_owned());
@@ -92,7 +99,7 @@ mod tests {
         };
         let stored = StoredAuditRecord::from(&record("service rm web\0service db"));
         assert_eq!(
-            AuditRecord::from(stored),
+            AuditRecord::from(stored.borrowed()),
             record("service rm web\u{fffd}service db")
         );
     }
