@@ -40,12 +40,10 @@ pub(in crate::api) fn attach_record(
     proposal: &mut Proposal,
 ) -> AuditRecord {
     let transactions = proposal.transactions.iter();
-    let objects: Vec<String> = transactions
-        .map(|transaction| objects_of(state, transaction))
-        .collect();
-    let record = new(state, local, caller, &proposal.cause.action, &objects.join(", "));
+    let objects = comma_separated(transactions.map(|transaction| objects_of(state, transaction)));
+    let record = new(state, local, caller, &proposal.cause.action, &objects);
     if state.level() >= LEVEL_MIN {
-        proposal.audit.push((&record).into());
+        proposal.audit = vec![(&record).into()];
     }
     record
 }
@@ -130,7 +128,12 @@ fn objects_of(state: &State, transaction: &Transaction) -> String {
         .collect();
     objects.extend(members);
     objects.sort_by_key(|object| !matches!(object, Object::Stack(_)));
-    objects.iter().map(describe).collect::<Vec<_>>().join(", ")
+    comma_separated(objects.iter().map(describe))
+}
+
+/// Joins the items. The usual single item is returned without a copy.
+fn comma_separated(items: impl Iterator<Item = String>) -> String {
+    items.reduce(|list, item| list + ", " + &item).unwrap_or_default()
 }
 
 /// Guesses the object of a call that changed nothing: `service update web` is about `service web`.
