@@ -29,6 +29,9 @@ pub const PAUSED_METADATA: &str = "shoal-paused";
 /// election takes.
 pub const NO_QUORUM_METADATA: &str = "shoal-no-quorum";
 
+/// A metadata key of an `Unavailable` status. The leader has accepted the write, and it may still be committed.
+pub const OUTCOME_UNKNOWN_METADATA: &str = "shoal-outcome-unknown";
+
 /// The paths of the methods whose request or response is a stream.
 pub const STREAMING_METHODS: &[&str] = &include!(concat!(env!("OUT_DIR"), "/streaming_methods.rs"));
 

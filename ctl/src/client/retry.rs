@@ -51,6 +51,7 @@ impl ClusterClient {
         F: AsyncFn(&mut Control, Q) -> Result<tonic::Response<A>, Status>,
     {
         let start = Instant::now();
+        let mut may_be_applied = false;
         loop {
             let status = match method(&mut self.control, request.clone()).await {
                 Ok(response) => {
@@ -68,8 +69,17 @@ impl ClusterClient {
             } else {
                 RETRY_TIMEOUT
             };
-            if !is_retryable(&status) || start.elapsed() >= retry_timeout {
+            if !is_retryable(&status) {
                 return Err(status_to_error(status));
+            }
+            // A later attempt that is rejected does not undo an earlier one that reached the leader's log.
+            may_be_applied |= status.metadata().contains_key(wire::OUTCOME_UNKNOWN_METADATA);
+            if start.elapsed() >= retry_timeout {
+                let error = status_to_error(status);
+                return Err(match may_be_applied {
+                    true => error.context("the change is not confirmed, but may still be applied"),
+                    false => error,
+                });
             }
             sleep(RETRY_DELAY).await;
             if let Ok(connection) = self
@@ -113,7 +123,40 @@ fn print_age(metadata: &MetadataMap, freshness: Freshness) {
 
 #[cfg(test)]
 mod tests {
-    use super::describe_request;
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::client::ConnectTarget;
+    use crate::exit::{self, Exit};
+
+    /// Returns the error of a call whose first attempt fails with the metadata key `first`, and the others for lack of
+    /// quorum.
+    async fn error_after(first: &'static str) -> String {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("manager.sock");
+        let _listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        let client = ClusterClient::connect(ConnectTarget::Socket(socket), Freshness::Linearizable).await;
+        let key = Cell::new(first);
+        let fail = async |_: &mut Control, ()| {
+            let mut status = Status::unavailable("no quorum");
+            status
+                .metadata_mut()
+                .insert(key.replace(wire::NO_QUORUM_METADATA), 1.into());
+            Err::<tonic::Response<()>, _>(status)
+        };
+        let error = client.unwrap().retry((), fail).await.unwrap_err();
+        assert_eq!(exit::from_error(&error), Exit::NoManager);
+        format!("{error:#}")
+    }
+
+    #[tokio::test]
+    async fn reports_an_unknown_outcome_of_an_earlier_attempt() {
+        assert_eq!(error_after(wire::NO_QUORUM_METADATA).await, "no quorum");
+        assert_eq!(
+            error_after(wire::OUTCOME_UNKNOWN_METADATA).await,
+            "the change is not confirmed, but may still be applied: no quorum"
+        );
+    }
 
     #[test]
     fn describes_a_call_by_its_request_type() {

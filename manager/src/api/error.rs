@@ -14,6 +14,7 @@
 use shoal_core::ops::{ErrorKind, PlanError};
 use shoal_core::state::{Conflict, EncodeError};
 use shoal_proto::level::{self, Addition};
+use shoal_proto::wire::{NO_QUORUM_METADATA, OUTCOME_UNKNOWN_METADATA};
 use tonic::{Code, Status};
 
 use crate::ca::AdmissionError;
@@ -66,7 +67,11 @@ impl From<RequestError> for Status {
             | RequestError::DisksFull { .. }
             | RequestError::TooLarge { .. } => Code::ResourceExhausted,
         };
-        Self::new(code, error.to_string())
+        let mut status = Self::new(code, error.to_string());
+        if matches!(error, RequestError::OutcomeUnknown { .. }) {
+            status.metadata_mut().insert(OUTCOME_UNKNOWN_METADATA, 1.into());
+        }
+        status
     }
 }
 
@@ -92,9 +97,7 @@ pub(crate) fn quorum_lost(error: &RequestError) -> Status {
          the other managers or, if they are lost for good, run \
          `shoal-manager recover` on a surviving one. `shoal --stale cluster status` shows the last known state"
     ));
-    status
-        .metadata_mut()
-        .insert(shoal_proto::wire::NO_QUORUM_METADATA, 1.into());
+    status.metadata_mut().insert(NO_QUORUM_METADATA, 1.into());
     status
 }
 
@@ -132,5 +135,22 @@ impl From<AdmissionError> for Status {
             AdmissionError::LimitExceeded { .. } => Code::ResourceExhausted,
         };
         Self::new(code, error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn marks_only_a_write_that_may_still_be_committed() {
+        let is_marked = |error| {
+            Status::from(error)
+                .metadata()
+                .contains_key(OUTCOME_UNKNOWN_METADATA)
+        };
+        let reason = "the leader changed".to_owned();
+        assert!(is_marked(RequestError::OutcomeUnknown { reason }));
+        assert!(!is_marked(RequestError::NotLeader { leader: None }));
     }
 }
