@@ -114,6 +114,8 @@ networks: {proxy: {external: true}}
     assert_exit(&as_ann("shoal stack rm shop")?, SUCCESS, &[]);
     let removals = cluster.list("audit --object 'network shop_default' --action 'stack rm'")?;
     assert_eq!(removals[0]["Operator"], "ann");
+    let denials = cluster.list("audit --operator ann --object 'stack shop' --result denied")?;
+    assert_eq!(denials[0]["Object"], "stack shop, service shop_web");
     Ok(())
 }
 

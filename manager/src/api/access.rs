@@ -24,6 +24,7 @@ use shoal_proto::object::audit::AuditResult;
 use shoal_proto::object::cluster::PrivilegedPolicy;
 use tonic::Status;
 
+use super::audit::object_of_action;
 use super::error::from_rejection;
 use super::write::WriteContext;
 use super::{Api, refs};
@@ -72,7 +73,13 @@ impl Api {
         let Some(Err(denial)) = checked else {
             return Ok(());
         };
-        let record = self.auditor.record(caller, action, &denial.object);
+        // Like the record of a stack's change, the record of its denial names the stack first.
+        let object = if action.starts_with("stack ") && !denial.object.starts_with("stack ") {
+            format!("{}, {}", object_of_action(action), denial.object)
+        } else {
+            denial.object
+        };
+        let record = self.auditor.record(caller, action, &object);
         self.auditor
             .record_rejection(record, AuditResult::Denied, &denial.reason);
         Err(Status::permission_denied(denial_message(

@@ -117,16 +117,22 @@ fn objects_of(state: &State, transaction: &Transaction) -> String {
         _ => true,
     };
     let mut objects: Vec<Object> = written.filter(is_listed).collect();
-    // The leader deletes a removed stack's networks, secrets and configs later, on the caller's behalf.
-    let members = objects.iter().flat_map(|object| match object {
-        Object::Stack(stack) if stack.removed_at.is_some() => state.stack_members(stack.id).collect(),
+    let related = objects.iter().flat_map(|object| match object {
+        // The leader deletes a removed stack's networks, secrets and configs later, on the caller's behalf.
+        Object::Stack(stack) if stack.removed_at.is_some() => {
+            state.stack_members(stack.id).cloned().collect()
+        }
+        // A renamed operator is listed under both names.
+        Object::Operator(new) if state.operator(new.id).is_some_and(|old| old.name != new.name) => {
+            vec![object.key()]
+        }
         _ => Vec::new(),
     });
-    let members: Vec<Object> = members
+    let related: Vec<Object> = related
         .filter(|key| key.kind() != ObjectKind::Service)
-        .filter_map(|key| state.object(key))
+        .filter_map(|key| state.object(&key))
         .collect();
-    objects.extend(members);
+    objects.extend(related);
     objects.sort_by_key(|object| !matches!(object, Object::Stack(_)));
     comma_separated(objects.iter().map(describe))
 }

@@ -125,6 +125,28 @@ async fn records_a_deployers_change_and_its_denial_in_another_stack() {
     fixture.manager.stop().await;
 }
 
+#[tokio::test]
+async fn rename_is_found_by_the_old_name() {
+    let fixture = TestManager::init().await;
+    let mut admin = local_admin(&fixture).await;
+    named_operator(&fixture, "vic", "viewer", &[]).await;
+    let rename = wire::UpdateOperatorRequest {
+        request_id: new_request_id(),
+        r#ref: "vic".to_owned(),
+        name: "val".to_owned(),
+        ..Default::default()
+    };
+    admin.update_operator(rename).await.unwrap();
+    let lines = audit_lines(&mut admin, "object=operator vic").await;
+    assert!(
+        lines
+            .iter()
+            .any(|line| line.ends_with("| operator val, operator vic")),
+        "{lines:?}"
+    );
+    fixture.manager.stop().await;
+}
+
 /// Returns the records of the operator `ann` in a time range. Zero means no bound.
 async fn records_between(admin: &mut Control, since_ms: u64, until_ms: u64) -> Vec<wire::AuditRecord> {
     let request = wire::ListAuditRecordsRequest {
