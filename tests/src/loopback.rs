@@ -6,6 +6,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -81,9 +82,16 @@ impl Process {
     }
 }
 
-/// Returns a loopback address with a port that is currently free.
+/// Returns a loopback address with a port that is currently free, and that no earlier call has returned.
 pub fn free_address() -> io::Result<SocketAddr> {
-    TcpListener::bind("127.0.0.1:0")?.local_addr()
+    // The ports are below the ephemeral range, so that no outgoing connection takes one before its server binds it.
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
+    loop {
+        match TcpListener::bind(("127.0.0.1", NEXT_PORT.fetch_add(1, Ordering::Relaxed))) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+            listener => return listener?.local_addr(),
+        }
+    }
 }
 
 impl Loopback {
