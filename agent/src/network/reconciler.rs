@@ -30,6 +30,7 @@ pub mod desired;
 pub mod diff;
 mod firewall;
 mod flows;
+mod handle;
 mod leftovers;
 pub(super) mod ports;
 mod wireguard;
@@ -41,13 +42,13 @@ use std::time::Duration;
 
 use shoal_proto::id::{ServiceId, TaskId};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use self::desired::desired;
 use self::diff::diff;
 pub use self::firewall::FirewallReconciler;
-use self::flows::{dnat_flows, routable_tasks, stale_flows};
+use self::flows::{routable_tasks, stale_flows};
+pub use self::handle::NetworkReconciler;
 use self::leftovers::{stale_bridges, subnets_with_legacy_marks};
 use self::ports::PortReservations;
 pub use self::wireguard::WireguardReconciler;
@@ -81,19 +82,11 @@ impl Default for ReconcileTiming {
     }
 }
 
-/// Maximum wait for a task to be removed from load balancing.
-const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum wait for a stopping task's external connections to finish.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval between two counts of those connections.
-const DRAIN_POLL: Duration = Duration::from_millis(50);
-/// Maximum wait for the reconciler to set up a bridge, tunnel or port.
-const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of kernel events handled before the next pass.
 const EVENT_BATCH_MAX: usize = 1_024;
 /// Minimum time, per peer, between a pass and a following one that only adds or updates remote peers.
 const PEER_BATCH_MS_PER_PEER: u64 = 1;
-/// Upper limit of that time. It must stay well below `SETUP_TIMEOUT`.
+/// Upper limit of that time. It must stay well below `handle::SETUP_TIMEOUT`.
 const PEER_BATCH_MAX_MS: u64 = 1_000;
 
 /// The state that the reconciler works towards.
@@ -148,117 +141,6 @@ pub struct ReconcileStatus {
     pub encrypted_mtu: u32,
     /// Whether all managed state has been removed from the kernel.
     pub cleared: bool,
-}
-
-/// Handle to the network reconciler, which stops when the last handle is dropped. Cheap to clone.
-#[derive(Clone)]
-pub struct NetworkReconciler {
-    kernel: Arc<dyn Kernel>,
-    targets: watch::Sender<NetworkTarget>,
-    status: watch::Receiver<ReconcileStatus>,
-}
-
-impl NetworkReconciler {
-    /// Spawns the reconciler.
-    #[must_use]
-    pub fn start(kernel: Arc<dyn Kernel>, timing: ReconcileTiming) -> (Self, JoinHandle<()>) {
-        let (targets, targets_rx) = watch::channel(NetworkTarget::default());
-        let (status, status_rx) = watch::channel(ReconcileStatus::default());
-        let reconcile_loop = ReconcileLoop {
-            kernel: Arc::clone(&kernel),
-            targets: targets_rx,
-            status,
-            ports: PortReservations::default(),
-            observed: None,
-            applied_view: None,
-            applied_state: None,
-            repairs: Vec::new(),
-            ineffective: IneffectiveRepairs::default(),
-            last_full_read: None,
-            pending_read: PendingRead::None,
-            retry_ms: timing.retry_ms,
-            timing,
-        };
-        let reconciler = Self {
-            kernel,
-            targets,
-            status: status_rx,
-        };
-        (reconciler, tokio::spawn(reconcile_loop.run()))
-    }
-
-    /// Sets the target state.
-    pub fn set_target(&self, target: NetworkTarget) {
-        self.targets.send_replace(target);
-    }
-
-    /// Subscribes to the reconciler's status.
-    #[must_use]
-    pub fn status(&self) -> watch::Receiver<ReconcileStatus> {
-        self.status.clone()
-    }
-
-    /// Returns the reason why a published port of the service is unavailable on this node, if one is.
-    pub async fn port_problem(&self, service: ServiceId) -> Option<String> {
-        let target_index = match &*self.targets.borrow() {
-            NetworkTarget::Apply { index, .. } => *index,
-            _ => return None,
-        };
-        let status = self.wait_for(|status| status.ports_index >= target_index).await?;
-        status.ports.get(&service).cloned()
-    }
-
-    /// Waits for the MTU of the cluster networks. Returns `None` on timeout, or if there is no view to apply.
-    pub async fn mtu(&self) -> Option<u32> {
-        let known = self.wait_for(|status| status.mtu > 0).await;
-        known.map(|status| status.mtu)
-    }
-
-    /// Waits for the encrypted tunnel and returns whether it exists.
-    pub async fn wait_for_encryption(&self) -> bool {
-        self.wait_for(|status| status.encrypted_mtu > 0).await.is_some()
-    }
-
-    /// Waits until these bridges are configured, so that their tasks start with a working network.
-    pub async fn wait_for_bridges(&self, bridges: &BTreeSet<String>) {
-        let configured = self.wait_for(|status| status.bridges.is_superset(bridges)).await;
-        if configured.is_none() && self.targets.borrow().view().is_some() {
-            tracing::warn!(?bridges, "bridges are not set up yet");
-        }
-    }
-
-    /// Waits for a status that satisfies the predicate. Returns `None` on timeout, or immediately if there is
-    /// no view to apply.
-    async fn wait_for(&self, predicate: impl FnMut(&ReconcileStatus) -> bool) -> Option<ReconcileStatus> {
-        if !matches!(*self.targets.borrow(), NetworkTarget::Apply { .. }) {
-            return None;
-        }
-        let mut status = self.status.clone();
-        let waited = timeout(SETUP_TIMEOUT, status.wait_for(predicate));
-        Some(waited.await.ok()?.ok()?.clone())
-    }
-
-    /// Drains a task before it is stopped. Waits up to five seconds for its removal from load balancing, then
-    /// up to two seconds for its external connections to close.
-    pub async fn drain(&self, task: TaskId) {
-        let mut status = self.status.clone();
-        let deregistered = status.wait_for(|status| !status.routable.contains(&task));
-        // A failing kernel update must not keep the task running.
-        if timeout(DEREGISTER_TIMEOUT, deregistered).await.is_err() {
-            tracing::warn!(%task, "timed out removing a stopping task from load balancing; it may still receive connections");
-        }
-        let view = self.targets.borrow().view();
-        let Some(flows) = view.and_then(|view| dnat_flows(&view, task)) else {
-            return;
-        };
-        // Connections that outlast the timeout are cut when the task stops.
-        let drained = async {
-            while let Ok(1..) = self.kernel.count_connections(&flows).await {
-                tokio::time::sleep(DRAIN_POLL).await;
-            }
-        };
-        timeout(DRAIN_TIMEOUT, drained).await.ok();
-    }
 }
 
 /// How much kernel state the next pass must read, in ascending order of cost.
