@@ -55,7 +55,7 @@ impl Uploads {
 /// Returns whether the cluster's policy or the caller's role may refuse host access.
 pub(crate) fn limits_host_access(state: &State, context: &WriteContext) -> bool {
     state.cluster_spec().privileged != PrivilegedPolicy::Allow
-        || context.caller.as_ref().and_then(Caller::restricted).is_some()
+        || context.caller.as_deref().and_then(Caller::restricted).is_some()
 }
 
 impl Api {

@@ -102,7 +102,9 @@ impl CaService {
     ) -> Result<(), Status> {
         let state = self.machine.state();
         let proposal = Proposal::new(now(&state), new_cause(caller.actor(), action), vec![transaction]);
-        self.commits.commit(Some(caller), proposal).await
+        self.commits
+            .commit(Some(&Arc::new(caller.clone())), proposal)
+            .await
     }
 }
 

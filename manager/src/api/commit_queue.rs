@@ -36,7 +36,7 @@ pub struct CommitQueue(mpsc::Sender<QueuedWrite>);
 struct QueuedWrite {
     proposal: Proposal,
     /// The caller to record in the audit log.
-    caller: Option<Caller>,
+    caller: Option<Arc<Caller>>,
     reply: oneshot::Sender<Result<ApplyReply, Status>>,
 }
 
@@ -54,7 +54,7 @@ impl CommitQueue {
     /// Proposes one log entry and returns the state machine's reply. The change of a `caller` is audited.
     pub(super) async fn propose(
         &self,
-        caller: Option<&Caller>,
+        caller: Option<&Arc<Caller>>,
         proposal: Proposal,
     ) -> Result<ApplyReply, Status> {
         let (reply, replied) = oneshot::channel();
@@ -74,7 +74,11 @@ impl CommitQueue {
     }
 
     /// Like [`Self::propose`], but fails if the state machine rejects a transaction.
-    pub(super) async fn commit(&self, caller: Option<&Caller>, proposal: Proposal) -> Result<(), Status> {
+    pub(super) async fn commit(
+        &self,
+        caller: Option<&Arc<Caller>>,
+        proposal: Proposal,
+    ) -> Result<(), Status> {
         for result in &self.propose(caller, proposal).await?.results {
             result.as_ref().map_err(error::from_rejection)?;
         }

@@ -241,7 +241,7 @@ impl Forwarder {
         rule: ForwardRule,
         mut request: http::Request<Body>,
     ) -> Result<http::Response<Body>, Status> {
-        let caller = request.extensions().get::<Caller>().cloned();
+        let caller = request.extensions().get::<Arc<Caller>>().cloned();
         let caller = caller
             .ok_or_else(|| Status::internal("the request did not pass through the authorization layer"))?;
         if caller.forwarded_by.is_some() {
@@ -254,7 +254,7 @@ impl Forwarder {
             .map_err(|_| Status::internal("failed to encode the caller as a header"))?;
         request.headers_mut().insert(FORWARDED_FOR, value);
         // The leader trusts this header, so the client's own value must not pass through.
-        match caller.unix_user.and_then(|user| user.parse().ok()) {
+        match caller.unix_user.as_ref().and_then(|user| user.parse().ok()) {
             Some(user) => request.headers_mut().insert(FORWARDED_USER, user),
             None => request.headers_mut().remove(FORWARDED_USER),
         };

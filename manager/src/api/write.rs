@@ -31,7 +31,7 @@ pub(crate) struct WriteContext {
     pub(crate) request: RequestId,
     pub(crate) cause: Cause,
     /// `None` for a write that the leader initiates, which is neither checked nor audited.
-    pub(super) caller: Option<Caller>,
+    pub(super) caller: Option<Arc<Caller>>,
     /// A dry run fails as the real write would, but proposes no entry.
     dry_run: bool,
 }
@@ -39,7 +39,7 @@ pub(crate) struct WriteContext {
 impl WriteContext {
     /// Creates the context for a caller's request. `action` is phrased as a CLI command, such as `service
     /// update web`.
-    pub(crate) fn new(caller: &Caller, request_id: &str, action: String) -> Result<Self, Status> {
+    pub(crate) fn new(caller: &Arc<Caller>, request_id: &str, action: String) -> Result<Self, Status> {
         let request = request_id.parse().map_err(|error| match request_id {
             "" => InvalidField::new("request_id", "is required for every write request"),
             _ => InvalidField::new("request_id", format!("{error}")),
@@ -103,7 +103,7 @@ pub(crate) fn keep_newer_fields<M: prost::Name>(stored: &M, requested: M, level:
 }
 
 /// Splits a request into its authenticated caller and its message.
-pub(crate) fn split_request<T>(request: Request<T>) -> Result<(Caller, T), Status> {
+pub(crate) fn split_request<T>(request: Request<T>) -> Result<(Arc<Caller>, T), Status> {
     let caller = Caller::from_request(&request)?.clone();
     Ok((caller, request.into_inner()))
 }

@@ -118,6 +118,7 @@ where
         if let Err(denied) = self.layer.authorize(request.uri().path(), &mut caller) {
             return Either::Right(self.layer.clone().reject(caller, denied, request).boxed());
         }
+        let caller = Arc::new(caller);
         request.extensions_mut().insert(caller.clone());
         if !caller.acts_as_operator() {
             return Either::Left(self.inner.call(request));
@@ -210,7 +211,7 @@ impl AuthorizationLayer {
     }
 
     /// Completes with an error for the client once the operator has lost any of the rights that the call began with.
-    async fn revocation_of(self, original: Caller, uri: http::Uri) -> Status {
+    async fn revocation_of(self, original: Arc<Caller>, uri: http::Uri) -> Status {
         // `restricted` is `None` for an admin, so an admin loses rights by getting any restriction.
         let has_lost_rights = |caller: &Caller| match (original.restricted(), caller.restricted()) {
             (Some(before), Some(now)) => !now.rights.includes(&before.rights),
@@ -219,7 +220,7 @@ impl AuthorizationLayer {
         };
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
-            let mut caller = original.clone();
+            let mut caller = Caller::clone(&original);
             let denied = match self.authorize(uri.path(), &mut caller) {
                 Ok(()) if has_lost_rights(&caller) => AccessDenied::RightsReduced,
                 Ok(()) => continue,

@@ -150,10 +150,10 @@ impl Caller {
     ///
     /// # Errors
     /// Returns `Internal` if the service was mounted without the layer.
-    pub fn from_request<T>(request: &tonic::Request<T>) -> Result<&Self, Status> {
+    pub fn from_request<T>(request: &tonic::Request<T>) -> Result<&Arc<Self>, Status> {
         request
             .extensions()
-            .get::<Self>()
+            .get()
             .ok_or_else(|| Status::internal("call rejected: it was not authorized against the call table"))
     }
 

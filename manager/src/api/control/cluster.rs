@@ -6,6 +6,7 @@ pub(super) mod resume;
 mod spare_capacity;
 pub(super) mod upgrade;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::allocator::{overlay, warn};
@@ -313,7 +314,7 @@ pub(super) async fn join_token(
 /// Creates a one-use join token. Retrying the request returns the same token.
 async fn one_use_token(
     api: &Api,
-    caller: &Caller,
+    caller: &Arc<Caller>,
     role: Role,
     request: &wire::GetJoinTokenRequest,
 ) -> RpcResult<wire::JoinToken> {

@@ -28,24 +28,44 @@ pub(super) fn call_until<F: Future<Output = Response> + Send + 'static>(
     call: impl FnOnce(http::Request<Body>) -> F,
 ) -> BoxFuture<'static, Response> {
     if !STREAMING_METHODS.contains(&request.uri().path()) {
-        return respond_until(revoked, call(request)).boxed();
+        return RevocableHandler {
+            revoked,
+            handler: call(request),
+        }
+        .boxed();
     }
     let revoked = revoked.boxed().shared();
     let response = call(request.map(|body| RevocableBody::wrap(body, revoked.clone(), Err)));
     let handler_revoked = revoked.clone();
     let response =
         response.map_ok(|response| response.map(|body| RevocableBody::wrap(body, revoked, to_trailers)));
-    respond_until(handler_revoked, response).boxed()
+    RevocableHandler {
+        revoked: handler_revoked,
+        handler: response,
+    }
+    .boxed()
 }
 
-async fn respond_until(
-    revoked: impl Future<Output = Status>,
-    handler: impl Future<Output = Response>,
-) -> Response {
-    tokio::select! {
-        biased;
-        status = revoked => Ok(status.into_http()),
-        response = handler => response,
+pin_project_lite::pin_project! {
+    /// A handler that ends early on revocation. Every call allocates one, and an `async fn` with `select!` would
+    /// store both futures twice.
+    struct RevocableHandler<R, H> {
+        #[pin]
+        revoked: R,
+        #[pin]
+        handler: H,
+    }
+}
+
+impl<R: Future<Output = Status>, H: Future<Output = Response>> Future for RevocableHandler<R, H> {
+    type Output = Response;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Response> {
+        let this = self.project();
+        match this.revoked.poll(cx) {
+            Poll::Ready(status) => Poll::Ready(Ok(status.into_http())),
+            Poll::Pending => this.handler.poll(cx),
+        }
     }
 }
 
