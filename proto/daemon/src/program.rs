@@ -38,7 +38,6 @@ pub fn log_to_stderr(default_filter: &str) {
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(stderr)
-        .with_ansi(false)
         // The log reader may exit first. Reporting the failed write to standard error would then panic.
         .log_internal_errors(false);
     if journal::is_stderr() {
