@@ -31,8 +31,9 @@ const ELECTION_MIN_MS: u64 = 400;
 /// a random election timeout have passed since the last heartbeat: 1.0 to 1.2 s.
 const ELECTION_MAX_MS: u64 = 600;
 
-/// Default number of entries between two snapshots.
-const SNAPSHOT_ENTRIES: u64 = 10_000;
+/// Default number of entries between two snapshots. Each snapshot rewrites the whole state, including the audit log.
+/// [`SnapshotThresholds::bytes`] bounds the size of the log and the time to replay it.
+const SNAPSHOT_ENTRIES: u64 = 30_000;
 
 /// Default number of entries kept before a snapshot, so that a briefly absent manager can catch up from the
 /// log.
