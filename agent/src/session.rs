@@ -304,6 +304,7 @@ async fn run_session(
         address,
         channel,
         epoch: None,
+        pruning: None,
     };
     let reason = stream.run(description.clone()).await;
     heartbeats.target.send_replace(None);

@@ -208,7 +208,6 @@ async fn route(
         Down::LookForPaths(params) => check_paths(out, params).await,
         Down::LookForPorts(params) => check_ports(out, params).await,
         Down::InspectImage(reference) => image::inspect(&**engine, out, &reference).await,
-        Down::PruneImages(params) => Ok(engine.prune_images(&params.keep).await?),
         // These start no request. `dispatch` handles them.
         Down::Cancel(_) | Down::Input(_) | Down::InputEnd(_) | Down::Resize(_) => Ok(()),
     }

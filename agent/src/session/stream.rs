@@ -14,6 +14,7 @@ use shoal_proto::wire::{self, session_down::Message as Down, session_up::Message
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
@@ -59,6 +60,8 @@ pub(super) struct SessionStream<'a> {
     pub(super) channel: Channel,
     /// The number of this session among the node's sessions. `None` until the manager accepts the session.
     pub(super) epoch: Option<u64>,
+    /// The latest image pruning. A newer list of images to keep cancels it.
+    pub(super) pruning: Option<AbortOnDropHandle<()>>,
 }
 
 impl SessionStream<'_> {
@@ -191,6 +194,7 @@ impl SessionStream<'_> {
                 let (context, address) = (self.context.clone(), self.address.to_owned());
                 tokio::spawn(bulk::run(context, address, open.bulk_id));
             }
+            Down::PruneImages(request) => self.start_pruning(request.keep),
             Down::Renew(_) => self.context.renew.notify_one(),
             Down::Promote(promote) => {
                 let socket = self.context.manager_socket.clone();
@@ -198,6 +202,16 @@ impl SessionStream<'_> {
             }
         }
         None
+    }
+
+    fn start_pruning(&mut self, keep: Vec<String>) {
+        let engine = self.context.engine.clone();
+        let pruning = tokio::spawn(async move {
+            if let Err(error) = engine.prune_images(&keep).await {
+                tracing::warn!(%error, "failed to prune unused images");
+            }
+        });
+        self.pruning = Some(AbortOnDropHandle::new(pruning));
     }
 
     /// Handles the acceptance of the session: records the epoch and starts the heartbeats.

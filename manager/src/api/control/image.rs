@@ -26,8 +26,8 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
 const PRUNE_ROUNDS: u32 = 3;
 /// Number of checks after which pruning runs even without a change, to cover nodes that were down.
 const PERIODIC_PRUNE_CHECKS: u32 = 360;
-/// Time limit for a node to prune, or to pull an image for an inspection.
-const NODE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Time limit for a node to pull an image for an inspection.
+const PULL_TIMEOUT: Duration = Duration::from_secs(300);
 
 fn is_ready(node: &Node) -> bool {
     node.status.state == NodeState::Ready
@@ -65,7 +65,7 @@ pub(super) async fn inspect(
         .record_access(&caller, &action, &format!("image {}", request.image))
         .await;
     let pull = registry::with_credential(&state, &request.image, request.credential);
-    match request_with_timeout(api, node.id, AgentRequest::Pull(pull), NODE_TIMEOUT).await {
+    match request_with_timeout(api, node.id, AgentRequest::Pull(pull), PULL_TIMEOUT).await {
         Ok(_) => Ok(Response::new(inspect_on_all(api, &state, &request.image).await)),
         // The task will report the failed pull.
         Err(_) => Ok(Response::new(inspection)),
@@ -132,17 +132,16 @@ pub(crate) async fn prune(api: Api) {
         if unchanged_checks % PERIODIC_PRUNE_CHECKS > PRUNE_ROUNDS {
             continue;
         }
-        let request = AgentRequest::PruneImages(wire::PruneImages {
+        let request = wire::session_down::Message::PruneImages(wire::PruneImages {
             keep: last_keep.iter().cloned().collect(),
         });
-        let nodes: Vec<_> = state
+        for node in state
             .nodes()
             .filter(|node| is_ready(node) && supports_image_requests(node))
-            .map(|node| node.id)
-            .collect();
-        // Errors are ignored: the node logs the failure and receives the request again in the next round.
-        let prune = |node| request_with_timeout(&api, node, request.clone(), NODE_TIMEOUT);
-        join_all(nodes.into_iter().map(prune)).await;
+        {
+            // A disconnected node receives the list in a later round.
+            api.sessions.send_command(node.id, request.clone()).ok();
+        }
     }
 }
 
