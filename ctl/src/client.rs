@@ -196,7 +196,8 @@ impl ClusterClient {
                 anyhow::bail!(level::upgrade_needed(&feature, field.level));
             }
         }
-        self.call_with_retries(request, method).await
+        self.call_with_retries(request, wire::schema::is_write, method)
+            .await
     }
 
     /// Waits until the connected manager has a leader. Precedes streaming calls, which are not retried
@@ -219,8 +220,10 @@ impl ClusterClient {
             stale: false,
             brief: true,
         };
-        self.call_with_retries(request, async |c, r| c.get_cluster_status(r).await)
-            .await
+        self.call_with_retries(request, wire::schema::is_write, async |c, r| {
+            c.get_cluster_status(r).await
+        })
+        .await
     }
 
     fn list_request(&self, filters: Vec<String>) -> wire::ListRequest {

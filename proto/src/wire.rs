@@ -29,7 +29,8 @@ pub const PAUSED_METADATA: &str = "shoal-paused";
 /// election takes.
 pub const NO_QUORUM_METADATA: &str = "shoal-no-quorum";
 
-/// A metadata key of an `Unavailable` status. The leader has accepted the write, and it may still be committed.
+/// A metadata key of an `Unavailable` status. The request may have reached the leader, so a write may still be
+/// committed.
 pub const OUTCOME_UNKNOWN_METADATA: &str = "shoal-outcome-unknown";
 
 /// The paths of the methods whose request or response is a stream.

@@ -26,9 +26,11 @@ impl ClusterClient {
             .map(|c| wire::BlobChunk { bytes: c.to_vec() })
             .collect();
         let response = self
-            .call_with_retries(chunks, async |c, chunks| {
-                c.upload_blob(futures::stream::iter(chunks)).await
-            })
+            .call_with_retries(
+                chunks,
+                |_| false,
+                async |c, chunks| c.upload_blob(futures::stream::iter(chunks)).await,
+            )
             .await?;
         Ok(response.digest.parse()?)
     }

@@ -93,7 +93,7 @@ impl ClusterClient {
             notices: true,
         };
         // Skips the compatibility check: a manager that ignores `notices` still sends all other events.
-        self.call_with_retries(request, async |c, r| c.watch(r).await)
+        self.call_with_retries(request, wire::schema::is_write, async |c, r| c.watch(r).await)
             .await
             .map(EventStream)
     }

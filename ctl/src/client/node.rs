@@ -181,7 +181,9 @@ impl ClusterClient {
             detach,
         };
         // Skips the compatibility check: a manager that ignores `detach` only responds later.
-        self.call_with_retries(request, async |c, r| c.remove_node(r).await)
-            .await
+        self.call_with_retries(request, wire::schema::is_write, async |c, r| {
+            c.remove_node(r).await
+        })
+        .await
     }
 }

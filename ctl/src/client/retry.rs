@@ -25,8 +25,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const SLOW_CALL_THRESHOLD: Duration = Duration::from_secs(2);
 
 impl ClusterClient {
-    /// Calls an RPC. While there is no leader or the connection is broken, reconnects and retries.
-    pub(super) async fn call_with_retries<Q, A, F>(&mut self, request: Q, method: F) -> anyhow::Result<A>
+    /// Calls an RPC. While there is no leader or the connection is broken, reconnects and retries. If that fails
+    /// and `is_write` holds for the request, the error states whether the change may still be applied.
+    pub(super) async fn call_with_retries<Q, A, F>(
+        &mut self,
+        request: Q,
+        is_write: fn(&Q) -> bool,
+        method: F,
+    ) -> anyhow::Result<A>
     where
         Q: Clone,
         F: AsyncFn(&mut Control, Q) -> Result<tonic::Response<A>, Status>,
@@ -36,7 +42,7 @@ impl ClusterClient {
             return Ok(response.map_err(status_to_error)?.into_inner());
         }
         let is_quiet = self.is_quiet;
-        let mut call = Box::pin(self.retry(request, method));
+        let mut call = Box::pin(self.retry(request, is_write, method));
         tokio::select! {
             result = &mut call => return result,
             () = sleep(SLOW_CALL_THRESHOLD), if !is_quiet => anstream::eprintln!("waiting for the cluster to {}", describe_request(std::any::type_name::<Q>())),
@@ -45,7 +51,7 @@ impl ClusterClient {
     }
 
     /// The retry loop. Reconnects between attempts, and processes the metadata of the successful response.
-    async fn retry<Q, A, F>(&mut self, request: Q, method: F) -> anyhow::Result<A>
+    async fn retry<Q, A, F>(&mut self, request: Q, is_write: fn(&Q) -> bool, method: F) -> anyhow::Result<A>
     where
         Q: Clone,
         F: AsyncFn(&mut Control, Q) -> Result<tonic::Response<A>, Status>,
@@ -73,10 +79,12 @@ impl ClusterClient {
                 return Err(status_to_error(status));
             }
             // A later attempt that is rejected does not undo an earlier one that reached the leader's log.
-            may_be_applied |= status.metadata().contains_key(wire::OUTCOME_UNKNOWN_METADATA);
+            let is_connection_lost = std::error::Error::source(&status).is_some();
+            may_be_applied |=
+                is_connection_lost || status.metadata().contains_key(wire::OUTCOME_UNKNOWN_METADATA);
             if start.elapsed() >= retry_timeout {
                 let error = status_to_error(status);
-                return Err(match may_be_applied {
+                return Err(match may_be_applied && is_write(&request) {
                     true => error.context("the change is not confirmed, but may still be applied"),
                     false => error,
                 });
@@ -129,33 +137,57 @@ mod tests {
     use crate::client::ConnectTarget;
     use crate::exit::{self, Exit};
 
-    /// Returns the error of a call whose first attempt fails with the metadata key `first`, and the others for lack of
-    /// quorum.
-    async fn error_after(first: &'static str) -> String {
+    fn unavailable(metadata_key: &'static str) -> Status {
+        let mut status = Status::unavailable("no quorum");
+        status.metadata_mut().insert(metadata_key, 1.into());
+        status
+    }
+
+    fn lost_connection() -> Status {
+        Status::from_error(std::io::Error::other("connection reset").into())
+    }
+
+    fn deploy(dry_run: bool) -> wire::DeployStackRequest {
+        wire::DeployStackRequest {
+            request_id: crate::clock::request_id(),
+            dry_run,
+            ..Default::default()
+        }
+    }
+
+    /// Returns the error of a call whose first attempt fails with `first`, and the others for lack of quorum.
+    async fn error_after(request: impl Clone + prost::Name, first: Status) -> String {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("manager.sock");
         let _listener = tokio::net::UnixListener::bind(&socket).unwrap();
         let client = ClusterClient::connect(ConnectTarget::Socket(socket), Freshness::Linearizable).await;
-        let key = Cell::new(first);
-        let fail = async |_: &mut Control, ()| {
-            let mut status = Status::unavailable("no quorum");
-            status
-                .metadata_mut()
-                .insert(key.replace(wire::NO_QUORUM_METADATA), 1.into());
-            Err::<tonic::Response<()>, _>(status)
+        let next = Cell::new(first);
+        let fail = async |_: &mut Control, _| {
+            Err::<tonic::Response<()>, _>(next.replace(unavailable(wire::NO_QUORUM_METADATA)))
         };
-        let error = client.unwrap().retry((), fail).await.unwrap_err();
+        let error = client.unwrap().call(request, fail).await.unwrap_err();
         assert_eq!(exit::from_error(&error), Exit::NoManager);
         format!("{error:#}")
     }
 
     #[tokio::test]
     async fn reports_an_unknown_outcome_of_an_earlier_attempt() {
-        assert_eq!(error_after(wire::NO_QUORUM_METADATA).await, "no quorum");
-        assert_eq!(
-            error_after(wire::OUTCOME_UNKNOWN_METADATA).await,
-            "the change is not confirmed, but may still be applied: no quorum"
+        for first in [unavailable(wire::OUTCOME_UNKNOWN_METADATA), lost_connection()] {
+            assert_eq!(
+                error_after(deploy(false), first).await,
+                "the change is not confirmed, but may still be applied: no quorum"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn rejected_writes_dry_runs_and_reads_have_a_known_outcome() {
+        let errors = tokio::join!(
+            error_after(deploy(false), unavailable(wire::NO_QUORUM_METADATA)),
+            error_after(deploy(true), lost_connection()),
+            error_after(wire::ListRequest::default(), lost_connection()),
         );
+        assert_eq!(<[String; 3]>::from(errors), ["no quorum"; 3]);
     }
 
     #[test]

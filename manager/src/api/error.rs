@@ -67,11 +67,11 @@ impl From<RequestError> for Status {
             | RequestError::DisksFull { .. }
             | RequestError::TooLarge { .. } => Code::ResourceExhausted,
         };
-        let mut status = Self::new(code, error.to_string());
-        if matches!(error, RequestError::OutcomeUnknown { .. }) {
-            status.metadata_mut().insert(OUTCOME_UNKNOWN_METADATA, 1.into());
+        let status = Self::new(code, error.to_string());
+        match error {
+            RequestError::OutcomeUnknown { .. } => with_unknown_outcome(status),
+            _ => status,
         }
-        status
     }
 }
 
@@ -87,6 +87,12 @@ impl From<MembershipError> for Status {
         };
         Self::new(code, error.to_string())
     }
+}
+
+/// Marks the error of a request that may have reached the leader's log.
+pub(super) fn with_unknown_outcome(mut status: Status) -> Status {
+    status.metadata_mut().insert(OUTCOME_UNKNOWN_METADATA, 1.into());
+    status
 }
 
 /// Returns the status for a request that fails immediately, because quorum has been lost for longer than an

@@ -269,15 +269,15 @@ impl Forwarder {
             channel
                 .call(request)
                 .await
-                .map_err(|error| leader_unreachable(leader, &error))
+                .map_err(|error| error::with_unknown_outcome(leader_unreachable(leader, &error)))
         };
         // A leader that lost power never responds, and its connection takes long to time out. Stop waiting
         // once another leader is elected.
         tokio::select! {
             response = exchange => response,
-            _ = leader_changed => Err(Status::unavailable(format!(
+            _ = leader_changed => Err(error::with_unknown_outcome(Status::unavailable(format!(
                 "the leader changed before {leader} responded: try again"
-            ))),
+            )))),
         }
     }
 }

@@ -173,6 +173,17 @@ pub fn newer_field<M: Name>(message: &M, level: u32) -> Option<NewerField> {
     MessageSchema::for_type::<M>().newer_field(&message.encode_to_vec(), level)
 }
 
+/// Returns whether a request changes the cluster: it has a request id, and is not a dry run.
+#[must_use]
+pub fn is_write<M: Name>(request: &M) -> bool {
+    let bytes = request.encode_to_vec();
+    let is_set = |name| {
+        let mut records = MessageSchema::for_type::<M>().records(&bytes);
+        records.any(|record| record.field.is_some_and(|field| field.name == name))
+    };
+    is_set("request_id") && !is_set("dry_run")
+}
+
 /// Restores the fields that an older client dropped in a read-modify-write. The client, at `level`, read
 /// `stored` and sent `request` without the fields that it does not know.
 ///
