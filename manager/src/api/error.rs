@@ -101,7 +101,8 @@ pub(crate) fn quorum_lost(error: &RequestError) -> Status {
     let mut status = Status::unavailable(format!(
         "{error}. Tasks keep running, but those of a dead node are not replaced and still get requests. Start \
          the other managers or, if they are lost for good, run \
-         `shoal-manager recover` on a surviving one. `shoal --stale cluster status` shows the last known state"
+         `shoal-manager recover` on a surviving one. With --stale, read-only commands show the last known \
+         state, as in `shoal --stale cluster status`"
     ));
     status.metadata_mut().insert(NO_QUORUM_METADATA, 1.into());
     status
