@@ -130,6 +130,10 @@ impl<F: Fn() -> Arc<State> + Send + Sync + 'static> MembershipLookup for StateMe
         (self.0)().operator(id).cloned()
     }
 
+    fn with_names(&self, text: &str) -> String {
+        crate::names::with_names(&(self.0)(), text)
+    }
+
     fn docker_socket(&self, node: NodeId, socket: &str) -> Option<Arc<Operator>> {
         crate::api::docker::socket_operator(&(self.0)(), node, socket)
     }

@@ -45,6 +45,11 @@ pub trait MembershipLookup: Send + Sync + 'static {
         None
     }
 
+    /// Replaces the ids of objects in `text` with their names.
+    fn with_names(&self, text: &str) -> String {
+        text.to_owned()
+    }
+
     /// Returns the name and the rights of a Docker API socket on `node`, if it currently has any.
     fn docker_socket(&self, _node: NodeId, _socket: &str) -> Option<Arc<Operator>> {
         None
@@ -202,6 +207,10 @@ impl AuthorizationLayer {
         let mut call = DeniedCall::for_denial(&caller, head.uri.path(), denied);
         if caller.acts_as_operator() {
             call.read_object(head.uri.path(), body).await;
+        }
+        // Every role may read names. A revoked or expired operator may not.
+        if matches!(denied, AccessDenied::NeedsRole(_)) {
+            call.action = self.members.with_names(&call.action);
         }
         // A node that has just joined is briefly unknown to the followers.
         if denied != AccessDenied::Unknown || caller.role() == Some(Role::Operator) {

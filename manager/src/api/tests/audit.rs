@@ -304,3 +304,21 @@ async fn concurrent_writes_each_get_their_own_result_and_record() {
     }
     fixture.manager.stop().await;
 }
+
+#[tokio::test]
+async fn denial_shows_an_objects_name_only_to_a_current_operator() {
+    let fixture = TestManager::init().await;
+    let mut admin = local_admin(&fixture).await;
+    deploy_shop_and_billing(&mut admin).await;
+    let mut viewer = named_operator(&fixture, "vera", "viewer", &[]).await;
+    let state = fixture.manager.machine.state();
+    let id = state.service_named("shop_web").unwrap().id.to_string();
+
+    let denial = viewer.remove_service(remove_request(&id)).await.unwrap_err();
+    assert!(denial.message().contains("service rm shop_web"), "{denial}");
+
+    admin.revoke_operator(remove_request("vera")).await.unwrap();
+    let denial = viewer.remove_service(remove_request(&id)).await.unwrap_err();
+    assert!(denial.message().contains(&format!("service rm {id}")), "{denial}");
+    fixture.manager.stop().await;
+}
