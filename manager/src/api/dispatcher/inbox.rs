@@ -12,14 +12,14 @@ use std::sync::Arc;
 
 use shoal_core::dispatcher::unknown_containers::{AppliedVersion, ContainerDecision, decide, is_stray};
 use shoal_core::seen::{EngineHealth, TaskProgress, is_transient};
-use shoal_core::state::{Change, Guard, ObjectKey, State, Transaction};
+use shoal_core::state::{Change, State, Transaction};
 use shoal_proto::id::{NodeId, SessionId, TaskId};
 use shoal_proto::limits::{KEY_BYTES_MAX, LIST_ENTRIES_MAX};
 use shoal_proto::object::Actor;
-use shoal_proto::object::node::{HOST_SHUTDOWN, Node, NodeDescription};
+use shoal_proto::object::node::{HOST_SHUTDOWN, Node, NodeDescription, NodeStatus};
 use shoal_proto::object::task::{TaskState, TaskStatus};
 use shoal_proto::wire::{self, InvalidField, session_up::Message};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::handshake::parse_reports;
 use super::reports::QueuedReport;
@@ -221,22 +221,27 @@ impl Inbox {
         let Some(node) = state.node(self.node).filter(is_outdated) else {
             return Ok(());
         };
-        let status = shoal_proto::object::node::NodeStatus {
-            epoch: self.epoch,
-            description,
-            ..node.status.clone()
-        };
-        let mut transaction = Transaction::new();
-        let change = Change::NodeStatus {
-            node: self.node,
-            status: Box::new(status),
-        };
-        transaction
-            .guard(Guard::Exists(ObjectKey::Node(self.node)))
-            .change(change);
         let cause = new_cause(Actor::Node(self.node), "description");
-        self.api.commit(cause, transaction).await
+        match self.api.commit(cause, set_description(node, description)).await {
+            // The node has changed or is gone. The session receives that change, and calls this again.
+            Err(status) if matches!(status.code(), Code::Aborted | Code::NotFound) => Ok(()),
+            result => result,
+        }
     }
+}
+
+/// Replaces a node's description. This writes the whole status, so it fails if the status has changed meanwhile.
+fn set_description(node: &Node, description: Option<NodeDescription>) -> Transaction {
+    let status = Box::new(NodeStatus {
+        description,
+        ..node.status.clone()
+    });
+    let mut transaction = Transaction::new();
+    transaction.rely_on_status(node).change(Change::NodeStatus {
+        node: node.id,
+        status,
+    });
+    transaction
 }
 
 fn verdicts(decisions: &[(TaskId, ContainerDecision)]) -> wire::Verdicts {
@@ -246,5 +251,51 @@ fn verdicts(decisions: &[(TaskId, ContainerDecision)]) -> wire::Verdicts {
     };
     wire::Verdicts {
         verdicts: decisions.iter().map(to_wire).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_core::state::Proposal;
+    use shoal_proto::object::node::{NodePlan, NodeState};
+    use shoal_proto::object::{Cause, Meta};
+    use shoal_proto::time::Timestamp;
+
+    use super::*;
+    use crate::api::error::from_rejection;
+
+    fn apply(state: &mut State, transaction: Transaction) -> Result<(), Code> {
+        let proposal = Proposal::new(Timestamp::from_ms(1), Cause::default(), vec![transaction]);
+        let result = state.apply(state.index() + 1, &proposal).results.remove(0);
+        result
+            .map(drop)
+            .map_err(|conflict| from_rejection(&conflict).code())
+    }
+
+    #[test]
+    fn late_description_does_not_make_a_down_node_ready() {
+        let id = NodeId::new(Timestamp::ZERO, 1);
+        let status = |state| NodeStatus {
+            state,
+            ..NodeStatus::default()
+        };
+        let (mut state, mut join, mut mark_down) = (State::default(), Transaction::new(), Transaction::new());
+        join.put(Node {
+            id,
+            meta: Meta::default(),
+            plan: NodePlan::default(),
+            status: status(NodeState::Ready),
+        });
+        mark_down.change(Change::NodeStatus {
+            node: id,
+            status: Box::new(status(NodeState::Down)),
+        });
+        apply(&mut state, join).unwrap();
+
+        let late = set_description(state.node(id).unwrap(), Some(NodeDescription::default()));
+        apply(&mut state, mark_down).unwrap();
+
+        assert_eq!(apply(&mut state, late), Err(Code::Aborted));
+        assert_eq!(state.node(id).unwrap().status.state, NodeState::Down);
     }
 }
