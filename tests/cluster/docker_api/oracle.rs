@@ -11,13 +11,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::Value;
-use shoal_tests::bed::{Bed, Engine, Host, Result, image, package, rootfs, swarm, wait_for};
+use shoal_tests::bed::{Bed, BedError, Engine, Host, Result, image, package, rootfs, swarm, wait_for};
 use shoal_tests::cluster::Cluster;
 
 use super::{HOST_SOCKET, TIMEOUT, put_file, through_shoal};
 
 /// Timeout for one run of `session.sh`.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(900);
+/// Maximum number of sessions on Swarm. Shoal gets only one.
+const REFERENCE_ATTEMPTS: usize = 4;
 /// The number of the host that runs Shoal.
 const SHOAL_HOST: usize = 1;
 /// The number of the host that runs Swarm.
@@ -41,15 +43,39 @@ fn shoal_and_swarm_after_cli_session() -> Result<Cluster> {
     package::install_shared(bed.host(SHOAL_HOST))?;
     let cluster = Cluster::from_installed(bed, 1, 1)?;
     swarm::init(cluster.bed.host(SWARM_HOST))?;
-    cluster.bed.on_all(|host| {
-        put_file(host, "session.sh")?;
-        let session = format!(
-            "DOCKER_HOST=unix://{} sh /root/session.sh >/root/transcript",
-            api_socket(host)
-        );
-        host.exec_with_timeout(SESSION_TIMEOUT, &session)?.ok().map(drop)
+    cluster.bed.on_all(|host| match host.number() {
+        SWARM_HOST => record_reference(host),
+        _ => run_session(host),
     })?;
     Ok(cluster)
+}
+
+fn run_session(host: &Host) -> Result<()> {
+    put_file(host, "session.sh")?;
+    let session = format!(
+        "DOCKER_HOST=unix://{} sh /root/session.sh >/root/transcript",
+        api_socket(host)
+    );
+    host.exec_with_timeout(SESSION_TIMEOUT, &session)?.ok().map(drop)
+}
+
+/// Runs the session on Swarm until none of its tasks fails. On a busy host, Swarm sometimes kills a container
+/// while starting it, which pauses an update. Such a transcript is no valid reference.
+fn record_reference(host: &Host) -> Result<()> {
+    let new_failures = "journalctl -u docker --cursor-file /root/cursor | sed -n '/fatal task error/p'";
+    for _ in 0..REFERENCE_ATTEMPTS {
+        run_session(host)?;
+        let failures = host.sh(new_failures)?;
+        if failures.trim().is_empty() {
+            return Ok(());
+        }
+        eprintln!("discarding Swarm's transcript: {failures}");
+        host.sh("docker swarm leave --force")?;
+        swarm::init(host)?;
+    }
+    Err(BedError::Other(format!(
+        "a Swarm task failed in each of {REFERENCE_ATTEMPTS} sessions"
+    )))
 }
 
 /// Returns the path of the socket that serves the Swarm API on `host`: Shoal's own, or the Engine's.
