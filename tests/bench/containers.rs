@@ -4,9 +4,11 @@
 //! All hosts share one clock.
 
 use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::os::unix::net::UnixStream;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 use shoal_tests::bed::{Bed, Host, wait_for};
 
@@ -42,17 +44,33 @@ impl Selector {
     }
 }
 
+/// Sends a GET request to a host's Engine and returns the body. It starts no process, because the polls
+/// share the CPU with the operation that is being measured.
+fn engine_get(host: &Host, path: &str) -> Result<String> {
+    let mut socket = UnixStream::connect(host.outside_path("/run/docker.sock")?)?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    // With HTTP/1.0 the body is not chunked, and ends with the connection.
+    socket.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
+    let response = std::io::read_to_string(socket)?;
+    match response.split_once("\r\n\r\n") {
+        Some((head, body)) if head.starts_with("HTTP/1.0 200") => Ok(body.to_owned()),
+        _ => bail!("GET {path} failed on {}: {response}", host.name()),
+    }
+}
+
 /// Returns the id and `start` event time of each container that a host has started since `since_s`.
 ///
 /// `StartedAt` is unsuitable: Engine 28 sets it when a start begins, which hides the time that concurrent
 /// starts wait for each other.
 fn start_events(host: &Host, selector: Selector, since_s: f64) -> Result<Vec<(String, f64)>> {
     let filters = json!({"type": ["container"], "event": ["start"], "label": [selector.label()]});
-    let lines = host.sh(&format!(
-        "curl -sSf --unix-socket /var/run/docker.sock -G -d since={since_s:.9} -d until={:.9} \
-         --data-urlencode 'filters={filters}' http://d/events",
-        now_s()
-    ))?;
+    let lines = engine_get(
+        host,
+        &format!(
+            "/events?since={since_s:.9}&until={:.9}&filters={filters}",
+            now_s()
+        ),
+    )?;
     let parse = |line| {
         let event: Value = serde_json::from_str(line)?;
         let nanoseconds = event["timeNano"].as_f64().context("an event has no time")?;

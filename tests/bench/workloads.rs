@@ -82,15 +82,24 @@ pub(crate) fn all() -> Vec<Workload> {
             }),
             |bed| baseline::create(bed, 100),
         ),
-        workload("networked-10", |target| {
-            create(target, "networked-10", 10, Attachment::Network)
-        }),
-        workload("networked-50", |target| {
-            create(target, "networked-50", 50, Attachment::Network)
-        }),
-        workload("networked-100", |target| {
-            create(target, "networked-100", 100, Attachment::Network)
-        }),
+        with_baseline(
+            workload("networked-10", |target| {
+                create(target, "networked-10", 10, Attachment::Network)
+            }),
+            |bed| baseline::create(bed, 10),
+        ),
+        with_baseline(
+            workload("networked-50", |target| {
+                create(target, "networked-50", 50, Attachment::Network)
+            }),
+            |bed| baseline::create(bed, 50),
+        ),
+        with_baseline(
+            workload("networked-100", |target| {
+                create(target, "networked-100", 100, Attachment::Network)
+            }),
+            |bed| baseline::create(bed, 100),
+        ),
         workload("scale", scale),
         with_baseline(workload("update", update), baseline::update),
         workload("stack", stack),
