@@ -3,6 +3,7 @@
 pub(crate) mod bed;
 mod full_disk;
 mod group;
+mod heartbeats;
 mod history;
 mod membership;
 mod storage;

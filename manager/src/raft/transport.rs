@@ -17,6 +17,7 @@
 
 mod commit_delay;
 mod convert;
+mod heartbeat;
 pub(super) mod latency;
 pub(super) mod pool;
 mod revocable;
@@ -49,6 +50,7 @@ use self::convert::{
     AppendResult, append_result_from_wire, append_to_wire, snapshot_head_to_wire, transfer_to_wire,
     vote_from_wire, vote_request_to_wire, vote_response_from_wire,
 };
+use self::heartbeat::HeartbeatStream;
 use self::latency::MAX_ROUND_TRIP;
 use self::pool::{ChannelClass, Links};
 use self::revocable::{RevokeGuard, revocable};
@@ -95,6 +97,7 @@ impl NetworkFactory {
             snapshots: self.snapshots.clone(),
             target: target.clone(),
             class,
+            heartbeats: None,
         }
     }
 }
@@ -121,6 +124,7 @@ pub(crate) struct Network {
     snapshots: Arc<SnapshotStore>,
     target: RaftMember,
     class: ChannelClass,
+    heartbeats: Option<HeartbeatStream>,
 }
 
 impl Network {
@@ -152,6 +156,17 @@ impl Network {
             self.links.disconnect(self.target.raft_id, class);
         }
         unreachable(format!("manager {}: {}", self.target, status.message()))
+    }
+
+    fn handle_append_response(
+        &self,
+        response: &wire::RaftAppendResponse,
+    ) -> Result<AppendResult, TransportError> {
+        let id = self.target.raft_id;
+        self.links.record_response(id, self.class);
+        self.links.record_status(id, response.level, response.disk_full);
+        append_result_from_wire(response.outcome.as_ref())
+            .map_err(|status| self.handle_error(self.class, &status))
     }
 
     fn handle_stream_end(&self) -> TransportError {
@@ -322,7 +337,10 @@ impl AppendResponseStream<'_> {
                 _ = self.reconnects.changed() => return Some(Err(self.network.handle_stream_end())),
             };
             match response {
-                Ok(Ok(Some(response))) => return Some(self.handle_response(&response)),
+                Ok(Ok(Some(response))) => {
+                    self.in_flight.pop();
+                    return Some(self.network.handle_append_response(&response));
+                }
                 Ok(Ok(None)) if self.in_flight.is_done() => return None,
                 // An early end must be an error. Only then does openraft treat the peer as lagging and purge
                 // the log without waiting for it.
@@ -342,15 +360,6 @@ impl AppendResponseStream<'_> {
                 return Some(Err(unreachable(message)));
             }
         }
-    }
-
-    fn handle_response(&self, response: &wire::RaftAppendResponse) -> Result<AppendResult, TransportError> {
-        self.in_flight.pop();
-        let (links, id) = (&self.network.links, self.network.target.raft_id);
-        links.record_response(id, self.network.class);
-        links.record_status(id, response.level, response.disk_full);
-        append_result_from_wire(response.outcome.as_ref())
-            .map_err(|s| self.network.handle_error(self.network.class, &s))
     }
 }
 
@@ -379,6 +388,13 @@ impl RaftNetworkV2<Types> for Network {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
+            if self.class == ChannelClass::Heartbeat {
+                let results = futures::stream::unfold((self, input), |(network, mut input)| async move {
+                    let result = network.heartbeat(input.next().await?).await;
+                    Some((result, (network, input)))
+                });
+                return Ok(results.boxed());
+            }
             let network = &*self;
             let in_flight = InFlight::default();
             let reconnects = network.links.watch_reconnects(network.target.raft_id);

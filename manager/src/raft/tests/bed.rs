@@ -6,6 +6,7 @@
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -186,6 +187,8 @@ pub(crate) struct TestManager {
     pub(crate) address: String,
     pub(crate) dir: tempfile::TempDir,
     pub(crate) config: RaftConfig,
+    /// The number of RPCs that this manager has received.
+    pub(crate) rpc_count: Arc<AtomicUsize>,
     faults: SharedFaults,
     running: Option<RunningRaft>,
 }
@@ -213,6 +216,7 @@ impl TestManager {
             address,
             dir,
             config,
+            rpc_count: Arc::default(),
             faults: faults.clone(),
             running: None,
         };
@@ -241,7 +245,14 @@ impl TestManager {
             faults: self.faults.clone(),
         });
         let raft = crate::raft::start(self.config.clone(), ledger.clone(), dial).await?;
-        let server = tonic::transport::Server::builder().add_service(raft.service().into_server());
+        let rpc_count = self.rpc_count.clone();
+        let count_rpcs = tonic::service::InterceptorLayer::new(move |request| {
+            rpc_count.fetch_add(1, Ordering::Relaxed);
+            Ok(request)
+        });
+        let server = tonic::transport::Server::builder()
+            .layer(count_rpcs)
+            .add_service(raft.service().into_server());
         let server_task = tokio::spawn(async move {
             server
                 .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)))

@@ -18,7 +18,7 @@ const DELAY: Duration = Duration::from_millis(2);
 type Append = AppendEntriesRequest<Types>;
 
 /// Holds each empty append briefly, and replaces it if another append follows. The last append of a stream, such as a
-/// heartbeat or a probe, is not delayed.
+/// probe, is not delayed.
 pub(super) fn delay_empty_appends(appends: impl Stream<Item = Append> + Unpin) -> impl Stream<Item = Append> {
     futures::stream::unfold(appends.fuse(), |mut appends| async move {
         let mut append = appends.next().await?;
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn does_not_delay_a_heartbeat() {
+    async fn does_not_delay_the_last_append() {
         assert_eq!(sent(iter([append(1, None)]), 2).await, [(Duration::ZERO, 0)]);
     }
 }
