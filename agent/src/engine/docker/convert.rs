@@ -191,14 +191,14 @@ fn host_ports(settings: &NetworkSettings) -> Vec<(u16, u16)> {
     ports
 }
 
-/// Converts an Engine event. Returns `None` for exec events and for containers without a task label.
+/// Converts an Engine event. Returns `None` for redundant events and for containers without a task label.
 pub(super) fn event(message: EventMessage) -> Option<EngineEvent> {
     let actor = message.actor?;
     let task = actor.attributes?.get(LABEL_TASK)?.parse().ok()?;
     let action = message.action?;
-    // Skip exec events: every health check emits three of them.
-    let is_exec = action.starts_with("exec_");
-    (!is_exec).then_some(EngineEvent {
+    // These events change no state: a health check emits three exec events, and `die` reports every exit.
+    let is_redundant = action.starts_with("exec_") || matches!(action.as_str(), "kill" | "stop");
+    (!is_redundant).then_some(EngineEvent {
         container: actor.id?,
         task,
         action,

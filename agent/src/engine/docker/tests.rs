@@ -11,8 +11,10 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{UnixListener, UnixStream};
 
 use super::DockerEngine;
-use crate::engine::{ContainerPlan, Engine as _, Networks, RegistryCredentials, plan, support, watcher};
-use crate::testing::{assigned, cluster, test_node_info};
+use crate::engine::{
+    ContainerPlan, Engine as _, LABEL_TASK, Networks, RegistryCredentials, plan, support, watcher,
+};
+use crate::testing::{assigned, cluster, task_id, test_node_info};
 
 /// A substring of the request line, and the status and body of the response.
 type MockRoute = (&'static str, u16, Value);
@@ -233,4 +235,15 @@ async fn watcher_does_not_spin_if_only_the_event_stream_fails() {
         );
     }
     assert!(started.elapsed() >= Duration::from_millis(watcher::RETRY_MS));
+}
+
+#[test]
+fn a_stop_yields_one_event() {
+    let is_kept = |action: &&str| {
+        let actor = json!({"ID": "c1", "Attributes": {LABEL_TASK: task_id(1).to_string()}});
+        let message = serde_json::from_value(json!({"Action": action, "Actor": actor}));
+        super::convert::event(message.unwrap()).is_some()
+    };
+    let kept: Vec<_> = ["kill", "die", "stop"].into_iter().filter(is_kept).collect();
+    assert_eq!(kept, ["die"]);
 }
