@@ -88,6 +88,8 @@ pub enum KernelError {
 pub enum KernelEvent {
     /// A device changed. A partial read with `inspect_links` is enough.
     Links,
+    /// A container's veth device changed. Like `Links`, but the read is not urgent.
+    ContainerLink,
     /// An object was added.
     Added(KernelObject),
     /// An object was removed.
@@ -120,7 +122,7 @@ impl KernelEvent {
         match self {
             Self::Added(object) => object.exists_in(state),
             Self::Removed(object) => !object.exists_in(state),
-            Self::Links | Self::Ruleset | Self::Overrun => false,
+            Self::Links | Self::ContainerLink | Self::Ruleset | Self::Overrun => false,
         }
     }
 }

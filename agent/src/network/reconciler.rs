@@ -84,6 +84,9 @@ impl Default for ReconcileTiming {
 
 /// Maximum number of kernel events handled before the next pass.
 const EVENT_BATCH_MAX: usize = 1_024;
+/// How long the events of containers' devices are collected for one pass. A start causes about ten, and the
+/// kernel watcher has already set the mode of the new bridge port.
+const CONTAINER_LINK_DELAY: Duration = Duration::from_millis(500);
 /// Minimum time, per peer, between a pass and a following one that only adds or updates remote peers.
 const PEER_BATCH_MS_PER_PEER: u64 = 1;
 /// Upper limit of that time. It must stay well below `handle::SETUP_TIMEOUT`.
@@ -203,8 +206,9 @@ impl ReconcileLoop {
                         Err(_) => return,
                     },
                     event = next_event(&mut events) => {
-                        self.handle_events(event, &mut events);
-                        break;
+                        if let Some(delay) = self.handle_events(event, &mut events) {
+                            next_pass = next_pass.min(Instant::now() + delay);
+                        }
                     }
                     () = tokio::time::sleep_until(next_pass) => break,
                 }
@@ -232,29 +236,36 @@ impl ReconcileLoop {
             })
     }
 
-    /// Handles a kernel event and any others that are already queued.
+    /// Handles a kernel event and any others that are already queued. Returns how long the next pass may
+    /// wait, or `None` if the events need no pass.
     fn handle_events(
         &mut self,
         event: Option<KernelEvent>,
         events: &mut Option<mpsc::UnboundedReceiver<KernelEvent>>,
-    ) {
+    ) -> Option<Duration> {
         let Some(first) = event else {
             // The event channel closed, so events may have been missed.
             *events = None;
             self.pending_read = PendingRead::Full;
-            return;
+            return Some(Duration::ZERO);
         };
         let more = events
             .iter_mut()
             .flat_map(|events| std::iter::from_fn(|| events.try_recv().ok()));
-        for event in std::iter::once(first).chain(more).take(EVENT_BATCH_MAX) {
-            let pending_read = match &self.observed {
-                _ if event == KernelEvent::Links => PendingRead::Links,
-                Some(observed) if event.is_consistent_with(observed) => PendingRead::None,
-                _ => PendingRead::Full,
-            };
-            self.pending_read = self.pending_read.max(pending_read);
-        }
+        let batch = std::iter::once(first).chain(more).take(EVENT_BATCH_MAX);
+        batch.filter_map(|event| self.schedule_read(&event)).min()
+    }
+
+    /// Records the read that an event needs, if any, and returns how long that read may wait.
+    fn schedule_read(&mut self, event: &KernelEvent) -> Option<Duration> {
+        let (read, delay) = match (event, &self.observed) {
+            (KernelEvent::ContainerLink, _) => (PendingRead::Links, CONTAINER_LINK_DELAY),
+            (KernelEvent::Links, _) => (PendingRead::Links, Duration::ZERO),
+            (_, Some(observed)) if event.is_consistent_with(observed) => return None,
+            _ => (PendingRead::Full, Duration::ZERO),
+        };
+        self.pending_read = self.pending_read.max(read);
+        Some(delay)
     }
 
     /// Runs one reconcile pass and returns the delay until the next.

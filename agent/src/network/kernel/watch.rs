@@ -82,11 +82,11 @@ impl LinkWatcher {
                 // Port mode changes appear only in `AF_BRIDGE` messages, which lack the full settings.
                 if link.header.interface_family == AddressFamily::Bridge {
                     let is_managed = self.is_managed_port(&link);
-                    return is_managed.then_some(KernelEvent::Links).into_iter().collect();
+                    return is_managed.then(|| link_event(&link)).into_iter().collect();
                 }
                 self.track_device(&link);
                 self.set_port(&link).await;
-                vec![KernelEvent::Links]
+                vec![link_event(&link)]
             }
             NetlinkPayload::InnerMessage(Message::DelLink(link)) => {
                 if link.header.interface_family == AddressFamily::Bridge {
@@ -94,7 +94,7 @@ impl LinkWatcher {
                 }
                 self.bridges.remove(&link.header.index);
                 self.devices.retain(|_, index| *index != link.header.index);
-                vec![KernelEvent::Links]
+                vec![link_event(&link)]
             }
             NetlinkPayload::InnerMessage(other) => self.object_event(&other).into_iter().collect(),
             // The socket buffer overflowed.
@@ -167,5 +167,13 @@ impl LinkWatcher {
             // Errors are ignored. The port may be gone already, and the reconciler handles any other failure.
             send_request(&self.handle, request, NLM_F_ACK, "port").await.ok();
         }
+    }
+}
+
+/// Classifies a device by its name, because `AF_BRIDGE` messages lack the device kind.
+fn link_event(link: &LinkMessage) -> KernelEvent {
+    match links::name(link) {
+        Some(name) if name.starts_with("veth") => KernelEvent::ContainerLink,
+        _ => KernelEvent::Links,
     }
 }

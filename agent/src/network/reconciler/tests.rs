@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 
-use super::{NetworkReconciler, NetworkTarget, ReconcileStatus, ReconcileTiming, stale_flows};
+use super::{
+    CONTAINER_LINK_DELAY, NetworkReconciler, NetworkTarget, ReconcileStatus, ReconcileTiming, stale_flows,
+};
 use crate::network::kernel::fake::FakeKernel;
 use crate::network::kernel::features::KernelFeature;
 use crate::network::kernel::{KernelEvent, KernelObject};
@@ -161,6 +163,20 @@ async fn repairs_drift_after_a_kernel_event() {
     *scenario.kernel.state() = without_tunnel;
     scenario.kernel.emit(KernelEvent::Links);
     scenario.wait_for_repair(&cluster).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn container_link_events_share_one_delayed_pass() {
+    let mut scenario = ReconcilerScenario::new();
+    scenario.settle(&with_tasks(1)).await;
+    scenario.kernel.state().sysctls.clear();
+    // The delay counts from the first event, so that constant churn cannot postpone a repair.
+    for _ in 0..3 {
+        assert!(scenario.kernel.state().sysctls.is_empty());
+        scenario.kernel.emit(KernelEvent::ContainerLink);
+        tokio::time::sleep(CONTAINER_LINK_DELAY * 2 / 5).await;
+    }
+    scenario.assert_applied(&with_tasks(1));
 }
 
 #[tokio::test]
