@@ -47,7 +47,7 @@ pub(crate) fn update(bed: &Bed) -> Result<f64> {
     for batch in 0..CONTAINERS / BATCH {
         on_all_hosts(bed, BATCH, batch, |host, share| {
             let first = replaced[host.number() - 1].fetch_add(share, Ordering::Relaxed);
-            let replace = |old| [&remove_requests(old)[..], &start_requests(old + CONTAINERS)].concat();
+            let replace = |old| [&[stop_request(old)][..], &start_requests(old + CONTAINERS)].concat();
             send(host, (first..first + share).map(replace))
         })?;
     }
@@ -98,12 +98,9 @@ fn start_requests(number: usize) -> [String; 2] {
     ]
 }
 
-/// Returns the `curl` arguments of the two requests that stop and delete a container.
-fn remove_requests(number: usize) -> [String; 2] {
-    [
-        format!("-X POST http://d/containers/baseline-{number}/stop"),
-        format!("-X DELETE http://d/containers/baseline-{number}"),
-    ]
+/// Returns the `curl` arguments that stop a container. Both orchestrators keep a replaced container for its logs.
+fn stop_request(number: usize) -> String {
+    format!("-X POST http://d/containers/baseline-{number}/stop")
 }
 
 /// Sends the request queues in parallel, each queue in order. A failed request shows up as a missing
