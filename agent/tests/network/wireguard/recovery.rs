@@ -156,6 +156,13 @@ fn reports_a_port_conflict_and_recovers() {
         "{problem}"
     );
     drop(conflicting_socket);
+    // A process that another test is spawning holds a copy of the socket until it calls `exec`.
+    wait_until("the WireGuard port is free", || {
+        let sockets = std::fs::read_to_string(format!("/proc/{}/net/udp", bed.nodes[0].pid()));
+        !sockets
+            .expect("the node is running")
+            .contains(&format!(":{WIREGUARD_PORT:04X} "))
+    });
     settle(&bed, 0);
     assert_connectivity(&bed);
 }
