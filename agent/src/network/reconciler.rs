@@ -206,9 +206,8 @@ impl ReconcileLoop {
                         Err(_) => return,
                     },
                     event = next_event(&mut events) => {
-                        if let Some(delay) = self.handle_events(event, &mut events) {
-                            next_pass = next_pass.min(Instant::now() + delay);
-                        }
+                        let delay = self.handle_events(event, &mut events);
+                        next_pass = next_pass.min(Instant::now() + delay);
                     }
                     () = tokio::time::sleep_until(next_pass) => break,
                 }
@@ -236,36 +235,39 @@ impl ReconcileLoop {
             })
     }
 
-    /// Handles a kernel event and any others that are already queued. Returns how long the next pass may
-    /// wait, or `None` if the events need no pass.
+    /// Handles a kernel event and any others that are already queued. Returns how long the next pass may wait.
     fn handle_events(
         &mut self,
         event: Option<KernelEvent>,
         events: &mut Option<mpsc::UnboundedReceiver<KernelEvent>>,
-    ) -> Option<Duration> {
+    ) -> Duration {
         let Some(first) = event else {
             // The event channel closed, so events may have been missed.
             *events = None;
             self.pending_read = PendingRead::Full;
-            return Some(Duration::ZERO);
+            return Duration::ZERO;
         };
         let more = events
             .iter_mut()
             .flat_map(|events| std::iter::from_fn(|| events.try_recv().ok()));
         let batch = std::iter::once(first).chain(more).take(EVENT_BATCH_MAX);
-        batch.filter_map(|event| self.schedule_read(&event)).min()
+        batch
+            .map(|event| self.schedule_read(&event))
+            .min()
+            .unwrap_or_default()
     }
 
-    /// Records the read that an event needs, if any, and returns how long that read may wait.
-    fn schedule_read(&mut self, event: &KernelEvent) -> Option<Duration> {
+    /// Records the read that an event needs, if any, and returns how long the next pass may wait.
+    fn schedule_read(&mut self, event: &KernelEvent) -> Duration {
         let (read, delay) = match (event, &self.observed) {
             (KernelEvent::ContainerLink, _) => (PendingRead::Links, CONTAINER_LINK_DELAY),
             (KernelEvent::Links, _) => (PendingRead::Links, Duration::ZERO),
-            (_, Some(observed)) if event.is_consistent_with(observed) => return None,
+            // A pass is still needed: `verify_repair` may have cached this change without repairing it.
+            (_, Some(observed)) if event.is_consistent_with(observed) => (PendingRead::None, Duration::ZERO),
             _ => (PendingRead::Full, Duration::ZERO),
         };
         self.pending_read = self.pending_read.max(read);
-        Some(delay)
+        delay
     }
 
     /// Runs one reconcile pass and returns the delay until the next.
