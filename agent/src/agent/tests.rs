@@ -20,6 +20,7 @@ use tokio::task::JoinHandle;
 
 use super::{Agent, AgentDeps, AgentHandle, ManagerCommand};
 use crate::engine::fake::{FakeCore, FakeEngine};
+use crate::engine::{Engine as _, ResolvedImage};
 use crate::network::kernel::fake::FakeKernel;
 use crate::secrets::SecretFiles;
 use crate::session::reporter::{EngineStatus, Report};
@@ -60,6 +61,21 @@ struct TestNode {
 /// template.
 fn secret() -> (VersionId, Vec<u8>) {
     (VersionId::new(at(5), 5), b"s3cret {{.Nope}}".to_vec())
+}
+
+fn mount_data_volume(task: &mut AssignedTask) {
+    Arc::make_mut(&mut task.template).container.mounts.push(Mount {
+        destination: "/data".to_owned(),
+        read_only: false,
+        kind: MountKind::Volume {
+            name: "data".to_owned(),
+            driver: String::new(),
+            driver_options: BTreeMap::new(),
+            labels: BTreeMap::new(),
+            no_copy: false,
+            subpath: String::new(),
+        },
+    });
 }
 
 /// Spawns an event loop. Returns its handle, its stop signal and its tokio task.
@@ -174,6 +190,42 @@ async fn task_survives_an_agent_restart_and_stops_on_request() {
     node.assign(vec![assigned(1, DesiredState::Shutdown)]);
     node.until_state(1, TaskState::Shutdown).await;
     assert_eq!(node.count("stop"), 1);
+}
+
+#[tokio::test]
+async fn looks_up_and_pulls_an_image_only_if_it_is_missing() {
+    let mut node = TestNode::new();
+    node.assign(vec![assigned(1, DesiredState::Running)]);
+    node.until_state(1, TaskState::Running).await;
+    assert_eq!((node.count("inspect image"), node.count("pull")), (0, 0));
+
+    let resolved = ResolvedImage {
+        digest: String::new(),
+        platforms: Vec::new(),
+    };
+    node.engine.with(|core| core.publish("remote:1", resolved));
+    let mut task = assigned(2, DesiredState::Running);
+    Arc::make_mut(&mut task.template).container.image = "remote:1".to_owned();
+    node.assign(vec![task]);
+    node.until_state(2, TaskState::Running).await;
+    assert_eq!((node.count("pull"), node.count("create")), (1, 2));
+}
+
+#[tokio::test]
+async fn failed_pull_leaves_no_volume() {
+    let mut node = TestNode::new();
+    let mut task = assigned(1, DesiredState::Running);
+    Arc::make_mut(&mut task.template).container.image = "typo:1".to_owned();
+    mount_data_volume(&mut task);
+    node.assign(vec![task]);
+    node.until_state(1, TaskState::Rejected).await;
+    assert!(
+        node.engine
+            .volumes(test_node_info().cluster)
+            .await
+            .unwrap()
+            .is_empty()
+    );
 }
 
 #[tokio::test]
@@ -418,18 +470,7 @@ async fn incremental_update_removes_the_listed_tasks() {
 /// Returns a task that mounts the volume `data`.
 fn with_volume(number: u64) -> AssignedTask {
     let mut task = assigned(number, DesiredState::Running);
-    Arc::make_mut(&mut task.template).container.mounts.push(Mount {
-        destination: "/data".to_owned(),
-        read_only: false,
-        kind: MountKind::Volume {
-            name: "data".to_owned(),
-            driver: String::new(),
-            driver_options: BTreeMap::new(),
-            labels: BTreeMap::new(),
-            no_copy: false,
-            subpath: String::new(),
-        },
-    });
+    mount_data_volume(&mut task);
     task
 }
 

@@ -13,6 +13,9 @@
 //! 4. Create the networks and volumes.
 //! 5. Write the secret and config files, and open the Docker API socket.
 //! 6. Create the container, then set the file owners that are given by name.
+//!
+//! Looking up an image costs the containerd image store almost as much as creating a container. A task without
+//! mounts therefore skips step 2 at first, and starts again from there if the Engine lacks the image.
 
 mod files;
 mod images;
@@ -25,6 +28,7 @@ use async_trait::async_trait;
 use shoal_proto::id::{ClusterId, TaskId, VersionId};
 use shoal_proto::net::view::TrafficEncryption;
 use shoal_proto::object::service::{HostPort, TaskTemplate};
+use shoal_proto::spec::container::PullPolicy;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 
@@ -248,7 +252,7 @@ impl Executor {
     async fn prepare(
         &self,
         assigned: &AssignedTask,
-        mut plan: Box<ContainerPlan>,
+        plan: Box<ContainerPlan>,
         cluster: ClusterId,
     ) -> JobResult {
         self.check_required_volumes(cluster, &assigned.required_volumes)
@@ -259,7 +263,19 @@ impl Executor {
         {
             return Err(EngineError::Rejected(message).into());
         }
+        // Mounts can create volumes and host directories, which a failed pull must not leave behind.
+        if plan.spec.pull != PullPolicy::Always && plan.spec.mounts.is_empty() {
+            match self.create_container(assigned, plan.clone()).await {
+                Err(JobOutcome::Failed(EngineError::NotFound(_))) => {}
+                result => return result,
+            }
+        }
         self.pull_images(assigned, &plan).await?;
+        self.create_container(assigned, plan).await
+    }
+
+    /// Runs the preparation steps that follow the pull. They are idempotent.
+    async fn create_container(&self, assigned: &AssignedTask, mut plan: Box<ContainerPlan>) -> JobResult {
         let mut networks = plan.networks.iter();
         if networks.any(|network| network.encryption == TrafficEncryption::Encrypted)
             && !self.network_reconciler.wait_for_encryption().await

@@ -105,6 +105,7 @@ impl Engine for FakeEngine {
 
     async fn image_volumes(&self, reference: &str) -> EngineResult<Option<Vec<String>>> {
         self.call(FakeCall::Read, |core| {
+            core.calls.push(format!("inspect image {reference}"));
             core.images.contains(reference).then(Vec::new)
         })
     }
