@@ -43,7 +43,6 @@ use std::collections::BTreeMap;
 
 pub use connect::{CREDENTIAL_VARIABLE, ConnectTarget, LOCAL_SOCKET};
 pub use events::{EventStream, WatchItem, WatchStart, WatchedObject};
-pub use image::LocalImage;
 pub use keys::CaStatus;
 pub use names::{NameQuery, ObjectName};
 pub use node::TokenKind;

@@ -5,36 +5,39 @@ use shoal_proto::wire::{self, send_image_up as up};
 
 use super::{ClusterClient, RegistryCredential, status_to_error};
 
-/// The result of inspecting an image on the nodes.
-#[derive(Debug, Clone, Default)]
-pub struct LocalImage {
-    /// IDs of the nodes that have the image or could not be queried.
-    pub possible_nodes: Vec<String>,
-    /// The paths that the image declares with `VOLUME`.
-    pub volumes: Vec<String>,
-}
-
 impl ClusterClient {
-    /// Inspects an image on the ready nodes. With `pull`, one node pulls the image if none has it.
+    /// Returns the IDs of the ready nodes that have an image or could not be queried.
     ///
     /// # Errors
     /// Fails if no manager responds or the managers are too old for this RPC.
-    pub async fn inspect_image(
+    pub async fn possible_image_nodes(&mut self, image: &str) -> anyhow::Result<Vec<String>> {
+        let request = wire::InspectImageRequest {
+            image: image.to_owned(),
+            ..Default::default()
+        };
+        let response = self.call(request, async |c, r| c.inspect_image(r).await).await?;
+        Ok([response.node_ids, response.unknown_node_ids].concat())
+    }
+
+    /// Returns the paths that an image declares with `VOLUME`. With `pull`, one node pulls the image if none
+    /// has it.
+    ///
+    /// # Errors
+    /// Fails if no manager responds or the managers are too old for this RPC.
+    pub async fn image_volumes(
         &mut self,
         image: &str,
         pull: bool,
         credential: Option<RegistryCredential>,
-    ) -> anyhow::Result<LocalImage> {
+    ) -> anyhow::Result<Vec<String>> {
         let request = wire::InspectImageRequest {
             image: image.to_owned(),
             pull,
             credential: credential.map(Into::into),
+            volumes_only: true,
         };
         let response = self.call(request, async |c, r| c.inspect_image(r).await).await?;
-        Ok(LocalImage {
-            possible_nodes: [response.node_ids, response.unknown_node_ids].concat(),
-            volumes: response.volumes,
-        })
+        Ok(response.volumes)
     }
 
     /// Uploads a `docker save` archive to one node, in chunks of at most 64 KiB. Returns early if the node

@@ -192,17 +192,17 @@ impl<'a> ImageResolver<'a> {
     /// may have it.
     async fn require_on_a_node(&mut self, service: &ServiceSpec, failure: &str) -> anyhow::Result<()> {
         let image = &service.template.container.image;
-        let local_image = match self.cluster.inspect_image(image, false, None).await {
+        let possible_nodes = match self.cluster.possible_image_nodes(image).await {
             // The managers are too old for this RPC, so skip the check.
             Err(error) if exit::from_error(&error) == Exit::Failure => return Ok(()),
-            local_image => local_image?,
+            result => result?,
         };
         let constraints = constraint::parse_all(&service.template.placement.constraints)?;
         let nodes = self.cluster.nodes(Vec::new()).await?;
         let mut holders = nodes
             .iter()
             .map(|row| &row.node)
-            .filter(|node| local_image.possible_nodes.contains(&node.id.to_string()));
+            .filter(|node| possible_nodes.contains(&node.id.to_string()));
         if holders.any(|node| constraints.iter().all(|constraint| constraint.matches(node))) {
             return Ok(());
         }
@@ -223,8 +223,8 @@ impl<'a> ImageResolver<'a> {
             };
             let image = service.template.container.image_reference();
             let credential = self.credential(&image);
-            let local_image = self.cluster.inspect_image(&image, true, credential).await;
-            let volumes = local_image.unwrap_or_default().volumes;
+            let volumes = self.cluster.image_volumes(&image, true, credential).await;
+            let volumes = volumes.unwrap_or_default();
             if volumes.iter().any(|path| is_same_path(path, &directory.target)) {
                 return Err(usage_error(directory.error_message()));
             }
@@ -274,8 +274,8 @@ pub(super) async fn warn_about_anonymous_volumes(
             let container = &service.template.container;
             let image = container.image_reference();
             if !declared.contains_key(&image) {
-                let local_image = cluster.inspect_image(&image, false, None).await;
-                declared.insert(image.clone(), local_image.unwrap_or_default().volumes);
+                let volumes = cluster.image_volumes(&image, false, None).await;
+                declared.insert(image.clone(), volumes.unwrap_or_default());
             }
             let is_mounted = |path: &&String| {
                 let mut mounts = container.mounts.iter();

@@ -7,6 +7,7 @@ mod content;
 mod exec;
 mod failover;
 mod host;
+mod image;
 mod job;
 mod logs;
 mod measure;

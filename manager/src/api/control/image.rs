@@ -12,6 +12,7 @@ use shoal_core::state::State;
 use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::spec::container::MountKind;
 use shoal_proto::wire;
+use tokio::time::timeout;
 use tonic::{Request, Response};
 
 use super::registry;
@@ -28,6 +29,8 @@ const PRUNE_ROUNDS: u32 = 3;
 const PERIODIC_PRUNE_CHECKS: u32 = 360;
 /// Time limit for a node to pull an image for an inspection.
 const PULL_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long to wait for one node's copy of an image before all nodes are queried.
+const FIRST_NODE_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn is_ready(node: &Node) -> bool {
     node.status.state == NodeState::Ready
@@ -54,11 +57,24 @@ pub(super) async fn inspect(
             registry::check_pull(permissions, &request.image, request.credential.as_ref())
         })?;
     }
-    let inspection = inspect_on_all(api, &state, &request.image).await;
-    let pull_node = state
+    let nodes: Vec<&Node> = state
         .nodes()
-        .find(|node| is_ready(node) && supports_image_requests(node));
-    let Some(node) = pull_node.filter(|_| request.pull && inspection.node_ids.is_empty()) else {
+        .filter(|node| is_ready(node))
+        .map(AsRef::as_ref)
+        .collect();
+    let first_node = nodes.iter().copied().find(|node| supports_image_requests(node));
+    if request.volumes_only
+        && let Ok(inspection) = timeout(
+            FIRST_NODE_TIMEOUT,
+            inspect_on(api, first_node.as_slice(), &request.image),
+        )
+        .await
+        && !inspection.node_ids.is_empty()
+    {
+        return Ok(Response::new(inspection));
+    }
+    let inspection = inspect_on(api, &nodes, &request.image).await;
+    let Some(node) = first_node.filter(|_| request.pull && inspection.node_ids.is_empty()) else {
         return Ok(Response::new(inspection));
     };
     api.auditor
@@ -66,14 +82,14 @@ pub(super) async fn inspect(
         .await;
     let pull = registry::with_credential(&state, &request.image, request.credential);
     match request_with_timeout(api, node.id, AgentRequest::Pull(pull), PULL_TIMEOUT).await {
-        Ok(_) => Ok(Response::new(inspect_on_all(api, &state, &request.image).await)),
+        Ok(_) => Ok(Response::new(inspect_on(api, &nodes, &request.image).await)),
         // The task will report the failed pull.
         Err(_) => Ok(Response::new(inspection)),
     }
 }
 
-/// Queries all ready nodes for an image. Nodes that are too old or do not respond are listed as unknown.
-async fn inspect_on_all(api: &Api, state: &State, image: &str) -> wire::ImageInspection {
+/// Queries nodes for an image. Nodes that are too old or do not respond are listed as unknown.
+async fn inspect_on(api: &Api, nodes: &[&Node], image: &str) -> wire::ImageInspection {
     let inspect = async |node: &Node| {
         let response = match supports_image_requests(node) {
             true => query_agent(api, node.id, AgentRequest::InspectImage(image.to_owned()))
@@ -84,11 +100,7 @@ async fn inspect_on_all(api: &Api, state: &State, image: &str) -> wire::ImageIns
         (node.id.to_string(), response)
     };
     let mut inspection = wire::ImageInspection::default();
-    let requests: Vec<_> = state
-        .nodes()
-        .filter(|node| is_ready(node))
-        .map(|node| inspect(node))
-        .collect();
+    let requests: Vec<_> = nodes.iter().map(|node| inspect(node)).collect();
     for (node, response) in join_all(requests).await {
         match response {
             Some(AgentResponse::LocalImage(image)) if image.present => {

@@ -472,7 +472,7 @@ async fn deployer_cannot_use_stored_credentials_or_overwrite_shared_image_tags()
     let inspect = wire::InspectImageRequest {
         image: image.clone(),
         pull: true,
-        credential: None,
+        ..Default::default()
     };
     for result in [
         deployer.deploy_stack(overwrite_credential).await.map(drop),
