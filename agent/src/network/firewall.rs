@@ -17,6 +17,7 @@
 
 mod allow_rules;
 mod blocking_rules;
+mod cache;
 mod docker_user;
 mod exec;
 mod firewalld;
@@ -26,6 +27,7 @@ mod nftables;
 mod repair;
 
 pub use allow_rules::AllowRules;
+pub(crate) use cache::{PassCache, PassInputs};
 pub use firewalld::Firewalld;
 pub use repair::{find_blocking_rules, repair};
 

@@ -12,10 +12,9 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
-use rtnetlink::sys::{Socket, SocketAddr};
+use rtnetlink::sys::Socket;
 
-use super::nfnetlink::{HEADERS_LEN, RawMessage, attribute, messages, write_attribute};
+use super::nfnetlink::{ANY_FAMILY, RawMessage, attribute, messages, open, request, write_attribute};
 use super::{DnatFlows, StaleFlows, sysctl};
 use crate::network::model::addressing::IpFamily;
 use crate::network::model::naming::upgraded_mark;
@@ -30,11 +29,8 @@ const DELETE: u16 = SUBSYSTEM << 8 | 2;
 /// `NLMSG_DONE` and `NLMSG_ERROR`.
 const DONE: u16 = 3;
 const ERROR: u16 = 2;
-/// `NLM_F_REQUEST` and `NLM_F_DUMP`.
-const REQUEST: u16 = 0x01;
+/// `NLM_F_DUMP`.
 const DUMP: u16 = 0x300;
-/// `AF_UNSPEC`, which selects all address families.
-const ANY_FAMILY: u8 = 0;
 /// Connection attributes: `CTA_TUPLE_ORIG`, `CTA_TUPLE_REPLY`, `CTA_ID` and `CTA_ZONE`.
 const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
@@ -119,13 +115,6 @@ pub(super) fn upgrade_marks(subnets: &BTreeSet<IpNet>) -> io::Result<usize> {
         Ok(())
     })?;
     Ok(count)
-}
-
-fn open() -> io::Result<Socket> {
-    let mut socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.bind_auto()?;
-    socket.connect(&SocketAddr::new(0, 0))?;
-    Ok(socket)
 }
 
 /// Calls `visit` for every connection to one of these addresses. It may also be called for other connections.
@@ -282,19 +271,6 @@ fn family(address: IpAddr) -> u8 {
         IpFamily::V4 => 2,
         IpFamily::V6 => 10,
     }
-}
-
-/// Encodes a request: the netlink header, the nfnetlink header and the attributes.
-fn request(kind: u16, family: u8, flags: u16, attributes: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(HEADERS_LEN + attributes.len()).unwrap_or(u32::MAX);
-    let mut message = length.to_ne_bytes().to_vec();
-    message.extend(kind.to_ne_bytes());
-    message.extend((REQUEST | flags).to_ne_bytes());
-    // Sequence number and port id. Zero is enough, because only one request is in flight.
-    message.extend([0; 8]);
-    message.extend([family, 0, 0, 0]);
-    message.extend(attributes);
-    message
 }
 
 fn parse_error(body: &[u8]) -> io::Error {

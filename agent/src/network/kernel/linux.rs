@@ -31,7 +31,7 @@ use super::{
     DnatFlows, Kernel, KernelError, KernelEvent, StaleFlows, conntrack, nft, nft_watch, sysctl, watch,
 };
 use crate::network::dns::{RESOLV_CONF, engine_resolver};
-use crate::network::firewall::{self, AllowRules, FirewallStatus, Firewalld};
+use crate::network::firewall::{self, AllowRules, FirewallStatus, Firewalld, PassCache, PassInputs};
 use crate::network::model::sysctls::{sysctls, sysctls6};
 use crate::network::model::{ConntrackTimeout, HostNetwork, NetworkOp, ObservedNetworkState, TunnelKind};
 use crate::network::util::lock;
@@ -55,6 +55,7 @@ pub struct LinuxKernel {
     /// Userspace WireGuard, used if the kernel has no WireGuard.
     pub(super) userspace: UserspaceProcess,
     firewalld: Firewalld,
+    firewall_cache: PassCache,
     /// Support for conntrack timeout policies, probed once.
     conntrack_timeout: tokio::sync::OnceCell<ConntrackTimeout>,
     /// Locked exclusively for a dump, because the kernel allows only one dump at a time per socket.
@@ -84,6 +85,7 @@ impl LinuxKernel {
             nft_pids: NftPids::default(),
             userspace,
             firewalld: Firewalld::default(),
+            firewall_cache: PassCache::default(),
             conntrack_timeout: tokio::sync::OnceCell::new(),
             dump_lock: tokio::sync::RwLock::default(),
         })
@@ -275,12 +277,10 @@ impl Kernel for LinuxKernel {
     }
 
     async fn sync_firewall(&self, allow_rules: Option<&AllowRules>) -> FirewallStatus {
-        firewall::repair(
-            allow_rules,
-            sysctl::bridging().unwrap_or_default(),
-            &self.firewalld,
-        )
-        .await
+        let bridging = sysctl::bridging().unwrap_or_default();
+        let inputs = PassInputs::new(allow_rules, bridging, nft_watch::generation());
+        let pass = firewall::repair(allow_rules, bridging, &self.firewalld);
+        self.firewall_cache.get_or_run(inputs, pass).await
     }
 
     async fn blocking_rules(&self, allow_rules: &AllowRules, hosts: &BTreeSet<Ipv4Addr>) -> Vec<String> {

@@ -9,11 +9,41 @@
 //!
 //! A length includes its own header, but not the padding.
 
+use std::io;
+
+use rtnetlink::sys::protocols::NETLINK_NETFILTER;
+use rtnetlink::sys::{Socket, SocketAddr};
+
+/// `AF_UNSPEC`, which selects all address families.
+pub(super) const ANY_FAMILY: u8 = 0;
+/// `NLM_F_REQUEST`.
+const REQUEST: u16 = 0x01;
 /// Combined length of the netlink and nfnetlink headers.
 pub(super) const HEADERS_LEN: usize = NETLINK_HEADER_LEN + 4;
 const NETLINK_HEADER_LEN: usize = 16;
 /// Mask for an attribute's type. The upper two bits are encoding flags.
 const TYPE_MASK: u16 = 0x3fff;
+
+/// Opens a blocking socket for requests.
+pub(super) fn open() -> io::Result<Socket> {
+    let mut socket = Socket::new(NETLINK_NETFILTER)?;
+    socket.bind_auto()?;
+    socket.connect(&SocketAddr::new(0, 0))?;
+    Ok(socket)
+}
+
+/// Encodes a request: the netlink header, the nfnetlink header and the attributes.
+pub(super) fn request(kind: u16, family: u8, flags: u16, attributes: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(HEADERS_LEN + attributes.len()).unwrap_or(u32::MAX);
+    let mut message = length.to_ne_bytes().to_vec();
+    message.extend(kind.to_ne_bytes());
+    message.extend((REQUEST | flags).to_ne_bytes());
+    // Sequence number and port id. Zero is enough, because only one request is in flight.
+    message.extend([0; 8]);
+    message.extend([family, 0, 0, 0]);
+    message.extend(attributes);
+    message
+}
 
 /// Rounds a length up to netlink's four-byte alignment.
 fn aligned(length: usize) -> usize {

@@ -9,7 +9,7 @@ use rtnetlink::sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSoc
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::JoinHandle;
 
-use super::nfnetlink::{RawMessage, attribute, messages};
+use super::nfnetlink::{ANY_FAMILY, RawMessage, attribute, messages, open, request};
 use super::{KernelError, KernelEvent};
 use crate::network::model::naming::TABLE;
 use crate::network::util::lock;
@@ -20,6 +20,9 @@ const GROUP: u32 = 7;
 const SUBSYSTEM: u16 = 10;
 /// `NFT_MSG_NEWGEN`, which ends a transaction and identifies its sender.
 const NEW_GENERATION: u16 = 15;
+/// `NFT_MSG_GETGEN`, and the attribute `NFTA_GEN_ID` of its response.
+const GET_GENERATION: u16 = 16;
+const GENERATION_ID: u16 = 1;
 /// The attribute with the table name. It has the same number in every message type that refers to a table.
 const TABLE_ATTRIBUTE: u16 = 1;
 /// `NFPROTO_IPV4` and `NFPROTO_IPV6`.
@@ -45,6 +48,19 @@ impl NftPids {
     fn contains(&self, pid: u32) -> bool {
         lock(&self.0).contains(&pid)
     }
+}
+
+/// Returns the number that every nftables transaction increments, or `None` if it cannot be read.
+pub(super) fn generation() -> Option<u32> {
+    let socket = open().ok()?;
+    socket
+        .send(&request(SUBSYSTEM << 8 | GET_GENERATION, ANY_FAMILY, 0, &[]), 0)
+        .ok()?;
+    // The kernel has queued its response by now, so this does not block.
+    let (bytes, _) = socket.recv_from_full().ok()?;
+    let response = messages(&bytes).find(|message| message.kind == SUBSYSTEM << 8 | NEW_GENERATION)?;
+    let id = attribute(response.body.get(4..)?, GENERATION_ID)?;
+    id.try_into().ok().map(u32::from_be_bytes)
 }
 
 /// Spawns a task that sends events until the receiver is dropped.
