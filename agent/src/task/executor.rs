@@ -156,7 +156,7 @@ impl Executor {
                 this.finish_job(task, container, done).await
             }),
             TaskAction::Stop(_, container) => self.spawn(task, async move {
-                this.network_reconciler.drain(task).await;
+                this.network_reconciler.drain(task, &template.host_ports).await;
                 let hooks = &template.container.hooks.pre_stop;
                 let grace_ms = stop_grace_ms(&template);
                 let remaining_ms = hook::pre_stop(&this.engine, &container, hooks, grace_ms).await;

@@ -5,14 +5,19 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use shoal_proto::id::TaskId;
+use shoal_proto::object::service::HostPort;
 
 use crate::network::kernel::{DnatFlows, StaleFlows};
 use crate::network::model::addressing::FamilyAddressing;
 use crate::network::model::view::{self, Endpoint, EndpointState, View};
 
-/// Returns the filter for a task's published-port connections, or `None` if the task is not in the view.
-pub(super) fn dnat_flows(view: &View, task: TaskId) -> Option<DnatFlows> {
+/// Returns the filter for a task's published-port connections, or `None` if the task is not in the view or no
+/// port or virtual IP leads to it.
+pub(super) fn dnat_flows(view: &View, task: TaskId, host_ports: &[HostPort]) -> Option<DnatFlows> {
     let endpoint = view.endpoints.get(&task)?;
+    if host_ports.is_empty() && view::balanced_addresses(view, endpoint).next().is_none() {
+        return None;
+    }
     let blocks = |addressing: FamilyAddressing| {
         let networks = view.networks.values();
         networks.map(move |network| addressing.block(network.subnet))

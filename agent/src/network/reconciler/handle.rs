@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_proto::id::{ServiceId, TaskId};
+use shoal_proto::object::service::HostPort;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -115,7 +116,7 @@ impl NetworkReconciler {
 
     /// Drains a task before it is stopped. Waits up to five seconds for its removal from load balancing, then
     /// up to two seconds for its external connections to close.
-    pub async fn drain(&self, task: TaskId) {
+    pub async fn drain(&self, task: TaskId, host_ports: &[HostPort]) {
         let mut status = self.status.clone();
         let deregistered = status.wait_for(|status| !status.routable.contains(&task));
         // A failing kernel update must not keep the task running.
@@ -123,7 +124,7 @@ impl NetworkReconciler {
             tracing::warn!(%task, "timed out removing a stopping task from load balancing; it may still receive connections");
         }
         let view = self.targets.borrow().view();
-        let Some(flows) = view.and_then(|view| dnat_flows(&view, task)) else {
+        let Some(flows) = view.and_then(|view| dnat_flows(&view, task, host_ports)) else {
             return;
         };
         // Connections that outlast the timeout are cut when the task stops.

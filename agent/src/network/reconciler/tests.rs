@@ -10,8 +10,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_proto::object::service::HostPort;
 use tokio::task::JoinHandle;
 
+use super::flows::dnat_flows;
 use super::{
     CONTAINER_LINK_DELAY, NetworkReconciler, NetworkTarget, ReconcileStatus, ReconcileTiming, stale_flows,
 };
@@ -271,7 +273,7 @@ async fn task_stays_routable_until_its_rules_are_removed() {
             .contains(&task(2))
     );
     scenario.kernel.fail_ops(&[]);
-    scenario.reconciler.drain(task(2)).await;
+    scenario.reconciler.drain(task(2), &[]).await;
     assert!(scenario.wait_for(|_| true).await.routable.is_empty());
 }
 
@@ -315,6 +317,9 @@ fn task_outside_load_balancing_has_no_flows_to_drain() {
         cluster
     });
     assert!(stale_flows(Some(&ready), Some(&stopping)).draining.is_empty());
+    assert!(dnat_flows(&stopping, task(1), &[]).is_none());
+    assert!(dnat_flows(&stopping, task(1), &[HostPort::default()]).is_some());
+    assert!(dnat_flows(&with_tasks(2), task(2), &[]).is_some());
 }
 
 #[test]
