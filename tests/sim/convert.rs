@@ -53,35 +53,36 @@ pub(crate) fn incremental_update(difference: AssignmentDiff) -> AssignmentUpdate
 }
 
 fn assigned_task(assignment: &Assignment) -> AssignedTask {
+    let config = &assignment.config;
     let plan = &assignment.task.plan;
     AssignedTask {
         task: assignment.task.id,
         service: plan.service,
-        service_name: assignment.service_name.clone(),
-        service_labels: assignment.service_labels.clone(),
-        stack: assignment.stack_name.clone(),
+        service_name: config.service_name.clone(),
+        service_labels: config.service_labels.clone(),
+        stack: config.stack_name.clone(),
         slot: plan.slot,
         revision: plan.revision,
         desired: plan.desired,
         inherits: plan.inherits_from,
         stop_reason: plan.stop_reason.as_deref().cloned(),
-        template: assignment.template.clone(),
-        revision_number: assignment.revision_number,
-        contents: assignment
+        template: config.template.clone(),
+        revision_number: config.revision_number,
+        contents: config
             .contents
             .iter()
             .map(|content| (content.version, content.digest))
             .collect(),
-        required_volumes: assignment.required_volumes.clone(),
+        required_volumes: config.required_volumes.clone(),
         templates: {
-            let templates = assignment
+            let templates = config
                 .contents
                 .iter()
                 .filter(|content| content.form.is_template());
             templates.map(|content| content.version).collect()
         },
         credential: None,
-        default_log: Some(Arc::clone(&assignment.default_log_driver)),
+        default_log: Some(Arc::new(config.default_log_driver.clone())),
         spares: Vec::new(),
         addresses: plan.addresses.iter().copied().collect(),
         generic_resources: plan.generic_resources.clone(),

@@ -2,10 +2,11 @@
 //!
 //! The set lists only desired state. The absence of a task from the set is never an instruction to stop it.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_proto::id::{ClusterId, NetworkId, NodeId, TaskId};
+use shoal_proto::id::{ClusterId, NetworkId, NodeId, RevisionId, TaskId};
 use shoal_proto::level;
 use shoal_proto::net::view::View;
 use shoal_proto::object::network::Network;
@@ -46,6 +47,13 @@ pub struct Assignment {
     /// The task, including its desired state, its slot and the predecessor that must be gone before it
     /// starts.
     pub task: Arc<Task>,
+    /// The data that the node's tasks of this revision share.
+    pub config: Arc<AssignmentConfig>,
+}
+
+/// The part of an assignment that depends only on the node, the revision and whether the task should run.
+#[derive(Debug, PartialEq, Eq)]
+pub struct AssignmentConfig {
     /// The template of the task's revision.
     pub template: Arc<TaskTemplate>,
     /// The service's name, used in container names, labels and placeholders. Empty once the service is
@@ -61,8 +69,8 @@ pub struct Assignment {
     pub contents: Vec<ContentRef>,
     /// Credentials for the image's registry, if the cluster has any.
     pub credential: Option<Arc<Registry>>,
-    /// The log driver to use if the template specifies none. Shared by the node's tasks.
-    pub default_log_driver: Arc<LogDriver>,
+    /// The log driver to use if the template specifies none.
+    pub default_log_driver: LogDriver,
     /// The volumes that the task's node held at the last restore. They may have been deleted after the
     /// backup, and must not be created empty.
     pub required_volumes: Vec<String>,
@@ -72,16 +80,17 @@ impl Assignment {
     /// Returns whether an agent of this level knows all of the task's options, or only has to stop the task.
     #[must_use]
     pub fn is_supported_at(&self, agent_level: u32) -> bool {
-        !self.task.plan.desired.wants_to_run() || level::missing_at(agent_level, &self.template).is_none()
+        !self.task.plan.desired.wants_to_run()
+            || level::missing_at(agent_level, &self.config.template).is_none()
     }
 }
 
 /// Computes the complete assignment set of `node`.
 #[must_use]
 pub fn assignments_for(state: &State, node: NodeId) -> AssignmentSet {
-    let default_log_driver = Arc::new(state.cluster_spec().log_driver.clone());
+    let mut configs = ConfigCache::new();
     let tasks = state.tasks_on_node(node);
-    let tasks = tasks.filter_map(|task| Some((task.id, assignment(state, task, &default_log_driver)?)));
+    let tasks = tasks.filter_map(|task| Some((task.id, assignment(state, task, &mut configs)?)));
     let tasks: BTreeMap<TaskId, Assignment> = tasks.collect();
     AssignmentSet {
         cluster: state.cluster().map(|cluster| cluster.id),
@@ -113,7 +122,7 @@ pub(super) fn networks_used(tasks: &BTreeMap<TaskId, Assignment>) -> BTreeSet<Ne
         .values()
         .filter(|assignment| is_unfinished(&assignment.task));
     active
-        .flat_map(|assignment| attached_networks(&assignment.template))
+        .flat_map(|assignment| attached_networks(&assignment.config.template))
         .collect()
 }
 
@@ -122,35 +131,35 @@ impl Assignment {
     /// own reports are not echoed back to it.
     #[must_use]
     pub fn has_same_config(&self, other: &Self) -> bool {
-        self.task.id == other.task.id
-            && self.task.plan == other.task.plan
-            && (Arc::ptr_eq(&self.template, &other.template) || self.template == other.template)
-            && self.service_name == other.service_name
-            && self.service_labels == other.service_labels
-            && self.stack_name == other.stack_name
-            && self.contents == other.contents
-            && self.credential == other.credential
-            && self.default_log_driver == other.default_log_driver
-            && self.required_volumes == other.required_volumes
+        self.task.id == other.task.id && self.task.plan == other.task.plan && self.config == other.config
     }
 }
 
+/// The configs built for one node from one state, by revision and by whether the task should run.
+pub(super) type ConfigCache = BTreeMap<(RevisionId, bool), Arc<AssignmentConfig>>;
+
 /// Builds the assignment for a task. Returns `None` if the task's revision is missing, which should not
 /// happen: revisions are kept as long as their tasks.
-pub(super) fn assignment(
-    state: &State,
-    task: &Arc<Task>,
-    default_log_driver: &Arc<LogDriver>,
-) -> Option<Assignment> {
+pub(super) fn assignment(state: &State, task: &Arc<Task>, configs: &mut ConfigCache) -> Option<Assignment> {
+    let should_run = task.plan.desired.wants_to_run() && is_unfinished(task);
+    let config = match configs.entry((task.plan.revision, should_run)) {
+        Entry::Occupied(cached) => cached.into_mut(),
+        Entry::Vacant(slot) => slot.insert(Arc::new(config_for(state, task, should_run)?)),
+    };
+    Some(Assignment {
+        task: Arc::clone(task),
+        config: Arc::clone(config),
+    })
+}
+
+fn config_for(state: &State, task: &Task, should_run: bool) -> Option<AssignmentConfig> {
     let revision = state.revision(task.plan.revision)?;
     let service = state.service(task.plan.service);
     let stack = service
         .and_then(|service| service.stack)
         .and_then(|id| state.stack(id));
-    let should_run = task.plan.desired.wants_to_run() && is_unfinished(task);
     let container = &revision.template.container;
-    Some(Assignment {
-        task: task.clone(),
+    Some(AssignmentConfig {
         template: revision.template.clone(),
         service_name: service.map(|service| service.name.clone()).unwrap_or_default(),
         service_labels: service
@@ -166,7 +175,7 @@ pub(super) fn assignment(
         credential: should_run
             .then(|| state.registry(registry_of(&container.image)).cloned())
             .flatten(),
-        default_log_driver: Arc::clone(default_log_driver),
+        default_log_driver: state.cluster_spec().log_driver.clone(),
         required_volumes: required_volumes(state, task, &revision.template),
     })
 }

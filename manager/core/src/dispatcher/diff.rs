@@ -11,9 +11,8 @@ use std::sync::Arc;
 use shoal_proto::id::{ClusterId, NetworkId, NodeId, TaskId};
 use shoal_proto::net::view::ViewChange;
 use shoal_proto::object::network::Network;
-use shoal_proto::spec::container::LogDriver;
 
-use super::assignment::{Assignment, AssignmentSet, assignment, assignments_for, networks_used};
+use super::assignment::{Assignment, AssignmentSet, ConfigCache, assignment, assignments_for, networks_used};
 use super::change_set::ChangeSet;
 use super::view::{self, view_for};
 use crate::state::predicates::is_unfinished;
@@ -108,12 +107,9 @@ impl AssignmentSet {
             .networks
             .iter()
             .any(|event| changes_network_for(event, node));
-        let affected = self.affected_tasks(changes);
-        if !affected.is_empty() {
-            let default_log_driver = Arc::new(state.cluster_spec().log_driver.clone());
-            for id in affected {
-                networks_changed |= self.update_task(state, id, &default_log_driver, &mut diff);
-            }
+        let mut configs = ConfigCache::new();
+        for id in self.affected_tasks(changes) {
+            networks_changed |= self.update_task(state, id, &mut configs, &mut diff);
         }
         if networks_changed {
             self.update_networks(state, &mut diff);
@@ -151,13 +147,13 @@ impl AssignmentSet {
         &mut self,
         state: &State,
         id: TaskId,
-        default_log_driver: &Arc<LogDriver>,
+        configs: &mut ConfigCache,
         diff: &mut AssignmentDiff,
     ) -> bool {
         let is_active = |assignment: &Assignment| is_unfinished(&assignment.task);
         let node = self.view.node;
         let task = state.task(id).filter(|task| task.plan.node == Some(node));
-        let Some(next) = task.and_then(|task| assignment(state, task, default_log_driver)) else {
+        let Some(next) = task.and_then(|task| assignment(state, task, configs)) else {
             let removed = self.tasks.remove(&id);
             if removed.is_some() {
                 diff.removed_tasks.push(id);

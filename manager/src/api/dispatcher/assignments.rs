@@ -68,7 +68,8 @@ fn tasks_to_wire<'a>(
 }
 
 fn task_to_wire(assignment: &Assignment) -> wire::TaskAssignment {
-    let contents = assignment.contents.iter().map(|content| wire::ContentRef {
+    let config = &assignment.config;
+    let contents = config.contents.iter().map(|content| wire::ContentRef {
         version_id: content.version.to_string(),
         digest: content.digest.to_string(),
         size_bytes: content.size_bytes,
@@ -76,16 +77,16 @@ fn task_to_wire(assignment: &Assignment) -> wire::TaskAssignment {
     });
     wire::TaskAssignment {
         task: Some(assignment.task.as_ref().into()),
-        template: Some(assignment.template.as_ref().into()),
-        service_name: assignment.service_name.clone(),
-        service_labels: assignment.service_labels.clone(),
-        stack_name: assignment.stack_name.clone().unwrap_or_default(),
-        revision_number: assignment.revision_number,
+        template: Some(config.template.as_ref().into()),
+        service_name: config.service_name.clone(),
+        service_labels: config.service_labels.clone(),
+        stack_name: config.stack_name.clone().unwrap_or_default(),
+        revision_number: config.revision_number,
         contents: contents.collect(),
-        credential: assignment.credential.as_deref().map(credential),
-        default_log_driver: Some(assignment.default_log_driver.as_ref().into()),
+        credential: config.credential.as_deref().map(credential),
+        default_log_driver: Some((&config.default_log_driver).into()),
         spares: Vec::new(),
-        required_volumes: assignment.required_volumes.clone(),
+        required_volumes: config.required_volumes.clone(),
     }
 }
 
