@@ -225,25 +225,13 @@ impl Network {
         .await
     }
 
-    /// Starts an append stream. Records in `in_flight` when each request is sent and when `input` ends.
-    async fn open_stream<S>(
-        &self,
-        input: S,
-        in_flight: &InFlight,
-    ) -> Result<Streaming<wire::RaftAppendResponse>, TransportError>
+    /// Starts an append stream.
+    async fn open_stream<S>(&self, input: S) -> Result<Streaming<wire::RaftAppendResponse>, TransportError>
     where
-        S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
+        S: Stream<Item = AppendEntriesRequest<Types>> + Send + 'static,
     {
         let envelope = self.links.envelope(self.target.raft_id);
-        let (on_request, on_end) = (in_flight.clone(), in_flight.clone());
-        let requests = input.map(move |request| {
-            on_request.push();
-            append_to_wire(&request, envelope)
-        });
-        // This stream yields no item. It only runs `end` after the last request.
-        let end =
-            futures::stream::once(async move { on_end.end() }).filter_map(|()| std::future::ready(None));
-        let requests = requests.chain(end);
+        let requests = input.map(move |request| append_to_wire(&request, envelope));
         self.call(self.class, STREAM_SETUP_TIMEOUT, async {
             let mut client = self.client(self.class).await?;
             Ok(client.append(requests).await?.into_inner())
@@ -289,6 +277,16 @@ struct InFlightState {
 }
 
 impl InFlight {
+    /// Records when each request is sent and when the stream ends.
+    fn track<S: Stream>(&self, requests: S) -> impl Stream<Item = S::Item> + use<S> {
+        let (on_request, on_end) = (self.clone(), self.clone());
+        let end = futures::stream::poll_fn(move |_| {
+            on_end.end();
+            std::task::Poll::Ready(None)
+        });
+        requests.inspect(move |_| on_request.push()).chain(end.fuse())
+    }
+
     fn push(&self) {
         self.lock().pending.push_back(Instant::now());
     }
@@ -399,7 +397,7 @@ impl RaftNetworkV2<Types> for Network {
             let in_flight = InFlight::default();
             let reconnects = network.links.watch_reconnects(network.target.raft_id);
             let (guard, requests) = revocable(delay_empty_appends(input).boxed());
-            let responses = network.open_stream(requests, &in_flight).await?;
+            let responses = network.open_stream(in_flight.track(requests)).await?;
             let response_stream = AppendResponseStream {
                 network,
                 responses,

@@ -1,7 +1,7 @@
 //! Sends consecutive heartbeats on one append stream.
 //!
-//! openraft requests a new stream for every heartbeat. Opening and authorizing an RPC costs more than the
-//! heartbeat itself, and heartbeats are most of an idle manager's work.
+//! openraft requests a new stream for every heartbeat. Opening and authorizing those RPCs would add about a
+//! third to an idle manager's CPU time.
 //!
 //! A stream is reused only after its last heartbeat was accepted. A timeout cancels the call and drops the
 //! stream, so a late response can never confirm a newer heartbeat.
@@ -13,7 +13,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Streaming;
 
 use super::convert::AppendResult;
-use super::{InFlight, Network, TransportError};
+use super::{Network, TransportError};
 use crate::raft::types::Types;
 
 /// Number of heartbeats on one stream. The next stream picks up a changed address or certificate.
@@ -73,7 +73,7 @@ impl Network {
         let (requests, queued) = mpsc::unbounded_channel();
         requests.send(request).expect("the receiver is in scope");
         let queued = UnboundedReceiverStream::new(queued);
-        let responses = self.open_stream(queued, &InFlight::default()).await?;
+        let responses = self.open_stream(queued).await?;
         Ok(HeartbeatStream {
             requests,
             responses,
