@@ -104,10 +104,11 @@ pub(crate) fn wait_started(bed: &Bed, selector: Selector, since_s: f64, wanted: 
 
 /// Waits until exactly `wanted` containers are running on the hosts that are powered on.
 pub(crate) fn wait_for_count(bed: &Bed, selector: Selector, wanted: usize) -> Result<()> {
-    let list = format!(
-        "docker ps -q --filter label={} --filter status=running",
-        selector.label()
-    );
+    let filters = json!({"label": [selector.label()], "status": ["running"]});
+    let count = |host| {
+        let list = engine_get(host, &format!("/containers/json?filters={filters}"))?;
+        anyhow::Ok(serde_json::from_str::<Vec<Value>>(&list)?.len())
+    };
     Ok(wait_for(
         &format!("{wanted} containers of {selector:?}"),
         TIMEOUT,
@@ -115,7 +116,7 @@ pub(crate) fn wait_for_count(bed: &Bed, selector: Selector, wanted: usize) -> Re
             std::thread::sleep(POLL_INTERVAL);
             let mut running = 0;
             for host in bed.hosts().iter().filter(|h| h.is_on()) {
-                running += host.sh(&list).map_err(|e| e.to_string())?.lines().count();
+                running += count(host).map_err(|e| e.to_string())?;
             }
             if running == wanted {
                 Ok(())
