@@ -413,13 +413,18 @@ impl ReconcileLoop {
         ops: &[NetworkOp],
     ) -> Result<(), KernelError> {
         let observed = self.kernel.inspect(host).await?;
-        if diff(wanted, &observed) == ops {
+        let remaining = diff(wanted, &observed);
+        if remaining == ops {
             // The cached state stays, so that the repair repeats only after the next full read.
             self.ineffective.record(ops);
         } else {
             self.ineffective = IneffectiveRepairs::default();
             record_ops(&mut self.repairs, ops);
             self.observed = Some(observed);
+            // The read found new drift. Its event matches the cache now, so it causes no read itself.
+            if !remaining.is_empty() {
+                self.pending_read = PendingRead::Full;
+            }
         }
         Ok(())
     }

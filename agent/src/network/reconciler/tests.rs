@@ -205,6 +205,19 @@ async fn reports_a_non_converging_repair_as_a_bug() {
     scenario.wait_for(|status| status.unsettled.is_none()).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn drift_found_while_verifying_a_repair_causes_another_read() {
+    let mut scenario = ReconcilerScenario::new();
+    scenario.settle(&with_tasks(4)).await;
+    let full_reads = scenario.kernel.full_reads();
+    // A link event reads no routing rules, so only the verification finds them missing.
+    scenario.kernel.state().sysctls.clear();
+    scenario.kernel.state().rules.clear();
+    scenario.kernel.emit(KernelEvent::Links);
+    scenario.wait_for_repair(&with_tasks(4)).await;
+    assert!(scenario.kernel.full_reads() > full_reads + 1);
+}
+
 #[tokio::test]
 async fn resync_repairs_drift_without_an_event() {
     let mut scenario = ReconcilerScenario::with_resync_interval(50);
