@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_proto::object::service::HostPort;
+use shoal_proto::object::service::{HostPort, Protocol};
 use tokio::task::JoinHandle;
 
 use super::flows::dnat_flows;
@@ -331,7 +331,13 @@ fn task_outside_load_balancing_has_no_flows_to_drain() {
     });
     assert!(stale_flows(Some(&ready), Some(&stopping)).draining.is_empty());
     assert!(dnat_flows(&stopping, task(1), &[]).is_none());
-    assert!(dnat_flows(&stopping, task(1), &[HostPort::default()]).is_some());
+    let port = HostPort {
+        protocol: Protocol::Tcp,
+        container_port: 80,
+        published_port: 80,
+        host_ip: None,
+    };
+    assert!(dnat_flows(&stopping, task(1), &[port]).is_some());
     assert!(dnat_flows(&with_tasks(2), task(2), &[]).is_some());
 }
 

@@ -111,6 +111,20 @@ fn assigns_a_node_only_its_own_tasks_and_their_dependencies() {
 }
 
 #[test]
+fn only_tasks_that_should_run_share_a_config_with_secrets() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let (template, _) = template(&mut fixture);
+    let web = fixture.service_with("web", SchedulingMode::default(), template);
+    let tasks = [1, 2, 3].map(|slot| fixture.task(web, slot, Some(node), TaskState::Assigned));
+    fixture.report(tasks[1], node, TaskState::Failed, 1);
+    let set = assignments_for(&fixture.state, node);
+    let [first, failed, third] = tasks.map(|task| &set.tasks[&task].config);
+    assert!(Arc::ptr_eq(first, third));
+    assert_eq!((first.contents.len(), failed.contents.len()), (1, 0));
+}
+
+#[test]
 fn terminal_task_stays_assigned_without_its_secrets() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
