@@ -131,7 +131,7 @@ fn round(workload: &Workload, targets: &[BenchTarget<'_>], results: &mut Results
             results.add(target.orchestrator.name(), measurement);
         }
         if target.orchestrator.name() == "shoal"
-            && let Some(baseline) = workload.baseline
+            && let Some(baseline) = &workload.baseline
             && let Some(metric) = metric
         {
             let value = baseline(target.bed)?;

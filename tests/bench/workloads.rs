@@ -26,82 +26,60 @@ pub(crate) struct BenchTarget<'a> {
     pub(crate) bed: &'a Bed,
 }
 
+type RunWorkload = Box<dyn Fn(&BenchTarget<'_>) -> Result<Vec<Measurement>>>;
+type RunBaseline = Box<dyn Fn(&Bed) -> Result<f64>>;
+
 /// A named benchmark workload.
 pub(crate) struct Workload {
     /// The name that `--only` matches.
     pub(crate) name: &'static str,
     /// Runs the workload once against one orchestrator.
-    pub(crate) run: fn(&BenchTarget<'_>) -> Result<Vec<Measurement>>,
+    pub(crate) run: RunWorkload,
     /// Measures the same work on the Engines alone, if there is an equivalent.
-    pub(crate) baseline: Option<fn(&Bed) -> Result<f64>>,
+    pub(crate) baseline: Option<RunBaseline>,
     /// Upper limit on the number of rounds.
     pub(crate) rounds_max: usize,
     /// The workload is skipped on a bed with fewer hosts.
     pub(crate) hosts_min: usize,
 }
 
-const fn workload(name: &'static str, run: fn(&BenchTarget<'_>) -> Result<Vec<Measurement>>) -> Workload {
+fn workload(
+    name: &'static str,
+    run: impl Fn(&BenchTarget<'_>) -> Result<Vec<Measurement>> + 'static,
+) -> Workload {
     Workload {
         name,
-        run,
+        run: Box::new(run),
         baseline: None,
         rounds_max: usize::MAX,
         hosts_min: 1,
     }
 }
 
+/// Returns the workload that creates one service.
+fn creation(name: &'static str, replicas: usize, attachment: Attachment) -> Workload {
+    Workload {
+        baseline: Some(Box::new(move |bed| baseline::create(bed, replicas))),
+        ..workload(name, move |target| create(target, name, replicas, attachment))
+    }
+}
+
 /// Returns all workloads, with the disruptive ones last.
 pub(crate) fn all() -> Vec<Workload> {
-    let with_baseline = |workload: Workload, baseline| Workload {
-        baseline: Some(baseline),
-        ..workload
-    };
     let mut all = vec![
         workload("idle-mib", |target| resident_memory(target, "idle")),
-        with_baseline(
-            workload("create-1", |target| {
-                create(target, "create-1", 1, Attachment::Default)
-            }),
-            |bed| baseline::create(bed, 1),
-        ),
-        with_baseline(
-            workload("create-10", |target| {
-                create(target, "create-10", 10, Attachment::Default)
-            }),
-            |bed| baseline::create(bed, 10),
-        ),
-        with_baseline(
-            workload("create-50", |target| {
-                create(target, "create-50", 50, Attachment::Default)
-            }),
-            |bed| baseline::create(bed, 50),
-        ),
-        with_baseline(
-            workload("create-100", |target| {
-                create(target, "create-100", 100, Attachment::Default)
-            }),
-            |bed| baseline::create(bed, 100),
-        ),
-        with_baseline(
-            workload("networked-10", |target| {
-                create(target, "networked-10", 10, Attachment::Network)
-            }),
-            |bed| baseline::create(bed, 10),
-        ),
-        with_baseline(
-            workload("networked-50", |target| {
-                create(target, "networked-50", 50, Attachment::Network)
-            }),
-            |bed| baseline::create(bed, 50),
-        ),
-        with_baseline(
-            workload("networked-100", |target| {
-                create(target, "networked-100", 100, Attachment::Network)
-            }),
-            |bed| baseline::create(bed, 100),
-        ),
+        creation("create-1", 1, Attachment::Default),
+        creation("create-10", 10, Attachment::Default),
+        creation("create-50", 50, Attachment::Default),
+        creation("create-100", 100, Attachment::Default),
+        creation("networked-10", 10, Attachment::Network),
+        creation("networked-50", 50, Attachment::Network),
+        creation("networked-100", 100, Attachment::Network),
         workload("scale", scale),
-        with_baseline(workload("update", update), baseline::update),
+        Workload {
+            baseline: Some(Box::new(baseline::update)),
+            ..workload("update", update)
+        },
         workload("stack", stack),
         workload("command-alone", commands::help_and_check),
         workload("command-list", commands::list),
