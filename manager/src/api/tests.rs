@@ -128,6 +128,7 @@ impl FakeAgent {
             os: "linux".to_owned(),
             arch: "x86_64".to_owned(),
             machine: Digest::of(hostname.as_bytes()),
+            level: shoal_proto::level::CURRENT,
             has_standby_manager: manager == StandbyManager::Waiting,
             resources: Resources {
                 nano_cpus: 4_000_000_000,
