@@ -37,7 +37,8 @@ impl<'e> ChangeSet<'e> {
         let mut changes = Self::default();
         for event in batches.iter().flat_map(|batch| batch.relevant_to(view)) {
             match event.object() {
-                Object::Cluster(_) | Object::Registry(_) => return None,
+                Object::Cluster(_) if changes_cluster_settings(event) => return None,
+                Object::Registry(_) => return None,
                 Object::Task(task) => {
                     let list = if is_status_only(event) {
                         &mut changes.status_changes
@@ -57,6 +58,20 @@ impl<'e> ChangeSet<'e> {
             }
         }
         Some(changes)
+    }
+}
+
+/// Returns whether `event` changes a field of the cluster object that assignments depend on. Every join writes
+/// other fields.
+fn changes_cluster_settings(event: &StateEvent) -> bool {
+    match (event.before(), event.after()) {
+        (Some(Object::Cluster(before)), Some(Object::Cluster(after))) => {
+            before.spec != after.spec
+                || before.level != after.level
+                || before.incarnation != after.incarnation
+                || before.restore != after.restore
+        }
+        _ => true,
     }
 }
 

@@ -444,7 +444,7 @@ impl<'a> ViewBuilder<'a> {
     }
 }
 
-/// Returns whether an event can change any node's view. Most events cannot. A change of the cluster object
+/// Returns whether an event can change any node's view. Most events cannot. A change of the cluster's settings
 /// recomputes every view and never reaches this check, and `update` compares the peers without events.
 pub(super) fn may_change_views(event: &StateEvent) -> bool {
     match (event.before(), event.after()) {

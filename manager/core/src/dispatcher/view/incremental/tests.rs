@@ -341,3 +341,20 @@ fn all_views_share_one_peer_map() {
             .ptr_eq(&view_for(&chaos.fixture.state, chaos.nodes[1]).peers)
     );
 }
+
+#[test]
+fn a_join_does_not_recompute_assignments_but_a_setting_does() {
+    let mut chaos = Chaos::new(1);
+    let view = view_for(&chaos.fixture.state, chaos.nodes[0]);
+    let mut recomputes = |edit: fn(&mut shoal_proto::object::cluster::Cluster)| {
+        chaos.fixture.take_events();
+        chaos.fixture.edit_cluster(edit);
+        let batches = [std::sync::Arc::new(chaos.fixture.take_events().into())];
+        ChangeSet::from_batches(&batches, &view).is_none()
+    };
+    assert!(!recomputes(|cluster| cluster.last_overlay += 1));
+    assert!(recomputes(|cluster| cluster.incarnation += 1));
+    assert!(recomputes(
+        |cluster| cluster.spec.log_driver.name = "journald".to_owned()
+    ));
+}
