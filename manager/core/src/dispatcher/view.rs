@@ -155,12 +155,14 @@ impl<'a> ViewBuilder<'a> {
     }
 
     /// Returns the services in the view: those with a task or a DNS name on one of the node's networks, those
-    /// with a task on the node, and those that publish ports. Sharing only the ingress network does not
+    /// with an endpoint on the node, and those that publish ports. Sharing only the ingress network does not
     /// count, because no other service is reachable over it.
     fn services(&self) -> BTreeSet<ServiceId> {
         let state = self.state;
         let mut services: BTreeSet<ServiceId> = state.services_with_ports().collect();
-        let local_tasks = state.tasks_on_node(self.node).filter(|task| is_unfinished(task));
+        let local_tasks = state
+            .tasks_on_node(self.node)
+            .filter(|task| is_unfinished(task) && !task.plan.addresses.is_empty());
         services.extend(local_tasks.map(|task| task.plan.service));
         for network in self
             .attached()
@@ -195,7 +197,7 @@ impl<'a> ViewBuilder<'a> {
         let is_visible = |task: &Task| {
             let mut networks = task.plan.addresses.iter();
             let is_local = task.plan.node == Some(self.node);
-            is_unfinished(task) && (is_local || networks.any(|(network, _)| self.resolves_names_on(*network)))
+            is_unfinished(task) && networks.any(|(network, _)| is_local || self.resolves_names_on(*network))
         };
         publishes
             || self.shares_network(service)
@@ -420,8 +422,9 @@ impl<'a> ViewBuilder<'a> {
             Object::Task(task) => {
                 let mut networks = task.plan.addresses.iter();
                 view.services.contains_key(&task.plan.service)
-                    || task.plan.node == Some(self.node)
-                    || networks.any(|(network, _)| self.resolves_names_on(*network))
+                    || networks.any(|(network, _)| {
+                        task.plan.node == Some(self.node) || self.resolves_names_on(*network)
+                    })
             }
             Object::Service(service) => {
                 view.services.contains_key(&service.id)

@@ -104,11 +104,11 @@ impl StaleViewEntries {
         match event.object() {
             Object::Task(task) => {
                 self.tasks.insert(task.id);
-                let is_active = |object: Option<&Object>| match object {
-                    Some(Object::Task(task)) => is_placed_and_active(task),
+                let has_endpoint = |object: Option<&Object>| match object {
+                    Some(Object::Task(task)) => is_placed_and_active(task) && !task.plan.addresses.is_empty(),
                     _ => false,
                 };
-                if is_active(event.before()) != is_active(event.after()) {
+                if has_endpoint(event.before()) != has_endpoint(event.after()) {
                     self.task_set_changed.insert(task.plan.service);
                 }
             }
