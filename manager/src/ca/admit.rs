@@ -51,6 +51,8 @@ pub struct AdmissionRequest {
     pub caller: Option<Identity>,
     /// The source address of the request.
     pub address: Option<IpAddr>,
+    /// The address at which other nodes reach a joining agent, if it advertises one.
+    pub advertised: Option<IpAddr>,
     /// The requester's hostname.
     pub hostname: String,
     /// SHA-256 of the host's machine id.
@@ -424,7 +426,7 @@ fn new_node(id: NodeId, request: &AdmissionRequest, now: Timestamp) -> Node {
         },
         status: NodeStatus {
             since: now,
-            addr: request.address,
+            addr: request.advertised.or(request.address),
             description: Some(description),
             ..NodeStatus::default()
         },

@@ -96,6 +96,7 @@ fn admission_request(token: Option<JoinToken>, key: &str) -> AdmissionRequest {
         key: Digest::of(key.as_bytes()),
         caller: None,
         address: None,
+        advertised: None,
         hostname: "host".to_owned(),
         machine: None,
         labels: BTreeMap::new(),

@@ -77,6 +77,7 @@ impl CaService {
             key,
             caller: self.vouching_identity(caller)?,
             address: caller.address.map(|address| address.ip()),
+            advertised: request.advertise.parse().ok(),
             hostname: request.hostname,
             // An operator sends no machine id.
             machine: request.machine.try_into().ok().map(Digest::from_bytes),
