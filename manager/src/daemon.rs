@@ -494,6 +494,7 @@ impl Daemon {
         let config = ManagerConfig {
             listen: self.args.listen,
             join_rate: self.args.join_rate,
+            max_nodes: self.args.max_nodes.into(),
             limits: AcceptLimits {
                 per_address: self.args.connections_per_address.get(),
                 ..AcceptLimits::default()

@@ -62,6 +62,8 @@ pub struct ManagerConfig {
     pub limits: AcceptLimits,
     /// Maximum number of certificate requests per second.
     pub join_rate: u32,
+    /// Maximum number of nodes in the cluster.
+    pub max_nodes: usize,
     /// The directory of the Raft log and snapshots.
     pub state_dir: PathBuf,
     /// The store of this manager's key and certificate.
@@ -172,6 +174,7 @@ impl Manager {
             auditor: auditor.clone(),
             commits: commits.clone(),
             join_rate: config.join_rate,
+            max_nodes: config.max_nodes,
         });
         let mut manager = Self {
             identity,

@@ -50,6 +50,8 @@ pub struct CaConfig {
     pub auditor: Auditor,
     /// Maximum number of certificate requests per second.
     pub join_rate: u32,
+    /// Maximum number of nodes in the cluster.
+    pub max_nodes: usize,
 }
 
 /// Implements the `shoal.v1.Ca` gRPC service.
@@ -62,6 +64,7 @@ pub struct CaService {
     commits: CommitQueue,
     auditor: Auditor,
     limit: Arc<RateLimiter>,
+    max_nodes: usize,
     ids: Arc<Mutex<IdSource>>,
 }
 
@@ -77,6 +80,7 @@ impl CaService {
             commits: config.commits,
             auditor: config.auditor,
             limit: Arc::new(RateLimiter::new(config.join_rate, Instant::now())),
+            max_nodes: config.max_nodes,
             ids: Arc::new(Mutex::new(IdSource::from_entropy(rand::random()))),
         }
     }

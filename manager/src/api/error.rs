@@ -139,7 +139,7 @@ impl From<AdmissionError> for Status {
             | AdmissionError::NotReconnectable(_)
             | AdmissionError::ClonedHost(_)
             | AdmissionError::FormerManager => Code::FailedPrecondition,
-            AdmissionError::LimitExceeded { .. } => Code::ResourceExhausted,
+            AdmissionError::ClusterFull(_) | AdmissionError::LimitExceeded { .. } => Code::ResourceExhausted,
         };
         Self::new(code, error.to_string())
     }

@@ -25,8 +25,6 @@ use super::authority::Authority;
 use super::operator;
 use super::token::{TokenError, TokenGrant, mark_used, validate_token};
 
-/// Maximum number of nodes in a cluster.
-pub const NODES_MAX: usize = 2_000;
 /// Clock skew above which the requester gets a warning.
 const SKEW_WARN_MS: u64 = 5_000;
 /// A requester is rejected if its clock is further behind than this. Certificates are backdated by only one
@@ -65,6 +63,8 @@ pub struct AdmissionRequest {
     pub level: u32,
     /// Set by an agent that wants to keep its node id after a cluster restore.
     pub reconnection: Option<Reconnection>,
+    /// This manager's limit on the number of nodes.
+    pub max_nodes: usize,
 }
 
 /// An existing agent's claim to its node in a restored cluster.
@@ -158,6 +158,12 @@ pub enum AdmissionError {
          /var/lib/dbus/machine-id && systemd-machine-id-setup && systemctl try-restart shoal-agent shoal-manager`, then join again"
     )]
     ClonedHost(String),
+    /// The cluster has its maximum number of nodes.
+    #[error(
+        "too many nodes in the cluster: the limit is {0}. Remove one with `shoal node rm`, or raise SHOAL_MAX_NODES in \
+         /etc/shoal/manager.env and restart shoal-manager, on every manager"
+    )]
+    ClusterFull(usize),
     /// A size or count limit is exceeded.
     #[error("too many {what}: the limit is {max}")]
     LimitExceeded {
@@ -358,7 +364,9 @@ fn resolve_node(
     {
         return Err(AdmissionError::ClonedHost(original.name().into_owned()));
     }
-    check_limit("nodes in the cluster", state.nodes().count() + 1, NODES_MAX)?;
+    if state.nodes().count() >= request.max_nodes {
+        return Err(AdmissionError::ClusterFull(request.max_nodes));
+    }
     Ok(new_node(
         claimed_id.unwrap_or_else(|| ids.node(now)),
         request,

@@ -103,5 +103,6 @@ fn admission_request(token: Option<JoinToken>, key: &str) -> AdmissionRequest {
         clock: NOW,
         level: shoal_proto::level::CURRENT,
         reconnection: None,
+        max_nodes: 100,
     }
 }

@@ -98,6 +98,9 @@ pub struct RunArgs {
     /// Maximum joins and certificate renewals per second. One source address may use a tenth of this rate
     #[arg(long, env = "SHOAL_JOIN_RATE", default_value_t = 10, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub join_rate: u32,
+    /// Reject new nodes once the cluster has this many, including those that are down
+    #[arg(long, env = "SHOAL_MAX_NODES", default_value_t = 2_000, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub max_nodes: u16,
 }
 
 /// Arguments of `init`.

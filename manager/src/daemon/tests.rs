@@ -46,6 +46,7 @@ fn args(temp_dir: &TempDir) -> RunArgs {
     RunArgs {
         connections_per_address: 512.try_into().unwrap(),
         join_rate: 10,
+        max_nodes: 2_000,
         listen: free_address(),
         advertise: None,
         host: HostArgs {

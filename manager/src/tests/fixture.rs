@@ -84,6 +84,7 @@ impl TestManager {
         let config = ManagerConfig {
             listen: address,
             join_rate: 10,
+            max_nodes: 2_000,
             limits: Default::default(),
             state_dir: temp_dir.path().join("manager"),
             identity_store: store.clone(),

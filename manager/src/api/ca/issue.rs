@@ -73,6 +73,7 @@ impl CaService {
         Ok(AdmissionRequest {
             level: level::of_peer(request.level),
             reconnection: reconnection.transpose().map_err(invalid_argument)?,
+            max_nodes: self.max_nodes,
             token,
             key,
             caller: self.vouching_identity(caller)?,
