@@ -59,18 +59,22 @@ pub(crate) async fn run(arguments: &AgentsArguments) -> Result<()> {
         } else {
             Ipv4Addr::from(FIRST_HOST.to_bits() + number).to_string()
         };
-        let session_context = start(
+        start(
             &arguments.directory,
             format!("node-{number}"),
             &join_request,
             advertise,
             &stopped,
         )
-        .await?;
-        tokio::spawn(session::run(session_context, stopped.clone()));
-        anyhow::Ok(())
+        .await
     });
-    starts.buffer_unordered(JOINS_MAX).try_collect::<()>().await?;
+    // Join all agents before the first session, because every session receives each later join.
+    let contexts: Vec<_> = starts.buffer_unordered(JOINS_MAX).try_collect().await?;
+    for context in contexts {
+        let mut status = context.session_status.subscribe();
+        tokio::spawn(session::run(context, stopped.clone()));
+        status.changed().await?;
+    }
     std::future::pending().await
 }
 

@@ -4,7 +4,6 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use shoal_ctl::client::ClusterClient;
 use shoal_proto::object::config::CONFIG_BYTES_MAX;
 
 use crate::managers::{Managers, service, settle};
@@ -16,13 +15,10 @@ pub(crate) async fn measure_pending(replicas: u64) -> Result<()> {
     let managers = Managers::form("").await?;
     let mut client = managers.client(0).await?;
     client.create_service(&service("load", 0), None).await?;
-    println!(
-        "scale to {replicas}: {:.1} s",
-        scale(&mut client, replicas).await?
-    );
+    println!("scale to {replicas}: {:.1} s", scale(&managers, replicas).await?);
     let (seconds, peak) = managers.hosts[0].run("shoal service ps load")?;
     println!("service ps: {seconds:.1} s, {peak:.0} MiB");
-    println!("scale to 0: {:.1} s", scale(&mut client, 0).await?);
+    println!("scale to 0: {:.1} s", scale(&managers, 0).await?);
     println!(
         "leader's peak memory: {:.0} MiB",
         managers.processes[0].peak_mib()
@@ -31,13 +27,12 @@ pub(crate) async fn measure_pending(replicas: u64) -> Result<()> {
 }
 
 /// Scales the service, and returns the seconds until it has that many tasks.
-async fn scale(client: &mut ClusterClient, replicas: u64) -> Result<f64> {
+async fn scale(managers: &Managers, replicas: u64) -> Result<f64> {
+    let mut client = managers.client(0).await?;
     let began = Instant::now();
     client.scale(&[("load".to_owned(), replicas)]).await?;
-    let is_done = async |client: &mut ClusterClient| {
-        Ok(client.map_tasks(Vec::new(), drop).await?.len() as u64 == replicas)
-    };
-    Ok((settle(client, is_done).await? - began).as_secs_f64())
+    let is_done = async || Ok(client.map_tasks(Vec::new(), drop).await?.len() as u64 == replicas);
+    Ok((settle(&managers.hosts[0], is_done).await? - began).as_secs_f64())
 }
 
 /// Prints the leader's memory with [`CONFIG_MIB`] of configs, and its peak while it restarts.

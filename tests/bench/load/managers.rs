@@ -5,7 +5,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use shoal_ctl::client::{ClusterClient, ConnectTarget, Freshness, TokenKind};
+use shoal_identity::dial_local;
 use shoal_proto::object::service::{NetworkTarget, SchedulingMode, ServiceSpec, TaskNetwork, TaskTemplate};
+use shoal_proto::wire::ListRequest;
+use shoal_proto::wire::control_client::ControlClient;
 use shoal_tests::bed::package;
 use shoal_tests::loopback::{Loopback, Process};
 use tempfile::TempDir;
@@ -85,21 +88,28 @@ pub(crate) fn tempdir_on_disk() -> Result<TempDir> {
     tempfile::tempdir_in("/var/tmp").context("cannot create a directory in /var/tmp")
 }
 
-/// Waits until the Raft log is idle and `is_done` returns true. Returns the time of the last write.
+/// Waits until the Raft log of the manager on `host` is idle and `is_done` returns true. Returns the time of the
+/// last write.
 pub(crate) async fn settle(
-    client: &mut ClusterClient,
-    is_done: impl AsyncFn(&mut ClusterClient) -> Result<bool>,
+    host: &Loopback,
+    mut is_done: impl AsyncFnMut() -> Result<bool>,
 ) -> Result<Instant> {
+    let mut control = ControlClient::new(dial_local(&host.socket()).await?);
+    // The cluster status has the index too, but it visits every task, which would distort the measurement.
+    let mut latest_index = async || {
+        let response = control.list_networks(ListRequest::default()).await?;
+        anyhow::Ok(response.into_inner().index)
+    };
     let began = Instant::now();
     let mut index = 0;
     let mut last_write_at = Instant::now();
     loop {
-        let newest = client.latest_index().await?;
+        let newest = latest_index().await?;
         if newest != index {
             index = newest;
             last_write_at = Instant::now();
         } else if last_write_at.elapsed() >= IDLE {
-            if is_done(client).await? && client.latest_index().await? == index {
+            if is_done().await? && latest_index().await? == index {
                 return Ok(last_write_at);
             }
             tokio::time::sleep(IDLE).await;

@@ -15,8 +15,8 @@ use crate::managers::{Managers, service, settle};
 
 /// Each agent needs about six file descriptors.
 const AGENTS_PER_PROCESS: usize = 1_000;
-/// Longer than a new leader's grace period for a node's first heartbeat.
-const GRACE: Duration = Duration::from_secs(15);
+/// Longer than a new leader's grace period for a node's first heartbeat, in heartbeat periods.
+const GRACE_PERIODS: u64 = 8;
 
 #[derive(Debug, Args)]
 pub(crate) struct TasksArguments {
@@ -30,21 +30,28 @@ pub(crate) struct TasksArguments {
     /// memory at 5,000 agents
     #[arg(long)]
     no_overlay: bool,
+    /// Heartbeat period in seconds. At the default, the heartbeats of 5,000 agents need more than a core
+    #[arg(long, default_value_t = 2)]
+    heartbeat: u64,
 }
 
 pub(crate) async fn measure(arguments: &TasksArguments) -> Result<()> {
-    let mut managers = Managers::form("").await?;
+    let mut managers = Managers::form("env SHOAL_MAX_NODES=10000").await?;
+    managers.hosts[0].run(&format!(
+        "shoal cluster update --dispatcher-heartbeat {}s",
+        arguments.heartbeat
+    ))?;
     let identities = tempfile::tempdir_in("/dev/shm")?;
     let agents = start_agents(&managers, identities.path(), arguments).await?;
     let mut client = managers.client(0).await?;
-    let have_joined = async |client: &mut ClusterClient| {
+    let have_joined = async || {
         ensure!(
             agents.iter().all(|agents| agents.resident_mib() > 0.0),
             "the agents have exited"
         );
-        Ok(ready_nodes(client).await?.len() == arguments.agents)
+        Ok(ready_nodes(&mut client).await?.len() == arguments.agents)
     };
-    settle(&mut client, have_joined).await?;
+    settle(&managers.hosts[0], have_joined).await?;
     wait_until_idle(&agents).await;
     println!(
         "{} agents: the leader uses {:.0} MiB",
@@ -63,10 +70,8 @@ pub(crate) async fn measure(arguments: &TasksArguments) -> Result<()> {
     client
         .create_service(&service("load", arguments.tasks), None)
         .await?;
-    let all_run = async |client: &mut ClusterClient| {
-        Ok(client.services(Vec::new()).await?[0].running == arguments.tasks)
-    };
-    let seconds = (settle(&mut client, all_run).await? - began).as_secs_f64();
+    let all_run = async || Ok(client.services(Vec::new()).await?[0].running == arguments.tasks);
+    let seconds = (settle(&managers.hosts[0], all_run).await? - began).as_secs_f64();
     let (leader_cpu_after, agents_cpu_after) = cpu();
     println!(
         "{} tasks running after {seconds:.2} s: {:.0} per second; CPU of the leader {:.1} s, of the agents {:.1} s",
@@ -82,7 +87,11 @@ pub(crate) async fn measure(arguments: &TasksArguments) -> Result<()> {
         leader.resident_mib(),
         leader.peak_mib()
     );
-    fail_over(&mut managers).await
+    fail_over(
+        &mut managers,
+        Duration::from_secs(GRACE_PERIODS * arguments.heartbeat),
+    )
+    .await
 }
 
 async fn start_agents(
@@ -148,7 +157,7 @@ async fn task_ids(client: &mut ClusterClient) -> Result<BTreeSet<TaskId>> {
 
 /// Kills the leader and times the agents' reconnection. If a node is declared down, its tasks are counted as
 /// replaced.
-async fn fail_over(managers: &mut Managers) -> Result<()> {
+async fn fail_over(managers: &mut Managers, grace: Duration) -> Result<()> {
     let mut client = managers.client(1).await?;
     let log = std::fs::read_to_string(managers.hosts[0].directory.join("log"))?;
     ensure!(
@@ -159,12 +168,14 @@ async fn fail_over(managers: &mut Managers) -> Result<()> {
     let epochs = ready_nodes(&mut client).await?;
     drop(managers.processes.remove(0));
     let killed = Instant::now();
-    let have_reconnected = async |client: &mut ClusterClient| {
-        let now = ready_nodes(client).await?;
+    // This call retries until there is a new leader.
+    client.latest_index().await?;
+    let have_reconnected = async || {
+        let now = ready_nodes(&mut client).await?;
         Ok(epochs.iter().all(|(node, epoch)| now.get(node) > Some(epoch)))
     };
-    let settled = settle(&mut client, have_reconnected).await?;
-    tokio::time::sleep(GRACE.saturating_sub(killed.elapsed())).await;
+    let settled = settle(&managers.hosts[1], have_reconnected).await?;
+    tokio::time::sleep(grace.saturating_sub(killed.elapsed())).await;
     println!(
         "leader killed: all agents back after {:.1} s, {} tasks replaced",
         (settled - killed).as_secs_f64(),
