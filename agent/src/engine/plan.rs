@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 
 use shoal_proto::id::{ClusterId, NetworkId, NodeId, TaskId};
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
@@ -114,7 +115,7 @@ pub struct ContainerPlan {
     /// The image reference.
     pub image: String,
     /// The user's labels, the Swarm-compatible labels and Shoal's own.
-    pub labels: BTreeMap<String, String>,
+    pub labels: Arc<BTreeMap<String, String>>,
     /// The container spec with its placeholders expanded.
     pub spec: ContainerSpec,
     /// Resource reservations and limits.
@@ -137,7 +138,7 @@ pub struct ContainerPlan {
     /// no cluster network.
     pub gateway: Option<Ipv4Addr>,
     /// Placeholder values for rendering secret and config templates.
-    pub values: PlaceholderValues,
+    pub values: Arc<PlaceholderValues>,
 }
 
 impl ContainerPlan {
@@ -215,7 +216,7 @@ pub fn plan(
         task: assigned.task,
         name: assigned.task_name(),
         image: spec.image_reference(),
-        labels: labels(assigned, node_info),
+        labels: Arc::new(labels(assigned, node_info)),
         resources: assigned.template.resources,
         log,
         gateway: task_networks().find_map(|network| network.gateway_of(node_info.node)),
@@ -226,7 +227,7 @@ pub fn plan(
         files: file_mounts(&spec),
         device_requests: Vec::new(),
         spec,
-        values,
+        values: Arc::new(values),
     })
 }
 

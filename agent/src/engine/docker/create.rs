@@ -49,7 +49,7 @@ pub(super) fn body(
         healthcheck: spec.health.as_ref().map(|check| health(check, api)).transpose()?,
         image: Some(plan.image.clone()),
         working_dir: spec.dir.clone(),
-        labels: Some(plan.labels.clone().into_iter().collect()),
+        labels: Some(plan.labels.as_ref().clone().into_iter().collect()),
         stop_signal: spec.stop_signal.clone(),
         stop_timeout: spec.stop_grace_ms.map(|ms| signed(ms.div_ceil(1_000))),
         exposed_ports: non_empty(&ports),
