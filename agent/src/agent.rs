@@ -33,7 +33,6 @@ use crate::network::default_route::refresh_default_routes;
 use crate::network::{Kernel, NodeNetwork, wireguard};
 use crate::secrets::SecretFiles;
 use crate::session::reporter::EngineStatus;
-use crate::task::NodeEnv;
 use crate::task::assignments::{ApplyResult, UpdateKind};
 use crate::task::executor::{ContentSource, Executor, ExecutorEvent, longest_stop_grace_ms};
 use crate::task::reconcile::{
@@ -41,6 +40,7 @@ use crate::task::reconcile::{
 };
 use crate::task::store::{PersistedState, StateStore};
 use crate::task::sweeper::Sweeper;
+use crate::task::{NodeEnv, TaskJob};
 
 /// Maximum interval between two reconcile passes.
 const TICK_MS: u64 = 2_000;
@@ -299,14 +299,17 @@ impl Agent {
     fn handle_watcher_event(&mut self, watch_event: EngineObservation) {
         match watch_event {
             EngineObservation::Event(event) => {
-                let mut has_job = false;
+                let mut job = None;
                 if let Some(record) = self.local.records.get_mut(&event.task) {
                     record.has_oom_event |= event.action == "oom";
-                    has_job = record.job.is_some();
+                    job = record.job;
                 }
                 // A job inspects its container when it finishes, so the events that it causes need no
                 // inspection.
-                if !(has_job && matches!(event.action.as_str(), "create" | "start")) {
+                if !matches!(
+                    (job, event.action.as_str()),
+                    (Some(_), "create" | "start") | (Some(TaskJob::Stop), "die")
+                ) {
                     self.executor.inspect(event.container, event.task);
                 }
             }
