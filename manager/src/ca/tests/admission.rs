@@ -220,3 +220,32 @@ fn rejects_a_clone_of_a_live_node_until_its_machine_id_changes() {
         .admit(&host("b", [10, 0, 0, 2], b"machine-2"), NOW)
         .unwrap();
 }
+
+#[test]
+fn new_node_has_its_advertised_address() {
+    let mut fixture = CaFixture::new();
+    let request = AdmissionRequest {
+        address: Some([10, 0, 0, 1].into()),
+        advertised: Some([192, 0, 2, 1].into()),
+        ..admission_request(Some(fixture.token(Role::Worker)), "a")
+    };
+    let node = fixture.admit(&request, NOW).unwrap().node().unwrap();
+    assert_eq!(fixture.state.node(node).unwrap().status.addr, request.advertised);
+}
+
+#[test]
+fn full_cluster_rejects_only_new_nodes() {
+    let mut fixture = CaFixture::new();
+    let token = fixture.token(Role::Worker);
+    let mut join = |key, max_nodes| {
+        let request = AdmissionRequest {
+            max_nodes,
+            ..admission_request(Some(token.clone()), key)
+        };
+        fixture.admit(&request, NOW).map(drop)
+    };
+    assert_eq!(join("a", 1), Ok(()));
+    assert_eq!(join("b", 1), Err(AdmissionError::ClusterFull(1)));
+    assert_eq!(join("a", 1), Ok(()));
+    assert_eq!(join("b", 2), Ok(()));
+}

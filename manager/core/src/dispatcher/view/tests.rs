@@ -440,3 +440,13 @@ fn new_wireguard_key_changes_only_that_peer() {
     let change = before.diff(&after);
     assert!(change.peers.changed.keys().eq([&there]) && change.networks.is_empty());
 }
+
+#[test]
+fn task_without_an_address_does_not_change_the_view() {
+    let mut fixture = Fixture::new();
+    let here = node(&mut fixture);
+    let before = view_for(&fixture.state, here);
+    let exporter = fixture.service_on("exporter", 1, &[]);
+    fixture.task_with(exporter, 1, Some(here), |task| task.plan.addresses.clear());
+    assert_eq!(view_for(&fixture.state, here), before);
+}

@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use shoal_proto::id::{NetworkId, NodeId, ServiceId};
 use shoal_proto::net::overlay::OverlayNumber;
 use shoal_proto::net::view::View;
+use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::service::{IngressPort, NetworkTarget, Protocol, TaskNetwork, TaskTemplate};
 use shoal_proto::object::task::{ConnectionDrain, DesiredState, TaskState};
@@ -110,7 +111,11 @@ impl Chaos {
                     Ipv4Addr::from_bits(Ipv4Addr::new(10, 128, 0, 0).to_bits() + counter),
                 )
             });
-        let addresses: Vec<_> = addresses.collect();
+        let mut addresses: Vec<_> = addresses.collect();
+        // A task on the host's network has no address.
+        if self.random_below(5) == 0 {
+            addresses.clear();
+        }
         let node = self.nodes[node];
         let running = self.random_below(2) == 0;
         self.fixture
@@ -346,9 +351,11 @@ fn all_views_share_one_peer_map() {
 fn a_join_does_not_recompute_assignments_but_a_setting_does() {
     let mut chaos = Chaos::new(1);
     let view = view_for(&chaos.fixture.state, chaos.nodes[0]);
-    let mut recomputes = |edit: fn(&mut shoal_proto::object::cluster::Cluster)| {
+    let mut recomputes = |edit: fn(&mut Cluster)| {
         chaos.fixture.take_events();
-        chaos.fixture.edit_cluster(edit);
+        let mut cluster = Cluster::clone(chaos.fixture.state.cluster().unwrap());
+        edit(&mut cluster);
+        chaos.fixture.put(cluster);
         let batches = [std::sync::Arc::new(chaos.fixture.take_events().into())];
         ChangeSet::from_batches(&batches, &view).is_none()
     };
