@@ -6,6 +6,7 @@
 //! `iptables` ten times per container for its embedded DNS server. Each `curl` process sends many requests,
 //! to keep process startup out of the result.
 
+use std::iter::once;
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -15,6 +16,7 @@ use serde_json::json;
 use shoal_tests::bed::{Bed, Host};
 
 use crate::containers::{Selector, now_s, wait_for_count, wait_started};
+use crate::orchestrator::Attachment;
 
 const SELECTOR: Selector = Selector::Service("baseline");
 /// Containers that each host starts concurrently.
@@ -24,11 +26,21 @@ const BRIDGE_OPTION_PREFIX: &str = "com.docker.network.bridge.";
 /// `nat-unprotected`.
 const API_UNPROTECTED: u32 = 48;
 
-/// Returns the seconds needed to start `count` containers, spread over the hosts.
-pub(crate) fn create(bed: &Bed, count: usize) -> Result<f64> {
-    create_network(bed)?;
+/// Returns the seconds needed to start `count` containers, spread over the hosts. With [`Attachment::Network`]
+/// the time includes creating the network on each host, as it does for both orchestrators.
+pub(crate) fn create(bed: &Bed, count: usize, attachment: Attachment) -> Result<f64> {
+    let request = network_request(bed)?;
+    let times_network = matches!(attachment, Attachment::Network);
+    if !times_network {
+        create_network(bed)?;
+    }
     let since = now_s();
-    on_all_hosts(bed, count, 0, |host, share| start_all(host, 0..share))?;
+    on_all_hosts(bed, count, 0, |host, share| {
+        if times_network {
+            send(host, once(vec![request.clone()]))?;
+        }
+        start_all(host, 0..share)
+    })?;
     let elapsed_s = wait_started(bed, SELECTOR, since, count)?;
     clean(bed)?;
     Ok(elapsed_s)
@@ -58,19 +70,23 @@ pub(crate) fn update(bed: &Bed) -> Result<f64> {
 
 fn create_network(bed: &Bed) -> Result<()> {
     for host in bed.hosts() {
-        let mut options = vec!["enable_ip_masquerade=false"];
-        if host.engine_api_minor()? >= API_UNPROTECTED {
-            options.extend([
-                "gateway_mode_ipv4=nat-unprotected",
-                "gateway_mode_ipv6=nat-unprotected",
-            ]);
-        }
-        host.sh(&format!(
-            "docker network create --ipv6 --subnet 172.30.0.0/24 --subnet fd00:f1::/64 -o {BRIDGE_OPTION_PREFIX}{} baseline",
-            options.join(&format!(" -o {BRIDGE_OPTION_PREFIX}"))
-        ))?;
+        send(host, once(vec![network_request(bed)?]))?;
     }
     Ok(())
+}
+
+/// Returns the `curl` arguments that create the network.
+fn network_request(bed: &Bed) -> Result<String> {
+    let mut options = json!({format!("{BRIDGE_OPTION_PREFIX}enable_ip_masquerade"): "false"});
+    if bed.host(1).engine_api_minor()? >= API_UNPROTECTED {
+        for family in ["ipv4", "ipv6"] {
+            options[format!("{BRIDGE_OPTION_PREFIX}gateway_mode_{family}")] = "nat-unprotected".into();
+        }
+    }
+    let subnets = json!([{"Subnet": "172.30.0.0/24"}, {"Subnet": "fd00:f1::/64"}]);
+    let body =
+        json!({"Name": "baseline", "EnableIPv6": true, "IPAM": {"Config": subnets}, "Options": options});
+    Ok(format!("--json '{body}' http://d/networks/create"))
 }
 
 /// Creates and starts the containers with these numbers, [`CONCURRENCY`] at a time.

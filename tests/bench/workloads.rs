@@ -5,13 +5,14 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use shoal_tests::bed::{Bed, Host};
+use shoal_tests::bed::{Bed, Host, wait_for};
 
 use crate::baseline;
 use crate::commands;
 use crate::containers::{Selector, TIMEOUT, now_s, wait_for_count, wait_started};
 use crate::orchestrator::{
-    Attachment, FailoverTiming, NewService, Orchestrator, is_manager, leader, managers, wait_all_ready,
+    Attachment, FailoverTiming, NETWORK, NewService, Orchestrator, is_manager, leader, managers,
+    wait_all_ready,
 };
 use crate::table::Measurement;
 
@@ -59,7 +60,7 @@ fn workload(
 /// Returns the workload that creates one service.
 fn creation(name: &'static str, replicas: usize, attachment: Attachment) -> Workload {
     Workload {
-        baseline: Some(Box::new(move |bed| baseline::create(bed, replicas))),
+        baseline: Some(Box::new(move |bed| baseline::create(bed, replicas, attachment))),
         ..workload(name, move |target| create(target, name, replicas, attachment))
     }
 }
@@ -168,6 +169,19 @@ impl BenchTarget<'_> {
         wait_for_count(self.bed, SELECTOR, 0)
     }
 
+    /// Waits until no host has a bridge for [`NETWORK`]. Shoal keeps an unused one for half a minute, which would
+    /// save it the setup in some rounds.
+    fn wait_for_network_removal(&self) -> Result<()> {
+        let check =
+            format!("[ -z \"$(docker network ls -q --filter driver=bridge --filter name={NETWORK})\" ]");
+        for host in self.bed.hosts() {
+            wait_for("the unused network to be removed", TIMEOUT, || {
+                host.sh(&check).map_err(|error| error.to_string())
+            })?;
+        }
+        Ok(())
+    }
+
     /// Returns the CPU seconds that the systemd units have used since boot, summed over all hosts.
     fn cpu_s(&self, units: &[&str]) -> f64 {
         let hosts = self.bed.hosts().iter();
@@ -183,6 +197,7 @@ fn create(
     replicas: usize,
     attachment: Attachment,
 ) -> Result<Vec<Measurement>> {
+    target.wait_for_network_removal()?;
     let daemons = target.orchestrator.daemon_units();
     let (daemons_before, engine_before) = (target.cpu_s(daemons), target.cpu_s(&["docker", "containerd"]));
     let since = target.create(replicas, attachment)?;
