@@ -8,7 +8,7 @@ use shoal_proto::spec::placeholder::{Segment, UnknownPlaceholder, parse_segments
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PlaceholderValues {
     /// The values by placeholder name, such as `.Node.Hostname`.
-    pub fields: BTreeMap<String, String>,
+    pub fields: BTreeMap<&'static str, String>,
     /// The service's labels, for `{{index .Service.Labels "key"}}`.
     pub labels: BTreeMap<String, String>,
 }
@@ -38,7 +38,7 @@ mod tests {
         let labels = [("tier", "front")];
         let to_owned = |(k, v): (&str, &str)| (k.to_owned(), v.to_owned());
         PlaceholderValues {
-            fields: fields.map(to_owned).into(),
+            fields: fields.map(|(name, value)| (name, value.to_owned())).into(),
             labels: labels.map(to_owned).into(),
         }
     }

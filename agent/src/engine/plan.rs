@@ -248,7 +248,7 @@ fn placeholder_values(assigned: &AssignedTask, node_info: &NodeInfo) -> Placehol
         (".Task.Slot", slot),
     ];
     PlaceholderValues {
-        fields: fields.map(|(name, value)| (name.to_owned(), value)).into(),
+        fields: fields.into(),
         labels: assigned.service_labels.clone(),
     }
 }

@@ -37,7 +37,7 @@ fn render_file(kind: FileKind, text: &str) -> Result<RenderedFile, String> {
     ];
     let labels = [("tier", "front"), ("com.example.team", "shop")];
     let values = PlaceholderValues {
-        fields: fields.map(to_owned).into(),
+        fields: fields.map(|(name, value)| (name, value.to_owned())).into(),
         labels: labels.map(to_owned).into(),
     };
     render(
