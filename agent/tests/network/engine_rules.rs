@@ -5,6 +5,7 @@
 //! `client` (10.99.0.99) is outside the cluster. `install_firewall` loads the rules of ufw and of an Engine
 //! older than 28. A firewall pass then inserts Shoal's allow rules into those chains.
 
+use futures::FutureExt as _;
 use shoal_agent::network::firewall::{AllowRules, FirewallStatus};
 use shoal_agent::network::kernel::Kernel as _;
 use shoal_agent::network::kernel::linux::LinuxKernel;
@@ -160,4 +161,23 @@ fn reports_a_table_owned_by_another_program_in_one_line() {
         problem.contains("table inet wall") && !problem.contains('\n'),
         "{problem}"
     );
+}
+
+#[test]
+fn skips_the_pass_until_the_ruleset_changes() {
+    let node = NetNamespace::new();
+    let allow_rules = AllowRules::from_view(&cluster(0, &READY));
+    node.within(async || {
+        let kernel = LinuxKernel::open().expect("netlink");
+        let sync = || kernel.sync_firewall(Some(&allow_rules));
+        // The first pass may change the ruleset itself.
+        sync().await;
+        let settled = sync().await;
+        // A pass waits for programs, so only a skipped one is ready at its first poll.
+        assert_eq!(sync().now_or_never().as_ref(), Some(&settled));
+        node.run(
+            "nft 'add table inet wall; add chain inet wall input { type filter hook input priority 0; policy drop; }'",
+        );
+        assert!(sync().await.installed.len() > settled.installed.len());
+    });
 }
