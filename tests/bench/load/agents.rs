@@ -4,6 +4,7 @@
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
@@ -26,7 +27,9 @@ use tokio::sync::watch;
 
 use crate::managers::IMAGE;
 
-/// Maximum number of concurrent joins.
+/// Spreads the agents' periodic work over time, as on separate hosts.
+pub(crate) const START_INTERVAL: Duration = Duration::from_millis(30);
+/// Maximum number of concurrent joins, and of sessions that are opening.
 const JOINS_MAX: usize = 16;
 /// The advertised address of agent 0.
 const FIRST_HOST: Ipv4Addr = Ipv4Addr::new(127, 1, 0, 1);
@@ -52,40 +55,44 @@ pub(crate) async fn run(arguments: &AgentsArguments) -> Result<()> {
         existing: ExistingMembership::Keep,
     };
     let (_stop, stopped) = watch::channel(false);
-    let starts = futures::stream::iter(arguments.first..arguments.end).map(async |number| {
+    let joins = futures::stream::iter(arguments.first..arguments.end).map(async |number| {
         // A node that advertises an IPv6 address is not an overlay peer.
         let advertise = if arguments.no_overlay {
             "::1".to_owned()
         } else {
             Ipv4Addr::from(FIRST_HOST.to_bits() + number).to_string()
         };
-        start(
+        join(
             &arguments.directory,
             format!("node-{number}"),
             &join_request,
             advertise,
-            &stopped,
         )
         .await
     });
-    // Join all agents before the first session, because every session receives each later join.
-    let contexts: Vec<_> = starts.buffer_unordered(JOINS_MAX).try_collect().await?;
-    for context in contexts {
+    // Every agent processes each later arrival, which would overload the shared machine. So all agents join
+    // before the first session opens, and all sessions open before the first main loop starts.
+    let (agents, contexts): (Vec<_>, Vec<_>) = joins.buffer_unordered(JOINS_MAX).try_collect().await?;
+    let sessions = futures::stream::iter(contexts).for_each_concurrent(JOINS_MAX, async |context| {
         let mut status = context.session_status.subscribe();
         tokio::spawn(session::run(context, stopped.clone()));
-        status.changed().await?;
+        status.changed().await.ok();
+    });
+    sessions.await;
+    for agent in agents {
+        tokio::spawn(agent.run(stopped.clone()));
+        tokio::time::sleep(START_INTERVAL).await;
     }
     std::future::pending().await
 }
 
-/// Joins the cluster and starts the agent's main loop. Returns the context for running its session.
-async fn start(
+/// Joins the cluster and returns the agent's main loop and the context for its session.
+async fn join(
     root: &Path,
     hostname: String,
     join_request: &JoinCommand,
     advertise: String,
-    stopped: &watch::Receiver<bool>,
-) -> Result<SessionContext> {
+) -> Result<(Agent, SessionContext)> {
     let directory = root.join(&hostname);
     std::fs::create_dir_all(&directory)?;
     let identity_store = IdentityStore {
@@ -119,8 +126,7 @@ async fn start(
         node_info: node_info.clone(),
     };
     let (agent, handle) = Agent::new(deps, PersistedState::default());
-    tokio::spawn(agent.run(stopped.clone()));
-    Ok(SessionContext {
+    let context = SessionContext {
         credentials: LiveCredentials::new(member.credentials),
         identity_dir: identity_store.dir,
         machine: identity_store.machine,
@@ -133,5 +139,6 @@ async fn start(
         manager_socket: directory.join("manager.sock"),
         renew: Arc::default(),
         session_status: watch::Sender::new(SessionStatus::default()),
-    })
+    };
+    Ok((agent, context))
 }

@@ -11,6 +11,7 @@ use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::node::NodeState;
 use shoal_tests::loopback::Process;
 
+use crate::agents::START_INTERVAL;
 use crate::managers::{Managers, service, settle};
 
 /// Each agent needs about six file descriptors.
@@ -52,6 +53,8 @@ pub(crate) async fn measure(arguments: &TasksArguments) -> Result<()> {
         Ok(ready_nodes(&mut client).await?.len() == arguments.agents)
     };
     settle(&managers.hosts[0], have_joined).await?;
+    // Wait for the last main loop, with a margin for late timers.
+    tokio::time::sleep(START_INTERVAL.mul_f64(1.2 * arguments.agents.min(AGENTS_PER_PROCESS) as f64)).await;
     wait_until_idle(&agents).await;
     println!(
         "{} agents: the leader uses {:.0} MiB",
