@@ -353,6 +353,8 @@ pub(super) fn sockets_survive_agent_restart_and_leader_failover(cluster: &Cluste
     )?;
     admin.succeeds("service rm lost")?;
     admin.assert_refused("secret rm key", &format!("on node h{leader}, which is down"))?;
+    let refused = admin.host.sh("! shoal secret rm key 2>&1")?;
+    assert_contains(&refused, &format!("shoal node rm --force h{leader}"));
     cluster.bed.host(leader).boot()?;
     cluster.wait_ready(4)?;
     cluster.ok("service rm admin viewer").map(drop)

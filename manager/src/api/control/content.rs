@@ -120,10 +120,8 @@ pub(super) async fn remove<I: ContentId>(
     request: Request<wire::RemoveRequest>,
 ) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    if request.wait_for_tasks
-        && let Ok(content) = refs::content::<I>(&api.state(), &request.r#ref)
-    {
-        member::wait_for_stopping_tasks(api, content.id.key()).await?;
+    if let Ok(content) = refs::content::<I>(&api.state(), &request.r#ref) {
+        member::check_stopping_tasks(api, content.id.key(), request.wait_for_tasks).await?;
     }
     let action = format!("{} rm {}", I::NAME, request.r#ref);
     let context = WriteContext::new(&caller, &request.request_id, action)?;

@@ -27,9 +27,9 @@ pub(super) fn validate_stack_name(name: &str) -> Result<(), Status> {
     Ok(())
 }
 
-/// Waits while an object is in use by a task that no service needs any more. Fails if the task's node is down,
-/// because the task then cannot stop.
-pub(super) async fn wait_for_stopping_tasks(api: &Api, object: ObjectKey) -> Result<(), Status> {
+/// Fails if an object is in use by a task that no service needs any more, and that cannot stop because its node
+/// is down. With `wait`, also waits for such tasks on other nodes to stop.
+pub(super) async fn check_stopping_tasks(api: &Api, object: ObjectKey, wait: bool) -> Result<(), Status> {
     // Returns `None` to keep waiting: a task still refers to the object, and its node is not down.
     let outcome = |state: &State| {
         let Some(ObjectKey::Task(id)) = state.referrer(&object) else {
@@ -42,6 +42,9 @@ pub(super) async fn wait_for_stopping_tasks(api: &Api, object: ObjectKey) -> Res
              `shoal node rm --force {node}`"
         ))))
     };
+    if !wait {
+        return outcome(&api.state()).unwrap_or(Ok(()));
+    }
     // After the timeout, the removal itself fails and names the task.
     tokio::time::timeout(STOP_TIMEOUT, api.wait_for(outcome))
         .await

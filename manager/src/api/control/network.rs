@@ -132,10 +132,8 @@ pub(super) async fn check_mtu(api: &Api, new_networks: &[&NetworkSpec]) -> Resul
 
 pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    if request.wait_for_tasks
-        && let Ok(network) = refs::network(&api.state(), &request.r#ref)
-    {
-        member::wait_for_stopping_tasks(api, ObjectKey::Network(network.id)).await?;
+    if let Ok(network) = refs::network(&api.state(), &request.r#ref) {
+        member::check_stopping_tasks(api, ObjectKey::Network(network.id), request.wait_for_tasks).await?;
     }
     let action = format!("network rm {}", request.r#ref);
     let context = WriteContext::new(&caller, &request.request_id, action)?;
