@@ -128,10 +128,10 @@ pub struct JoinArgs {
     /// Node label to set (repeatable)
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     pub labels: Vec<(String, String)>,
-    /// Address at which other hosts reach this one
+    /// IP address at which other hosts reach this one
     #[arg(long, value_name = "ADDR")]
     pub advertise: Option<IpAddr>,
-    /// Discard this host's previous membership and remove its tasks
+    /// Discard this host's previous membership and remove its tasks. A current member of this cluster is left unchanged
     #[arg(long)]
     pub reset: bool,
     /// The daemon's control socket

@@ -160,8 +160,8 @@ pub enum AdmissionError {
     ClonedHost(String),
     /// The cluster has its maximum number of nodes.
     #[error(
-        "too many nodes in the cluster: the limit is {0}. Remove one with `shoal node rm`, or raise SHOAL_MAX_NODES in \
-         /etc/shoal/manager.env and restart shoal-manager, on every manager"
+        "too many nodes in the cluster: the limit is {0}, including down nodes. Remove one with `shoal node rm`, or \
+         raise SHOAL_MAX_NODES in /etc/shoal/manager.env and restart shoal-manager, on every manager"
     )]
     ClusterFull(usize),
     /// A size or count limit is exceeded.
