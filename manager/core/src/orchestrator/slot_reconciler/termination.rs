@@ -17,11 +17,11 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
     /// Retires the slot's ended task, and creates a replacement if the rollout or the restart policy calls
     /// for one.
     pub(super) fn handle_termination(&mut self, main: &'a Arc<Task>) {
-        if self.defer_until_delay_ends(main) {
-            return;
-        }
         if self.plan.begin.contains(&main.plan.slot) {
             return self.replace_now_with(main, Reason::Updated, self.scope.desired.id);
+        }
+        if self.defer_until_delay_ends(main) {
+            return;
         }
         let reason = restart::end_reason(main);
         if let RestartDecision::DoNotRestart(stop_reason) = self.decide_restart(main) {
