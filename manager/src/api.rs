@@ -58,10 +58,9 @@ use futures::stream::BoxStream;
 use shoal_core::ids::IdSource;
 use shoal_core::state::State;
 use shoal_proto::id::{ClusterId, NodeId};
-use shoal_proto::limits::{CALL_BYTES_MAX, SESSION_BYTES_MAX};
+use shoal_proto::limits::CALL_BYTES_MAX;
 use shoal_proto::wire::InvalidField;
 use shoal_proto::wire::control_server::ControlServer;
-use shoal_proto::wire::dispatcher_server::DispatcherServer;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status, Streaming};
@@ -186,10 +185,8 @@ impl Api {
 
     /// Returns the `shoal.v1.Dispatcher` server.
     #[must_use]
-    pub fn dispatcher(&self) -> DispatcherServer<dispatcher::DispatcherService> {
-        DispatcherServer::new(dispatcher::DispatcherService(self.clone()))
-            .max_decoding_message_size(SESSION_BYTES_MAX)
-            .max_encoding_message_size(SESSION_BYTES_MAX)
+    pub(crate) fn dispatcher(&self) -> dispatcher::LayeredDispatcher {
+        dispatcher::DispatcherService(self.clone()).into_server()
     }
 
     /// Returns the layer that forwards leader-only requests. It must wrap all services and run after the

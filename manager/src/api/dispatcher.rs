@@ -25,15 +25,19 @@ mod inbox;
 mod pipe;
 mod reports;
 mod session;
+mod session_body;
 mod sessions;
 
 use shoal_core::seen::SeenError;
 use shoal_identity::Caller;
 use shoal_proto::id::{NodeId, SessionId};
+use shoal_proto::limits::SESSION_BYTES_MAX;
 use shoal_proto::object::node::NodeState;
 use shoal_proto::wire;
-use shoal_proto::wire::dispatcher_server::Dispatcher;
+use shoal_proto::wire::dispatcher_server::{Dispatcher, DispatcherServer};
+use tonic::service::{LayerExt as _, Layered};
 use tonic::{Request, Response, Streaming};
+use tower::util::{MapResponse, MapResponseLayer};
 
 use super::{Api, ResponseStream, RpcResult, parse_field};
 pub(crate) use assignments::credential;
@@ -48,6 +52,20 @@ pub(crate) use shoal_proto::wire::bulk_up::Message as AgentResponse;
 #[derive(Clone)]
 pub struct DispatcherService(pub(crate) Api);
 
+type GeneratedServer = DispatcherServer<DispatcherService>;
+type ResponseMapper = fn(http::Response<tonic::body::Body>) -> http::Response<tonic::body::Body>;
+/// The generated server, with the layer that installs each session's body.
+pub(crate) type LayeredDispatcher = Layered<MapResponse<GeneratedServer, ResponseMapper>, GeneratedServer>;
+
+impl DispatcherService {
+    pub(super) fn into_server(self) -> LayeredDispatcher {
+        let server = DispatcherServer::new(self)
+            .max_decoding_message_size(SESSION_BYTES_MAX)
+            .max_encoding_message_size(SESSION_BYTES_MAX);
+        MapResponseLayer::<ResponseMapper>::new(session_body::install).named_layer(server)
+    }
+}
+
 #[tonic::async_trait]
 impl Dispatcher for DispatcherService {
     type SessionStream = ResponseStream<wire::SessionDown>;
@@ -59,7 +77,7 @@ impl Dispatcher for DispatcherService {
         let node = caller.node()?;
         session::open(&self.0, &caller, node, request.into_inner())
             .await
-            .map(Response::new)
+            .map(session_body::respond)
     }
 
     async fn heartbeat(
