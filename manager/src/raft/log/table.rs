@@ -39,7 +39,7 @@ pub(super) const KEY_COMMITTED: &str = "committed";
 pub(super) const KEY_PURGED: &str = "purged";
 
 /// Size of redb's page cache. The log caches recent entries itself.
-const PAGE_CACHE_BYTES: usize = 2 * 1024 * 1024;
+const PAGE_CACHE_BYTES: usize = 512 * 1024;
 
 /// One change to the log file. A batch of changes is written atomically.
 #[derive(Debug, Clone)]

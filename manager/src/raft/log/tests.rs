@@ -117,7 +117,7 @@ async fn rejects_opening_a_log_that_is_in_use() {
 async fn reads_uncached_entries_in_bounded_pages() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path()).unwrap();
-    // 30 entries of 400 KiB exceed the 4 MiB cache, so the older ones are read from the file.
+    // 30 entries of 400 KiB exceed the cache, so the older ones are read from the file.
     let big = "x".repeat(400 * 1024);
     for index in 0..30 {
         append(&mut log, vec![entry(1, index, &format!("{index} {big}"))])

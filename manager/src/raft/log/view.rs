@@ -10,7 +10,7 @@ use super::table::LogSummary;
 use crate::raft::types::{Entry, LogId, Payload, RaftCommand, Vote};
 
 /// Cache size above which durable entries are evicted.
-const CACHE_BYTES: usize = 4 * 1024 * 1024;
+const CACHE_BYTES: usize = 1024 * 1024;
 
 /// Size charged for an entry in addition to its command.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
