@@ -3,11 +3,10 @@
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
 use shoal_agent::daemon;
 use shoal_agent::daemon::config::{Cli, Command, JoinArgs, LeaveArgs, ReconnectArgs, SocketArgs};
 use shoal_agent::network::wireguard::userspace;
-use shoal_daemon::args::label_map;
+use shoal_daemon::args::{label_map, parse_or_exit};
 use shoal_daemon::command::LeaveMode;
 use shoal_daemon::kind::DaemonKind;
 use shoal_daemon::local_client::{DaemonCallError, DaemonClient, JoinOptions};
@@ -17,7 +16,7 @@ use shoal_daemon::program::{exit_code, log_to_stderr, print_warnings, stopped_by
 const WORKER_THREADS: usize = 2;
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli: Cli = parse_or_exit();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime
         .worker_threads(WORKER_THREADS)

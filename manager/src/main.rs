@@ -3,10 +3,9 @@
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
 use mimalloc::MiMalloc;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
-use shoal_daemon::args::label_map;
+use shoal_daemon::args::{label_map, parse_or_exit};
 use shoal_daemon::command::{DaemonPhase, LeaveMode, RecoverMode, RestoreCommand};
 use shoal_daemon::kind::DaemonKind;
 use shoal_daemon::local_client::{DaemonCallError, DaemonClient, InitOptions, JoinOptions};
@@ -23,7 +22,7 @@ use shoal_proto::cluster_backup::{self, KeyFiles};
 static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli: Cli = parse_or_exit();
     let runtime = tokio::runtime::Runtime::new().expect("the tokio runtime starts");
     match runtime.block_on(run_command(cli)) {
         Ok(code) => code,

@@ -119,3 +119,18 @@ fn journal_filters_daemon_logs_by_priority() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn invalid_setting_names_its_environment_variable() -> Result<()> {
+    let bed = Bed::new(1)?;
+    let host = bed.host(1);
+    package::install(host, "")?.ok()?;
+    for (command, is_from_environment) in [
+        ("SHOAL_MAX_NODES=0 shoal-manager run", true),
+        ("SHOAL_MAX_NODES=9 shoal-manager run --max-nodes 0", false),
+    ] {
+        let error = host.sh(&format!("{command} 2>&1; [ $? = 2 ]"))?;
+        assert_eq!(error.contains("SHOAL_MAX_NODES"), is_from_environment, "{error}");
+    }
+    Ok(())
+}

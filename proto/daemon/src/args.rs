@@ -4,10 +4,37 @@ use std::collections::BTreeMap;
 use std::io::{self, Read as _};
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::error::ContextKind;
+use clap::{Args, Command, Parser};
 use shoal_identity::MACHINE_ID_FILE;
 
 use crate::kind::DaemonKind;
+
+/// Parses the command line, or exits. If an invalid value is from the environment, the error names the variable.
+#[must_use]
+pub fn parse_or_exit<P: Parser>() -> P {
+    P::try_parse().unwrap_or_else(|error| {
+        let Some(variable) = invalid_variable(&P::command(), &error) else {
+            error.exit()
+        };
+        eprintln!("{error}The value is from the environment variable {variable}: correct or unset it.");
+        std::process::exit(error.exit_code())
+    })
+}
+
+/// Returns the environment variable that holds the value that `error` rejects.
+fn invalid_variable(command: &Command, error: &clap::Error) -> Option<String> {
+    // The argument is formatted as `--flag <VALUE>`.
+    let argument = error.get(ContextKind::InvalidArg)?.to_string();
+    let flag = argument.strip_prefix("--")?.split(' ').next()?;
+    let value = error.get(ContextKind::InvalidValue)?.to_string();
+    let arguments = command.get_subcommands().flat_map(Command::get_arguments);
+    arguments
+        .filter(|argument| argument.get_long() == Some(flag))
+        .filter_map(|argument| argument.get_env()?.to_str())
+        .find(|variable| std::env::var(variable).is_ok_and(|set| set == value))
+        .map(str::to_owned)
+}
 
 /// Host options
 #[derive(Debug, Clone, Args)]
