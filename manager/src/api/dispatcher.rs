@@ -50,7 +50,7 @@ pub(crate) use shoal_proto::wire::bulk_up::Message as AgentResponse;
 
 /// Implements the `shoal.v1.Dispatcher` gRPC service.
 #[derive(Clone)]
-pub struct DispatcherService(pub(crate) Api);
+pub(crate) struct DispatcherService(pub(crate) Api);
 
 type GeneratedServer = DispatcherServer<DispatcherService>;
 type ResponseMapper = fn(http::Response<tonic::body::Body>) -> http::Response<tonic::body::Body>;
