@@ -11,11 +11,11 @@ use std::sync::{Arc, Mutex};
 use futures::{Stream, StreamExt as _, stream};
 use http_body_util::{BodyStream, StreamBody};
 use shoal_proto::limits::SESSION_BYTES_MAX;
-use shoal_proto::wire::SessionDown;
+use shoal_proto::wire::schema::StrictCodec;
+use shoal_proto::wire::{SessionDown, SessionUp};
 use tonic::body::Body;
-use tonic::codec::{BufferSettings, EncodeBody, SingleMessageCompressionOverride};
+use tonic::codec::{Codec as _, EncodeBody, SingleMessageCompressionOverride};
 use tonic::{Response, Status};
-use tonic_prost::ProstEncoder;
 
 use crate::api::ResponseStream;
 
@@ -46,7 +46,7 @@ fn encode(messages: impl Stream<Item = Result<SessionDown, Status>> + Send + 'st
         .chain(stream::iter([None]))
         .flat_map(|message| {
             let body = EncodeBody::new_server(
-                ProstEncoder::new(BufferSettings::default()),
+                StrictCodec::<SessionDown, SessionUp>::default().encoder(),
                 stream::iter(message),
                 None,
                 SingleMessageCompressionOverride::default(),
