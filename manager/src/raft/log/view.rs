@@ -7,10 +7,12 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::table::LogSummary;
+use crate::raft::config::MAX_ENTRY_BYTES;
 use crate::raft::types::{Entry, LogId, Payload, RaftCommand, Vote};
 
-/// Cache size above which durable entries are evicted.
-const CACHE_BYTES: usize = 1024 * 1024;
+/// Cache size above which durable entries are evicted. The largest entry must fit, or replicating and applying it
+/// would read it back from disk.
+const CACHE_BYTES: usize = 2 * MAX_ENTRY_BYTES;
 
 /// Size charged for an entry in addition to its command.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
