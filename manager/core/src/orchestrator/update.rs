@@ -336,19 +336,18 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
             // An outdated replacement created by a node drain is itself replaced when the slot's turn comes.
             (Some(_), Some(next)) => {
                 self.is_outdated_pair(slot_tasks)
+                    && !is_update_replacement(next)
                     && !desired_is_exhausted
                     && next.status.state < TaskState::Running
             }
         }
     }
 
-    /// Returns whether an outdated task is being moved to another node, and its replacement is also outdated
-    /// and was not created by the rollout.
+    /// Returns whether both a task and its replacement are outdated. The replacement is then from a move to another
+    /// node, or from an earlier rollout.
     fn is_outdated_pair(&self, slot_tasks: &SlotTasks<'a>) -> bool {
         let pair = slot_tasks.main.zip(slot_tasks.next);
-        pair.is_some_and(|(main, next)| {
-            !is_update_replacement(next) && !self.scope.is_up_to_date(main) && !self.scope.is_up_to_date(next)
-        })
+        pair.is_some_and(|(main, next)| !self.scope.is_up_to_date(main) && !self.scope.is_up_to_date(next))
     }
 
     /// Returns whether a task can be replaced now. A global or volume-pinned task can only be replaced while

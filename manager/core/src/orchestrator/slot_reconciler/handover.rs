@@ -25,22 +25,26 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
             .replaces()
             .map_or(Reason::Updated, |(_, cause)| cause.clone());
         let is_rebalance = matches!(cause, Reason::Rebalanced(_));
+        let is_update = cause == Reason::Updated || self.plan.begin.contains(&main.plan.slot);
+        // The update needs another template than the replacement has.
+        let is_obsolete = is_update && !self.scope.is_up_to_date(next);
         // The replacement has ended.
         if !is_unfinished(next) && is_rebalance {
             // A failed rebalance move does not count as an attempt, because the slot was healthy.
             return self.abandon_replacement(main, next, restart::end_reason(next));
         }
         if !is_unfinished(next) {
-            return self.handle_ended_replacement(next);
+            if is_obsolete || !self.defer_until_delay_ends(next) {
+                self.handle_ended_replacement(next);
+            }
+            return;
         }
         // The scheduler could not place the task on the target of the rebalance.
         if is_rebalance && next.plan.node.is_none() {
             let pending_reason = next.plan.pending.as_deref().cloned();
             return self.abandon_replacement(main, next, pending_reason.unwrap_or(cause));
         }
-        // The update needs another template than the replacement has.
-        let is_update = cause == Reason::Updated || self.plan.begin.contains(&main.plan.slot);
-        if is_update && !self.scope.is_up_to_date(next) {
+        if is_obsolete {
             if let TaskNodeState::Lost(lost_reason) = self.scope.task_node_state(main) {
                 // No task of the slot is known to be running, so switch to the desired revision immediately.
                 self.draft.stop(main.id, DesiredState::Shutdown, lost_reason);
@@ -155,9 +159,6 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
 
     /// Counts the attempt of a replacement that has ended, and retires it. The old task stays in the slot.
     fn handle_ended_replacement(&mut self, next: &'a Arc<Task>) {
-        if self.defer_until_delay_ends(next) {
-            return;
-        }
         let reason = match self.decide_restart(next) {
             RestartDecision::Restart => restart::end_reason(next),
             RestartDecision::DoNotRestart(stop_reason) => stop_reason,
