@@ -253,7 +253,11 @@ fn upgrade(cluster: &Cluster) -> Result<()> {
         TIMEOUT,
         "shoal cluster status 2>&1 | grep 'run `shoal cluster upgrade --finish`'",
     )?;
+    // Release 0.1.0 does not read the write-ahead log, so it must not exist while a downgrade is possible.
+    let has_wal = "test -e /var/lib/shoal/manager/log.wal";
+    first.sh(&format!("! {has_wal}"))?;
     run_section(&cluster.bed, "upgrade.md", "Finish the upgrade")?;
+    first.wait_sh("the write-ahead log to start", TIMEOUT, has_wal)?;
     assert_eq!(cluster.list("cluster status")?[0]["Level"], 2);
     first.sh("SHOAL_CREDENTIAL=$(shoal operator add ann --role viewer --credential) shoal operator whoami | grep viewer")?;
     Ok(())

@@ -24,6 +24,7 @@
 //! | file | content |
 //! | --- | --- |
 //! | `log.redb` | entries, vote, commit index and Raft id |
+//! | `log.wal` | the newest small appends, until `log.redb` holds them |
 //! | `log.witness` | the number of synced batches, to detect a log that has lost writes |
 //! | `log.suspect` | a marker that a sync failed and the log must be rewritten |
 //! | `snapshots/` | the two newest snapshots |

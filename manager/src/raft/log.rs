@@ -1,12 +1,12 @@
 //! The durable Raft log: entries, the vote and the commit index, stored in a redb file.
 //!
 //! An append updates the in-memory view immediately and queues the write. A single thread writes all queued
-//! changes in one transaction, syncs it, and then notifies openraft. Reads use the view's cache for recent
+//! changes in one batch, syncs it, and then notifies openraft. Reads use the view's cache for recent
 //! entries and the file for older ones.
 //!
 //! ```text
 //! append ─┬─► in-memory view
-//!         └─► queue ─► writer thread ─► log.redb (synced) ─► log.witness ─► flush callback
+//!         └─► queue ─► writer thread ─► log.wal or log.redb (synced) ─► log.witness ─► flush callback
 //! ```
 //!
 //! Invariants:
@@ -15,16 +15,18 @@
 //!   is written lazily.
 //! - The log is never repaired by dropping data. A file that is corrupt, truncated or in a newer format is
 //!   left unmodified, and the error names the remedy.
-//! - `log.witness`, the high-water mark, holds the number of synced batches (transactions). A log with fewer
+//! - `log.witness`, the high-water mark, holds the number of synced batches. A log with fewer
 //!   batches has lost writes and is rejected.
 //! - After a failed sync, the log accepts no more writes and creates `log.suspect`. The next start then
 //!   copies all records to a new file.
 
 mod check;
 mod copy_on_write;
+mod files;
 mod high_water_mark;
 mod table;
 mod view;
+mod wal;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,10 +41,11 @@ use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
+use self::files::LogFiles;
 use self::high_water_mark::HighWaterMark;
 use self::table::{LogChange, LogSummary, LogTable};
 use self::view::{LogView, entry_size};
-use self::writer::{WriteCompletion, WriteQueue, next_index};
+use self::writer::{WriteCompletion, WriteQueue};
 use super::crypto::Sealer;
 use super::disk::DiskMonitor;
 use super::error::OpenError;
@@ -62,6 +65,9 @@ const RESEAL_ENTRIES: u64 = 32;
 /// can have reached in the meantime.
 const TERMS_SKIPPED: u64 = 1_000_000;
 
+/// Returns whether the write-ahead log may be used once the database holds the given commit index.
+pub(crate) type WalCondition = Box<dyn Fn(u64) -> bool + Send>;
+
 /// The settings for opening a log.
 pub(crate) struct LogConfig {
     /// The directory of the log files, which must exist.
@@ -70,6 +76,7 @@ pub(crate) struct LogConfig {
     pub(crate) new_raft_id: u64,
     /// The last entry in the newest snapshot on disk.
     pub(crate) snapshot: Option<LogId>,
+    pub(crate) allows_wal: WalCondition,
     /// Test hooks for file I/O. `None` in production.
     pub(crate) fault_injector: Option<Arc<dyn FaultInjector>>,
 }
@@ -136,8 +143,15 @@ impl Log {
         }
         let (mark_file, high_water_mark) =
             HighWaterMark::open(&mark_path, &sealer).map_err(OpenError::io(&mark_path))?;
-        let validate =
-            |summary: &LogSummary| check_no_lost_writes(&path, summary, high_water_mark, config.snapshot);
+        let mut replayed = Vec::new();
+        let validate = |summary: &mut LogSummary| {
+            let batches = wal::read(&config.dir, &sealer, summary.writes)?;
+            replayed = batches.concat();
+            summary.writes += batches.len() as u64;
+            summary.last = LogChange::last_entry(&replayed).or(summary.last);
+            summary.committed = LogChange::last_committed(&replayed).or(summary.committed);
+            check_no_lost_writes(&path, summary, high_water_mark, config.snapshot)
+        };
         let (table, summary) = LogTable::open(
             &path,
             sealer.clone(),
@@ -145,6 +159,9 @@ impl Log {
             config.new_raft_id,
             validate,
         )?;
+        if !replayed.is_empty() {
+            table.write(&replayed, summary.writes)?;
+        }
         let shared = Arc::new(LogShared {
             dir: config.dir,
             table,
@@ -152,8 +169,8 @@ impl Log {
             disk,
             view: Mutex::new(LogView::new(&summary)),
         });
-        let queue =
-            WriteQueue::start(shared.clone(), mark_file, summary.writes).map_err(OpenError::io(&path))?;
+        let files = LogFiles::new(shared.clone(), mark_file, summary.writes, config.allows_wal);
+        let queue = WriteQueue::start(files).map_err(OpenError::io(&path))?;
         Ok(Log {
             shared,
             queue: Arc::new(queue),
@@ -216,7 +233,6 @@ impl Log {
         let mut view = self.shared.view();
         view.vote = Some(vote);
         view.append(&entry);
-        view.mark_flushed(entry.log_id.index + 1);
         Ok(())
     }
 
@@ -422,14 +438,13 @@ impl RaftLogStorage<Types> for Log {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let bytes = entries.iter().map(entry_size).sum();
-        let next = next_index(&entries);
         {
             let mut view = self.shared.view();
             entries.iter().for_each(|e| view.append(e));
         }
         let changes = entries.into_iter().map(LogChange::Put).collect();
         self.queue
-            .write(changes, bytes, WriteCompletion::Flushed(callback, next))
+            .write(changes, bytes, WriteCompletion::Flushed(callback))
             .await
     }
 
@@ -447,6 +462,11 @@ impl RaftLogStorage<Types> for Log {
             .write(vec![LogChange::Purge(upto)], 0, WriteCompletion::Ignore)
             .await
     }
+}
+
+/// Returns the index after the last of `entries`, or zero if there are none.
+fn next_index(entries: &[Entry]) -> u64 {
+    entries.last().map_or(0, |e| e.log_id.index + 1)
 }
 
 fn to_range(range: &impl RangeBounds<u64>) -> Range<u64> {

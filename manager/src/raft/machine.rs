@@ -10,7 +10,7 @@ pub type SnapshotEncoder = Box<dyn Fn(&mut dyn Write) -> io::Result<()> + Send>;
 /// A replicated state machine.
 ///
 /// Implementations must be deterministic: the same entries in the same order produce the same state and
-/// replies on every manager. One task makes all calls, in log order. Only the closure from `snapshot` runs
+/// replies on every manager. One task applies and restores, in log order. The closure from `snapshot` runs
 /// elsewhere.
 pub trait Machine: Send + Sync + 'static {
     /// Applies consecutive entries and returns the reply for each proposer. Readers need not see the states
@@ -28,6 +28,10 @@ pub trait Machine: Send + Sync + 'static {
 
     /// Returns the highest feature level that this version supports. It is advertised to the other managers.
     fn level(&self) -> u32;
+
+    /// Returns whether the entries up to `index` are known to have raised the cluster to `level`. Any thread may call
+    /// this.
+    fn requires_level(&self, level: u32, index: u64) -> bool;
 }
 
 /// A fatal state machine error. The manager stops and reports it rather than skip data that it cannot

@@ -11,6 +11,7 @@
 //! vote        term | candidate | committed flag
 //! log id      term | index
 //! membership  list of voter sets (two during a change) | list of (Raft id, node id, address)
+//! batch       flag and log id of the commit index | list of (index, entry as a string)
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,6 +62,32 @@ pub(crate) fn decode_entry(index: u64, bytes: &[u8]) -> Result<Entry, RecordErro
         log_id: log_id(term, index),
         payload,
     })
+}
+
+/// Encodes a batch of the write-ahead log: its entries, and the commit index if it changed.
+pub(crate) fn encode_batch(entries: &[&Entry], committed: Option<&LogId>) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_optional_log_id(&mut out, committed);
+    put_u64(&mut out, entries.len() as u64);
+    for entry in entries {
+        let encoded = encode_entry(entry);
+        put_u64(&mut out, entry.log_id.index);
+        put_u64(&mut out, encoded.len() as u64);
+        out.extend(encoded);
+    }
+    out
+}
+
+pub(crate) fn decode_batch(bytes: &[u8]) -> Result<(Vec<Entry>, Option<LogId>), RecordError> {
+    let mut input = RecordReader(bytes);
+    let committed = input.optional_log_id()?;
+    let mut entries = Vec::new();
+    for _ in 0..input.count()? {
+        let (index, len) = (input.u64()?, input.count()?);
+        entries.push(decode_entry(index, input.take(len)?)?);
+    }
+    input.end()?;
+    Ok((entries, committed))
 }
 
 pub(crate) fn encode_vote(vote: &Vote) -> Vec<u8> {

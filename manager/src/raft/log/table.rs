@@ -55,6 +55,24 @@ pub(crate) enum LogChange {
     Reseal(Range<u64>),
 }
 
+impl LogChange {
+    /// Returns the id of the last entry in `changes`.
+    pub(super) fn last_entry(changes: &[Self]) -> Option<LogId> {
+        changes.iter().rev().find_map(|change| match change {
+            Self::Put(entry) => Some(entry.log_id),
+            _ => None,
+        })
+    }
+
+    /// Returns the last commit index in `changes`.
+    pub(super) fn last_committed(changes: &[Self]) -> Option<LogId> {
+        changes.iter().rev().find_map(|change| match change {
+            Self::Committed(id) => *id,
+            _ => None,
+        })
+    }
+}
+
 /// An error from reading or writing the log file.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TableError {
@@ -122,7 +140,7 @@ impl<'tx> WriteTables<'tx> {
 pub(crate) struct LogTable {
     path: PathBuf,
     sealer: Arc<Sealer>,
-    fault_injector: Option<Arc<dyn FaultInjector>>,
+    pub(super) fault_injector: Option<Arc<dyn FaultInjector>>,
     opened: RwLock<Option<OpenDatabase>>,
 }
 
@@ -134,13 +152,13 @@ impl LogTable {
         sealer: Arc<Sealer>,
         fault_injector: Option<Arc<dyn FaultInjector>>,
         new_raft_id: u64,
-        validate: impl FnOnce(&LogSummary) -> Result<(), OpenError>,
+        validate: impl FnOnce(&mut LogSummary) -> Result<(), OpenError>,
     ) -> Result<(Self, LogSummary), OpenError> {
         if !path.exists() {
             Self::create(path, &sealer, new_raft_id)?;
         }
-        let summary = validate_read_only(path, &sealer)?;
-        validate(&summary)?;
+        let mut summary = validate_read_only(path, &sealer)?;
+        validate(&mut summary)?;
         Ok((Self::open_unchecked(path, sealer, fault_injector)?, summary))
     }
 

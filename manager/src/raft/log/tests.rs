@@ -4,6 +4,7 @@ mod corruption;
 mod crashes;
 mod io_errors;
 mod openraft_suite;
+mod write_ahead;
 
 use openraft::storage::RaftLogStorageExt;
 
@@ -20,12 +21,21 @@ const RESERVE: DiskReserve = DiskReserve {
 
 /// Opens or creates the log in `dir`, with the encryption key in the same directory.
 fn open_with(dir: &Path, fault_injector: Option<Arc<dyn FaultInjector>>) -> Result<Log, OpenError> {
+    open_with_wal(dir, fault_injector, Box::new(|_| false))
+}
+
+fn open_with_wal(
+    dir: &Path,
+    fault_injector: Option<Arc<dyn FaultInjector>>,
+    allows_wal: WalCondition,
+) -> Result<Log, OpenError> {
     let sealer = Arc::new(crate::raft::Keyring::open(dir, None)?.sealer());
     let disk = Arc::new(DiskMonitor::open(dir, RESERVE, None));
     let config = LogConfig {
         dir: dir.to_path_buf(),
         new_raft_id: RAFT_ID,
         snapshot: None,
+        allows_wal,
         fault_injector,
     };
     Log::open(config, sealer, disk)

@@ -1,7 +1,7 @@
 //! The in-memory view of the log, including writes that are not durable yet: the log bounds, the vote and a
 //! cache of the newest entries.
 //!
-//! An entry must be readable as soon as it is appended, so the cache evicts only entries that are on disk.
+//! An entry must be readable as soon as it is appended, so the cache evicts only entries that are in the database.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -29,8 +29,6 @@ pub(crate) struct LogView {
     // The newest entries, consecutive and ending at `last`.
     cache: VecDeque<Entry>,
     total_bytes: usize,
-    // All entries before this index are on disk.
-    durable_end: u64,
 }
 
 impl LogView {
@@ -42,7 +40,6 @@ impl LogView {
             last: summary.last,
             cache: VecDeque::new(),
             total_bytes: 0,
-            durable_end: summary.last.map_or(0, |id| id.index + 1),
         }
     }
 
@@ -52,14 +49,10 @@ impl LogView {
         self.cache.push_back(entry.clone());
     }
 
-    /// Records that all entries before `next` are on disk, and shrinks the cache to its limit.
-    pub(crate) fn mark_flushed(&mut self, next: u64) {
-        self.durable_end = self.durable_end.max(next);
+    /// Shrinks the cache to its limit, given that the database holds all entries before `next`.
+    pub(crate) fn evict_before(&mut self, next: u64) {
         while self.total_bytes > CACHE_BYTES
-            && self
-                .cache
-                .front()
-                .is_some_and(|entry| entry.log_id.index < self.durable_end)
+            && self.cache.front().is_some_and(|entry| entry.log_id.index < next)
         {
             self.evict_oldest();
         }
@@ -79,7 +72,6 @@ impl LogView {
         if self.last > last {
             self.last = last;
         }
-        self.durable_end = self.durable_end.min(first_removed);
     }
 
     /// Removes the entries up to and including `upto`, which may lie beyond the end of the log after a
@@ -87,7 +79,6 @@ impl LogView {
     pub(crate) fn purge(&mut self, upto: LogId) {
         self.purged = self.purged.max(Some(upto));
         self.last = self.last.max(Some(upto));
-        self.durable_end = self.durable_end.max(upto.index + 1);
         while self
             .cache
             .front()

@@ -77,6 +77,10 @@ impl Machine for Ledger {
         Ok(())
     }
 
+    fn requires_level(&self, _: u32, _: u64) -> bool {
+        true
+    }
+
     fn level(&self) -> u32 {
         1
     }

@@ -60,9 +60,10 @@ async fn starts_from_a_snapshot_ahead_of_the_log() {
     group.stop().await;
 
     // Simulate a crash after a snapshot was received and before the log was purged: put the old log back.
-    // `log.witness` counts the synced writes and would reject that log.
+    // `log.witness` and `log.wal` prove later writes and would reject that log.
     std::fs::write(dir.join("log.redb"), log).unwrap();
     std::fs::remove_file(dir.join("log.witness")).unwrap();
+    std::fs::remove_file(dir.join("log.wal")).unwrap();
     group.hosts[0].start().await.unwrap();
     group.write("after").await;
     let texts = group.converged().await;

@@ -3,14 +3,16 @@
 //! The helpers are in `tests.rs`: `open` opens or creates the log in a directory, `entry(term, index, text)`
 //! builds an entry, `append` waits until its entries are synced, and `texts` reads all entries back.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::write_ahead::{append_each, assert_holds, start_wal};
 use super::*;
 
 /// Injects sync failures and disk-full errors on demand.
 #[derive(Debug, Default)]
 struct FaultyDisk {
-    sync_fails: AtomicBool,
+    /// The number of syncs that will fail next.
+    failing_syncs: AtomicU64,
     syncs: AtomicU64,
     /// Writes beyond this offset fail with a disk-full error.
     capacity: AtomicU64,
@@ -42,7 +44,8 @@ impl FaultInjector for FaultyDisk {
 
     fn before_sync(&self) -> io::Result<()> {
         self.syncs.fetch_add(1, Ordering::SeqCst);
-        if self.sync_fails.load(Ordering::SeqCst) {
+        if self.failing_syncs.load(Ordering::SeqCst) > 0 {
+            self.failing_syncs.fetch_sub(1, Ordering::SeqCst);
             return Err(io::Error::other("simulated sync failure"));
         }
         Ok(())
@@ -60,14 +63,13 @@ async fn failed_sync_stops_writes_and_rewrites_the_log_at_startup() {
     let old_inode = inode(dir.path());
 
     // One sync fails. Later writes must fail without another sync, although the disk works again.
-    faulty.sync_fails.store(true, Ordering::SeqCst);
+    faulty.failing_syncs.store(1, Ordering::SeqCst);
     assert!(
         append(&mut log, vec![entry(1, 1, "not acknowledged")])
             .await
             .is_err()
     );
     let syncs = faulty.syncs.load(Ordering::SeqCst);
-    faulty.sync_fails.store(false, Ordering::SeqCst);
     assert!(append(&mut log, vec![entry(1, 2, "too late")]).await.is_err());
     assert!(log.save_vote(&Vote::new(2, RAFT_ID)).await.is_err());
     log.close().await;
@@ -92,8 +94,7 @@ async fn failed_sync_stops_writes_and_rewrites_the_log_at_startup() {
 async fn write_on_a_full_disk_uses_the_reserve() {
     let dir = tempfile::tempdir().unwrap();
     let faulty = Arc::new(FaultyDisk::unlimited());
-    let mut log = open_with(dir.path(), Some(faulty.clone())).unwrap();
-    append(&mut log, vec![entry(1, 0, "before")]).await.unwrap();
+    let mut log = start_wal(dir.path(), Some(faulty.clone())).await;
     assert!(dir.path().join("reserve").exists());
 
     // Fill the disk: the log file cannot grow any more. The log then deletes its preallocated `reserve` file.
@@ -113,6 +114,9 @@ async fn write_on_a_full_disk_uses_the_reserve() {
     // Append until the reserve is gone. Every append must succeed. 60 only bounds the loop.
     let mut index = 1;
     while dir.path().join("reserve").exists() && index < 60 {
+        // A small entry goes to the WAL, so the failing write is a checkpoint of two batches.
+        append_each(&mut log, index..index + 1).await;
+        index += 1;
         append(&mut log, vec![entry(1, index, &format!("{index} {big}"))])
             .await
             .unwrap();
@@ -128,4 +132,32 @@ async fn write_on_a_full_disk_uses_the_reserve() {
     let mut log = open(dir.path()).unwrap();
     assert_eq!(texts(&mut log).await.len() as u64, index + 1);
     log.close().await;
+}
+
+#[tokio::test]
+async fn failed_wal_sync_moves_its_entries_to_the_database() {
+    let dir = tempfile::tempdir().unwrap();
+    let faulty = Arc::new(FaultyDisk::unlimited());
+    let mut log = start_wal(dir.path(), Some(faulty.clone())).await;
+    append_each(&mut log, 1..3).await;
+    faulty.failing_syncs.store(1, Ordering::SeqCst);
+    append_each(&mut log, 3..6).await;
+    log.close().await;
+    fs::remove_file(dir.path().join(wal::FILE_NAME)).unwrap();
+    assert_holds(dir.path(), 6).await;
+}
+
+#[tokio::test]
+async fn rewritten_log_keeps_the_entries_of_the_wal() {
+    let dir = tempfile::tempdir().unwrap();
+    let faulty = Arc::new(FaultyDisk::unlimited());
+    let mut log = start_wal(dir.path(), Some(faulty.clone())).await;
+    append_each(&mut log, 1..3).await;
+    let synced = fs::read(log_path(dir.path())).unwrap();
+    faulty.failing_syncs.store(1, Ordering::SeqCst);
+    assert!(log.save_vote(&Vote::new(2, RAFT_ID)).await.is_err());
+    log.close().await;
+    fs::write(log_path(dir.path()), synced).unwrap();
+    assert!(suspect_path(dir.path()).exists());
+    assert_holds(dir.path(), 3).await;
 }
