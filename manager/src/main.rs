@@ -3,7 +3,6 @@
 
 use std::process::ExitCode;
 
-use mimalloc::MiMalloc;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use shoal_daemon::args::{label_map, parse_or_exit};
 use shoal_daemon::command::{DaemonPhase, LeaveMode, RecoverMode, RestoreCommand};
@@ -16,10 +15,11 @@ use shoal_manager::daemon::config::{
 };
 use shoal_manager::daemon::overlay_subnet;
 use shoal_proto::cluster_backup::{self, KeyFiles};
+use tikv_jemallocator::Jemalloc;
 
 /// The state consists of very many small objects, and every change allocates and frees some of them.
 #[global_allocator]
-static ALLOCATOR: MiMalloc = MiMalloc;
+static ALLOCATOR: Jemalloc = Jemalloc;
 
 fn main() -> ExitCode {
     let cli: Cli = parse_or_exit();

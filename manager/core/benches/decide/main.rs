@@ -15,12 +15,12 @@ mod table;
 
 use std::process::Command;
 
-use mimalloc::MiMalloc;
 use table::Row;
+use tikv_jemallocator::Jemalloc;
 
 /// The same allocator as the manager uses.
 #[global_allocator]
-static ALLOCATOR: MiMalloc = MiMalloc;
+static ALLOCATOR: Jemalloc = Jemalloc;
 
 /// Runs per benchmark. The best is reported, as for SwarmKit, because run times on a shared machine vary by a
 /// factor of two.

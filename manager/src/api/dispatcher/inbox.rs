@@ -222,7 +222,8 @@ impl Inbox {
             return Ok(());
         };
         let cause = new_cause(Actor::Node(self.node), "description");
-        match self.api.commit(cause, set_description(node, description)).await {
+        // The future is large and rarely needed, so it is kept out of the session's own.
+        match Box::pin(self.api.commit(cause, set_description(node, description))).await {
             // The node has changed or is gone. The session receives that change, and calls this again.
             Err(status) if matches!(status.code(), Code::Aborted | Code::NotFound) => Ok(()),
             result => result,
