@@ -169,7 +169,7 @@ fn quickstart_serves_its_stack_on_a_minimal_debian() -> Result<()> {
         "mkdir -p clone/target && cp -a {}/deploy clone/ && cp -rL shoal-package/bin clone/target/debug",
         bed.dir().display()
     ))?;
-    for program in ["cargo", "cc"] {
+    for program in ["cargo", "cc", "make"] {
         put_program(host, program, "#!/bin/sh\n")?;
     }
     let printed = host
