@@ -17,7 +17,7 @@
 //!   left unmodified, and the error names the remedy.
 //! - `log.witness`, the high-water mark, holds the number of synced batches. A log with fewer
 //!   batches has lost writes and is rejected.
-//! - After a failed sync, the log accepts no more writes and creates `log.suspect`. The next start then
+//! - After a failed sync of the database, the log accepts no more writes and creates `log.suspect`. The next start then
 //!   copies all records to a new file.
 
 mod check;

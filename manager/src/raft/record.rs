@@ -70,10 +70,8 @@ pub(crate) fn encode_batch(entries: &[&Entry], committed: Option<&LogId>) -> Vec
     put_optional_log_id(&mut out, committed);
     put_u64(&mut out, entries.len() as u64);
     for entry in entries {
-        let encoded = encode_entry(entry);
         put_u64(&mut out, entry.log_id.index);
-        put_u64(&mut out, encoded.len() as u64);
-        out.extend(encoded);
+        put_bytes(&mut out, &encode_entry(entry));
     }
     out
 }
@@ -157,9 +155,9 @@ fn put_optional_log_id(out: &mut Vec<u8>, id: Option<&LogId>) {
     }
 }
 
-fn put_text(out: &mut Vec<u8>, text: &str) {
-    put_u64(out, text.len() as u64);
-    out.extend_from_slice(text.as_bytes());
+fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_u64(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
 }
 
 fn put_membership(out: &mut Vec<u8>, membership: &Membership) {
@@ -172,8 +170,8 @@ fn put_membership(out: &mut Vec<u8>, membership: &Membership) {
     put_u64(out, membership.nodes().count() as u64);
     for (id, manager) in membership.nodes() {
         put_u64(out, *id);
-        put_text(out, &manager.node);
-        put_text(out, &manager.address);
+        put_bytes(out, manager.node.as_bytes());
+        put_bytes(out, manager.address.as_bytes());
     }
 }
 

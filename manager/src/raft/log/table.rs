@@ -146,7 +146,8 @@ pub(crate) struct LogTable {
 
 impl LogTable {
     /// Opens the file and validates every record. A missing file is created for `new_raft_id`. A file that
-    /// fails validation or the `validate` check is left unmodified.
+    /// fails validation or the `validate` check is left unmodified. `validate` may extend the summary with batches
+    /// that the caller will replay.
     pub(crate) fn open(
         path: &Path,
         sealer: Arc<Sealer>,

@@ -57,6 +57,15 @@ async fn append(log: &mut Log, entries: Vec<Entry>) -> io::Result<()> {
     log.blocking_append(entries).await.map_err(io::Error::other)
 }
 
+/// Appends each entry as a batch of its own.
+async fn append_each(log: &mut Log, indexes: Range<u64>) {
+    for index in indexes {
+        append(log, vec![entry(1, index, &format!("entry {index}"))])
+            .await
+            .unwrap();
+    }
+}
+
 /// Returns the command of every entry in the log.
 async fn texts(log: &mut Log) -> Vec<String> {
     let entries = log.try_get_log_entries(..).await.unwrap();

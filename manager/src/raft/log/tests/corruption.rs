@@ -14,11 +14,7 @@ async fn populated_log() -> (tempfile::TempDir, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path()).unwrap();
     log.save_vote(&Vote::new_committed(1, RAFT_ID)).await.unwrap();
-    for index in 0..20 {
-        append(&mut log, vec![entry(1, index, &format!("entry {index}"))])
-            .await
-            .unwrap();
-    }
+    append_each(&mut log, 0..20).await;
     log.save_committed(Some(log_id(1, 19))).await.unwrap();
     log.close().await;
     let expected = (0..20).map(|n| format!("entry {n}")).collect();
@@ -72,11 +68,7 @@ async fn corruption_after_a_crash_never_rolls_back_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path()).unwrap();
     log.save_vote(&Vote::new_committed(1, RAFT_ID)).await.unwrap();
-    for index in 0..20 {
-        append(&mut log, vec![entry(1, index, &format!("entry {index}"))])
-            .await
-            .unwrap();
-    }
+    append_each(&mut log, 0..20).await;
     // Copy the log while it is open, as `kill -9` would leave it.
     let crashed = copy_of(dir.path());
     log.close().await;

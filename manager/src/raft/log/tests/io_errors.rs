@@ -3,16 +3,15 @@
 //! The helpers are in `tests.rs`: `open` opens or creates the log in a directory, `entry(term, index, text)`
 //! builds an entry, `append` waits until its entries are synced, and `texts` reads all entries back.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use super::write_ahead::{append_each, assert_holds, start_wal};
+use super::write_ahead::{assert_holds, start_wal};
 use super::*;
 
 /// Injects sync failures and disk-full errors on demand.
 #[derive(Debug, Default)]
 struct FaultyDisk {
-    /// The number of syncs that will fail next.
-    failing_syncs: AtomicU64,
+    next_sync_fails: AtomicBool,
     syncs: AtomicU64,
     /// Writes beyond this offset fail with a disk-full error.
     capacity: AtomicU64,
@@ -44,8 +43,7 @@ impl FaultInjector for FaultyDisk {
 
     fn before_sync(&self) -> io::Result<()> {
         self.syncs.fetch_add(1, Ordering::SeqCst);
-        if self.failing_syncs.load(Ordering::SeqCst) > 0 {
-            self.failing_syncs.fetch_sub(1, Ordering::SeqCst);
+        if self.next_sync_fails.swap(false, Ordering::SeqCst) {
             return Err(io::Error::other("simulated sync failure"));
         }
         Ok(())
@@ -63,7 +61,7 @@ async fn failed_sync_stops_writes_and_rewrites_the_log_at_startup() {
     let old_inode = inode(dir.path());
 
     // One sync fails. Later writes must fail without another sync, although the disk works again.
-    faulty.failing_syncs.store(1, Ordering::SeqCst);
+    faulty.next_sync_fails.store(true, Ordering::SeqCst);
     assert!(
         append(&mut log, vec![entry(1, 1, "not acknowledged")])
             .await
@@ -140,7 +138,7 @@ async fn failed_wal_sync_moves_its_entries_to_the_database() {
     let faulty = Arc::new(FaultyDisk::unlimited());
     let mut log = start_wal(dir.path(), Some(faulty.clone())).await;
     append_each(&mut log, 1..3).await;
-    faulty.failing_syncs.store(1, Ordering::SeqCst);
+    faulty.next_sync_fails.store(true, Ordering::SeqCst);
     append_each(&mut log, 3..6).await;
     log.close().await;
     fs::remove_file(dir.path().join(wal::FILE_NAME)).unwrap();
@@ -154,7 +152,7 @@ async fn rewritten_log_keeps_the_entries_of_the_wal() {
     let mut log = start_wal(dir.path(), Some(faulty.clone())).await;
     append_each(&mut log, 1..3).await;
     let synced = fs::read(log_path(dir.path())).unwrap();
-    faulty.failing_syncs.store(1, Ordering::SeqCst);
+    faulty.next_sync_fails.store(true, Ordering::SeqCst);
     assert!(log.save_vote(&Vote::new(2, RAFT_ID)).await.is_err());
     log.close().await;
     fs::write(log_path(dir.path()), synced).unwrap();

@@ -16,15 +16,6 @@ async fn checkpoint(log: &Log, committed: u64) {
     log.write_and_wait(vec![change]).await.unwrap();
 }
 
-/// Appends each entry as a batch of its own.
-pub(super) async fn append_each(log: &mut Log, indexes: Range<u64>) {
-    for index in indexes {
-        append(log, vec![entry(1, index, &format!("entry {index}"))])
-            .await
-            .unwrap();
-    }
-}
-
 /// Asserts that the log opens with exactly `count` entries, and keeps one more across a restart.
 pub(super) async fn assert_holds(dir: &Path, count: u64) {
     for count in [count, count + 1] {
