@@ -143,13 +143,14 @@ impl Log {
         }
         let (mark_file, high_water_mark) =
             HighWaterMark::open(&mark_path, &sealer).map_err(OpenError::io(&mark_path))?;
-        let mut replayed = Vec::new();
+        let mut wal_batches = Vec::new();
         let validate = |summary: &mut LogSummary| {
-            let batches = wal::read(&config.dir, &sealer, summary.writes)?;
-            replayed = batches.concat();
-            summary.writes += batches.len() as u64;
-            summary.last = LogChange::last_entry(&replayed).or(summary.last);
-            summary.committed = LogChange::last_committed(&replayed).or(summary.committed);
+            wal_batches = wal::read(&config.dir, &sealer, summary.writes)?;
+            for batch in &wal_batches {
+                summary.writes += 1;
+                summary.last = LogChange::last_entry(batch).or(summary.last);
+                summary.committed = LogChange::last_committed(batch).or(summary.committed);
+            }
             check_no_lost_writes(&path, summary, high_water_mark, config.snapshot)
         };
         let (table, summary) = LogTable::open(
@@ -159,9 +160,6 @@ impl Log {
             config.new_raft_id,
             validate,
         )?;
-        if !replayed.is_empty() {
-            table.write(&replayed, summary.writes)?;
-        }
         let shared = Arc::new(LogShared {
             dir: config.dir,
             table,
@@ -169,8 +167,15 @@ impl Log {
             disk,
             view: Mutex::new(LogView::new(&summary)),
         });
-        let files = LogFiles::new(shared.clone(), mark_file, summary.writes, config.allows_wal);
-        let queue = WriteQueue::start(files).map_err(OpenError::io(&path))?;
+        let queue = LogFiles::open(
+            shared.clone(),
+            mark_file,
+            summary.writes,
+            &wal_batches,
+            config.allows_wal,
+        )
+        .and_then(WriteQueue::start)
+        .map_err(OpenError::io(&path))?;
         Ok(Log {
             shared,
             queue: Arc::new(queue),

@@ -3,10 +3,12 @@
 //! If the WAL fails, its batches are written to the database from memory, and it is not used again until the next
 //! start. If the disk is full, the reserved space is released and the database write is retried once.
 
+use std::io;
 use std::sync::Arc;
 
 use super::high_water_mark::HighWaterMark;
 use super::table::{LogChange, TableError};
+use super::view::{CACHE_BYTES, IDLE_CACHE_BYTES};
 use super::wal::Wal;
 use super::{LogShared, WalCondition};
 use crate::raft::file::IoFailure;
@@ -33,22 +35,27 @@ enum WalState {
 }
 
 impl LogFiles {
-    /// Continues a log whose database holds all of its `batch_count` batches.
-    pub(super) fn new(
+    /// Continues a log of `batch_count` batches. The last of them, `wal_batches`, are moved to the database.
+    pub(super) fn open(
         shared: Arc<LogShared>,
         high_water_mark: HighWaterMark,
         batch_count: u64,
+        wal_batches: &[Vec<LogChange>],
         allows_wal: WalCondition,
-    ) -> Self {
-        Self {
+    ) -> io::Result<Self> {
+        let mut files = Self {
             shared,
             high_water_mark,
             wal: WalState::Waiting(allows_wal),
-            pending: Vec::new(),
+            pending: wal_batches.concat(),
             batch_count,
-            checkpoint_count: batch_count,
+            checkpoint_count: batch_count - wal_batches.len() as u64,
             fatal_error: None,
+        };
+        if !wal_batches.is_empty() {
+            files.checkpoint().map_err(io::Error::other)?;
         }
+        Ok(files)
     }
 
     /// Writes and syncs one batch, whose entries have a size of `bytes`.
@@ -60,12 +67,19 @@ impl LogFiles {
             return Ok(());
         }
         self.shared.disk.adjust_reserve(bytes as u64);
+        self.batch_count += 1;
         let is_in_wal = self.append_to_wal(&changes);
+        // A commit index is written alone only after a pause in the writes.
+        let idle_at = LogChange::last_committed(&changes).filter(|_| changes.len() == 1);
         self.pending.extend(changes);
         if !is_in_wal {
             self.checkpoint()?;
         }
-        self.batch_count += 1;
+        if let Some(committed) = idle_at {
+            self.shared
+                .view()
+                .evict_before(committed.index + 1, IDLE_CACHE_BYTES);
+        }
         if let Err(error) = self.high_water_mark.record(&self.shared.sealer, self.batch_count) {
             tracing::warn!(%error, "failed to write the raft log's high-water mark");
         }
@@ -77,28 +91,28 @@ impl LogFiles {
         let WalState::Active(wal) = &mut self.wal else {
             return false;
         };
-        let appended = wal.append(&self.shared.sealer, self.batch_count + 1, changes);
+        let appended = wal.append(&self.shared.sealer, self.batch_count, changes);
         appended
             .inspect_err(|error| self.disable_wal(error))
             .unwrap_or(false)
     }
 
-    fn disable_wal(&mut self, error: &std::io::Error) {
+    fn disable_wal(&mut self, error: &io::Error) {
         tracing::warn!(%error, "cannot write log.wal; writes are slower until this manager restarts");
         self.wal = WalState::Disabled;
     }
 
-    /// Commits the pending changes to the database as the next batch.
+    /// Commits the pending changes to the database, which then holds every batch.
     fn checkpoint(&mut self) -> Result<(), String> {
         let changes = std::mem::take(&mut self.pending);
-        let mut result = self.shared.table.write(&changes, self.batch_count + 1);
+        let mut result = self.shared.table.write(&changes, self.batch_count);
         if result.is_err() && self.shared.table.last_failure() == Some(IoFailure::NoSpace) {
             result = self.write_from_reserve(&changes, result);
         }
         result.map_err(|error| self.record_fatal_error(&error))?;
-        self.checkpoint_count = self.batch_count + 1;
+        self.checkpoint_count = self.batch_count;
         if let Some(last) = LogChange::last_entry(&changes) {
-            self.shared.view().evict_before(last.index + 1);
+            self.shared.view().evict_before(last.index + 1, CACHE_BYTES);
         }
         match &mut self.wal {
             WalState::Active(wal) => wal.rewind(),
@@ -127,10 +141,10 @@ impl LogFiles {
         self.shared.disk.handle_no_space();
         match self.shared.table.reopen() {
             Ok(writes) if writes == self.checkpoint_count => {
-                self.shared.table.write(changes, self.batch_count + 1)
+                self.shared.table.write(changes, self.batch_count)
             }
             // The batch was committed, and only a later step failed.
-            Ok(writes) if writes == self.batch_count + 1 => Ok(()),
+            Ok(writes) if writes == self.batch_count => Ok(()),
             Ok(writes) => {
                 tracing::error!(
                     writes,

@@ -155,3 +155,22 @@ async fn reads_uncached_entries_in_bounded_pages() {
     assert_eq!(texts(&mut log).await.len(), 30);
     log.close().await;
 }
+
+#[tokio::test]
+async fn idle_log_evicts_committed_entries_from_its_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = open(dir.path()).unwrap();
+    let text = "x".repeat(view::IDLE_CACHE_BYTES);
+    append(&mut log, (0..3).map(|index| entry(1, index, &text)).collect())
+        .await
+        .unwrap();
+    let uncached = |log: &Log| log.shared.view().read(0..3, usize::MAX).0;
+    assert_eq!(uncached(&log), 0..0);
+
+    log.write_and_wait(vec![LogChange::Committed(Some(log_id(1, 1)))])
+        .await
+        .unwrap();
+    assert_eq!(uncached(&log), 0..2);
+    assert_eq!(texts(&mut log).await.len(), 3);
+    log.close().await;
+}

@@ -12,7 +12,10 @@ use crate::raft::types::{Entry, LogId, Payload, RaftCommand, Vote};
 
 /// Cache size above which durable entries are evicted. The largest entry must fit, or replicating and applying it
 /// would read it back from disk.
-const CACHE_BYTES: usize = 2 * MAX_ENTRY_BYTES;
+pub(super) const CACHE_BYTES: usize = 2 * MAX_ENTRY_BYTES;
+
+/// The limit for committed entries once writes have paused. Only a lagging follower still needs them.
+pub(super) const IDLE_CACHE_BYTES: usize = 64 * 1024;
 
 /// Size charged for an entry in addition to its command.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
@@ -49,9 +52,9 @@ impl LogView {
         self.cache.push_back(entry.clone());
     }
 
-    /// Shrinks the cache to its limit, given that the database holds all entries before `next`.
-    pub(crate) fn evict_before(&mut self, next: u64) {
-        while self.total_bytes > CACHE_BYTES
+    /// Shrinks the cache to `max_bytes`, given that the database holds all entries before `next`.
+    pub(crate) fn evict_before(&mut self, next: u64, max_bytes: usize) {
+        while self.total_bytes > max_bytes
             && self.cache.front().is_some_and(|entry| entry.log_id.index < next)
         {
             self.evict_oldest();

@@ -3,6 +3,7 @@
 //! The helpers are in `tests.rs`: `open` opens or creates the log in a directory, `entry(term, index, text)`
 //! builds an entry, `append` waits until its entries are synced, and `texts` reads all entries back.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::write_ahead::{assert_holds, start_wal};
@@ -13,32 +14,29 @@ use super::*;
 struct FaultyDisk {
     next_sync_fails: AtomicBool,
     syncs: AtomicU64,
-    /// Writes beyond this offset fail with a disk-full error.
-    capacity: AtomicU64,
+    /// The reserve file, and the length that the log cannot exceed while that file exists.
+    limit: OnceLock<(PathBuf, u64)>,
 }
 
 impl FaultyDisk {
-    fn unlimited() -> Self {
-        FaultyDisk {
-            capacity: AtomicU64::new(u64::MAX),
-            ..FaultyDisk::default()
-        }
+    /// Fails all writes beyond `capacity` until the reserve in `dir` is deleted.
+    fn fill(&self, dir: &Path, capacity: u64) {
+        self.limit.set((dir.join("reserve"), capacity)).unwrap();
     }
 }
 
 impl FaultInjector for FaultyDisk {
     fn before_write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        if offset + data.len() as u64 > self.capacity.load(Ordering::SeqCst) {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        Ok(())
+        self.before_set_len(offset + data.len() as u64)
     }
 
     fn before_set_len(&self, len: u64) -> io::Result<()> {
-        if len > self.capacity.load(Ordering::SeqCst) {
-            return Err(io::ErrorKind::StorageFull.into());
+        match self.limit.get() {
+            Some((reserve, capacity)) if len > *capacity && reserve.exists() => {
+                Err(io::ErrorKind::StorageFull.into())
+            }
+            _ => Ok(()),
         }
-        Ok(())
     }
 
     fn before_sync(&self) -> io::Result<()> {
@@ -53,7 +51,7 @@ impl FaultInjector for FaultyDisk {
 #[tokio::test]
 async fn failed_sync_stops_writes_and_rewrites_the_log_at_startup() {
     let dir = tempfile::tempdir().unwrap();
-    let faulty = Arc::new(FaultyDisk::unlimited());
+    let faulty = Arc::new(FaultyDisk::default());
     let mut log = open_with(dir.path(), Some(faulty.clone())).unwrap();
     log.save_vote(&Vote::new(1, RAFT_ID)).await.unwrap();
     append(&mut log, vec![entry(1, 0, "kept")]).await.unwrap();
@@ -91,24 +89,14 @@ async fn failed_sync_stops_writes_and_rewrites_the_log_at_startup() {
 #[tokio::test]
 async fn write_on_a_full_disk_uses_the_reserve() {
     let dir = tempfile::tempdir().unwrap();
-    let faulty = Arc::new(FaultyDisk::unlimited());
+    let faulty = Arc::new(FaultyDisk::default());
     let mut log = start_wal(dir.path(), Some(faulty.clone())).await;
     assert!(dir.path().join("reserve").exists());
 
     // Fill the disk: the log file cannot grow any more. The log then deletes its preallocated `reserve` file.
     let end = fs::metadata(log_path(dir.path())).unwrap().len();
-    faulty.capacity.store(end, Ordering::SeqCst);
+    faulty.fill(dir.path(), end);
     let big = "x".repeat(200 * 1024);
-    let reserve = dir.path().join("reserve");
-    let disk = faulty.clone();
-    // Deleting the reserve frees space, as on a real disk.
-    let freeing = std::thread::spawn(move || {
-        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
-        while reserve.exists() && std::time::Instant::now() < deadline {
-            std::thread::yield_now();
-        }
-        disk.capacity.store(u64::MAX, Ordering::SeqCst);
-    });
     // Append until the reserve is gone. Every append must succeed. 60 only bounds the loop.
     let mut index = 1;
     while dir.path().join("reserve").exists() && index < 60 {
@@ -120,7 +108,6 @@ async fn write_on_a_full_disk_uses_the_reserve() {
             .unwrap();
         index += 1;
     }
-    freeing.join().unwrap();
     assert!(index < 60, "the log never ran out of disk space");
 
     // The entries 0 to `index` are all present, also after a restart.
@@ -135,7 +122,7 @@ async fn write_on_a_full_disk_uses_the_reserve() {
 #[tokio::test]
 async fn failed_wal_sync_moves_its_entries_to_the_database() {
     let dir = tempfile::tempdir().unwrap();
-    let faulty = Arc::new(FaultyDisk::unlimited());
+    let faulty = Arc::new(FaultyDisk::default());
     let mut log = start_wal(dir.path(), Some(faulty.clone())).await;
     append_each(&mut log, 1..3).await;
     faulty.next_sync_fails.store(true, Ordering::SeqCst);
@@ -148,7 +135,7 @@ async fn failed_wal_sync_moves_its_entries_to_the_database() {
 #[tokio::test]
 async fn rewritten_log_keeps_the_entries_of_the_wal() {
     let dir = tempfile::tempdir().unwrap();
-    let faulty = Arc::new(FaultyDisk::unlimited());
+    let faulty = Arc::new(FaultyDisk::default());
     let mut log = start_wal(dir.path(), Some(faulty.clone())).await;
     append_each(&mut log, 1..3).await;
     let synced = fs::read(log_path(dir.path())).unwrap();
@@ -158,4 +145,23 @@ async fn rewritten_log_keeps_the_entries_of_the_wal() {
     fs::write(log_path(dir.path()), synced).unwrap();
     assert!(suspect_path(dir.path()).exists());
     assert_holds(dir.path(), 3).await;
+}
+
+#[tokio::test]
+async fn wal_replay_on_a_full_disk_uses_the_reserve() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = start_wal(dir.path(), None).await;
+    let text = "x".repeat(20 * 1024);
+    for index in 1..20 {
+        append(&mut log, vec![entry(1, index, &text)]).await.unwrap();
+    }
+    log.close().await;
+
+    let faulty = Arc::new(FaultyDisk::default());
+    // The file is sparse, so writes within its length need space too.
+    faulty.fill(dir.path(), 256 * 1024);
+    let mut log = open_with(dir.path(), Some(faulty)).unwrap();
+    assert!(!dir.path().join("reserve").exists(), "the disk was not full");
+    assert_eq!(texts(&mut log).await.len(), 20);
+    log.close().await;
 }
