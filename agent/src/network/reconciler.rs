@@ -55,7 +55,7 @@ pub use self::wireguard::WireguardReconciler;
 use crate::network::kernel::{Kernel, KernelError, KernelEvent, StaleFlows, apply_all};
 use crate::network::model::repairs::{IneffectiveRepairs, Repair, record_ops};
 use crate::network::model::view::View;
-use crate::network::model::{DesiredNetworkState, NetworkOp, ObservedNetworkState, TunnelKind};
+use crate::network::model::{DesiredNetworkState, HostNetwork, NetworkOp, ObservedNetworkState, TunnelKind};
 use crate::network::util::{error_chain, send_if_changed};
 
 /// Timing of the reconciler's reads and retries.
@@ -165,8 +165,8 @@ struct ReconcileLoop {
     observed: Option<ObservedNetworkState>,
     /// The last view that was applied.
     applied_view: Option<View>,
-    /// The desired state of that view.
-    applied_state: Option<DesiredNetworkState>,
+    /// The host's state at that time, and the desired state that was computed from the two.
+    applied_state: Option<(HostNetwork, Arc<DesiredNetworkState>)>,
     repairs: Vec<Repair>,
     ineffective: IneffectiveRepairs,
     last_full_read: Option<Instant>,
@@ -343,9 +343,13 @@ impl ReconcileLoop {
         self.refresh(host).await?;
         self.remove_stale_bridges(view).await;
         let observed = self.observed.as_mut().expect("refresh has read the kernel state");
-        let wanted = view.map_or_else(DesiredNetworkState::default, |view| {
-            desired(view, &observed.local)
-        });
+        let local = observed.local.clone();
+        let wanted = match &self.applied_state {
+            Some((applied_local, state)) if *applied_local == local && self.applied_view.as_ref() == view => {
+                Arc::clone(state)
+            }
+            _ => Arc::new(view.map(|view| desired(view, &local)).unwrap_or_default()),
+        };
 
         let ops = diff(&wanted, observed);
         let started = Instant::now();
@@ -366,10 +370,15 @@ impl ReconcileLoop {
             self.ineffective = IneffectiveRepairs::default();
         }
         // Operations are repairs if the desired state has not changed.
-        if !ops.is_empty() && self.applied_state.as_ref() == Some(&wanted) {
+        if !ops.is_empty()
+            && self
+                .applied_state
+                .as_ref()
+                .is_some_and(|(_, state)| *state == wanted)
+        {
             self.verify_repair(host, &wanted, &ops).await?;
         }
-        self.applied_state = Some(wanted);
+        self.applied_state = Some((local, wanted));
 
         // Delete the conntrack entries of tasks that were removed or stopped being ready.
         let stale = stale_flows(self.applied_view.as_ref(), view);
