@@ -30,6 +30,7 @@ use crate::docker_socket::DockerSockets;
 use crate::engine::watcher::{self, EngineObservation};
 use crate::engine::{Engine, ListedContainer, NodeInfo};
 use crate::network::default_route::refresh_default_routes;
+use crate::network::util::send_if_changed;
 use crate::network::{Kernel, NodeNetwork, wireguard};
 use crate::secrets::SecretFiles;
 use crate::session::reporter::EngineStatus;
@@ -85,6 +86,7 @@ pub struct Agent {
     sweeper: Sweeper,
     outbox: Arc<Outbox>,
     progress: watch::Sender<AgentProgress>,
+    applied_index: watch::Sender<u64>,
     commands: mpsc::UnboundedReceiver<ManagerCommand>,
     executor_events: mpsc::UnboundedReceiver<ExecutorEvent>,
     /// Passes the state to the background task that writes it to disk.
@@ -125,12 +127,14 @@ impl Agent {
         let executor = Executor::new(&deps, network.reconciler(), events_tx);
         let outbox = Arc::new(Outbox::default());
         let (progress, progress_rx) = watch::channel(AgentProgress::default());
+        let applied_index = watch::Sender::new(0);
         let (saver, state) = watch::channel(Arc::new(saved.clone()));
         let handle = AgentHandle {
             commands: commands_tx,
             state,
             outbox: Arc::clone(&outbox),
             progress: progress_rx,
+            applied_index: applied_index.subscribe(),
             probes: network.probes(),
             wireguard: network.wireguard_status(),
         };
@@ -155,6 +159,7 @@ impl Agent {
             executor,
             outbox,
             progress,
+            applied_index,
             commands,
             executor_events,
             saver,
@@ -435,33 +440,28 @@ impl Agent {
             metrics::gauge!(name).set(if engine_reachable { 1.0 } else { 0.0 });
         }
         let version = self.local.assignments.index;
-        self.progress.send_if_modified(|progress| {
-            // An assignment set counts as applied once the kernel has its networks. Pulls and stops do not
-            // delay the acknowledgement.
-            let applied = self.network.applied(version.index);
-            let network = self.network.status();
-            let containers = self.local.containers.len();
-            let cleared =
-                self.leaving && containers == 0 && self.local.records.is_empty() && self.sweeper.is_done();
-            let cleared = cleared && self.network.is_cleared();
-            let next = AgentProgress {
-                accepted: version,
-                applied,
-                containers,
-                running,
-                engine_reachable,
-                cleared,
-                leave_grace_ms: self.leaving.then(|| longest_stop_grace_ms(&self.local)),
-                network,
-                shutdown: self
-                    .local
-                    .shutdown
-                    .map(|_| ShutdownProgress::from_state(&self.local)),
-            };
-            let changed = *progress != next;
-            *progress = next;
-            changed
-        });
+        // An assignment set counts as applied once the kernel has its networks. Pulls and stops do not
+        // delay the acknowledgement.
+        send_if_changed(&self.applied_index, self.network.applied(version.index));
+        let network = self.network.status();
+        let containers = self.local.containers.len();
+        let cleared =
+            self.leaving && containers == 0 && self.local.records.is_empty() && self.sweeper.is_done();
+        let cleared = cleared && self.network.is_cleared();
+        let next = AgentProgress {
+            accepted: version,
+            containers,
+            running,
+            engine_reachable,
+            cleared,
+            leave_grace_ms: self.leaving.then(|| longest_stop_grace_ms(&self.local)),
+            network,
+            shutdown: self
+                .local
+                .shutdown
+                .map(|_| ShutdownProgress::from_state(&self.local)),
+        };
+        send_if_changed(&self.progress, next);
     }
 
     /// Passes the state to the background writer if it has changed.
@@ -485,7 +485,7 @@ impl Agent {
 /// Writes the state to disk on a blocking thread after each change. If changes outpace the disk, only the
 /// latest is written.
 async fn save(store: StateStore, mut states: watch::Receiver<Arc<PersistedState>>) {
-    loop {
+    while store.is_persistent() {
         let is_closed = states.changed().await.is_err();
         let saved = states.borrow_and_update().clone();
         let store = store.clone();

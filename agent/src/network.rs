@@ -60,7 +60,7 @@ pub mod nftables;
 pub mod node;
 pub mod probe;
 pub mod reconciler;
-mod util;
+pub(crate) mod util;
 pub mod wireguard;
 
 #[cfg(test)]

@@ -567,7 +567,7 @@ impl World {
                 changed_at: cluster_now,
             };
             let accepted = leadership.seen.set_progress(task, session, progress).is_ok();
-            if !accepted || is_transient(status.state) || status.state < TaskState::Ready {
+            if !accepted || !status.state.is_replicated() {
                 continue;
             }
             let status = TaskStatus {

@@ -1,9 +1,11 @@
 //! The interface to a running event loop: commands go in, status reports and progress come out.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use shoal_proto::id::TaskId;
 use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{Instant, sleep_until};
 
 use crate::daemon::shutdown::ShutdownProgress;
 use crate::network::probe::Probes;
@@ -46,15 +48,29 @@ impl Outbox {
     pub fn reporter(&self) -> MutexGuard<'_, Reporter> {
         self.reporter.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
+    /// Waits until the queued reports must be sent. Cancelling the wait restarts their delay.
+    pub async fn due(&self) {
+        let mut deadline = None;
+        loop {
+            let delay = self.reporter().max_delay();
+            match delay {
+                None => self.notify.notified().await,
+                Some(Duration::ZERO) => return,
+                Some(delay) => tokio::select! {
+                    () = self.notify.notified() => {}
+                    () = sleep_until(*deadline.get_or_insert(Instant::now() + delay)) => return,
+                },
+            }
+        }
+    }
 }
 
-/// A summary of the node's state, for heartbeats and for callers that wait on a condition.
+/// A summary of the node's state, for sessions and for callers that wait on a condition.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AgentProgress {
     /// Version of the newest accepted assignment set.
     pub accepted: AssignmentVersion,
-    /// Raft index of the newest assignment set for which the kernel's network is configured.
-    pub applied: u64,
     /// Number of this cluster's containers on the node.
     pub containers: usize,
     /// Number of running tasks.
@@ -80,6 +96,9 @@ pub struct AgentHandle {
     pub outbox: Arc<Outbox>,
     /// The node's current progress.
     pub progress: watch::Receiver<AgentProgress>,
+    /// The Raft index of the newest assignment set for which the kernel's network is configured. It has its own
+    /// channel, so that other progress does not wake the heartbeat thread.
+    pub applied_index: watch::Receiver<u64>,
     /// Results of the reachability probes to other nodes.
     pub probes: Probes,
     /// The status of WireGuard encryption.
@@ -97,5 +116,48 @@ impl AgentHandle {
     #[must_use]
     pub fn task_name(&self, task: TaskId) -> String {
         self.state.borrow().assignments.task_name(task)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::FutureExt as _;
+    use shoal_proto::object::task::{TaskState, TaskStatus};
+
+    use super::*;
+    use crate::testing::task_id;
+
+    fn record(outbox: &Outbox, state: TaskState) {
+        let status = TaskStatus {
+            state,
+            ..TaskStatus::default()
+        };
+        outbox.reporter().record_task(task_id(1), &status);
+        outbox.notify.notify_one();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn more_progress_does_not_postpone_a_report() {
+        let outbox = Outbox::default();
+        let mut due = pin!(outbox.due());
+        for state in [TaskState::Preparing, TaskState::Starting] {
+            record(&outbox, state);
+            assert!(due.as_mut().now_or_never().is_none());
+            let delay = outbox.reporter().max_delay().unwrap();
+            tokio::time::sleep(delay * 2 / 3).await;
+        }
+        assert!(due.now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn running_task_ends_the_delay() {
+        let outbox = Outbox::default();
+        let mut due = pin!(outbox.due());
+        record(&outbox, TaskState::Starting);
+        assert!(due.as_mut().now_or_never().is_none());
+        record(&outbox, TaskState::Running);
+        assert!(due.now_or_never().is_some());
     }
 }

@@ -11,7 +11,7 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Stores a value in a watch channel, and wakes the receivers only if it differs. Returns the previous value.
-pub(super) fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, mut value: T) -> T {
+pub(crate) fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, mut value: T) -> T {
     sender.send_if_modified(|current| {
         std::mem::swap(current, &mut value);
         *current != value

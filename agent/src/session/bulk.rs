@@ -254,7 +254,7 @@ async fn report_network(context: &SessionContext, out: &Responder) -> Result<()>
         kept: progress.network.firewall_rules,
         tunnel_mtu: probes.tunnel_mtu(),
         sealed_mtu: encrypted_mtu(probes.tunnel_mtu()),
-        applied_index: progress.applied,
+        applied_index: *context.agent.applied_index.borrow(),
         sealed_by: progress
             .network
             .wireguard_backend

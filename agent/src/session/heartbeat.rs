@@ -13,7 +13,6 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 
 use super::{SessionContext, status_error};
-use crate::agent::AgentProgress;
 
 /// Minimum interval between heartbeats, even if the applied index changes faster.
 const INTERVAL_MIN_MS: u64 = 20;
@@ -43,13 +42,13 @@ pub(super) fn start(context: &SessionContext) -> HeartbeatHandle {
     let failures = watch::Sender::new(String::new());
     let credentials = context.credentials.clone();
     let peer = ExpectedPeer::manager(context.node_info.cluster);
-    let progress = context.agent.progress.clone();
+    let applied = context.agent.applied_index.clone();
     let failures_tx = failures.clone();
     let thread = std::thread::Builder::new().name("heartbeat".to_owned());
     let started = thread.spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         match runtime {
-            Ok(runtime) => runtime.block_on(run(credentials, peer, progress, targets, failures_tx)),
+            Ok(runtime) => runtime.block_on(run(credentials, peer, applied, targets, failures_tx)),
             Err(error) => tracing::error!(%error, "failed to start the heartbeat runtime"),
         }
     });
@@ -63,7 +62,7 @@ pub(super) fn start(context: &SessionContext) -> HeartbeatHandle {
 async fn run(
     credentials: LiveCredentials,
     expected_peer: ExpectedPeer,
-    progress: watch::Receiver<AgentProgress>,
+    applied: watch::Receiver<u64>,
     mut targets: watch::Receiver<Option<HeartbeatTarget>>,
     failures: watch::Sender<String>,
 ) {
@@ -71,7 +70,7 @@ async fn run(
         let target = targets.borrow_and_update().clone();
         let heartbeats = async {
             if let Some(target) = &target {
-                let reason = send_heartbeats(&credentials, expected_peer, target, progress.clone()).await;
+                let reason = send_heartbeats(&credentials, expected_peer, target, applied.clone()).await;
                 failures.send_replace(reason);
             }
             std::future::pending().await
@@ -91,13 +90,13 @@ async fn send_heartbeats(
     credentials: &LiveCredentials,
     expected_peer: ExpectedPeer,
     target: &HeartbeatTarget,
-    mut progress: watch::Receiver<AgentProgress>,
+    mut applied: watch::Receiver<u64>,
 ) -> String {
     let mut errors = 0;
     let mut period = target.period;
     let mut client: Option<DispatcherClient<Channel>> = None;
     loop {
-        let applied_index = progress.borrow_and_update().applied;
+        let applied_index = *applied.borrow_and_update();
         // After a leader change, the agent must notice the failure and reconnect before the new leader marks
         // the node down. So one period plus this timeout must fit in the deadline of the core's
         // `evaluate_without_session`.
@@ -136,14 +135,14 @@ async fn send_heartbeats(
             }
             Err(_) => return format!("heartbeat to {}: no response within {timeout:?}", target.address),
         }
-        wait(period, applied_index, &mut progress).await;
+        wait(period, applied_index, &mut applied).await;
     }
 }
 
 /// Waits until the next heartbeat is due or the applied index changes.
-async fn wait(period: Duration, applied_index: u64, progress: &mut watch::Receiver<AgentProgress>) {
+async fn wait(period: Duration, applied_index: u64, applied: &mut watch::Receiver<u64>) {
     tokio::time::sleep(Duration::from_millis(INTERVAL_MIN_MS)).await;
-    let index_changed = progress.wait_for(|progress| progress.applied != applied_index);
+    let index_changed = applied.wait_for(|index| *index != applied_index);
     let remaining = period.saturating_sub(Duration::from_millis(INTERVAL_MIN_MS));
     // `Ok(Err(_))` means that the agent loop has exited and dropped its sender. Sleep to avoid a busy loop.
     if let Ok(Err(_)) = tokio::time::timeout(remaining, index_changed).await {

@@ -4,12 +4,15 @@
 //! earlier session need no retransmission.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use shoal_proto::id::TaskId;
 use shoal_proto::object::task::TaskStatus;
 
 /// Maximum number of task statuses in one message.
 pub const BATCH_MAX: usize = 500;
+/// How long a report that only shows progress may wait for the task's next status to replace it.
+const PROGRESS_DELAY: Duration = Duration::from_millis(200);
 
 /// The Engine's availability, as reported to the managers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -86,6 +89,26 @@ impl Reporter {
             .collect()
     }
 
+    /// Returns how long the unsent reports may wait, or `None` if there are none.
+    #[must_use]
+    pub fn max_delay(&self) -> Option<Duration> {
+        if self.engine_changed || self.unknown_changed {
+            return Some(Duration::ZERO);
+        }
+        let delay = |status: &TaskStatus| {
+            if status.state.is_replicated() {
+                Duration::ZERO
+            } else {
+                PROGRESS_DELAY
+            }
+        };
+        self.changed
+            .iter()
+            .filter_map(|task| self.latest.get(task))
+            .map(delay)
+            .min()
+    }
+
     /// Takes the next unsent report. The Engine's status goes first, then task statuses, then unknown
     /// containers.
     pub fn take_next(&mut self) -> Option<Report> {
@@ -116,7 +139,7 @@ impl Reporter {
 mod tests {
     use shoal_proto::object::task::{TaskState, TaskStatus};
 
-    use super::{EngineStatus, Report, Reporter};
+    use super::{Duration, EngineStatus, PROGRESS_DELAY, Report, Reporter};
     use crate::testing::task_id;
 
     fn status(state: TaskState) -> TaskStatus {
@@ -137,6 +160,22 @@ mod tests {
         assert_eq!(batch, vec![(task_id(1), status(TaskState::Running))]);
         reporter.record_task(task_id(1), &status(TaskState::Running));
         assert_eq!(reporter.take_next(), None);
+    }
+
+    #[test]
+    fn only_progress_may_wait() {
+        let mut reporter = Reporter::default();
+        assert_eq!(reporter.max_delay(), None);
+        reporter.record_task(task_id(1), &status(TaskState::Preparing));
+        reporter.record_task(task_id(2), &status(TaskState::Starting));
+        assert_eq!(reporter.max_delay(), Some(PROGRESS_DELAY));
+        for state in [TaskState::Ready, TaskState::Running, TaskState::Failed] {
+            let mut reporter = reporter.clone();
+            reporter.record_task(task_id(3), &status(state));
+            assert_eq!(reporter.max_delay(), Some(Duration::ZERO), "{state}");
+        }
+        reporter.record_engine(EngineStatus::HostShutdown);
+        assert_eq!(reporter.max_delay(), Some(Duration::ZERO));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //!
 //! Wire messages are named by direction: `Down` comes from the manager, and `Up` goes to it.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use shoal_daemon::kind::DaemonKind;
@@ -114,6 +115,7 @@ impl SessionStream<'_> {
         mut descriptions: DescriptionReceiver,
     ) -> DisconnectReason {
         let outbox = self.context.agent.outbox.clone();
+        let mut reports_due = pin!(outbox.due());
         let mut failures = self.heartbeats.failures.subscribe();
         // Whether there may be a message to send.
         let mut has_pending = true;
@@ -146,7 +148,10 @@ impl SessionStream<'_> {
                         None => has_pending = false,
                     }
                 },
-                () = outbox.notify.notified() => has_pending = true,
+                () = &mut reports_due, if !has_pending => {
+                    reports_due.set(outbox.due());
+                    has_pending = true;
+                }
                 Ok(()) = failures.changed() => return DisconnectReason::Lost(failures.borrow().clone()),
                 changed = descriptions.changed() => {
                     if changed.is_err() {

@@ -101,6 +101,12 @@ impl StateStore {
         }
     }
 
+    /// Returns `false` for a store that skips every write.
+    #[must_use]
+    pub fn is_persistent(&self) -> bool {
+        self.writes_enabled
+    }
+
     /// Returns the path of another file in the state file's directory.
     #[must_use]
     pub fn sibling_path(&self, file: &str) -> PathBuf {

@@ -227,6 +227,12 @@ impl TaskState {
     pub fn is_terminal(self) -> bool {
         self >= Self::Complete
     }
+
+    /// Returns whether an agent's report of this state is written to the Raft log. Other reports only show progress.
+    #[must_use]
+    pub fn is_replicated(self) -> bool {
+        self == Self::Ready || self >= Self::Running
+    }
 }
 
 impl DesiredState {

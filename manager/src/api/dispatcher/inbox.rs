@@ -11,13 +11,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_core::dispatcher::unknown_containers::{AppliedVersion, ContainerDecision, decide, is_stray};
-use shoal_core::seen::{EngineHealth, TaskProgress, is_transient};
+use shoal_core::seen::{EngineHealth, TaskProgress};
 use shoal_core::state::{Change, State, Transaction};
 use shoal_proto::id::{NodeId, SessionId, TaskId};
 use shoal_proto::limits::{KEY_BYTES_MAX, LIST_ENTRIES_MAX};
 use shoal_proto::object::Actor;
 use shoal_proto::object::node::{HOST_SHUTDOWN, Node, NodeDescription, NodeStatus};
-use shoal_proto::object::task::{TaskState, TaskStatus};
+use shoal_proto::object::task::TaskStatus;
 use shoal_proto::wire::{self, InvalidField, session_up::Message};
 use tonic::{Code, Status};
 
@@ -116,8 +116,7 @@ impl Inbox {
             seen.set_progress(task, self.session, progress).map(|()| now)
         });
         let Some(Ok(now)) = recorded else { return Ok(()) };
-        // Do not replicate the states before `Ready`, or the short-lived `Starting`.
-        if is_transient(status.state) || status.state < TaskState::Ready {
+        if !status.state.is_replicated() {
             return Ok(());
         }
         // The manager sets the time and the epoch. The agent's values come from another clock, and possibly
