@@ -44,9 +44,10 @@ use crate::names::with_names;
 use crate::raft::{Leadership, RaftHandle, RequestError};
 use crate::state_machine::{ApplyReply, StateMachine};
 
-/// Maximum number of changes in one proposal, so that an operator's write never waits long behind a large
-/// step. A single transaction is never split.
+/// Maximum number of changes in one proposal. A single transaction is never split.
 const CHUNK_CHANGES_MAX: usize = 250;
+/// Number of proposals that share a Raft round trip. An operator's write waits behind at most this many.
+const CHUNKS_IN_FLIGHT: usize = 8;
 /// A chunk that cannot be encoded is halved until it has this many transactions.
 const CHUNK_TRANSACTIONS_MIN: usize = 1;
 /// Retry delay after a step panicked or could not be committed.
@@ -256,11 +257,11 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, term: u64, runner: &mut 
     }
 }
 
-/// Sleeps for four times the duration of a slow step that made no change, up to `THROTTLE_MAX`. Each batch of
+/// Sleeps for nine times the duration of a slow step that made no change, up to `THROTTLE_MAX`. Each batch of
 /// reports triggers a step that reads the whole service, so a large service would otherwise keep a core busy.
 async fn throttle(step: Duration) {
     if step >= SLOW_STEP {
-        tokio::time::sleep((step * 4).min(THROTTLE_MAX)).await;
+        tokio::time::sleep((step * 9).min(THROTTLE_MAX)).await;
     }
 }
 
@@ -286,19 +287,22 @@ async fn commit(
     raft: &RaftHandle,
     transactions: Vec<Transaction>,
 ) -> Result<(), RequestError> {
-    let cause = Cause::default();
-    for chunk in chunks(transactions) {
-        let mut pending = vec![chunk];
-        while let Some(chunk) = pending.pop() {
-            let mut proposal = Proposal::new(handle.now(), cause.clone(), chunk);
-            let entry = match handle.encode(&mut proposal) {
-                Ok(entry) => entry,
-                Err(error) => {
-                    split_chunk(proposal.transactions, &mut pending, &error);
-                    continue;
-                }
-            };
-            let (_, encoded_reply) = raft.propose(entry).await?;
+    // A stack, with the next chunk on top.
+    let mut pending = chunks(transactions);
+    pending.reverse();
+    while !pending.is_empty() {
+        let mut entries = Vec::new();
+        while entries.len() < CHUNKS_IN_FLIGHT
+            && let Some(chunk) = pending.pop()
+        {
+            let mut proposal = Proposal::new(handle.now(), Cause::default(), chunk);
+            match handle.encode(&mut proposal) {
+                Ok(entry) => entries.push(entry),
+                Err(error) => split_chunk(proposal.transactions, &mut pending, &error),
+            }
+        }
+        for result in raft.propose_all(entries).await {
+            let (_, encoded_reply) = result?;
             log_conflicts(&encoded_reply);
         }
     }

@@ -15,7 +15,7 @@ use shoal_proto::object::network::{Network, NetworkSpec};
 use shoal_proto::time::Timestamp;
 use tokio_util::sync::CancellationToken;
 
-use super::{LeaderHandle, chunks, run, wait};
+use super::{CHUNK_CHANGES_MAX, CHUNKS_IN_FLIGHT, LeaderHandle, chunks, commit, run, wait};
 use crate::leader::watchdog::{ReconcileFn, StepRunner};
 use crate::raft::tests::bed::{self, TEST_TIMEOUT, eventually};
 use crate::raft::{self, Dial, DialError, RaftConfig, RaftHandle, RaftMember, RaftRuntime};
@@ -186,6 +186,33 @@ async fn ack_wakes_the_loop_only_if_awaited() {
         let woken = tokio::time::timeout(Duration::from_millis(50), woken).await;
         assert_eq!(woken.is_ok(), awaits_acks);
     }
+}
+
+#[tokio::test]
+async fn commits_a_large_step_in_order_and_drops_only_an_oversized_transaction() {
+    let dir = tempfile::tempdir().unwrap();
+    let (machine, raft) = start_single_manager(dir.path()).await;
+    let count = CHUNK_CHANGES_MAX * (CHUNKS_IN_FLIGHT + 1);
+    let mut networks: Vec<_> = (0..count as u64).map(numbered_network).collect();
+    networks[CHUNK_CHANGES_MAX].spec.name = "x".repeat(raft::MAX_ENTRY_BYTES);
+    let transactions = networks.into_iter().map(|network| {
+        let mut transaction = Transaction::new();
+        transaction.put(network);
+        transaction
+    });
+
+    commit(&LeaderHandle::new(machine.clone()), &raft, transactions.collect())
+        .await
+        .unwrap();
+
+    let state = machine.state();
+    assert_eq!(state.networks().count(), count - 1);
+    assert!(
+        state
+            .networks()
+            .is_sorted_by_key(|network| network.meta.changed_at)
+    );
+    raft.shutdown().await;
 }
 
 #[test]
