@@ -80,6 +80,7 @@ impl EventBatch {
             }
             index.by_node.sort_unstable();
             index.by_node.dedup();
+            index.by_node.shrink_to_fit();
             index
         })
     }

@@ -6,10 +6,11 @@
 //! only the difference. The session also carries commands from API handlers, and verdicts: the decisions to
 //! keep or remove containers that the node was not assigned.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use shoal_core::dispatcher::assignment::{AssignmentSet, assignments_for};
 use shoal_core::dispatcher::change_set::ChangeSet;
 use shoal_core::dispatcher::liveness::heartbeat_timeout_ms;
@@ -100,7 +101,7 @@ pub(super) async fn open(
         applied_version: hello.applied_version,
         description: hello.description.clone(),
     };
-    let agent_session = AgentSession::new(inbox, out, registration, leader_term);
+    let agent_session = Box::new(AgentSession::new(inbox, out, registration, leader_term));
     tracing::info!(node = hello.description.hostname, node_id = %node, %session, epoch, "session started");
     tokio::spawn(agent_session.run(Box::new(hello), warnings, inbound, commands));
     Ok(ReceiverStream::new(down).map_ok(|message| wrap(*message)).boxed())
@@ -244,18 +245,23 @@ impl AgentSession {
     }
 
     /// Serves the session until it ends, then sends the agent a final message with the reason.
+    ///
+    /// The leader holds this future for every node. Its large, short-lived parts are boxed to keep it small.
     async fn run(
-        mut self,
+        mut self: Box<Self>,
         hello: Box<Hello>,
         warnings: Vec<String>,
         mut inbound: Streaming<wire::SessionUp>,
         mut commands: mpsc::Receiver<Box<Message>>,
     ) {
-        // This future is large. Boxing it frees its memory once the session has started.
         let end = match Box::pin(self.begin(*hello, warnings)).await {
             Ok(()) => self.serve(&mut inbound, &mut commands).await,
             Err(end) => end,
         };
+        Box::pin(self.finish(end)).await;
+    }
+
+    async fn finish(self, end: SessionEnd) {
         let node = &self.inbox.description.hostname;
         let session = self.inbox.session;
         let (reason, final_message) = match end {
@@ -327,26 +333,26 @@ impl AgentSession {
         let mut applied = self.api().machine.applied();
         let stop = self.api().stop.clone();
         let mut leader_term = self.leader_term.clone();
-        let term = self.term;
+        // All sessions share these two signals, so subscribing in every iteration would contend for their locks.
+        let mut ended = pin!(stop.run_until_cancelled(term_ended(&mut leader_term, self.term)));
         // Process the entries that were applied since the initial set was built.
         applied.mark_changed();
         let mut not_before = Instant::now();
         loop {
-            let result = tokio::select! {
-                up = inbound.message() => self.handle_message(up).await,
+            let work = tokio::select! {
+                up = inbound.message() => self.handle_message(up).boxed(),
                 changed = changed_after(not_before, &mut applied) => match changed {
                     Ok(()) => {
                         not_before = Instant::now() + update_interval(self.api().sessions.count());
-                        self.send_updates().await
+                        self.send_updates().boxed()
                     }
-                    Err(_) => Err(SessionEnd::Disconnected),
+                    Err(_) => return SessionEnd::Disconnected,
                 },
-                command = commands.recv() => self.forward_command(command.map(|command| *command)).await,
-                () = term_ended(&mut leader_term, term) => Err(SessionEnd::Redirect),
-                () = stop.cancelled() => Err(SessionEnd::Redirect),
-                () = self.out.closed() => Err(SessionEnd::Disconnected),
+                command = commands.recv() => self.forward_command(command.map(|command| *command)).boxed(),
+                _ = &mut ended => return SessionEnd::Redirect,
+                () = self.out.closed() => return SessionEnd::Disconnected,
             };
-            if let Err(end) = result {
+            if let Err(end) = work.await {
                 return end;
             }
         }
