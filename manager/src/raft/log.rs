@@ -52,8 +52,9 @@ use super::error::OpenError;
 use super::file::{FaultInjector, sync_parent_dir};
 use super::types::{Entry, LogId, Membership, Payload, RaftMember, Types, Vote, log_id};
 
-/// Maximum size of the entries in one replication message, or in one read while applying.
-const READ_BYTES: usize = 1024 * 1024 + 64 * 1024;
+/// Maximum size of the entries in one replication message, or in one read while applying. A larger entry is read alone.
+/// Each replication stream keeps a buffer as large as its largest message.
+const READ_BYTES: usize = 128 * 1024;
 
 /// Maximum number of entries in one replication message.
 const READ_ENTRIES: u64 = 512;

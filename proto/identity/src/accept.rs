@@ -246,7 +246,7 @@ async fn tls_handshake(
         }
     };
     Ok(TlsConnection {
-        stream,
+        stream: Box::new(stream),
         peer: ConnectionPeer::Tls { address, client_cert },
         _guard: guard,
     })
@@ -294,7 +294,8 @@ impl Drop for ConnectionGuard {
 /// An accepted connection that has completed the TLS handshake.
 #[derive(Debug)]
 pub struct TlsConnection {
-    stream: TlsStream<TcpStream>,
+    /// Boxed, because the future that serves a connection reserves space for several copies.
+    stream: Box<TlsStream<TcpStream>>,
     peer: ConnectionPeer,
     _guard: ConnectionGuard,
 }

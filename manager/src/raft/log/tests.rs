@@ -136,9 +136,13 @@ async fn rejects_opening_a_log_that_is_in_use() {
 async fn reads_uncached_entries_in_bounded_pages() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path()).unwrap();
-    // 30 entries of 400 KiB exceed the cache, so the older ones are read from the file.
-    let big = "x".repeat(400 * 1024);
+    // The entries exceed the cache, so the older ones are read from the file. Every fifth one exceeds a page.
     for index in 0..30 {
+        let big = "x".repeat(if index % 5 == 0 {
+            4 * READ_BYTES
+        } else {
+            READ_BYTES / 3
+        });
         append(&mut log, vec![entry(1, index, &format!("{index} {big}"))])
             .await
             .unwrap();
@@ -146,7 +150,8 @@ async fn reads_uncached_entries_in_bounded_pages() {
     let mut next = 0;
     while next < 30 {
         let entries = log.limited_get_log_entries(next, 30).await.unwrap();
-        assert!(entries.iter().map(entry_size).sum::<usize>() <= READ_BYTES && !entries.is_empty());
+        let bytes: usize = entries.iter().map(entry_size).sum();
+        assert!(entries.len() == 1 || (1..=READ_BYTES).contains(&bytes));
         for e in entries {
             assert_eq!(e.log_id.index, next);
             next += 1;
