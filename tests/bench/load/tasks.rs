@@ -34,10 +34,13 @@ pub(crate) struct TasksArguments {
     /// Heartbeat period in seconds. At the default, the heartbeats of 5,000 agents need more than a core
     #[arg(long, default_value_t = 2)]
     heartbeat: u64,
+    /// Command to run each manager under, such as a profiler
+    #[arg(long, default_value = "")]
+    wrapper: String,
 }
 
 pub(crate) async fn measure(arguments: &TasksArguments) -> Result<()> {
-    let mut managers = Managers::form("env SHOAL_MAX_NODES=10000").await?;
+    let mut managers = Managers::form(&format!("env SHOAL_MAX_NODES=10000 {}", arguments.wrapper)).await?;
     managers.hosts[0].run(&format!(
         "shoal cluster update --dispatcher-heartbeat {}s",
         arguments.heartbeat
