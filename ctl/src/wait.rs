@@ -310,7 +310,7 @@ impl WaitState {
         for node in snapshots.iter().flat_map(|progress| &progress.down_nodes) {
             if self.down_nodes.insert(node.clone()) {
                 self.display.warn(&format!(
-                    "node {node} is down; its tasks do not count as running, and are stopped or updated when it returns"
+                    "node {node} is down; its tasks do not count as running, and those that can move are replaced on other nodes"
                 ));
             }
         }

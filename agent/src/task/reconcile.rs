@@ -235,7 +235,7 @@ fn volume_wait_message(
             || local.assignments.removed.contains(&observed.task);
         let name = &observed.name;
         Some(if is_known {
-            removal_message(name)
+            stop_wait_message(name)
         } else {
             format!(
                 "waiting for volume {volume}: in use by container {name}, which is unknown to the managers; \
@@ -245,8 +245,8 @@ fn volume_wait_message(
     })
 }
 
-fn removal_message(task_name: &str) -> String {
-    format!("waiting for the container of task {task_name} to be removed")
+fn stop_wait_message(task_name: &str) -> String {
+    format!("waiting for task {task_name} to stop")
 }
 
 /// Returns a status message while the container of the predecessor `task` is running or may yet run.
@@ -259,7 +259,7 @@ fn predecessor_wait_message(
     if let Some(observed) = containers
         .find(|observed| matches!(observed.state, ContainerState::Running | ContainerState::Removing))
     {
-        return Some(removal_message(&observed.name));
+        return Some(stop_wait_message(&observed.name));
     }
     let record = local.records.get(&task);
     let busy = record.is_some_and(|record| {
@@ -274,7 +274,7 @@ fn predecessor_wait_message(
         .get(&task)
         .is_some_and(|assigned| assigned.desired.wants_to_run())
         && !record.is_some_and(|record| record.status.state.is_terminal());
-    (busy || may_run).then(|| removal_message(&local.assignments.task_name(task)))
+    (busy || may_run).then(|| stop_wait_message(&local.assignments.task_name(task)))
 }
 
 /// Adds the unassigned containers to the plan's unknown list, and tracks the stopped ones as leftovers. Skips

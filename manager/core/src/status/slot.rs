@@ -116,12 +116,15 @@ impl StatusEvaluator<'_> {
         let Some(crashes) = self.crash_loop(task) else {
             return self.reported_health(scope, task);
         };
-        let last_exit = task
-            .plan
-            .replaces()
-            .map(|(_, reason)| format!(" ({})", text::reason(self.state, reason)));
+        let last_failure = task.plan.replaces().map(|(_, reason)| reason);
+        // Without an exit code, the container may never have started, as after a failed pull.
+        let verb = match last_failure {
+            Some(Reason::TaskEnded { exit_code: None, .. }) => "failed",
+            _ => "crashed",
+        };
+        let detail = last_failure.map(|reason| format!(" ({})", text::reason(self.state, reason)));
         Down.with_reason(
-            format!("crashed {} times{}", crashes.count, last_exit.unwrap_or_default()),
+            format!("{verb} {} times{}", crashes.count, detail.unwrap_or_default()),
             crashes.since,
         )
     }

@@ -3,10 +3,11 @@
 //! The fixture names its nodes `n1`, `n2` and so on. `fixture.settle` runs the leader, with agents that obey
 //! instantly, until the state stops changing.
 
-use shoal_proto::id::{ServiceId, SessionId};
+use shoal_proto::id::{ServiceId, SessionId, TaskId};
 use shoal_proto::object::health::HealthState::{self, Degraded, Down, Healthy, Paused, Unknown, Updating};
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{CrashStreak, SchedulingMode, Slot, SlotKey, TaskTemplate};
-use shoal_proto::object::task::TaskState;
+use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::update::RolloutState;
 
 use super::{ManagerReport, ServiceStatus, StatusEvaluator};
@@ -101,6 +102,18 @@ fn crash_looping_service_is_down_until_a_task_stays_running() {
     assert_eq!(
         (crashing.health.to_string(), crashing.crashing),
         ("down: crashed 4 times".to_owned(), 1)
+    );
+    // A failed pull is not a crash.
+    let mut task = Task::clone(fixture.state.tasks_of_service(web.id).next().unwrap());
+    let failed_pull = Reason::TaskEnded {
+        exit_code: None,
+        message: "failed to pull".to_owned(),
+    };
+    task.plan.replaces = Some(Box::new((TaskId::new(fixture.now, 1), failed_pull)));
+    fixture.put(task);
+    assert_eq!(
+        status(&fixture, web.id).health.health.to_string(),
+        "down: failed 4 times (failed to pull)"
     );
     // A task in a crash loop counts as available after ten seconds of running.
     fixture.now = fixture.now + 10_000;
