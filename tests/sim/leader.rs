@@ -22,7 +22,7 @@ use shoal_core::seen::{EngineHealth, Seen, TaskProgress, is_transient};
 use shoal_core::state::{Applied, Change, Proposal, State, Transaction};
 use shoal_proto::id::{SessionId, TaskId};
 use shoal_proto::object::node::NodeState;
-use shoal_proto::object::task::{TaskState, TaskStatus};
+use shoal_proto::object::task::TaskStatus;
 use shoal_proto::object::{Actor, Cause};
 use shoal_proto::time::Timestamp;
 
