@@ -217,9 +217,7 @@ fn upgrade(cluster: &Cluster) -> Result<()> {
         "shoal operator add ann --role viewer",
         "shoal cluster upgrade --finish",
     )?;
-    first.sh("shoal node ls | grep 'h3 .* 0.1.0'")?;
-    // `make_leader` may just have restarted h2.
-    first.wait_sh("the version of h2", TIMEOUT, "shoal version | grep 'h2 .*0.2.0'")?;
+    first.sh("shoal node ls | grep 'h3 .* 0.1.0' && shoal version | tee /dev/stderr | grep 'h2 .*0.2.0'")?;
     // The old follower must apply the entries that a new leader writes for every kind of task change.
     first.sh(
         "shoal service create --name mixed --no-resolve-image --update-monitor 0s --replicas 4 shoal/idle:1 &&
