@@ -32,6 +32,7 @@ use crate::ca::{Authority, reusable_token};
 use crate::clock::system_now;
 use crate::daemon::identity::NewCluster;
 use crate::manager::{Manager, ManagerConfig};
+use crate::raft::tests::bed::eventually;
 
 /// A running manager, with its data directory and identity.
 pub(crate) struct TestManager {
@@ -131,7 +132,7 @@ impl TestManager {
             .unwrap();
         // Wait for the leader's first write. It gives the node its number in the overlay subnet, and would
         // conflict with a test that does the same.
-        crate::raft::tests::bed::eventually("the first node has an overlay number", || {
+        eventually("the first node has an overlay number", || {
             fixture.cluster().last_overlay > 0
         })
         .await;
@@ -152,7 +153,17 @@ impl TestManager {
         let (member, _) = store.join(&command, address.to_string()).await.unwrap();
         let fixture = Self::start(temp_dir, store, address, member.credentials).await;
         fixture.join_raft(self).await;
+        fixture.catch_up_with(self).await;
         fixture
+    }
+
+    /// Waits until this manager has applied every write that `leader` has acknowledged.
+    pub(crate) async fn catch_up_with(&self, leader: &Self) {
+        let index = leader.manager.machine.state().index();
+        eventually("the follower has caught up", || {
+            self.manager.machine.state().index() >= index
+        })
+        .await;
     }
 
     /// Joins the Raft group by sending a request to `member`.

@@ -131,6 +131,7 @@ async fn only_stale_reads_succeed_without_quorum() {
         .create_service(create_request(1, spec_named("web")))
         .await
         .unwrap();
+    second.catch_up_with(&first).await;
     first.manager.stop().await;
 
     // One of two managers is not a quorum. Writes and linearizable reads fail.

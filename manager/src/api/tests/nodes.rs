@@ -112,13 +112,7 @@ async fn follower_redirects_agents_to_the_leader() {
         .await
         .unwrap();
     // The follower denies the worker until it has applied the join.
-    let joined = first.manager.machine.state().index();
-    let mut applied = second.manager.machine.applied();
-    let caught_up = applied.wait_for(|index| *index >= joined);
-    tokio::time::timeout(TEST_TIMEOUT, caught_up)
-        .await
-        .unwrap()
-        .unwrap();
+    second.catch_up_with(&first).await;
     let mut client = DispatcherClient::new(channel(&second, &credentials).await);
     let (_up, outgoing) = tokio::sync::mpsc::channel(1);
     let mut down = client
