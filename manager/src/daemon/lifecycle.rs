@@ -28,6 +28,8 @@ use crate::raft::RaftHandle;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the `join` command waits for the manager to join the Raft group.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(90);
+/// Maximum wait for a new manager to apply the entry that records it.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Consecutive denials after which a joining manager accepts that its node was removed, or that the cluster no
 /// longer records its key. It has no log in which to verify them.
 const EVICTION_CONFIRMATIONS: u32 = 5;
@@ -277,6 +279,7 @@ async fn join_group(daemon: &Daemon, manager: &Manager, joining: Option<JoinStat
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
+    wait_until_recorded(manager).await;
     let membership = publish_running(daemon, manager).await;
     if let Some(PendingJoin { responder, warnings }) = pending {
         respond(
@@ -285,6 +288,15 @@ async fn join_group(daemon: &Daemon, manager: &Manager, joining: Option<JoinStat
         );
     }
     GroupJoinResult::Joined
+}
+
+/// Waits until the local state lists this manager. Without that record it cannot check its own membership.
+async fn wait_until_recorded(manager: &Manager) {
+    let mut applied = manager.machine.applied();
+    let recorded = applied.wait_for(|_| manager.recorded_address().is_some());
+    if tokio::time::timeout(CATCH_UP_TIMEOUT, recorded).await.is_err() {
+        tracing::warn!("joined the Raft group, but still applying its log");
+    }
 }
 
 /// Waits until a leader is known, then publishes the running phase.
