@@ -24,13 +24,13 @@ use shoal_proto::id::TaskId;
 use tokio::sync::{mpsc, watch};
 
 pub use self::handle::{AgentHandle, AgentProgress, ManagerCommand, Outbox};
+use crate::channel::send_if_changed;
 use crate::clock;
 use crate::daemon::shutdown::ShutdownProgress;
 use crate::docker_socket::DockerSockets;
 use crate::engine::watcher::{self, EngineObservation};
 use crate::engine::{Engine, ListedContainer, NodeInfo};
 use crate::network::default_route::refresh_default_routes;
-use crate::network::util::send_if_changed;
 use crate::network::{Kernel, NodeNetwork, wireguard};
 use crate::secrets::SecretFiles;
 use crate::session::reporter::EngineStatus;

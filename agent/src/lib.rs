@@ -2,6 +2,7 @@
 
 pub mod agent;
 mod atomic_file;
+mod channel;
 pub mod clock;
 pub mod daemon;
 pub mod docker_socket;

@@ -60,7 +60,7 @@ pub mod nftables;
 pub mod node;
 pub mod probe;
 pub mod reconciler;
-pub(crate) mod util;
+mod util;
 pub mod wireguard;
 
 #[cfg(test)]

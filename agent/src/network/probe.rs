@@ -26,10 +26,11 @@ use shoal_proto::net::probe::{PROBE_PORT, ProbePath, Reachability};
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 
+use crate::channel::send_if_changed;
 use crate::network::model::mtu::encrypted_mtu;
 use crate::network::model::naming;
 use crate::network::model::view::{self, Peer, View};
-use crate::network::util::{lock, send_if_changed};
+use crate::network::util::lock;
 use history::ProbeHistory;
 use packet::{IP_UDP_HEADERS_LEN, ProbePacket, SMALL_LEN};
 

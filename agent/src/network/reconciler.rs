@@ -52,11 +52,12 @@ pub use self::handle::NetworkReconciler;
 use self::leftovers::{stale_bridges, subnets_with_legacy_marks};
 use self::ports::PortReservations;
 pub use self::wireguard::WireguardReconciler;
+use crate::channel::send_if_changed;
 use crate::network::kernel::{Kernel, KernelError, KernelEvent, StaleFlows, apply_all};
 use crate::network::model::repairs::{IneffectiveRepairs, Repair, record_ops};
 use crate::network::model::view::View;
 use crate::network::model::{DesiredNetworkState, HostNetwork, NetworkOp, ObservedNetworkState, TunnelKind};
-use crate::network::util::{error_chain, send_if_changed};
+use crate::network::util::error_chain;
 
 /// Timing of the reconciler's reads and retries.
 #[derive(Debug, Clone, Copy)]

@@ -3,20 +3,9 @@
 use std::fmt::Display;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use tokio::sync::watch;
-
 /// Locks a mutex, even if a thread panicked while holding it.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Stores a value in a watch channel, and wakes the receivers only if it differs. Returns the previous value.
-pub(crate) fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, mut value: T) -> T {
-    sender.send_if_modified(|current| {
-        std::mem::swap(current, &mut value);
-        *current != value
-    });
-    value
 }
 
 /// Formats the items with a separator between them.

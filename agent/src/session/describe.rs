@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::{SessionContext, convert};
+use crate::channel::send_if_changed;
 use crate::engine::EngineInfo;
 
 /// Interval between polls.
@@ -74,11 +75,7 @@ pub(super) async fn run(context: SessionContext, sender: watch::Sender<Option<No
             .into_iter()
             .find(|path| is_full(path))
             .map(|path| path.display().to_string());
-        sender.send_if_modified(|published| {
-            let changed = published.as_ref() != Some(&description);
-            *published = Some(description);
-            changed
-        });
+        send_if_changed(&sender, Some(description));
         // Poll early if the WireGuard key changes, so that the managers receive it without delay.
         let period = Duration::from_millis(PERIOD_MS);
         let key_changed = wireguard.wait_for(|status| status.key != key);

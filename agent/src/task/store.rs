@@ -79,7 +79,7 @@ struct StateFile {
 #[derive(Debug, Clone)]
 pub struct StateStore {
     path: PathBuf,
-    writes_enabled: bool,
+    is_persistent: bool,
 }
 
 impl StateStore {
@@ -88,23 +88,23 @@ impl StateStore {
     pub fn new(data_dir: &Path) -> Self {
         Self {
             path: data_dir.join(FILE),
-            writes_enabled: true,
+            is_persistent: true,
         }
     }
 
-    /// Creates a store that skips every write, for benchmarks with thousands of agents on one disk.
+    /// Creates a store that the agent never saves to, for benchmarks with thousands of agents on one disk.
     #[must_use]
     pub fn in_memory(data_dir: &Path) -> Self {
         Self {
-            writes_enabled: false,
+            is_persistent: false,
             ..Self::new(data_dir)
         }
     }
 
-    /// Returns `false` for a store that skips every write.
+    /// Returns whether the agent should save its state here.
     #[must_use]
     pub fn is_persistent(&self) -> bool {
-        self.writes_enabled
+        self.is_persistent
     }
 
     /// Returns the path of another file in the state file's directory.
@@ -155,9 +155,6 @@ impl StateStore {
     /// # Errors
     /// Fails on a file system error, which leaves the previous content in place.
     pub fn save(&self, saved: &PersistedState) -> Result<(), StoreError> {
-        if !self.writes_enabled {
-            return Ok(());
-        }
         let encode = |format| {
             let mut bytes = Vec::new();
             level::encode_named(&mut bytes, format, &StateFileRef { format, saved })

@@ -18,9 +18,9 @@ use super::limits::ClientLimiter;
 use super::listener::{DnsListener, connection_limiter};
 use super::names::ClusterNames;
 use super::resolvers::RESOLV_CONF;
+use crate::channel::send_if_changed;
 use crate::network::model::naming::DNS_PORT;
 use crate::network::model::view::{View, local_networks};
-use crate::network::util::send_if_changed;
 
 /// Interval between attempts to open a listener.
 const RETRY_INTERVAL_S: u64 = 2;

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Kernel;
-use crate::network::util::send_if_changed;
+use crate::channel::send_if_changed;
 
 /// Interval between checks while a feature is missing. A kernel module can be loaded at any time.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);

@@ -7,11 +7,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::channel::send_if_changed;
 use crate::network::firewall::{AllowRules, FirewallStatus};
 use crate::network::kernel::Kernel;
 use crate::network::model::view::View;
 use crate::network::probe::Probes;
-use crate::network::util::send_if_changed;
 
 /// Interval between two checks of the firewalls.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

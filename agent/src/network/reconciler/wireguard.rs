@@ -16,11 +16,12 @@ use shoal_proto::net::wireguard_key::WireGuardKey;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::channel::send_if_changed;
 use crate::clock;
 use crate::network::kernel::Kernel;
 use crate::network::model::repairs::record_repair;
 use crate::network::model::view::{self, View};
-use crate::network::util::{error_chain, send_if_changed};
+use crate::network::util::error_chain;
 use crate::network::wireguard::{
     KeyError, Keyring, PeerConfig, WireguardConfig, WireguardOutcome, WireguardStatus,
 };
