@@ -56,6 +56,9 @@ use super::types::{Entry, LogId, Membership, Payload, RaftMember, Types, Vote, l
 /// Each replication stream keeps a buffer as large as its largest message.
 const READ_BYTES: usize = 128 * 1024;
 
+/// Size of the entries copied between two syncs when the log is rewritten.
+const REWRITE_BYTES: usize = 1024 * 1024;
+
 /// Maximum number of entries in one replication message.
 const READ_ENTRIES: u64 = 512;
 
@@ -334,7 +337,7 @@ fn rewrite_log(dir: &Path, sealer: &Arc<Sealer>) -> Result<(), OpenError> {
     let end = summary.last.map_or(0, |id| id.index + 1);
     let mut next = summary.purged.map_or(0, |id| id.index + 1);
     while next < end {
-        let entries = old.read(next..end, READ_BYTES)?;
+        let entries = old.read(next..end, REWRITE_BYTES)?;
         next = next_index(&entries);
         let puts: Vec<LogChange> = entries.into_iter().map(LogChange::Put).collect();
         new.write(&puts, summary.writes)?;

@@ -1,10 +1,11 @@
 //! Tests that the log keeps every acknowledged entry after a crash or power loss. They record the file
-//! operations of some appends, and open the file as it would be at each point in between.
+//! operations of some appends or of a checkpoint, and open the file as it would be at each point in between.
 //!
 //! The helpers are in `tests.rs`: `open` opens or creates the log in a directory, `entry(term, index, text)`
 //! builds an entry, `append` waits until its entries are synced, and `texts` reads all entries back.
 //! `copy_of` copies a log's directory.
 
+use super::write_ahead::{checkpoint, start_wal};
 use super::*;
 
 /// Records all file operations, so that a test can simulate a crash at any point.
@@ -71,7 +72,7 @@ fn write_len(op: &FileOp) -> usize {
     }
 }
 
-/// The file operations of a series of appends.
+/// The file operations on the database during a test's writes.
 struct Recording {
     dir: tempfile::TempDir,
     /// The log file before the first operation.
@@ -107,6 +108,26 @@ async fn record_appends() -> Recording {
     }
 }
 
+/// Records the checkpoint of entries that were acknowledged from the write-ahead log.
+async fn record_checkpoint() -> Recording {
+    let live = tempfile::tempdir().unwrap();
+    let recorder = Arc::new(Recorder::default());
+    let mut log = start_wal(live.path(), Some(recorder.clone())).await;
+    append_each(&mut log, 1..12).await;
+    let dir = copy_of(live.path());
+    recorder.ops.lock().unwrap().clear();
+    checkpoint(&log, 11).await;
+    let ops = recorder.ops.lock().unwrap().clone();
+    assert!(ops.iter().any(|op| write_len(op) > 0));
+    log.close().await;
+    Recording {
+        initial_file: FileImage(fs::read(log_path(dir.path())).unwrap()),
+        dir,
+        ops,
+        acknowledged: vec![0; 12],
+    }
+}
+
 /// Asserts that the log opens from `file`, has every acknowledged entry, and accepts a new one.
 async fn assert_recovers(dir: &Path, file: &FileImage, acknowledged_count: usize, when: &str) {
     let copy = copy_of(dir);
@@ -132,12 +153,17 @@ async fn assert_recovers(dir: &Path, file: &FileImage, acknowledged_count: usize
 
 #[tokio::test]
 async fn recovers_from_a_crash_at_any_write() {
+    crash_at_each_write(record_appends().await).await;
+    crash_at_each_write(record_checkpoint().await).await;
+}
+
+async fn crash_at_each_write(recording: Recording) {
     let Recording {
         dir,
         initial_file: mut file,
         ops,
         acknowledged,
-    } = record_appends().await;
+    } = recording;
     // `file` has the operations before `n` applied. Crash just before operation `n`, and part-way through it.
     for (n, op) in ops.iter().enumerate() {
         let acknowledged_count = acknowledged.iter().filter(|op_count| **op_count <= n).count();
@@ -161,12 +187,17 @@ async fn recovers_from_a_crash_at_any_write() {
 
 #[tokio::test]
 async fn recovers_from_losing_any_unsynced_writes() {
+    cut_power_before_each_sync(record_appends().await).await;
+    cut_power_before_each_sync(record_checkpoint().await).await;
+}
+
+async fn cut_power_before_each_sync(recording: Recording) {
     let Recording {
         dir,
         initial_file: mut synced,
         ops,
         acknowledged,
-    } = record_appends().await;
+    } = recording;
     // A fixed seed for the pseudo-random choice of the writes that survive.
     let mut rng = 0x2545_f491_4f6c_dd1d_u64;
     let mut first_unsynced = 0;

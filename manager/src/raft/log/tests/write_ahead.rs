@@ -11,7 +11,7 @@ pub(super) async fn start_wal(dir: &Path, fault_injector: Option<Arc<dyn FaultIn
     log
 }
 
-async fn checkpoint(log: &Log, committed: u64) {
+pub(super) async fn checkpoint(log: &Log, committed: u64) {
     let change = LogChange::Committed(Some(log_id(1, committed)));
     log.write_and_wait(vec![change]).await.unwrap();
 }
