@@ -216,7 +216,9 @@ impl RaftHandle {
         if raft_id == self.inner.me {
             return Some((shoal_proto::level::VERSION.to_owned(), links.level));
         }
-        Some((links.version(raft_id)?, links.peer_status(raft_id)?.level))
+        links
+            .peer_status(raft_id)
+            .map(|status| (status.version, status.level))
     }
 
     /// Waits for a fatal error, such as a disk failure or an unsupported entry, and returns its message.

@@ -164,7 +164,8 @@ impl Network {
     ) -> Result<AppendResult, TransportError> {
         let id = self.target.raft_id;
         self.links.record_response(id, self.class);
-        self.links.record_status(id, response.level, response.disk_full);
+        self.links
+            .record_status(id, &response.version, response.level, response.disk_full);
         append_result_from_wire(response.outcome.as_ref())
             .map_err(|status| self.handle_error(self.class, &status))
     }
@@ -194,9 +195,12 @@ impl Network {
         match self.call(ChannelClass::Heartbeat, GREET_TIMEOUT, greeting).await {
             Ok(response) => {
                 self.links.round_trips.record(&self.target, sent_at.elapsed());
-                self.links
-                    .record_status(self.target.raft_id, response.level, response.disk_full);
-                self.links.record_version(self.target.raft_id, response.version);
+                self.links.record_status(
+                    self.target.raft_id,
+                    &response.version,
+                    response.level,
+                    response.disk_full,
+                );
                 true
             }
             Err(error) => {

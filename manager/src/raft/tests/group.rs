@@ -45,6 +45,17 @@ async fn initialize_is_idempotent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_learns_of_an_upgrade_from_the_next_append() {
+    let group = TestGroup::start(2, default_config).await;
+    let leader = group.leader().await;
+    let raft = group.hosts[leader].raft().clone();
+    let follower = group.hosts[1 - leader].raft().id();
+    raft.inner.links.record_status(follower, "0.1.0", 1, false);
+    group.write("entry").await;
+    assert_eq!(raft.release_of(follower), raft.release_of(raft.id()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicates_entries_and_redirects_to_the_leader() {
     let mut group = TestGroup::start(3, default_config).await;
     for n in 0..50 {

@@ -82,9 +82,10 @@ impl Link {
 }
 
 /// The status that a peer reported in its last response.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PeerStatus {
     pub(crate) at: Instant,
+    pub(crate) version: String,
     pub(crate) level: u32,
     pub(crate) disk_full: bool,
 }
@@ -111,8 +112,6 @@ struct LinksState {
     // When each peer last sent a `Greet` request. This shows that the peer can connect to this manager, not
     // that it is reachable.
     greeted_by: HashMap<u64, Instant>,
-    // Each peer's version, from its last `Greet` response.
-    versions: HashMap<u64, String>,
     // Peers that lost their heartbeat connection and have not responded on a new one yet.
     lost: HashSet<u64>,
     // The number of times each peer has reconnected after being lost.
@@ -219,9 +218,16 @@ impl Links {
         self.lock().reconnects.entry(to).or_default().subscribe()
     }
 
-    pub(crate) fn record_status(&self, from: u64, level: u32, disk_full: bool) {
+    pub(crate) fn record_status(&self, from: u64, version: &str, level: u32, disk_full: bool) {
+        // The first release does not report its version.
+        let version = if version.is_empty() {
+            FIRST_VERSION
+        } else {
+            version
+        };
         let status = PeerStatus {
             at: Instant::now(),
+            version: version.to_owned(),
             level,
             disk_full,
         };
@@ -236,22 +242,8 @@ impl Links {
         self.lock().greeted_by.get(&from).copied()
     }
 
-    pub(crate) fn record_version(&self, from: u64, version: String) {
-        // The first release does not report its version.
-        let version = if version.is_empty() {
-            FIRST_VERSION.to_owned()
-        } else {
-            version
-        };
-        self.lock().versions.insert(from, version);
-    }
-
-    pub(crate) fn version(&self, raft_id: u64) -> Option<String> {
-        self.lock().versions.get(&raft_id).cloned()
-    }
-
     pub(crate) fn peer_status(&self, from: u64) -> Option<PeerStatus> {
-        self.lock().statuses.get(&from).copied()
+        self.lock().statuses.get(&from).cloned()
     }
 
     /// Records that this manager granted a pre-vote to `candidate`.

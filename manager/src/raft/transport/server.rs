@@ -173,6 +173,7 @@ impl RaftService for RaftRpcService {
                 outcome: Some(append_result_to_wire(&outcome)),
                 level,
                 disk_full: disk.full().is_some(),
+                version: shoal_proto::level::VERSION.to_owned(),
             })
         });
         let rejection =

@@ -34,7 +34,7 @@ pub(crate) async fn finish(api: &Api, request: Request<wire::FinishUpgradeReques
 fn blockers(managers: &[wire::ManagerStatus]) -> Vec<String> {
     let blocker = |manager: &wire::ManagerStatus| {
         let name = &manager.hostname;
-        if !manager.reachable || manager.version.is_empty() {
+        if !manager.reachable {
             return Some(format!(
                 "manager {name} is unreachable, so its version is unknown: start it, or run `shoal node demote {name}`"
             ));
