@@ -58,10 +58,12 @@ pub(super) async fn open(
         return Ok(redirect_stream(api).await);
     }
     let hello = handshake::receive_hello(caller, &mut inbound).await?;
+    // The commit below can take seconds on a busy leader, which must not count as clock skew.
+    let received_at = api.leader.now();
 
     // Register the session. This fails if another agent has a live session for the node.
     let state = api.state();
-    let session = api.with_ids(|ids| ids.session(api.leader.now()));
+    let session = api.with_ids(|ids| ids.session(received_at));
     let instance = AgentInstance {
         address: caller.address,
         machine: hello.description.machine,
@@ -77,15 +79,14 @@ pub(super) async fn open(
 
     // Record the session in the Raft log and in the leader's memory.
     let epoch = handshake::record_arrival(api, node, &hello).await?;
-    let opened = api.leader.with_seen(|seen, now| {
-        seen.session_opened(node, session, epoch, now);
-        now
-    });
-    let Some(now) = opened else {
+    let opened = api
+        .leader
+        .with_seen(|seen, now| seen.session_opened(node, session, epoch, now));
+    if opened.is_none() {
         return Ok(redirect_stream(api).await);
-    };
+    }
     api.leader.wake();
-    let warnings = handshake::warnings(&state, node, &hello, now);
+    let warnings = handshake::warnings(&state, node, &hello, received_at);
     for warning in &warnings {
         tracing::warn!("{warning}");
     }
