@@ -6,11 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_proto::id::{NetworkId, ServiceId, TaskId};
+use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_proto::net::view::{Endpoint, MapDiff, View, ViewChange};
 
 use super::{ViewBuilder, is_placed_and_active, routed_sets};
-use crate::state::predicates::is_lost;
 use crate::state::{Object, State, StateEvent};
 
 /// Applies `events` to `view` and returns the changes. The caller passes only the events that can change a
@@ -34,6 +33,7 @@ pub fn update(view: &mut View, state: &State, events: &[&StateEvent]) -> Option<
             stale.record(state, event);
         }
     }
+    stale.record_node_endpoints(view);
     // The order matters: a changed service can make endpoints stale, and a changed endpoint can make networks
     // stale.
     for id in stale.task_set_changed {
@@ -96,6 +96,8 @@ struct StaleViewEntries {
     networks: BTreeSet<NetworkId>,
     /// Routing mesh networks that gained or lost an endpoint.
     meshes: BTreeSet<NetworkId>,
+    /// Existing nodes that were lost or removed, or that have returned.
+    nodes: Vec<NodeId>,
 }
 
 impl StaleViewEntries {
@@ -124,17 +126,22 @@ impl StaleViewEntries {
             Object::Network(network) => {
                 self.networks.insert(network.id);
             }
-            Object::Node(node) => {
-                let lost = |object: Option<&Object>| match object {
-                    Some(Object::Node(node)) => Some(is_lost(node)),
-                    _ => None,
-                };
-                if lost(event.before()) != lost(event.after()) {
-                    self.tasks
-                        .extend(state.tasks_on_node(node.id).map(|task| task.id));
-                }
-            }
+            Object::Node(node) if event.before().is_some() => self.nodes.push(node.id),
             _ => {}
+        }
+    }
+
+    /// Marks the endpoints on the changed nodes. It searches the view, because in a large outage those nodes hold
+    /// most of the cluster's tasks, and every session would visit them all.
+    fn record_node_endpoints(&mut self, view: &View) {
+        if self.nodes.is_empty() {
+            return;
+        }
+        self.nodes.sort_unstable();
+        for (id, endpoint) in &view.endpoints {
+            if self.nodes.binary_search(&endpoint.node).is_ok() {
+                self.tasks.insert(*id);
+            }
         }
     }
 }
