@@ -244,6 +244,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         // A slot that missed the deadline delays completion only while its old task is still active.
         self.lagging |= !overdue && (only_pending || self.is_restarting(slot_tasks));
         self.lagging |= (failed && slot_tasks.next.is_some()) || self.is_outdated_pair(slot_tasks);
+        self.lagging |= self.has_lost_replacement(slot_tasks);
         // An outdated slot is retried, skipped for now, or queued for replacement.
         if !self.is_outdated(slot_tasks, slot) {
             return;
@@ -348,6 +349,14 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
     fn is_outdated_pair(&self, slot_tasks: &SlotTasks<'a>) -> bool {
         let pair = slot_tasks.main.zip(slot_tasks.next);
         pair.is_some_and(|(main, next)| !self.scope.is_up_to_date(main) && !self.scope.is_up_to_date(next))
+    }
+
+    /// Returns whether an outdated task needs another replacement, because the first one is on a lost node.
+    fn has_lost_replacement(&self, slot_tasks: &SlotTasks<'a>) -> bool {
+        let pair = slot_tasks.main.zip(slot_tasks.next);
+        pair.is_some_and(|(main, next)| {
+            self.on_lost_node(next) && !self.scope.is_up_to_date(main) && self.can_replace(main)
+        })
     }
 
     /// Returns whether a task can be replaced now. A global or volume-pinned task can only be replaced while
