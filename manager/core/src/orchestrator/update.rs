@@ -26,6 +26,7 @@ pub(super) mod failure;
 mod fallback;
 mod in_place;
 mod order;
+mod origin;
 mod status;
 
 use std::collections::BTreeSet;
@@ -38,6 +39,8 @@ use shoal_proto::object::task::{Fault, Task, TaskState};
 use shoal_proto::object::update::{Approval, Rollout, RolloutDirection, RolloutState};
 use shoal_proto::time::Timestamp;
 
+pub(super) use self::origin::replaces_lost_outdated;
+use self::origin::{is_unstarted_replacement, is_update_replacement, replaces_lost_replacement};
 use super::capacity::TentativeCapacity;
 use super::context::{ServiceContext, TaskNodeState};
 use super::depends;
@@ -73,7 +76,9 @@ pub fn counts_as_failure(scope: &ServiceContext<'_>, task: &Task) -> bool {
     else {
         return false;
     };
-    let is_rollout_task = is_update_replacement(task) || replaces_lost_outdated(scope, task);
+    let is_rollout_task = is_update_replacement(task)
+        || replaces_lost_outdated(scope, task)
+        || replaces_lost_replacement(scope.state, task);
     let created_by_rollout = task.meta.created_at >= rollout.started_at && is_rollout_task;
     let belongs_to_rollout = created_by_rollout
         || (existed_at_resume(rollout, task) && Some(task.status.since) >= rollout.resumed_at);
@@ -264,7 +269,10 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         let (scope, rollout) = (self.scope, self.scope.running_rollout());
         let is_monitored = |task: &&Arc<Task>| {
             let is_resumed_task = rollout.is_some_and(|rollout| existed_at_resume(rollout, task));
-            scope.is_up_to_date(task) && (is_update_replacement(task) || is_resumed_task)
+            scope.is_up_to_date(task)
+                && (is_update_replacement(task)
+                    || replaces_lost_replacement(scope.state, task)
+                    || is_resumed_task)
         };
         let live = slot_tasks.live();
         let since = live
@@ -351,12 +359,16 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         pair.is_some_and(|(main, next)| !self.scope.is_up_to_date(main) && !self.scope.is_up_to_date(next))
     }
 
-    /// Returns whether an outdated task needs another replacement, because the first one is on a lost node.
+    /// Returns whether the slot's new task was lost with its node before it took over, and can be replaced.
     fn has_lost_replacement(&self, slot_tasks: &SlotTasks<'a>) -> bool {
-        let pair = slot_tasks.main.zip(slot_tasks.next);
-        pair.is_some_and(|(main, next)| {
-            self.on_lost_node(next) && !self.scope.is_up_to_date(main) && self.can_replace(main)
-        })
+        let Some(main) = slot_tasks.main else {
+            return false;
+        };
+        let is_lost = match slot_tasks.next {
+            Some(next) => self.on_lost_node(next) && !self.scope.is_up_to_date(main),
+            None => is_unstarted_replacement(main) && self.on_lost_node(main),
+        };
+        is_lost && self.can_replace(main)
     }
 
     /// Returns whether a task can be replaced now. A global or volume-pinned task can only be replaced while
@@ -463,21 +475,6 @@ fn was_final_attempt(task: &Task) -> bool {
         task.plan.stop_reason.as_deref(),
         Some(Reason::AttemptsExhausted { .. } | Reason::RestartNotRequired)
     )
-}
-
-/// Returns whether an up-to-date task replaced an outdated task on a lost node. This happens when the
-/// outdated template has no restart attempts left.
-pub(super) fn replaces_lost_outdated(scope: &ServiceContext<'_>, task: &Task) -> bool {
-    let lost = match task.plan.replaces() {
-        Some((old, Reason::NodeDown(_))) => scope.state.task(old),
-        _ => None,
-    };
-    lost.is_some_and(|old| !scope.is_up_to_date(old) && scope.is_up_to_date(task))
-}
-
-/// Returns whether a rollout created the task.
-fn is_update_replacement(task: &Task) -> bool {
-    matches!(task.plan.replaces(), Some((_, Reason::Updated)))
 }
 
 /// Returns a rollout that starts at `now`.
