@@ -108,11 +108,11 @@ async fn start_agents(
     let token = managers.token("worker").await?;
     let start = |first: usize| {
         let end = arguments.agents.min(first + AGENTS_PER_PROCESS);
-        // Run the agents at the lowest priority. They share this machine, and their threads would starve the
-        // managers' Raft heartbeats.
+        // Run the agents at a lower priority, because their threads share this machine with the managers' Raft
+        // heartbeats. At the lowest priority, busy managers would starve them until their connections time out.
         let mut command = Command::new("nice");
         command
-            .args(["-n", "19"])
+            .args(["-n", "5"])
             .arg(std::env::current_exe()?)
             .arg("agents")
             .arg(directory);
