@@ -21,13 +21,9 @@ pub(super) async fn step_down_when_unreachable(raft: RaftHandle) {
     let mut failed_checks = 0;
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let has_inbound = raft
-            .members()
-            .voters
-            .iter()
-            .any(|voter| raft.is_greeted_by(voter.raft_id));
         let (reachable_voters, _) = raft.voter_counts();
-        let is_unreachable = raft.current_leadership().is_leader() && reachable_voters > 1 && !has_inbound;
+        let is_unreachable =
+            raft.current_leadership().is_leader() && reachable_voters > 1 && !raft.accepts_connections();
         failed_checks = if is_unreachable { failed_checks + 1 } else { 0 };
         if failed_checks >= UNREACHABLE_CHECKS {
             tracing::warn!("no other manager can connect to this one; transferring leadership");
@@ -56,6 +52,23 @@ impl RaftHandle {
             .is_some_and(|at| at.elapsed() < QUORUM_LOST_AFTER)
     }
 
+    /// Records that an agent has opened a session with this manager.
+    pub(crate) fn record_new_session(&self) {
+        self.inner.links.record_new_session();
+    }
+
+    /// Returns whether a voter or a new agent session has recently reached this manager. After a failover,
+    /// `Greet` requests can time out behind thousands of agents, and a second failover would repeat that.
+    pub(crate) fn accepts_connections(&self) -> bool {
+        let last_session = self.inner.links.last_new_session();
+        last_session.is_some_and(|at| at.elapsed() < QUORUM_LOST_AFTER)
+            || self
+                .members()
+                .voters
+                .iter()
+                .any(|voter| self.is_greeted_by(voter.raft_id))
+    }
+
     /// Returns whether a manager's disk was full at its last report.
     pub(crate) fn is_disk_full(&self, raft_id: u64) -> bool {
         if raft_id == self.inner.me {
@@ -67,9 +80,17 @@ impl RaftHandle {
             .is_some_and(|status| status.disk_full)
     }
 
-    /// Returns the time since a quorum of voters last responded.
+    /// Returns the time since a quorum of voters last responded. A request from the leader counts as a response,
+    /// because a leader that is too busy to respond still replicates.
     fn time_since_quorum(&self) -> Duration {
-        let mut ages = self.map_voters(|voter| self.time_since_response(voter.raft_id));
+        let leader = self.current_leadership().leader.map(|leader| leader.raft_id);
+        let mut ages = self.map_voters(|voter| {
+            let age = self.time_since_response(voter.raft_id);
+            match self.inner.links.last_greeting(voter.raft_id) {
+                Some(at) if leader == Some(voter.raft_id) => age.min(at.elapsed()),
+                _ => age,
+            }
+        });
         ages.sort_unstable();
         // The `len / 2 + 1` most recent responses form a quorum. Take the oldest of them.
         ages.get(ages.len() / 2).copied().unwrap_or_default()

@@ -86,6 +86,7 @@ pub(super) async fn open(
         return Ok(redirect_stream(api).await);
     }
     api.leader.wake();
+    api.raft.record_new_session();
     let warnings = handshake::warnings(&state, node, &hello, received_at);
     for warning in &warnings {
         tracing::warn!("{warning}");

@@ -155,3 +155,18 @@ async fn only_stale_reads_succeed_without_quorum() {
     assert_eq!(response.into_inner().services.len(), 1);
     second.manager.stop().await;
 }
+
+#[tokio::test]
+async fn new_agent_session_shows_that_the_leader_is_reachable() {
+    let leader = TestManager::init().await;
+    let worker = leader
+        .join(&leader.token(Role::Worker), Role::Worker)
+        .await
+        .unwrap();
+    assert!(!leader.manager.raft.accepts_connections());
+    FakeAgent::session(&leader, &worker, "host1", "boot")
+        .await
+        .unwrap();
+    assert!(leader.manager.raft.accepts_connections());
+    leader.manager.stop().await;
+}

@@ -56,6 +56,20 @@ async fn leader_learns_of_an_upgrade_from_the_next_append() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_is_in_contact_while_an_unresponsive_leader_sends_requests() {
+    let group = TestGroup::start(2, default_config).await;
+    let leader = group.leader().await;
+    let follower = group.hosts[1 - leader].raft();
+    group.isolate(leader);
+    eventually("the follower is isolated", || !follower.isolated_for().is_zero()).await;
+    follower
+        .inner
+        .links
+        .record_greeting(group.hosts[leader].raft().id());
+    assert!(follower.isolated_for().is_zero());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicates_entries_and_redirects_to_the_leader() {
     let mut group = TestGroup::start(3, default_config).await;
     for n in 0..50 {

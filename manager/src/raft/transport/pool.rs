@@ -112,6 +112,8 @@ struct LinksState {
     // When each peer last sent a `Greet` request. This shows that the peer can connect to this manager, not
     // that it is reachable.
     greeted_by: HashMap<u64, Instant>,
+    // When an agent last opened a session. This also shows that inbound connections work.
+    new_session_at: Option<Instant>,
     // Peers that lost their heartbeat connection and have not responded on a new one yet.
     lost: HashSet<u64>,
     // The number of times each peer has reconnected after being lost.
@@ -240,6 +242,14 @@ impl Links {
 
     pub(crate) fn last_greeting(&self, from: u64) -> Option<Instant> {
         self.lock().greeted_by.get(&from).copied()
+    }
+
+    pub(crate) fn record_new_session(&self) {
+        self.lock().new_session_at = Some(Instant::now());
+    }
+
+    pub(crate) fn last_new_session(&self) -> Option<Instant> {
+        self.lock().new_session_at
     }
 
     pub(crate) fn peer_status(&self, from: u64) -> Option<PeerStatus> {
