@@ -97,7 +97,7 @@ struct StaleViewEntries {
     /// Routing mesh networks that gained or lost an endpoint.
     meshes: BTreeSet<NetworkId>,
     /// Existing nodes that were lost or removed, or that have returned.
-    nodes: Vec<NodeId>,
+    nodes: BTreeSet<NodeId>,
 }
 
 impl StaleViewEntries {
@@ -126,7 +126,9 @@ impl StaleViewEntries {
             Object::Network(network) => {
                 self.networks.insert(network.id);
             }
-            Object::Node(node) if event.before().is_some() => self.nodes.push(node.id),
+            Object::Node(node) if event.before().is_some() => {
+                self.nodes.insert(node.id);
+            }
             _ => {}
         }
     }
@@ -137,9 +139,8 @@ impl StaleViewEntries {
         if self.nodes.is_empty() {
             return;
         }
-        self.nodes.sort_unstable();
         for (id, endpoint) in &view.endpoints {
-            if self.nodes.binary_search(&endpoint.node).is_ok() {
+            if self.nodes.contains(&endpoint.node) {
                 self.tasks.insert(*id);
             }
         }
