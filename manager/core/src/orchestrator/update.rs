@@ -40,7 +40,7 @@ use shoal_proto::object::update::{Approval, Rollout, RolloutDirection, RolloutSt
 use shoal_proto::time::Timestamp;
 
 pub(super) use self::origin::replaces_lost_outdated;
-use self::origin::{is_unstarted_replacement, is_update_replacement, replaces_lost_replacement};
+use self::origin::{is_rollout_task, is_update_replacement};
 use super::capacity::TentativeCapacity;
 use super::context::{ServiceContext, TaskNodeState};
 use super::depends;
@@ -76,10 +76,7 @@ pub fn counts_as_failure(scope: &ServiceContext<'_>, task: &Task) -> bool {
     else {
         return false;
     };
-    let is_rollout_task = is_update_replacement(task)
-        || replaces_lost_outdated(scope, task)
-        || replaces_lost_replacement(scope.state, task);
-    let created_by_rollout = task.meta.created_at >= rollout.started_at && is_rollout_task;
+    let created_by_rollout = task.meta.created_at >= rollout.started_at && is_rollout_task(scope, task);
     let belongs_to_rollout = created_by_rollout
         || (existed_at_resume(rollout, task) && Some(task.status.since) >= rollout.resumed_at);
     let monitor_ms = scope.policy().monitor_ms;
@@ -269,10 +266,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         let (scope, rollout) = (self.scope, self.scope.running_rollout());
         let is_monitored = |task: &&Arc<Task>| {
             let is_resumed_task = rollout.is_some_and(|rollout| existed_at_resume(rollout, task));
-            scope.is_up_to_date(task)
-                && (is_update_replacement(task)
-                    || replaces_lost_replacement(scope.state, task)
-                    || is_resumed_task)
+            scope.is_up_to_date(task) && (is_rollout_task(scope, task) || is_resumed_task)
         };
         let live = slot_tasks.live();
         let since = live
@@ -366,7 +360,11 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         };
         let is_lost = match slot_tasks.next {
             Some(next) => self.on_lost_node(next) && !self.scope.is_up_to_date(main),
-            None => is_unstarted_replacement(main) && self.on_lost_node(main),
+            None => {
+                main.status.running_since.is_none()
+                    && is_rollout_task(self.scope, main)
+                    && self.on_lost_node(main)
+            }
         };
         is_lost && self.can_replace(main)
     }

@@ -11,14 +11,13 @@ pub(super) fn is_update_replacement(task: &Task) -> bool {
     matches!(task.plan.replaces(), Some((_, Reason::Updated)))
 }
 
-/// Returns whether a rollout created the task, and it has never run.
-pub(super) fn is_unstarted_replacement(task: &Task) -> bool {
-    is_update_replacement(task) && task.status.running_since.is_none()
-}
-
-/// Returns whether the task stands in for a rollout's task whose node was lost before it ran.
-pub(super) fn replaces_lost_replacement(state: &State, task: &Task) -> bool {
-    lost_predecessor(state, task).is_some_and(is_unstarted_replacement)
+/// Returns whether the task is a rollout's first task in its slot, or stands in for tasks that were lost with their
+/// nodes before they ran, back to that first task.
+pub(super) fn is_rollout_task(scope: &ServiceContext<'_>, task: &Task) -> bool {
+    let mut attempts = std::iter::successors(Some(task), |task| {
+        lost_predecessor(scope.state, task).filter(|lost| lost.status.running_since.is_none())
+    });
+    attempts.any(|task| is_update_replacement(task) || replaces_lost_outdated(scope, task))
 }
 
 /// Returns whether an up-to-date task replaced an outdated task on a lost node. This happens when the
