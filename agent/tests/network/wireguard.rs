@@ -14,7 +14,7 @@
 mod recovery;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
+use std::net::{SocketAddrV4, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
@@ -136,13 +136,14 @@ pub(crate) fn settle_as(
 }
 
 /// A tcpdump capture on `p11`, the first node's port of the switch. It stops on drop.
-pub(crate) struct Capture {
+pub(crate) struct Capture<'a> {
+    bed: &'a Bed,
     file: PathBuf,
     running: ChildGuard,
 }
 
-impl Capture {
-    pub(crate) fn start(bed: &Bed, name: &str) -> Self {
+impl<'a> Capture<'a> {
+    pub(crate) fn start(bed: &'a Bed, name: &str) -> Self {
         let file = bed.dir.join(name);
         let running = bed.switch.start(&format!(
             "tcpdump -q -U -i p11 -s 0 -w {} 2>/dev/null",
@@ -152,14 +153,26 @@ impl Capture {
         wait_until("tcpdump is capturing", || {
             std::fs::metadata(&file).is_ok_and(|file| file.len() > 0)
         });
-        Self { file, running }
+        Self { bed, file, running }
     }
 
-    /// Waits briefly for the last packets, stops the capture and returns the capture file's bytes.
+    /// Stops the capture and returns the capture file's bytes.
+    ///
+    /// The kernel buffers packets for up to a second. The file is complete once it contains a final marker.
     pub(crate) fn finish(self) -> Vec<u8> {
-        std::thread::sleep(std::time::Duration::from_millis(300));
+        const MARKER: &str = "end of capture";
+        self.bed.client.within(async || {
+            let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
+            socket
+                .send_to(MARKER.as_bytes(), "10.99.0.11:9")
+                .expect("the marker is sent");
+        });
+        let read = || std::fs::read(&self.file).expect("a capture");
+        wait_until("tcpdump has written the marker", || {
+            contains_text(&read(), MARKER)
+        });
         drop(self.running);
-        std::fs::read(&self.file).expect("a capture")
+        read()
     }
 }
 
