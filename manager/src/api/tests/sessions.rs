@@ -4,6 +4,8 @@
 //! `FakeAgent::session` opens a session with a hostname and a boot id. The manager's welcome message contains
 //! the session's id and its epoch, which counts the node's sessions.
 
+use std::time::Duration;
+
 use shoal_identity::Role;
 use shoal_proto::wire;
 use tonic::Code;
@@ -94,5 +96,28 @@ async fn warns_about_duplicate_hostname_and_machine_id() {
         "{:?}",
         status.warnings
     );
+    fixture.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn slow_commit_is_not_reported_as_clock_skew() {
+    let fixture = TestManager::init().await;
+    let worker = fixture
+        .join(&fixture.token(Role::Worker), Role::Worker)
+        .await
+        .unwrap();
+    let machine = fixture.manager.machine.clone();
+    let (locked, is_locked) = tokio::sync::oneshot::channel();
+    // The lock stalls commits for longer than the tolerated skew.
+    std::thread::spawn(move || {
+        let _events = machine.events();
+        locked.send(()).unwrap();
+        std::thread::sleep(Duration::from_secs(6));
+    });
+    is_locked.await.unwrap();
+    let agent = FakeAgent::session(&fixture, &worker, "host1", "boot")
+        .await
+        .unwrap();
+    assert_eq!(agent.welcome.warnings, Vec::<String>::new());
     fixture.manager.stop().await;
 }
