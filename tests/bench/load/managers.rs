@@ -16,7 +16,7 @@ use tempfile::TempDir;
 /// The image of every task.
 pub(crate) const IMAGE: &str = "load:1";
 /// Maximum time for the cluster to settle.
-const TIMEOUT: Duration = Duration::from_secs(600);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(600);
 /// Poll interval, which is also the resolution of the measured times.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the Raft log must be idle before an expensive check runs.

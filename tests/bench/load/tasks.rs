@@ -12,7 +12,7 @@ use shoal_proto::object::node::NodeState;
 use shoal_tests::loopback::Process;
 
 use crate::agents::START_INTERVAL;
-use crate::managers::{Managers, service, settle};
+use crate::managers::{Managers, TIMEOUT, service, settle};
 
 /// Each agent needs about six file descriptors.
 const AGENTS_PER_PROCESS: usize = 1_000;
@@ -174,13 +174,22 @@ async fn fail_over(managers: &mut Managers, grace: Duration) -> Result<()> {
     let epochs = ready_nodes(&mut client).await?;
     drop(managers.processes.remove(0));
     let killed = Instant::now();
-    // This call retries until there is a new leader.
-    client.latest_index().await?;
-    let have_reconnected = async || {
+    let mut have_reconnected = async || {
         let now = ready_nodes(&mut client).await?;
         Ok(epochs.iter().all(|(node, epoch)| now.get(node) > Some(epoch)))
     };
-    let settled = settle(&managers.hosts[1], have_reconnected).await?;
+    // Requests fail until there is a new leader, and can time out while the agents reconnect to it.
+    let settled = loop {
+        match settle(&managers.hosts[1], &mut have_reconnected).await {
+            Ok(settled) => break settled,
+            Err(error) if killed.elapsed() >= TIMEOUT => return Err(error),
+            Err(error) => eprintln!(
+                "a request failed {:.1?} after the kill: {error:#}",
+                killed.elapsed()
+            ),
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    };
     tokio::time::sleep(grace.saturating_sub(killed.elapsed())).await;
     println!(
         "leader killed: all agents back after {:.1} s, {} tasks replaced",
