@@ -86,8 +86,8 @@ pub struct RunArgs {
     /// Also serve /metrics without authentication on this address, such as 0.0.0.0:9601
     #[arg(long, env = "SHOAL_MANAGER_METRICS", value_name = "ADDR:PORT")]
     pub metrics_listen: Option<SocketAddr>,
-    /// Maximum open connections per source address. Each agent needs two, so raise it for many nodes behind
-    /// one NAT
+    /// Maximum open connections per source address. Each agent keeps up to three, so raise it for many nodes
+    /// behind one NAT
     #[arg(
         long,
         env = "SHOAL_CONNECTIONS_PER_ADDRESS",
