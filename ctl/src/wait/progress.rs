@@ -260,8 +260,8 @@ fn monitor_ms(row: &ServiceRow, ready: &[&TaskRow]) -> Option<u64> {
     let is_rolling = rollout.is_some_and(|rollout| rollout.state == RolloutState::Running);
     // Tasks that completed successfully need no monitoring.
     let is_running = |task: &&TaskRow| task.task.status.state == TaskState::Running;
-    let is_new = service.good_revision.is_none() && !ready.is_empty() && ready.iter().all(is_running);
-    let is_monitored = (is_rolling || is_new) && ready.len() as u64 >= row.desired;
+    let is_new = service.good_revision.is_none() && ready.iter().all(is_running);
+    let is_monitored = (is_rolling || is_new) && !ready.is_empty() && ready.len() as u64 >= row.desired;
     is_monitored.then_some(policy.monitor_ms).filter(|ms| *ms > 0)
 }
 

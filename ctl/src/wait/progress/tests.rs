@@ -295,6 +295,13 @@ fn running_rollout_is_in_progress_even_if_all_tasks_run() {
 }
 
 #[test]
+fn rollout_without_an_available_node_is_not_being_monitored() {
+    let mut row = service(0, Some((RolloutDirection::Update, RolloutState::Running)));
+    row.service.settings.update.monitor_ms = 5_000;
+    assert_eq!(for_service(&row, &[]).monitor_ms, None);
+}
+
+#[test]
 fn pause_and_rollback_include_the_reason() {
     let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
     let reason_text = "2 of 3 slots failed".to_owned();

@@ -27,6 +27,7 @@ mod fallback;
 mod in_place;
 mod order;
 mod origin;
+mod pinned;
 mod status;
 
 use std::collections::BTreeSet;
@@ -47,9 +48,9 @@ use super::depends;
 use super::slot::{SlotMap, SlotTasks, stop_timeout_ms};
 use super::{release, restart};
 use crate::draft::Draft;
-use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
+use crate::scheduler::filter::PlacementRequest;
 use crate::state::State;
-use crate::state::predicates::{is_reachable, is_starting, is_unfinished, node_of};
+use crate::state::predicates::{is_reachable, is_starting, is_unfinished};
 
 /// The actions that the rollout allows in this step.
 #[derive(Debug, Default)]
@@ -367,16 +368,6 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
             }
         };
         is_lost && self.can_replace(main)
-    }
-
-    /// Returns whether a task can be replaced now. A global or volume-pinned task can only be replaced while
-    /// its node is available.
-    fn can_replace(&self, task: &Task) -> bool {
-        let Some(node) = node_of(self.scope.state, task) else {
-            return true;
-        };
-        let must_stay = self.scope.is_global() || self.scope.pinning_volume(task).is_some();
-        !must_stay || availability_obstacle(node).is_none()
     }
 
     fn on_lost_node(&self, task: &Task) -> bool {

@@ -24,12 +24,13 @@ impl RolloutProgress<'_, '_> {
     ) {
         if let Some(rollout) = rollout.filter(|rollout| rollout.state == RolloutState::Running) {
             rollout.failed_slots = self.failed.len() as u64;
-            self.update_wait_reason(rollout);
+            let pinned = self.pinned_wait_reason(rollout);
+            self.update_wait_reason(rollout, pinned.as_ref());
             self.record_stop_first_reason(rollout);
             // The rollout completes once no slot has work left and the monitoring period is over.
             let monitoring = self.monitored_until.filter(|until| *until > draft.now);
             let is_done = no_slots_started && self.outdated.is_empty() && self.in_progress == 0;
-            let is_done = is_done && self.retry.is_empty() && !self.lagging;
+            let is_done = is_done && self.retry.is_empty() && !self.lagging && pinned.is_none();
             match monitoring {
                 Some(until) if is_done => draft.wake_by(until),
                 None if is_done => {
@@ -48,9 +49,9 @@ impl RolloutProgress<'_, '_> {
         }
     }
 
-    /// Sets the rollout's reason to the reason why a new task is waiting, or clears it. Other kinds of reason
-    /// are never overwritten.
-    fn update_wait_reason(&self, rollout: &mut Rollout) {
+    /// Sets the rollout's reason to the reason why a new task is waiting, or else to `pinned`. Other kinds of
+    /// reason are never overwritten.
+    fn update_wait_reason(&self, rollout: &mut Rollout, pinned: Option<&Reason>) {
         let newest = self.slots.values();
         let newest = newest.filter_map(|slot_tasks| Some((slot_tasks, slot_tasks.next.or(slot_tasks.main)?)));
         let mut replacements =
@@ -73,7 +74,7 @@ impl RolloutProgress<'_, '_> {
                     | Reason::MinAvailable { .. }
             )
         ) {
-            rollout.reason = wait_reason.cloned();
+            rollout.reason = wait_reason.or(pinned).cloned();
         }
     }
 
