@@ -162,7 +162,9 @@ fn applies_memory_cpu_and_pid_limits() {
     let reserved = shared().docker(&["inspect", "--format", "{{.HostConfig.MemoryReservation}}", &id]);
     assert_eq!(reserved, "33554432");
     block_on(shared().engine.remove(&id)).expect("remove");
-    let oom_task = shell_with("tail /dev/zero", |t| t.resources.limits.memory_bytes = 16 << 20);
+    // The Engine sets `oom_killed` only if the `oom` event precedes the exit, so the shell must outlive the event.
+    let script = "tail /dev/zero; code=$?; sleep 3; exit $code";
+    let oom_task = shell_with(script, |t| t.resources.limits.memory_bytes = 16 << 20);
     let (seen, _) = shared().run(&oom_task);
     assert_eq!((seen.exit_code, seen.oom_killed), (Some(137), true));
 }
