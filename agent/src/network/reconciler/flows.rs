@@ -15,7 +15,7 @@ use crate::network::model::view::{self, Endpoint, EndpointState, View};
 /// port or virtual IP leads to it.
 pub(super) fn dnat_flows(view: &View, task: TaskId, host_ports: &[HostPort]) -> Option<DnatFlows> {
     let endpoint = view.endpoints.get(&task)?;
-    if host_ports.is_empty() && view::balanced_addresses(view, endpoint).next().is_none() {
+    if host_ports.is_empty() && !is_balanced(view, endpoint) {
         return None;
     }
     let blocks = |addressing: FamilyAddressing| {
@@ -37,6 +37,9 @@ pub(super) fn routable_tasks(view: &View) -> BTreeSet<TaskId> {
 }
 
 /// Returns the addresses of the tasks that were removed or left load balancing between two views.
+///
+/// Skips tasks that were not balanced: no rule of the agent has translated a flow to them, and each search walks the
+/// kernel's whole conntrack table. The Engine deletes the entries of the host-mode ports that it publishes.
 pub(super) fn stale_flows(before: Option<&View>, after: Option<&View>) -> StaleFlows {
     let mut stale_flows = StaleFlows::default();
     let Some(before) = before else {
@@ -44,20 +47,25 @@ pub(super) fn stale_flows(before: Option<&View>, after: Option<&View>) -> StaleF
     };
     let families: Vec<_> = families(before).collect();
     for (task, endpoint) in &before.endpoints {
+        if !is_balanced(before, endpoint) {
+            continue;
+        }
         let addresses = families.iter().flat_map(|family| addresses_in(endpoint, *family));
-        match after.and_then(|view| view.endpoints.get(task)) {
-            None => stale_flows.removed.extend(addresses),
-            Some(current)
-                if current.state == EndpointState::NotReady
-                    && endpoint.state == EndpointState::Ready
-                    && view::balanced_addresses(before, endpoint).next().is_some() =>
-            {
-                stale_flows.draining.extend(addresses);
-            }
-            Some(_) => {}
+        let Some((after, current)) = after.and_then(|view| Some((view, view.endpoints.get(task)?))) else {
+            stale_flows.removed.extend(addresses);
+            continue;
+        };
+        let is_draining = endpoint.state == EndpointState::Ready && current.state == EndpointState::NotReady;
+        if is_draining || !is_balanced(after, current) {
+            stale_flows.draining.extend(addresses);
         }
     }
     stale_flows
+}
+
+/// Returns whether a virtual IP or a published port can lead to the task.
+fn is_balanced(view: &View, endpoint: &Endpoint) -> bool {
+    view::balanced_addresses(view, endpoint).next().is_some()
 }
 
 /// Returns the IP families in which tasks are reachable.

@@ -19,12 +19,12 @@ use super::{
 };
 use crate::network::kernel::fake::FakeKernel;
 use crate::network::kernel::features::KernelFeature;
-use crate::network::kernel::{KernelEvent, KernelObject};
+use crate::network::kernel::{KernelEvent, KernelObject, StaleFlows};
 use crate::network::model::view::{EndpointState, View, with_local_readiness};
 use crate::network::model::{ObservedNetworkState, TunnelKind};
 use crate::network::reconciler::desired::desired;
 use crate::network::reconciler::diff::diff;
-use crate::network::testing::{address, local, put_task, task, view, virtual_ip};
+use crate::network::testing::{address, local, port, publish, put_task, task, view, virtual_ip};
 
 struct ReconcilerScenario {
     kernel: Arc<FakeKernel>,
@@ -329,7 +329,11 @@ fn task_outside_load_balancing_has_no_flows_to_drain() {
         put_task(&mut cluster, (1, 1, 2, 1), state);
         cluster
     });
-    assert!(stale_flows(Some(&ready), Some(&stopping)).draining.is_empty());
+    assert_eq!(stale_flows(Some(&ready), Some(&stopping)), StaleFlows::default());
+    assert_eq!(
+        stale_flows(Some(&stopping), Some(&view(2, 2))),
+        StaleFlows::default()
+    );
     assert!(dnat_flows(&stopping, task(1), &[]).is_none());
     let port = HostPort {
         protocol: Protocol::Tcp,
@@ -339,6 +343,23 @@ fn task_outside_load_balancing_has_no_flows_to_drain() {
     };
     assert!(dnat_flows(&stopping, task(1), &[port]).is_some());
     assert!(dnat_flows(&with_tasks(2), task(2), &[]).is_some());
+}
+
+#[test]
+fn unpublishing_the_last_port_drains_the_flows_of_its_tasks() {
+    let mut unpublished = view(2, 2);
+    put_task(&mut unpublished, (1, 1, 2, 1), EndpointState::Ready);
+    let mut published = unpublished.clone();
+    publish(&mut published, 1, 2, port(8080));
+    let addresses = [IpAddr::V4(address(2, 101))].into();
+    assert_eq!(
+        stale_flows(Some(&published), Some(&unpublished)).draining,
+        addresses
+    );
+    assert_eq!(
+        stale_flows(Some(&published), Some(&view(2, 2))).removed,
+        addresses
+    );
 }
 
 #[test]
