@@ -269,6 +269,7 @@ mod tests {
                 slot: "web.1".to_owned(),
                 state,
                 is_stopping: false,
+                is_stranded: false,
                 note: String::new(),
                 is_live: false,
                 task: String::new(),

@@ -116,6 +116,8 @@ pub struct SlotStatus {
     pub state: TaskState,
     /// Whether the task should stop but has not terminated yet.
     pub is_stopping: bool,
+    /// Whether the task's node is down and the task cannot be replaced on another. `state` is then out of date.
+    pub is_stranded: bool,
     /// The agent's progress message, the reason the task is pending, or its error. May be empty.
     pub note: String,
     /// Whether the note is a live progress message from the agent. Such a message starts with a state that is
@@ -537,6 +539,7 @@ pub(crate) fn slot_status(row: &TaskRow) -> SlotStatus {
         slot,
         state: task.status.state,
         is_stopping: !task.plan.desired.wants_to_run() && !task.status.state.is_terminal(),
+        is_stranded: !is_status_known(row) && task.plan.desired.wants_to_run() && task.plan.pending.is_some(),
         is_live: !note.is_empty() && note == row.progress,
         note,
         task: task.id.to_string(),

@@ -149,8 +149,12 @@ pub(super) async fn finish(
         WaitOutcome::TimedOut => {
             let timeout_text = format_duration(waiting.timeout.as_millis() as u64);
             let awaited = unfinished.map_or("the cluster".to_owned(), Progress::awaited);
-            let message =
-                format!("timed out waiting for {awaited} after no progress for {timeout_text}; {continues}");
+            let why = unfinished.map_or(String::new(), |progress| {
+                format!(" or `shoal why {}`", progress.name)
+            });
+            let message = format!(
+                "timed out waiting for {awaited} after no progress for {timeout_text}; {continues}{why}"
+            );
             (Exit::TimedOut, message)
         }
         WaitOutcome::Interrupted => (Exit::Interrupted, format!("interrupted; {continues}")),

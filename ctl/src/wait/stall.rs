@@ -69,6 +69,7 @@ mod tests {
             slot: "web.1".to_owned(),
             state,
             is_stopping: false,
+            is_stranded: false,
             note: note.to_owned(),
             is_live: state == TaskState::Assigned,
             task: task.to_string(),

@@ -430,7 +430,7 @@ fn commands_return_their_documented_exit_codes(cluster: &Cluster) -> Result<()> 
                    shoal stack diff --exit-code --resolve-image never -c /root/diff.yaml diff";
     let timed_out = [
         "after no progress for 2s; the operation continues in the background",
-        "check progress with `shoal node ps h1`",
+        "check progress with `shoal node ps h1` or `shoal why h1`",
     ];
     for (command, code, expected) in [
         ("shoal service ls", SUCCESS, &["web"][..]),

@@ -163,6 +163,7 @@ mod tests {
             slot: format!("svc{number}.{slot}"),
             state,
             is_stopping: false,
+            is_stranded: false,
             note: if state == TaskState::Failed {
                 "exit code 3".to_owned()
             } else {

@@ -7,7 +7,7 @@
 use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
 use shoal_proto::object::Meta;
 use shoal_proto::object::job::{JobState, JobStatus};
-use shoal_proto::object::reason::Reason;
+use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::service::{SchedulingMode, Service, ServiceSettings, SlotKey};
 use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
@@ -183,6 +183,22 @@ fn ignores_tasks_on_a_down_node() {
     }
     let progress = for_service(&service(1, None), &[on_down_node(NEW, DesiredState::Running)]);
     assert_eq!((progress.done, progress.state), (0, ProgressState::InProgress));
+}
+
+#[test]
+fn names_the_volume_that_pins_a_task_to_a_down_node() {
+    let mut pinned = task(1, 1, OLD, DesiredState::Running, TaskState::Running);
+    pinned.unknown_since = Some(Timestamp::ZERO);
+    let obstacle = Obstacle::VolumeElsewhere {
+        volume: "data".to_owned(),
+        node: pinned.task.plan.node.unwrap(),
+    };
+    pinned.task.plan.pending = Some(Reason::NoSuitableNode(vec![(obstacle, 2)]).into());
+    let updating = service(1, Some((RolloutDirection::Update, RolloutState::Running)));
+    assert_eq!(
+        for_service(&updating, &[pinned]).summary(),
+        "web: 0/1 updated; web.1 unknown: no suitable node (volume data is on node h1)"
+    );
 }
 
 #[test]
@@ -438,6 +454,7 @@ fn omits_a_note_that_repeats_the_state() {
         slot: "web.1".to_owned(),
         state: TaskState::Running,
         is_stopping: true,
+        is_stranded: false,
         note: "stopping".to_owned(),
         is_live: false,
         task: String::new(),

@@ -12,6 +12,8 @@ impl SlotStatus {
         let note = escape::line(&self.note);
         let state = if self.is_stopping {
             "stopping".to_owned()
+        } else if self.is_stranded {
+            "unknown".to_owned()
         } else {
             self.state.to_string()
         };
@@ -62,7 +64,7 @@ impl Progress {
     pub fn unsettled(&self) -> impl Iterator<Item = &SlotStatus> {
         self.slots.iter().filter(|slot| match self.phase {
             Phase::Running | Phase::Updated | Phase::RolledBack => {
-                slot.state != TaskState::Running || slot.is_stopping
+                slot.state != TaskState::Running || slot.is_stopping || slot.is_stranded
             }
             Phase::Completed => slot.state != TaskState::Complete,
             Phase::Stopped => !slot.state.is_terminal(),
