@@ -252,6 +252,19 @@ fn wait_reports_a_failed_detached_deploy(cluster: &Cluster) -> Result<()> {
         ROLLED_BACK,
         &["was rolled back"],
     );
+
+    // The history marks the revision that the latest rollback left.
+    let newest_states = || cluster.ok("service history --format '{{.State}}' bad_app | head -n 2");
+    assert_eq!(
+        newest_states()?.lines().collect::<Vec<_>>(),
+        ["current", "failed"]
+    );
+    cluster.ok("service update --update-monitor 0s --env-add A=1 bad_app")?;
+    cluster.ok("service rollback bad_app")?;
+    assert_eq!(
+        newest_states()?.lines().collect::<Vec<_>>(),
+        ["current", "rolled back"]
+    );
     cluster.ok("stack rm bad").map(drop)
 }
 

@@ -2,6 +2,8 @@
 
 use clap::Args;
 use serde_json::json;
+use shoal_proto::id::RevisionId;
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Revision, SchedulingMode};
 use shoal_proto::object::update::{RolloutDirection, RolloutState};
 
@@ -107,23 +109,9 @@ fn update_status(row: &ServiceRow) -> String {
 pub(super) async fn history(session: &Session, args: ServiceHistoryArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let row = cluster.service(&args.service).await?.row;
-    // During a canary or blue-green release, the old revision's tasks run alongside the new ones. They are
-    // `live` until the release is promoted, and on `standby` afterwards.
-    let old_revision = row
-        .service
-        .release
-        .as_ref()
-        .and(row.service.rollout.as_ref())
-        .map(|rollout| rollout.from);
     let item = |revision: &Revision| {
         let is_current = revision.id == row.service.revision;
-        let state = match row.release_status() {
-            Some(release) if is_current => format!("current: {release}"),
-            None if is_current => "current".to_owned(),
-            _ if old_revision != Some(revision.id) => String::new(),
-            _ if row.service.unpromoted_release().is_some() => "live".to_owned(),
-            _ => "standby".to_owned(),
-        };
+        let state = revision_state(&row, revision.id);
         let author = inspect::actor(&revision.meta.cause.actor);
         let image = revision.template.container.image.clone();
         ListItem {
@@ -150,4 +138,29 @@ pub(super) async fn history(session: &Session, args: ServiceHistoryArgs) -> anyh
     let revisions = cluster.revisions(&args.service).await?;
     let headers = ["REVISION", "CREATED", "BY", "IMAGE", "STATE"];
     print_list(&args.print, &headers, revisions.iter().rev().map(item).collect())
+}
+
+/// Formats a revision's part in the service's latest rollout. Returns an empty string if it has none.
+fn revision_state(row: &ServiceRow, revision: RevisionId) -> String {
+    let service = &row.service;
+    if revision == service.revision {
+        let release = row.release_status();
+        return release.map_or_else(|| "current".to_owned(), |release| format!("current: {release}"));
+    }
+    let Some(rollout) = service
+        .rollout
+        .as_ref()
+        .filter(|rollout| rollout.from == revision)
+    else {
+        return String::new();
+    };
+    let state = match (rollout.direction, &rollout.reason) {
+        // During a canary or blue-green release, the old revision's tasks run alongside the new ones.
+        _ if service.unpromoted_release().is_some() => "live",
+        (RolloutDirection::Rollback, Some(Reason::TooManyFailures { .. })) => "failed",
+        _ if service.release.is_some() => "standby",
+        (RolloutDirection::Rollback, _) => "rolled back",
+        (RolloutDirection::Update, _) => "",
+    };
+    state.to_owned()
 }
