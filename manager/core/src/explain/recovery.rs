@@ -8,6 +8,7 @@ use shoal_proto::object::task::Task;
 use super::remedy::SuggestedChange;
 use super::{ExplainContext, Explanation, Fix};
 use crate::ops::relocation::{suggest_destination, unpin_command};
+use crate::orchestrator::context::ServiceContext;
 use crate::scheduler::volumes;
 use crate::state::predicates::{is_lost, lost_since};
 use crate::text;
@@ -31,7 +32,15 @@ impl Explanation {
         };
         let fixes = match state.node(data_node) {
             Some(node) if is_lost(node) => {
-                let outcome = format!("; {} then runs again with its data", service.name);
+                let mut outcome = format!("; {} then runs again with its data", service.name);
+                if ServiceContext::new(state, service)
+                    .is_some_and(|scope| !scope.is_paused() && !scope.is_up_to_date(task))
+                {
+                    outcome += &format!(
+                        ", and is updated to revision {}",
+                        ctx.revision_number(service.revision)
+                    );
+                }
                 self.suggest_return(ctx, data_node, &outcome);
                 lost_volume_fixes(ctx, service, data_node, &names)
             }

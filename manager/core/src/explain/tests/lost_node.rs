@@ -109,6 +109,22 @@ fn job_task_on_a_down_node_does_not_count_as_running() {
 }
 
 #[test]
+fn fix_for_a_lost_volume_mentions_a_waiting_update() {
+    let mut fixture = Fixture::new();
+    let (_, db, _) = lost_volume(&mut fixture, true);
+    let mut template = TaskTemplate::default();
+    template.container.image = "db:2".to_owned();
+    template.container.mounts = vec![volume_mount("data")];
+    let revision = fixture.revision(db, 2, template);
+    fixture.begin_rollout(db, revision);
+    let explanation = context(&fixture).explain_service(db).unwrap();
+    assert_eq!(
+        descriptions(&explanation)[0],
+        format!("{BRING_BACK}; db then runs again with its data, and is updated to revision 2")
+    );
+}
+
+#[test]
 fn bringing_the_node_back_is_the_first_fix_for_a_lost_volume() {
     for is_assigned in [true, false] {
         let mut fixture = Fixture::new();
