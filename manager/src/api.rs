@@ -95,6 +95,8 @@ pub struct ApiConfig {
     pub commits: CommitQueue,
     /// Writes the audit log.
     pub auditor: Auditor,
+    /// The number of nodes at which this manager rejects joins.
+    pub max_nodes: usize,
     /// Cancelled on shutdown, which ends open sessions and watches.
     pub stop: CancellationToken,
 }
@@ -119,6 +121,7 @@ pub struct ApiState {
     pub(crate) raft: RaftHandle,
     pub(crate) leader: LeaderHandle,
     pub(crate) auditor: Auditor,
+    max_nodes: usize,
     commits: CommitQueue,
     uploads: access::Uploads,
     pub(crate) ids: Mutex<IdSource>,
@@ -151,6 +154,7 @@ impl Api {
             raft: config.raft,
             leader: config.leader,
             auditor: config.auditor,
+            max_nodes: config.max_nodes,
             commits: config.commits,
             uploads: access::Uploads::default(),
             ids: Mutex::new(IdSource::from_entropy(rand::random())),

@@ -270,6 +270,7 @@ impl Manager {
             self.raft.clone(),
             self.machine.clone(),
             self.live_credentials.clone(),
+            self.config.max_nodes,
             stop.clone(),
         ));
         let next_key = NextKey::default();
@@ -302,6 +303,7 @@ impl Manager {
             leader: leader.clone(),
             dial: Arc::new(peers),
             auditor: self.auditor.clone(),
+            max_nodes: self.config.max_nodes,
             commits: self.commits.clone(),
             stop: stop.clone(),
         };

@@ -204,6 +204,7 @@ fn remaining_manager_reports_quorum_loss(cluster: &Cluster) -> Result<()> {
     );
     assert_exit(&cluster.shoal("--stale node ls")?, SUCCESS, &["stale: "]);
     survivor.sh("curl -sf http://127.0.0.1:4601/metrics | grep -x 'shoal_quorum 0'")?;
+    survivor.sh("curl -sf http://127.0.0.1:4601/metrics | grep -x 'shoal_nodes_max 2000'")?;
     others
         .iter()
         .try_for_each(|host| host.sh("systemctl kill --signal CONT shoal-manager").map(drop))?;

@@ -453,6 +453,7 @@ mod tests {
                 manager.machine.clone(),
             )),
             auditor: manager.auditor.clone(),
+            max_nodes: 2_000,
             stop: CancellationToken::new(),
         });
         let deleted = TaskId::new(Timestamp::ZERO, 1);

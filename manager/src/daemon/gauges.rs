@@ -20,8 +20,14 @@ pub async fn run(
     raft: RaftHandle,
     machine: Arc<StateMachine>,
     live: LiveCredentials,
+    max_nodes: usize,
     stop: CancellationToken,
 ) {
+    set_gauge(
+        "shoal_nodes_max",
+        "The number of nodes at which this manager rejects joins.",
+        max_nodes as u64,
+    );
     loop {
         observe_raft(&raft);
         observe_state(&machine, &live);

@@ -177,6 +177,29 @@ async fn init_is_idempotent_and_survives_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_warns_about_the_node_limit() {
+    for (max_nodes, expected) in [(1, true), (2, false)] {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let args = RunArgs {
+            max_nodes,
+            ..args(&temp_dir)
+        };
+        let daemon = TestDaemon::start(&args);
+        daemon.init().await.unwrap();
+        daemon.wait_for_state("running").await;
+        let mut control = ControlClient::new(dial_local(&args.socket.socket).await.unwrap());
+        let status = control.get_cluster_status(wire::GetClusterStatusRequest::default());
+        let warnings = status.await.unwrap().into_inner().warnings.join("\n");
+        assert_eq!(
+            warnings.contains("the node count is 1, and joins fail at"),
+            expected,
+            "{warnings}"
+        );
+        daemon.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn init_on_a_former_member_requires_reset() {
     let temp_dir = tempfile::tempdir().unwrap();
     let daemon = TestDaemon::start(&args(&temp_dir));

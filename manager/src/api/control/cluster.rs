@@ -36,6 +36,8 @@ use crate::names::node_name;
 const PROBLEMS_MAX: usize = 100;
 /// A manager that is more than this many log entries behind is reported as lagging.
 const LAG_ENTRIES_MAX: u64 = 5_000;
+/// The share of the node limit from which the status warns about it.
+const NODE_LIMIT_WARNING_PERCENT: usize = 90;
 
 /// Handles `GetClusterStatus`. A `brief` request skips the expensive parts: the health evaluation, the spare
 /// capacity check and the comparison with a restored backup.
@@ -155,6 +157,7 @@ fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec
                 .to_owned(),
         );
     }
+    warnings.extend(node_limit_warning(view.state.nodes().count(), api.max_nodes));
     warnings.extend(warn::warnings(&view.state));
     warnings.extend(lag_warnings(api, view));
     warnings.extend(api.sessions.warnings());
@@ -164,6 +167,16 @@ fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec
         warnings.extend(stray_task_warnings(api, &view.state));
     }
     warnings
+}
+
+/// Returns a warning if the cluster is near or at the node limit.
+fn node_limit_warning(nodes: usize, limit: usize) -> Option<String> {
+    (nodes * 100 >= limit * NODE_LIMIT_WARNING_PERCENT).then(|| {
+        format!(
+            "the node count is {nodes}, and joins fail at {limit}: remove unused nodes with `shoal node rm`, or raise \
+             SHOAL_MAX_NODES in /etc/shoal/manager.env and restart shoal-manager, on every manager"
+        )
+    })
 }
 
 /// Returns a warning for each ready node whose agent reports a network problem.
