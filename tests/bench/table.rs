@@ -1,5 +1,5 @@
-//! Formats the results as a table: the medians, the ratio of Shoal to Swarm, and the range of Shoal's
-//! samples.
+//! Formats the results as a table: the medians, Shoal's ratios to Swarm and to the Engines alone, and the range
+//! of Shoal's samples.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -33,8 +33,8 @@ impl Results {
     /// Formats the table, with the metrics in the order in which they were first recorded.
     pub(crate) fn render(&self) -> String {
         let mut out = format!(
-            "{:<44} {:>8} {:>8} {:>8} {:>7}  {}\n",
-            "median", "engine", "swarm", "shoal", "ratio", "range of shoal"
+            "{:<44} {:>8} {:>8} {:>8} {:>8} {:>8}  {}\n",
+            "median", "engine", "swarm", "shoal", "/swarm", "/engine", "range of shoal"
         );
         for metric in &self.order {
             let samples = |column| {
@@ -42,18 +42,19 @@ impl Results {
                     .get(&(metric.clone(), column))
                     .map_or(&[][..], Vec::as_slice)
             };
-            let (swarm, shoal) = (median(samples("swarm")), median(samples("shoal")));
+            let [engine, swarm, shoal] = ["engine", "swarm", "shoal"].map(|column| median(samples(column)));
             let cell = |value: Option<f64>| value.map_or("-".to_owned(), |v| format!("{v:.2}"));
-            let ratio = swarm.zip(shoal).map(|(swarm, shoal)| shoal / swarm);
+            let ratio = |peer: Option<f64>| Some(shoal? / peer?);
             let min = samples("shoal").iter().copied().fold(f64::INFINITY, f64::min);
             let max = samples("shoal").iter().copied().fold(0.0, f64::max);
             writeln!(
                 out,
-                "{metric:<44} {:>8} {:>8} {:>8} {:>7}  {min:.2}-{max:.2}",
-                cell(median(samples("engine"))),
+                "{metric:<44} {:>8} {:>8} {:>8} {:>8} {:>8}  {min:.2}-{max:.2}",
+                cell(engine),
                 cell(swarm),
                 cell(shoal),
-                cell(ratio)
+                cell(ratio(swarm)),
+                cell(ratio(engine))
             )
             .expect("writing to a String cannot fail");
         }
