@@ -5,6 +5,7 @@
 //! acknowledged an index. If an entry is missing, the leader must wait.
 
 use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 use shoal_proto::id::{NodeId, SessionId, TaskId};
 use shoal_proto::object::task::TaskState;
 use shoal_proto::time::Timestamp;
@@ -20,8 +21,6 @@ pub struct Seen {
     nodes: OrdMap<NodeId, SeenNode>,
     tasks: OrdMap<TaskId, TaskProgress>,
     unreachable_managers: Vec<NodeId>,
-    /// See [`Seen::revision`].
-    changes: u64,
 }
 
 /// The session and heartbeat state of one node.
@@ -101,21 +100,24 @@ impl Seen {
             nodes: OrdMap::new(),
             tasks: OrdMap::new(),
             unreachable_managers: Vec::new(),
-            changes: 0,
         }
     }
 
     /// Records the nodes with a manager that does not respond to Raft.
     pub fn set_unreachable_managers(&mut self, nodes: Vec<NodeId>) {
-        self.changes += u64::from(self.unreachable_managers != nodes);
         self.unreachable_managers = nodes;
     }
 
-    /// Returns a value that changes whenever a ready node's deadline may have moved earlier. Heartbeats only
-    /// postpone deadlines, so they do not change it.
-    #[must_use]
-    pub fn revision(&self) -> (Timestamp, u64) {
-        (self.leader_since, self.changes)
+    /// Returns the nodes whose session state differs from that in `older`, at a cost that grows with their number.
+    /// Returns `None` if the leader or the unreachable managers differ, which can affect nodes without a session.
+    pub fn nodes_since<'a>(&'a self, older: &'a Self) -> Option<impl Iterator<Item = NodeId> + 'a> {
+        let is_comparable = self.leader_since == older.leader_since
+            && self.unreachable_managers == older.unreachable_managers;
+        is_comparable.then(|| {
+            older.nodes.diff(&self.nodes).map(|item| match item {
+                DiffItem::Add(id, _) | DiffItem::Update { new: (id, _), .. } | DiffItem::Remove(id, _) => *id,
+            })
+        })
     }
 
     /// Returns whether the manager on `node` does not respond to Raft.
@@ -171,7 +173,6 @@ impl Seen {
         if self.nodes.insert(node, seen).is_none() {
             self.last_first_session_at = now;
         }
-        self.changes += 1;
     }
 
     /// Records the end of a session. This does not mark the node down: it can reconnect until its heartbeat
@@ -210,11 +211,7 @@ impl Seen {
         session: SessionId,
         period_ms: u64,
     ) -> Result<(), SeenError> {
-        let before = self
-            .current_session_mut(node, session)?
-            .period_ms
-            .replace(period_ms);
-        self.changes += u64::from(before != Some(period_ms));
+        self.current_session_mut(node, session)?.period_ms = Some(period_ms);
         Ok(())
     }
 
@@ -234,7 +231,6 @@ impl Seen {
             EngineHealth::Responsive => None,
             EngineHealth::Unresponsive => seen.engine_unresponsive_since.or(Some(now)),
         };
-        self.changes += 1;
         Ok(())
     }
 
@@ -244,7 +240,6 @@ impl Seen {
     /// Fails if `session` is not the node's newest session.
     pub fn host_shutdown(&mut self, node: NodeId, session: SessionId) -> Result<(), SeenError> {
         self.current_session_mut(node, session)?.shutting_down = true;
-        self.changes += 1;
         Ok(())
     }
 

@@ -8,8 +8,9 @@
 //! An *epoch* numbers a node's sessions. The leader keeps it with the session and also commits it to the
 //! node's status.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
+use shoal_proto::id::NodeId;
 use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::object::node::{HOST_SHUTDOWN, Node, NodeDescription, NodeState, NodeStatus};
 use shoal_proto::object::reason::Reason;
@@ -83,57 +84,57 @@ pub fn decide(state: &State, seen: &Seen, now: Timestamp) -> ReconcileStep {
     step
 }
 
-/// A cache for [`decide`] that rescans the ready nodes only when one of them may have changed.
+/// A cache for [`decide`]. It checks only the nodes whose stored state or session has changed, until the earliest
+/// deadline calls for a full scan. Healthy nodes send several heartbeats between two scans, so the scans cost
+/// less than the heartbeats do.
 #[derive(Debug, Default)]
-pub struct LivenessCache(Option<LivenessScan>);
+pub struct LivenessCache(Option<LastCheck>);
 
-/// The result of a full scan that changed no node.
+/// The inputs and the result of the previous check.
 #[derive(Debug)]
-struct LivenessScan {
+struct LastCheck {
     state: State,
-    /// The value of `Seen::revision` at the time of the scan.
-    revision: (Timestamp, u64),
-    /// The earliest deadline.
+    seen: Seen,
+    /// No node's deadline is earlier than this.
     due: Option<Timestamp>,
-    /// Nodes that a heartbeat can make ready. They are checked on every call.
-    not_ready: Vec<Arc<Node>>,
 }
 
 impl LivenessCache {
     /// Returns the node state changes and the time of the next check.
     pub fn decide(&mut self, state: &State, seen: &Seen, now: Timestamp) -> ReconcileStep {
-        let is_valid = |scan: &&mut LivenessScan| {
-            scan.revision == seen.revision()
-                && scan.due.is_none_or(|due| now < due)
-                && state.cluster_spec() == scan.state.cluster_spec()
-                && state.nodes_since(&scan.state).next().is_none()
-        };
-        // While the last scan is valid, only the nodes that are not ready can change.
-        if let Some(scan) = self.0.as_mut().filter(is_valid) {
-            scan.state = state.clone();
-            let mut step = ReconcileStep {
-                wake_at: scan.due,
-                ..ReconcileStep::default()
-            };
-            for node in &scan.not_ready {
-                let liveness = evaluate(node, seen.node(node.id), state, seen, now);
-                record(&mut step, node, liveness, now);
-            }
-            return step;
-        }
-        let step = decide(state, seen, now);
-        // Cache the scan only if it changed no node.
-        self.0 = step.transactions.is_empty().then(|| LivenessScan {
+        let step = self.0.take().and_then(|last| last.update(state, seen, now));
+        let step = step.unwrap_or_else(|| decide(state, seen, now));
+        // A proposed change may be rejected, so the next check must not rely on this one.
+        self.0 = step.transactions.is_empty().then(|| LastCheck {
             state: state.clone(),
-            revision: seen.revision(),
+            seen: seen.clone(),
             due: step.wake_at,
-            not_ready: state
-                .nodes()
-                .filter(|node| node.status.state != NodeState::Ready)
-                .cloned()
-                .collect(),
         });
         step
+    }
+}
+
+impl LastCheck {
+    /// Checks the nodes that have changed since. Returns `None` if other nodes may need a check too.
+    fn update(&self, state: &State, seen: &Seen, now: Timestamp) -> Option<ReconcileStep> {
+        if self.due.is_some_and(|due| due <= now) || state.cluster_spec() != self.state.cluster_spec() {
+            return None;
+        }
+        let mut changed: BTreeSet<NodeId> = seen.nodes_since(&self.seen)?.collect();
+        changed.extend(
+            state
+                .nodes_since(&self.state)
+                .filter_map(|(_, new)| Some(new?.id)),
+        );
+        let mut step = ReconcileStep {
+            wake_at: self.due,
+            ..ReconcileStep::default()
+        };
+        for node in changed.into_iter().filter_map(|id| state.node(id)) {
+            let liveness = evaluate(node, seen.node(node.id), state, seen, now);
+            record(&mut step, node, liveness, now);
+        }
+        Some(step)
     }
 }
 

@@ -257,7 +257,7 @@ proptest! {
 
 proptest! {
     #[test]
-    fn cache_matches_a_full_scan(steps in prop::collection::vec((0..7_u8, 0..3_usize, 0..4_000_u64), 1..60)) {
+    fn cache_matches_a_full_scan(steps in prop::collection::vec((0..10_u8, 0..3_usize, 0..4_000_u64), 1..60)) {
         let mut fixture = Fixture::new();
         let nodes = [(); 3].map(|()| (fixture.node(), session(&mut fixture)));
         let (mut seen, mut cache) = (Seen::new(fixture.now), LivenessCache::default());
@@ -265,12 +265,14 @@ proptest! {
             let (node, session) = nodes[node];
             let now = fixture.now;
             match kind {
-                0 => seen.session_opened(node, session, EPOCH, now),
+                0 => seen.session_opened(node, session, EPOCH + ms % 2, now),
                 1 => drop(seen.heartbeat(node, session, APPLIED_INDEX, now)),
                 2 => drop(seen.set_heartbeat_period(node, session, ms)),
                 3 if ms % 2 == 0 => drop(seen.set_engine_health(node, session, EngineHealth::Unresponsive, now)),
                 3 => drop(seen.set_engine_health(node, session, EngineHealth::Responsive, now)),
                 4 => seen.set_unreachable_managers(vec![node]),
+                5 => drop(seen.host_shutdown(node, session)),
+                6 => fixture.edit_node(node, |node| node.status.epoch = EPOCH + ms % 2),
                 _ => fixture.now = now + ms,
             }
             let cached = cache.decide(&fixture.state, &seen, fixture.now);
@@ -278,7 +280,23 @@ proptest! {
             prop_assert_eq!(&cached.transactions, &full.transactions);
             // The cache may wake the leader early, but never late.
             prop_assert!(full.wake_at.is_none_or(|due| cached.wake_at.is_some_and(|at| at <= due)));
-            fixture.transactions(full.transactions);
+            // Some proposals are rejected.
+            if ms % 5 != 0 {
+                fixture.transactions(full.transactions);
+            }
         }
     }
+}
+
+#[test]
+fn new_session_needs_no_full_scan() {
+    let (mut fixture, node, mut seen) = one_node();
+    fixture.node();
+    let mut cache = LivenessCache::default();
+    cache.decide(&fixture.state, &seen, fixture.now);
+    let last = cache.0.unwrap();
+    seen.session_opened(node, session(&mut fixture), EPOCH, fixture.now);
+    assert!(seen.nodes_since(&last.seen).unwrap().eq([node]));
+    let step = last.update(&fixture.state, &seen, fixture.now).unwrap();
+    assert_eq!(step.wake_at, Some(fixture.now + 6_000));
 }
