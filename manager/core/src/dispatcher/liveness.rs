@@ -84,9 +84,8 @@ pub fn decide(state: &State, seen: &Seen, now: Timestamp) -> ReconcileStep {
     step
 }
 
-/// A cache for [`decide`]. It checks only the nodes whose stored state or session has changed, until the earliest
-/// deadline calls for a full scan. Healthy nodes send several heartbeats between two scans, so the scans cost
-/// less than the heartbeats do.
+/// A cache for [`decide`] that checks only the nodes with a changed session or stored state. A full scan is still
+/// due at the earliest deadline, which in a healthy cluster is less often than each node's heartbeat.
 #[derive(Debug, Default)]
 pub struct LivenessCache(Option<LastCheck>);
 
@@ -115,7 +114,7 @@ impl LivenessCache {
 }
 
 impl LastCheck {
-    /// Checks the nodes that have changed since. Returns `None` if other nodes may need a check too.
+    /// Checks the nodes that changed after this check. Returns `None` if other nodes may need a check too.
     fn update(&self, state: &State, seen: &Seen, now: Timestamp) -> Option<ReconcileStep> {
         if self.due.is_some_and(|due| due <= now) || state.cluster_spec() != self.state.cluster_spec() {
             return None;
