@@ -437,6 +437,28 @@ fn check_healed(world: &mut World) {
     );
 }
 
+#[test]
+fn job_task_stops_with_a_true_reason_after_its_drain_is_cancelled() {
+    let params = UpdateParams {
+        parallelism: 0,
+        delay_ms: 0,
+        monitor_ms: 0,
+        action: 0,
+        constrained: true,
+        heavy: false,
+    };
+    let events = [
+        Event::Update(4, 1, params),
+        Event::Settle,
+        Event::Label(0, true),
+        Event::Drain(0),
+        Event::Step,
+        Event::Pause(0),
+        Event::Settle,
+    ];
+    assert_heals_after(0, &events);
+}
+
 /// Regression test from the property below: the update advances in the same transaction as the scale-down.
 #[test]
 fn converges_after_a_scale_down_during_an_update_step() {

@@ -134,8 +134,13 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
                 self.draft
                     .stop(main.id, DesiredState::Shutdown, Reason::Superseded(next.id));
             }
-            // The old task's node has recovered, but the task must leave it anyway.
-            TaskNodeState::MustLeave(reason) if matches!(cause, Reason::NodeDown(_)) => {
+            // The task must leave its node, but the reason may have changed since the replacement was created.
+            TaskNodeState::MustLeave(reason)
+                if matches!(
+                    cause,
+                    Reason::NodeDown(_) | Reason::NodeDrained(_) | Reason::NodeUnsuitable(..)
+                ) =>
+            {
                 self.hand_over(main, next, reason);
             }
             TaskNodeState::Valid | TaskNodeState::MustLeave(_) => self.hand_over(main, next, cause),
