@@ -411,6 +411,12 @@ fn cloned_host_joins_after_the_suggested_command() -> Result<()> {
     );
     second.sh("systemctl restart shoal-agent")?;
     cluster.wait_ready(2)?;
+    // The node stays ready across the restart, so its new session may not have started yet.
+    cluster.bed.host(1).wait_sh(
+        "the warning about the new session",
+        TIMEOUT,
+        "shoal cluster status 2>&1 | grep 'both have the hostname h1' | grep -qv machine-id",
+    )?;
     let status = cluster.shoal("cluster status")?.stderr;
     assert!(
         status.contains("both have the hostname h1") && !status.contains("machine-id"),
