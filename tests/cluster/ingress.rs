@@ -34,7 +34,8 @@ shoal_tests::scenarios!(
     one_node,
     [
         no_connection_fails_during_an_update,
-        udp_keeps_flowing_during_an_update
+        udp_keeps_flowing_during_an_update,
+        udp_client_of_a_host_mode_port_reaches_the_replacement
     ]
 );
 
@@ -172,6 +173,34 @@ fn udp_keeps_flowing_during_an_update(cluster: &Cluster) -> Result<()> {
         "the client of a killed task lost too many datagrams: {after:?}"
     );
     host.sh("touch /tmp/stop-udp")?;
+    client.wait().expect("the client exits");
+    Ok(())
+}
+
+/// A client that keeps its source port also keeps its conntrack entry alive, which leads to the old task.
+fn udp_client_of_a_host_mode_port_reaches_the_replacement(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(1);
+    cluster.ok(
+        "service create --name direct --no-resolve-image --update-monitor 0s \
+         --publish mode=host,published=9100,target=9000,protocol=udp shoal/traffic:1",
+    )?;
+    let mut client = host.spawn(&format!(
+        "exec {} ask --udp {}:9100 --pause 5 --wait 200 --until /tmp/stop-direct >/tmp/direct",
+        image::traffic()?.display(),
+        host.address()
+    ))?;
+    host.wait_sh(
+        "the first task to respond",
+        TIMEOUT,
+        "grep -q ' version 1 ' /tmp/direct",
+    )?;
+    cluster.ok("service update --image shoal/traffic:2 --no-resolve-image direct")?;
+    host.wait_sh(
+        "the replacement to respond",
+        TIMEOUT,
+        "grep -q ' version 2 ' /tmp/direct",
+    )?;
+    host.sh("touch /tmp/stop-direct")?;
     client.wait().expect("the client exits");
     Ok(())
 }
