@@ -177,7 +177,7 @@ fn to_json(progress: &Progress) -> Value {
     let slot = |slot: &SlotStatus| {
         let object = json!({
             "Name": slot.slot, "TaskID": slot.task, "State": slot.state.to_string(), "Stopping": slot.is_stopping,
-            "Message": slot.note,
+            "NodeDown": slot.is_stranded, "Message": slot.note,
         });
         with_old_keys(Output::Progress, object)
     };
@@ -256,6 +256,14 @@ mod tests {
         let json = to_json(&monitored);
         // `WatchedMs` is the key of release 0.1.0, which the output keeps.
         assert_eq!([&json["MonitorMs"], &json["WatchedMs"]], [1_000, 1_000]);
+    }
+
+    #[test]
+    fn json_marks_a_slot_on_a_down_node() {
+        let mut progress = snapshot(0, TaskState::Running);
+        assert_eq!(to_json(&progress)["Slots"][0]["NodeDown"], false);
+        progress.slots[0].is_stranded = true;
+        assert_eq!(to_json(&progress)["Slots"][0]["NodeDown"], true);
     }
 
     /// Returns the progress of `web` with `done` of 2 slots running, and the task of `web.1` in `state`.
