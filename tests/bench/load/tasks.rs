@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use shoal_ctl::client::ClusterClient;
 use shoal_proto::id::{NodeId, TaskId};
-use shoal_proto::object::node::NodeState;
+use shoal_proto::object::node::{NodeState, NodeStatus};
 use shoal_tests::loopback::Process;
 
 use crate::agents::START_INTERVAL;
@@ -144,12 +144,12 @@ async fn wait_until_idle(agents: &[Process]) {
     }
 }
 
-/// Returns the session epoch of each ready node. The epoch grows with each new session.
-async fn ready_nodes(client: &mut ClusterClient) -> Result<BTreeMap<NodeId, u64>> {
+/// Returns the status of each ready node.
+async fn ready_nodes(client: &mut ClusterClient) -> Result<BTreeMap<NodeId, NodeStatus>> {
     let nodes = client.nodes(Vec::new()).await?.into_iter().map(|row| row.node);
     Ok(nodes
         .filter(|node| node.status.state == NodeState::Ready)
-        .map(|node| (node.id, node.status.epoch))
+        .map(|node| (node.id, node.status))
         .collect())
 }
 
@@ -161,8 +161,8 @@ async fn task_ids(client: &mut ClusterClient) -> Result<BTreeSet<TaskId>> {
         .collect())
 }
 
-/// Kills the leader and times the agents' reconnection. If a node is declared down, its tasks are counted as
-/// replaced.
+/// Kills the leader and times the agents' reconnection. Counts the nodes that were declared down meanwhile, and
+/// the tasks that were replaced.
 async fn fail_over(managers: &mut Managers, grace: Duration) -> Result<()> {
     let mut client = managers.client(1).await?;
     let log = std::fs::read_to_string(managers.hosts[0].directory.join("log"))?;
@@ -170,13 +170,16 @@ async fn fail_over(managers: &mut Managers, grace: Duration) -> Result<()> {
         !log.contains("lost leadership"),
         "the first manager lost leadership under load"
     );
-    let before = task_ids(&mut client).await?;
-    let epochs = ready_nodes(&mut client).await?;
+    let tasks_before = task_ids(&mut client).await?;
+    let nodes_before = ready_nodes(&mut client).await?;
     drop(managers.processes.remove(0));
     let killed = Instant::now();
     let mut have_reconnected = async || {
         let now = ready_nodes(&mut client).await?;
-        Ok(epochs.iter().all(|(node, epoch)| now.get(node) > Some(epoch)))
+        // The epoch grows with each new session.
+        Ok(nodes_before
+            .iter()
+            .all(|(node, before)| now.get(node).is_some_and(|now| now.epoch > before.epoch)))
     };
     // Requests fail until there is a new leader, and can time out while the agents reconnect to it.
     let settled = loop {
@@ -191,10 +194,15 @@ async fn fail_over(managers: &mut Managers, grace: Duration) -> Result<()> {
         tokio::time::sleep(Duration::from_secs(1)).await;
     };
     tokio::time::sleep(grace.saturating_sub(killed.elapsed())).await;
+    let nodes = ready_nodes(&mut client).await?;
+    let declared_down = nodes_before
+        .iter()
+        .filter(|(node, before)| nodes.get(node).is_none_or(|now| now.since != before.since));
     println!(
-        "leader killed: all agents back after {:.1} s, {} tasks replaced",
+        "leader killed: all agents back after {:.1} s, {} nodes declared down, {} tasks replaced",
         (settled - killed).as_secs_f64(),
-        task_ids(&mut client).await?.difference(&before).count()
+        declared_down.count(),
+        task_ids(&mut client).await?.difference(&tasks_before).count()
     );
     Ok(())
 }
