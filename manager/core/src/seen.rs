@@ -17,7 +17,7 @@ use crate::state::State;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seen {
     leader_since: Timestamp,
-    last_first_session_at: Timestamp,
+    last_reconnect_at: Timestamp,
     nodes: OrdMap<NodeId, SeenNode>,
     tasks: OrdMap<TaskId, TaskProgress>,
     unreachable_managers: Vec<NodeId>,
@@ -96,7 +96,7 @@ impl Seen {
     pub fn new(now: Timestamp) -> Self {
         Self {
             leader_since: now,
-            last_first_session_at: now,
+            last_reconnect_at: now,
             nodes: OrdMap::new(),
             tasks: OrdMap::new(),
             unreachable_managers: Vec::new(),
@@ -132,10 +132,11 @@ impl Seen {
         self.leader_since
     }
 
-    /// Returns the last time that a node opened its first session with this leader. Reconnects do not count.
+    /// Returns the last time that a node moved from an earlier leader to this one. Each node counts once, and
+    /// new nodes do not count.
     #[must_use]
-    pub fn last_first_session_at(&self) -> Timestamp {
-        self.last_first_session_at
+    pub fn last_reconnect_at(&self) -> Timestamp {
+        self.last_reconnect_at
     }
 
     /// Returns a node's session state. `None` means that the node has not connected yet, and the caller must
@@ -170,8 +171,9 @@ impl Seen {
             applied_index,
             period_ms: None,
         };
-        if self.nodes.insert(node, seen).is_none() {
-            self.last_first_session_at = now;
+        // A new node's first session has epoch 1.
+        if self.nodes.insert(node, seen).is_none() && epoch > 1 {
+            self.last_reconnect_at = now;
         }
     }
 

@@ -16,7 +16,7 @@ use shoal_proto::object::node::{HOST_SHUTDOWN, Node, NodeDescription, NodeState,
 use shoal_proto::object::reason::Reason;
 use shoal_proto::time::Timestamp;
 
-use crate::seen::{Seen, SeenNode};
+use crate::seen::{Seen, SeenNode, SessionState};
 use crate::state::{Change, State, Transaction};
 use crate::step::ReconcileStep;
 
@@ -139,7 +139,7 @@ impl LastCheck {
 
 fn evaluate(node: &Node, session: Option<&SeenNode>, state: &State, seen: &Seen, now: Timestamp) -> Liveness {
     match session {
-        Some(session) => evaluate_with_session(node, session, state.cluster_spec(), now),
+        Some(session) => evaluate_with_session(node, session, seen, state.cluster_spec(), now),
         None => evaluate_without_session(node, seen, state.cluster_spec(), now),
     }
 }
@@ -172,7 +172,13 @@ struct Liveness {
 }
 
 /// Evaluates a node that has a session with this leader, from its heartbeats and its Engine's responsiveness.
-fn evaluate_with_session(node: &Node, session: &SeenNode, spec: &ClusterSpec, now: Timestamp) -> Liveness {
+fn evaluate_with_session(
+    node: &Node,
+    session: &SeenNode,
+    seen: &Seen,
+    spec: &ClusterSpec,
+    now: Timestamp,
+) -> Liveness {
     if session.epoch != node.status.epoch {
         // The session's epoch is not committed yet. Wait for it.
         return unchanged(node, None);
@@ -188,7 +194,15 @@ fn evaluate_with_session(node: &Node, session: &SeenNode, spec: &ClusterSpec, no
     let limit_ms = timeout_for_period_ms(spec, session.period_ms.unwrap_or(spec.heartbeat_period_ms));
     let deadline = session.last_heartbeat_at + limit_ms;
     if now >= deadline {
-        return down(node, limit_ms);
+        // An agent that loses its session during a failover must queue with the agents that have none yet.
+        let is_reconnecting =
+            session.connection == SessionState::Closed && node.status.state != NodeState::Down;
+        let extended = reconnect_deadline(seen, spec);
+        return if is_reconnecting && now < extended {
+            unchanged(node, Some(extended))
+        } else {
+            down(node, limit_ms)
+        };
     }
     let Some(unresponsive_since) = session.engine_unresponsive_since else {
         return Liveness {
@@ -230,10 +244,7 @@ fn evaluate_without_session(node: &Node, seen: &Seen, spec: &ClusterSpec, now: T
     let limit_ms = if seen.is_manager_unreachable(node.id) {
         failed_host_ms
     } else {
-        // A large cluster takes longer to reconnect, so each agent's first session extends the deadline of
-        // the remaining nodes.
-        let reconnect_ms = (seen.last_first_session_at() + spec.heartbeat_period_ms.saturating_mul(2))
-            .ms_since(leader_since);
+        let reconnect_ms = reconnect_deadline(seen, spec).ms_since(leader_since);
         timeout_ms.saturating_mul(NEW_LEADER_FACTOR).max(reconnect_ms)
     };
     let deadline = leader_since + limit_ms;
@@ -245,6 +256,12 @@ fn evaluate_without_session(node: &Node, seen: &Seen, spec: &ClusterSpec, now: T
             Some(leader_since + failed_host_ms).filter(|at| node.plan.manager.is_some() && *at > now);
         unchanged(node, early_check.or(Some(deadline)))
     }
+}
+
+/// Returns the earliest time at which a node without an open session may time out. A large cluster takes longer
+/// to reconnect, so each agent that reaches the new leader extends the deadline of the others.
+fn reconnect_deadline(seen: &Seen, spec: &ClusterSpec) -> Timestamp {
+    seen.last_reconnect_at() + spec.heartbeat_period_ms.saturating_mul(2)
 }
 
 fn unchanged(node: &Node, wake_at: Option<Timestamp>) -> Liveness {

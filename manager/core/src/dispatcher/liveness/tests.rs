@@ -117,13 +117,38 @@ fn new_leader_extends_deadlines_while_agents_connect() {
     let (other, session) = (NodeId::new(fixture.now, 7), SessionId::new(fixture.now, 7));
     // A first session shortly before the deadline of 12 s extends it to two periods from now.
     fixture.now = fixture.now + 11_000;
-    seen.session_opened(other, session, EPOCH, fixture.now);
-    fixture.now = fixture.now + 3_999;
-    // An agent that keeps reconnecting does not count again.
     seen.session_opened(other, session, EPOCH + 1, fixture.now);
+    fixture.now = fixture.now + 3_999;
+    // An agent that keeps reconnecting does not count again, and neither does a node that has just joined.
+    seen.session_opened(other, session, EPOCH + 2, fixture.now);
+    seen.session_opened(NodeId::new(fixture.now, 8), session, 1, fixture.now);
     assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
     fixture.now = fixture.now + 1;
     assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
+}
+
+#[test]
+fn failover_extends_the_deadline_of_a_closed_session_only() {
+    let (mut fixture, closed, mut seen) = one_node();
+    let (open, session) = (fixture.node(), session(&mut fixture));
+    seen.session_opened(closed, session, EPOCH, fixture.now);
+    seen.session_opened(open, session, EPOCH, fixture.now);
+    seen.session_closed(closed, session);
+    // Another agent reaches the new leader a second before both deadlines.
+    fixture.now = fixture.now + 5_000;
+    seen.session_opened(NodeId::new(fixture.now, 7), session, EPOCH + 1, fixture.now);
+    let extended = fixture.now + 4_000;
+    fixture.now = fixture.now + 1_000;
+    assert_eq!(check(&mut fixture, &seen, open).0, NodeState::Down);
+    assert_eq!(
+        check(&mut fixture, &seen, closed),
+        (NodeState::Ready, Some(extended))
+    );
+    fixture.now = extended;
+    assert_eq!(check(&mut fixture, &seen, closed).0, NodeState::Down);
+    // A later agent does not bring the node back.
+    seen.session_opened(NodeId::new(fixture.now, 8), session, EPOCH + 1, fixture.now);
+    assert_eq!(check(&mut fixture, &seen, closed), (NodeState::Down, None));
 }
 
 #[test]
@@ -257,7 +282,7 @@ proptest! {
 
 proptest! {
     #[test]
-    fn cache_matches_a_full_scan(steps in prop::collection::vec((0..10_u8, 0..3_usize, 0..4_000_u64), 1..60)) {
+    fn cache_matches_a_full_scan(steps in prop::collection::vec((0..11_u8, 0..3_usize, 0..4_000_u64), 1..60)) {
         let mut fixture = Fixture::new();
         let nodes = [(); 3].map(|()| (fixture.node(), session(&mut fixture)));
         let (mut seen, mut cache) = (Seen::new(fixture.now), LivenessCache::default());
@@ -273,6 +298,7 @@ proptest! {
                 4 => seen.set_unreachable_managers(vec![node]),
                 5 => drop(seen.host_shutdown(node, session)),
                 6 => fixture.edit_node(node, |node| node.status.epoch = EPOCH + ms % 2),
+                7 => seen.session_closed(node, session),
                 _ => fixture.now = now + ms,
             }
             let cached = cache.decide(&fixture.state, &seen, fixture.now);
