@@ -26,7 +26,10 @@ mod rate_limit;
 pub mod rotation;
 mod token;
 
-pub use admit::{Admission, AdmissionError, AdmissionRequest, HeldCredentials, Reconnection, admit, renew};
+pub use admit::{
+    Admission, AdmissionError, AdmissionRequest, HeldCredentials, NODE_LIMIT_REMEDY, Reconnection, admit,
+    renew,
+};
 pub use authority::{Authority, AuthorityError, ROOT_LIFETIME_MS};
 pub use csr::{CSR_MAX_BYTES, CsrError, PublicKey};
 pub use membership::{StateMembership, local_membership_state, log_position, membership_state};

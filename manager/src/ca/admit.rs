@@ -37,6 +37,9 @@ const LABELS_MAX: usize = 64;
 const LABEL_LEN_MAX: usize = 256;
 /// Maximum number of duplicate-node warnings in a response.
 const WARNINGS_MAX: usize = 8;
+/// The operator's options when the cluster is near or at the node limit.
+pub const NODE_LIMIT_REMEDY: &str = "remove unused nodes with `shoal node rm`, or raise SHOAL_MAX_NODES in \
+                                     /etc/shoal/manager.env and restart shoal-manager, on every manager";
 
 /// A request for a first certificate, with the requester's credentials and host details.
 #[derive(Debug, Clone)]
@@ -159,10 +162,7 @@ pub enum AdmissionError {
     )]
     ClonedHost(String),
     /// The cluster has its maximum number of nodes.
-    #[error(
-        "too many nodes in the cluster: the limit is {0}, including down nodes. Remove one with `shoal node rm`, or \
-         raise SHOAL_MAX_NODES in /etc/shoal/manager.env and restart shoal-manager, on every manager"
-    )]
+    #[error("too many nodes in the cluster: the limit is {0}, including down nodes; {NODE_LIMIT_REMEDY}")]
     ClusterFull(usize),
     /// A size or count limit is exceeded.
     #[error("too many {what}: the limit is {max}")]
@@ -358,9 +358,9 @@ fn resolve_node(
     if let Some(node) = state.nodes().find(same_key) {
         return Ok(Node::clone(node));
     }
-    if let Some(original) = state
-        .nodes()
-        .find(|node| claimed_id.is_none() && is_clone_of(request, node))
+    if claimed_id.is_none()
+        && let Some(original) =
+            nodes_on_same_machine(state, request).find(|node| is_live_elsewhere(node, request))
     {
         return Err(AdmissionError::ClonedHost(original.name().into_owned()));
     }
@@ -374,17 +374,23 @@ fn resolve_node(
     ))
 }
 
-/// Returns whether `node` is live, has the requester's machine id and is at another address. The same host
-/// may join again under a new id.
-fn is_clone_of(request: &AdmissionRequest, node: &Node) -> bool {
-    let machine = node
-        .status
-        .description
-        .as_ref()
-        .map(|description| description.machine);
+/// Returns the nodes that have the requester's machine id.
+fn nodes_on_same_machine<'a>(
+    state: &'a State,
+    request: &AdmissionRequest,
+) -> impl Iterator<Item = &'a Arc<Node>> {
+    request
+        .machine
+        .into_iter()
+        .flat_map(|machine| state.nodes_with_machine(machine))
+}
+
+/// Returns whether `node` is live at another address than the requester's. At the same address, it is the same
+/// host, which may join again under a new id.
+fn is_live_elsewhere(node: &Node, request: &AdmissionRequest) -> bool {
     let is_live = node.status.state == NodeState::Ready
         || (node.status.state == NodeState::Unknown && node.plan.manager.is_some());
-    is_live && request.machine.is_some() && request.machine == machine && request.address != node.status.addr
+    is_live && request.address != node.status.addr
 }
 
 /// Returns the node of a reconnecting agent, or `None` if the node joined after the backup and must be
@@ -539,24 +545,21 @@ fn check_clock(remote: Timestamp, now: Timestamp) -> Result<Vec<String>, Admissi
 
 /// Returns warnings about other nodes with the same hostname or machine id.
 fn duplicate_warnings(state: &State, node: &Node, request: &AdmissionRequest) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for other in state.nodes().filter(|other| other.id != node.id) {
-        let Some(description) = &other.status.description else {
-            continue;
-        };
-        if description.hostname == request.hostname {
-            warnings.push(format!(
+    let is_other = |other: &&Arc<Node>| other.id != node.id;
+    let namesakes = state
+        .nodes_with_hostname(&request.hostname)
+        .filter(is_other)
+        .map(|other| {
+            format!(
                 "node {} has the hostname {} too: `node.hostname` constraints will match both",
                 other.id, request.hostname
-            ));
-        }
-        if request.machine == Some(description.machine) {
-            warnings.push(format!(
-                "node {} has the same machine-id; if it is a former membership of this host, remove it with `shoal node rm {0}`",
-                other.id
-            ));
-        }
-    }
-    warnings.truncate(WARNINGS_MAX);
-    warnings
+            )
+        });
+    let clones = nodes_on_same_machine(state, request).filter(is_other).map(|other| {
+        format!(
+            "node {} has the same machine-id; if it is a former membership of this host, remove it with `shoal node rm {0}`",
+            other.id
+        )
+    });
+    namesakes.chain(clones).take(WARNINGS_MAX).collect()
 }

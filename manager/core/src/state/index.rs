@@ -66,6 +66,9 @@ pub(crate) struct Indexes {
     pub(crate) ended_by_network: MultiIndex<NetworkId, (Timestamp, TaskId)>,
     /// The secrets and configs that refer to each blob.
     pub(crate) blob_holders: MultiIndex<Digest, ObjectKey>,
+    pub(crate) nodes_by_hostname: MultiIndex<String, NodeId>,
+    /// Keyed by the digest of the host's machine id.
+    pub(crate) nodes_by_machine: MultiIndex<Digest, NodeId>,
     /// The nodes in the overlay.
     pub(crate) peers: OrdMap<NodeId, Peer>,
 }
@@ -110,7 +113,8 @@ impl Indexes {
                     self.update_placement(new, IndexEdit::Insert);
                 }
             }
-            (Object::Node(old), Object::Node(new)) if peer_of(old) == peer_of(new) => {}
+            (Object::Node(old), Object::Node(new))
+                if peer_of(old) == peer_of(new) && host_of(old) == host_of(new) => {}
             _ => {
                 self.remove(before);
                 self.insert(after);
@@ -139,7 +143,13 @@ impl Indexes {
                 }
                 self.update_placement(task, edit);
             }
-            Object::Node(node) => edit.apply_to_entry(&mut self.peers, node.id, peer_of(node)),
+            Object::Node(node) => {
+                edit.apply_to_entry(&mut self.peers, node.id, peer_of(node));
+                if let Some((hostname, machine)) = host_of(node) {
+                    edit.apply_to_multi(&mut self.nodes_by_hostname, hostname.to_owned(), node.id);
+                    edit.apply_to_multi(&mut self.nodes_by_machine, machine, node.id);
+                }
+            }
             Object::Revision(revision) => {
                 edit.apply_to_multi(
                     &mut self.revisions_by_service,
@@ -207,6 +217,12 @@ impl Indexes {
             }
         }
     }
+}
+
+/// Returns a node's hostname and machine id, or `None` until the node has a description.
+fn host_of(node: &Node) -> Option<(&str, Digest)> {
+    let description = node.status.description.as_ref()?;
+    Some((&description.hostname, description.machine))
 }
 
 /// Returns a node's overlay peer entry, or `None` until the node has an IPv4 address and an overlay number.

@@ -264,6 +264,21 @@ impl State {
             .map(|(_, slot)| slot)
     }
 
+    /// Returns the nodes with this hostname.
+    pub fn nodes_with_hostname<'a>(
+        &'a self,
+        hostname: &str,
+    ) -> impl Iterator<Item = &'a Arc<Node>> + use<'a> {
+        let ids = self.indexes.nodes_by_hostname.get(hostname);
+        ids.filter_map(|id| self.nodes.get(id))
+    }
+
+    /// Returns the nodes whose machine id has this digest.
+    pub fn nodes_with_machine(&self, machine: Digest) -> impl Iterator<Item = &Arc<Node>> {
+        let ids = self.indexes.nodes_by_machine.get(&machine);
+        ids.filter_map(|id| self.nodes.get(id))
+    }
+
     /// Returns the volumes with this name, ordered by node.
     pub fn volumes_named<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Arc<Volume>> + use<'a> {
         self.indexes

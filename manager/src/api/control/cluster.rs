@@ -27,8 +27,8 @@ use crate::api::write::{
 };
 use crate::api::{Api, RpcResult, managers, parse_field};
 use crate::ca::{
-    AdmissionError, add_one_use_token, reusable_token, rotate_token, rotation, token_for_request,
-    token_record,
+    AdmissionError, NODE_LIMIT_REMEDY, add_one_use_token, reusable_token, rotate_token, rotation,
+    token_for_request, token_record,
 };
 use crate::names::node_name;
 
@@ -171,12 +171,8 @@ fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec
 
 /// Returns a warning if the cluster is near or at the node limit.
 fn node_limit_warning(nodes: usize, limit: usize) -> Option<String> {
-    (nodes * 100 >= limit * NODE_LIMIT_WARNING_PERCENT).then(|| {
-        format!(
-            "the node count is {nodes}, and joins fail at {limit}: remove unused nodes with `shoal node rm`, or raise \
-             SHOAL_MAX_NODES in /etc/shoal/manager.env and restart shoal-manager, on every manager"
-        )
-    })
+    (nodes * 100 >= limit * NODE_LIMIT_WARNING_PERCENT)
+        .then(|| format!("the node count is {nodes}, and joins fail at {limit}: {NODE_LIMIT_REMEDY}"))
 }
 
 /// Returns a warning for each ready node whose agent reports a network problem.

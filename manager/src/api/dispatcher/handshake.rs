@@ -3,6 +3,7 @@
 //! derives warnings for the operator.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use shoal_core::dispatcher::liveness;
 use shoal_core::dispatcher::unknown_containers::AppliedVersion;
@@ -10,7 +11,7 @@ use shoal_core::state::{Guard, ObjectKey, State, Transaction};
 use shoal_identity::Caller;
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::Actor;
-use shoal_proto::object::node::NodeDescription;
+use shoal_proto::object::node::{Node, NodeDescription};
 use shoal_proto::object::task::TaskStatus;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire::{self, InvalidField};
@@ -130,27 +131,22 @@ pub(super) async fn record_arrival(api: &Api, node: NodeId, hello: &Hello) -> Re
 /// Returns warnings about a connecting host: a duplicate hostname, a duplicate machine id, or clock skew.
 pub(super) fn warnings(state: &State, node: NodeId, hello: &Hello, now: Timestamp) -> Vec<String> {
     let hostname = &hello.description.hostname;
-    let mut warnings = Vec::new();
-    for other in state.nodes().filter(|other| other.id != node) {
-        let Some(description) = &other.status.description else {
-            continue;
-        };
-        if description.hostname == *hostname {
-            warnings.push(format!(
-                "nodes {node} and {} both have the hostname {hostname}: rename one",
-                other.id
-            ));
-        }
-        if description.machine == hello.description.machine {
-            warnings.push(format!(
-                "nodes {hostname} ({node}) and {} ({}) have the same machine-id: one host is a clone of \
-                 the other; generate a new machine-id on the clone",
-                description.hostname, other.id
-            ));
-        }
-    }
-    warnings.extend(skew_warning(hello, now));
-    warnings
+    let is_other = |other: &&Arc<Node>| other.id != node;
+    let namesakes = state.nodes_with_hostname(hostname).filter(is_other).map(|other| {
+        format!(
+            "nodes {node} and {} both have the hostname {hostname}: rename one",
+            other.id
+        )
+    });
+    let clones = state.nodes_with_machine(hello.description.machine).filter(is_other).map(|other| {
+        format!(
+            "nodes {hostname} ({node}) and {} ({}) have the same machine-id: one host is a clone of the other; \
+             generate a new machine-id on the clone",
+            other.name(),
+            other.id
+        )
+    });
+    namesakes.chain(clones).chain(skew_warning(hello, now)).collect()
 }
 
 /// Returns a warning if the agent's clock differs from `now` by more than `SKEW_WARN_MS`.

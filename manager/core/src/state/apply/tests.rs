@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use shoal_proto::digest::Digest;
 use shoal_proto::object::node::Availability;
 use shoal_proto::object::registry::Registry;
 use shoal_proto::object::service::{IngressPort, Protocol};
@@ -427,4 +428,25 @@ fn oversized_proposal_error_names_the_limit() {
         error.to_string(),
         "number of objects in a transaction (1001) exceeds the limit of 1000"
     );
+}
+
+#[test]
+fn indexes_follow_a_nodes_hostname_and_machine_id() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    for host in ["old", "new"] {
+        let mut status = Box::new(fixture.state.node(node).unwrap().status.clone());
+        let description = status.description.get_or_insert_default();
+        host.clone_into(&mut description.hostname);
+        description.machine = Digest::of(host.as_bytes());
+        fixture.change(Change::NodeStatus { node, status });
+    }
+    let counts = |host: &str| {
+        let by_machine = fixture.state.nodes_with_machine(Digest::of(host.as_bytes()));
+        (
+            fixture.state.nodes_with_hostname(host).count(),
+            by_machine.count(),
+        )
+    };
+    assert_eq!([counts("old"), counts("new")], [(0, 0), (1, 1)]);
 }
