@@ -19,7 +19,7 @@ use shoal_core::dispatcher::unknown_containers::{AppliedVersion, ContainerDecisi
 use shoal_core::ids::IdSource;
 use shoal_core::leader::Leader;
 use shoal_core::seen::{EngineHealth, Seen, TaskProgress, is_transient};
-use shoal_core::state::{Applied, Change, Proposal, State, Transaction};
+use shoal_core::state::{Applied, Change, Proposal, State, Transaction, is_status_change};
 use shoal_proto::id::{SessionId, TaskId};
 use shoal_proto::object::node::NodeState;
 use shoal_proto::object::task::TaskStatus;
@@ -497,8 +497,21 @@ impl World {
 
     /// Handles the statuses that an agent sends when a session starts, and replies with the containers to
     /// remove.
-    fn handle_full_report(&mut self, agent: usize, session: SessionId, reports: Vec<(TaskId, TaskStatus)>) {
+    fn handle_full_report(
+        &mut self,
+        agent: usize,
+        session: SessionId,
+        mut reports: Vec<(TaskId, TaskStatus)>,
+    ) {
         let ids: Vec<TaskId> = reports.iter().map(|(task, _)| *task).collect();
+        if let Some(state) = self.leader_state() {
+            reports.retain(|(task, status)| {
+                is_transient(status.state)
+                    || state
+                        .task(*task)
+                        .is_some_and(|task| is_status_change(task, status))
+            });
+        }
         self.handle_reports(agent, session, reports);
         let decisions = self.decide_containers(agent, session, &ids);
         self.coverage.count_container_decisions(&decisions);

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::task::{Task, TaskStatus};
+use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
 use crate::allocator::overlay;
@@ -106,23 +106,6 @@ fn is_same_for_scheduling(old: Option<&Arc<Node>>, new: Option<&Arc<Node>>) -> b
         && old.status.state == new.status.state
         && old.status.addr == new.status.addr
         && old.status.description == new.status.description
-}
-
-/// Returns whether a task was only reported again, unchanged, in a new epoch. This happens to all tasks of a
-/// node when it reconnects, and to all tasks in the cluster after a leader change.
-fn is_repeated_report(old: Option<&Arc<Task>>, new: Option<&Arc<Task>>) -> bool {
-    let (Some(old), Some(new)) = (old, new) else {
-        return false;
-    };
-    if old.status.epoch == new.status.epoch || old.plan != new.plan {
-        return false;
-    }
-    let expected = TaskStatus {
-        epoch: new.status.epoch,
-        version: new.status.version,
-        ..old.status.clone()
-    };
-    expected == new.status
 }
 
 impl Leader {
@@ -252,9 +235,7 @@ impl Leader {
             self.dirty_services.extend(old.or(new).map(|slot| slot.service));
         }
         for (old, new) in state.tasks_since(&older) {
-            if !is_repeated_report(old, new) {
-                self.mark_task(old.map(|task| &**task), new.map(|task| &**task));
-            }
+            self.mark_task(old.map(|task| &**task), new.map(|task| &**task));
         }
         for (old, new) in state.networks_since(&older) {
             self.dirty_networks.extend(old.or(new).map(|network| network.id));

@@ -88,6 +88,7 @@ pub use idempotency::{IdempotencyRecord, TransactionResult, WriteEffect, WriteRe
 use index::Indexes;
 pub use index::fold_name;
 pub(crate) use index::used_by;
+pub use merge::is_status_change;
 pub use object::{Object, ObjectKey};
 pub use shoal_proto::level::CURRENT as LEVEL;
 use table::Table;

@@ -110,39 +110,22 @@ impl FakeAgent {
         hostname: &str,
         boot_id: &str,
     ) -> Result<Self, Status> {
-        Self::with_manager(fixture, credentials, hostname, boot_id, StandbyManager::Absent).await
+        Self::with_hello(
+            fixture,
+            credentials,
+            hello(hostname, boot_id, StandbyManager::Absent),
+        )
+        .await
     }
 
-    /// Like [`Self::session`], but also reports whether the host has a standby manager.
-    pub(super) async fn with_manager(
+    /// Like [`Self::session`], with any first message.
+    pub(super) async fn with_hello(
         fixture: &TestManager,
         credentials: &shoal_identity::Credentials,
-        hostname: &str,
-        boot_id: &str,
-        manager: StandbyManager,
+        hello: wire::Hello,
     ) -> Result<Self, Status> {
         let mut client = DispatcherClient::new(channel(fixture, credentials).await);
         let (up, outbound) = mpsc::channel(16);
-        let description = NodeDescription {
-            hostname: hostname.to_owned(),
-            os: "linux".to_owned(),
-            arch: "x86_64".to_owned(),
-            machine: Digest::of(hostname.as_bytes()),
-            level: shoal_proto::level::CURRENT,
-            has_standby_manager: manager == StandbyManager::Waiting,
-            resources: Resources {
-                nano_cpus: 4_000_000_000,
-                memory_bytes: 8 << 30,
-                pids: 0,
-            },
-            ..NodeDescription::default()
-        };
-        let hello = wire::Hello {
-            description: Some((&description).into()),
-            boot_id: boot_id.to_owned(),
-            clock_ms: crate::clock::system_now().as_ms(),
-            ..wire::Hello::default()
-        };
         up.send(wire::SessionUp {
             message: Some(Up::Hello(hello)),
         })
@@ -191,17 +174,8 @@ impl FakeAgent {
 
     /// Sends a status report for a task on the session.
     pub(super) async fn report(&self, task: &str, state: wire::TaskState) {
-        let status = wire::TaskStatus {
-            state: state.into(),
-            container: Some("c1".to_owned()),
-            ..wire::TaskStatus::default()
-        };
-        let report = wire::TaskReport {
-            task_id: task.to_owned(),
-            status: Some(status),
-        };
         let reports = wire::TaskReports {
-            reports: vec![report],
+            reports: vec![task_report(task, state)],
         };
         self.up
             .send(wire::SessionUp {
@@ -209,6 +183,42 @@ impl FakeAgent {
             })
             .await
             .unwrap();
+    }
+}
+
+/// Returns the first message of a fake agent's session, without task reports.
+pub(super) fn hello(hostname: &str, boot_id: &str, manager: StandbyManager) -> wire::Hello {
+    let description = NodeDescription {
+        hostname: hostname.to_owned(),
+        os: "linux".to_owned(),
+        arch: "x86_64".to_owned(),
+        machine: Digest::of(hostname.as_bytes()),
+        level: shoal_proto::level::CURRENT,
+        has_standby_manager: manager == StandbyManager::Waiting,
+        resources: Resources {
+            nano_cpus: 4_000_000_000,
+            memory_bytes: 8 << 30,
+            pids: 0,
+        },
+        ..NodeDescription::default()
+    };
+    wire::Hello {
+        description: Some((&description).into()),
+        boot_id: boot_id.to_owned(),
+        clock_ms: crate::clock::system_now().as_ms(),
+        ..wire::Hello::default()
+    }
+}
+
+pub(super) fn task_report(task: &str, state: wire::TaskState) -> wire::TaskReport {
+    let status = wire::TaskStatus {
+        state: state.into(),
+        container: Some("c1".to_owned()),
+        ..wire::TaskStatus::default()
+    };
+    wire::TaskReport {
+        task_id: task.to_owned(),
+        status: Some(status),
     }
 }
 

@@ -145,29 +145,6 @@ fn awaits_acks_while_a_task_drains() {
     assert!(!settle(&mut leader, &mut fixture, &seen).awaits_acks);
 }
 
-#[test]
-fn repeated_report_marks_no_service_dirty() {
-    let mut fixture = Fixture::new();
-    let node = fixture.node();
-    let web = fixture.service("web", 1);
-    let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
-    fixture.report(task, node, TaskState::Running, 1);
-    let mut leader = Leader::new(IdSource::from_seed(5));
-    leader.mark_changes(&fixture.state);
-    leader.dirty_services.clear();
-
-    // The agent reconnects (session epoch 2) and reports the same state again.
-    fixture.report(task, node, TaskState::Running, 2);
-    assert_eq!(fixture.get_task(task).status.epoch, 2);
-    leader.mark_changes(&fixture.state);
-    assert!(leader.dirty_services.is_empty());
-
-    // A new state does mark the service dirty.
-    fixture.report(task, node, TaskState::Failed, 2);
-    leader.mark_changes(&fixture.state);
-    assert!(leader.dirty_services.contains(&web.id));
-}
-
 /// Runs the leader and the agents until they are idle, without advancing the clock.
 fn run_until_idle(fixture: &mut Fixture, leader: &mut Leader) {
     let seen = Seen::new(fixture.now);

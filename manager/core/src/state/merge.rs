@@ -33,6 +33,18 @@ pub(crate) fn task_report(
     Some(merged)
 }
 
+/// Returns whether a report from the task's node would change any field of its status except the epoch.
+#[must_use]
+pub fn is_status_change(task: &Task, report: &TaskStatus) -> bool {
+    let epoch = task.status.epoch;
+    let report = TaskStatus {
+        epoch,
+        ..report.clone()
+    };
+    let merge = |node| task_report(task, node, epoch, &report);
+    task.plan.node.and_then(merge).is_some()
+}
+
 /// Merges the status that a manager wrote with a task's plan. It takes effect only if it is ahead of the
 /// stored status.
 pub(crate) fn task_plan(stored: &TaskStatus, planned: &TaskStatus) -> TaskStatus {

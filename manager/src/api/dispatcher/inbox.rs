@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use shoal_core::dispatcher::unknown_containers::{AppliedVersion, ContainerDecision, decide, is_stray};
 use shoal_core::seen::{EngineHealth, TaskProgress};
-use shoal_core::state::{Change, State, Transaction};
+use shoal_core::state::{Change, State, Transaction, is_status_change};
 use shoal_proto::id::{NodeId, SessionId, TaskId};
 use shoal_proto::limits::{KEY_BYTES_MAX, LIST_ENTRIES_MAX};
 use shoal_proto::object::Actor;
@@ -49,7 +49,9 @@ impl Inbox {
         match message {
             Some(Message::Reports(list)) => {
                 for (task, status) in parse_reports(list).map_err(|error| error.within("reports"))? {
-                    self.handle_report(task, status).await?;
+                    if let Some(report) = self.record_progress(task, status) {
+                        self.api.reports.push(report).await?;
+                    }
                 }
                 Ok(None)
             }
@@ -75,13 +77,23 @@ impl Inbox {
 
     /// Handles the full task report of a hello. Returns verdicts for the tasks that the agent must remove, if
     /// any.
+    ///
+    /// Writes only the statuses that differ from the stored ones, or else a failover would rewrite every task.
+    /// Only a full report allows this comparison: a later one may follow a report that is still queued.
     pub(super) async fn handle_full_report(
         &self,
         report: Vec<(TaskId, TaskStatus)>,
     ) -> Result<Option<wire::Verdicts>, Status> {
         let ids: Vec<TaskId> = report.iter().map(|(task, _)| *task).collect();
+        let is_change = |report: &QueuedReport| {
+            let state = self.api.state();
+            let stored = state.task(report.task);
+            stored.is_some_and(|stored| is_status_change(stored, &report.status))
+        };
         for (task, status) in report {
-            self.handle_report(task, status).await?;
+            if let Some(report) = self.record_progress(task, status).filter(is_change) {
+                self.api.reports.push(report).await?;
+            }
         }
         let state = self.api.state();
         let decisions = decide(&state, self.node, self.applied_version, &ids);
@@ -92,16 +104,12 @@ impl Inbox {
         Ok((!removed.is_empty()).then(|| verdicts(&removed)))
     }
 
-    /// Records a task's status in `Seen`, and queues it for the Raft log if its state is replicated.
-    async fn handle_report(&self, task: TaskId, status: TaskStatus) -> Result<(), Status> {
+    /// Records a task's status in `Seen`, and returns the report for the Raft log if its state is replicated.
+    fn record_progress(&self, task: TaskId, status: TaskStatus) -> Option<QueuedReport> {
         // A node may report only on its own tasks. Other reports are ignored here, though the task may still
         // get a verdict.
-        let state = self.api.state();
-        if state
-            .task(task)
-            .is_none_or(|stored| stored.plan.node != Some(self.node))
-        {
-            return Ok(());
+        if self.api.state().task(task)?.plan.node != Some(self.node) {
+            return None;
         }
         let recorded = self.api.leader.with_seen(|seen, now| {
             let progress = TaskProgress {
@@ -115,9 +123,9 @@ impl Inbox {
             // dropped.
             seen.set_progress(task, self.session, progress).map(|()| now)
         });
-        let Some(Ok(now)) = recorded else { return Ok(()) };
+        let now = recorded?.ok()?;
         if !status.state.is_replicated() {
-            return Ok(());
+            return None;
         }
         // The manager sets the time and the epoch. The agent's values come from another clock, and possibly
         // another session.
@@ -129,7 +137,7 @@ impl Inbox {
             ..status
         };
         let node = self.node;
-        self.api.reports.push(QueuedReport { node, task, status }).await
+        Some(QueuedReport { node, task, status })
     }
 
     /// Validates a list of tasks that have a container on the node but no assignment, and returns their

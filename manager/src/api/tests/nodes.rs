@@ -191,7 +191,8 @@ async fn promotion_sends_a_one_use_token_to_the_agent() {
         .join(&fixture.token(Role::Worker), Role::Worker)
         .await
         .unwrap();
-    let mut agent = FakeAgent::with_manager(&fixture, &credentials, "host1", "boot", StandbyManager::Waiting)
+    let hello = super::hello("host1", "boot", StandbyManager::Waiting);
+    let mut agent = FakeAgent::with_hello(&fixture, &credentials, hello)
         .await
         .unwrap();
     let node = agent.node.clone();

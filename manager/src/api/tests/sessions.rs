@@ -1,4 +1,4 @@
-//! Tests of agent sessions: duplicate sessions, heartbeats, and warnings about cloned hosts.
+//! Tests of agent sessions: duplicate sessions, heartbeats, full reports, and warnings about cloned hosts.
 //!
 //! A session is an agent's long-lived stream to the leader. `TestManager` is a real manager.
 //! `FakeAgent::session` opens a session with a hostname and a boot id. The manager's welcome message contains
@@ -7,10 +7,14 @@
 use std::time::Duration;
 
 use shoal_identity::Role;
+use shoal_proto::object::task::{TaskState, TaskStatus};
 use shoal_proto::wire;
 use tonic::Code;
 
-use super::{FakeAgent, operator, request_id};
+use super::{
+    FakeAgent, StandbyManager, TEST_TIMEOUT, create_request, hello, operator, request_id, task_report,
+    web_spec,
+};
 use crate::tests::fixture::TestManager;
 
 #[tokio::test]
@@ -71,6 +75,69 @@ async fn accepts_heartbeats_only_for_the_open_session() {
             .known
     );
     fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn full_report_writes_only_changed_statuses() {
+    let fixture = TestManager::init().await;
+    let worker = fixture
+        .join(&fixture.token(Role::Worker), Role::Worker)
+        .await
+        .unwrap();
+    let mut control = operator(&fixture).await;
+    let mut agent = FakeAgent::session(&fixture, &worker, "host1", "boot")
+        .await
+        .unwrap();
+    let mut tasks = Vec::new();
+    for (number, name) in [(1, "unchanged"), (2, "changed")] {
+        let spec = wire::ServiceSpec {
+            name: name.to_owned(),
+            ..web_spec()
+        };
+        control
+            .create_service(create_request(number, spec))
+            .await
+            .unwrap();
+        tasks.push(agent.next_assignments().await.tasks[0].task.clone().unwrap().id);
+    }
+    let (unchanged, changed) = (&tasks[0], &tasks[1]);
+    agent.report(unchanged, wire::TaskState::Running).await;
+    let before = running_status(&fixture, unchanged).await;
+
+    let reports = tasks
+        .iter()
+        .map(|task| task_report(task, wire::TaskState::Running))
+        .collect();
+    let hello = wire::Hello {
+        reports: Some(wire::TaskReports { reports }),
+        ..hello("host1", "boot", StandbyManager::Absent)
+    };
+    let _reconnected = FakeAgent::with_hello(&fixture, &worker, hello).await.unwrap();
+    // Reports are written in order, so a write for the first task would be visible by now.
+    assert_eq!(running_status(&fixture, changed).await.epoch, 2);
+    assert_eq!(running_status(&fixture, unchanged).await, before);
+    fixture.manager.stop().await;
+}
+
+/// Waits until a task is stored as running, and returns its status.
+async fn running_status(fixture: &TestManager, task: &str) -> TaskStatus {
+    let machine = &fixture.manager.machine;
+    let status = || {
+        machine
+            .state()
+            .task(task.parse().unwrap())
+            .unwrap()
+            .status
+            .clone()
+    };
+    let mut applied = machine.applied();
+    let running = async {
+        while status().state != TaskState::Running {
+            applied.changed().await.unwrap();
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, running).await.unwrap();
+    status()
 }
 
 #[tokio::test]
