@@ -39,7 +39,7 @@ use std::time::Duration;
 
 use rand::seq::SliceRandom as _;
 use shoal_identity::{
-    ExpectedPeer, IdentityDir, LiveCredentials, MANAGERS_MAX, dial, is_expired, is_removed,
+    ExpectedPeer, IdentityDir, LiveCredentials, MANAGERS_MAX, dial, dial_candidate, is_expired, is_removed,
 };
 use shoal_proto::digest::Digest;
 use tokio::sync::watch;
@@ -233,7 +233,7 @@ async fn reconnect_loop(
 }
 
 /// Orders the addresses to dial: the hinted leader first, and the manager of the previous session last. That
-/// manager's host may be down, and dialling it would take the whole connect timeout.
+/// manager's host may be down, and dialling it would wait for a timeout.
 fn dial_order(leader: Option<String>, mut managers: Vec<String>, previous: Option<&String>) -> Vec<String> {
     managers.sort_by_key(|address| Some(address) == previous);
     leader.into_iter().chain(managers).collect()
@@ -294,7 +294,8 @@ async fn run_session(
     description: &describe::DescriptionReceiver,
     address: &str,
 ) -> (DisconnectReason, bool) {
-    let channel = match context.dial(address).await {
+    let manager = ExpectedPeer::manager(context.node_info.cluster);
+    let channel = match dial_candidate(address, manager, &context.credentials).await {
         Ok(channel) => channel,
         Err(error) => return (DisconnectReason::Lost(error.to_string()), false),
     };

@@ -11,7 +11,7 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
@@ -26,6 +26,8 @@ use shoal_proto::id::ClusterId;
 
 /// Timeout for the TCP connection and TLS handshake together.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the TCP connection in [`dial_candidate`]. It allows one lost packet, which Linux resends after a second.
+const CANDIDATE_TCP_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Interval between HTTP/2 pings on a connection with an active call. Also the timeout for each ping.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
@@ -58,7 +60,20 @@ pub enum DialError {
 /// # Errors
 /// Fails if there is no response within [`CONNECT_TIMEOUT`], or the server does not match `expect`.
 pub async fn dial(address: &str, expect: ExpectedPeer, live: &LiveCredentials) -> Result<Channel, DialError> {
-    connect(address, live.dial_config(expect)).await
+    connect(address, live.dial_config(expect), CONNECT_TIMEOUT).await
+}
+
+/// Like [`dial`], for a caller that has other addresses to try. It fails sooner if the host is down. A busy server
+/// still has the whole timeout for the TLS handshake, because its kernel accepts the TCP connection.
+///
+/// # Errors
+/// Same as [`dial`].
+pub async fn dial_candidate(
+    address: &str,
+    expect: ExpectedPeer,
+    live: &LiveCredentials,
+) -> Result<Channel, DialError> {
+    connect(address, live.dial_config(expect), CANDIDATE_TCP_TIMEOUT).await
 }
 
 /// Like [`dial`], but connects on the first call, which also returns any connection error.
@@ -69,7 +84,7 @@ pub fn dial_lazy(address: &str, expect: ExpectedPeer, live: &LiveCredentials) ->
     endpoint().connect_with_connector_lazy(service_fn(move |_: http::Uri| {
         let (address, tls) = (address.clone(), tls.clone());
         async move {
-            let opened = open_tls(address, tls).await;
+            let opened = open_tls(address, tls, CONNECT_TIMEOUT).await;
             if opened.is_err() {
                 tokio::time::sleep(CONNECT_FAILURE_DELAY).await;
             }
@@ -111,7 +126,7 @@ pub async fn dial_pinned(
         Some(live) => live.pinned_config(verifier.clone()),
         None => anonymous_config(verifier.clone()),
     };
-    let channel = connect(address, config).await?;
+    let channel = connect(address, config, CONNECT_TIMEOUT).await?;
     let (root, cluster) = verifier
         .verified
         .get()
@@ -143,10 +158,14 @@ async fn open_local(path: PathBuf) -> io::Result<TokioIo<tokio::net::UnixStream>
     Ok(TokioIo::new(tokio::net::UnixStream::connect(path).await?))
 }
 
-async fn connect(address: &str, config: Arc<ClientConfig>) -> Result<Channel, DialError> {
+async fn connect(
+    address: &str,
+    config: Arc<ClientConfig>,
+    tcp_timeout: Duration,
+) -> Result<Channel, DialError> {
     let tls = TlsConnector::from(config);
     let target = address.to_owned();
-    let connector = service_fn(move |_: http::Uri| open_tls(target.clone(), tls.clone()));
+    let connector = service_fn(move |_: http::Uri| open_tls(target.clone(), tls.clone(), tcp_timeout));
     endpoint()
         .connect_with_connector(connector)
         .await
@@ -163,8 +182,14 @@ fn endpoint() -> Endpoint {
         .tcp_nodelay(true)
 }
 
-async fn open_tls(address: String, tls: TlsConnector) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
-    let stream = TcpStream::connect(&address).await?;
+async fn open_tls(
+    address: String,
+    tls: TlsConnector,
+    tcp_timeout: Duration,
+) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
+    let resolved: Vec<_> = lookup_host(address).await?.collect();
+    let connected = tokio::time::timeout(tcp_timeout, TcpStream::connect(resolved.as_slice())).await;
+    let stream = connected.map_err(|elapsed| io::Error::new(io::ErrorKind::TimedOut, elapsed))??;
     stream.set_nodelay(true)?;
     // rustls requires a server name, but the verifiers ignore it.
     let name = ServerName::try_from("shoal.invalid").expect("a constant name is valid");
@@ -216,4 +241,32 @@ fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
         last = source;
     }
     last.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpSocket;
+    use tokio::time::Instant;
+
+    use super::{CANDIDATE_TCP_TIMEOUT, CONNECT_TIMEOUT, dial_candidate};
+    use crate::testing::{TestCa, node};
+    use crate::{ExpectedPeer, LiveCredentials, Subject};
+
+    #[tokio::test(start_paused = true)]
+    async fn candidate_times_out_sooner_on_a_dead_host_than_on_a_busy_server() {
+        let ca = TestCa::new(1);
+        let live = LiveCredentials::new(ca.issue(Subject::Worker(node(2))));
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let listener = socket.listen(0).unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        // The first connection fills the accept queue. The kernel then drops packets, as if the host were down.
+        for timeout in [CONNECT_TIMEOUT, CANDIDATE_TCP_TIMEOUT] {
+            let began = Instant::now();
+            dial_candidate(&address, ExpectedPeer::manager(ca.cluster), &live)
+                .await
+                .unwrap_err();
+            assert_eq!(began.elapsed().as_secs(), timeout.as_secs());
+        }
+    }
 }

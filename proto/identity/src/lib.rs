@@ -45,7 +45,8 @@ pub use credentials::{Credentials, CredentialsError, LiveCredentials};
 #[cfg(unix)]
 pub use dial::dial_local;
 pub use dial::{
-    CONNECT_TIMEOUT, DialError, KEEP_ALIVE, PinnedChannel, dial, dial_lazy, dial_pinned, find_verify_error,
+    CONNECT_TIMEOUT, DialError, KEEP_ALIVE, PinnedChannel, dial, dial_candidate, dial_lazy, dial_pinned,
+    find_verify_error,
 };
 pub use verify::VerifyError;
 
