@@ -247,7 +247,13 @@ fn evaluate_without_session(node: &Node, seen: &Seen, spec: &ClusterSpec, now: T
         let reconnect_ms = reconnect_deadline(seen, spec).ms_since(leader_since);
         timeout_ms.saturating_mul(NEW_LEADER_FACTOR).max(reconnect_ms)
     };
-    let deadline = leader_since + limit_ms;
+    // A session is committed before it appears in `Seen`, so a node that has just become ready may have none yet.
+    let (start, limit_ms) = if node.status.since > leader_since {
+        (node.status.since, timeout_ms)
+    } else {
+        (leader_since, limit_ms)
+    };
+    let deadline = start + limit_ms;
     if now >= deadline {
         down(node, limit_ms)
     } else {

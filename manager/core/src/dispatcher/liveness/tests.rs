@@ -209,6 +209,28 @@ fn waits_until_a_new_session_is_committed() {
 }
 
 #[test]
+fn returning_node_stays_ready_between_the_commit_and_the_start_of_its_session() {
+    let (mut fixture, node, seen) = one_node();
+    fixture.now = fixture.now + 100_000;
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
+    let start = SessionStart {
+        description: NodeDescription::default(),
+        boot_id: "b2".to_owned(),
+        addr: None,
+    };
+    let (_, change) = start_session(fixture.state.node(node).unwrap(), start, fixture.now);
+    fixture.change(change);
+    let deadline = fixture.now + 6_000;
+    assert_eq!(
+        check(&mut fixture, &seen, node),
+        (NodeState::Ready, Some(deadline))
+    );
+    // The session never starts.
+    fixture.now = deadline;
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
+}
+
+#[test]
 fn new_session_updates_the_epoch_and_description() {
     let (mut fixture, node, _) = one_node();
     let description = NodeDescription {
