@@ -20,6 +20,9 @@ pub const HELP: &str = "Examples:\n  shoal why web            # a service: each 
      fixes\n  shoal why --kind node h3 # a node: why it is down or accepts no tasks, and the tasks waiting \
      for it\n  shoal why web.2 --format json";
 
+/// Maximum number of consecutive table rows that differ only in the task.
+const SAME_ISSUES_MAX: usize = 5;
+
 /// Arguments of `why`.
 #[derive(Debug, Args)]
 pub struct WhyArgs {
@@ -75,15 +78,22 @@ fn render_text(explanation: &Explanation) -> String {
     out
 }
 
+/// Renders the issues, and shortens each long run of tasks that have the same one.
 fn issues_table(issues: &[Issue]) -> String {
-    let rows = issues.iter().map(|issue| {
-        [
-            issue.name.as_str(),
-            or_dash(&issue.node),
-            &issue.status,
-            &issue.reason,
-        ]
-    });
+    let is_same = |a: &Issue, b: &Issue| (&a.node, &a.status, &a.reason) == (&b.node, &b.status, &b.reason);
+    let row = |name: &str, issue: &Issue| {
+        [name, or_dash(&issue.node), &issue.status, &issue.reason].map(str::to_owned)
+    };
+    let mut rows = Vec::new();
+    for run in issues.chunk_by(is_same) {
+        if let [first, others @ ..] = run
+            && run.len() > SAME_ISSUES_MAX
+        {
+            rows.push(row(&format!("{} and {} more", first.name, others.len()), first));
+        } else {
+            rows.extend(run.iter().map(|issue| row(&issue.name, issue)));
+        }
+    }
     table::render(&["TASK", "NODE", "STATE", "REASON"], rows)
 }
 
@@ -158,7 +168,7 @@ fn to_json(explanation: &Explanation) -> Value {
 mod tests {
     use shoal_proto::time::Timestamp;
 
-    use super::{render_text, to_json};
+    use super::{issues_table, render_text, to_json};
     use crate::client::why::{CausalLink, Explanation, Fix, Issue, NodeFilterResult};
 
     fn explanation() -> Explanation {
@@ -207,6 +217,18 @@ mod tests {
         assert_eq!(json["Verdicts"], json["Nodes"]);
         assert_eq!(json["Fixes"][0]["What"], "make node h1 active");
         assert_eq!(to_json(&explanation())["Causes"][0]["At"], "1970-01-01T00:00:01Z");
+    }
+
+    #[test]
+    fn many_tasks_with_the_same_issue_share_a_row() {
+        let issue = |slot| Issue {
+            name: format!("web.{slot}"),
+            status: if slot < 99 { "pending" } else { "failed" }.to_owned(),
+            ..Issue::default()
+        };
+        let table = issues_table(&Vec::from_iter((1..=100).map(issue)));
+        let tasks: Vec<_> = table.lines().filter_map(|line| line.split("  ").next()).collect();
+        assert_eq!(tasks, ["TASK", "web.1 and 97 more", "web.99", "web.100"]);
     }
 
     #[test]

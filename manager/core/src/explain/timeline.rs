@@ -10,7 +10,7 @@ use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Revision, Service};
 use shoal_proto::object::task::Task;
-use shoal_proto::object::update::{Rollout, RolloutState};
+use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 use shoal_proto::time::Timestamp;
 
 use super::ExplainContext;
@@ -167,14 +167,20 @@ fn describe_deployment(ctx: &ExplainContext<'_>, revision: &Revision) -> Option<
 fn rollout_entries(ctx: &ExplainContext<'_>, rollout: &Rollout) -> Vec<TimelineEntry> {
     let (from, to) = (ctx.revision_number(rollout.from), ctx.revision_number(rollout.to));
     let kind = text::rollout_kind(rollout.direction);
-    let started = format!("{kind} from revision {from} to {to} started");
+    // A rollback's reason is why it started. After `completed`, it would read as the rollback's own failure.
+    let (start_reason, end_reason) = match (rollout.direction, rollout.state) {
+        (RolloutDirection::Rollback, RolloutState::Completed) => (rollout.reason.as_ref(), None),
+        _ => (None, rollout.reason.as_ref()),
+    };
+    let reason = text::because(ctx.state, start_reason);
+    let started = format!("{kind} from revision {from} to {to} started{reason}");
     let mut entries = vec![entry(rollout.started_at, started)];
     let verb = match rollout.state {
         RolloutState::Running => return entries,
         RolloutState::Paused => "paused",
         RolloutState::Completed => "completed",
     };
-    let reason = text::because(ctx.state, rollout.reason.as_ref());
+    let reason = text::because(ctx.state, end_reason);
     let ended = format!("{kind} to revision {to} {verb}{reason}");
     entries.extend(rollout.ended_at.map(|at| entry(at, ended)));
     entries

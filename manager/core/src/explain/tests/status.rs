@@ -10,7 +10,7 @@ use shoal_proto::object::node::{Availability, Node, NodeState, NodeStatus};
 use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::service::{Placement, SchedulingMode, SlotKey, TaskTemplate};
 use shoal_proto::object::task::{DesiredState, Task, TaskState, TaskStatus};
-use shoal_proto::object::update::RolloutState;
+use shoal_proto::object::update::{RolloutDirection, RolloutState};
 use shoal_proto::object::{Actor, Cause};
 
 use super::{commands, explain_task, service};
@@ -93,6 +93,27 @@ fn timeline_shows_revision_node_loss_and_replacement() {
             .any(|cause| cause.description.contains("node n1 was marked down")),
         "{:?}",
         explanation.causes
+    );
+}
+
+#[test]
+fn timeline_gives_a_completed_rollbacks_reason_at_its_start() {
+    let mut fixture = Fixture::new();
+    let web = fixture.service("web", 0);
+    let revision = fixture.revision(web.id, 2, TaskTemplate::default());
+    fixture.begin_rollout(web.id, revision);
+    fixture.edit_service(web.id, |service| {
+        let rollout = service.rollout.as_mut().unwrap();
+        rollout.direction = RolloutDirection::Rollback;
+        rollout.state = RolloutState::Completed;
+        rollout.ended_at = Some(rollout.started_at);
+        rollout.reason = Some(Reason::Other("a task failed".to_owned()));
+    });
+    let explanation = ExplainContext::new(&fixture.state, fixture.now).explain_service(web.id);
+    let timeline = format!("{:?}", explanation.unwrap().causes);
+    assert!(
+        timeline.contains("to 2 started: a task failed") && !timeline.contains("completed:"),
+        "{timeline}"
     );
 }
 
