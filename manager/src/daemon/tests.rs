@@ -191,7 +191,7 @@ async fn status_warns_about_the_node_limit() {
         let status = control.get_cluster_status(wire::GetClusterStatusRequest::default());
         let warnings = status.await.unwrap().into_inner().warnings.join("\n");
         assert_eq!(
-            warnings.contains("the node count is 1, and joins fail at"),
+            warnings.contains("has reached its node limit, so no node can join (1 of 1)"),
             expected,
             "{warnings}"
         );

@@ -171,8 +171,14 @@ fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec
 
 /// Returns a warning if the cluster is near or at the node limit.
 fn node_limit_warning(nodes: usize, limit: usize) -> Option<String> {
-    (nodes * 100 >= limit * NODE_LIMIT_WARNING_PERCENT)
-        .then(|| format!("the node count is {nodes}, and joins fail at {limit}: {NODE_LIMIT_REMEDY}"))
+    let problem = if nodes >= limit {
+        "the cluster has reached its node limit, so no node can join"
+    } else if nodes * 100 >= limit * NODE_LIMIT_WARNING_PERCENT {
+        "the cluster is near its node limit"
+    } else {
+        return None;
+    };
+    Some(format!("{problem} ({nodes} of {limit}): {NODE_LIMIT_REMEDY}"))
 }
 
 /// Returns a warning for each ready node whose agent reports a network problem.
