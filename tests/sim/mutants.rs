@@ -31,7 +31,7 @@ pub(crate) static MUTANTS: [Mutant; 20] = [
     Mutant {
         name: "a new leader does not reset heartbeat deadlines",
         file: "manager/core/src/dispatcher/liveness.rs",
-        from: "leader_since + limit_ms",
+        from: "start + limit_ms",
         to: "node.status.since + limit_ms",
     },
     Mutant {
