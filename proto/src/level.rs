@@ -1,8 +1,8 @@
 //! Compatibility levels.
 //!
-//! A level names a set of stored and transmitted fields. Release 0.1.0 is level 1, and everything added until
-//! the next release shares [`CURRENT`]. The cluster stores its level, and managers write only the fields of
-//! that level, so that older managers can read every entry.
+//! A level names a set of stored and transmitted fields. Release 0.1.0 is level 1, release 0.2.0 is level 2,
+//! and everything added until the next release shares [`CURRENT`]. The cluster stores its level, and managers
+//! write only the fields of that level, so that older managers can read every entry.
 //!
 //! To add a stored field, put it last in its struct with `#[serde(default)]` and list it in [`ADDITIONS`].
 //! Its default must be `None`, `false`, zero or empty. To add a variant, put it last in its enum and list it.
@@ -19,7 +19,7 @@ pub use filter::{EncodeError, encode, encode_named};
 pub const FIRST: u32 = 1;
 
 /// The newest level that this build supports.
-pub const CURRENT: u32 = 2;
+pub const CURRENT: u32 = 3;
 
 /// The version of a peer that announces none.
 pub const FIRST_VERSION: &str = "0.1.0";

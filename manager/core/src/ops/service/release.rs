@@ -13,7 +13,7 @@ use shoal_proto::level;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::release::{
     CHECK_REVISION_NUMBER, PREVIEW_LABEL, PREVIEW_VARIABLE, Release, ReleaseAction, ReleaseCheck,
-    ReleasePhase, TaskRole,
+    ReleasePhase, TaskRole, WEIGHTS_LEVEL,
 };
 use shoal_proto::object::service::{Revision, Service, TaskTemplate};
 use shoal_proto::object::update::{Approval, Rollout, RolloutState};
@@ -114,7 +114,7 @@ fn needs_release(state: &State, service: &Service, template: &TaskTemplate) -> b
 /// release, it sends all its connections to the live set.
 fn has_older_agent(node: &Node) -> bool {
     let description = node.status.description.as_ref();
-    !is_lost(node) && description.is_some_and(|agent| level::of_peer(agent.level) < level::CURRENT)
+    !is_lost(node) && description.is_some_and(|agent| level::of_peer(agent.level) < WEIGHTS_LEVEL)
 }
 
 /// Derives the template of a check from the one that is being released. The check gets the service's environment,
