@@ -1,10 +1,10 @@
-//! Upgrades a cluster of release 0.1.0, built from git history, to this build under load.
+//! Upgrades a cluster of each release, built from git history, to this build under load.
 //!
-//! h1 to h3 are managers. h4 keeps the agent and the CLI of 0.1.0 to the end. All hosts run Engine 20.10, because 0.1.0 does
+//! h1 to h3 are managers. h4 keeps the release's agent and CLI to the end. All hosts run Engine 20.10, because 0.1.0 does
 //! not work with the nftables of newer hosts.
 //!
-//! The cluster's level decides which features it may use. Release 0.1.0 has level 1, and
-//! `shoal cluster upgrade --finish` raises the cluster to level 2.
+//! The cluster's level decides which features it may use. It starts at the release's level, and
+//! `shoal cluster upgrade --finish` raises it to that of this build.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -13,8 +13,25 @@ use shoal_tests::bed::{Bed, Engine, Host, Options, Result, image, package, run_c
 use shoal_tests::cluster::{Cluster, RunningContainer};
 use shoal_tests::guide::run_section;
 
-/// The commit of release 0.1.0.
-const RELEASE_COMMIT: &str = "8c84eed";
+/// A release to upgrade from.
+#[derive(Clone, Copy)]
+struct Release {
+    version: &'static str,
+    commit: &'static str,
+    level: u32,
+}
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The level of this build.
+const LEVEL: u32 = 3;
+/// Commands that need a level above the first.
+const NEEDS_LEVEL: [(u32, &str); 4] = [
+    (2, DEPLOY_NEWER),
+    (2, "shoal volume move --to h4 shop_data"),
+    (2, "shoal operator add ann --role viewer"),
+    (3, MOVE_INGRESS),
+];
+const MOVE_INGRESS: &str = "shoal cluster update --ingress-subnet 172.25.0.0/16";
 const TIMEOUT: Duration = Duration::from_secs(180);
 const DEPLOY: &str = "shoal stack deploy --resolve-image never -c shop.yaml shop";
 const DEPLOY_NEWER: &str = "shoal stack deploy --detach --resolve-image never -c newer.yaml newer";
@@ -54,8 +71,35 @@ services:
 ";
 
 #[test]
-fn upgrades_from_the_first_release_without_downtime() -> Result<()> {
-    let cluster = old_cluster()?;
+fn upgrades_from_0_1_0_without_downtime() -> Result<()> {
+    let release = Release {
+        version: "0.1.0",
+        commit: "8c84eed",
+        level: 1,
+    };
+    let cluster = upgrade_under_load(release)?;
+    mounted_socket_changes_only_with_its_task(&cluster)?;
+    newer_tasks_avoid_the_first_agent(&cluster)?;
+    old_programs_work_at_the_new_level(&cluster, release)?;
+    assert_eq!(cluster.wait_running("newer_pinned", 1, TIMEOUT)?[0].host, 4);
+    old_managers_are_refused(&cluster, release)
+}
+
+#[test]
+fn upgrades_from_0_2_0_without_downtime() -> Result<()> {
+    let release = Release {
+        version: "0.2.0",
+        commit: "93bb6d9a",
+        level: 2,
+    };
+    let cluster = upgrade_under_load(release)?;
+    old_programs_work_at_the_new_level(&cluster, release)?;
+    old_managers_are_refused(&cluster, release)
+}
+
+/// Upgrades the managers of a cluster of `release`, and checks that no request, write or container suffers.
+fn upgrade_under_load(release: Release) -> Result<Cluster> {
+    let cluster = old_cluster(release)?;
     let before = containers(&cluster);
     let stop = AtomicBool::new(false);
     // Send requests and writes throughout the upgrade. A panic is caught so that both loops are stopped
@@ -63,7 +107,7 @@ fn upgrades_from_the_first_release_without_downtime() -> Result<()> {
     let (upgraded, requests, writes) = std::thread::scope(|scope| {
         let requests = scope.spawn(|| repeat(&stop, |_| send_requests(&cluster)));
         let writes = scope.spawn(|| repeat(&stop, |number| write(&cluster, number)));
-        let upgraded = std::panic::catch_unwind(|| upgrade(&cluster));
+        let upgraded = std::panic::catch_unwind(|| upgrade(&cluster, release));
         stop.store(true, Ordering::Relaxed);
         (upgraded, requests.join().unwrap(), writes.join().unwrap())
     });
@@ -78,16 +122,14 @@ fn upgrades_from_the_first_release_without_downtime() -> Result<()> {
         cluster.bed.host(host).sh(DEPLOY)?;
     }
     assert_eq!(containers(&cluster), before);
-    mounted_socket_changes_only_with_its_task(&cluster)?;
-    old_programs_work_at_the_new_level(&cluster)?;
-    old_managers_are_refused(&cluster)
+    Ok(cluster)
 }
 
-/// Forms a cluster of release 0.1.0 that serves the stack [`SHOP`]. h4 also acts as the workstation.
-fn old_cluster() -> Result<Cluster> {
+/// Forms a cluster of `release` that serves the stack [`SHOP`]. h4 also acts as the workstation.
+fn old_cluster(release: Release) -> Result<Cluster> {
     let old = run_checked(
         concat!(env!("CARGO_MANIFEST_DIR"), "/compat/build-release"),
-        &[RELEASE_COMMIT],
+        &[release.commit],
     )?;
     let read = |path: &std::path::Path| std::fs::read(path).expect("the package was built");
     let (old, new) = (read(old.trim().as_ref()), read(&package::tarball()?));
@@ -118,7 +160,7 @@ fn old_cluster() -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Installs `/root/PACKAGE.tar.gz`: `old` is release 0.1.0, and `shoal` is this build.
+/// Installs `/root/PACKAGE.tar.gz`: `old` is the release, and `shoal` is this build.
 fn install(host: &Host, package: &str) -> Result<()> {
     let command = format!(
         "mkdir -p {package} && tar -C {package} --strip-components=1 -xzf {package}.tar.gz && {package}/install.sh"
@@ -196,36 +238,36 @@ fn assert_refused(host: &Host, command: &str, message: &str) -> Result<()> {
     Ok(())
 }
 
+/// Checks that the cluster refuses every feature above the level of `release`.
+fn assert_newer_features_refused(host: &Host, release: Release) -> Result<()> {
+    let mut newer = NEEDS_LEVEL.iter().filter(|(level, _)| *level > release.level);
+    newer.try_for_each(|(_, command)| assert_refused(host, command, "shoal cluster upgrade --finish"))
+}
+
 /// Upgrades h1 to h3 as the guide describes, checking the mixed versions on the way, and raises the level.
-fn upgrade(cluster: &Cluster) -> Result<()> {
+fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
     let [first, second, third] = [1, 2, 3].map(|number| cluster.bed.host(number));
     run_section(&cluster.bed, "upgrade.md", "Upgrade the first manager")?;
     install(second, "shoal")?;
     wait_healthy(cluster)?;
 
-    // While h3 is old, level 2 is rejected under a new leader and under an old one.
+    // While h3 is old, the new level is rejected under a new leader and under an old one.
     make_leader(cluster, 1)?;
-    assert_refused(first, "shoal cluster upgrade --finish", "manager h3 runs 0.1.0")?;
-    assert_refused(first, DEPLOY_NEWER, "shoal cluster upgrade --finish")?;
-    assert_refused(
-        first,
-        "shoal volume move --to h4 shop_data",
-        "shoal cluster upgrade --finish",
-    )?;
-    assert_refused(
-        first,
-        "shoal operator add ann --role viewer",
-        "shoal cluster upgrade --finish",
-    )?;
-    first.sh("shoal node ls | grep 'h3 .* 0.1.0' && shoal version | tee /dev/stderr | grep 'h2 .*0.2.0'")?;
+    let old = release.version;
+    assert_refused(first, "shoal cluster upgrade --finish", &format!("manager h3 runs {old}"))?;
+    assert_newer_features_refused(first, release)?;
+    first.sh(&format!(
+        "shoal node ls | grep 'h3 .* {old}' && shoal version | tee /dev/stderr | grep 'h2 .*{VERSION}'"
+    ))?;
     // The old follower must apply the entries that a new leader writes for every kind of task change.
     first.sh(
         "shoal service create --name mixed --no-resolve-image --update-monitor 0s --replicas 4 shoal/idle:1 &&
-         shoal service update --env-add A=1 --update-parallelism 0 mixed && shoal service rm mixed",
+         shoal service update --env-add A=1 --label-add a=1 --update-parallelism 0 mixed && shoal service rm mixed",
     )?;
     make_leader(cluster, 3)?;
-    assert_refused(first, "shoal cluster upgrade --finish", "a manager is too old")?;
-    assert_refused(first, DEPLOY_NEWER, "shoal cluster upgrade --finish")?;
+    let refusal = if release.level == 1 { "a manager is too old" } else { "is too old for level 3" };
+    assert_refused(first, "shoal cluster upgrade --finish", refusal)?;
+    assert_refused(first, MOVE_INGRESS, "shoal cluster upgrade --finish")?;
 
     // The downgraded manager reads a log that the new build has written to.
     install(first, "old")?;
@@ -255,10 +297,10 @@ fn upgrade(cluster: &Cluster) -> Result<()> {
     )?;
     // Release 0.1.0 does not read the write-ahead log, so it must not exist while a downgrade is possible.
     let has_wal = "test -e /var/lib/shoal/manager/log.wal";
-    first.sh(&format!("! {has_wal}"))?;
+    assert_eq!(first.exec(has_wal)?.success(), release.level >= 2);
     run_section(&cluster.bed, "upgrade.md", "Finish the upgrade")?;
     first.wait_sh("the write-ahead log to start", TIMEOUT, has_wal)?;
-    assert_eq!(cluster.list("cluster status")?[0]["Level"], 2);
+    assert_eq!(cluster.list("cluster status")?[0]["Level"], LEVEL);
     first.sh("SHOAL_CREDENTIAL=$(shoal operator add ann --role viewer --credential) shoal operator whoami | grep viewer")?;
     Ok(())
 }
@@ -282,10 +324,9 @@ fn mounted_socket_changes_only_with_its_task(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The old CLI and agent on h4 keep working. A task that needs level 2 avoids h4 until that host is upgraded.
-fn old_programs_work_at_the_new_level(cluster: &Cluster) -> Result<()> {
+/// A task that needs level 2 avoids the agent of 0.1.0 on h4, and the CLI there keeps that task's settings.
+fn newer_tasks_avoid_the_first_agent(cluster: &Cluster) -> Result<()> {
     let (new, old) = (cluster.bed.host(1), cluster.bed.host(4));
-    assert_eq!(old.sh("shoal --version")?, "shoal 0.1.0");
     new.sh(DEPLOY_NEWER)?;
     let placed = cluster.wait_running("newer_anywhere", 4, TIMEOUT)?;
     assert!(placed.iter().all(|running| running.host != 4), "{placed:?}");
@@ -301,29 +342,34 @@ fn old_programs_work_at_the_new_level(cluster: &Cluster) -> Result<()> {
     let settings =
         old.sh("shoal exec newer_anywhere.1 sh -c 'echo $FROM $(cat /proc/sys/kernel/domainname)'")?;
     assert_eq!(settings, "old shop.example");
+    old.sh("shoal stack ps newer").map(drop)
+}
 
+/// The old CLI and agent on h4 keep working. Upgrades that host at the end.
+fn old_programs_work_at_the_new_level(cluster: &Cluster, release: Release) -> Result<()> {
+    let (new, old) = (cluster.bed.host(1), cluster.bed.host(4));
+    assert_eq!(old.sh("shoal --version")?, format!("shoal {}", release.version));
     // The old agent is first the destination and then the source of a volume move. It then runs a task
     // created by the old CLI.
     new.sh("shoal volume move --remove-source --to h4 shop_data && shoal volume move --remove-source --to h1 shop_data")?;
     old.sh(
         "set -e; shoal cluster update --log-driver json-file --task-history-limit 4; shoal service scale shop_web=8
          shoal stack restart shop db; shoal run --no-resolve-image --constraint node.hostname==h4 shoal/idle:1 true
-         for command in 'cluster status' 'node ls' 'node inspect h1' 'service ls' 'stack ps shop' 'stack ps newer' \
+         for command in 'cluster status' 'node ls' 'node inspect h1' 'service ls' 'stack ps shop' \
            'volume ls' 'network doctor' 'events --since 1h --until 0s' 'top --no-stream' 'service logs shop_web'; do
            shoal $command >/dev/null
          done",
     )?;
 
-    install(old, "shoal")?;
-    assert_eq!(cluster.wait_running("newer_pinned", 1, TIMEOUT)?[0].host, 4);
-    Ok(())
+    install(old, "shoal")
 }
 
-/// At level 2, an old manager can neither start on a member's data nor join.
-fn old_managers_are_refused(cluster: &Cluster) -> Result<()> {
+/// At the new level, an old manager can neither start on a member's data nor join.
+fn old_managers_are_refused(cluster: &Cluster, release: Release) -> Result<()> {
     let (member, outsider) = (cluster.bed.host(3), cluster.bed.host(4));
     let run_old = "systemctl stop shoal-manager; timeout 60 old/bin/shoal-manager run";
-    assert_refused(member, run_old, "has level 2, this build understands up to 1")?;
+    let refusal = format!("has level {LEVEL}, this build understands up to {}", release.level);
+    assert_refused(member, run_old, &refusal)?;
     member.sh("systemctl start shoal-manager")?;
     wait_healthy(cluster)?;
 
@@ -333,5 +379,5 @@ fn old_managers_are_refused(cluster: &Cluster) -> Result<()> {
         "shoal-manager join {} --token {token}",
         cluster.bed.host(1).address()
     );
-    assert_refused(outsider, &join, "the cluster is at level 2")
+    assert_refused(outsider, &join, &format!("the cluster is at level {LEVEL}"))
 }

@@ -83,10 +83,18 @@ pub(super) async fn upgrade(session: &Session, args: &UpgradeArgs) -> anyhow::Re
     }
     let status = cluster.status().await?;
     write_stdout(&cluster_versions(&status));
-    write_stdout(if status.level < level::CURRENT.into() {
-        "\nThe upgrade is not finished. When every manager runs the new version, run `shoal cluster upgrade --finish`.\n"
-    } else {
+    let is_finished = status.level >= level::CURRENT.into();
+    // An older leader raises the level only to its own, and reports success.
+    anyhow::ensure!(
+        is_finished || !args.finish,
+        "the leading manager is too old for level {}: install {} on every manager, then run this again",
+        level::CURRENT,
+        level::VERSION
+    );
+    write_stdout(if is_finished {
         "\nThe upgrade is finished.\n"
+    } else {
+        "\nThe upgrade is not finished. When every manager runs the new version, run `shoal cluster upgrade --finish`.\n"
     });
     for row in cluster.nodes(Vec::new()).await? {
         let version = agent_version(&row);

@@ -1,10 +1,11 @@
 //! Checks that this build can open the files that each release wrote on a real host.
 //!
-//! A release's `host.tar.gz` comes from the one-host cluster of `tests/compat/sample`, which has four
-//! services and two running tasks. It holds the data directory as `plain/`, the same with autolock on as
-//! `locked/`, a CLI context and a volume backup. Each data directory has an `expected-state`: the snapshot
-//! that the release computed from it.
+//! A release's `host.tar.gz` comes from the one-host cluster of `tests/compat/sample`. It holds the data directory as
+//! `plain/`, the same with autolock on as `locked/`, a CLI context and a volume backup. Each of the two directories
+//! has an `expected-state`: the snapshot that the release computed from it. From level 2 on, it also holds a cluster
+//! backup, and the directory of a manager that was killed just after a write, as `killed/`.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -14,11 +15,13 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Parser as _;
 use shoal_agent::task::store::StateStore;
 use shoal_compat::manager_dir;
+use shoal_core::state::State;
 use shoal_identity::{IdentityDir, Role, dial_local};
 use shoal_manager::daemon;
 use shoal_manager::daemon::autolock;
 use shoal_manager::daemon::config::{self, Cli};
 use shoal_manager::raft::RaftConfig;
+use shoal_proto::cluster_backup::{self, KeyFiles};
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::object::task::TaskState;
 use shoal_proto::wire::control_client::ControlClient;
@@ -59,7 +62,7 @@ async fn opens_a_released_manager_directory() -> Result<()> {
             &state.to_snapshot()?,
             &fs::read(data.join("expected-state"))?,
         );
-        assert_eq!(state.services().count(), 4);
+        assert_eq!(state.services().count(), release.sample_size.0);
         let identity = IdentityDir::new(data.join("identity"));
         for role in [Role::Manager, Role::Worker] {
             let credentials = identity.credentials(role)?.context("no credentials")?;
@@ -97,6 +100,54 @@ async fn opens_a_released_autolocked_directory_only_with_its_key() -> Result<()>
     Ok(())
 }
 
+/// Returns the releases that have a write-ahead log, operators, an audit log, releases and cluster backups.
+fn since_level_2() -> impl Iterator<Item = &'static Release> {
+    RELEASES.iter().filter(|release| release.level >= 2)
+}
+
+#[tokio::test]
+async fn recovers_the_records_that_are_only_in_a_released_write_ahead_log() -> Result<()> {
+    for release in since_level_2() {
+        let (whole, without_wal) = (unpack(release)?, unpack(release)?);
+        let open = |host: &TempDir| {
+            let mut config = RaftConfig::new(host.path().join("killed/manager"));
+            config.snapshot.entries = 10;
+            manager_dir::open(config)
+        };
+        assert!(open(&whole).await?.config_named("last-write-3").is_some());
+
+        fs::remove_file(without_wal.path().join("killed/manager/log.wal"))?;
+        let error = open(&without_wal).await.err().context("the database has every write")?;
+        assert!(format!("{error:#}").contains("is truncated"), "{error:#}");
+    }
+    Ok(())
+}
+
+#[test]
+fn reads_a_released_cluster_backup() -> Result<()> {
+    for release in since_level_2() {
+        let host = unpack(release)?;
+        let passphrase = host.path().join("passphrase");
+        let keys = KeyFiles {
+            passphrase: Some(&passphrase),
+            identity: None,
+        };
+        let mut snapshot = Vec::new();
+        let no_prompt = || Err(std::io::Error::other("the passphrase is in a file"));
+        let manifest = cluster_backup::read(&host.path().join("cluster.age"), keys, no_prompt, &mut snapshot)?;
+        assert_eq!((&*manifest.version, manifest.level), (release.version, release.level));
+
+        let state = State::from_snapshot(&snapshot)?;
+        assert_same_bytes("the backup's state", &state.to_snapshot()?, &snapshot);
+        assert!(state.service_named("canary").context("no canary")?.awaits_promotion());
+        let names: BTreeSet<_> = state.operators().filter_map(|operator| operator.name.as_deref()).collect();
+        assert_eq!(names, BTreeSet::from(["ann", "bob", "eve"]));
+        let results: BTreeSet<_> = state.audit_records().map(|record| record.result.as_str()).collect();
+        assert_eq!(results, BTreeSet::from(["denied", "failed", "ok"]));
+    }
+    Ok(())
+}
+
 #[test]
 fn released_agent_store_round_trips() -> Result<()> {
     for release in &RELEASES {
@@ -111,7 +162,7 @@ fn released_agent_store_round_trips() -> Result<()> {
             .records
             .values()
             .filter(|record| record.status.state == TaskState::Running);
-        assert_eq!(running.count(), 2);
+        assert_eq!(running.count(), release.sample_size.1);
         store.save(&saved)?;
         assert_same_bytes(
             "the agent's store",

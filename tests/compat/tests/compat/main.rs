@@ -16,12 +16,22 @@ struct Release {
     version: &'static str,
     /// The release's compatibility level, which names the set of fields that it stores and sends.
     level: u32,
+    /// The number of services and of running tasks in the release's sample cluster.
+    sample_size: (usize, usize),
 }
 
-const RELEASES: [Release; 1] = [Release {
-    version: "0.1.0",
-    level: 1,
-}];
+const RELEASES: [Release; 2] = [
+    Release {
+        version: "0.1.0",
+        level: 1,
+        sample_size: (4, 2),
+    },
+    Release {
+        version: "0.2.0",
+        level: 2,
+        sample_size: (6, 4),
+    },
+];
 
 impl Release {
     fn path(&self, file: &str) -> PathBuf {
