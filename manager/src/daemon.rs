@@ -12,6 +12,7 @@
 //! | `recover --force` | kept | resume as the only manager |
 //! | failed `init` or `join` | deleted | wait for a command |
 
+pub mod address_ranges;
 pub mod addresses;
 pub mod autolock;
 pub mod config;
@@ -19,7 +20,6 @@ pub mod gauges;
 pub mod identity;
 mod lifecycle;
 pub(crate) mod membership;
-pub mod overlay_subnet;
 pub(crate) mod recovery;
 pub(crate) mod reject_log;
 mod restore;
@@ -357,10 +357,12 @@ impl Daemon {
             .advertise(command.advertise.as_deref())
             .await
             .map_err(failed_precondition)?;
+        let on_host = address_ranges::on_host().await.map_err(internal)?;
         // State without an identity is left over from an interrupted `init`.
         wipe_dir(&self.args.state_dir()).map_err(internal)?;
-        let new_cluster = NewCluster::new(&self.identity_store, command).map_err(|error| match error {
-            IdentityError::Network(error) => failed_precondition(error),
+        let new_cluster = NewCluster::new(&self.identity_store, command, &on_host);
+        let new_cluster = new_cluster.map_err(|error| match error {
+            IdentityError::Network(_) | IdentityError::OverlayOnHost { .. } => failed_precondition(error),
             error => internal(error),
         })?;
         Ok((new_cluster, advertise))

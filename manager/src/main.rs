@@ -10,10 +10,10 @@ use shoal_daemon::kind::DaemonKind;
 use shoal_daemon::local_client::{DaemonCallError, DaemonClient, InitOptions, JoinOptions};
 use shoal_daemon::program::{exit_code, log_to_stderr, print_warnings, stopped_by_signal};
 use shoal_manager::daemon;
+use shoal_manager::daemon::address_ranges;
 use shoal_manager::daemon::config::{
     Cli, Command, InitArgs, JoinArgs, LeaveArgs, RecoverArgs, RestoreArgs, RunArgs, SocketArgs,
 };
-use shoal_manager::daemon::overlay_subnet;
 use shoal_proto::cluster_backup::{self, KeyFiles};
 use tikv_jemallocator::Jemalloc;
 
@@ -61,15 +61,7 @@ async fn connect(socket: &SocketArgs) -> Result<DaemonClient, DaemonCallError> {
 
 async fn init(args: InitArgs) -> anyhow::Result<ExitCode> {
     let mut daemon = connect(&args.socket).await?;
-    let is_explicit = args.rules.overlay_subnet.is_some();
-    let mut spec = args.rules.into_spec();
-    let default_subnet = spec.overlay_subnet;
-    let conflicting_subnet = if is_explicit {
-        None
-    } else {
-        overlay_subnet::choose(&mut spec.overlay_subnet)
-    };
-    let overlay = spec.overlay_subnet;
+    let (spec, notes) = args.rules.into_spec(&address_ranges::on_host().await?);
     let options = InitOptions {
         peers: args.peers,
         labels: label_map(&args.labels),
@@ -79,15 +71,8 @@ async fn init(args: InitArgs) -> anyhow::Result<ExitCode> {
     };
     let outcome = daemon.init(options).await?;
     print_warnings(&outcome.warnings);
-    if let Some(conflict) = conflicting_subnet.filter(|_| !outcome.already_member) {
-        let detail = if overlay == default_subnet {
-            "and no alternative subnet is free; set one with --overlay-subnet".to_owned()
-        } else {
-            format!("so the overlay subnet is {overlay} instead")
-        };
-        eprintln!(
-            "the default overlay subnet {default_subnet} overlaps {conflict}, which this host uses, {detail}"
-        );
+    if !outcome.already_member {
+        print_warnings(&notes);
     }
     let state = if outcome.already_member {
         "already exists"

@@ -1,5 +1,5 @@
 //! Network address validation on a real host. A rejected request names the owner of the conflicting
-//! addresses, and a conflict that appears after the network was created produces a warning.
+//! addresses, a conflict that appears after the network was created produces a warning, and `ingress` can move.
 //!
 //! The cluster has a single host, h1.
 
@@ -88,6 +88,13 @@ fn network_conflicts_are_rejected_and_name_their_owner() -> Result<()> {
         "expected addresses for two tasks and a virtual IP: {networks:?}"
     );
     assert!(subnet_and_usage("ingress").is_some(), "{networks:?}");
+
+    // The ingress network moves with its tasks, but not onto the host.
+    cluster.ok("service create --name edge -p 8000:8000 --update-monitor 0s --no-resolve-image shoal/web:1")?;
+    assert_rejected(&cluster, &format!("cluster update --ingress-subnet {host_subnet}"), &["on node h1"])?;
+    cluster.ok("cluster update --ingress-subnet 172.30.0.0/16")?;
+    let serves = "curl -sf -m 2 127.0.0.1:8000 && shoal exec edge hostname -i | grep 172.30.0. && ! ip route | grep 10.128.";
+    host.wait_sh("edge to serve from the new subnet", TIMEOUT, serves)?;
 
     // A conflicting route appears after the network was created.
     host.sh(

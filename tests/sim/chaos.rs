@@ -98,7 +98,7 @@ impl World {
         }
         let id = cluster.id;
         let mut transaction = Transaction::new();
-        let ingress = subnet::ingress(&cluster.spec).expect("the default pool has an ingress subnet");
+        let ingress = subnet::ingress(&cluster.spec, &[]).expect("the default pool has an ingress subnet");
         transaction.put(cluster);
         transaction.put(ingress);
         for _ in 0..hosts {

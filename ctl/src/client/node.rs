@@ -1,6 +1,7 @@
 //! RPCs for cluster status, cluster settings, join tokens and nodes.
 
 use shoal_proto::id::NodeId;
+use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::wire;
@@ -72,11 +73,19 @@ impl ClusterClient {
     ///
     /// # Errors
     /// Fails if a setting is out of range or the cluster object has changed.
-    pub async fn update_spec(&mut self, spec: &ClusterSpec, version: u64) -> anyhow::Result<()> {
+    pub async fn update_spec(
+        &mut self,
+        spec: &ClusterSpec,
+        version: u64,
+        ingress_subnet: Option<Subnet>,
+    ) -> anyhow::Result<()> {
         let request = wire::UpdateClusterRequest {
             request_id: request_id(),
             spec: Some(spec.into()),
             version,
+            ingress_subnet: ingress_subnet
+                .map(|subnet| subnet.to_string())
+                .unwrap_or_default(),
         };
         self.call(request, async |c, r| c.update_cluster(r).await).await?;
         Ok(())

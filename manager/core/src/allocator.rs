@@ -15,6 +15,7 @@
 
 pub mod address;
 pub mod block;
+pub mod ingress_move;
 pub mod overlay;
 pub mod pools;
 pub mod port;

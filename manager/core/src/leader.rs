@@ -20,12 +20,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
+use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
-use crate::allocator::overlay;
+use crate::allocator::{ingress_move, overlay};
 use crate::dispatcher::liveness::LivenessCache;
 use crate::draft::Draft;
 use crate::ids::IdSource;
@@ -209,10 +210,16 @@ impl Leader {
                 self.freed_nodes.insert(node);
             }
         }
-        if state.cluster_spec() != older.cluster_spec() {
+        let ingress_move_changed = ingress_move::target(state) != ingress_move::target(&older);
+        if state.cluster_spec() != older.cluster_spec() || ingress_move_changed {
             // Cluster settings, such as the task history limit, affect every service.
             self.dirty_services
                 .extend(state.services().map(|service| service.id));
+        }
+        self.retry_all |= ingress_move_changed;
+        if ingress_move::target(state).is_some() {
+            // Any change of a task or a node may be the last that the move waits for.
+            self.dirty_networks.insert(ingress_network());
         }
         // Mark the changed objects, kind by kind. Each `*_since` yields the old and the new version.
         self.mark_node_changes(state, &older);

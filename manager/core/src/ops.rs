@@ -9,6 +9,7 @@ pub mod content;
 pub mod network;
 pub mod operator;
 pub mod rebalance;
+pub mod registry;
 pub mod relocation;
 pub mod required_grant;
 pub mod service;
@@ -173,7 +174,7 @@ impl From<SubnetError> for PlanError {
     fn from(error: SubnetError) -> Self {
         let kind = match error {
             SubnetError::Overlap { .. } => ErrorKind::AlreadyInUse,
-            SubnetError::Exhausted { .. } => ErrorKind::LimitExceeded,
+            SubnetError::Exhausted { .. } | SubnetError::NoIngressSubnet => ErrorKind::LimitExceeded,
             SubnetError::Invalid { .. }
             | SubnetError::Ipv6 { .. }
             | SubnetError::OutOfRange { .. }

@@ -14,15 +14,19 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use proptest::prelude::*;
-use shoal_core::allocator::{QUARANTINE_MS, address};
+use shoal_core::allocator::{QUARANTINE_MS, address, subnet};
+use shoal_core::ops::network::move_ingress;
 use shoal_core::ops::service::revise;
-use shoal_core::state::State;
+use shoal_core::state::{State, Transaction};
 use shoal_proto::id::ServiceId;
+use shoal_proto::net::subnet::Subnet;
+use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{SchedulingMode, ServiceSpec, TaskTemplate};
 use shoal_proto::object::task::{Fault, Task, TaskState};
 use shoal_proto::spec::resources::Resources;
 
+use world::agent::Rebooted;
 use world::{World, net};
 
 fn spec(name: &str, replicas: u64, networks: &[&str]) -> ServiceSpec {
@@ -65,6 +69,49 @@ fn addresses(state: &State, service: ServiceId) -> Vec<Ipv4Addr> {
         .flat_map(|task| &task.plan.addresses)
         .map(|(_, address)| *address)
         .collect()
+}
+
+#[test]
+fn ingress_moves_once_its_tasks_have_stopped_and_waits_for_no_lost_node() {
+    let mut world = World::new(1);
+    add_nodes(&mut world, 2);
+    let mut transaction = Transaction::new();
+    transaction.put(subnet::ingress(world.state.cluster_spec(), &[]).unwrap());
+    world.apply(vec![transaction]);
+    world.add_network("net", "10.1.0.0/24");
+    let web = create_service(&mut world, "web", 4, &[]);
+    let db = create_service(&mut world, "db", 1, &["net"]);
+    world.settle();
+    let untouched = world.running(db);
+    let other_node = if world.nodes[&untouched[0].plan.node.unwrap()] == "n1" {
+        "n2"
+    } else {
+        "n1"
+    };
+    world.disconnect(other_node);
+
+    let in_use = move_ingress(&world.state, "10.1.0.0/16".parse().unwrap()).unwrap_err();
+    assert!(
+        in_use.message.contains("overlaps 10.1.0.0/24 of network net"),
+        "{in_use:?}"
+    );
+    let to: Subnet = "172.20.0.0/16".parse().unwrap();
+    world.apply(vec![move_ingress(&world.state, to).unwrap()]);
+    world.step();
+    world.change_leader();
+    world.advance(60_000);
+
+    let ingress = world.state.network(ingress_network()).unwrap();
+    assert_eq!((ingress.subnet, ingress.moving_to()), (Some(to), None));
+    assert!(move_ingress(&world.state, to).unwrap().is_empty());
+    world.reconnect(other_node, Rebooted::No);
+    world.advance(1_000);
+    let moved = addresses(&world.state, web);
+    assert!(
+        moved.len() == 4 && moved.iter().all(|address| to.contains(*address)),
+        "{moved:?}"
+    );
+    assert_eq!(world.running(db), untouched);
 }
 
 #[test]

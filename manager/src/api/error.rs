@@ -134,6 +134,7 @@ impl From<AdmissionError> for Status {
             | AdmissionError::SharedAccessRevoked => Code::PermissionDenied,
             AdmissionError::NodeRemoved(_)
             | AdmissionError::StaleKey(_)
+            | AdmissionError::AddressInCluster { .. }
             | AdmissionError::ClockBehind { .. }
             | AdmissionError::ManagerTooOld { .. }
             | AdmissionError::NotReconnectable(_)

@@ -8,9 +8,10 @@
 //! certificate. The agent's role is `Worker`.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use shoal_core::allocator::subnet;
 use shoal_core::ids::IdSource;
 use shoal_core::state::{State, Transaction};
 use shoal_identity::{Identity, JoinToken, MembershipState, Role, Subject};
@@ -129,8 +130,10 @@ pub enum AdmissionError {
     /// The caller's key was replaced or revoked while the request was in flight.
     #[error("the key used for this renewal is no longer the key of node {0}")]
     StaleKey(NodeId),
-    /// The requester's clock is too far behind the cluster's.
-    #[error("this host's clock is {behind_s} s behind the cluster's: set it, then join again")]
+    /// The requester's clock is too far behind the leader's.
+    #[error(
+        "this host's clock is {behind_s} s behind that of the leading manager: set the one that is wrong, then try again"
+    )]
     ClockBehind {
         /// The difference, in seconds.
         behind_s: u64,
@@ -161,6 +164,14 @@ pub enum AdmissionError {
          /var/lib/dbus/machine-id && systemd-machine-id-setup && systemctl try-restart shoal-agent shoal-manager`, then join again"
     )]
     ClonedHost(String),
+    /// The host's address is inside a subnet that the nodes route to the cluster's own networks.
+    #[error("this host cannot join, because its address {address} is inside {conflict}")]
+    AddressInCluster {
+        /// The host's address.
+        address: Ipv4Addr,
+        /// The subnet and its owner, with the remedy.
+        conflict: String,
+    },
     /// The cluster has its maximum number of nodes.
     #[error("too many nodes in the cluster: the limit is {0}, including down nodes; {NODE_LIMIT_REMEDY}")]
     ClusterFull(usize),
@@ -174,7 +185,8 @@ pub enum AdmissionError {
     },
 }
 
-/// Validates a request for a first certificate, and plans the changes that record the requester.
+/// Validates a request for a first certificate, and plans the changes that record the requester. `now` is
+/// the wall-clock time.
 ///
 /// # Errors
 /// Returns the reason for rejecting the request.
@@ -206,14 +218,17 @@ pub fn admit(
     }
     let mut transaction = Transaction::new();
     consume_token(&mut transaction, cluster, &grant, request.key, now);
+    // An id's time is compared with those of rotations and restores, which are cluster time.
+    let cluster_time = now.max(state.newest_time());
     let subject = match grant.role {
         Role::Operator => {
-            let id = ids.operator(now);
+            let id = ids.operator(cluster_time);
             operator::record_unnamed(&mut transaction, state, id, request, now);
             Subject::Operator(id)
         }
         Role::Worker | Role::Manager => {
-            let node = resolve_node(state, request, &grant, ids, now)?;
+            check_address(state, request)?;
+            let node = resolve_node(state, request, &grant, ids, cluster_time)?;
             warnings.extend(duplicate_warnings(state, &node, request));
             let id = node.id;
             // Write the node only if it is new (version 0), is reconnecting, or has a new key.
@@ -503,6 +518,20 @@ fn consume_token(
     }
 }
 
+/// Rejects a host that the other nodes could not reach once they route the cluster's subnets. A node that reconnects
+/// after a restore is a member already.
+fn check_address(state: &State, request: &AdmissionRequest) -> Result<(), AdmissionError> {
+    let addresses = [request.advertised, request.address].into_iter().flatten();
+    for address in addresses.filter(|_| request.reconnection.is_none()) {
+        if let IpAddr::V4(address) = address.to_canonical()
+            && let Some(conflict) = subnet::covering(state, address)
+        {
+            return Err(AdmissionError::AddressInCluster { address, conflict });
+        }
+    }
+    Ok(())
+}
+
 fn check_sizes(request: &AdmissionRequest) -> Result<(), AdmissionError> {
     let labels = &request.labels;
     check_limit("bytes in the hostname", request.hostname.len(), HOSTNAME_MAX)?;
@@ -518,7 +547,7 @@ const fn check_limit(what: &'static str, count: usize, max: usize) -> Result<(),
     Ok(())
 }
 
-/// Compares the requester's clock with the cluster's. Returns a warning if they differ, and fails if the
+/// Compares the requester's clock with the leader's. Returns a warning if they differ, and fails if the
 /// requester's is too far behind.
 fn check_clock(remote: Timestamp, now: Timestamp) -> Result<Vec<String>, AdmissionError> {
     let behind_ms = now.ms_since(remote);
@@ -538,7 +567,7 @@ fn check_clock(remote: Timestamp, now: Timestamp) -> Result<Vec<String>, Admissi
     }
     let seconds = ms / 1_000;
     Ok(vec![format!(
-        "this host's clock is {seconds} s {direction} the cluster's, which affects log timestamps and \
+        "this host's clock is {seconds} s {direction} that of the leading manager, which affects log timestamps and \
          certificate validity"
     )])
 }

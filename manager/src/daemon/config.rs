@@ -8,6 +8,8 @@ use shoal_daemon::args::{HostArgs, TokenArgs, parse_label};
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::cluster::ClusterSpec;
 
+use super::address_ranges::{OVERLAY, POOL};
+
 /// Store the state of a Shoal cluster and schedule its tasks
 #[derive(Debug, Parser)]
 #[command(name = "shoal-manager", version)]
@@ -141,22 +143,31 @@ pub struct ClusterSpecArgs {
 }
 
 impl ClusterSpecArgs {
-    /// Returns the spec of a new cluster: the defaults, overridden by the given flags.
+    /// Returns the spec of a new cluster: the given flags, or else defaults that avoid the address ranges `on_host`.
+    /// Also returns a note for each default that overlaps them.
     #[must_use]
-    pub fn into_spec(self) -> ClusterSpec {
-        let default = ClusterSpec::default();
-        ClusterSpec {
-            address_pools: if self.address_pool.is_empty() {
-                default.address_pools
-            } else {
-                self.address_pool
-            },
-            address_pool_prefix: self.address_pool_prefix.unwrap_or(default.address_pool_prefix),
-            overlay_subnet: self.overlay_subnet.unwrap_or(default.overlay_subnet),
+    pub fn into_spec(self, on_host: &[Subnet]) -> (ClusterSpec, Vec<String>) {
+        let mut spec = ClusterSpec {
             always_resolve_images: true,
             prune_images: true,
-            ..default
+            ..ClusterSpec::default()
+        };
+        let mut notes = Vec::new();
+        if self.address_pool.is_empty() {
+            notes.extend(
+                spec.address_pools
+                    .iter_mut()
+                    .filter_map(|pool| POOL.avoid(pool, on_host)),
+            );
+        } else {
+            spec.address_pools = self.address_pool;
         }
+        match self.overlay_subnet {
+            Some(subnet) => spec.overlay_subnet = subnet,
+            None => notes.extend(OVERLAY.avoid(&mut spec.overlay_subnet, on_host)),
+        }
+        spec.address_pool_prefix = self.address_pool_prefix.unwrap_or(spec.address_pool_prefix);
+        (spec, notes)
     }
 }
 

@@ -3,6 +3,7 @@
 //!
 //! This module writes only to the identity directory. Recording keys in the cluster state is the CA's job.
 
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use shoal_identity::{
 };
 use shoal_proto::digest::Digest;
 use shoal_proto::id::NodeId;
+use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::Meta;
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::network::Network;
@@ -43,6 +45,17 @@ pub enum IdentityError {
     /// The address pools have no free subnet for the ingress network.
     #[error(transparent)]
     Network(#[from] SubnetError),
+    /// The overlay subnet contains an address that the host needs.
+    #[error(
+        "the overlay subnet {overlay} contains {address}, which is an address, a gateway or a resolver of this host: \
+         pass another --overlay-subnet"
+    )]
+    OverlayOnHost {
+        /// The overlay subnet.
+        overlay: Subnet,
+        /// The address inside it.
+        address: Ipv4Addr,
+    },
 }
 
 /// A new cluster that is not in the log yet: its initial objects and its first manager's credentials.
@@ -59,13 +72,25 @@ pub struct NewCluster {
 }
 
 impl NewCluster {
-    /// Creates a cluster with this host as its first node and manager.
+    /// Creates a cluster with this host as its first node and manager. `on_host` are the address ranges that the
+    /// host uses.
     ///
     /// # Errors
-    /// Fails if the random number generator fails, or if the requested address pools have no free subnet for
-    /// the ingress network.
-    pub fn new(identity_store: &IdentityStore, command: &InitCommand) -> Result<Self, IdentityError> {
-        let ingress = subnet::ingress(&command.spec)?;
+    /// Fails if the random number generator fails, or if the requested ranges would cut the host off.
+    pub fn new(
+        identity_store: &IdentityStore,
+        command: &InitCommand,
+        on_host: &[Subnet],
+    ) -> Result<Self, IdentityError> {
+        let overlay = command.spec.overlay_subnet;
+        if let Some(single) = on_host
+            .iter()
+            .find(|range| range.prefix() == 32 && overlay.overlaps(**range))
+        {
+            let address = single.first();
+            return Err(IdentityError::OverlayOnHost { overlay, address });
+        }
+        let ingress = subnet::ingress(&command.spec, on_host)?;
         let now = system_now();
         let mut ids = IdSource::from_entropy(rand::random());
         let (cluster_id, node_id) = (ids.cluster(now), ids.node(now));
@@ -169,7 +194,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// cancelled.
 ///
 /// After a failure the old certificate stays in use. Retries back off exponentially unless the renewal is
-/// urgent: the certificate has expired, a new key is pending, or the cluster is waiting for it.
+/// urgent: the certificate is not valid at present, a new key is pending, or the cluster is waiting for it.
 pub async fn run_renewal(
     identity_store: IdentityStore,
     live: LiveCredentials,
@@ -182,7 +207,7 @@ pub async fn run_renewal(
         let mut pending_key = next_key.lock().await;
         let current = live.load();
         let now = system_now();
-        let is_urgent = now > current.certificate().not_after()
+        let is_urgent = !current.certificate().is_valid_at(now)
             || pending_key.is_some()
             || renewer.is_renewal_needed(current.certificate().key());
         let mut wait = POLL_INTERVAL;

@@ -257,7 +257,7 @@ async fn init_validates_custom_address_pools() {
             ..ClusterSpecArgs::default()
         };
         wire::InitRequest {
-            spec: Some((&spec.into_spec()).into()),
+            spec: Some((&spec.into_spec(&[]).0).into()),
             ..Default::default()
         }
     };

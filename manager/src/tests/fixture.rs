@@ -119,7 +119,7 @@ impl TestManager {
             existing: ExistingMembership::Keep,
             spec: ClusterSpec::default(),
         };
-        let new_cluster = NewCluster::new(&store, &command).unwrap();
+        let new_cluster = NewCluster::new(&store, &command, &[]).unwrap();
         let fixture = Self::start(temp_dir, store, address, new_cluster.copy_credentials().unwrap()).await;
         fixture
             .manager

@@ -71,7 +71,7 @@ pub fn is_truthy(value: &str) -> bool {
     !matches!(value.to_ascii_lowercase().as_str(), "false" | "0" | "no" | "off")
 }
 
-/// A network in the cluster state. Its spec and subnet are immutable.
+/// A network in the cluster state. Its spec and subnet are immutable, except that `ingress` can move.
 ///
 /// The lower half of the subnet holds virtual IPs and task addresses. The upper half is divided into blocks
 /// for the nodes that use the network.
@@ -138,6 +138,13 @@ pub fn default_route_network<'a>(networks: impl IntoIterator<Item = &'a Network>
 }
 
 impl Network {
+    /// Returns the subnet to which the ingress network is moving. Its spec names a subnet only during a move.
+    #[must_use]
+    pub fn moving_to(&self) -> Option<Subnet> {
+        let is_moving = self.id == ingress_network() && !self.spec.subnet.is_empty();
+        is_moving.then(|| self.spec.subnet.parse().ok())?
+    }
+
     /// Creates a network with no subnet or allocations.
     #[must_use]
     pub fn new(id: NetworkId, stack: Option<StackId>, spec: NetworkSpec) -> Self {

@@ -1,14 +1,17 @@
 //! `shoal cluster update`: changes the cluster-wide settings.
 
+use std::time::Duration;
+
 use anyhow::{bail, ensure};
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::cluster::{ClusterSpec, PrivilegedPolicy};
 use shoal_proto::object::grant::Grant;
+use shoal_proto::object::network::INGRESS_NAME;
 
-use crate::client::AutolockChange;
-use crate::exit::Exit;
+use crate::client::{AutolockChange, ChangeWatcher, ClusterClient};
+use crate::exit::{Exit, ExitError};
 use crate::flags::parse_key_value;
 use crate::render::escape;
 use crate::render::inspect::NANOS_PER_MS;
@@ -68,6 +71,9 @@ pub struct ClusterUpdateArgs {
     /// Subnet for the nodes' own overlay addresses (default 10.255.0.0/16)
     #[arg(long, value_name = "SUBNET")]
     overlay_subnet: Option<Subnet>,
+    /// Move the ingress network to this subnet; restarts the tasks of all services without another network
+    #[arg(long, value_name = "SUBNET")]
+    ingress_subnet: Option<Subnet>,
     /// Validity period of newly issued certificates (default 2160h)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     cert_expiry: Option<u64>,
@@ -88,6 +94,9 @@ pub struct ClusterUpdateArgs {
     #[arg(long, value_name = "KEY=VALUE", requires = "log_driver")]
     log_opt: Vec<String>,
 }
+
+/// How long the tasks on the ingress network may take to stop.
+const INGRESS_MOVE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The value of `--log-driver` that is stored as an empty driver name.
 const ENGINE_DEFAULT: &str = "engine-default";
@@ -117,16 +126,49 @@ pub(super) async fn run(session: &Session, args: ClusterUpdateArgs) -> anyhow::R
         true => AutolockChange::On,
         false => AutolockChange::Off,
     });
-    if apply(&mut spec, args)? {
-        cluster.update_spec(&spec, status.version).await?;
-        print_line(format_settings(&spec).trim_end());
+    let ingress_subnet = args.ingress_subnet;
+    let has_settings = apply(&mut spec, args)?;
+    if has_settings || ingress_subnet.is_some() {
+        cluster.update_spec(&spec, status.version, ingress_subnet).await?;
     } else if autolock.is_none() {
         bail!("nothing to change: specify a setting, such as --task-history-limit 10");
+    }
+    if has_settings {
+        print_line(format_settings(&spec).trim_end());
     }
     if let Some(change) = autolock {
         super::keys::set_autolock(&mut cluster, change).await?;
     }
+    if let Some(subnet) = ingress_subnet {
+        wait_for_ingress(&mut cluster, subnet).await?;
+    }
     Ok(Exit::Success)
+}
+
+/// Waits until the ingress network has moved to `subnet`.
+async fn wait_for_ingress(cluster: &mut ClusterClient, subnet: Subnet) -> anyhow::Result<()> {
+    let mut changes = ChangeWatcher::new(Vec::new());
+    let moved = async {
+        while cluster.network(INGRESS_NAME).await?.network.moving_to() == Some(subnet) {
+            changes.next(cluster).await;
+        }
+        cluster.network(INGRESS_NAME).await
+    };
+    let Ok(row) = tokio::time::timeout(INGRESS_MOVE_TIMEOUT, moved).await else {
+        return Err(ExitError::with(
+            Exit::TimedOut,
+            "network ingress still has tasks that have not stopped; the move continues in the background, and \
+             `shoal cluster status` shows the services that wait for it",
+        ));
+    };
+    ensure!(
+        row?.network.subnet == Some(subnet),
+        "another request has moved network ingress elsewhere: see `shoal network ls`"
+    );
+    print_line(format!(
+        "network ingress is at {subnet}; `shoal service ls` shows its tasks as they start"
+    ));
+    Ok(())
 }
 
 /// Applies the given flags to `spec`. Returns whether any setting was given.

@@ -9,6 +9,7 @@ use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::node::Node;
 
+use super::subnet::{UsedRange, used_by_a_host};
 use crate::state::{State, Transaction};
 
 /// The overlay subnet has no free number for a node.
@@ -84,6 +85,14 @@ pub enum OverlayError {
         /// The network's name.
         network: String,
     },
+    /// The subnet would hide an address or a route of a host.
+    #[error("overlay subnet {subnet} overlaps {range}: choose another")]
+    UsedByHost {
+        /// The requested overlay subnet.
+        subnet: Subnet,
+        /// The host's address or route.
+        range: UsedRange,
+    },
     /// The subnet is too small for an existing node's number.
     #[error(
         "overlay subnet {subnet} is too small: it has {size} addresses, but node {node} uses address \
@@ -130,7 +139,7 @@ pub fn validate_encrypted(subnet: Subnet, network: &str) -> Result<(), OverlayEr
 /// Validates `subnet` as the cluster's overlay subnet.
 ///
 /// # Errors
-/// Fails if it overlaps a network, or is too small for a node's number or for an encrypted network.
+/// Fails if it overlaps a network or a host, or is too small for a node's number or for an encrypted network.
 pub fn validate_subnet(state: &State, subnet: Subnet) -> Result<(), OverlayError> {
     for network in state.networks() {
         if let Some(network_subnet) = network
@@ -147,6 +156,9 @@ pub fn validate_subnet(state: &State, subnet: Subnet) -> Result<(), OverlayError
         if network.spec.is_encrypted() {
             validate_encrypted(subnet, &network.spec.name)?;
         }
+    }
+    if let Some(range) = used_by_a_host(state, subnet) {
+        return Err(OverlayError::UsedByHost { subnet, range });
     }
     for node in state.nodes() {
         if let Some(number) = node.plan.overlay.filter(|number| number.get() > size(subnet)) {

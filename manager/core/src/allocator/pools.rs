@@ -15,7 +15,7 @@ use shoal_proto::object::network::Network;
 use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
-use super::{NetworkFull, QUARANTINE_MS, address, block};
+use super::{NetworkFull, QUARANTINE_MS, address, block, ingress_move};
 use crate::state::{Guard, Object, ObjectKey, State, Transaction};
 
 /// The allocation state of the networks that one step has used.
@@ -117,11 +117,16 @@ impl AddressPools {
         now: Timestamp,
         network: NetworkId,
     ) -> Option<Timestamp> {
-        if !self.loaded.contains_key(&network) && block::is_reconciled(state, state.network(network)?) {
+        let stored = state.network(network)?;
+        if !self.loaded.contains_key(&network)
+            && stored.moving_to().is_none()
+            && block::is_reconciled(state, stored)
+        {
             // The common case when a task starts or ends.
             return None;
         }
         let pool = self.load(state, network)?;
+        ingress_move::finish(state, &mut pool.network);
         let has_new_task = |node| pool.new_task_nodes.contains(&node);
         // The error is ignored: a node without a block waits until one is released, which changes the network
         // and triggers another pass.

@@ -1,8 +1,8 @@
 //! Allocates or validates the subnet of a new network. It must not overlap another network, the overlay
-//! subnet or a route on any host.
+//! subnet, a node's address or a route on any host.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use shoal_proto::net::subnet::{InvalidSubnet, Subnet};
 use shoal_proto::object::cluster::ClusterSpec;
@@ -84,6 +84,12 @@ pub enum SubnetError {
         /// The range that it overlaps.
         range: UsedRange,
     },
+    /// The first host or the overlay uses a part of every range that the ingress network could get.
+    #[error(
+        "the address pools have no subnet for network {INGRESS_NAME} that is clear of this host's addresses, gateway \
+         and resolvers, and of the overlay subnet: pass another --address-pool"
+    )]
+    NoIngressSubnet,
     /// The address pools have no free subnet.
     #[error(
         "no /{prefix} is free in the address pools ({pools}) for network {network}: {networks} of {size} \
@@ -126,6 +132,13 @@ pub enum UsedRange {
         /// The route's destination.
         route: Subnet,
     },
+    /// The address of a node.
+    Node {
+        /// The node's hostname.
+        hostname: String,
+        /// Its address.
+        address: Ipv4Addr,
+    },
 }
 
 impl std::fmt::Display for UsedRange {
@@ -134,32 +147,38 @@ impl std::fmt::Display for UsedRange {
             Self::Network { name, subnet } => write!(f, "{subnet} of network {name}"),
             Self::Overlay(subnet) => write!(f, "the cluster's overlay subnet {subnet}"),
             Self::Route { hostname, route } => write!(f, "the route to {route} on node {hostname}"),
+            Self::Node { hostname, address } => write!(f, "the address {address} of node {hostname}"),
         }
     }
 }
 
-/// Returns the ingress network of a new cluster. Its subnet is the first /16 in the address pools (or a whole
-/// pool, if smaller) that does not overlap the overlay subnet.
+/// Returns the ingress network of a new cluster, whose first host uses the ranges `on_host`. Its subnet is the first
+/// /16 in the address pools (or a whole pool, if smaller) that overlaps neither these nor the overlay subnet.
+///
+/// If a route covers all the pools, as one to 10.0.0.0/8 may, the subnet only avoids the host's single addresses.
 ///
 /// # Errors
 /// Fails if there is no such subnet.
-pub fn ingress(cluster_spec: &ClusterSpec) -> Result<Network, SubnetError> {
+pub fn ingress(cluster_spec: &ClusterSpec, on_host: &[Subnet]) -> Result<Network, SubnetError> {
+    let first_clear_of = |prefix_min: u8| {
+        let avoided = on_host.iter().filter(|range| range.prefix() >= prefix_min);
+        let avoided: Vec<Subnet> = avoided.copied().chain([cluster_spec.overlay_subnet]).collect();
+        let mut parts = cluster_spec.address_pools.iter().flat_map(|pool| {
+            let prefix = pool.prefix().max(INGRESS_PREFIX);
+            (0..pool.subnet_count(prefix)).filter_map(move |index| pool.nth_subnet(prefix, index))
+        });
+        parts.find(|part| !avoided.iter().any(|range| range.overlaps(*part)))
+    };
+    let subnet = first_clear_of(1).or_else(|| first_clear_of(32));
     let spec = NetworkSpec {
         name: INGRESS_NAME.to_owned(),
         ipv6: true,
         ..NetworkSpec::default()
     };
-    let mut parts = cluster_spec.address_pools.iter().flat_map(|pool| {
-        let prefix = pool.prefix().max(INGRESS_PREFIX);
-        (0..pool.subnet_count(prefix)).filter_map(move |index| pool.nth_subnet(prefix, index))
-    });
-    match parts.find(|part| !part.overlaps(cluster_spec.overlay_subnet)) {
-        Some(subnet) => Ok(Network {
-            subnet: Some(subnet),
-            ..Network::new(ingress_network(), None, spec)
-        }),
-        None => Err(exhausted(&spec, cluster_spec, &BTreeMap::new())),
-    }
+    Ok(Network {
+        subnet: Some(subnet.ok_or(SubnetError::NoIngressSubnet)?),
+        ..Network::new(ingress_network(), None, spec)
+    })
 }
 
 /// Returns the subnet for a new network: the requested one, or else the next free subnet in the address
@@ -305,14 +324,62 @@ fn used_ranges(state: &State) -> BTreeMap<Subnet, UsedRange> {
                 route: *route,
             });
         }
+        if let Some(IpAddr::V4(address)) = node.status.addr.map(|address| address.to_canonical())
+            && let Ok(single) = Subnet::new(address, 32)
+        {
+            let hostname = node.name().into_owned();
+            ranges_in_use.insert(single, UsedRange::Node { hostname, address });
+        }
     }
     for network in state.networks() {
-        if let Some(subnet) = network.subnet {
+        for subnet in network.subnet.into_iter().chain(network.moving_to()) {
             let name = network.spec.name.clone();
             ranges_in_use.insert(subnet, UsedRange::Network { name, subnet });
         }
     }
     ranges_in_use
+}
+
+/// Returns the address or the route of a host that overlaps `subnet`, if any.
+#[must_use]
+pub fn used_by_a_host(state: &State, subnet: Subnet) -> Option<UsedRange> {
+    let mut ranges = used_ranges(state);
+    ranges.retain(|range, user| match user {
+        UsedRange::Node { .. } => true,
+        // A wider route stays usable outside the subnet.
+        UsedRange::Route { .. } => range.prefix() >= subnet.prefix(),
+        UsedRange::Network { .. } | UsedRange::Overlay(_) => false,
+    });
+    first_overlap(&ranges, subnet).cloned()
+}
+
+/// Describes the network or the overlay subnet that contains a host's `address`, and how to move it. Returns `None`
+/// if there is none.
+#[must_use]
+pub fn covering(state: &State, address: Ipv4Addr) -> Option<String> {
+    let overlay = state.cluster_spec().overlay_subnet;
+    if overlay.contains(address) {
+        return Some(format!("{}: {OVERLAY_REMEDY}", UsedRange::Overlay(overlay)));
+    }
+    state.networks().find_map(|network| {
+        let subnet = network.subnet.filter(|subnet| subnet.contains(address))?;
+        Some(format!(
+            "{subnet} of network {}: {}",
+            network.spec.name,
+            remedy(network)
+        ))
+    })
+}
+
+/// How to move the overlay subnet away from a host's addresses.
+pub(super) const OVERLAY_REMEDY: &str = "move it with `shoal cluster update --overlay-subnet SUBNET`";
+
+/// Returns how to move a network away from a host's addresses.
+pub(super) fn remedy(network: &Network) -> &'static str {
+    match network.id == ingress_network() {
+        true => "move it with `shoal cluster update --ingress-subnet SUBNET`",
+        false => "recreate the network with another --subnet",
+    }
 }
 
 /// Returns a range that overlaps `subnet`. Prefers networks, because an operator can change them more easily

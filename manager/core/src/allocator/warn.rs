@@ -67,11 +67,19 @@ fn route_warnings(state: &State, node: &Node) -> Vec<String> {
     let description = node.status.description.as_ref();
     let routes = description.map_or(&[][..], |description| &description.routes);
     let overlay = state.cluster_spec().overlay_subnet;
-    let networks = state
-        .networks()
-        .filter_map(|network| Some((format!("network {}", network.spec.name), network.subnet?)));
-    let cluster_subnets: Vec<(String, Subnet)> = networks
-        .chain([("the cluster's overlay".to_owned(), overlay)])
+    let networks = state.networks().filter_map(|network| {
+        Some((
+            format!("network {}", network.spec.name),
+            network.subnet?,
+            subnet::remedy(network),
+        ))
+    });
+    let cluster_subnets: Vec<(String, Subnet, &str)> = networks
+        .chain([(
+            "the cluster's overlay".to_owned(),
+            overlay,
+            subnet::OVERLAY_REMEDY,
+        )])
         .collect();
     let name = &node.name();
     routes
@@ -80,17 +88,16 @@ fn route_warnings(state: &State, node: &Node) -> Vec<String> {
         .flat_map(|route| {
             let overlapping = cluster_subnets
                 .iter()
-                .filter(|(_, subnet)| subnet.overlaps(*route));
+                .filter(|(_, subnet, _)| subnet.overlaps(*route));
             // Agents report their DNS resolvers as /32 routes.
             let route_kind = match route.prefix() {
                 32 => "a DNS resolver at, or a route to,",
                 _ => "a route to",
             };
-            overlapping.map(move |(owner, subnet)| {
+            overlapping.map(move |(owner, subnet, remedy)| {
                 format!(
                     "node {name} has {route_kind} {route}, which overlaps {subnet} of {owner}: traffic to \
-                 that range may be lost; to move the subnet, recreate the network with another --subnet, \
-                 or for the overlay run `shoal cluster update --overlay-subnet`"
+                 that range may be lost; {remedy}"
                 )
             })
         })

@@ -53,7 +53,8 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
             (Some(Object::Network(before)), Some(Object::Network(after))) => {
                 let immutable_fields =
                     |network: &Network| (network.stack, network.subnet, network.spec.clone());
-                if immutable_fields(before) != immutable_fields(after) {
+                let is_moving = before.moving_to().or(after.moving_to()).is_some();
+                if immutable_fields(before) != immutable_fields(after) && !is_moving {
                     violations.push(format!("network {} changed its stack, subnet or spec", after.id));
                 }
             }

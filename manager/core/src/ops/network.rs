@@ -1,12 +1,19 @@
-//! Network creation. A network gets its subnet when it is created, and its spec and subnet never change
-//! afterwards.
+//! Network creation. A network gets its subnet when it is created, and only the ingress network can change it.
+
+use std::sync::Arc;
 
 use shoal_proto::id::{NetworkId, StackId};
-use shoal_proto::object::network::{INGRESS_ENGINE_NAME, INGRESS_NAME, Network, NetworkSpec};
+use shoal_proto::net::subnet::Subnet;
+use shoal_proto::object::network::{
+    INGRESS_ENGINE_NAME, INGRESS_NAME, Network, NetworkSpec, ingress_network,
+};
+use shoal_proto::object::service::Service;
+use shoal_proto::object::update::RolloutState;
 
-use crate::allocator::{overlay, subnet};
+use crate::allocator::{address, overlay, subnet};
 use crate::ops::{ErrorKind, PlanError};
-use crate::state::{State, fold_name};
+use crate::state::predicates::rollout_state;
+use crate::state::{State, Transaction, fold_name};
 
 /// Validates `spec` and builds a new network with its subnet.
 ///
@@ -36,6 +43,44 @@ pub fn create(
         subnet: Some(subnet),
         ..Network::new(id, stack, spec)
     })
+}
+
+/// Plans the start of the ingress network's move to `to`. The transaction is empty if the network is already
+/// there, or on its way.
+///
+/// # Errors
+/// Fails if the subnet is in use or too small, or if the restart of the tasks would bypass a paused update or a
+/// release.
+pub fn move_ingress(state: &State, to: Subnet) -> Result<Transaction, PlanError> {
+    let missing = || ErrorKind::NotFound.error(format!("network {INGRESS_NAME} does not exist"));
+    let mut network = Network::clone(state.network(ingress_network()).ok_or_else(missing)?);
+    let mut transaction = Transaction::new();
+    if network.moving_to().or(network.subnet) == Some(to) {
+        return Ok(transaction);
+    }
+    network.spec.subnet = to.to_string();
+    subnet::allocate(state, &network.spec)?;
+    let (needed, size) = (state.held_addresses(network.id).count() as u64, address::size(to));
+    if needed > size {
+        return Err(ErrorKind::Invalid.error(format!(
+            "subnet {to} has {size} addresses for tasks, and network {INGRESS_NAME} has {needed} tasks: choose a larger one"
+        )));
+    }
+    let mut services = state
+        .tasks_on_network(network.id)
+        .filter_map(|task| state.service(task.plan.service));
+    let is_held = |service: &&Arc<Service>| {
+        rollout_state(service) == RolloutState::Paused || service.unpromoted_release().is_some()
+    };
+    if let Some(service) = services.find(is_held) {
+        return Err(ErrorKind::FailedPrecondition.error(format!(
+            "the move restarts service {0}, whose update is unfinished: finish it, or run `shoal service update \
+             --abort {0}`",
+            service.name
+        )));
+    }
+    transaction.put(network);
+    Ok(transaction)
 }
 
 /// Returns the Compose keys of the fields in which two specs differ.

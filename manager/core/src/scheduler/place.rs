@@ -17,6 +17,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
+use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::service::SlotKey;
@@ -30,6 +31,7 @@ use super::reservation_reuse::ReservationReuse;
 use super::spread::{SpreadSubject, SpreadTree};
 use super::{NodeCache, SuitabilityCache, explain, generic, volumes};
 use crate::allocator::address::networks_of;
+use crate::allocator::ingress_move;
 use crate::draft::Draft;
 
 /// Number of rejected nodes in one batch after which building the spread tree is cheaper than searching the
@@ -285,15 +287,23 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
     }
 
     /// Allocates an address on each of the task's networks and assigns the node. The task stays pending if a
-    /// network is full.
+    /// network is full or moving.
     fn allocate_and_assign(&mut self, task: Arc<Task>, (node, inherits): (NodeId, Option<TaskId>)) {
         let (state, now) = (self.draft.state, self.draft.now);
-        match self.draft.pools.allocate((state, now), &self.networks, node) {
+        let moving = ingress_move::reason(state).filter(|_| self.networks.contains(&ingress_network()));
+        let addresses = match moving {
+            Some(reason) => Err(reason),
+            None => {
+                let allocated = self.draft.pools.allocate((state, now), &self.networks, node);
+                allocated.map_err(|full| full.reason())
+            }
+        };
+        match addresses {
             Ok(addresses) => self.assign(task, node, inherits, addresses),
-            Err(full) => {
+            Err(reason) => {
                 // The tree has counted a placement that did not happen.
                 self.tree = None;
-                mark_pending(self.draft, &task, full.reason());
+                mark_pending(self.draft, &task, reason);
             }
         }
     }

@@ -10,16 +10,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::allocator::{overlay, warn};
+use shoal_core::ops::network;
 use shoal_core::state::predicates::is_running;
 use shoal_core::state::{State, Transaction};
 use shoal_core::status::{ClusterHealth, Quorum};
 use shoal_identity::{Caller, JoinToken, Role};
+use shoal_proto::level;
 use shoal_proto::limits::ONE_USE_TOKEN_MS;
+use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::cluster::{Cluster, ClusterSpec, Recovery};
 use shoal_proto::object::node::NodeState;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
+use crate::api::error::from_rejection;
 use crate::api::read::{ReadView, authority, require_cluster};
 use crate::api::redact::Redactor;
 use crate::api::write::{
@@ -30,6 +34,7 @@ use crate::ca::{
     AdmissionError, NODE_LIMIT_REMEDY, add_one_use_token, reusable_token, rotate_token, rotation,
     token_for_request, token_record,
 };
+use crate::clock::system_now;
 use crate::names::node_name;
 
 /// Maximum number of problems in a status response.
@@ -236,28 +241,57 @@ fn lag_warnings(api: &Api, view: &ReadView) -> Vec<String> {
 /// Handles `UpdateCluster`: replaces the cluster's settings. Those that an older client does not know keep
 /// their stored values.
 pub(super) async fn update(api: &Api, request: Request<wire::UpdateClusterRequest>) -> RpcResult<wire::Done> {
-    let level = client_level(&request);
+    let client_level = client_level(&request);
     let (caller, request) = split_request(request)?;
     let spec = request
         .spec
         .ok_or_else(|| InvalidField::new("spec", "is missing"))?;
-    let spec = keep_newer_fields(&api.state().cluster_spec().into(), spec, level)?;
+    let spec = keep_newer_fields(&api.state().cluster_spec().into(), spec, client_level)?;
     let spec = ClusterSpec::try_from(spec).map_err(|error| error.within("spec"))?;
-    let action = format!(
+    let ingress = Some(&request.ingress_subnet).filter(|subnet| !subnet.is_empty());
+    let ingress: Option<Subnet> = ingress
+        .map(|subnet| parse_field("ingress_subnet", subnet))
+        .transpose()?;
+    let mut action = format!(
         "cluster update{}",
         changed_settings(api.state().cluster_spec(), &spec)
     );
+    action.extend(ingress.map(|subnet| format!(" ingress_subnet={subnet}")));
     let context = WriteContext::new(&caller, &request.request_id, action)?;
-    let outcome = modify_cluster(api, &context, |cluster| {
+    let outcome = api.write(&context, |plan| {
+        let cluster = require_cluster(plan.state)?;
         check_version("the cluster", request.version, cluster.meta.version)?;
         if cluster.spec.overlay_subnet != spec.overlay_subnet {
-            overlay::validate_subnet(&api.state(), spec.overlay_subnet)
+            overlay::validate_subnet(plan.state, spec.overlay_subnet)
                 .map_err(|error| Status::failed_precondition(error.to_string()))?;
         }
-        cluster.spec.clone_from(&spec);
-        Ok(())
+        let mut transaction = match ingress {
+            Some(subnet) => move_ingress(plan.state, subnet, spec.overlay_subnet)?,
+            None => Transaction::new(),
+        };
+        if cluster.spec != spec {
+            transaction.put(Cluster {
+                spec: spec.clone(),
+                ..cluster.clone()
+            });
+        }
+        Ok(transaction)
     });
     Ok(Response::new(outcome.await?.to_done()))
+}
+
+/// Plans the move of the ingress network to `subnet`. `overlay` is the overlay subnet after the same request.
+fn move_ingress(state: &State, subnet: Subnet, overlay: Subnet) -> Result<Transaction, Status> {
+    // An older leader would not carry out the move.
+    if state.level() < level::THIRD {
+        let message = level::upgrade_needed("`--ingress-subnet`", level::THIRD);
+        return Err(Status::failed_precondition(message));
+    }
+    if subnet.overlaps(overlay) {
+        let reason = format!("overlaps the overlay subnet {overlay}: choose another");
+        return Err(InvalidField::new("ingress_subnet", reason).into());
+    }
+    network::move_ingress(state, subnet).map_err(from_rejection)
 }
 
 /// Lists the settings that differ, for the audit log. Each has a leading space.
@@ -349,8 +383,8 @@ async fn one_use_token(
         .write(&context, |plan| {
             let mut cluster = require_cluster(plan.state)?.clone();
             let token = token_for_request(&authority(&cluster)?, role, context.request);
-            let stored = token_record(&token, None, plan.now + request.one_use_ms);
-            add_one_use_token(&mut cluster, stored, plan.now)
+            let stored = token_record(&token, None, system_now() + request.one_use_ms);
+            add_one_use_token(&mut cluster, stored, system_now())
                 .map_err(|error| Status::resource_exhausted(error.to_string()))?;
             let mut transaction = Transaction::new();
             transaction.put(cluster);

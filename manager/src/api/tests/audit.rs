@@ -72,6 +72,7 @@ async fn changes_disclosures_and_rejections_are_recorded_once() {
         request_id: new_request_id(),
         spec: Some(spec),
         version: 0,
+        ingress_subnet: String::new(),
     })
     .await
     .unwrap();

@@ -354,6 +354,7 @@ async fn keep_two_versions(control: &mut ControlClient<Channel>) {
         request_id: request_id(1),
         spec: Some(spec),
         version: status.version,
+        ingress_subnet: String::new(),
     };
     control.update_cluster(change).await.unwrap();
 }

@@ -345,6 +345,7 @@ async fn node_is_down_after_missed_heartbeats_and_ready_after_the_next() {
         request_id: request_id(1),
         spec: Some(spec),
         version: 0,
+        ingress_subnet: String::new(),
     };
     control.update_cluster(update).await.unwrap();
     let mut agent = FakeAgent::join(&fixture, "host1").await;

@@ -21,6 +21,7 @@ async fn edit_policy(control: &mut Control, edit: impl FnOnce(&mut wire::Cluster
         request_id: new_request_id(),
         spec: Some(spec),
         version: status.version,
+        ingress_subnet: String::new(),
     };
     control.update_cluster(change).await.unwrap();
 }

@@ -249,3 +249,28 @@ fn full_cluster_rejects_only_new_nodes() {
     assert_eq!(join("a", 1), Ok(()));
     assert_eq!(join("b", 2), Ok(()));
 }
+
+#[test]
+fn rejects_a_host_inside_a_subnet_of_the_cluster() {
+    let mut fixture = CaFixture::new();
+    let mut transaction = shoal_core::state::Transaction::new();
+    transaction.put(shoal_core::allocator::subnet::ingress(&fixture.cluster().spec, &[]).unwrap());
+    fixture.write(transaction);
+    let mut join_from = |role, address: &str| {
+        let mut request = admission_request(Some(fixture.token(role)), address);
+        request.address = address.parse().ok();
+        fixture
+            .admit(&request, NOW)
+            .map(drop)
+            .map_err(|error| error.to_string())
+    };
+    let error = join_from(Role::Worker, "10.128.0.3").unwrap_err();
+    assert!(
+        error.contains("10.128.0.0/16 of network ingress") && error.contains("--ingress-subnet"),
+        "{error}"
+    );
+    let error = join_from(Role::Manager, "::ffff:10.255.0.9").unwrap_err();
+    assert!(error.contains("--overlay-subnet"), "{error}");
+    assert_eq!(join_from(Role::Worker, "10.129.0.3"), Ok(()));
+    assert_eq!(join_from(Role::Operator, "10.128.0.4"), Ok(()));
+}

@@ -171,11 +171,36 @@ fn guard_rejects_a_duplicate_subnet() {
 #[test]
 fn ingress_gets_the_first_subnet_of_the_pool() {
     let mut fixture = Fixture::new();
-    let network = ingress(fixture.state.cluster_spec()).unwrap();
+    let network = ingress(fixture.state.cluster_spec(), &[]).unwrap();
     assert_eq!(network.subnet.unwrap().to_string(), "10.128.0.0/16");
     fixture.put(network);
     assert_eq!(try_allocate(&fixture, ""), "10.129.0.0/20");
     set_pool(&mut fixture, "10.1.0.0/24", 26);
-    let small = ingress(fixture.state.cluster_spec()).unwrap();
+    let small = ingress(fixture.state.cluster_spec(), &[]).unwrap();
     assert_eq!(small.subnet.unwrap().to_string(), "10.1.0.0/24");
+}
+
+#[test]
+fn ingress_avoids_what_the_first_host_uses() {
+    let choose = |pool: &str, on_host: &[&str]| {
+        let spec = shoal_proto::object::cluster::ClusterSpec {
+            address_pools: vec![pool.parse().unwrap()],
+            ..Default::default()
+        };
+        let on_host: Vec<_> = on_host.iter().map(|range| range.parse().unwrap()).collect();
+        super::ingress(&spec, &on_host).map(|network| network.subnet.unwrap().to_string())
+    };
+    assert_eq!(choose("10.128.0.0/9", &[]).unwrap(), "10.128.0.0/16");
+    assert_eq!(
+        choose("10.128.0.0/9", &["10.128.0.2/32", "10.129.4.0/24"]).unwrap(),
+        "10.130.0.0/16"
+    );
+    assert_eq!(
+        choose("10.128.0.0/9", &["10.0.0.0/8", "10.128.0.2/32"]).unwrap(),
+        "10.129.0.0/16"
+    );
+    assert_eq!(
+        choose("10.128.0.0/16", &["10.128.0.2/32"]),
+        Err(super::SubnetError::NoIngressSubnet)
+    );
 }

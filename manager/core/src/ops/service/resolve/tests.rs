@@ -17,7 +17,7 @@ use crate::fixture::Fixture;
 /// Creates the ingress network, a network with external access, and an internal network.
 fn fixture_with_networks() -> (Fixture, NetworkId, NetworkId) {
     let mut fixture = Fixture::new();
-    let ingress = subnet::ingress(fixture.state.cluster_spec()).unwrap();
+    let ingress = subnet::ingress(fixture.state.cluster_spec(), &[]).unwrap();
     fixture.put(ingress);
     let front = fixture.network("front", "");
     fixture.now = fixture.now + 1;
