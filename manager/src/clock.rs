@@ -1,10 +1,27 @@
-//! System time and cluster time. No other module of the manager reads the system clock.
+//! Wall-clock time and cluster time. No other module of the manager reads the system clock.
+//!
+//! Cluster time orders the changes and measures deadlines. It never goes back, so it stays ahead after a leader
+//! has run with a wrong clock. Any time that another host or a person compares with their own clock is therefore
+//! wall-clock time: certificates, the expiry of tokens and operators, events and the audit log.
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
+use shoal_core::state::{EncodeError, Proposal, State};
+use shoal_proto::level;
 use shoal_proto::time::Timestamp;
 
-/// Returns the host's wall-clock time, for certificates and log lines. Decisions use [`ClusterClock`].
+/// The largest difference between cluster time and the wall clock that counts as none.
+const TOLERANCE_MS: u64 = 5_000;
+
+/// Encodes a proposal as a log entry, with the wall-clock time if cluster time differs from it.
+pub(crate) fn encode_entry(state: &State, proposal: &mut Proposal) -> Result<Vec<u8>, EncodeError> {
+    let (cluster_time, wall_time) = (proposal.now.max(state.newest_time()), system_now());
+    let differs = cluster_time.as_ms().abs_diff(wall_time.as_ms()) > TOLERANCE_MS;
+    proposal.wall_time = (differs && state.level() >= level::THIRD).then_some(wall_time);
+    state.encode_entry(proposal)
+}
+
+/// Returns the host's wall-clock time. Decisions use [`ClusterClock`].
 #[must_use]
 #[expect(
     clippy::disallowed_methods,

@@ -39,7 +39,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::watchdog::StepRunner;
-use crate::clock::ClusterClock;
+use crate::clock::{ClusterClock, encode_entry};
 use crate::names::with_names;
 use crate::raft::{Leadership, RaftHandle, RequestError};
 use crate::state_machine::{ApplyReply, StateMachine};
@@ -114,7 +114,7 @@ impl LeaderHandle {
 
     /// Encodes a proposal at the cluster's level.
     pub(crate) fn encode(&self, proposal: &mut Proposal) -> Result<Vec<u8>, EncodeError> {
-        self.0.machine.state().encode_entry(proposal)
+        encode_entry(&self.0.machine.state(), proposal)
     }
 
     /// Subscribes to the term in which this manager is the active leader. The value is `None` while it is

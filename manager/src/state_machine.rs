@@ -101,7 +101,8 @@ impl Machine for StateMachine {
             let failed = |error: &dyn Error| MachineError(format!("entry {index}: {}", error_chain(error)));
             let proposal = Proposal::from_bytes(entry).map_err(|error| failed(&error))?;
             let applied = next.apply(index, &proposal);
-            events.push((index, next.newest_time(), applied.events));
+            let time = proposal.wall_time.unwrap_or(next.newest_time());
+            events.push((index, time, applied.events));
             let reply = ApplyReply {
                 index,
                 results: applied.results,

@@ -221,7 +221,11 @@ impl EventPrinter {
             self.last_at = batch.at.unwrap_or(self.last_at);
             self.cache_names(before.iter().chain(&after));
             self.fill_in_names(after.as_mut());
-            let rows = event_format::events_for_change(before.as_ref(), after.as_ref());
+            let mut rows = event_format::events_for_change(before.as_ref(), after.as_ref());
+            // An object's own times are cluster time, which may be ahead of the clock.
+            for row in &mut rows {
+                row.at = row.at.into_iter().chain(batch.at).min();
+            }
             if self.print_rows(batch.index, rows)? == EventFlow::Stop {
                 return Ok(EventFlow::Stop);
             }

@@ -160,8 +160,7 @@ impl Ca for CaService {
     }
 }
 
-/// Returns the time to use for certificates: the system time, but never earlier than the newest timestamp in
-/// the state.
+/// Returns the cluster time for a proposal.
 fn now(state: &State) -> Timestamp {
     system_now().max(state.newest_time())
 }

@@ -105,7 +105,7 @@ async fn commit(node: NodeId, raft: RaftHandle, state: Arc<State>, writes: Vec<Q
         let record = write
             .caller
             .map(|caller| audit::attach_record(&state, node, &caller, &mut write.proposal));
-        match state.encode_entry(&mut write.proposal) {
+        match crate::clock::encode_entry(&state, &mut write.proposal) {
             Ok(entry) => {
                 entries.push(entry);
                 records.push(record);

@@ -44,7 +44,7 @@ impl Notices {
         let mut queue = self.lock();
         queue.events.push_back(wire::WatchEvent {
             index: view.index(),
-            at_ms: view.now.as_ms(),
+            at_ms: crate::clock::system_now().as_ms(),
             notice: Some(notice),
             ..Default::default()
         });

@@ -23,6 +23,7 @@ use shoal_proto::time::Timestamp;
 use tokio_util::sync::CancellationToken;
 
 use crate::ca::rotation;
+use crate::clock::system_now;
 use crate::leader::LeaderHandle;
 use crate::names::with_names;
 use crate::raft::RaftHandle;
@@ -212,14 +213,14 @@ pub fn delete_node(transaction: &mut Transaction, state: &State, node: &Arc<Node
 
 /// Deletes blobs that have been unused for an hour, and tokens that expired more than `TOKEN_GRACE_MS` ago.
 async fn collect_garbage(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
-    let now = leader.now();
-    let (due, _) = state.expired_blobs(now);
+    let (due, _) = state.expired_blobs(leader.now());
     let mut transaction = Transaction::new();
     for digest in due.into_iter().take(BLOB_BATCH_MAX) {
         transaction
             .guard(Guard::BlobUnused(digest))
             .change(Change::BlobDelete(digest));
     }
+    let now = system_now();
     if let Some(cluster) = state.cluster()
         && cluster
             .one_use_tokens

@@ -238,7 +238,7 @@ pub enum AccessDenied {
     #[error("the call is not allowed for this role")]
     Role,
     /// The caller's certificate has expired.
-    #[error("the certificate has expired and can only be used for renewal")]
+    #[error("the certificate has expired or is not valid yet, and can only be used for renewal")]
     Expired,
     /// The certificate's holder is not in this manager's state.
     #[error("the certificate's holder is not yet known to this manager; retry, or use another manager")]

@@ -53,17 +53,17 @@ pub struct PeerCertificate {
 pub enum Validity {
     /// The certificate has not expired.
     Valid,
-    /// The certificate has expired. The call table allows only renewal and Raft requests, and only with the
+    /// The certificate has expired, or is not valid yet. The call table allows only renewal and Raft requests, and only with the
     /// recorded key.
     Expired,
 }
 
 impl PeerCertificate {
     pub(super) fn new(certificate: &Certificate, now: shoal_proto::time::Timestamp) -> Self {
-        let validity = if now > certificate.not_after() {
-            Validity::Expired
-        } else {
+        let validity = if certificate.is_valid_at(now) {
             Validity::Valid
+        } else {
+            Validity::Expired
         };
         Self {
             identity: certificate.identity(),

@@ -132,6 +132,12 @@ impl Certificate {
         let issued = self.not_before + BACK_DATED_MS;
         issued + self.not_after.ms_since(issued) / 2
     }
+
+    /// Returns whether `now` is within the validity period.
+    #[must_use]
+    pub fn is_valid_at(&self, now: Timestamp) -> bool {
+        (self.not_before..=self.not_after).contains(&now)
+    }
 }
 
 /// How far a certificate's validity is backdated, so that a host with a slow clock accepts it.

@@ -1,8 +1,8 @@
 //! Custom rustls certificate verifiers.
 //!
-//! They check the chain, the cluster ID and the start of the validity period. Clients also check the server's
-//! role, node ID and expiry. Addresses are never checked, because certificates contain none. Servers accept
-//! expired client certificates; `call_table.rs` decides which methods those may call.
+//! They check the chain and the cluster ID. Clients also check the server's role, node ID and validity period.
+//! Addresses are never checked, because certificates contain none. Servers accept client certificates outside
+//! their validity period, so that they can be renewed; `call_table.rs` decides which methods those may call.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -71,8 +71,10 @@ pub enum VerifyError {
         /// The ID in the certificate.
         found: String,
     },
-    /// The certificate becomes valid in this many seconds, so the local clock is behind.
-    #[error("the certificate is not valid for another {0} s: check this host's clock, which is behind")]
+    /// The certificate becomes valid in this many seconds.
+    #[error(
+        "the certificate is not valid for another {0} s: this host's clock is behind, or the managers' was ahead"
+    )]
     NotYetValid(u64),
     /// The certificate has expired.
     #[error("the certificate of {identity} expired {ago_s} s ago: renew it, or check this host's clock")]
@@ -158,11 +160,10 @@ fn check_expected(
         let found = certificate.identity().subject.id().to_string();
         return Err(VerifyError::WrongNode { expected, found });
     }
-    check_not_before(certificate, now)?;
     let key = certificate.key();
     match expect.expiry_policy {
         ExpiryPolicy::AcceptKey(recorded, next) if recorded == key || next == Some(key) => Ok(()),
-        _ => check_not_expired(certificate, now),
+        _ => check_not_before(certificate, now).and(check_not_expired(certificate, now)),
     }
 }
 
@@ -218,12 +219,11 @@ impl ClientCertVerifier for CallerVerifier {
         &self,
         end_entity: &CertificateDer<'_>,
         _intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
+        _now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let current = self.live.load();
         let certificate = check_chain(current.roots(), end_entity)?;
         check_cluster(&certificate, current.cluster())?;
-        check_not_before(&certificate, from_unix(now))?;
         Ok(ClientCertVerified::assertion())
     }
 

@@ -60,7 +60,7 @@ pub fn add(
         ))
     })?;
     let operator = updated_operator(plan, &blank, settings, &mut transaction)?;
-    transaction.put(with_token(operator, secret, plan.now));
+    transaction.put(with_token(operator, secret, plan));
     Ok(transaction)
 }
 
@@ -99,7 +99,7 @@ pub fn replace_token(
         )));
     }
     let mut transaction = Transaction::new();
-    transaction.put(with_token(stored.clone(), secret, plan.now));
+    transaction.put(with_token(stored.clone(), secret, plan));
     Ok(transaction)
 }
 
@@ -217,7 +217,10 @@ fn insertion_transaction(state: &State) -> Option<Transaction> {
     Some(transaction)
 }
 
-fn with_token(operator: Operator, secret: Digest, created_at: Timestamp) -> Operator {
+fn with_token(operator: Operator, secret: Digest, plan: &PlanContext<'_>) -> Operator {
+    // The last CA rotation revokes older tokens, and its time may be ahead of the clock.
+    let revocation = plan.state.cluster().and_then(|cluster| cluster.revoked_operators);
+    let created_at = revocation.map_or(plan.now, |revocation| revocation.before.max(plan.now));
     Operator {
         key: None,
         token: Some(OperatorToken { secret, created_at }),

@@ -24,9 +24,9 @@ pub struct EventRing {
     discarded_index: u64,
     newest: u64,
     entries: VecDeque<(u64, Arc<EventBatch>)>,
-    /// The cluster time of each element of `entries`.
+    /// The time of each element of `entries`.
     times: VecDeque<Timestamp>,
-    /// The cluster time of the entry at `discarded_index`.
+    /// The time of the entry at `discarded_index`.
     discarded_at: Timestamp,
 }
 
@@ -89,7 +89,7 @@ impl EventRing {
         }
     }
 
-    /// Returns the cluster time of the entry at `index`, if it is buffered.
+    /// Returns the time of the entry at `index`, if it is buffered.
     #[must_use]
     pub fn time_of(&self, index: u64) -> Option<Timestamp> {
         let position = self
@@ -109,6 +109,10 @@ impl EventRing {
     /// entry without events only advances the index.
     pub fn push(&mut self, index: u64, time: Timestamp, events: Vec<StateEvent>) {
         self.newest = index;
+        // An entry is no later than its successors, so a later time came from a clock that was ahead.
+        let later = self.times.iter_mut().rev().take_while(|earlier| **earlier > time);
+        later.for_each(|earlier| *earlier = time);
+        self.discarded_at = self.discarded_at.min(time);
         if !events.is_empty() {
             self.events += events.len();
             self.entries.push_back((index, Arc::new(events.into())));

@@ -12,13 +12,14 @@ use shoal_proto::time::Timestamp;
 use shoal_proto::{level, wire};
 use tonic::{Code, Status};
 
-use super::{ATTEMPTS_MAX, CaService, is_conflict, now};
+use super::{ATTEMPTS_MAX, CaService, is_conflict};
 use crate::api::error;
 use crate::api::read::{authority, require_cluster};
 use crate::ca::{
     Admission, AdmissionError, AdmissionRequest, Authority, HeldCredentials, NAMED_CERTIFICATE_LIFETIME_MS,
     PublicKey, Reconnection, admit, log_position, membership_state, rotation,
 };
+use crate::clock::system_now;
 
 impl CaService {
     /// Makes the admission decision and commits it, retrying on conflicts, then signs the certificate.
@@ -143,7 +144,7 @@ impl CaService {
             .inspect_err(record_denial)?;
         let decide = |state: &State, authority: &Authority| {
             let mut ids = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
-            admit(state, authority, &join_request, &mut ids, now(state))
+            admit(state, authority, &join_request, &mut ids, system_now())
         };
         let signed = self.commit_and_sign(caller, &action, &key, decide).await;
         let (issued, warnings) = signed.inspect_err(|status| {
@@ -178,7 +179,7 @@ impl CaService {
             roots: request.roots.as_slice().try_into().ok().map(Digest::from_bytes),
         };
         let decide =
-            |state: &State, _: &Authority| crate::ca::renew(state, &identity, held, clock, now(state));
+            |state: &State, _: &Authority| crate::ca::renew(state, &identity, held, clock, system_now());
         let (issued, warnings) = self
             .commit_and_sign(caller, "renewal of a certificate", &key, decide)
             .await?;
@@ -206,7 +207,7 @@ fn sign(state: &State, key: &PublicKey, identity: &Identity) -> Result<wire::Iss
         _ => cluster.spec.certificate_lifetime_ms,
     };
     let certificate = authority
-        .sign(key, identity, now(state), lifetime_ms)
+        .sign(key, identity, system_now(), lifetime_ms)
         .map_err(error::internal)?;
     Ok(wire::Issued {
         certificate: certificate.der().to_vec(),

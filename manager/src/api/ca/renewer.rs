@@ -6,12 +6,11 @@ use shoal_identity::{
     Caller, Credentials, JoinError, Principal, PrivateKey, Role, Validity, accept_renewal, renewal_request,
 };
 use shoal_proto::digest::Digest;
-use shoal_proto::wire;
 use shoal_proto::wire::ca_client::CaClient;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::{CaService, now};
+use super::CaService;
 use crate::ca::rotation;
 use crate::daemon::identity::Renewer;
 
@@ -41,10 +40,7 @@ impl Renewer for CaService {
             docker_socket: None,
             operator: None,
         };
-        let request = wire::RenewCertificateRequest {
-            clock_ms: now(&self.machine.state()).as_ms(),
-            ..renewal_request(current, key)?
-        };
+        let request = renewal_request(current, key)?;
         let response = self.renew_for(&caller, &request).await?;
         Ok(accept_renewal(current, key, response)?.credentials)
     }

@@ -32,6 +32,7 @@ use crate::api::read::{authority, require_cluster};
 use crate::api::write::{WriteContext, WriteOutcome, actor_name, split_request};
 use crate::api::{Api, RpcResult, parse_field, refs};
 use crate::ca::token_for_request;
+use crate::clock::system_now;
 
 const DAY_MS: u64 = 86_400_000;
 const FORMER_ADMIN_WARNING: &str = "an admin can read the join tokens, and could have kept them: replace them with \
@@ -53,10 +54,7 @@ pub(super) async fn list(
     api.auditor.flush().await;
     let view = api.view(request.stale).await?;
     let cluster = require_cluster(&view.state)?;
-    let rows = view
-        .state
-        .operators()
-        .map(|operator| to_wire(cluster, operator, view.now));
+    let rows = view.state.operators().map(|operator| to_wire(cluster, operator));
     let is_match = |row: &wire::Operator| {
         filters.matches_id(&row.id)
             && filters.matches_name("name", &row.name)
@@ -73,11 +71,7 @@ pub(super) async fn list(
 pub(super) async fn who_am_i(api: &Api, request: Request<wire::WhoAmIRequest>) -> RpcResult<wire::Operator> {
     let caller = Caller::from_request(&request)?;
     if let Some(operator) = &caller.operator {
-        return Ok(Response::new(to_wire(
-            require_cluster(&api.state())?,
-            operator,
-            api.leader.now(),
-        )));
+        return Ok(Response::new(to_wire(require_cluster(&api.state())?, operator)));
     }
     let mut row = wire::Operator {
         role: OperatorRole::Admin.to_string(),
@@ -91,7 +85,7 @@ pub(super) async fn who_am_i(api: &Api, request: Request<wire::WhoAmIRequest>) -
     Ok(Response::new(row))
 }
 
-fn to_wire(cluster: &Cluster, operator: &Operator, now: Timestamp) -> wire::Operator {
+fn to_wire(cluster: &Cluster, operator: &Operator) -> wire::Operator {
     let last_use = operator.last_use.as_ref();
     wire::Operator {
         id: operator.id.to_string(),
@@ -99,7 +93,7 @@ fn to_wire(cluster: &Cluster, operator: &Operator, now: Timestamp) -> wire::Oper
         role: operator.rights.role.to_string(),
         stacks: operator.rights.stacks.iter().cloned().collect(),
         grants: operator.rights.grants.iter().map(Grant::to_string).collect(),
-        status: operator.status(cluster, now).to_string(),
+        status: operator.status(cluster, system_now()).to_string(),
         created_at_ms: Some(operator.id.created_at().as_ms()),
         expires_at_ms: operator.expires_at.map(Timestamp::as_ms),
         last_used_at_ms: last_use.map(|used| used.at.as_ms()),
@@ -129,6 +123,8 @@ pub(super) async fn add(api: &Api, request: Request<wire::AddOperatorRequest>) -
         format!("operator add{flags} {}", request.name),
     )?;
     let outcome = api.write(&context, |plan| {
+        // An operator expires by the wall clock.
+        plan.now = system_now();
         let secret = Digest::of(one_use_token(plan.state, &context)?.secret());
         operator::add(plan, &settings, secret).map_err(from_rejection)
     });
@@ -255,6 +251,8 @@ async fn write_keeping_an_admin(
     // The caller may be an admin whose first use is still queued.
     api.auditor.flush().await;
     let written = api.write(context, |plan| {
+        // An operator expires by the wall clock.
+        plan.now = system_now();
         let mut transaction = plan_change(plan)?;
         if !matches!(caller.principal, Principal::Local { .. }) {
             operator::keep_an_admin(plan, &mut transaction).map_err(from_rejection)?;

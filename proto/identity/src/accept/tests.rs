@@ -12,8 +12,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
 use super::{AcceptLimits, RejectedConnection, accept};
-use crate::testing::{HOUR_MS, TestCa, node};
-use crate::{ExpectedPeer, LiveCredentials, Subject, clock, dial, dial_pinned};
+use crate::testing::{TestCa, node};
+use crate::{ExpectedPeer, LiveCredentials, Subject, dial, dial_pinned};
 
 /// Starts a server as manager 1. Returns its address and a receiver for rejected connections.
 async fn start_server(
@@ -81,16 +81,6 @@ async fn reports_rejections_with_address_and_cause() {
         message.contains("the client rejected this manager's certificate"),
         "{message}"
     );
-
-    // The client's certificate is not valid yet, as happens with clock skew.
-    let now = clock::now().as_ms();
-    let not_yet_valid = ca.issue_between(Subject::Worker(node(2)), now + HOUR_MS, now + 2 * HOUR_MS);
-    let not_yet_valid = LiveCredentials::new(not_yet_valid);
-    dial(&address, ExpectedPeer::manager(ca.cluster), &not_yet_valid)
-        .await
-        .ok();
-    let message = next_rejection(&mut rejections).await;
-    assert!(message.contains("is not valid for another 3600 s"), "{message}");
 }
 
 #[tokio::test]

@@ -25,7 +25,7 @@ pub(crate) async fn stream(
     let (caller, _) = split_request(request)?;
     let permit = api.backups.try_acquire()?;
     // Take the timestamp before reading the state, so that the backup contains every write up to that time.
-    let created_at = api.leader.now();
+    let created_at = api.leader.now().min(crate::clock::system_now());
     let state = api.linearizable_view().await?.state;
     api.auditor
         .record_access(&caller, "cluster backup", "cluster")

@@ -20,7 +20,7 @@ use crate::clock::system_now;
 pub(crate) async fn rotate_ca(api: &Api, request: Request<wire::RotateCaRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
     let context = WriteContext::new(&caller, &request.request_id, "cluster ca --rotate".to_owned())?;
-    let next = Authority::create(api.cluster, api.leader.now());
+    let next = Authority::create(api.cluster, system_now());
     let next = next.map_err(error::internal)?.to_state();
     // The rotation revokes all existing operator certificates except the caller's.
     let revocation = OperatorRevocation {

@@ -19,6 +19,7 @@ use tonic::Status;
 use crate::api::Api;
 use crate::api::read::{authority, require_cluster};
 use crate::ca::{add_one_use_token, one_use_token};
+use crate::clock::system_now;
 use crate::names::{node_name, with_names};
 
 /// Lifetime of a promotion token.
@@ -67,7 +68,7 @@ pub(super) fn create_promotion_token(
     node: &Node,
 ) -> Result<String, Status> {
     let cluster = require_cluster(plan.state)?;
-    let expires_at = plan.now + TOKEN_LIFETIME_MS;
+    let expires_at = system_now() + TOKEN_LIFETIME_MS;
     let (token, stored) = one_use_token(
         &authority(cluster)?,
         TokenRole::Manager,
@@ -75,7 +76,7 @@ pub(super) fn create_promotion_token(
         expires_at,
     );
     let mut next = Cluster::clone(cluster);
-    add_one_use_token(&mut next, stored, plan.now)
+    add_one_use_token(&mut next, stored, system_now())
         .map_err(|error| Status::resource_exhausted(error.to_string()))?;
     transaction.put(next);
     Ok(token.reveal().to_string())
