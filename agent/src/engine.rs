@@ -14,6 +14,7 @@
 //! Every call is idempotent, so a caller can retry after a lost response or an agent restart. Containers and
 //! networks are identified by labels, and the agent modifies only those with its cluster's id.
 
+mod credentials;
 pub mod docker;
 pub mod exec;
 #[cfg(feature = "fake")]
@@ -40,6 +41,7 @@ use shoal_proto::spec::command::{CommandSpec, TerminalSize};
 
 use crate::network::default_route::DefaultRoute;
 
+pub use credentials::with_each_credential;
 pub use plan::{
     Attachment, ContainerPlan, DeviceRequest, FileMount, NetworkMode, Networks, NodeInfo, PlanError, plan,
 };

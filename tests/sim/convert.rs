@@ -81,7 +81,7 @@ fn assigned_task(assignment: &Assignment) -> AssignedTask {
                 .filter(|content| content.form.is_template());
             templates.map(|content| content.version).collect()
         },
-        credential: None,
+        credentials: Vec::new(),
         default_log: Some(Arc::new(config.default_log_driver.clone())),
         spares: Vec::new(),
         addresses: plan.addresses.iter().copied().collect(),

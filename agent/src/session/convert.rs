@@ -117,7 +117,11 @@ fn decode_task(
         template: Arc::clone(template),
         revision_number: assignment.revision_number,
         contents: Default::default(),
-        credential: assignment.credential.map(decode_credentials),
+        credentials: [assignment.credential, assignment.fallback_credential]
+            .into_iter()
+            .flatten()
+            .map(decode_credentials)
+            .collect(),
         default_log: log
             .map_err(|error| error.within("default_log_driver"))?
             .map(Arc::new),

@@ -14,7 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::bulk::{BulkInput, Responder};
 use super::convert;
-use crate::engine::Engine;
+use crate::engine::{Engine, with_each_credential};
 
 /// Number of chunks buffered between the connection and the Engine.
 const CHUNKS_MAX: usize = 4;
@@ -79,7 +79,8 @@ pub(super) async fn resolve(
     params: wire::ResolveImageOnNode,
 ) -> Result<()> {
     let credentials = params.credential.map(convert::decode_credentials);
-    let resolved = engine.resolve(&params.image, credentials.as_ref()).await?;
+    let resolve = |credential| engine.resolve(&params.image, credential);
+    let resolved = with_each_credential(credentials.as_slice(), resolve).await?;
     let image = wire::ImageResolved {
         request: out.request,
         digest: resolved.digest,
@@ -93,9 +94,8 @@ pub(super) async fn pull(engine: &dyn Engine, params: wire::ResolveImageOnNode) 
     if !engine.image_present(&params.image).await? {
         let credentials = params.credential.map(convert::decode_credentials);
         let ignore_progress = drop::<String>;
-        engine
-            .pull(&params.image, credentials.as_ref(), &ignore_progress)
-            .await?;
+        let pull = |credential| engine.pull(&params.image, credential, &ignore_progress);
+        with_each_credential(credentials.as_slice(), pull).await?;
     }
     Ok(())
 }

@@ -58,9 +58,9 @@ pub struct AssignedTask {
     pub revision_number: u64,
     /// The content digest of each secret and config version that the task uses.
     pub contents: BTreeMap<VersionId, Digest>,
-    /// Credentials for the image's registry. Never written to disk.
+    /// Credentials for the image's registry, in the order in which to try them. Never written to disk.
     #[serde(skip)]
-    pub credential: Option<RegistryCredentials>,
+    pub credentials: Vec<RegistryCredentials>,
     /// The log driver to use if the template names none.
     pub default_log: Option<Arc<LogDriver>>,
     /// Unused and always empty. The stored format is positional, so the field keeps its slot.
@@ -252,7 +252,7 @@ impl AssignedTask {
             template: Arc::default(),
             revision_number: 0,
             contents: BTreeMap::new(),
-            credential: None,
+            credentials: Vec::new(),
             default_log: None,
             spares: Vec::new(),
             status: TaskStatus {

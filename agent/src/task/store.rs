@@ -201,7 +201,7 @@ mod tests {
         let mut node = SimulatedNode::new();
         let mut task = assigned(1, DesiredState::Running);
         let (host, username, password) = ("r".to_owned(), "u".to_owned(), "pa55word".to_owned());
-        task.credential = Some(RegistryCredentials {
+        task.credentials.push(RegistryCredentials {
             host,
             username,
             password,
@@ -229,7 +229,9 @@ mod tests {
         );
         let bytes = std::fs::read(&path).unwrap();
         assert!(!bytes.windows(8).any(|part| part == b"pa55word"));
-        std::sync::Arc::make_mut(saved.assignments.tasks.get_mut(&task_id(1)).unwrap()).credential = None;
+        std::sync::Arc::make_mut(saved.assignments.tasks.get_mut(&task_id(1)).unwrap())
+            .credentials
+            .clear();
         // A record's template is not stored either. The reconciler copies it from the assignment.
         for record in saved.records.values_mut() {
             record.template = None;

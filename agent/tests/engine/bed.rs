@@ -283,7 +283,7 @@ pub(crate) fn shell(script: &str) -> AssignedTask {
         contents: BTreeMap::new(),
         templates: Default::default(),
         required_volumes: Vec::new(),
-        credential: None,
+        credentials: Vec::new(),
         default_log: None,
         spares: Vec::new(),
         status: TaskStatus::default(),

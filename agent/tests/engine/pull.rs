@@ -66,11 +66,12 @@ fn task(tag: &str, password: Option<&str>) -> AssignedTask {
         t.container.image = image(tag);
         t.container.stop_grace_ms = Some(0);
     });
-    task.credential = password.map(|password| RegistryCredentials {
-        host: REGISTRY.to_owned(),
-        username: USER.to_owned(),
-        password: password.to_owned(),
-    });
+    task.credentials
+        .extend(password.map(|password| RegistryCredentials {
+            host: REGISTRY.to_owned(),
+            username: USER.to_owned(),
+            password: password.to_owned(),
+        }));
     task
 }
 
@@ -116,7 +117,7 @@ fn private_registry_requires_valid_credentials() {
     let seen = block_on(
         node.bed
             .engine
-            .resolve(&image("1"), authorized.credential.as_ref()),
+            .resolve(&image("1"), authorized.credentials.first()),
     )
     .expect("resolve");
     assert!(seen.digest.starts_with("sha256:"), "{seen:?}");
@@ -137,7 +138,7 @@ fn pulls_an_image_by_its_digest_with_credentials() {
     let digest = block_on(
         node.bed
             .engine
-            .resolve(&image("1"), authorized.credential.as_ref()),
+            .resolve(&image("1"), authorized.credentials.first()),
     )
     .expect("resolve")
     .digest;

@@ -3,6 +3,7 @@
 
 mod audit;
 mod bulk_agent;
+mod clock;
 mod content;
 mod exec;
 mod failover;
@@ -17,6 +18,7 @@ mod operators;
 mod pages;
 mod ports;
 mod privilege;
+mod registry;
 mod roles;
 mod services;
 mod sessions;

@@ -1,6 +1,8 @@
-//! Registry credentials, which the cluster stores and uses for every image pull.
+//! Registry credentials. The cluster stores one for each registry, and a service keeps the one that came with its
+//! deploy.
 
 use std::fmt;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -22,6 +24,23 @@ pub struct Registry {
     /// The password or token. It leaves a manager only in the encrypted Raft log, or to a node that pulls
     /// from this registry.
     pub password: String,
+}
+
+impl Registry {
+    /// Returns whether both have the same account and password.
+    #[must_use]
+    pub fn is_same_login(&self, other: &Self) -> bool {
+        (&self.username, &self.password) == (&other.username, &other.password)
+    }
+}
+
+/// A credential that belongs to one service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceCredential {
+    /// The registry and the account.
+    pub registry: Arc<Registry>,
+    /// Whether a denied pull may try the cluster's credential. That needs the deployer's grant for the registry.
+    pub may_use_cluster_credential: bool,
 }
 
 /// Returns the registry of an image reference: the first path component if it is a host, and otherwise Docker

@@ -4,7 +4,7 @@ use shoal_proto::object::registry::registry_of;
 use shoal_proto::spec::container::{Mount, MountKind, PullPolicy};
 
 use super::{Executor, ExecutorEvent, JobOutcome};
-use crate::engine::{ContainerPlan, EngineError, EngineResult};
+use crate::engine::{ContainerPlan, EngineError, EngineResult, with_each_credential};
 use crate::task::assignments::AssignedTask;
 
 impl Executor {
@@ -21,9 +21,11 @@ impl Executor {
                 JobOutcome::Progress(message),
             ))
         };
-        for (image, credential) in
-            required_images(&plan.image, &plan.spec.mounts, assigned.credential.as_ref())
-        {
+        for (image, credentials) in required_images(
+            &plan.image,
+            &plan.spec.mounts,
+            Some(assigned.credentials.as_slice()),
+        ) {
             if policy != PullPolicy::Always && self.engine.image_present(image).await? {
                 continue;
             }
@@ -31,7 +33,8 @@ impl Executor {
                 let message = format!("image {image} is not on this node and its pull policy is never");
                 return Err(EngineError::Rejected(message));
             }
-            self.engine.pull(image, credential, &progress).await?;
+            let pull = |credential| self.engine.pull(image, credential, &progress);
+            with_each_credential(credentials.unwrap_or_default(), pull).await?;
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use shoal_proto::level;
 use shoal_proto::net::view::View;
 use shoal_proto::object::network::Network;
 use shoal_proto::object::registry::{Registry, registry_of};
-use shoal_proto::object::service::TaskTemplate;
+use shoal_proto::object::service::{Service, TaskTemplate};
 use shoal_proto::object::task::Task;
 use shoal_proto::object::volume::Volume;
 use shoal_proto::spec::container::LogDriver;
@@ -67,8 +67,8 @@ pub struct AssignmentConfig {
     pub revision_number: u64,
     /// The secret and config versions that the task uses. Empty once the task is terminal or should stop.
     pub contents: Vec<ContentRef>,
-    /// Credentials for the image's registry, if the cluster has any.
-    pub credential: Option<Arc<Registry>>,
+    /// The credentials for the image's registry, in the order in which a pull tries them.
+    pub credentials: Vec<Arc<Registry>>,
     /// The log driver to use if the template specifies none.
     pub default_log_driver: LogDriver,
     /// The volumes that the task's node held at the last restore. They may have been deleted after the
@@ -172,12 +172,26 @@ fn config_for(state: &State, task: &Task, should_run: bool) -> Option<Assignment
         } else {
             Vec::new()
         },
-        credential: should_run
-            .then(|| state.registry(registry_of(&container.image)).cloned())
-            .flatten(),
+        credentials: match service.filter(|_| should_run) {
+            Some(service) => credentials_for(state, service, &container.image),
+            None => Vec::new(),
+        },
         default_log_driver: state.cluster_spec().log_driver.clone(),
         required_volumes: required_volumes(state, task, &revision.template),
     })
+}
+
+/// Returns the service's own credential for the registry of `image`, and then the cluster's if the service may use it.
+fn credentials_for(state: &State, service: &Service, image: &str) -> Vec<Arc<Registry>> {
+    let own = service.credential_for(image);
+    let shared = state.registry(registry_of(image)).filter(|shared| {
+        own.is_none_or(|own| own.may_use_cluster_credential && !own.registry.is_same_login(shared))
+    });
+    own.map(|own| &own.registry)
+        .into_iter()
+        .chain(shared)
+        .cloned()
+        .collect()
 }
 
 /// Returns the template's volumes that were on the task's node before the last restore. Skips names with

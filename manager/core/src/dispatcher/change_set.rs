@@ -21,7 +21,7 @@ pub struct ChangeSet<'e> {
     /// Assigned tasks that were created, were deleted, became terminal or have a changed plan (the part of a
     /// task that the leader writes).
     pub(super) plan_changes: Vec<(NodeId, TaskId)>,
-    /// Services with a changed name, stack or labels.
+    /// Services with a changed name, stack, labels or credentials.
     pub(super) metadata_changes: BTreeSet<ServiceId>,
     /// Network events.
     pub(super) networks: Vec<&'e StateEvent>,
@@ -93,6 +93,7 @@ fn changes_service_metadata(event: &StateEvent) -> bool {
             before.name != after.name
                 || before.stack != after.stack
                 || before.settings.labels != after.settings.labels
+                || before.registry_credentials != after.registry_credentials
         }
         _ => true,
     }

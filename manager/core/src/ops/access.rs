@@ -159,6 +159,28 @@ impl<'a> Permissions<'a> {
         )
     }
 
+    /// Returns whether the operator may use and replace the cluster's credentials for the registry `host`.
+    #[must_use]
+    pub fn has_registry(&self, host: &str) -> bool {
+        let requirement = RequiredGrant::new("the cluster's credentials", GrantKind::Registry, host);
+        self.check_grants(host, vec![requirement]).is_ok()
+    }
+
+    /// Checks the credentials with which a revision's images would be pulled. Only a credential that a deployer
+    /// without the registry's grant has supplied needs no grant.
+    fn check_images(&self, revision: &Revision) -> Permitted {
+        let service = self.object(&ObjectKey::Service(revision.service));
+        let needs_grant = |image: &&str| match &service {
+            Some(Object::Service(service)) => service
+                .credential_for(image)
+                .is_none_or(|own| own.may_use_cluster_credential),
+            _ => true,
+        };
+        images_of(&revision.template)
+            .filter(needs_grant)
+            .try_for_each(|image| self.check_image(image))
+    }
+
     /// Checks that the operator may upload an image to nodes under this reference (`stack deploy --ship`).
     ///
     /// # Errors
@@ -229,7 +251,7 @@ impl<'a> Permissions<'a> {
             }
             Object::Revision(revision) => {
                 self.check_managed(&ObjectKey::Service(revision.service))?;
-                return images_of(&revision.template).try_for_each(|image| self.check_image(image));
+                return self.check_images(revision);
             }
             Object::Service(service) => {
                 if let Some(stored) = self.state.service(service.id) {

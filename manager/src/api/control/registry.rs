@@ -2,9 +2,12 @@
 //! tags to digests through a node's Docker Engine.
 
 use shoal_core::ops::access::{Permissions, Permitted};
-use shoal_core::state::{Object, State, Transaction};
+use shoal_core::ops::registry;
+use shoal_core::state::{State, Transaction};
+use shoal_identity::Caller;
 use shoal_proto::object::Meta;
 use shoal_proto::object::registry::{Registry, registry_of};
+use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
@@ -46,12 +49,12 @@ pub(super) async fn login(api: &Api, request: Request<wire::LoginRegistryRequest
         .credential
         .ok_or_else(|| InvalidField::new("credential", "is missing"))?;
     let credentials = parse_credential(credential).map_err(|error| error.within("credential"))?;
-    let action = format!("registry login {}", credentials.host);
+    let action = format!("{} {}", registry::LOGIN_ACTION, credentials.host);
     let context = WriteContext::new(&caller, &request.request_id, action)?;
     let outcome = api
         .write(&context, |plan| {
             let mut transaction = Transaction::new();
-            put_credentials(&mut transaction, plan.state, credentials.clone());
+            registry::log_in(&mut transaction, plan.state, credentials.clone());
             Ok(transaction)
         })
         .await?;
@@ -104,29 +107,24 @@ fn parse_credential(credential: wire::RegistryCredential) -> Result<Registry, In
     })
 }
 
-/// Adds a write of the credentials to `transaction`, unless the same ones are already stored.
-fn put_credentials(transaction: &mut Transaction, state: &State, credentials: Registry) {
-    match state.registry(&credentials.host) {
-        Some(stored)
-            if stored.username == credentials.username && stored.password == credentials.password => {}
-        stored => {
-            let meta = stored.map(|stored| stored.meta.clone()).unwrap_or_default();
-            transaction.put(Object::from(Registry { meta, ..credentials }));
-        }
-    }
-}
-
-/// Stores a credential that is attached to another request. Ignores one that is absent or has no host.
-pub(super) fn store_credential(
+/// Stores the credentials that are attached to a deploy of `specs`. Ignores those without a host.
+pub(super) fn store_credentials(
     transaction: &mut Transaction,
     state: &State,
-    credential: Option<&wire::RegistryCredential>,
+    context: &WriteContext,
+    credentials: &[wire::RegistryCredential],
+    specs: &[ServiceSpec],
 ) -> Result<(), Status> {
-    let Some(credential) = credential.filter(|credential| !credential.host.is_empty()) else {
-        return Ok(());
-    };
-    let credentials = parse_credential(credential.clone()).map_err(|error| error.within("credential"))?;
-    put_credentials(transaction, state, credentials);
+    let deployer = context.caller.as_deref().and_then(Caller::restricted);
+    for credential in credentials
+        .iter()
+        .filter(|credential| !credential.host.is_empty())
+    {
+        let credential = parse_credential(credential.clone()).map_err(|error| error.within("credential"))?;
+        let is_granted =
+            deployer.is_none_or(|deployer| Permissions::new(state, deployer).has_registry(&credential.host));
+        registry::store_for_deploy(transaction, state, specs, &credential, is_granted);
+    }
     Ok(())
 }
 

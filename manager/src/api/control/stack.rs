@@ -105,9 +105,13 @@ pub(super) async fn deploy(
         if request.dry_run {
             dry_run_plan = Some((plan.state.clone(), planned.transaction.clone()));
         }
-        for credential in &request.credentials {
-            registry::store_credential(&mut planned.transaction, plan.state, Some(credential))?;
-        }
+        registry::store_credentials(
+            &mut planned.transaction,
+            plan.state,
+            &context,
+            &request.credentials,
+            &spec.services,
+        )?;
         Ok(planned)
     })
     .await

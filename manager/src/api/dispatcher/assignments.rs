@@ -75,6 +75,7 @@ fn task_to_wire(assignment: &Assignment) -> wire::TaskAssignment {
         size_bytes: content.size_bytes,
         template: content.form.is_template(),
     });
+    let mut credentials = config.credentials.iter().map(|registry| credential(registry));
     wire::TaskAssignment {
         task: Some(assignment.task.as_ref().into()),
         template: Some(config.template.as_ref().into()),
@@ -83,7 +84,8 @@ fn task_to_wire(assignment: &Assignment) -> wire::TaskAssignment {
         stack_name: config.stack_name.clone().unwrap_or_default(),
         revision_number: config.revision_number,
         contents: contents.collect(),
-        credential: config.credential.as_deref().map(credential),
+        credential: credentials.next(),
+        fallback_credential: credentials.next(),
         default_log_driver: Some((&config.default_log_driver).into()),
         spares: Vec::new(),
         required_volumes: config.required_volumes.clone(),

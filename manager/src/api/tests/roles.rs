@@ -464,18 +464,22 @@ async fn deployer_cannot_use_stored_credentials_or_overwrite_shared_image_tags()
     local_admin(&fixture).await.login_registry(login).await.unwrap();
     let image = "private.example/app:1".to_owned();
 
-    // Replacing the stored credential, or using it to pull or resolve an image, needs a registry grant.
-    let overwrite_credential = wire::DeployStackRequest {
+    // A deploy's credential does not replace the stored one.
+    let with_own_credential = wire::DeployStackRequest {
         credentials: vec![credential("new")],
         ..deploy_request_with_password("shop")
     };
+    deployer.deploy_stack(with_own_credential).await.unwrap();
+    let stored = fixture.manager.machine.state().registry("private.example").cloned();
+    assert_eq!(stored.unwrap().password, "old");
+
+    // Using the stored credential to pull or resolve an image needs a registry grant.
     let inspect = wire::InspectImageRequest {
         image: image.clone(),
         pull: true,
         ..Default::default()
     };
     for result in [
-        deployer.deploy_stack(overwrite_credential).await.map(drop),
         deployer.inspect_image(inspect).await.map(drop),
         deployer
             .resolve_image(wire::ResolveImageRequest {

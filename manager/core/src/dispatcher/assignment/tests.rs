@@ -98,10 +98,7 @@ fn assigns_a_node_only_its_own_tasks_and_their_dependencies() {
     assert_eq!(set.tasks.len(), 1);
     assert_eq!(assignment.config.service_name, "web");
     assert_eq!(assignment.config.contents[0].version, version);
-    assert_eq!(
-        assignment.config.credential.as_ref().unwrap().host,
-        "reg.example:5000"
-    );
+    assert_eq!(assignment.config.credentials[0].host, "reg.example:5000");
     assert_eq!(set.networks.len(), 1);
     // A cluster that was never restored or recovered has incarnation 1.
     assert_eq!((set.incarnation, set.index), (1, fixture.state.index()));
@@ -133,7 +130,7 @@ fn terminal_task_stays_assigned_without_its_secrets() {
     let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
     fixture.report(task, node, TaskState::Failed, 1);
     let set = assignments_for(&fixture.state, node);
-    assert!(set.tasks[&task].config.contents.is_empty() && set.tasks[&task].config.credential.is_none());
+    assert!(set.tasks[&task].config.contents.is_empty() && set.tasks[&task].config.credentials.is_empty());
     assert!(set.networks.is_empty());
     assert!(may_fetch(&fixture.state, node, version).is_none());
 }
