@@ -18,8 +18,11 @@ pub use filter::{EncodeError, encode, encode_named};
 /// The level of release 0.1.0, and of any peer that announces none.
 pub const FIRST: u32 = 1;
 
+/// The level of release 0.3.0.
+pub const THIRD: u32 = 3;
+
 /// The newest level that this build supports.
-pub const CURRENT: u32 = 3;
+pub const CURRENT: u32 = THIRD;
 
 /// The version of a peer that announces none.
 pub const FIRST_VERSION: &str = "0.1.0";
@@ -103,6 +106,15 @@ pub const ADDITIONS: &[Addition] = &[
     added(2, "TaskTemplate", "docker_api", "`x-shoal.docker_api`"),
     added(2, "ViewService", "preview", RELEASES),
     added(2, "Volume", "relocation", "`shoal volume move`"),
+    added(3, "Proposal", "wall_time", "the wall-clock time of events"),
+    added(
+        3,
+        "Service",
+        "registry_credentials",
+        "a service's own registry credential",
+    ),
+    added(3, "Service", "retried_at", "a deploy's retry of failing tasks"),
+    added(3, "Service", "rollback_settings", "a rollback of settings"),
 ];
 
 /// Returns a peer's level from the value that it `announced`, which is zero if it announced none.

@@ -15,7 +15,7 @@ pub(crate) struct Mutant {
 }
 
 /// All mutants. A mutant's number is its index.
-pub(crate) static MUTANTS: [Mutant; 20] = [
+pub(crate) static MUTANTS: [Mutant; 21] = [
     Mutant {
         name: "a guard is not checked",
         file: "manager/core/src/state/apply.rs",
@@ -141,5 +141,11 @@ pub(crate) static MUTANTS: [Mutant; 20] = [
         file: "manager/core/src/orchestrator/release/sets.rs",
         from: "draft.advance_drain(task.id)",
         to: "true",
+    },
+    Mutant {
+        name: "an automatic rollback keeps the failed update's settings",
+        file: "manager/core/src/orchestrator/update/undo.rs",
+        from: "Ok(()) => spec.settings",
+        to: "Ok(()) => service.settings.clone()",
     },
 ];

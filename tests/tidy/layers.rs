@@ -22,7 +22,7 @@ const LAYERINGS: &[Layering] = &[
         layers: &[
             &["ids", "vec_map"],
             &["state"],
-            &["seen", "step", "text"],
+            &["seen", "settings", "step", "text"],
             &["allocator"],
             &["draft"],
             &["scheduler"],

@@ -10,8 +10,8 @@ use crate::wait::progress::Progress;
 /// Maximum number of recorded states. Beyond it no state counts as new, which guarantees that the wait ends.
 const MAX_STATES: usize = 20_000;
 
-/// Prefix of the managers' crash loop message. Its counters keep changing, but that is not progress.
-const CRASH_LOOP_PREFIX: &str = "crash loop: ";
+/// Part of the managers' messages about a backoff. Their counters keep changing, but that is not progress.
+const BACKOFF_MARK: &str = ", next start in ";
 
 /// The states seen since the wait began.
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ fn state_key(services: &[Progress]) -> String {
                 .map(|release| format!("{};", release.state)),
         );
         for slot in &progress.slots {
-            let is_agent_progress = slot.is_live && !slot.note.starts_with(CRASH_LOOP_PREFIX);
+            let is_agent_progress = slot.is_live && !slot.note.contains(BACKOFF_MARK);
             let message = if is_agent_progress { slot.note.as_str() } else { "" };
             out.push_str(&format!("{} {} {message};", slot.slot, slot.state));
         }

@@ -334,6 +334,9 @@ impl Fixture {
             job: None,
             waits_for: Vec::new(),
             live_set: 0,
+            rollback_settings: None,
+            retried_at: None,
+            registry_credentials: Vec::new(),
             release: None,
         });
         TestService { id, revision }

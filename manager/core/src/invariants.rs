@@ -113,7 +113,7 @@ const ENTRY_CHECKS: [(u8, &str, TransitionCheck); 19] = [
     (34, "unique", unique::check),
     (34, "address", address::check),
     (36, "switch", release::check_switch),
-    (0, "settings", settings::check),
+    (37, "settings", settings::check),
 ];
 
 /// A check of a settled state. It pushes one message per violation.

@@ -12,6 +12,7 @@ pub mod ops;
 pub mod orchestrator;
 pub mod scheduler;
 pub mod seen;
+pub mod settings;
 pub mod simulate;
 pub mod state;
 pub mod status;

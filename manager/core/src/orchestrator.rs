@@ -50,11 +50,13 @@ pub mod update;
 use std::sync::Arc;
 
 use shoal_proto::id::{ServiceId, TaskId};
+use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{SchedulingMode, Service, SlotKey};
 use shoal_proto::object::task::{DesiredState, Task};
 use shoal_proto::object::update::RolloutState;
 
+use crate::allocator::ingress_move;
 use crate::draft::Draft;
 use capacity::TentativeCapacity;
 use context::ServiceContext;
@@ -125,6 +127,11 @@ fn reconcile_live(
         draft.wake_by(draft.now);
         return slots.keys().copied().collect();
     }
+    if crash_loop::retry(draft, service) || stop_for_ingress_move(draft, tasks) {
+        // The slots are reconciled in the next step, which sees these changes.
+        draft.wake_by(draft.now);
+        return slots.keys().copied().collect();
+    }
     let desired_slots = match &service.settings.mode {
         SchedulingMode::Replicated { replicas } => {
             replicated::desired_slots(draft, &scope, &slots, *replicas)
@@ -153,6 +160,25 @@ fn reconcile_live(
         SlotReconciler::new(draft, &scope, &plan).reconcile_all(slots.values(), desired_slots.truncated);
     }
     desired_keys
+}
+
+/// Stops the tasks that have an address on the ingress network while it moves. Returns whether there were any.
+fn stop_for_ingress_move(draft: &mut Draft<'_>, tasks: &[&Arc<Task>]) -> bool {
+    let Some(reason) = ingress_move::reason(draft.state) else {
+        return false;
+    };
+    let mut has_stopped = false;
+    for task in tasks
+        .iter()
+        .filter(|task| task.plan.desired.wants_to_run() && is_unfinished(task))
+    {
+        let mut networks = task.plan.addresses.iter().map(|(network, _)| *network);
+        if networks.any(|network| network == ingress_network()) && !draft.is_full() {
+            draft.stop_immediately(task.id, DesiredState::Shutdown, reason.clone());
+            has_stopped = true;
+        }
+    }
+    has_stopped
 }
 
 /// Starts the replacement tasks that were assigned a node in this step, unless they have to wait.

@@ -19,6 +19,7 @@ use crate::id::{NetworkId, NodeId, RevisionId, ServiceId, StackId};
 use crate::object::Meta;
 use crate::object::job::JobStatus;
 use crate::object::reason::Reason;
+use crate::object::registry::{ServiceCredential, registry_of};
 use crate::object::release::{CHECK_SLOT, Release, ReleasePolicy};
 use crate::object::update::{Rollout, UpdatePolicy};
 use crate::spec::constraint::normalize_arch;
@@ -398,6 +399,25 @@ pub struct Service {
     /// The state of a canary or blue-green release, from its start until its old set is stopped.
     #[serde(default)]
     pub release: Option<Box<Release>>,
+    /// The settings that an automatic rollback restores: those from before the update, with every later manual
+    /// change applied. `None` if the update changed no setting.
+    #[serde(default)]
+    pub rollback_settings: Option<Box<ServiceSettings>>,
+    /// The last time that a deploy found slots in a crash loop. Failures up to this time cause no backoff.
+    #[serde(default)]
+    pub retried_at: Option<Timestamp>,
+    /// The credentials that came with the service's deploys, one for each registry.
+    #[serde(default)]
+    pub registry_credentials: Vec<ServiceCredential>,
+}
+
+impl Service {
+    /// Returns the service's own credential for the registry of `image`.
+    #[must_use]
+    pub fn credential_for(&self, image: &str) -> Option<&ServiceCredential> {
+        let mut credentials = self.registry_credentials.iter();
+        credentials.find(|credential| credential.registry.host == registry_of(image))
+    }
 }
 
 /// One immutable revision of a service's template.

@@ -130,8 +130,13 @@ pub fn crash_loop(state: &State, task: &Task, now: Timestamp) -> Option<String> 
     let slot = state.slot(task.plan.service, task.plan.slot)?;
     let crashes = crash_loop::detect(slot)?;
     let within = slot.attempts.last()?.ms_since(crashes.since);
+    let last = task.plan.replaces().and_then(|(last, _)| state.task(last));
+    let (problem, events) = match last.is_some_and(|last| last.status.state == TaskState::Rejected) {
+        true => ("cannot start", "rejections"),
+        false => ("crash loop", "exits"),
+    };
     Some(format!(
-        "crash loop: {} exits in {}, next start in {}",
+        "{problem}: {} {events} in {}, next start in {}",
         crashes.count,
         text::duration(within),
         text::duration(until.ms_since(now))

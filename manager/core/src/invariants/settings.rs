@@ -1,14 +1,69 @@
-//! Invariant: only operators change a service's settings. The leader does so only as part of a stack
-//! rollback.
+//! Invariant 37: an automatic rollback undoes every setting that the failed update changed, and keeps later manual
+//! changes. The leader changes a service's settings in no other way, except in a stack rollback.
+//!
+//! The service's `rollback_settings` carry the promise from the update to the rollback, so each of the three steps
+//! is checked on its own.
 
+use shoal_proto::level;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{Service, ServiceSettings};
+use shoal_proto::object::update::{RolloutDirection, RolloutState};
+
+use super::rules::digest;
 use super::{Transition, changed_services, is_by_leader};
 
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (before, after) in changed_services(transition) {
-        if is_by_leader(transition, after) && before.settings != after.settings {
-            violations.push(format!("the leader changed the settings of service {}", after.id));
-        }
+        let rollout = after
+            .rollout
+            .as_ref()
+            .filter(|_| after.revision != before.revision);
+        let problem = match (
+            is_by_leader(transition, after),
+            rollout.map(|rollout| rollout.direction),
+        ) {
+            (false, Some(RolloutDirection::Update)) => check_update(transition, before, after),
+            (false, None) => check_manual_change(before, after),
+            (false, Some(RolloutDirection::Rollback)) => None,
+            (true, Some(RolloutDirection::Rollback)) => check_rollback(before, after),
+            (true, _) => (before.settings != after.settings).then_some("the leader changed the settings"),
+        };
+        violations.extend(problem.map(|problem| format!("service {}: {problem}", after.id)));
     }
+}
+
+/// Returns the settings that the service would have after an automatic rollback.
+fn promised(service: &Service) -> &ServiceSettings {
+    service.rollback_settings.as_deref().unwrap_or(&service.settings)
+}
+
+/// An update of a service that runs its good revision must be able to return to the settings before it.
+fn check_update(transition: &Transition<'_>, before: &Service, after: &Service) -> Option<&'static str> {
+    let state = transition.before;
+    let is_finished = before
+        .rollout
+        .as_ref()
+        .is_none_or(|rollout| rollout.state == RolloutState::Completed);
+    let is_good = digest(state, before.good_revision?) == digest(state, before.revision);
+    (state.level() >= level::THIRD && is_finished && is_good && *promised(after) != before.settings)
+        .then_some("the update did not save the settings that it replaces")
+}
+
+fn check_manual_change(before: &Service, after: &Service) -> Option<&'static str> {
+    let is_scaled = before.settings.mode != after.settings.mode;
+    let expected = if is_scaled {
+        &after.settings
+    } else {
+        promised(before)
+    };
+    (promised(after).mode != expected.mode).then_some("a rollback would not keep a manual replica count")
+}
+
+fn check_rollback(before: &Service, after: &Service) -> Option<&'static str> {
+    let reason = after.rollout.as_ref()?.reason.as_ref().map(Reason::to_string);
+    let reports_kept_settings = reason.is_some_and(|reason| reason.contains(" restored, because "));
+    (after.settings != *promised(before) && !reports_kept_settings)
+        .then_some("the rollback kept a setting of the failed update")
 }
 
 #[cfg(test)]

@@ -16,9 +16,9 @@ mod job;
 pub mod privilege;
 pub mod release;
 pub mod resolve;
+pub mod retry;
 pub mod revise;
 pub mod rollout_action;
-pub mod settings;
 pub mod stop;
 mod warnings;
 
@@ -27,7 +27,7 @@ pub use shoal_proto::spec::validate;
 
 use crate::state::Transaction;
 
-pub use warnings::admission_warnings;
+pub use warnings::{admission_warnings, kept_settings_warnings};
 
 /// A planned change to a service, ready to be proposed.
 #[derive(Debug, Clone)]

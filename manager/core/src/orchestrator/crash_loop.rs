@@ -3,9 +3,12 @@
 //!
 //! The failure count is stored in the slot, so it survives a leader change.
 
-use shoal_proto::object::service::{CrashStreak, RestartPolicy, Slot};
+use shoal_proto::object::service::{CrashStreak, RestartPolicy, Service, Slot};
 use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::time::Timestamp;
+
+use crate::draft::Draft;
+use crate::state::State;
 
 /// Number of consecutive failures that make a crash loop. From this failure on, the delay doubles each time.
 pub const CRASH_LOOP_THRESHOLD: u64 = 3;
@@ -51,6 +54,46 @@ pub fn delay_ms(policy: &RestartPolicy, slot: &Slot) -> u64 {
     let doublings = (crashes.count - CRASH_LOOP_THRESHOLD + 1).min(32);
     let backoff = policy.delay_ms.max(DELAY_MIN_MS).saturating_mul(1 << doublings);
     backoff.min(DELAY_MAX_MS.max(policy.delay_ms))
+}
+
+/// Returns whether the slot is in a crash loop, and its next task waits for the end of a delay.
+#[must_use]
+pub fn is_backing_off(state: &State, slot: &Slot, now: Timestamp) -> bool {
+    let mut tasks = state.tasks_of_slot(slot.service, slot.key);
+    detect(slot).is_some() && tasks.any(|task| is_held(task, now))
+}
+
+fn is_held(task: &Task, now: Timestamp) -> bool {
+    task.plan.desired.wants_to_run() && super::restart::delayed_until(task, now).is_some()
+}
+
+/// Ends the backoff of the slots that last failed before a deploy requested a retry. Returns whether there were any.
+///
+/// The streak keeps its start, so a stack deploy still sees that the problem is older than the deploy.
+pub(super) fn retry(draft: &mut Draft<'_>, service: &Service) -> bool {
+    let (state, now) = (draft.state, draft.now);
+    let Some(retried_at) = service.retried_at else {
+        return false;
+    };
+    let mut has_retried = false;
+    for slot in state.slots_of(service.id) {
+        let failed_before = slot.attempts.last().is_some_and(|last| *last <= retried_at);
+        let Some(crashes) = detect(slot).filter(|_| failed_before && !draft.is_full()) else {
+            continue;
+        };
+        draft.slot_mut(service.id, slot.key, slot.revision).crashes =
+            Some(CrashStreak { count: 0, ..crashes });
+        for held in state
+            .tasks_of_slot(service.id, slot.key)
+            .filter(|task| is_held(task, now))
+        {
+            if let Some(task) = draft.task_mut(held.id) {
+                task.plan.start_after = None;
+            }
+        }
+        has_retried = true;
+    }
+    has_retried
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 //! `Service::waits_for` lists the dependencies that are not met yet. One that is met is removed from that
 //! list permanently, so a later failure of that dependency does not block the service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_proto::id::{RevisionId, ServiceId, TaskId};
@@ -22,8 +22,8 @@ use super::context::ServiceContext;
 use super::release::is_new_set_up;
 use super::{job, restart};
 use crate::draft::Draft;
-use crate::state::State;
 use crate::state::predicates::is_running;
+use crate::state::{State, fold_name};
 
 /// Whether a dependency meets its condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -256,4 +256,27 @@ pub(crate) fn last_exhausted_task<'a>(scope: &ServiceContext<'a>) -> Option<&'a 
         tasks.max_by_key(|task| task.id)
     });
     last.min_by_key(|task| task.status.state == TaskState::Complete)
+}
+
+/// Returns a dependency path from the service `name` back to itself, if one exists.
+#[must_use]
+pub fn find_cycle_through(state: &State, name: &str, dependencies: &[Dependency]) -> Option<Vec<String>> {
+    let extend_path = |path: &[String], edges: &[Dependency]| -> Vec<Vec<String>> {
+        let longer = edges
+            .iter()
+            .map(|dependency| [path, std::slice::from_ref(&dependency.service)].concat());
+        longer.collect()
+    };
+    let mut stack = extend_path(&[name.to_owned()], dependencies);
+    let mut seen = BTreeSet::new();
+    while let Some(path) = stack.pop() {
+        let last = path.last()?;
+        if fold_name(last) == fold_name(name) {
+            return Some(path);
+        }
+        if let Some(other) = state.service_named(last).filter(|other| seen.insert(other.id)) {
+            stack.extend(extend_path(&path, &other.settings.depends_on));
+        }
+    }
+    None
 }

@@ -18,6 +18,7 @@ use shoal_proto::id::{RevisionId, TaskId};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Slot, SlotKey};
 use shoal_proto::object::task::{DesiredState, Task, TaskState};
+use shoal_proto::object::update::RolloutDirection;
 use shoal_proto::time::Timestamp;
 
 use super::context::{ServiceContext, TaskNodeState};
@@ -289,6 +290,8 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             self.begin_update(main);
         } else if self.plan.retry.contains(&slot_tasks.key) {
             self.prepare_replacement(main, Reason::Updated, self.scope.desired.id);
+        } else if main.plan.desired == DesiredState::Ready && self.is_being_undone(main) {
+            self.replace_now_with(main, Reason::Updated, self.scope.desired.id);
         } else if main.plan.desired == DesiredState::Ready {
             self.promote_when_due(main);
         }
@@ -397,11 +400,18 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         }
     }
 
-    /// Returns the revision for a replacement of `task`. During a rollout an outdated task restarts with its
-    /// own revision, because only the rollout updates slots.
+    /// Returns whether a running rollback is undoing the task's revision. No further task of it may start.
+    fn is_being_undone(&self, task: &Task) -> bool {
+        let rollout = self.scope.running_rollout();
+        rollout.is_some_and(|rollout| rollout.direction == RolloutDirection::Rollback)
+            && !self.scope.is_up_to_date(task)
+    }
+
+    /// Returns the revision for a replacement of `task`. During an update or a pause an outdated task restarts
+    /// with its own revision, because only the rollout updates slots.
     fn revision_for(&self, task: &Task) -> RevisionId {
         let in_rollout = self.scope.is_paused() || self.scope.running_rollout().is_some();
-        if in_rollout && !self.scope.is_up_to_date(task) {
+        if in_rollout && !self.scope.is_up_to_date(task) && !self.is_being_undone(task) {
             task.plan.revision
         } else {
             self.scope.desired.id

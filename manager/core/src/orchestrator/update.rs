@@ -22,13 +22,14 @@
 
 mod approval;
 pub(super) mod deadline;
-pub(super) mod failure;
+mod failure;
 mod fallback;
 mod in_place;
 mod order;
 mod origin;
 mod pinned;
 mod status;
+pub(super) mod undo;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

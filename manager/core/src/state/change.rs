@@ -41,6 +41,9 @@ pub struct Proposal {
     /// Records for the audit log. They are appended unless a transaction is rejected.
     #[serde(default)]
     pub audit: Vec<StoredAuditRecord>,
+    /// The proposer's wall-clock time, if cluster time is far from it. It dates the entry's events.
+    #[serde(default)]
+    pub wall_time: Option<Timestamp>,
 }
 
 impl Proposal {
@@ -56,6 +59,7 @@ impl Proposal {
             cause,
             transactions,
             audit: Vec::new(),
+            wall_time: None,
         }
     }
 
@@ -123,6 +127,22 @@ impl Transaction {
         }
         self.changes.push(Change::Put(object));
         self
+    }
+
+    /// Edits the service that the transaction writes, or else writes an edited copy of `stored`.
+    pub fn amend_service(&mut self, stored: &Service, edit: impl FnOnce(&mut Service)) {
+        let planned = self.changes.iter_mut().rev().find_map(|change| match change {
+            Change::Put(Object::Service(service)) if service.id == stored.id => Some(service),
+            _ => None,
+        });
+        if let Some(planned) = planned {
+            return edit(Arc::make_mut(planned));
+        }
+        let mut service = stored.clone();
+        edit(&mut service);
+        if service != *stored {
+            self.put(service);
+        }
     }
 
     /// Deletes an object, guarded by the version at which it was read.

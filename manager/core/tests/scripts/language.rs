@@ -141,6 +141,7 @@ impl Scenario {
             "leader-change" => self.world.change_leader(),
             "image" => self.set_image_behavior(first, &rest[1..]),
             "show" => self.show(first),
+            "show-settings" => self.show_settings(first),
             "network" => drop(
                 self.world
                     .add_network(first, rest.get(1).copied().unwrap_or_default()),
@@ -316,7 +317,7 @@ impl Scenario {
         let mut spec = self.world.state.spec_of(&service).expect("its revision");
         apply_settings(&mut spec, &parse_settings(rest));
         self.world
-            .operator(|request| revise::update(request, service.id, spec));
+            .operator(|request| revise::redeploy(request, service.id, spec));
     }
 
     /// Handles `restore db volume=data node=n3`. Writes the volume record that restoring a backup to a node
@@ -443,6 +444,20 @@ impl Scenario {
         self.world.end_task(&task, state, fault, reason);
     }
 
+    /// Prints the service's replica count, published ports and labels.
+    fn show_settings(&mut self, name: &str) {
+        let settings = self.world.service_named(name).settings;
+        let ports: Vec<_> = settings
+            .ingress_ports
+            .iter()
+            .map(|port| port.published_port)
+            .collect();
+        let (replicas, labels) = (settings.mode.scale().unwrap_or_default(), settings.labels);
+        self.world
+            .log
+            .push(format!("{replicas} replicas, ports {ports:?}, labels {labels:?}"));
+    }
+
     /// Prints the service's non-terminal tasks, one line per node.
     fn show(&mut self, name: &str) {
         let id = self.service_id(name);
@@ -522,6 +537,11 @@ fn apply_service_setting(spec: &mut ServiceSpec, key: &str, value: &str) -> bool
             }
         }
         "publish" => settings.ingress_ports.push(net::published(value)),
+        "ports" => settings.ingress_ports = value.split(',').map(net::published).collect(),
+        "label" => {
+            let (key, value) = value.split_once(':').expect("key:value");
+            settings.labels.insert(key.to_owned(), value.to_owned());
+        }
         "mode" if value == "global-job" => settings.mode = SchedulingMode::GlobalJob,
         "mode" => settings.mode = SchedulingMode::Global,
         "completions" | "max-concurrent" => {

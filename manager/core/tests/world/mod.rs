@@ -112,7 +112,7 @@ impl World {
             wake_at: None,
             leader_seed: seed,
         };
-        let cluster = Cluster::new(world.ids.cluster(now), 1, RootCa::default());
+        let cluster = Cluster::new(world.ids.cluster(now), shoal_proto::level::CURRENT, RootCa::default());
         let mut transaction = Transaction::new();
         transaction.put(cluster);
         world.apply(vec![transaction]);

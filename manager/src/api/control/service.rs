@@ -14,7 +14,7 @@ use std::sync::Arc;
 use shoal_core::ops::PlanContext;
 use shoal_core::ops::service::revise::{self, ReviseError, RollbackScope};
 use shoal_core::ops::service::rollout_action;
-use shoal_core::ops::service::{ServicePlan, admission_warnings};
+use shoal_core::ops::service::{ServicePlan, admission_warnings, kept_settings_warnings};
 use shoal_core::ops::stack::membership;
 use shoal_core::simulate::validate_capacity;
 use shoal_core::state::{ObjectKey, State, Transaction};
@@ -181,7 +181,8 @@ pub(super) async fn create(
             transaction.guards.extend(planned.transaction.guards);
             transaction.changes.extend(planned.transaction.changes);
             volumes.adopt(plan, &mut transaction);
-            registry::store_credential(&mut transaction, plan.state, request.credential.as_ref())?;
+            let (credentials, specs) = (request.credential.as_slice(), std::slice::from_ref(&spec));
+            registry::store_credentials(&mut transaction, plan.state, &context, credentials, specs)?;
             Ok(transaction)
         })
         .await?;
@@ -229,7 +230,8 @@ pub(super) async fn update(
     let context = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
     let port_warnings = port_warnings(api, &spec).await;
     let side_writes = SideWrites {
-        credential: request.credential.as_ref(),
+        credentials: request.credential.as_slice(),
+        specs: std::slice::from_ref(&spec),
         volumes: discovery::discover(api, &context, std::slice::from_ref(&spec), &[]).await?,
     };
     let changed = revise_service(
@@ -237,7 +239,7 @@ pub(super) async fn update(
         &context,
         (&request.r#ref, request.version),
         &side_writes,
-        |plan, id| revise::update(plan, id, spec.clone()),
+        |plan, id| revise::redeploy(plan, id, spec.clone()),
     );
     let mut response = changed.await?;
     response.get_mut().warnings.extend(port_warnings);
@@ -367,7 +369,9 @@ fn plan_scaling(
 /// Records that are written in the same transaction as a service change.
 #[derive(Default)]
 struct SideWrites<'a> {
-    credential: Option<&'a wire::RegistryCredential>,
+    credentials: &'a [wire::RegistryCredential],
+    /// The spec that the credentials came with.
+    specs: &'a [ServiceSpec],
     volumes: DiscoveredVolumes,
 }
 
@@ -381,7 +385,7 @@ async fn revise_service(
 ) -> RpcResult<wire::ServiceWritten> {
     api.authorize_service(context, reference)?;
     let writer = context.writer();
-    let mut service_id = None;
+    let (mut service_id, mut warnings) = (None, Vec::new());
     let outcome = api
         .write(context, |plan| {
             let service = refs::service(plan.state, reference)?;
@@ -392,14 +396,23 @@ async fn revise_service(
             )?;
             service_id = Some(service.id);
             let planned = revise(&mut plan.revise_as(&writer), service.id).map_err(from_rejection)?;
+            warnings = kept_settings_warnings(&service, &planned.service);
             let mut transaction = planned.transaction;
             validate_capacity(plan.state, &transaction, plan.now).map_err(from_rejection)?;
             side_writes.volumes.adopt(plan, &mut transaction);
-            registry::store_credential(&mut transaction, plan.state, side_writes.credential)?;
+            registry::store_credentials(
+                &mut transaction,
+                plan.state,
+                context,
+                side_writes.credentials,
+                side_writes.specs,
+            )?;
             Ok(transaction)
         })
         .await?;
-    to_response(&outcome, service_id)
+    let mut response = to_response(&outcome, service_id)?;
+    response.get_mut().warnings.extend(warnings);
+    Ok(response)
 }
 
 /// Builds the response to a service write. `service_id` identifies the service if the write left it

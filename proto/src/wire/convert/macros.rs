@@ -14,7 +14,8 @@
 ///         attach as detached & input,     // several wire fields, converted as a tuple
 ///         limit or(10),                   // the domain value to use if the wire field is zero or absent
 ///         path where absolute_path,       // a check of the wire value, which runs before its conversion
-///     } ignoring(usage);                  // optional: wire fields that the domain type lacks
+///     } ignoring(usage)                   // optional: wire fields that the domain type lacks
+///       withholding(password);            // optional: domain fields that are not sent, and arrive as their default
 /// }
 /// ```
 ///
@@ -22,7 +23,7 @@
 macro_rules! messages {
     // The internal rule, which the rule below calls. It receives each field's `as` names, if any, followed by
     // the field's own name. The first list wins, and `$unused` discards the other.
-    (@expand $domain:ty = $wire:ident [$($validate:ident)?] [$($ignored:ident)*] $(
+    (@expand $domain:ty = $wire:ident [$($validate:ident)?] [$($ignored:ident)*] [$($withheld:ident)*] $(
         $field:ident [($name:ident $($more:ident)*) $($unused:tt)?] [$($default:expr)?] [$($check:expr)?]
     )+) => {
         #[allow(unused_parens, reason = "only some fields are tuples")]
@@ -45,7 +46,7 @@ macro_rules! messages {
                             Convert::from_wire(field, stringify!($name))?
                         }
                     },
-                )+};
+                )+ $($withheld: Default::default(),)*};
                 $($validate(&value)?;)?
                 Ok(value)
             }
@@ -56,10 +57,10 @@ macro_rules! messages {
     ($(
         $domain:ty = $wire:ident $(where $validate:ident)? {
             $($field:ident $(as $($name:ident)&+)? $(or($default:expr))? $(where $check:expr)?),+ $(,)?
-        } $(ignoring($($ignored:ident),+))?;
+        } $(ignoring($($ignored:ident),+))? $(withholding($($withheld:ident),+))?;
     )+) => {$(
         messages! {
-            @expand $domain = $wire [$($validate)?] [$($($ignored)+)?]
+            @expand $domain = $wire [$($validate)?] [$($($ignored)+)?] [$($($withheld)+)?]
             $($field [$(($($name)+))? ($field)] [$($default)?] [$($check)?])+
         }
     )+};

@@ -71,7 +71,7 @@ messages! {
         addresses, job, stopped_replicas, waits_for,
         settings_changed_at as settings_changed_at_ms,
         live_set, release,
-    };
+    } withholding(rollback_settings, retried_at, registry_credentials);
     JobStatus = JobStatus { iteration, state, since as since_ms, reason };
     Revision = Revision { id, meta, service, number, digest, template };
     Rollout = Rollout {

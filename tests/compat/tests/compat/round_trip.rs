@@ -27,12 +27,21 @@ where
     D: DeserializeOwned + TryFrom<W, Error = InvalidField> + PartialEq + Debug,
     W: for<'a> From<&'a D> + Message + Default,
 {
+    assert_arrives_as::<D, W>(count, |value| value);
+}
+
+/// Like [`assert_round_trips`], for a type with fields that are not sent. `sent` clears those fields.
+fn assert_arrives_as<D, W>(count: usize, sent: fn(D) -> D)
+where
+    D: DeserializeOwned + TryFrom<W, Error = InvalidField> + PartialEq + Debug,
+    W: for<'a> From<&'a D> + Message + Default,
+{
     let mut sampler = Sampler::random(1);
     for _ in 0..count {
         let value: D = sampler.sample();
         let bytes = W::from(&value).encode_to_vec();
         let message = W::decode(bytes.as_slice()).expect("the bytes were just encoded");
-        assert_eq!(D::try_from(message), Ok(value));
+        assert_eq!(D::try_from(message), Ok(sent(value)));
     }
 }
 
@@ -46,7 +55,12 @@ fn specs_round_trip() {
 #[test]
 fn objects_round_trip() {
     assert_round_trips::<Node, wire::Node>(100);
-    assert_round_trips::<Service, wire::Service>(100);
+    assert_arrives_as::<Service, wire::Service>(100, |service| Service {
+        rollback_settings: None,
+        retried_at: None,
+        registry_credentials: Vec::new(),
+        ..service
+    });
     assert_round_trips::<Revision, wire::Revision>(20);
     assert_round_trips::<Task, wire::Task>(200);
     assert_round_trips::<Network, wire::Network>(100);

@@ -10,6 +10,7 @@ use shoal_proto::object::service::{Service, ServiceSettings, ServiceSpec};
 use shoal_proto::object::update::{Approval, RolloutState};
 use shoal_proto::spec::dependency::{DEPENDENCIES_MAX, Dependency};
 
+use crate::orchestrator::depends::find_cycle_through;
 use crate::state::{State, fold_name};
 
 /// An invalid `depends_on` list.
@@ -136,28 +137,6 @@ fn contains_dependency(list: &[Dependency], dependency: &Dependency) -> bool {
 
 fn same_name(a: &str, b: &str) -> bool {
     fold_name(a) == fold_name(b)
-}
-
-/// Returns a dependency path from the service `name` back to itself, if one exists.
-fn find_cycle_through(state: &State, name: &str, dependencies: &[Dependency]) -> Option<Vec<String>> {
-    let extend_path = |path: &[String], edges: &[Dependency]| -> Vec<Vec<String>> {
-        let longer = edges
-            .iter()
-            .map(|dependency| [path, std::slice::from_ref(&dependency.service)].concat());
-        longer.collect()
-    };
-    let mut stack = extend_path(&[name.to_owned()], dependencies);
-    let mut seen = BTreeSet::new();
-    while let Some(path) = stack.pop() {
-        let last = path.last()?;
-        if same_name(last, name) {
-            return Some(path);
-        }
-        if let Some(other) = state.service_named(last).filter(|other| seen.insert(other.id)) {
-            stack.extend(extend_path(&path, &other.settings.depends_on));
-        }
-    }
-    None
 }
 
 /// Returns a cycle among `waiting`, in which every service depends on another. Follows dependencies from the

@@ -36,6 +36,12 @@ pub enum ReleaseActionError {
          rolling update"
     )]
     AgentTooOld(String),
+    /// A restart would replace only the release's new tasks.
+    #[error(
+        "service {0} is in a canary or blue-green release, so a restart would miss its live tasks: promote or abort \
+         the release first"
+    )]
+    RestartInRelease(String),
     /// No release waits for promotion.
     #[error("{0} has no canary or blue-green release to promote")]
     NothingToPromote(String),
@@ -99,15 +105,40 @@ fn needs_release(state: &State, service: &Service, template: &TaskTemplate) -> b
     else {
         return false;
     };
-    // Ignore `force_update`, the counter that a restart increments.
-    let restarted = TaskTemplate {
-        force_update: template.force_update,
-        ..TaskTemplate::clone(&old.template)
-    };
+    let restarted = restarted_like(&old.template, template);
     let mut tasks = state.tasks_of_service(service.id);
     let has_served = service.good_revision.is_some()
         || tasks.any(|task| service.role_of(&task.plan) == TaskRole::Live && is_running(state, task));
     has_served && service.settings.mode.scale() > Some(0) && !differs_only_in_placement(&restarted, template)
+}
+
+/// Returns `old` with the `force_update` of `new`, which is the counter that a restart increments.
+fn restarted_like(old: &TaskTemplate, new: &TaskTemplate) -> TaskTemplate {
+    TaskTemplate {
+        force_update: new.force_update,
+        ..old.clone()
+    }
+}
+
+/// Checks that an update to `template` is not a mere restart of a service whose release is not promoted yet.
+///
+/// # Errors
+/// Fails if it is.
+pub fn check_restart(state: &State, id: ServiceId, template: &TaskTemplate) -> Result<(), ReviseError> {
+    let Some(service) = state
+        .service(id)
+        .filter(|service| service.unpromoted_release().is_some())
+    else {
+        return Ok(());
+    };
+    let is_restart = state.revision(service.revision).is_some_and(|current| {
+        current.template.force_update != template.force_update
+            && restarted_like(&current.template, template) == *template
+    });
+    if is_restart {
+        return Err(ReleaseActionError::RestartInRelease(service.name.clone()).into());
+    }
+    Ok(())
 }
 
 /// Returns whether a node routes traffic with an agent that knows no weights. If such a node returns during a

@@ -10,7 +10,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use shoal_proto::digest::Digest;
 use shoal_proto::id::{RevisionId, ServiceId, StackId};
+use shoal_proto::level;
 use shoal_proto::object::Meta;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Revision, Service, ServiceSettings, ServiceSpec, TaskTemplate};
@@ -21,6 +23,7 @@ use super::depends;
 pub use super::error::ReviseError;
 use super::job;
 use super::resolve::{guard_references, resolve};
+use super::retry::retry_failing_slots;
 use super::rollout_action::resumed_without_failures;
 use super::{ServiceEffect, ServicePlan, privilege, release};
 use crate::allocator::address::update_ingress_attachment;
@@ -30,6 +33,7 @@ use crate::ids::IdSource;
 use crate::orchestrator::depends::has_run;
 use crate::orchestrator::release::switch::end_for_rollback;
 use crate::orchestrator::update::new_rollout;
+use crate::settings;
 use crate::state::{State, Transaction, template_digest};
 use shoal_proto::spec::validate::{validate, validate_change};
 
@@ -77,7 +81,7 @@ pub fn create(
     settings.ingress_ports = port::allocate(request.state, id, &settings.ingress_ports, &[])?;
     port::validate_host_mode(request.state, id, &settings.ingress_ports, &spec.template)?;
     let revision = new_revision(request, id, 1, spec.template);
-    let names = super::settings::names(&settings);
+    let names = settings::names(&settings);
     let waits_for = settings.depends_on.clone();
     let mut service = Service {
         id,
@@ -102,6 +106,9 @@ pub fn create(
         waits_for,
         live_set: 0,
         release: None,
+        rollback_settings: None,
+        retried_at: None,
+        registry_credentials: Vec::new(),
     };
     job::reset_status(&mut service, None, request.now);
     service.addresses = address::virtual_ips(request.state, &service, &revision.template, request.now)?;
@@ -151,6 +158,7 @@ pub fn update(
             request.now,
         ));
         release::start(request, &mut service, &revision, &mut transaction)?;
+        service.rollback_settings = rollback_settings(request.state, before, &service, revision.digest);
         transaction.put(revision);
     } else if service.settings == before.settings
         && let Some(failed_rollout) = failed_rollout(before)
@@ -161,6 +169,26 @@ pub fn update(
     }
     job::reset_status(&mut service, Some(before), request.now);
     Ok(finish_plan(before, service, transaction))
+}
+
+/// Plans an operator's update of one service. Unlike [`update`], it also retries the service's failing slots.
+///
+/// # Errors
+/// Fails like [`update`], and for a restart during a release.
+pub fn redeploy(
+    request: &mut ReviseRequest<'_>,
+    id: ServiceId,
+    spec: ServiceSpec,
+) -> Result<ServicePlan, ReviseError> {
+    release::check_restart(request.state, id, &spec.template)?;
+    let mut planned = update(request, id, spec)?;
+    retry_failing_slots(
+        &mut planned.transaction,
+        request.state,
+        &planned.service,
+        request.now,
+    );
+    Ok(planned)
 }
 
 /// Plans a rollback to revision number `to`, or by default to the last good or previous revision. The old
@@ -249,6 +277,7 @@ pub(super) fn plan_rollback(
     guard_references(&mut transaction, &revision.template);
     set_revision(&mut service, &revision);
     end_for_rollback(request.state, &mut service, revision.digest);
+    service.rollback_settings = None;
     if has_run(request.state, before.id) {
         // Once the service has run, a rollback never waits for dependencies.
         service.waits_for.clear();
@@ -424,24 +453,36 @@ fn with_settings(
     Ok(service)
 }
 
-/// Applies new settings, and records the writer and the time of each setting that changed.
+/// Applies new settings as a manual change, which an automatic rollback keeps.
 fn change_settings(request: &ReviseRequest<'_>, service: &mut Service, settings: ServiceSettings) {
-    let changed = super::settings::differences(&service.settings, &settings);
-    for name in &changed {
-        service
-            .setting_writers
-            .insert((*name).to_owned(), request.writer.to_owned());
-        service
-            .settings_changed_at
-            .insert((*name).to_owned(), request.now);
-    }
-    if changed.contains(&"replicas") {
-        service.stopped_replicas = None;
+    if let Some(restored) = &mut service.rollback_settings {
+        **restored = settings::merge(&service.settings, &settings, restored);
     }
     service.waits_for = depends::waits_after_settings_change(service, &settings);
-    if !changed.is_empty() {
-        service.previous_settings = Some(Box::new(std::mem::replace(&mut service.settings, settings)));
+    if let Some(old) = settings::replace(service, settings, request.writer, request.now) {
+        service.previous_settings = Some(Box::new(old));
     }
+}
+
+/// Returns the settings that belong to the revision to which a failure of this update would roll back. `service` is
+/// the result of the update, and `digest` is that of its template.
+fn rollback_settings(
+    state: &State,
+    before: &Service,
+    service: &Service,
+    digest: Digest,
+) -> Option<Box<ServiceSettings>> {
+    let from = service.rollout.as_ref().map(|rollout| rollout.from);
+    let good = before.good_revision.filter(|_| service.release.is_none());
+    let mut targets = [good, from].into_iter().filter_map(|id| state.revision(id?));
+    let target = targets.find(|target| target.digest != digest)?;
+    // A rollback also undoes the earlier updates that it skips.
+    let skipped = before
+        .rollback_settings
+        .as_deref()
+        .filter(|_| !has_current_template(state, before, target));
+    let settings = skipped.unwrap_or(&before.settings);
+    (*settings != service.settings && state.level() >= level::THIRD).then(|| Box::new(settings.clone()))
 }
 
 /// Determines the effect of changing `before` into `service`, and adds the service to `transaction` if it changed.

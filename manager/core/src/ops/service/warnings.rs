@@ -8,10 +8,12 @@ use std::sync::Arc;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::release::Strategy;
-use shoal_proto::object::service::{SchedulingMode, ServiceSettings, TaskTemplate};
+use shoal_proto::object::service::{SchedulingMode, Service, ServiceSettings, TaskTemplate};
+use shoal_proto::object::update::RolloutDirection;
 
 use crate::scheduler::explain::tally;
 use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
+use crate::settings::differences;
 use crate::state::State;
 
 /// Returns the warnings for a service, one sentence each, most serious first.
@@ -99,6 +101,31 @@ fn min_available_warning(settings: &ServiceSettings) -> Option<String> {
         )),
         SchedulingMode::Replicated { .. } | SchedulingMode::Global => None,
     }
+}
+
+/// Returns a warning for each setting of the last update that remains after an operator's rollback or abort, which
+/// changed the service from `before` to `after`.
+#[must_use]
+pub fn kept_settings_warnings(before: &Service, after: &Service) -> Vec<String> {
+    let is_rollback = after
+        .rollout
+        .as_ref()
+        .is_some_and(|rollout| rollout.direction == RolloutDirection::Rollback);
+    let earlier = before.rollback_settings.as_deref();
+    let Some(earlier) = earlier.filter(|_| is_rollback && after.revision != before.revision) else {
+        return Vec::new();
+    };
+    let mut kept = differences(earlier, &before.settings);
+    let restored = differences(&before.settings, &after.settings);
+    kept.retain(|name| !restored.contains(name));
+    let warning = |setting| {
+        format!(
+            "service {} keeps the setting {setting} of the update that is rolled back: change it with `shoal service \
+             update`, or use `shoal service rollback --settings` to roll back both",
+            after.name
+        )
+    };
+    kept.into_iter().map(warning).collect()
 }
 
 #[cfg(test)]

@@ -21,8 +21,10 @@ use super::planner::{RequestMode, StackCaller, StackPlan, StackPlanner, plan_ser
 use super::{drift, history, outcome, settings};
 use crate::ops::content::{BlobCheck, ContentId, put_changed, put_new};
 use crate::ops::network;
+use crate::ops::service::retry::retry_failing_slots;
 use crate::ops::service::{depends, revise};
 use crate::ops::{ChangeKind, ErrorKind, PlanContext, PlanError};
+use crate::settings::was_rolled_back;
 use crate::state::limit::TRANSACTION_OBJECTS_MAX;
 use crate::state::predicates::lost_since;
 use crate::state::{Guard, ObjectKey, State, Transaction, fold_name};
@@ -98,6 +100,7 @@ pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result
     let settings = declared_settings(&planner, spec, last);
     // Nothing changed, so the stack gets no new revision.
     if let Some(last) = last.filter(|last| planner.transaction.is_empty() && last.settings == settings) {
+        retry_failing_services(&mut planner, plan, spec);
         return Ok(planner.finish(last.number));
     }
 
@@ -120,12 +123,24 @@ pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result
     for orphan in orphaned_revisions {
         planner.transaction.delete(orphan);
     }
+    retry_failing_services(&mut planner, plan, spec);
     validate_size(&planner.transaction)?;
     // `add` returns the number of revisions kept. If that is one, all earlier revisions were pruned.
     if history::add(&mut planner.transaction, plan.state, stack, revision) == 1 && number > 1 {
         planner.warnings.push("the stack is too large to keep its previous revision, so it cannot be rolled back as a whole; split it into smaller stacks".to_owned());
     }
     Ok(planner.finish(number))
+}
+
+/// Ends the backoff of the file's services. This is no change to the stack, so it adds no revision.
+fn retry_failing_services(planner: &mut StackPlanner<'_>, plan: &PlanContext<'_>, spec: &StackSpec) {
+    for service in spec
+        .services
+        .iter()
+        .filter_map(|desired| plan.state.service_named(&desired.name))
+    {
+        retry_failing_slots(&mut planner.transaction, plan.state, service, plan.now);
+    }
 }
 
 /// Returns a removed stack of this name that remains only because the nodes with its tasks are down.
@@ -325,7 +340,9 @@ fn plan_service(
         return Ok(());
     };
     planner.check_owner("service", name, stored.stack)?;
+    // A replica count that a rollback restored is not a manual change to keep.
     let before = last.and_then(|last| last.settings.get(&stored.id));
+    let before = before.filter(|_| !was_rolled_back(&stored, "replicas"));
     let mut spec = ServiceSpec {
         settings: settings::for_deployment(&stored.settings, &desired.settings, before),
         ..desired.clone()

@@ -9,6 +9,7 @@ use shoal_proto::object::stack::StackRevision;
 
 use super::response::{SettingDrift, StackChange};
 use super::settings::overwritten;
+use crate::settings::was_rolled_back;
 use crate::state::State;
 
 /// Records in `change` which drift since the `last` deployment is kept and which is reverted.
@@ -36,7 +37,8 @@ pub(super) fn record_drift(
         }
     };
     if let Some(previous_settings) = last.settings.get(&before.id) {
-        let names = overwritten(&before.settings, &after.settings, previous_settings);
+        let mut names = overwritten(&before.settings, &after.settings, previous_settings);
+        names.retain(|name| !was_rolled_back(before, name));
         change.reverted_settings = names.into_iter().map(drift).collect();
     }
     let deployed = last.services.get(&before.id);

@@ -21,10 +21,8 @@ use super::remove::clean_up;
 use super::rollback::{RollbackCause, StackRollbackRequest, rollback};
 use crate::ids::IdSource;
 use crate::ops::PlanContext;
+use crate::settings::AUTOMATIC_WRITER;
 use crate::state::{State, Transaction};
-
-/// The writer name recorded for automatic changes.
-const WRITER: &str = "the cluster";
 
 /// Returns the next change that the stack needs, if any, with a description in the form of a CLI command.
 pub fn reconcile_stack(
@@ -119,7 +117,7 @@ fn roll_back(plan: &mut PlanContext<'_>, stack: &Stack) -> Result<(Transaction, 
         to,
         cause: RollbackCause::Failure,
         caller: StackCaller {
-            writer: WRITER,
+            writer: AUTOMATIC_WRITER,
             cause: &Cause::default(),
             mode: RequestMode::Apply,
         },

@@ -21,7 +21,7 @@ use super::settings::revert;
 use super::{detail, history, outcome};
 use crate::ids::IdSource;
 use crate::ops::service::revise::{self, RollbackScope};
-use crate::ops::service::{ServiceEffect, depends};
+use crate::ops::service::{ServiceEffect, depends, release};
 use crate::ops::{ChangeKind, ErrorKind, PlanContext, PlanError};
 use crate::state::{State, fold_name};
 
@@ -306,6 +306,7 @@ fn restart_one(
     let mut spec = planner.scratch.spec_of(service).ok_or_else(no_revision)?;
     spec.template.force_update += 1;
     planner.revise(ids, (name, ChangeKind::Restarted), |request| {
+        release::check_restart(request.state, id, &spec.template)?;
         revise::update(request, id, spec)
     })?;
     Ok(())

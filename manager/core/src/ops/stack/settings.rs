@@ -7,7 +7,7 @@
 
 use shoal_proto::object::service::{IngressPort, ServiceSettings};
 
-use crate::ops::service::settings::differences;
+use crate::settings::{differences, merge};
 
 /// Returns the settings to deploy. These are the file's, except that a manually scaled replica count is kept
 /// while the count in the file is unchanged.
@@ -54,7 +54,9 @@ pub(super) fn revert(
     // A field that still has the deployed value returns to the earlier one, in the settings and in the
     // baseline. For any other field, the settings keep the current value and the baseline the deployed one.
     let settings = merge(requested, &current, previously_requested);
-    let baseline = merge(&current, requested, previously_requested);
+    // A field that the service's own rollback has restored counts as reverted too.
+    let deployed = merge(previously_requested, &current, requested);
+    let baseline = merge(&deployed, requested, previously_requested);
     (settings, baseline)
 }
 
@@ -66,30 +68,6 @@ fn without_assigned_ports(current: &ServiceSettings, requested: &ServiceSettings
         current.ingress_ports.clone_from(&requested.ingress_ports);
     }
     current
-}
-
-/// Three-way merge by field. Takes `theirs` where `ours` equals `base`, and `ours` otherwise.
-fn merge(base: &ServiceSettings, ours: &ServiceSettings, theirs: &ServiceSettings) -> ServiceSettings {
-    macro_rules! merge_fields {
-        ($($field:ident),+) => {
-            ServiceSettings {
-                $($field: if ours.$field == base.$field { theirs } else { ours }.$field.clone()),+
-            }
-        };
-    }
-    merge_fields!(
-        mode,
-        labels,
-        update,
-        rollback,
-        restart,
-        endpoint,
-        ingress_ports,
-        drain_ms,
-        depends_on,
-        min_available,
-        release
-    )
 }
 
 /// Returns whether `assigned` equals `requested`, apart from automatically assigned port numbers.

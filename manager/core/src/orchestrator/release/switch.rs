@@ -11,7 +11,7 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::{ReleasePhase, Strategy, TaskRole};
 use shoal_proto::object::service::Service;
 
-use super::super::update::failure::{roll_back, with_current_ports};
+use super::super::update::undo::Undo;
 use super::sets::count_serving;
 use crate::draft::Draft;
 use crate::state::State;
@@ -51,11 +51,11 @@ pub(super) fn promote(draft: &mut Draft<'_>, service: &Arc<Service>) {
 
 /// Rolls all members back to the revision of their old set.
 pub(super) fn abort(draft: &mut Draft<'_>, service: &Arc<Service>, reason: &Reason) {
-    change_members(draft, service, |draft, mut member| {
+    change_members(draft, service, |draft, member| {
         let old = draft.revision(member.rollout.as_ref()?.from)?;
-        let old = with_current_ports(draft.state, &member, &old);
-        end_for_rollback(draft.state, &mut member, old.digest);
-        Some(roll_back(draft, member, &old, reason))
+        let mut undo = Undo::plan(draft, member, &old);
+        end_for_rollback(draft.state, &mut undo.service, undo.target.digest);
+        Some(undo.start(draft, reason.clone()))
     });
 }
 

@@ -220,7 +220,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
     /// Keeps the old task in service until the new one is prepared. If the old task is itself waiting to
     /// restart, promotes it when it is due.
     fn keep_serving(&mut self, main: &'a Arc<Task>) {
-        if main.plan.desired == DesiredState::Ready {
+        if main.plan.desired == DesiredState::Ready && !self.is_being_undone(main) {
             self.promote_when_due(main);
         }
     }

@@ -5,22 +5,17 @@
 //! A *rollout* is one update or rollback of a service, and a *slot* is one of its replicas. A *revision* is
 //! one version of the service's task template. A rollback copies an older revision under a new number.
 
-use std::sync::Arc;
-
-use shoal_proto::digest::Digest;
-use shoal_proto::id::RevisionId;
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::service::{Revision, Service, TaskTemplate};
+use shoal_proto::object::service::Service;
 use shoal_proto::object::task::Fault;
 use shoal_proto::object::update::{FailureAction, Rollout, RolloutDirection, RolloutState};
 
 use super::super::restart;
-use super::{RolloutProgress, new_rollout};
-use crate::allocator::address::update_ingress_attachment;
+use super::RolloutProgress;
+use super::undo::Undo;
 use crate::draft::Draft;
 use crate::orchestrator::context::ServiceContext;
 use crate::state::predicates::is_unfinished;
-use crate::state::{State, template_digest};
 
 /// 100% in parts per million, the unit of `max_failure_ratio_ppm`.
 const WHOLE_PPM: u64 = 1_000_000;
@@ -40,16 +35,14 @@ impl RolloutProgress<'_, '_> {
             total: self.slots.len() as u64,
             last: self.last_error(draft),
         };
-        let target = match (self.scope.policy().failure_action, rollout.direction) {
+        let undo = match (self.scope.policy().failure_action, rollout.direction) {
             (FailureAction::Continue, _) => return None,
-            (FailureAction::Rollback, RolloutDirection::Update) => {
-                rollback_target(draft, self.scope, rollout)
-            }
+            (FailureAction::Rollback, RolloutDirection::Update) => plan_rollback(draft, self.scope, rollout),
             // A failed rollback pauses instead of starting another rollback.
             (FailureAction::Rollback, RolloutDirection::Rollback) | (FailureAction::Pause, _) => None,
         };
-        if let Some(target) = target {
-            return Some(roll_back(draft, service, &target, &reason));
+        if let Some(undo) = undo {
+            return Some(undo.start(draft, reason));
         }
         let rollout = Some(Rollout {
             state: RolloutState::Paused,
@@ -78,56 +71,16 @@ impl RolloutProgress<'_, '_> {
     }
 }
 
-/// Returns the last good revision, or else the revision from which the rollout started. Returns `None` if
-/// neither differs from the failed template.
-fn rollback_target(draft: &Draft<'_>, scope: &ServiceContext<'_>, rollout: &Rollout) -> Option<Revision> {
+/// Plans a rollback to the last good revision, or else to the revision from which the rollout started. Returns
+/// `None` if neither differs from the failed template.
+fn plan_rollback(draft: &Draft<'_>, scope: &ServiceContext<'_>, rollout: &Rollout) -> Option<Undo> {
     let candidates = [scope.service.good_revision, Some(rollout.from)].into_iter();
     let targets = candidates.flatten().filter(|id| !scope.has_desired_template(*id));
-    let mut targets = targets
+    let mut plans = targets
         .filter_map(|id| draft.revision(id))
-        .map(|older| with_current_ports(scope.state, scope.service, &older));
-    // After adjustment for the current ports, the older template may equal the one that failed.
-    targets.find(|older| older.digest != scope.desired.digest)
-}
-
-/// Returns `service` rolling back to a copy of the revision `older`.
-pub(crate) fn roll_back(
-    draft: &mut Draft<'_>,
-    service: Service,
-    older: &Revision,
-    reason: &Reason,
-) -> Service {
-    let number = service.last_revision_number + 1;
-    let to = draft.copy_revision(older, number);
-    // The failed revision does not become `previous_revision`, so a later rollback never returns to it.
-    let differs_from_target = |id: &RevisionId| digest_of(draft, *id) != Some(older.digest);
-    Service {
-        previous_revision: service.previous_revision.filter(differs_from_target),
-        revision: to,
-        last_revision_number: number,
-        rollout: Some(Rollout {
-            reason: Some(reason.clone()),
-            ..new_rollout(RolloutDirection::Rollback, service.revision, to, draft.now)
-        }),
-        ..service
-    }
-}
-
-/// Returns an older revision adjusted for the currently published ports, which determine whether it needs the
-/// ingress network.
-pub(crate) fn with_current_ports(state: &State, service: &Service, older: &Revision) -> Revision {
-    let mut template = TaskTemplate::clone(&older.template);
-    update_ingress_attachment(state, &mut template, &service.settings);
-    let mut revision = older.clone();
-    if template != *older.template {
-        revision.digest = template_digest(&template);
-        revision.template = Arc::new(template);
-    }
-    revision
-}
-
-fn digest_of(draft: &Draft<'_>, revision: RevisionId) -> Option<Digest> {
-    draft.revision(revision).map(|revision| revision.digest)
+        .map(|older| Undo::plan(draft, Service::clone(scope.service), &older));
+    // After adjustment for the published ports, the older template may equal the one that failed.
+    plans.find(|undo| undo.target.digest != scope.desired.digest)
 }
 
 #[cfg(test)]
@@ -136,17 +89,24 @@ mod tests {
     use shoal_proto::object::network::ingress_network;
     use shoal_proto::object::service::{IngressPort, Protocol, Revision};
 
-    use super::{Draft, ServiceContext, rollback_target, with_current_ports};
+    use super::{Draft, Service, ServiceContext, Undo, plan_rollback};
     use crate::allocator::address::networks_of;
     use crate::allocator::subnet;
     use crate::fixture::{Fixture, TestService};
     use crate::ids::IdSource;
 
+    /// Returns the service's revision as an automatic rollback would restore it.
+    fn with_current_ports(fixture: &Fixture, scope: &ServiceContext<'_>) -> Revision {
+        let mut ids = IdSource::from_seed(7);
+        let draft = Draft::new(&fixture.state, &mut ids, fixture.now);
+        Undo::plan(&draft, Service::clone(scope.service), scope.desired).target
+    }
+
     /// Creates a service on an internal network, and publishes a port after its revision was created. With
     /// only internal networks, a published port needs the ingress network, which that revision lacks.
     fn service_with_late_port() -> (Fixture, TestService, NetworkId) {
         let mut fixture = Fixture::new();
-        let ingress = subnet::ingress(fixture.state.cluster_spec()).unwrap();
+        let ingress = subnet::ingress(fixture.state.cluster_spec(), &[]).unwrap();
         fixture.put(ingress);
         let inner = fixture.network_with("inner", "", |spec| spec.internal = true);
         let web = fixture.service_on("web", 1, &[inner]);
@@ -169,7 +129,7 @@ mod tests {
         let (fixture, web, inner) = service_with_late_port();
         let service = fixture.state.service(web.id).unwrap();
         let scope = ServiceContext::new(&fixture.state, service).unwrap();
-        let adjusted = with_current_ports(&fixture.state, service, scope.desired);
+        let adjusted = with_current_ports(&fixture, &scope);
         let networks: Vec<_> = networks_of(&adjusted.template).into_iter().collect();
         assert_eq!(networks, [ingress_network(), inner]);
         assert_ne!(adjusted.digest, scope.desired.digest);
@@ -181,11 +141,12 @@ mod tests {
         let service = fixture.state.service(web.id).unwrap();
         let scope = ServiceContext::new(&fixture.state, service).unwrap();
         // Revision 2 is revision 1 adjusted for the port, so the only rollback target would equal it.
+        let adjusted = with_current_ports(&fixture, &scope);
         let failed = Revision {
             id: fixture.ids.revision(fixture.now),
             meta: Default::default(),
             number: 2,
-            ..with_current_ports(&fixture.state, service, scope.desired)
+            ..adjusted
         };
         let to = failed.id;
         fixture.put(failed);
@@ -194,7 +155,7 @@ mod tests {
         let scope = ServiceContext::new(&fixture.state, service).unwrap();
         let mut ids = IdSource::from_seed(7);
         let draft = Draft::new(&fixture.state, &mut ids, fixture.now);
-        let rollback = rollback_target(&draft, &scope, service.rollout.as_ref().unwrap());
-        assert_eq!(rollback, None);
+        let rollback = plan_rollback(&draft, &scope, service.rollout.as_ref().unwrap());
+        assert!(rollback.is_none());
     }
 }

@@ -347,3 +347,26 @@ fn rollback_rejects_a_dependency_cycle() {
         "{error}"
     );
 }
+
+#[test]
+fn rollback_of_the_template_warns_of_each_setting_that_it_keeps() {
+    for (scope, expected) in [
+        (RollbackScope::Template, 2),
+        (RollbackScope::TemplateAndSettings, 0),
+    ] {
+        let mut fixture = Fixture::new();
+        let id = create_web(&mut fixture).id;
+        let mut changed = spec("app:2", 3);
+        changed.settings.labels.insert("port".to_owned(), "90".to_owned());
+        let (before, _) = submit(&mut fixture, "ann", |request| update(request, id, changed)).unwrap();
+        let (after, _) = submit(&mut fixture, "ann", |request| rollback(request, id, None, scope)).unwrap();
+        let warnings = crate::ops::service::kept_settings_warnings(&before, &after);
+        assert_eq!(warnings.len(), expected, "{warnings:?}");
+        for (warning, setting) in warnings.iter().zip(["labels", "replicas"]) {
+            assert!(
+                warning.contains(&format!("keeps the setting {setting} ")),
+                "{warning}"
+            );
+        }
+    }
+}
