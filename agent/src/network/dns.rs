@@ -31,5 +31,5 @@ mod testing;
 
 pub use handler::CustomResolvers;
 pub use names::{Answer, ClusterNames, QueryType, Question};
-pub use resolvers::{RESOLV_CONF, container_resolvers, engine_resolver, reachable_resolvers};
+pub use resolvers::{RESOLV_CONF, all_resolvers, container_resolvers, engine_resolver, reachable_resolvers};
 pub use server::{DnsServer, DnsServerConfig, ListenerErrors};

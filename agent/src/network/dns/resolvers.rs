@@ -1,4 +1,8 @@
-//! Reads the host's resolvers from `/etc/resolv.conf` and builds the resolver lists for containers.
+//! Finds the host's resolvers and builds the resolver lists for containers.
+//!
+//! As with `docker run`, the Engine's `dns` setting takes precedence over `/etc/resolv.conf`, and the servers of
+//! systemd-resolved stand in for its stub. The Engine's API does not report that setting, so it is read from the
+//! command line and the configuration file of `dockerd`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,6 +13,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use resolv_conf::{Config, ScopedIp};
+use serde_json::Value;
 use shoal_daemon::routes;
 
 use crate::network::util::lock;
@@ -22,8 +27,11 @@ const CACHE_TTL_MS: u64 = 1_000;
 /// Maximum file size, in bytes.
 const FILE_MAX: u64 = 64 * 1_024;
 /// File in which systemd-resolved lists the servers behind its stub resolver, which containers cannot reach.
-/// The Engine reads it too.
 const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
+/// The Engine's default configuration file.
+const ENGINE_CONFIG: &str = "/etc/docker/daemon.json";
+/// File that holds the Engine's process id.
+const ENGINE_PID: &str = "/run/docker.pid";
 /// The Engine's default resolver, used if the host has no usable one.
 const ENGINE_DEFAULT: Ipv4Addr = Ipv4Addr::new(8, 8, 8, 8);
 /// Path of the host's resolver configuration.
@@ -57,8 +65,11 @@ impl HostResolvers {
         let ttl = Duration::from_millis(CACHE_TTL_MS);
         let is_expired = !matches!(&*cached, Some((at, _)) if now.saturating_duration_since(*at) < ttl);
         if is_expired {
-            let text = read_file(&self.path)?;
-            *cached = Some((now, parse(&text, self.port)));
+            let resolvers = match engine_setting(&self.path).as_slice() {
+                [] => parse(&read_file(&self.path)?, self.port),
+                setting => setting.iter().map(|ip| (*ip, self.port).into()).collect(),
+            };
+            *cached = Some((now, resolvers));
         }
         let known = cached.iter().flat_map(|(_, resolvers)| resolvers).copied();
         Ok(usable(known, excluded))
@@ -98,7 +109,7 @@ pub fn container_resolvers(gateway: Ipv4Addr, custom: &[String], resolv_conf: &P
     let is_usable = |text: &&String| parse(text).is_none_or(|address| address.is_ipv4());
     let mut usable: Vec<String> = custom.iter().filter(is_usable).cloned().collect();
     if usable.is_empty() {
-        usable.extend(reachable_resolvers(resolv_conf).iter().map(ToString::to_string));
+        usable.extend(default_resolvers(resolv_conf).iter().map(ToString::to_string));
     }
     usable.retain(|address| *address != gateway);
     usable.truncate(FALLBACKS_MAX);
@@ -106,20 +117,85 @@ pub fn container_resolvers(gateway: Ipv4Addr, custom: &[String], resolv_conf: &P
     usable
 }
 
-/// Returns the host's IPv4 resolvers, except loopback addresses, which a container cannot reach.
+/// Returns every resolver that the host or its Engine uses, except loopback addresses.
 #[must_use]
-pub fn reachable_resolvers(resolv_conf: &Path) -> Vec<Ipv4Addr> {
-    routes::resolvers(&read_file(resolv_conf).unwrap_or_default())
+pub fn all_resolvers(resolv_conf: &Path) -> BTreeSet<IpAddr> {
+    let files = [
+        resolv_conf.to_owned(),
+        host_file(resolv_conf, SYSTEMD_RESOLV_CONF),
+    ];
+    let listed = files
+        .iter()
+        .flat_map(|path| parse(&read_file(path).unwrap_or_default(), 0));
+    let all = listed
+        .map(|resolver| resolver.ip())
+        .chain(engine_setting(resolv_conf));
+    all.filter(|address| !address.is_loopback()).collect()
 }
 
-/// Returns the first resolver that the Engine gives to a container started without DNS options: the first
-/// host resolver that containers can reach, or else a public one.
+/// Returns the IPv4 addresses among [`all_resolvers`].
+#[must_use]
+pub fn reachable_resolvers(resolv_conf: &Path) -> Vec<Ipv4Addr> {
+    all_resolvers(resolv_conf)
+        .into_iter()
+        .filter_map(reachable)
+        .collect()
+}
+
+/// Returns the first resolver that the Engine gives to a container started without DNS options.
 #[must_use]
 pub fn engine_resolver(resolv_conf: &Path) -> Ipv4Addr {
-    let first = |path: &Path| reachable_resolvers(path).into_iter().next();
-    first(resolv_conf)
-        .or_else(|| first(Path::new(SYSTEMD_RESOLV_CONF)))
-        .unwrap_or(ENGINE_DEFAULT)
+    let first = default_resolvers(resolv_conf).first().copied();
+    first.unwrap_or(ENGINE_DEFAULT)
+}
+
+/// Returns the reachable IPv4 resolvers of a container without DNS options, in order.
+fn default_resolvers(resolv_conf: &Path) -> Vec<Ipv4Addr> {
+    let setting = engine_setting(resolv_conf);
+    if !setting.is_empty() {
+        return setting.into_iter().filter_map(reachable).collect();
+    }
+    let listed_in = |path: &Path| routes::resolvers(&read_file(path).unwrap_or_default());
+    let listed = listed_in(resolv_conf);
+    if listed.is_empty() {
+        return listed_in(&host_file(resolv_conf, SYSTEMD_RESOLV_CONF));
+    }
+    listed
+}
+
+/// Returns the address if it is an IPv4 address that a container can reach.
+fn reachable(address: IpAddr) -> Option<Ipv4Addr> {
+    match address {
+        IpAddr::V4(address) if !address.is_loopback() => Some(address),
+        _ => None,
+    }
+}
+
+/// Returns the Engine's resolvers: its `--dns` flags, or the key `dns` in its configuration file.
+fn engine_setting(resolv_conf: &Path) -> Vec<IpAddr> {
+    let read = |path: &str| read_file(&host_file(resolv_conf, path)).unwrap_or_default();
+    let pid = read(ENGINE_PID).trim().parse::<u32>();
+    let command_line = pid
+        .map(|pid| read(&format!("/proc/{pid}/cmdline")))
+        .unwrap_or_default();
+    let words: Vec<&str> = command_line.split(['\0', '=']).collect();
+    let values = |flag: &str| -> Vec<&str> {
+        let pairs = words.windows(2).filter(|pair| pair[0] == flag);
+        pairs.map(|pair| pair[1]).collect()
+    };
+    let config = read(values("--config-file").last().copied().unwrap_or(ENGINE_CONFIG));
+    let config: Value = serde_json::from_str(&config).unwrap_or_default();
+    let configured = config["dns"].as_array().into_iter().flatten();
+    let flags = values("--dns").into_iter().flat_map(|list| list.split(','));
+    let all = flags.chain(configured.filter_map(Value::as_str));
+    all.filter_map(|text| text.parse().ok()).collect()
+}
+
+/// Resolves an absolute path in the file system whose `/etc` holds `resolv_conf`. That is the root directory
+/// except in tests.
+fn host_file(resolv_conf: &Path, path: &str) -> PathBuf {
+    let root = resolv_conf.ancestors().nth(2).unwrap_or(Path::new("/"));
+    root.join(path.trim_start_matches('/'))
 }
 
 fn read_file(path: &Path) -> io::Result<String> {
@@ -180,7 +256,7 @@ mod tests {
     use std::fs;
     use std::time::{Duration, Instant};
 
-    use super::{HostResolvers, container_resolvers, engine_resolver, parse};
+    use super::{HostResolvers, all_resolvers, container_resolvers, engine_resolver, parse};
 
     const FILE: &str = "# made by hand\n\
         search example.org\n\
@@ -243,6 +319,38 @@ mod tests {
         assert_eq!(container_resolvers(gateway, &in_container, &path), in_container);
         fs::write(&path, "nameserver 127.0.0.53\nnameserver 10.1.0.1\n").unwrap();
         assert_eq!(list(), ["10.1.0.1"]);
+    }
+
+    #[test]
+    fn engine_setting_and_systemd_servers_apply_as_with_docker_run() {
+        let root = tempfile::tempdir().unwrap();
+        let put = |path: &str, text: &str| {
+            let path = root.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        };
+        let path = root.path().join("etc/resolv.conf");
+        // Returns a container's fallbacks, and the resolver to which the agent forwards first.
+        let resolvers = || {
+            let fallbacks = container_resolvers([10, 1, 0, 1].into(), &[], &path).split_off(1);
+            let upstream = HostResolvers::new(path.clone(), 53).list(Instant::now(), &BTreeSet::new());
+            format!("{} via {}", fallbacks.join(" "), upstream.unwrap()[0].ip())
+        };
+        put("etc/resolv.conf", "nameserver 127.0.0.53");
+        put("run/systemd/resolve/resolv.conf", "nameserver 192.0.2.1");
+        assert_eq!(resolvers(), "192.0.2.1 via 127.0.0.53");
+        put("etc/docker/daemon.json", r#"{"dns": ["192.0.2.3", "192.0.2.2"]}"#);
+        assert_eq!(resolvers(), "192.0.2.3 192.0.2.2 via 192.0.2.3");
+        assert_eq!(all_resolvers(&path).len(), 3);
+        put("run/docker.pid", "7\n");
+        put(
+            "proc/7/cmdline",
+            "dockerd\0--config-file=/etc/other.json\0--dns\x00192.0.2.4\0",
+        );
+        assert_eq!(resolvers(), "192.0.2.4 via 192.0.2.4");
+        put("etc/other.json", "not JSON");
+        put("proc/7/cmdline", "dockerd\0--config-file\0/etc/other.json\0");
+        assert_eq!(resolvers(), "192.0.2.1 via 127.0.0.53");
     }
 
     #[test]
