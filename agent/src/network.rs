@@ -47,6 +47,7 @@
 //!
 //! - The agent recognises its own devices, routes, rules and tables by the names and numbers in `naming`. It
 //!   leaves all others alone, apart from adding accept rules to the host's firewalls.
+//! - No route or address covers a node, or an address, gateway or resolver of the host. See `model::conflicts`.
 //! - Traffic of an encrypted network never uses the plain tunnel. Without WireGuard it is dropped.
 //! - Kernel state outlives the agent process, so traffic continues during a restart. It is removed when the
 //!   node leaves the cluster.

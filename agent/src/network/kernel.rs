@@ -86,7 +86,7 @@ pub enum KernelError {
 /// Notification that managed kernel state has changed or may have changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KernelEvent {
-    /// A device changed. A partial read with `inspect_links` is enough.
+    /// A device or one of its addresses changed. A partial read with `inspect_links` is enough.
     Links,
     /// A container's veth device changed. Like `Links`, but the read is not urgent.
     ContainerLink,

@@ -3,6 +3,7 @@
 
 pub mod addressing;
 mod apply;
+pub mod conflicts;
 pub mod mtu;
 pub mod naming;
 pub mod nft;
@@ -14,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use self::addressing::IpFamily;
+use self::conflicts::ProtectedAddresses;
 use self::nft::{NftChange, ObservedRuleset, Ruleset};
 
 use ipnet::IpNet;
@@ -142,8 +144,12 @@ impl<Host, Device, Table> NetworkState<Host, Device, Table> {
 pub struct HostNetwork {
     /// Managed bridges and their ports.
     pub bridges: BTreeMap<String, BTreeSet<String>>,
-    /// The IPv4 addresses of those bridges.
-    pub gateways: BTreeSet<(String, Ipv4Addr)>,
+    /// The addresses of those bridges, with their prefix lengths.
+    pub gateways: BTreeSet<(String, IpNet)>,
+    /// The managed bridges that are administratively down.
+    pub down_bridges: BTreeSet<String>,
+    /// The addresses that no network may contain.
+    pub protected: ProtectedAddresses,
     /// MTU of the path to other nodes, in bytes; 0 when it is unknown.
     pub underlay_mtu: u32,
     /// Whether the node's advertised address is on none of its devices, as with a public address in a cloud.
@@ -355,8 +361,12 @@ pub enum NetworkOp {
     SetSysctl(String, String),
     /// Sets the mode of a bridge port.
     SetPort(String, PortMode),
-    /// Deletes a bridge that the Engine left behind.
+    /// Deletes a bridge.
     RemoveBridge(String),
+    /// Takes a bridge down, which deletes the routes to its subnets.
+    SetBridgeDown(String),
+    /// Brings a bridge up.
+    SetBridgeUp(String),
     /// Adds the link-local address for neighbour solicitations to a bridge.
     AddLinkLocal(String),
     /// Removes that link-local address from a bridge.

@@ -20,6 +20,7 @@ use crate::network::host::default_route::misrouted_tasks;
 use crate::network::host::ipv6::Ipv6State;
 use crate::network::kernel::Kernel;
 use crate::network::kernel::features::FeatureMonitor;
+use crate::network::model::conflicts::{Conflicts, ProtectedAddresses};
 use crate::network::model::repairs::Repair;
 use crate::network::model::view::{TrafficEncryption, View, with_local_readiness};
 use crate::network::probe::{ProbeTargets, Probes};
@@ -43,6 +44,8 @@ pub struct NodeNetwork {
     ipv6: Ipv6State,
     /// Set if a network on this node needs IPv6 and the host has none.
     ipv6_problem: Option<String>,
+    /// The networks that are disabled on this node.
+    conflicts: Conflicts,
     probes: Probes,
     _probing: AbortOnDropHandle<()>,
     published: PublishedView,
@@ -53,7 +56,8 @@ pub struct NodeNetwork {
 pub struct NetworkStatus {
     /// All current problems, such as unavailable ports, failed kernel operations and blocking firewall rules.
     pub problems: Vec<String>,
-    /// The problems that can cut off the node's tasks: a change that the kernel or a firewall rejected.
+    /// The problems that can cut off the node's tasks: a disabled network, or a change that the kernel or a
+    /// firewall rejected.
     pub outages: Vec<String>,
     /// Missing host features that only some networks need.
     pub limitations: Vec<String>,
@@ -101,6 +105,7 @@ struct NetworkInputs {
     /// The local endpoints that accept connections.
     accepting_tasks: BTreeSet<TaskId>,
     tunnel_mtu: u32,
+    protected: Option<Arc<ProtectedAddresses>>,
 }
 
 impl NodeNetwork {
@@ -129,6 +134,7 @@ impl NodeNetwork {
             features,
             ipv6,
             ipv6_problem: None,
+            conflicts: Conflicts::default(),
             dns: DnsServer::start(dns::DnsServerConfig::default()),
             probes,
             _probing: AbortOnDropHandle::new(tokio::spawn(async move { probing.run().await })),
@@ -162,10 +168,12 @@ impl NodeNetwork {
         let index = local.assignments.index.index;
         let mut accepting_tasks = accepting_tasks(local);
         accepting_tasks.retain(|task| view.endpoints.contains_key(task));
+        let protected = self.reconcile_status.borrow().protected.clone();
         let inputs = NetworkInputs {
             view: Arc::clone(view),
             accepting_tasks,
             tunnel_mtu: self.reconcile_status.borrow().mtu,
+            protected,
         };
         // With unchanged inputs, reuse the same `Arc`. The reconciler can then acknowledge the new index
         // without a pass.
@@ -194,17 +202,32 @@ impl NodeNetwork {
         };
     }
 
-    /// Marks the local tasks that accept no connections as not ready, and passes the resulting view to the
-    /// probes, DNS, firewall and WireGuard. Returns that view.
+    /// Marks the local tasks that accept no connections as not ready, and returns the resulting view. The probes,
+    /// DNS, firewall and WireGuard get that view without its disabled networks.
     fn publish(&mut self, inputs: &NetworkInputs) -> Arc<View> {
-        let targets = ProbeTargets::from_view(&inputs.view, inputs.tunnel_mtu);
-        self.probes.set_peers(targets);
         self.ipv6_problem = self.ipv6.problem(&inputs.view);
         let view = with_local_readiness(&inputs.view, |task| inputs.accepting_tasks.contains(&task));
         let view = Arc::new(self.ipv6.restrict(view));
-        self.dns.set_view(Arc::clone(&view));
-        self.firewall.set_view(&view);
-        self.wireguard.set_view(&view);
+        let conflicts = Conflicts::find(&view, &inputs.protected.clone().unwrap_or_default());
+        let mut enabled = Arc::clone(&view);
+        if conflicts != Conflicts::default() {
+            conflicts.remove_from(Arc::make_mut(&mut enabled));
+        }
+        if conflicts != self.conflicts {
+            conflicts
+                .messages()
+                .iter()
+                .for_each(|message| tracing::error!("{message}"));
+        }
+        self.conflicts = conflicts;
+        self.probes
+            .set_peers(ProbeTargets::from_view(&enabled, inputs.tunnel_mtu));
+        self.firewall.set_view(&enabled);
+        // The WireGuard device has an address in the overlay subnet, so it waits for the check of that subnet.
+        if inputs.protected.is_some() {
+            self.wireguard.set_view(&enabled);
+        }
+        self.dns.set_view(enabled);
         view
     }
 
@@ -213,6 +236,7 @@ impl NodeNetwork {
         if self.published != PublishedView::Clear {
             self.published = PublishedView::Clear;
             self.ipv6_problem = None;
+            self.conflicts = Conflicts::default();
             self.probes.set_peers(ProbeTargets::default());
             self.reconciler.set_target(NetworkTarget::Clear);
             self.dns.clear();
@@ -263,7 +287,8 @@ impl NodeNetwork {
         let wireguard = self.wireguard_status.borrow().clone();
         let firewall = self.firewall_status.borrow().clone();
         let reconcile = self.reconcile_status.borrow().clone();
-        let mut problems = self.features.problems();
+        let mut problems = self.conflicts.messages();
+        problems.extend(self.features.problems());
         problems.extend(reconcile.ports.into_values());
         problems.extend(reconcile.problems.iter().cloned().chain(reconcile.unsettled));
         problems.extend(self.dns.problems().borrow().values().cloned());
@@ -276,7 +301,7 @@ impl NodeNetwork {
         limitations.extend(self.ipv6.limitation().into_iter().chain(firewall.warnings));
         NetworkStatus {
             problems,
-            outages: [reconcile.problems, firewall.problems].concat(),
+            outages: [self.conflicts.messages(), reconcile.problems, firewall.problems].concat(),
             limitations,
             repairs: [reconcile.repairs, wireguard.repairs].concat(),
             firewall_rules: firewall.installed,
@@ -285,7 +310,7 @@ impl NodeNetwork {
     }
 
     /// Sets the warning of each task to the network problem that affects it, if any. In order of precedence:
-    /// a WireGuard failure, a wrong default route, an unavailable port, an outage, and missing IPv6.
+    /// a disabled network, a WireGuard failure, a wrong default route, an unavailable port, an outage, and missing IPv6.
     pub fn warn(&self, local: &mut LocalState) {
         let view = local.assignments.view.as_ref();
         let network = |id: &NetworkId| view?.networks.get(id);
@@ -296,11 +321,12 @@ impl NodeNetwork {
         let misrouted = misrouted.unwrap_or_default();
         for (task, assigned) in &local.assignments.tasks {
             if let Some(record) = local.records.get_mut(task) {
-                record.warning = match (&wireguard_problem, misrouted.get(task)) {
-                    (Some(problem), _) if assigned.addresses.keys().any(encrypted) => problem.clone(),
-                    (_, Some(problem)) => problem.clone(),
-                    _ => self.warning(assigned.service),
-                };
+                let networks = || assigned.addresses.keys();
+                let problem = networks()
+                    .find_map(|id| self.conflicts.networks.get(id))
+                    .or(wireguard_problem.as_ref().filter(|_| networks().any(encrypted)))
+                    .or(misrouted.get(task));
+                record.warning = problem.cloned().unwrap_or_else(|| self.warning(assigned.service));
                 if record.warning.is_empty()
                     && let Some(problem) = &self.ipv6_problem
                     && assigned.addresses.keys().any(has_ipv6)

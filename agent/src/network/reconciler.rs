@@ -6,9 +6,10 @@
 //!
 //! 1. Reserves the published ports on the host.
 //! 2. Refreshes the cached kernel state if needed.
-//! 3. Computes the desired state with `desired`, and applies the difference.
-//! 4. Deletes the conntrack entries that point to removed tasks.
-//! 5. Publishes its status.
+//! 3. Disables the networks that contain an address that the host depends on.
+//! 4. Computes the desired state with `desired`, and applies the difference.
+//! 5. Deletes the conntrack entries that point to removed tasks.
+//! 6. Publishes its status.
 //!
 //! A full read of the kernel is slow, so the reconciler caches the state and updates the cache with each
 //! operation it applies. A link event triggers a cheap read of devices and sysctls. Any other event that the
@@ -49,11 +50,12 @@ use self::diff::diff;
 pub use self::firewall::FirewallReconciler;
 use self::flows::{routable_tasks, stale_flows};
 pub use self::handle::NetworkReconciler;
-use self::leftovers::{stale_bridges, subnets_with_legacy_marks};
+use self::leftovers::{guard_bridges, stale_bridges, subnets_with_legacy_marks};
 use self::ports::PortReservations;
 pub use self::wireguard::WireguardReconciler;
 use crate::channel::send_if_changed;
 use crate::network::kernel::{Kernel, KernelError, KernelEvent, StaleFlows, apply_all};
+use crate::network::model::conflicts::{Conflicts, ProtectedAddresses};
 use crate::network::model::repairs::{IneffectiveRepairs, Repair, record_ops};
 use crate::network::model::view::View;
 use crate::network::model::{DesiredNetworkState, HostNetwork, NetworkOp, ObservedNetworkState, TunnelKind};
@@ -139,6 +141,8 @@ pub struct ReconcileStatus {
     pub routable: BTreeSet<TaskId>,
     /// Managed bridges that are configured.
     pub bridges: BTreeSet<String>,
+    /// The addresses that no network may contain. `None` until the kernel has been read.
+    pub protected: Option<Arc<ProtectedAddresses>>,
     /// MTU of the plain tunnel, or 0 while it is unknown.
     pub mtu: u32,
     /// MTU of the encrypted tunnel, or 0 if that tunnel does not exist.
@@ -297,7 +301,7 @@ impl ReconcileLoop {
         status.routable.extend(&routable);
         send_if_changed(&self.status, status);
 
-        let problems = match self.apply_view(view.as_ref()).await {
+        let problems = match self.apply_view(view.as_mut()).await {
             Ok(problems) => problems,
             Err(error) => {
                 // The cache may be only partly updated.
@@ -321,6 +325,7 @@ impl ReconcileLoop {
             mtu: mtu(TunnelKind::Plain).unwrap_or(previous.mtu),
             encrypted_mtu: mtu(TunnelKind::Encrypted).unwrap_or_default(),
             bridges: bridges.cloned().collect(),
+            protected: previous.protected,
             repairs: self.repairs.clone(),
             unsettled: self.ineffective.problem(),
             problems,
@@ -338,10 +343,14 @@ impl ReconcileLoop {
 
     /// Reads the kernel, computes the difference and applies it. Returns the errors of the operations that
     /// failed.
-    async fn apply_view(&mut self, view: Option<&View>) -> Result<Vec<String>, KernelError> {
-        let host = view.and_then(View::local_peer).map(|local| local.host);
+    async fn apply_view(&mut self, mut view: Option<&mut View>) -> Result<Vec<String>, KernelError> {
+        let host = view.as_deref().and_then(View::local_peer).map(|local| local.host);
         let last_read = self.last_full_read;
         self.refresh(host).await?;
+        if let Some(view) = view.as_deref_mut() {
+            self.disable_conflicts(host, view).await?;
+        }
+        let view = view.as_deref();
         self.remove_stale_bridges(view).await;
         let observed = self.observed.as_mut().expect("refresh has read the kernel state");
         let local = observed.local.clone();
@@ -393,8 +402,42 @@ impl ReconcileLoop {
             }
         }
         self.applied_view = view.cloned();
-        self.ports.listen();
+        // Without a table, a listening port would accept connections that are never served.
+        if view.and_then(View::local_peer).is_some() {
+            self.ports.listen();
+        }
         Ok(Vec::new())
+    }
+
+    /// Removes the networks that contain a protected address from the view, and takes their bridges down. A failed
+    /// change of a bridge is only logged, because the Engine may be deleting that bridge.
+    async fn disable_conflicts(
+        &mut self,
+        host: Option<Ipv4Addr>,
+        view: &mut View,
+    ) -> Result<(), KernelError> {
+        let local = &self
+            .observed
+            .as_ref()
+            .expect("refresh has read the kernel state")
+            .local;
+        let mut status = self.status.borrow().clone();
+        status.protected = Some(Arc::new(local.protected.clone()));
+        send_if_changed(&self.status, status);
+
+        let conflicts = Conflicts::find(view, &local.protected);
+        let ops = guard_bridges(view, &conflicts, local);
+        conflicts.remove_from(view);
+        if ops.is_empty() {
+            return Ok(());
+        }
+        tracing::info!(?ops, "changing the state of bridges");
+        for (op, error) in apply_all(self.kernel.as_ref(), &ops).await {
+            tracing::warn!(?op, error = error_chain(&error), "cannot change the bridge");
+        }
+        // A bridge that goes down loses its link-local address and its proxy entries.
+        self.observed = None;
+        self.refresh(host).await
     }
 
     /// Deletes leftover bridges. A failure is only logged, so that it cannot hold up the other networks.

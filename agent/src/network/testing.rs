@@ -158,14 +158,11 @@ pub(super) fn local(view: &View, ports: usize) -> HostNetwork {
     });
     HostNetwork {
         bridges: bridges.collect(),
-        gateways: BTreeSet::new(),
         underlay_mtu: 1_500,
-        behind_nat: false,
         wireguard: Some(7),
         bridging: Bridging::Plain,
-        resolver: None,
         conntrack_timeout: ConntrackTimeout::Settable,
-        needs_accept_ra: BTreeSet::new(),
+        ..HostNetwork::default()
     }
 }
 

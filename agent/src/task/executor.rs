@@ -343,6 +343,14 @@ impl Executor {
         if plan.networks.is_empty() {
             return Ok(());
         }
+        let bridges = plan
+            .networks
+            .iter()
+            .map(|network| network.bridge.clone())
+            .collect();
+        if let Some(conflict) = self.network_reconciler.network_conflict(&bridges).await {
+            return Err(EngineError::Rejected(conflict));
+        }
         let max_mtu = self.network_reconciler.mtu().await;
         for network in &mut plan.networks {
             let max_mtu = match network.encryption {
@@ -364,8 +372,7 @@ impl Executor {
         for network in &plan.networks {
             self.engine.ensure_network(network).await?;
         }
-        let bridges = plan.networks.iter().map(|network| network.bridge.clone());
-        self.network_reconciler.wait_for_bridges(&bridges.collect()).await;
+        self.network_reconciler.wait_for_bridges(&bridges).await;
         if let Some(gateway) = plan.gateway {
             let servers = &mut plan.spec.dns.nameservers;
             *servers = container_resolvers(gateway, servers, RESOLV_CONF.as_ref());

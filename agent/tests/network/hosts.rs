@@ -1,5 +1,5 @@
-//! Tests of unusual hosts: behind NAT, with a VPN's routing rules, upgraded in place, or with leftover
-//! bridges.
+//! Tests of unusual hosts: behind NAT, with a VPN's routing rules, upgraded in place, with leftover bridges, or
+//! with addresses inside a cluster network.
 //!
 //! Most run on `packets::Bed`, a cluster of network namespaces. Node 1 (`nodes[0]`, 10.99.0.11) has the
 //! containers `caller1` and `task1` (10.128.16.101), and node 2 (10.99.0.12) has `caller2` and `task2`
@@ -15,14 +15,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_agent::network::kernel::linux::LinuxKernel;
-use shoal_agent::network::model::Bridging;
 use shoal_agent::network::model::view::View;
+use shoal_agent::network::model::{Bridging, naming};
 use shoal_agent::network::reconciler::{NetworkReconciler, NetworkTarget};
 use shoal_proto::net::overlay::OverlayNumber;
 
 use crate::fixture::{host, node, reconcile_host, view};
-use crate::netns::{in_new_namespace, run};
-use crate::packets::{Bed, cluster, http_get};
+use crate::netns::{in_new_namespace, run, wait_until};
+use crate::packets::{Bed, cluster, http_get, network};
 use crate::reconciler::{TIMINGS, apply_view};
 
 /// Only the task on the second node is ready, so a request to `PUBLISHED` crosses the tunnel.
@@ -149,5 +149,48 @@ fn deletes_a_leftover_bridge_on_subnet_reuse_or_leave() {
             1,
             "only the bridge with a port stays: {links}"
         );
+    });
+}
+
+#[test]
+fn host_inside_a_network_recovers_and_keeps_its_other_networks() {
+    let bed = Bed::new("inside", Bridging::Plain);
+    bed.settle(&READY);
+    // As in a cloud, the host has a /32 and an on-link gateway. Both are in network 2, which is 10.128.32.0/20.
+    bed.client
+        .run("ip addr add 10.128.32.1/20 dev eth0 && ip addr add 192.0.2.1/32 dev lo");
+    bed.nodes[0]
+        .run("ip addr add 10.128.32.2/32 dev eth0 && ip route add 192.0.2.1 via 10.128.32.1 dev eth0 onlink");
+    let ping_host = || bed.client.try_run("busybox ping -c 1 -W 1 10.128.32.2");
+    ping_host().expect_err("the installed network cuts the host off");
+
+    let bridges = [1, 2].map(|n| [naming::bridge(network(n))].into());
+    // Starts a reconciler, and returns the conflict of each network.
+    let conflicts = || {
+        bed.nodes[0].within(async || {
+            let (reconciler, _task) =
+                NetworkReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), TIMINGS);
+            apply_view(&reconciler, &cluster(0, &READY), 1).await;
+            let first = reconciler.network_conflict(&bridges[0]).await;
+            (first, reconciler.network_conflict(&bridges[1]).await)
+        })
+    };
+    let (first, second) = conflicts();
+    assert_eq!(first, None);
+    let second = second.expect("network 2 is disabled");
+    assert!(second.contains("10.128.32.1, a gateway of the host"), "{second}");
+    wait_until("the host to respond", || ping_host().is_ok());
+    http_get(&bed.client, PUBLISHED).expect("network 1 works");
+
+    bed.nodes[0].run("ip route del 192.0.2.1");
+    let second = conflicts().1.expect("network 2 stays disabled");
+    assert!(
+        second.contains("10.128.32.2, the host's address on eth0"),
+        "{second}"
+    );
+    bed.nodes[0].run("ip addr del 10.128.32.2/32 dev eth0");
+    assert_eq!(conflicts(), (None, None));
+    wait_until("network 2 to work again", || {
+        http_get(&bed.containers["outsider"], PUBLISHED).is_ok()
     });
 }

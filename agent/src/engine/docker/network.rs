@@ -4,9 +4,11 @@
 use std::collections::HashMap;
 use std::net::Ipv6Addr;
 
-use bollard::models::{Ipam, IpamConfig, Network, NetworkConnectRequest, NetworkCreateRequest};
+use bollard::models::{
+    Ipam, IpamConfig, Network, NetworkConnectRequest, NetworkCreateRequest, NetworkDisconnectRequest,
+};
 use shoal_proto::net::subnet::Subnet;
-use shoal_proto::object::network::OPTION_MTU;
+use shoal_proto::object::network::{INGRESS_ENGINE_NAME, OPTION_MTU};
 
 use super::{DockerEngine, Filters, cluster_filter, create};
 use crate::engine::{Attachment, EngineError, EngineResult, LABEL_CLUSTER, LABEL_NETWORK, NetworkPlan};
@@ -77,7 +79,12 @@ async fn ensure_once(engine: &DockerEngine, plan: &NetworkPlan) -> EngineResult<
                 plan.name
             )));
         }
-        remove_leftover(engine, &plan.name, &existing.id.unwrap_or_default()).await?;
+        let is_replaced = !same_label(plan, &labels, LABEL_NETWORK) || plan.subnet != subnet_of(&existing);
+        let id = existing.id.unwrap_or_default();
+        if plan.name == INGRESS_ENGINE_NAME && is_replaced {
+            disconnect_all(engine, &id).await?;
+        }
+        remove_leftover(engine, &plan.name, &id).await?;
     }
     remove_overlapping(engine, plan).await?;
     let request = network_request(plan, engine.api().await?);
@@ -121,12 +128,36 @@ async fn remove_overlapping(engine: &DockerEngine, plan: &NetworkPlan) -> Engine
         return Ok(());
     };
     for existing in engine.list_networks(&cluster_filter(cluster)).await? {
-        let configs = existing.ipam.iter().flat_map(|ipam| ipam.config.iter().flatten());
-        let mut subnets = configs.filter_map(|config| config.subnet.as_ref()?.parse::<Subnet>().ok());
-        if subnets.any(|other| other.overlaps(subnet)) {
+        if subnet_of(&existing).is_some_and(|other| other.overlaps(subnet)) {
             let (name, id) = (existing.name.unwrap_or_default(), existing.id.unwrap_or_default());
             remove_leftover(engine, &name, &id).await?;
         }
+    }
+    Ok(())
+}
+
+/// Returns a network's IPv4 subnet.
+fn subnet_of(network: &Network) -> Option<Subnet> {
+    let mut configs = network.ipam.iter().flat_map(|ipam| ipam.config.iter().flatten());
+    configs.find_map(|config| config.subnet.as_ref()?.parse().ok())
+}
+
+/// Disconnects the containers of an ingress network that the cluster has moved. They are unreachable on it, and may
+/// be waiting for replacements that need the new network.
+async fn disconnect_all(engine: &DockerEngine, id: &str) -> EngineResult<()> {
+    let client = engine.client()?;
+    let network = engine.if_found(client.inspect_network(id, None).await)?;
+    for container in network
+        .and_then(|network| network.containers)
+        .unwrap_or_default()
+        .into_keys()
+    {
+        let request = NetworkDisconnectRequest {
+            container,
+            force: Some(true),
+        };
+        // The container may have stopped meanwhile. Otherwise the removal of the network reports the failure.
+        client.disconnect_network(id, request).await.ok();
     }
     Ok(())
 }

@@ -5,11 +5,10 @@ use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 use std::{fmt, fs};
 
-use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::node::ADDRESSES_MAX;
 
 use crate::network::model::naming::DEVICE_PREFIX;
-use crate::network::model::view::View;
+use crate::network::model::view::{Isolation, View};
 
 /// The sysctl that disables IPv6. It is absent if the kernel has no IPv6.
 const DISABLE_SYSCTL: &str = "/proc/sys/net/ipv6/conf/all/disable_ipv6";
@@ -78,11 +77,11 @@ impl Ipv6State {
     /// ingress network is exempt, because it uses IPv6 only where available.
     #[must_use]
     pub fn problem(self, view: &View) -> Option<String> {
-        let dual_stack = view.networks.iter().filter(|(id, network)| {
+        let dual_stack = view.networks.values().filter(|network| {
             let is_local = network.blocks.contains_key(&view.node);
-            is_local && network.prefix.is_some() && **id != ingress_network()
+            is_local && network.prefix.is_some() && network.isolation == Isolation::Connected
         });
-        let mut names: Vec<&str> = dual_stack.map(|(_, network)| network.name.as_str()).collect();
+        let mut names: Vec<&str> = dual_stack.map(|network| network.name.as_str()).collect();
         names.sort_unstable();
         (self != Self::Enabled && !names.is_empty()).then(|| {
             format!(
@@ -121,7 +120,7 @@ fn addresses(lines: &str) -> BTreeSet<Ipv6Addr> {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::object::network::ingress_network;
+    use shoal_proto::net::view::Isolation;
     use shoal_proto::object::node::ADDRESSES_MAX;
 
     use super::{Ipv6State, addresses};
@@ -176,8 +175,8 @@ mod tests {
                 .values()
                 .all(|network| network.prefix.is_none())
         );
-        let dual_stack = view.networks.remove(&network(1)).expect("the network exists");
-        view.networks.insert(ingress_network(), dual_stack);
+        let ingress = view.networks.get_mut(&network(1)).expect("the network exists");
+        ingress.isolation = Isolation::Isolated;
         assert_eq!(
             Ipv6State::Disabled.problem(&view),
             None,

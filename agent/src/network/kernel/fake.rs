@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use super::features::KernelFeature;
 use super::{DnatFlows, Kernel, KernelError, KernelEvent, StaleFlows};
 use crate::network::firewall::{AllowRules, FirewallStatus};
+use crate::network::model::addressing::IpFamily;
 use crate::network::model::nft::{NftChange, ObservedRuleset};
 use crate::network::model::sysctls::{sysctls, sysctls6};
 use crate::network::model::{HostNetwork, NetworkOp, ObservedNetworkState, TunnelKind};
@@ -242,27 +243,34 @@ fn check(state: &ObservedNetworkState, op: &NetworkOp) -> Result<(), KernelError
             let ports: BTreeSet<_> = state.local.bridges.values().flatten().collect();
             require(ports.contains(port), "the port")
         }
-        NetworkOp::AddLinkLocal(bridge) | NetworkOp::RemoveBridge(bridge) => {
-            require(state.local.bridges.contains_key(bridge), "the bridge")
-        }
+        NetworkOp::AddLinkLocal(bridge)
+        | NetworkOp::RemoveBridge(bridge)
+        | NetworkOp::SetBridgeDown(bridge)
+        | NetworkOp::SetBridgeUp(bridge) => require(state.local.bridges.contains_key(bridge), "the bridge"),
         NetworkOp::RemoveLinkLocal(bridge) => require(state.link_local.contains(bridge), "the address"),
         NetworkOp::AddProxy(proxy) => require(
             state.local.bridges.contains_key(&proxy.bridge) && !state.proxies.contains(proxy),
             "the bridge or a free slot for the proxy",
         ),
         NetworkOp::RemoveProxy(proxy) => require(state.proxies.contains(proxy), "the proxy"),
-        NetworkOp::Ruleset(family, changes) => {
-            let mut after = ObservedNetworkState {
-                rulesets: state.rulesets.clone(),
-                ..ObservedNetworkState::default()
-            };
-            changes.iter().try_for_each(|change| {
-                check_change(after.rulesets.get(family), change)?;
-                after.apply(&NetworkOp::Ruleset(*family, vec![change.clone()]));
-                Ok(())
-            })
-        }
+        NetworkOp::Ruleset(family, changes) => check_ruleset(state, *family, changes),
     }
+}
+
+fn check_ruleset(
+    state: &ObservedNetworkState,
+    family: IpFamily,
+    changes: &[NftChange],
+) -> Result<(), KernelError> {
+    let mut after = ObservedNetworkState {
+        rulesets: state.rulesets.clone(),
+        ..ObservedNetworkState::default()
+    };
+    changes.iter().try_for_each(|change| {
+        check_change(after.rulesets.get(&family), change)?;
+        after.apply(&NetworkOp::Ruleset(family, vec![change.clone()]));
+        Ok(())
+    })
 }
 
 fn check_change(table: Option<&ObservedRuleset>, change: &NftChange) -> Result<(), KernelError> {

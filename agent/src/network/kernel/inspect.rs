@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::path::Path;
 
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::IpNet;
 use rtnetlink::packet_route::address::AddressMessage;
 use rtnetlink::packet_route::link::LinkMessage;
 use rtnetlink::packet_route::neighbour::NeighbourMessage;
@@ -16,8 +17,11 @@ use shoal_daemon::routes;
 use super::links::{self, Links};
 use super::linux::{LinuxKernel, is_unsupported};
 use super::{KernelError, messages, sysctl};
+use crate::network::dns::{RESOLV_CONF, all_resolvers};
 use crate::network::model::addressing::IpFamily;
+use crate::network::model::conflicts::{AddressUse, ProtectedAddresses};
 use crate::network::model::mtu::DEFAULT_UNDERLAY_MTU;
+use crate::network::model::naming::DEVICE_PREFIX;
 use crate::network::model::sysctls::{IPV6_FORWARDING, accept_ra};
 use crate::network::model::{NdpProxy, ObservedNetworkState, TunnelKind};
 
@@ -30,8 +34,29 @@ pub(super) struct HostAddresses {
     pub(super) link_local: BTreeSet<u32>,
     /// The device index of every other address.
     pub(super) devices_by_address: BTreeMap<IpAddr, u32>,
-    /// Every IPv4 address with the index of its device. Two devices can hold the same address.
-    pub(super) ipv4: Vec<(u32, Ipv4Net)>,
+    /// Every address with the index of its device. Two devices can hold the same address.
+    pub(super) all: Vec<(u32, IpNet)>,
+}
+
+/// Returns the host's own addresses and its resolvers, along with the routers in `previous`. Only a full read finds
+/// routers.
+pub(super) fn protected_addresses(
+    links: &Links,
+    addresses: &HostAddresses,
+    previous: &ProtectedAddresses,
+) -> ProtectedAddresses {
+    let resolvers = all_resolvers(Path::new(RESOLV_CONF)).into_iter();
+    let mut protected: ProtectedAddresses = resolvers.map(|ip| (ip, AddressUse::Resolver)).collect();
+    for (index, address) in &addresses.all {
+        let device = links
+            .names
+            .get(index)
+            .filter(|name| !name.starts_with(DEVICE_PREFIX));
+        protected.extend(device.map(|name| (address.addr(), AddressUse::Device(name.clone()))));
+    }
+    let routers = previous.iter().filter(|(_, usage)| **usage == AddressUse::Router);
+    protected.extend(routers.map(|(address, _)| (*address, AddressUse::Router)));
+    protected
 }
 
 /// Returns the MTU of the device that has the node's address, or 0 if it is unknown.
@@ -73,9 +98,7 @@ impl LinuxKernel {
                 }
                 continue;
             };
-            if let IpNet::V4(address) = interface {
-                found.ipv4.push((index, address));
-            }
+            found.all.push((index, interface));
             match messages::tunnel_at(&devices, index) {
                 Some(tunnel_kind) => drop(found.tunnels.insert((tunnel_kind, interface))),
                 None => drop(found.devices_by_address.insert(interface.addr(), index)),
@@ -148,14 +171,25 @@ impl LinuxKernel {
         Ok(())
     }
 
+    /// Reads the managed routes and routing rules, and the routers of the host's own routes.
     pub(super) async fn read_routing(&self, observed: &mut ObservedNetworkState) -> Result<(), KernelError> {
         let devices = self.tunnel_indexes().clone();
+        let wireguard = observed.local.wireguard;
+        let is_managed = |index: u32| {
+            messages::tunnel_at(&devices, index).is_some()
+                || wireguard == Some(index)
+                || self.bridge_at(index).is_some()
+        };
         for family in IpFamily::ALL.map(messages::family) {
             let mut request = RouteMessage::default();
             request.header.address_family = family;
             for message in self.dump(Message::GetRoute(request), "routes").await? {
                 if let Message::NewRoute(message) = message {
                     observed.routes.extend(messages::parse_route(&devices, &message));
+                    let hops = messages::next_hops(&message).into_iter();
+                    let routers = hops.filter(|(index, _)| !is_managed(*index));
+                    let routers = routers.map(|(_, address)| (address, AddressUse::Router));
+                    observed.local.protected.extend(routers);
                 }
             }
             let mut request = RuleMessage::default();

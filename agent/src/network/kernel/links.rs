@@ -51,6 +51,13 @@ pub(super) fn set_up(index: u32) -> LinkMessage {
     message
 }
 
+/// Builds the message that takes a device down.
+pub(super) fn set_down(index: u32) -> LinkMessage {
+    let mut message = set_up(index);
+    message.header.flags = LinkFlags::empty();
+    message
+}
+
 /// Builds the message that sets a device's MTU.
 pub(super) fn set_mtu(index: u32, mtu: u32) -> LinkMessage {
     let mut message = LinkMessage::default();
@@ -92,6 +99,8 @@ pub(super) struct Links {
     pub(super) wireguard: Option<u32>,
     /// Managed bridges and their ports.
     pub(super) bridges: BTreeMap<String, BTreeSet<String>>,
+    /// The managed bridges that are administratively down.
+    pub(super) down_bridges: BTreeSet<String>,
     /// Indexes of the managed bridges.
     pub(super) indexes: BTreeMap<String, u32>,
     /// Names of all devices, by index.
@@ -120,6 +129,8 @@ impl Links {
             } else if is_managed_bridge(message) {
                 links.indexes.insert(name.to_owned(), index);
                 links.bridges.insert(name.to_owned(), BTreeSet::new());
+                let is_down = !message.header.flags.contains(LinkFlags::Up);
+                links.down_bridges.extend(is_down.then(|| name.to_owned()));
             }
         }
         // With all bridges known, a second pass finds their ports.

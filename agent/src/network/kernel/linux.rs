@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::features::KernelFeature;
-use super::inspect::underlay_mtu;
+use super::inspect::{protected_addresses, underlay_mtu};
 use super::links::{self, Links};
 use super::messages::{self, TunnelIndexes};
 use super::nft_watch::NftPids;
@@ -175,6 +175,8 @@ impl LinuxKernel {
             }
             NetworkOp::AddLinkLocal(name)
             | NetworkOp::RemoveLinkLocal(name)
+            | NetworkOp::SetBridgeDown(name)
+            | NetworkOp::SetBridgeUp(name)
             | NetworkOp::RemoveBridge(name) => self.bridge(name).await,
             NetworkOp::AddProxy(proxy) | NetworkOp::RemoveProxy(proxy) => self.bridge(&proxy.bridge).await,
             NetworkOp::SetPort(port, _) => self.index(port).await,
@@ -240,14 +242,15 @@ impl Kernel for LinuxKernel {
         // Read the host state.
         let addresses = self.addresses().await?;
         let host_device = host.and_then(|host| addresses.devices_by_address.get(&IpAddr::V4(host)));
-        let gateways = addresses.ipv4.iter();
-        let gateways =
-            gateways.filter_map(|(index, address)| Some((self.bridge_at(*index)?, address.addr())));
+        let gateways = addresses.all.iter();
+        let gateways = gateways.filter_map(|(index, address)| Some((self.bridge_at(*index)?, *address)));
         observed.local = HostNetwork {
             gateways: gateways.collect(),
             underlay_mtu: underlay_mtu(&links, host_device.copied()),
             behind_nat: host.is_some() && host_device.is_none(),
+            protected: protected_addresses(&links, &addresses, &observed.local.protected),
             bridges: links.bridges,
+            down_bridges: links.down_bridges,
             wireguard: links.wireguard,
             bridging: sysctl::bridging()?,
             resolver: Some(engine_resolver(Path::new(RESOLV_CONF))),
@@ -340,7 +343,8 @@ impl Kernel for LinuxKernel {
                 (NewLink(links::tunnel(*kind, device)), CREATE)
             }
             NetworkOp::SetMtu(_, mtu) => (SetLink(links::set_mtu(index, *mtu)), 0),
-            NetworkOp::SetDeviceUp(_) => (SetLink(links::set_up(index)), 0),
+            NetworkOp::SetDeviceUp(_) | NetworkOp::SetBridgeUp(_) => (SetLink(links::set_up(index)), 0),
+            NetworkOp::SetBridgeDown(_) => (SetLink(links::set_down(index)), 0),
             NetworkOp::SetPort(_, mode) => (NewLink(links::set_port(index, *mode)), 0),
             NetworkOp::AddAddress(_, new) => (NewAddress(address(index, *new)), CREATE),
             NetworkOp::RemoveAddress(_, old) => (DelAddress(address(index, *old)), 0),

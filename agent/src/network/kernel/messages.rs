@@ -251,6 +251,31 @@ pub(super) fn parse_route(devices: &TunnelIndexes, message: &RouteMessage) -> Op
     })
 }
 
+/// Returns the device index and the address of each next hop of a route.
+pub(super) fn next_hops(message: &RouteMessage) -> Vec<(u32, IpAddr)> {
+    let gateway = |attributes: &[RouteAttribute]| {
+        attributes.iter().find_map(|attribute| match attribute {
+            RouteAttribute::Gateway(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
+            RouteAttribute::Gateway(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
+            _ => None,
+        })
+    };
+    let mut hops = Vec::new();
+    for attribute in &message.attributes {
+        match attribute {
+            RouteAttribute::Oif(index) => hops.extend(gateway(&message.attributes).map(|ip| (*index, ip))),
+            RouteAttribute::MultiPath(paths) => {
+                let paths = paths.iter();
+                hops.extend(
+                    paths.filter_map(|path| Some((path.interface_index, gateway(&path.attributes)?))),
+                );
+            }
+            _ => {}
+        }
+    }
+    hops
+}
+
 /// Returns the device index of a route that was learned from a router advertisement.
 pub(super) fn advertised_route_device(message: &RouteMessage) -> Option<u32> {
     let oif = |attribute: &RouteAttribute| match attribute {

@@ -118,7 +118,11 @@ impl LinkWatcher {
             }
             Message::NewAddress(address) | Message::DelAddress(address) => {
                 let (index, interface) = messages::parse_address(address)?;
-                KernelObject::Address(messages::tunnel_at(&self.devices, index)?, interface)
+                let Some(tunnel_kind) = messages::tunnel_at(&self.devices, index) else {
+                    // An address of the host or of a bridge may start or end a conflict.
+                    return Some(KernelEvent::Links);
+                };
+                KernelObject::Address(tunnel_kind, interface)
             }
             Message::NewNeighbour(neighbour) | Message::DelNeighbour(neighbour) => {
                 let kind = messages::tunnel_at(&self.devices, neighbour.header.ifindex)?;

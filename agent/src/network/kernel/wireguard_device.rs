@@ -6,8 +6,6 @@ use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
 
-use ipnet::IpNet;
-
 use rtnetlink::packet_route::RouteNetlinkMessage as Message;
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo};
 
@@ -232,10 +230,10 @@ impl LinuxKernel {
                 .await?;
         }
         let addresses = all_addresses
-            .ipv4
+            .all
             .iter()
-            .filter(|(index, _)| *index == device.index);
-        let addresses: BTreeSet<_> = addresses.map(|(_, address)| IpNet::V4(*address)).collect();
+            .filter(|(index, address)| *index == device.index && address.addr().is_ipv4());
+        let addresses: BTreeSet<_> = addresses.map(|(_, address)| *address).collect();
         for other in addresses.iter().filter(|other| **other != config.address) {
             let message = Message::DelAddress(messages::address(device.index, *other));
             self.change(message, 0, "delete an address of the WireGuard device")

@@ -48,7 +48,10 @@ impl ObservedNetworkState {
             NetworkOp::RemoveLinkLocal(bridge) => _ = self.link_local.remove(bridge),
             NetworkOp::AddProxy(proxy) => _ = self.proxies.insert(proxy.clone()),
             NetworkOp::RemoveProxy(proxy) => _ = self.proxies.remove(proxy),
+            NetworkOp::SetBridgeDown(bridge) => _ = self.local.down_bridges.insert(bridge.clone()),
+            NetworkOp::SetBridgeUp(bridge) => _ = self.local.down_bridges.remove(bridge),
             NetworkOp::RemoveBridge(bridge) => {
+                self.local.down_bridges.remove(bridge);
                 self.local.bridges.remove(bridge);
                 self.local.gateways.retain(|(name, _)| name != bridge);
                 self.proxies.retain(|proxy| proxy.bridge != *bridge);

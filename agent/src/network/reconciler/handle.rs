@@ -15,6 +15,8 @@ use super::flows::dnat_flows;
 use super::ports::PortReservations;
 use super::{NetworkTarget, PendingRead, ReconcileLoop, ReconcileStatus, ReconcileTiming};
 use crate::network::kernel::Kernel;
+use crate::network::model::conflicts::Conflicts;
+use crate::network::model::naming;
 use crate::network::model::repairs::IneffectiveRepairs;
 
 /// Maximum wait for a task to be removed from load balancing.
@@ -82,6 +84,22 @@ impl NetworkReconciler {
         };
         let status = self.wait_for(|status| status.ports_index >= target_index).await?;
         status.ports.get(&service).cloned()
+    }
+
+    /// Returns the reason why the network of one of these bridges is disabled on this node, if one is. Call it before
+    /// the Engine creates the bridges, which adds their routes.
+    ///
+    /// For a new bridge it first waits for the view to be applied. That turns on IPv6 forwarding, without which an
+    /// Engine with the nftables backend creates no dual-stack network.
+    pub async fn network_conflict(&self, bridges: &BTreeSet<String>) -> Option<String> {
+        let NetworkTarget::Apply { view, index } = self.targets.borrow().clone() else {
+            return None;
+        };
+        self.wait_for(|status| status.applied >= index || status.bridges.is_superset(bridges))
+            .await;
+        let protected = self.status.borrow().protected.clone().unwrap_or_default();
+        let mut conflicts = Conflicts::find(&view, &protected).networks.into_iter();
+        conflicts.find_map(|(id, message)| bridges.contains(&naming::bridge(id)).then_some(message))
     }
 
     /// Waits for the MTU of the cluster networks. Returns `None` on timeout, or if there is no view to apply.

@@ -1,17 +1,49 @@
-//! Finds state that the desired state does not cover: bridges that the Engine left behind, and the connection
-//! marks of release 0.1.0.
+//! Finds state that the desired state does not cover: bridges that would cut the host off, bridges that the Engine
+//! left behind, and the connection marks of release 0.1.0.
 //!
 //! A connection's mark records the node through which it entered the cluster. Release 0.1.0 used other bits
 //! for it, so the marks of open connections must be converted when the agent is upgraded.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 
 use crate::network::model::addressing::FamilyAddressing;
+use crate::network::model::conflicts::{Conflicts, covered_address};
 use crate::network::model::naming::{self, LEGACY_MARK_MASK};
-use crate::network::model::view::View;
+use crate::network::model::view::{View, local_networks};
 use crate::network::model::{HostNetwork, NetworkOp};
+
+/// Returns operations that take down the bridges whose routes cover a protected address, and that bring up the
+/// other bridges of the view's networks.
+///
+/// A bridge is judged by its own addresses, because it may outlive its network. Unlike a deletion, taking it down
+/// keeps its containers attached, so they work again when the conflict ends.
+pub(super) fn guard_bridges(view: &View, conflicts: &Conflicts, local: &HostNetwork) -> Vec<NetworkOp> {
+    let covers = |interface: IpNet| covered_address(view, &local.protected, interface).is_some();
+    let mut ops = Vec::new();
+    for bridge in local.bridges.keys() {
+        let addresses = local.gateways.iter().filter(|(name, _)| name == bridge);
+        let addresses: Vec<IpNet> = addresses.map(|(_, address)| *address).collect();
+        let is_harmful = conflicts.overlay.is_some() || addresses.iter().copied().any(covers);
+        let is_down = local.down_bridges.contains(bridge);
+        let is_in_use = || local_networks(view).any(|(id, _)| naming::bridge(id) == *bridge);
+        if is_harmful && addresses.iter().any(|address| covers(address.addr().into())) {
+            // The bridge's own address stays local while the bridge is down.
+            ops.push(NetworkOp::RemoveBridge(bridge.clone()));
+        } else if is_harmful && !is_down {
+            if addresses.iter().any(|address| address.addr().is_ipv6()) {
+                let path = format!("net/ipv6/conf/{bridge}/keep_addr_on_down");
+                ops.push(NetworkOp::SetSysctl(path, "1".to_owned()));
+            }
+            ops.push(NetworkOp::SetBridgeDown(bridge.clone()));
+        } else if !is_harmful && is_down && !addresses.is_empty() && is_in_use() {
+            ops.push(NetworkOp::SetBridgeUp(bridge.clone()));
+        }
+    }
+    ops
+}
 
 /// Returns operations that delete stale bridges. A bridge is stale if it has no ports and shadows another bridge.
 /// With no view (the cluster's network state), the node is leaving and every bridge without ports is stale.
@@ -33,8 +65,11 @@ pub(super) fn stale_bridges(view: Option<&View>, local: &HostNetwork) -> Vec<Net
 fn shadows_another_bridge(bridge: &str, view: &View, local: &HostNetwork) -> bool {
     let mut addresses = local.gateways.iter().filter(|(name, _)| name == bridge);
     addresses.any(|(_, address)| {
+        let IpAddr::V4(address) = address.addr() else {
+            return false;
+        };
         let mut networks = view.networks.iter();
-        let Some((id, _)) = networks.find(|(_, network)| network.subnet.contains(*address)) else {
+        let Some((id, _)) = networks.find(|(_, network)| network.subnet.contains(address)) else {
             return false;
         };
         let network_bridge = naming::bridge(*id);

@@ -20,11 +20,14 @@ use super::{
 use crate::network::kernel::fake::FakeKernel;
 use crate::network::kernel::features::KernelFeature;
 use crate::network::kernel::{KernelEvent, KernelObject, StaleFlows};
+use crate::network::model::naming;
 use crate::network::model::view::{EndpointState, View, with_local_readiness};
 use crate::network::model::{ObservedNetworkState, TunnelKind};
 use crate::network::reconciler::desired::desired;
 use crate::network::reconciler::diff::diff;
-use crate::network::testing::{address, local, port, publish, put_task, task, view, virtual_ip};
+use crate::network::testing::{
+    address, local, network, node, port, publish, put_task, task, view, virtual_ip,
+};
 
 struct ReconcilerScenario {
     kernel: Arc<FakeKernel>,
@@ -378,4 +381,31 @@ async fn applies_new_peers_without_a_further_event() {
     scenario.settle(&cluster).await;
     cluster.peers = view(50, 0).peers;
     scenario.settle(&cluster).await;
+}
+
+#[tokio::test]
+async fn new_peer_inside_a_network_removes_its_routes_and_takes_its_bridge_down() {
+    let mut scenario = ReconcilerScenario::new();
+    let bridge = naming::bridge(network(1));
+    let gateway = (bridge.clone(), "10.128.24.16/20".parse().unwrap());
+    scenario.kernel.state().local.gateways.insert(gateway);
+    let healthy = with_tasks(4);
+    scenario.settle(&healthy).await;
+
+    let mut conflicting = healthy.clone();
+    conflicting.peers[&node(2)].host = address(1, 3);
+    let mut removed = conflicting.clone();
+    removed.networks.remove(&network(1));
+    removed.services.clear();
+    removed.endpoints.clear();
+    // The bridge also stays down once its network has left the view.
+    for view in [&conflicting, &removed] {
+        scenario.set_view(view);
+        let index = scenario.index;
+        scenario.wait_for(|status| status.applied == index).await;
+        scenario.assert_applied(&removed);
+        assert!(scenario.kernel.state().local.down_bridges.iter().eq([&bridge]));
+    }
+    scenario.settle(&healthy).await;
+    assert!(scenario.kernel.state().local.down_bridges.is_empty());
 }
