@@ -162,6 +162,8 @@ pub struct HostNetwork {
     pub resolver: Option<Ipv4Addr>,
     /// Whether the conntrack timeout of closed connections can be set.
     pub conntrack_timeout: ConntrackTimeout,
+    /// Whether the ruleset can assign conntrack zones.
+    pub conntrack_zones: ConntrackZones,
     /// Devices that would stop accepting router advertisements once IPv6 forwarding is enabled.
     pub needs_accept_ra: BTreeSet<String>,
 }
@@ -174,6 +176,16 @@ pub enum ConntrackTimeout {
     Fixed,
     /// The ruleset can set the timeout.
     Settable,
+}
+
+/// Kernel support for conntrack zones.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ConntrackZones {
+    /// All connections share one zone.
+    #[default]
+    Missing,
+    /// The ruleset can assign zones.
+    Supported,
 }
 
 /// How the host's bridges handle IP packets between their ports. Kubernetes, Docker and others rely on this

@@ -5,6 +5,7 @@ mod balance;
 mod chains;
 pub(super) mod diff;
 pub mod ruleset;
+mod zones;
 
 use crate::network::model::addressing::IpFamily;
 use crate::network::model::naming::TABLE;

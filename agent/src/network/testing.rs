@@ -16,7 +16,7 @@ use crate::network::model::view::{
     Endpoint, EndpointState, ExternalAccess, Isolation, Overlay, Peer, TrafficEncryption, View, ViewNetwork,
     ViewService,
 };
-use crate::network::model::{Bridging, ConntrackTimeout, HostNetwork};
+use crate::network::model::{Bridging, ConntrackTimeout, ConntrackZones, HostNetwork};
 
 pub(super) fn node(n: u8) -> NodeId {
     NodeId::new(Timestamp::from_ms(1), n.into())
@@ -162,6 +162,7 @@ pub(super) fn local(view: &View, ports: usize) -> HostNetwork {
         wireguard: Some(7),
         bridging: Bridging::Plain,
         conntrack_timeout: ConntrackTimeout::Settable,
+        conntrack_zones: ConntrackZones::Supported,
         ..HostNetwork::default()
     }
 }

@@ -91,7 +91,7 @@ impl Bed {
     }
 
     /// Connects a host to the switch.
-    fn connect_host(&self, host: &NetNamespace, last_octet: u8) {
+    pub(crate) fn connect_host(&self, host: &NetNamespace, last_octet: u8) {
         let host_pid = host.pid();
         self.switch.run(&format!(
             "ip link add p{last_octet} type veth peer name eth0 netns {host_pid} && ip link set p{last_octet} master switch up"

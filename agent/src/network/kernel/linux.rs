@@ -33,7 +33,9 @@ use super::{
 use crate::network::dns::{RESOLV_CONF, engine_resolver};
 use crate::network::firewall::{self, AllowRules, FirewallStatus, Firewalld, PassCache, PassInputs};
 use crate::network::model::sysctls::{sysctls, sysctls6};
-use crate::network::model::{ConntrackTimeout, HostNetwork, NetworkOp, ObservedNetworkState, TunnelKind};
+use crate::network::model::{
+    ConntrackTimeout, ConntrackZones, HostNetwork, NetworkOp, ObservedNetworkState, TunnelKind,
+};
 use crate::network::util::lock;
 use crate::network::wireguard::{WireguardConfig, WireguardOutcome};
 
@@ -58,6 +60,8 @@ pub struct LinuxKernel {
     firewall_cache: PassCache,
     /// Support for conntrack timeout policies, probed once.
     conntrack_timeout: tokio::sync::OnceCell<ConntrackTimeout>,
+    /// Support for conntrack zones, probed once.
+    conntrack_zones: tokio::sync::OnceCell<ConntrackZones>,
     /// Locked exclusively for a dump, because the kernel allows only one dump at a time per socket.
     dump_lock: tokio::sync::RwLock<()>,
 }
@@ -87,6 +91,7 @@ impl LinuxKernel {
             firewalld: Firewalld::default(),
             firewall_cache: PassCache::default(),
             conntrack_timeout: tokio::sync::OnceCell::new(),
+            conntrack_zones: tokio::sync::OnceCell::new(),
             dump_lock: tokio::sync::RwLock::default(),
         })
     }
@@ -256,6 +261,10 @@ impl Kernel for LinuxKernel {
             resolver: Some(engine_resolver(Path::new(RESOLV_CONF))),
             needs_accept_ra: self
                 .devices_needing_accept_ra(host_device.copied(), &links.names)
+                .await?,
+            conntrack_zones: *self
+                .conntrack_zones
+                .get_or_try_init(|| nft::probe_conntrack_zones(&self.nft_pids))
                 .await?,
             conntrack_timeout: *self
                 .conntrack_timeout

@@ -12,7 +12,7 @@ use crate::network::host::command::{self, CommandError};
 use crate::network::model::addressing::IpFamily;
 use crate::network::model::naming::{CT_TIMEOUT_NAME, TABLE};
 use crate::network::model::nft::{NftChange, ObservedRuleset, format_set_type};
-use crate::network::model::{ConntrackTimeout, NetworkOp};
+use crate::network::model::{ConntrackTimeout, ConntrackZones, NetworkOp};
 use crate::network::nftables::script;
 
 /// Applies the changes of all `NetworkOp::Ruleset` operations in one atomic transaction.
@@ -42,6 +42,24 @@ pub(super) async fn probe_conntrack_timeout(nft_pids: &NftPids) -> Result<Conntr
          is stopping may lose a connection"
     );
     Ok(ConntrackTimeout::Fixed)
+}
+
+/// Probes whether the kernel supports conntrack zones and deleting set elements from rules, using a dry run.
+pub(super) async fn probe_conntrack_zones(nft_pids: &NftPids) -> Result<ConntrackZones, KernelError> {
+    let probe = "add table ip shoal-check
+         add set ip shoal-check s { type ipv4_addr; flags dynamic,timeout; timeout 1m; size 1; }
+         add chain ip shoal-check c { type filter hook prerouting priority -295; }
+         add rule ip shoal-check c delete @s { ip saddr } ct original zone set @ll,80,16";
+    let stderr = match run(&["--check", "-f", "-"], probe, nft_pids).await {
+        Err(KernelError::Nft(stderr)) => stderr,
+        other => return other.map(|_| ConntrackZones::Supported),
+    };
+    tracing::warn!(
+        error = stderr,
+        "this kernel does not support conntrack zones; a client that connects to two nodes from one source port \
+         may lose a connection"
+    );
+    Ok(ConntrackZones::Missing)
 }
 
 /// For each feature, a script that passes `nft --check` only if the kernel has that feature.
@@ -152,7 +170,9 @@ fn parse_table(json: &str) -> Result<ObservedRuleset, KernelError> {
                 table.ct_timeouts.insert(parse_name(&body["name"])?);
             }
             "set" | "map" => {
-                let elements = body["elem"].as_array().map_or(&[][..], Vec::as_slice);
+                // Only rules add elements to a set with a timeout.
+                let elements = body["elem"].as_array().filter(|_| body["timeout"].is_null());
+                let elements = elements.map_or(&[][..], Vec::as_slice);
                 let elements = elements.iter().map(parse_element).collect::<Result<_, _>>()?;
                 let name = parse_name(&body["name"])?;
                 table.sets.insert(name, (declared_type(body), elements));

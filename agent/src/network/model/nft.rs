@@ -82,6 +82,8 @@ pub struct SetType {
     pub value: Option<&'static str>,
     /// Whether keys may be prefixes.
     ranges: bool,
+    /// Whether rules add the elements, which expire. The observed state omits them.
+    is_cache: bool,
 }
 
 /// A set or map.
@@ -187,6 +189,7 @@ impl SetType {
             key,
             value: None,
             ranges: false,
+            is_cache: false,
         }
     }
 
@@ -195,6 +198,15 @@ impl SetType {
     pub const fn ranges(key: &'static str) -> Self {
         Self {
             ranges: true,
+            ..Self::set(key)
+        }
+    }
+
+    /// Returns the type of a set that rules fill.
+    #[must_use]
+    pub const fn cache(key: &'static str) -> Self {
+        Self {
+            is_cache: true,
             ..Self::set(key)
         }
     }
@@ -229,6 +241,9 @@ impl SetType {
         text = text.replace(ADDRESS, family.address_type());
         if self.ranges {
             text.push_str(" flags interval;");
+        }
+        if self.is_cache {
+            text.push_str(" flags dynamic,timeout; timeout 10m; size 65535;");
         }
         text + " }"
     }

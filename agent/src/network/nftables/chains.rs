@@ -84,7 +84,7 @@ pub(super) fn static_chains(view: &View, addressing: FamilyAddressing) -> BTreeM
     BTreeMap::from(chains.map(|(name, hook, rules)| (name.to_owned(), NftChain::new(hook, rules))))
 }
 
-const fn icmp(family: IpFamily) -> &'static str {
+pub(super) const fn icmp(family: IpFamily) -> &'static str {
     match family {
         IpFamily::V4 => "icmp",
         IpFamily::V6 => "icmpv6",

@@ -51,6 +51,7 @@ pub fn desired(view: &View, local: &HostNetwork) -> DesiredNetworkState {
     let ruleset = ruleset::build(view, FamilyAddressing::V4);
     let ruleset = ruleset
         .with_resolver(local.resolver)
+        .with_zones(local.conntrack_zones)
         .with_conntrack_timeout(local.conntrack_timeout);
     let mut desired = DesiredNetworkState {
         local: (),
@@ -123,7 +124,9 @@ impl DesiredNetworkState {
         self.sysctls
             .extend(sysctls6(local, &tunnel_kinds, self.link_local.iter()));
         self.proxies = proxies(view, addressing, local);
-        let ruleset = ruleset::build(view, addressing).with_conntrack_timeout(local.conntrack_timeout);
+        let ruleset = ruleset::build(view, addressing)
+            .with_zones(local.conntrack_zones)
+            .with_conntrack_timeout(local.conntrack_timeout);
         self.rulesets.insert(addressing.family(), ruleset);
     }
 }

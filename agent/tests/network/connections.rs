@@ -1,0 +1,115 @@
+//! Tests that a TCP connection to a task either works or is reset.
+//!
+//! They run on `packets::Bed`, and listen in `task2` (10.128.16.102, on node 2) themselves to hold connections open.
+
+use std::io::{Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
+
+use shoal_agent::network::kernel::linux::LinuxKernel;
+use shoal_agent::network::kernel::{Kernel as _, StaleFlows};
+use shoal_agent::network::model::view::View;
+use tokio::net::TcpSocket;
+
+use crate::fixture::{node, reconcile_host, view};
+use crate::netns::NetNamespace;
+use crate::packets::{Bed, address, cluster, with_either_bridging};
+
+const READY: [&str; 1] = ["task2"];
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Both ends of a connection to `task2`.
+struct Connection {
+    client: TcpStream,
+    server: TcpStream,
+}
+
+impl Connection {
+    /// Connects from `port`, or from any port if it is zero.
+    fn open(listener: &TcpListener, from: &NetNamespace, port: u16, to: &str) -> Self {
+        let to: SocketAddr = to.parse().expect("an address");
+        let client = from.within(async || {
+            let socket = TcpSocket::new_v4().expect("a socket");
+            socket.set_reuseaddr(true).expect("an option");
+            socket.bind((Ipv4Addr::UNSPECIFIED, port).into()).expect("a port");
+            let connected = tokio::time::timeout(TIMEOUT, socket.connect(to)).await;
+            let stream = connected.expect("a response").expect("a connection");
+            stream.into_std().expect("a stream")
+        });
+        let (server, _) = listener.accept().expect("a connection");
+        for end in [&client, &server] {
+            end.set_nonblocking(false).expect("an option");
+            end.set_read_timeout(Some(TIMEOUT)).expect("an option");
+        }
+        Self { client, server }
+    }
+
+    #[track_caller]
+    fn assert_works(&self) {
+        for (mut from, mut to) in [(&self.client, &self.server), (&self.server, &self.client)] {
+            from.write_all(b"x").expect("sent");
+            to.read_exact(&mut [0]).expect("received");
+        }
+    }
+}
+
+fn listen(bed: &mut Bed) -> TcpListener {
+    bed.tasks.clear();
+    bed.containers["task2"].within(async || TcpListener::bind("0.0.0.0:80").expect("a free port"))
+}
+
+/// Returns a node's view of the test bed with a third node, which has no tasks.
+fn with_third_node(node_index: usize, ready: &[&str]) -> View {
+    let mut cluster = cluster(node_index, ready);
+    cluster.peers.insert(node(3), view().peers[&node(3)].clone());
+    cluster
+}
+
+#[test]
+fn one_source_port_reaches_a_task_through_every_node() {
+    with_either_bridging("same-port", |mut bed| {
+        let listener = listen(&mut bed);
+        bed.nodes.push(NetNamespace::new());
+        bed.connect_host(&bed.nodes[2], 13);
+        bed.settle_as(&READY, with_third_node);
+        for (port, nodes) in [(5_000, [11, 13, 12]), (5_001, [12, 13, 11])] {
+            let open = |node| Connection::open(&listener, &bed.client, port, &format!("10.99.0.{node}:8001"));
+            let connections = nodes.map(open);
+            for connection in &connections {
+                connection.assert_works();
+                let client = connection.server.peer_addr().expect("a peer");
+                assert_eq!(client.ip(), Ipv4Addr::new(10, 99, 0, 99));
+            }
+        }
+        // The agent can delete the entries in every zone.
+        let stale = StaleFlows {
+            removed: [address(1, 102).into()].into(),
+            ..StaleFlows::default()
+        };
+        let _held = Connection::open(&listener, &bed.client, 0, "10.99.0.11:8001");
+        bed.nodes[1].within(async || {
+            let kernel = LinuxKernel::open().expect("netlink");
+            assert!(kernel.delete_connections(&stale).await.expect("conntrack") > 0);
+        });
+        let entries = bed.nodes[1].run("cat /proc/net/nf_conntrack");
+        assert!(!entries.contains("ESTABLISHED"), "{entries}");
+    });
+}
+
+#[test]
+fn connection_from_before_the_zones_survives() {
+    with_either_bridging("unzoned", |mut bed| {
+        let listener = listen(&mut bed);
+        bed.settle(&READY);
+        bed.nodes[1].run("nft flush chain ip shoal zone");
+        let connection = Connection::open(&listener, &bed.client, 0, "10.99.0.11:8001");
+        connection.assert_works();
+        bed.settle(&READY);
+        connection.assert_works();
+        let changes = bed.nodes[1].within(async || {
+            let kernel = LinuxKernel::open().expect("netlink");
+            reconcile_host(&kernel, &cluster(1, &READY), [10, 99, 0, 12].into()).await
+        });
+        assert_eq!(changes, [], "the elements that rules added are no drift");
+    });
+}
