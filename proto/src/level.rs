@@ -115,6 +115,9 @@ pub const ADDITIONS: &[Addition] = &[
     ),
     added(3, "Service", "retried_at", "a deploy's retry of failing tasks"),
     added(3, "Service", "rollback_settings", "a rollback of settings"),
+    added(3, "Endpoint", "is_lost", "resetting connections to a lost task"),
+    added(3, "Endpoint", "standby", "connections between standby tasks"),
+    added(3, "ViewService", "stack", "name resolution by stack"),
 ];
 
 /// Returns a peer's level from the value that it `announced`, which is zero if it announced none.

@@ -95,6 +95,7 @@ pub(super) fn service_mut(view: &mut View, s: u8) -> &mut ViewService {
         addresses: BTreeMap::new(),
         ports: Vec::new(),
         preview: None,
+        stack: None,
     })
 }
 
@@ -127,6 +128,8 @@ pub(super) fn put_task(view: &mut View, (t, s, n, k): (u8, u8, u8, u8), state: E
         aliases: BTreeMap::new(),
         mesh: None,
         is_preview: false,
+        is_lost: false,
+        standby: None,
         state,
     };
     let endpoint = view.endpoints.entry(task(t.into())).or_insert(new);

@@ -102,6 +102,7 @@ pub(crate) fn published_service(
         addresses: BTreeMap::from([(network, address)]),
         ports: ports.collect(),
         preview: None,
+        stack: None,
     }
 }
 
@@ -117,6 +118,8 @@ pub(crate) fn endpoint(service: ServiceId, network: NetworkId, address: Ipv4Addr
         mesh: Some(network),
         state: EndpointState::Ready,
         is_preview: false,
+        is_lost: false,
+        standby: None,
     }
 }
 

@@ -5,7 +5,7 @@
 //! module holds only the data types and the functions that compute and apply those changes.
 //!
 //! A *release* is a canary or blue-green update. Its new tasks are the *preview* endpoints until the release
-//! is promoted, and the old tasks are the *live* ones.
+//! is promoted, and the old tasks are the *live* ones. After promotion, the old tasks are on *standby*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -156,6 +156,9 @@ pub struct ViewService {
     /// The routing of a release that is not promoted yet.
     #[serde(default)]
     pub preview: Option<Preview>,
+    /// The service's stack. `None` if it has none, or if the cluster's level is below 3.
+    #[serde(default)]
+    pub stack: Option<StackId>,
 }
 
 /// The connections that go to a service's preview endpoints, besides those to its preview ports.
@@ -193,6 +196,13 @@ pub struct Endpoint {
     /// Whether the task belongs to the new set of a release that is not promoted yet, or checks that set.
     #[serde(default)]
     pub is_preview: bool,
+    /// Whether the task's node is down and the cluster has given the task up. Connections to it are reset.
+    #[serde(default)]
+    pub is_lost: bool,
+    /// Set while the task is on standby in a blue-green stack, to whether it receives new connections from the
+    /// stack's standby tasks. Its `state`, which applies to all other clients, is then `NotReady`.
+    #[serde(default)]
+    pub standby: Option<EndpointState>,
 }
 
 /// Whether an endpoint receives new connections.

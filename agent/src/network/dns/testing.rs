@@ -71,6 +71,7 @@ pub(super) fn add_service(view: &mut View, s: u8, name: &str, networks: &[(u8, &
         aliases: networks.iter().map(aliases).collect(),
         ports: Vec::new(),
         preview: None,
+        stack: None,
     };
     view.services.insert(service(s), added);
 }
@@ -104,6 +105,8 @@ pub(super) fn add_task(view: &mut View, t: u16, s: u8, slot: Option<u64>) {
         aliases: view_service.aliases.clone(),
         mesh: None,
         is_preview: false,
+        is_lost: false,
+        standby: None,
         state: EndpointState::Ready,
     };
     view.endpoints.insert(task(t), added);

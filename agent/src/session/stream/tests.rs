@@ -70,6 +70,8 @@ fn large_view() -> ViewChange {
     for n in 0..ENDPOINTS {
         let endpoint = Endpoint {
             is_preview: false,
+            is_lost: false,
+            standby: None,
             names: Vec::new(),
             service: ServiceId::new(Timestamp::from_ms(3), (n / 10).into()),
             slot: Some(u64::from(n % 10)),

@@ -36,6 +36,9 @@ use crate::state::{Object, ObjectKey, State, StateEvent};
 
 /// The length of a container's default hostname.
 const SHORT_ID_CHARS: usize = 12;
+/// The first level at which views have lost endpoints, standby endpoints and stacks. An agent stores its view, and
+/// must be able to return to an older release until the cluster has this level.
+const DETAILS_LEVEL: u32 = 3;
 
 /// Computes the complete network view of `node`.
 #[must_use]
@@ -110,10 +113,17 @@ fn preview_of(service: &Service) -> Option<Preview> {
     })
 }
 
-/// Returns the live replica set and the one in preview. Together they decide which tasks receive connections.
-fn routed_sets(service: &Service) -> (u64, Option<u64>) {
+/// Returns the replica set that stands by in a promoted blue-green release of a stack's service.
+fn standby_set(service: &Service) -> Option<u64> {
+    let release = service.release.as_deref().filter(|_| service.stack.is_some())?;
+    (release.is_promoted() && release.policy.strategy == Strategy::BlueGreen).then_some(release.other_set)
+}
+
+/// Returns the replica sets that are live, in preview and on standby. Together they decide which tasks receive
+/// connections.
+fn routed_sets(service: &Service) -> (u64, Option<u64>, Option<u64>) {
     let preview = service.unpromoted_release().map(|release| release.other_set);
-    (service.live_set, preview)
+    (service.live_set, preview, standby_set(service))
 }
 
 /// Returns the routing mesh network of each endpoint that has one, with duplicates.
@@ -262,6 +272,7 @@ impl<'a> ViewBuilder<'a> {
                 .unwrap_or_default(),
             ports,
             preview: preview_of(service),
+            stack: service.stack.filter(|_| self.state.level() >= DETAILS_LEVEL),
         }
     }
 
@@ -303,8 +314,17 @@ impl<'a> ViewBuilder<'a> {
         }
         // A task gets new connections only if its node is up and its replica set receives traffic.
         let node_is_up = self.state.node(node).is_some_and(|node| !is_lost(node));
-        let role = self.state.service(task.plan.service)?.role_of(&task.plan);
-        let is_routed = matches!(role, TaskRole::Live | TaskRole::Preview);
+        let stored = self.state.service(task.plan.service)?;
+        let role = stored.role_of(&task.plan);
+        let readiness = |is_routed: bool| {
+            if node_is_up && is_routed && accepts_connections(task) {
+                EndpointState::Ready
+            } else {
+                EndpointState::NotReady
+            }
+        };
+        let has_details = self.state.level() >= DETAILS_LEVEL;
+        let stands_by = has_details && role == TaskRole::Standby && standby_set(stored).is_some();
         Some(Endpoint {
             service: task.plan.service,
             is_preview: matches!(role, TaskRole::Preview | TaskRole::Check),
@@ -323,11 +343,9 @@ impl<'a> ViewBuilder<'a> {
             ),
             mesh: mesh.filter(|network| addresses.contains_key(network)),
             addresses,
-            state: if node_is_up && is_routed && accepts_connections(task) {
-                EndpointState::Ready
-            } else {
-                EndpointState::NotReady
-            },
+            state: readiness(matches!(role, TaskRole::Live | TaskRole::Preview)),
+            is_lost: has_details && !is_local && !node_is_up && !task.plan.desired.wants_to_run(),
+            standby: stands_by.then(|| readiness(true)),
         })
     }
 
@@ -452,15 +470,17 @@ impl<'a> ViewBuilder<'a> {
 pub(super) fn may_change_views(event: &StateEvent) -> bool {
     match (event.before(), event.after()) {
         (Some(Object::Task(before)), Some(Object::Task(after))) => {
-            let view_fields =
-                |task: &Task| is_unfinished(task).then(|| (task.plan.node, accepts_connections(task)));
+            let view_fields = |task: &Task| {
+                let wants_to_run = task.plan.desired.wants_to_run();
+                is_unfinished(task).then(|| (task.plan.node, accepts_connections(task), wants_to_run))
+            };
             view_fields(before) != view_fields(after) || before.plan.addresses != after.plan.addresses
         }
         (Some(Object::Task(task)), None) | (None, Some(Object::Task(task))) => is_placed_and_active(task),
         (Some(Object::Service(before)), Some(Object::Service(after))) => {
             let view_fields = |service: &Service| {
                 let removed = service.removed_at.is_some();
-                let routing = (routed_sets(service), preview_of(service));
+                let routing = (routed_sets(service), preview_of(service), service.stack);
                 (service.revision, removed, service.settings.endpoint, routing)
             };
             view_fields(before) != view_fields(after)

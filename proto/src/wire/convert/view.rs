@@ -136,6 +136,7 @@ impl From<(&ServiceId, &ViewService)> for wire::ServiceSeen {
             on: attachments_to_wire(&service.addresses, &service.aliases),
             ports: service.ports.to_wire(),
             preview: service.preview.to_wire(),
+            stack: service.stack.to_wire(),
         }
     }
 }
@@ -152,6 +153,7 @@ impl TryFrom<wire::ServiceSeen> for (ServiceId, ViewService) {
             aliases,
             ports: Convert::from_wire(service.ports, "ports")?,
             preview: Convert::from_wire(service.preview, "preview")?,
+            stack: Convert::from_wire(service.stack, "stack")?,
         };
         Ok((key, value))
     }
@@ -172,6 +174,8 @@ impl From<(&TaskId, &Endpoint)> for wire::Endpoint {
             ready: is_ready && !endpoint.is_preview,
             preview_ready: endpoint.is_preview.then_some(is_ready),
             names: endpoint.names.clone(),
+            lost: endpoint.is_lost,
+            standby_ready: endpoint.standby.map(|state| state.to_wire()),
         }
     }
 }
@@ -181,6 +185,9 @@ impl TryFrom<wire::Endpoint> for (TaskId, Endpoint) {
     fn try_from(endpoint: wire::Endpoint) -> Result<Self, InvalidField> {
         let (addresses, aliases) = attachments_from_wire(endpoint.on).in_field("on")?;
         let task = Convert::from_wire(endpoint.task, "task")?;
+        let standby = endpoint
+            .standby_ready
+            .map(|ready| Convert::from_wire(ready, "standby_ready"));
         let value = Endpoint {
             service: Convert::from_wire(endpoint.service, "service")?,
             slot: endpoint.slot,
@@ -191,6 +198,8 @@ impl TryFrom<wire::Endpoint> for (TaskId, Endpoint) {
             names: Convert::from_wire(endpoint.names, "names")?,
             state: Convert::from_wire(endpoint.preview_ready.unwrap_or(endpoint.ready), "ready")?,
             is_preview: endpoint.preview_ready.is_some(),
+            is_lost: endpoint.lost,
+            standby: standby.transpose()?,
         };
         Ok((task, value))
     }

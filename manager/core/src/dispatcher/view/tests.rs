@@ -6,12 +6,13 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
+use shoal_proto::id::{NetworkId, NodeId, ServiceId, StackId, TaskId};
 use shoal_proto::net::overlay::OverlayNumber;
 use shoal_proto::net::view::{EndpointState, Isolation, TrafficEncryption, View};
 use shoal_proto::net::wireguard_key::WireGuardKey;
 use shoal_proto::object::network::{ENCRYPTED_OPTION, INGRESS_NAME, Network, NetworkSpec, ingress_network};
 use shoal_proto::object::node::{Node, NodeState};
+use shoal_proto::object::release::{Release, ReleasePhase, ReleasePolicy, Strategy};
 use shoal_proto::object::service::{
     EndpointMode, IngressPort, NetworkTarget, Protocol, TaskNetwork, TaskTemplate,
 };
@@ -449,4 +450,61 @@ fn task_without_an_address_does_not_change_the_view() {
     let exporter = fixture.service_on("exporter", 1, &[]);
     fixture.task_with(exporter, 1, Some(here), |task| task.plan.addresses.clear());
     assert_eq!(view_for(&fixture.state, here), before);
+}
+
+#[test]
+fn task_on_a_down_node_is_lost_once_it_is_given_up() {
+    let mut fixture = Fixture::new();
+    let (here, there) = (node(&mut fixture), node(&mut fixture));
+    let net = fixture.network("net", "10.1.0.0/24");
+    let web = fixture.service_on("web", 2, &[net]);
+    task(&mut fixture, web, here, (net, 1));
+    let remote = task(&mut fixture, web, there, (net, 2));
+    let is_lost = |fixture: &Fixture| view_for(&fixture.state, here).endpoints[&remote].is_lost;
+    status(&mut fixture, there, |node| node.status.state = NodeState::Down);
+    assert!(
+        !is_lost(&fixture),
+        "the node may return before the task is replaced"
+    );
+    fixture.edit_task(remote, |task| task.plan.desired = DesiredState::Shutdown);
+    assert!(is_lost(&fixture));
+    status(&mut fixture, there, |node| node.status.state = NodeState::Ready);
+    assert!(!is_lost(&fixture), "a reachable task closes its own connections");
+}
+
+#[test]
+fn old_task_of_a_blue_green_stack_stands_by_until_the_release_ends() {
+    let mut fixture = Fixture::new();
+    let here = node(&mut fixture);
+    let net = fixture.network("net", "10.1.0.0/24");
+    let web = fixture.service_on("web", 1, &[net]);
+    let old = task(&mut fixture, web, here, (net, 1));
+    let now = fixture.now;
+    fixture.edit_service(web.id, |service| {
+        service.stack = Some(StackId::new(now, 1));
+        service.live_set = 1;
+        service.release = Some(Box::new(Release {
+            policy: ReleasePolicy::new(Strategy::BlueGreen),
+            other_set: 0,
+            step: 1,
+            weight: 100,
+            phase: ReleasePhase::Promoted,
+            since: now,
+            check_revision: None,
+            check_passed_at: None,
+        }));
+    });
+    let states = |fixture: &Fixture| {
+        let endpoint = &view_for(&fixture.state, here).endpoints[&old];
+        (endpoint.state, endpoint.standby)
+    };
+    assert_eq!(
+        states(&fixture),
+        (EndpointState::NotReady, Some(EndpointState::Ready))
+    );
+    let end = |fixture: &mut Fixture| {
+        fixture.edit_service(web.id, |service| service.release = None);
+    };
+    assert_eq!(effect_on_view(&mut fixture, here, end), (true, true));
+    assert_eq!(states(&fixture), (EndpointState::NotReady, None));
 }
