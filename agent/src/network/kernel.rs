@@ -148,7 +148,7 @@ pub struct StaleFlows {
     /// Tasks that accept no new connections. Only their UDP entries are deleted, so that those flows move to
     /// other tasks.
     pub draining: BTreeSet<IpAddr>,
-    /// Tasks that no longer exist. Entries of all protocols are deleted.
+    /// Tasks that are lost or no longer exist. Entries of all protocols are deleted.
     pub removed: BTreeSet<IpAddr>,
 }
 

@@ -2,18 +2,21 @@
 //!
 //! They run on `packets::Bed`, and listen in `task2` (10.128.16.102, on node 2) themselves to hold connections open.
 
-use std::io::{Read as _, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::kernel::{Kernel as _, StaleFlows};
 use shoal_agent::network::model::view::View;
+use shoal_agent::network::reconciler::NetworkReconciler;
 use tokio::net::TcpSocket;
 
 use crate::fixture::{node, reconcile_host, view};
 use crate::netns::NetNamespace;
 use crate::packets::{Bed, address, cluster, with_either_bridging};
+use crate::reconciler::{TIMINGS, apply_view};
 
 const READY: [&str; 1] = ["task2"];
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -111,5 +114,39 @@ fn connection_from_before_the_zones_survives() {
             reconcile_host(&kernel, &cluster(1, &READY), [10, 99, 0, 12].into()).await
         });
         assert_eq!(changes, [], "the elements that rules added are no drift");
+    });
+}
+
+#[test]
+fn connections_to_a_lost_task_are_reset() {
+    with_either_bridging("lost", |mut bed| {
+        let listener = listen(&mut bed);
+        bed.settle(&READY);
+        // A task and the host connect to the task's address and to the virtual IP, and a client to the port.
+        let mut paths = vec![(&bed.client, "10.99.0.11:8001")];
+        for from in [&bed.containers["caller1"], &bed.nodes[0]] {
+            paths.extend([(from, "10.128.16.102:80"), (from, "10.128.16.2:80")]);
+        }
+        let open = |(from, to): &(&NetNamespace, &str)| Connection::open(&listener, from, 0, to);
+        let connections: Vec<_> = paths.iter().map(open).collect();
+        connections.iter().for_each(Connection::assert_works);
+
+        bed.switch.run("ip link set p12 down");
+        let mut replaced = cluster(0, &["task1"]);
+        for endpoint in replaced.endpoints.values_mut() {
+            endpoint.is_lost = endpoint.node == node(2);
+        }
+        bed.nodes[0].within(async || {
+            let (reconciler, _task) =
+                NetworkReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), TIMINGS);
+            apply_view(&reconciler, &cluster(0, &READY), 1).await;
+            apply_view(&reconciler, &replaced, 2).await;
+        });
+        for (index, mut connection) in connections.into_iter().enumerate() {
+            let sent = connection.client.write_all(b"x");
+            let result = sent.and_then(|()| connection.client.read_exact(&mut [0]));
+            let error = result.expect_err("the task is unreachable");
+            assert_eq!(error.kind(), ErrorKind::ConnectionReset, "path {index}");
+        }
     });
 }

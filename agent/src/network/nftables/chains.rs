@@ -7,8 +7,8 @@
 //! | prerouting (NAT) | `arrive` | DNS redirection, then load balancing |
 //! | output (NAT) | `call` | load balancing for local processes |
 //! | input | `refuse` | protects the tunnel ports, and rejects connections without a ready task |
-//! | output | `answer` | drops ICMP redirects |
-//! | forward | `pass` | clamps the TCP MSS |
+//! | output | `answer` | drops ICMP redirects, and resets connections to lost tasks |
+//! | forward | `pass` | clamps the TCP MSS, and resets connections to lost tasks |
 //! | postrouting (NAT) | `leave` | masquerading |
 //! | postrouting | `seal` | drops cleartext traffic of encrypted networks |
 //!
@@ -22,6 +22,7 @@
 //! | `@answering` | task addresses that may reply but not open connections |
 //! | `@by_hand`, `@resolvers` | each bridge with its standalone containers' addresses; their resolver |
 //! | `@peers`, `@entries` | the other nodes' host addresses; their connection marks, by MAC address |
+//! | `@lost` | the addresses of tasks that were given up on a node that is down |
 //! | `@selves` | each load-balanced address of a local task, paired with itself |
 //! | `@virtual`, `@balanced` | all virtual IPs; the DNAT chains of those with ready tasks |
 //! | `@claimed`, `@open` | the same for published ports, with `_at` for ports bound to one address |
@@ -75,8 +76,8 @@ pub(super) fn static_chains(view: &View, addressing: FamilyAddressing) -> BTreeM
         ("refuse", input, input_filter(view, family)),
         ("unserved", None, reject_unserved(family)),
         ("refusal", None, reject()),
-        ("answer", output, drop_redirects(family)),
-        ("pass", forward, clamp_mss()),
+        ("answer", output, vec![drop_redirects(family), reset_lost(family)]),
+        ("pass", forward, vec![clamp_mss(), reset_lost(family)]),
         ("seal", postrouting, encryption_guard(view, addressing)),
         ("from-sealed", None, from_encrypted()),
         ("to-sealed", None, to_encrypted()),
@@ -265,22 +266,28 @@ fn reject() -> Vec<String> {
     ]
 }
 
-fn drop_redirects(family: IpFamily) -> Vec<String> {
+/// Resets TCP connections to a lost task. Nothing else would, because its node does not respond.
+fn reset_lost(family: IpFamily) -> String {
+    let ip = family.nft_keyword();
+    format!("oifname \"shl*\" {ip} daddr @lost meta l4proto tcp reject with tcp reset")
+}
+
+fn drop_redirects(family: IpFamily) -> String {
     let redirect = match family {
         IpFamily::V4 => "redirect",
         IpFamily::V6 => "nd-redirect",
     };
     // Drop ICMP redirects: containers on isolated bridge ports cannot use the direct path.
-    vec![format!("oifname \"shl*\" {} type {redirect} drop", icmp(family))]
+    format!("oifname \"shl*\" {} type {redirect} drop", icmp(family))
 }
 
-fn clamp_mss() -> Vec<String> {
+fn clamp_mss() -> String {
     // Clamp the MSS to the tunnel's MTU. The flags are tested before the interface because few packets are
     // SYNs.
     let is_syn = "tcp flags & (syn | rst) == syn";
-    vec![format!(
+    format!(
         "{is_syn} oifname {{ \"{VXLAN_DEVICE}\", \"{ENCRYPTED_DEVICE}\" }} tcp option maxseg size set rt mtu"
-    )]
+    )
 }
 
 /// Ensures that traffic of an encrypted network never leaves the node in cleartext, even if a route, a device

@@ -26,6 +26,8 @@ const CLOSED: SetType = SetType::set("ifname");
 const GATEWAYS: SetType = SetType::set("ifname . address");
 /// `@answering`: task addresses that may reply but not open connections.
 const REPLY_ONLY: SetType = SetType::set("address");
+/// Addresses of lost tasks.
+const LOST: SetType = SetType::set("address");
 /// Host addresses of the other nodes.
 const PEERS: SetType = SetType::set("address");
 /// `@entries`: maps a peer's MAC address to its connection mark.
@@ -119,6 +121,9 @@ fn add_sets(table: &mut Ruleset, view: &View, addressing: FamilyAddressing) {
     let encrypted = networks.filter(|network| network.encryption == TrafficEncryption::Encrypted);
     table.add_set("sealed", SUBNETS, encrypted.map(|network| block(network.subnet)));
     table.add_set("answering", REPLY_ONLY, reply_only_addresses(view).map(address));
+    let lost = view.endpoints.values().filter(|endpoint| endpoint.is_lost);
+    let lost = lost.flat_map(|endpoint| endpoint.addresses.values().copied());
+    table.add_set("lost", LOST, lost.map(address));
     table.add_set("transports", TRANSPORTS, ["tcp", "udp", "sctp"]);
     let virtual_ips = virtual_ips(view).map(|(_, _, ip)| address(ip));
     table.add_set("virtual", VIRTUAL, virtual_ips);

@@ -36,7 +36,7 @@ pub(super) fn routable_tasks(view: &View) -> BTreeSet<TaskId> {
     ready.map(|(task, _)| task).collect()
 }
 
-/// Returns the addresses of the tasks that were removed or left load balancing between two views.
+/// Returns the addresses of the tasks that were removed, were lost or left load balancing between two views.
 ///
 /// Skips tasks that were not balanced: no rule of the agent has translated a flow to them, and each search walks the
 /// kernel's whole conntrack table. The Engine deletes the entries of the host-mode ports that it publishes.
@@ -55,6 +55,10 @@ pub(super) fn stale_flows(before: Option<&View>, after: Option<&View>) -> StaleF
             stale_flows.removed.extend(addresses);
             continue;
         };
+        if current.is_lost && !endpoint.is_lost {
+            stale_flows.removed.extend(addresses);
+            continue;
+        }
         let is_draining = endpoint.state == EndpointState::Ready && current.state == EndpointState::NotReady;
         if is_draining || !is_balanced(after, current) {
             stale_flows.draining.extend(addresses);
