@@ -16,7 +16,8 @@
 //! | A hostname or short container id | The tasks with that name |
 //!
 //! A release runs a service's new (*preview*) tasks beside its old (*live*) ones. During a release the other
-//! names select live tasks. For a new task of a blue-green stack, they select that stack's new tasks.
+//! names select live tasks. For a new task of a blue-green stack, they select that stack's new tasks, and for
+//! a *standby* task, which is an old one after promotion, that stack's standby tasks.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use shoal_proto::object::release::PREVIEW_LABEL;
 use shoal_proto::object::service::EndpointMode;
 
 use super::table::{DnsClient, NameTable, Zone, ZoneService, ZoneTask};
-use crate::network::model::view::View;
+use crate::network::model::view::{ReplicaRole, View};
 
 /// The name and record type of a DNS query.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -141,15 +142,14 @@ impl ClusterNames {
             let name = question.name.strip_suffix(&self.0.zones[*zone].name)?;
             let client = DnsClient {
                 zones: vec![*zone],
-                service: client.service.clone(),
-                preview_stack: client.preview_stack,
+                ..client.clone()
             };
             self.lookup(&client, name.strip_suffix('.')?, question.kind)
         })
     }
 
     /// Looks up tasks by hostname or short container id. If several tasks have the name, those on the
-    /// client's side of a release (live or preview) hide the others. Among those, ready tasks hide the rest,
+    /// client's side of a release hide the others. Among those, ready tasks hide the rest,
     /// so that a name moves to a replacement task.
     fn lookup_host(&self, client: &DnsClient, name: &str, kind: QueryType) -> Option<Answer> {
         let (zone, tasks) = self
@@ -164,10 +164,7 @@ impl ClusterNames {
         };
         let members: Vec<(&ZoneService, &ZoneTask)> = tasks.iter().filter_map(member).collect();
         let rank = |(service, member): &(&ZoneService, &ZoneTask)| {
-            (
-                member.is_preview == service.shows_preview_to(client),
-                member.is_ready(),
-            )
+            (member.role == service.role_for(client), member.is_ready)
         };
         let best = members.iter().map(rank).max();
         let selected = members
@@ -188,8 +185,7 @@ impl ClusterNames {
         let index = zones.position(|zone| zone.subnet.contains(address))?;
         Some(Arc::new(DnsClient {
             zones: vec![index],
-            service: None,
-            preview_stack: None,
+            ..DnsClient::default()
         }))
     }
 
@@ -299,10 +295,17 @@ impl ServiceMatch<'_> {
 }
 
 impl ZoneService {
-    /// Returns whether the client reaches the service's new tasks instead of the live ones.
-    fn shows_preview_to(&self, client: &DnsClient) -> bool {
-        client.preview_stack.is_some()
-            && client.preview_stack == self.preview.and_then(|preview| preview.stack)
+    /// Returns the replica set of this service that the client reaches.
+    fn role_for(&self, client: &DnsClient) -> ReplicaRole {
+        let stands_by = |member: &ZoneTask| member.role == ReplicaRole::Standby && member.is_ready;
+        let preview_stack = self.preview.and_then(|preview| preview.stack);
+        if client.preview_stack.is_some() && client.preview_stack == preview_stack {
+            ReplicaRole::Preview
+        } else if client.is_standby && client.stack == self.stack && self.members.iter().any(stands_by) {
+            ReplicaRole::Standby
+        } else {
+            ReplicaRole::Live
+        }
     }
 
     /// Converts an address to the requested record type, if the network supports that type.
@@ -329,17 +332,17 @@ impl ZoneService {
     ) -> Vec<Ipv4Addr> {
         let has_family = |member: &&ZoneTask| kind != QueryType::Aaaa || member.has_ipv6;
         let members = self.members.iter().filter(has_family);
-        // Outside a release, all tasks are live. During one, select either the live or the preview tasks.
-        let is_in_set = |member: &ZoneTask| match selector {
-            TaskSelector::Task(_) => true,
-            TaskSelector::Preview => member.is_preview == self.preview.is_some(),
-            _ => member.is_preview == self.shows_preview_to(matched.client),
+        let role = match selector {
+            TaskSelector::Task(_) => None,
+            TaskSelector::Preview => Some(self.preview.map_or(ReplicaRole::Live, |_| ReplicaRole::Preview)),
+            _ => Some(self.role_for(matched.client)),
         };
+        let is_in_set = |member: &ZoneTask| role.is_none_or(|role| member.role == role);
         let members = members.filter(|member| member.matches_alias(matched.alias) && is_in_set(member));
         match selector {
             TaskSelector::Service if self.mode == EndpointMode::Vip => self.virtual_ip.into_iter().collect(),
             TaskSelector::Service | TaskSelector::Tasks | TaskSelector::Preview => {
-                let ready = members.filter(|member| member.is_ready());
+                let ready = members.filter(|member| member.is_ready);
                 ready.map(|member| member.address).collect()
             }
             TaskSelector::Slot(slot) => preferred_task(members.filter(|member| member.slot == Some(slot))),
@@ -356,7 +359,7 @@ impl ZoneService {
 /// Tasks that are not ready must resolve too. Otherwise, replicas that need to find each other before they
 /// become ready could never start.
 fn preferred_task<'a>(members: impl Iterator<Item = &'a ZoneTask>) -> Vec<Ipv4Addr> {
-    let best = members.max_by_key(|member| (member.is_ready(), member.task));
+    let best = members.max_by_key(|member| (member.is_ready, member.task));
     best.map(|member| member.address).into_iter().collect()
 }
 

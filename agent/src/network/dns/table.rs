@@ -15,7 +15,7 @@ use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::service::EndpointMode;
 
 use crate::network::model::view::{
-    Endpoint, EndpointState, Isolation, Preview, View, has_ipv6, preview_stack,
+    Endpoint, Isolation, Preview, ReplicaRole, View, has_ipv6, is_ready, preview_stack, role,
 };
 
 /// All lookup tables for one view.
@@ -28,12 +28,16 @@ pub(super) struct NameTable {
 }
 
 /// A container that sends queries.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct DnsClient {
     /// The client's networks, as ascending indexes into `NameTable::zones`.
     pub(super) zones: Vec<usize>,
     /// Lowercase name of the client's service, or `None` for a standalone container.
     pub(super) service: Option<String>,
+    /// The stack of the client's service, if the view has it.
+    pub(super) stack: Option<StackId>,
+    /// Whether the client resolves its stack's standby tasks instead of the live ones.
+    pub(super) is_standby: bool,
     /// The blue-green stack whose new tasks the client resolves instead of the live ones.
     pub(super) preview_stack: Option<StackId>,
 }
@@ -71,6 +75,7 @@ pub(super) struct NameOwners {
 pub(super) struct ZoneService {
     /// Lowercase service name.
     pub(super) name: String,
+    pub(super) stack: Option<StackId>,
     pub(super) mode: EndpointMode,
     pub(super) virtual_ip: Option<Ipv4Addr>,
     /// The network's IPv6 prefix, or `None` if it is IPv4-only.
@@ -89,9 +94,9 @@ pub(super) struct ZoneTask {
     pub(super) slot: Option<u64>,
     pub(super) node: NodeId,
     pub(super) address: Ipv4Addr,
-    pub(super) state: EndpointState,
-    /// Whether the task is a new task of a release that is not promoted yet.
-    pub(super) is_preview: bool,
+    /// Whether the task accepts new connections from the clients of its replica set.
+    pub(super) is_ready: bool,
+    pub(super) role: ReplicaRole,
     /// Whether the task's host has IPv6.
     pub(super) has_ipv6: bool,
     /// Lowercase aliases.
@@ -99,11 +104,6 @@ pub(super) struct ZoneTask {
 }
 
 impl ZoneTask {
-    /// Returns whether the task accepts new connections.
-    pub(super) fn is_ready(&self) -> bool {
-        self.state == EndpointState::Ready
-    }
-
     /// Returns whether the task has this alias. `None` stands for the service name, which always matches.
     pub(super) fn matches_alias(&self, alias: Option<&str>) -> bool {
         alias.is_none_or(|alias| self.aliases.iter().any(|task_alias| task_alias == alias))
@@ -159,6 +159,8 @@ impl NameTable {
             let client = Arc::new(DnsClient {
                 zones,
                 service: service.map(|service| service.name.to_lowercase()),
+                stack: service.and_then(|service| service.stack),
+                is_standby: endpoint.standby.is_some(),
                 preview_stack: preview_stack(view, endpoint),
             });
             let addresses = endpoint.addresses.values();
@@ -187,6 +189,7 @@ impl Zone {
             }
             let zone_service = ZoneService {
                 name: service.name.to_lowercase(),
+                stack: service.stack,
                 mode: service.mode,
                 virtual_ip,
                 prefix: self.prefix,
@@ -228,8 +231,8 @@ impl Zone {
             slot: endpoint.slot,
             node: endpoint.node,
             address,
-            state: endpoint.state,
-            is_preview: endpoint.is_preview,
+            is_ready: is_ready(endpoint),
+            role: role(endpoint),
             has_ipv6,
             aliases: aliases.clone(),
         });

@@ -137,6 +137,41 @@ pub fn preview_stack(view: &View, endpoint: &Endpoint) -> Option<StackId> {
     service.preview?.stack
 }
 
+/// Returns the stack whose standby tasks this endpoint reaches instead of the live ones. That is its own stack, if
+/// the endpoint is on standby itself.
+#[must_use]
+pub fn standby_stack(view: &View, endpoint: &Endpoint) -> Option<StackId> {
+    endpoint.standby?;
+    view.services.get(&endpoint.service)?.stack
+}
+
+/// The replica sets of a service. Outside a canary or blue-green release, every task is live.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ReplicaRole {
+    /// The tasks that ordinary clients reach.
+    Live,
+    /// The new tasks before promotion.
+    Preview,
+    /// The old tasks of a blue-green stack after promotion.
+    Standby,
+}
+
+/// Returns the replica set of an endpoint.
+#[must_use]
+pub fn role(endpoint: &Endpoint) -> ReplicaRole {
+    match (endpoint.is_preview, endpoint.standby) {
+        (true, _) => ReplicaRole::Preview,
+        (false, Some(_)) => ReplicaRole::Standby,
+        (false, None) => ReplicaRole::Live,
+    }
+}
+
+/// Returns whether an endpoint receives new connections from the clients of its replica set.
+#[must_use]
+pub fn is_ready(endpoint: &Endpoint) -> bool {
+    endpoint.standby.unwrap_or(endpoint.state) == EndpointState::Ready
+}
+
 /// Returns a copy of the view in which local tasks that accept no connections are marked not ready. This
 /// takes effect without a round trip to the manager.
 #[must_use]
@@ -146,6 +181,7 @@ pub fn with_local_readiness(view: &View, accepts_connections: impl Fn(TaskId) ->
     for (task, endpoint) in &mut view.endpoints {
         if endpoint.node == view.node && !accepts_connections(*task) {
             endpoint.state = EndpointState::NotReady;
+            endpoint.standby = endpoint.standby.and(Some(EndpointState::NotReady));
         }
     }
     view

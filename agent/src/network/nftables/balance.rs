@@ -9,19 +9,22 @@
 //! numgen inc mod 100 { 19, 39, … 99 }   dnat to NEW     the canary's weight, here 5%
 //!                                       dnat to LIVE
 //! ```
+//!
+//! After a blue-green promotion, a rule for `@standby-STACK` leads the stack's old tasks to a pool of old tasks, if
+//! the service has any that are ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use shoal_proto::id::{NetworkId, ServiceId, StackId};
+use shoal_proto::id::{NetworkId, ServiceId};
 use shoal_proto::object::service::{IngressPort, RoutingPreference};
 
 use crate::network::model::addressing::{FamilyAddressing, IpFamily};
 use crate::network::model::nft::{NftChain, Ruleset, SetType};
-use crate::network::model::view::{self, EndpointState, View};
+use crate::network::model::view::{self, Endpoint, ReplicaRole, View};
 
-/// `@previews-STACK`: the addresses of a blue-green stack's new tasks on this node.
-const PREVIEW_CLIENTS: SetType = SetType::set("address");
+/// `@previews-STACK` and `@standby-STACK`: the addresses of a blue-green stack's new or old tasks on this node.
+const CLIENTS: SetType = SetType::set("address");
 
 /// A named set of task addresses. Names begin with a word, because `nft` rejects those that start with a digit.
 struct Pool<'a> {
@@ -29,7 +32,7 @@ struct Pool<'a> {
     members: &'a BTreeSet<IpAddr>,
 }
 
-/// The ready tasks of one replica set: a service's live tasks, or the new (preview) tasks of its release.
+/// The ready tasks of one replica set.
 #[derive(Default)]
 struct Backends {
     /// The addresses on each network.
@@ -41,10 +44,8 @@ struct Backends {
     local_mesh: BTreeSet<IpAddr>,
 }
 
-/// A service, and which of its tasks are meant: `LIVE` or `PREVIEW`.
-type ReplicaSet = (ServiceId, bool);
-const LIVE: bool = false;
-const PREVIEW: bool = true;
+/// A service, and which of its tasks are meant.
+type ReplicaSet = (ServiceId, ReplicaRole);
 
 /// The destination of one chain.
 struct Route<'a> {
@@ -56,6 +57,8 @@ struct Route<'a> {
     weight: u32,
     /// The set of clients that reach only `preview`.
     preview_clients: Option<String>,
+    /// The set of standby clients, and the ready standby tasks that they reach.
+    standby: Option<(String, Pool<'a>)>,
     /// The protocols to match. Several must be given as a named set: for each anonymous set, the kernel searches
     /// all sets of the table for a free name.
     protocols: String,
@@ -70,11 +73,22 @@ pub(super) fn add_chains(ruleset: &mut Ruleset, view: &View, addressing: FamilyA
         let preview = view.services[&service].preview;
         let pool = |set| backends.get(&set)?.on_network(set, network);
         let stack = preview.and_then(|preview| preview.stack);
+        let standby = view.services[&service]
+            .stack
+            .zip(pool((service, ReplicaRole::Standby)));
         let route = Route {
-            live: pool((service, LIVE)),
-            preview: pool((service, PREVIEW)),
+            live: pool((service, ReplicaRole::Live)),
+            preview: pool((service, ReplicaRole::Preview)),
             weight: preview.map_or(0, |preview| preview.weight),
-            preview_clients: stack.map(|stack| add_preview_clients(ruleset, view, addressing, stack)),
+            preview_clients: stack.map(|stack| {
+                let is_client = |client: &Endpoint| view::preview_stack(view, client) == Some(stack);
+                add_clients(ruleset, view, addressing, format!("previews-{stack}"), is_client)
+            }),
+            standby: standby.map(|(stack, pool)| {
+                let is_client = |client: &Endpoint| view::standby_stack(view, client) == Some(stack);
+                let name = format!("standby-{stack}");
+                (add_clients(ruleset, view, addressing, name, is_client), pool)
+            }),
             protocols: "@transports".to_owned(),
             port: None,
         };
@@ -87,14 +101,15 @@ pub(super) fn add_chains(ruleset: &mut Ruleset, view: &View, addressing: FamilyA
         // A preview port sends all connections to the new tasks during a release.
         let leads_to_preview = port.preview && preview.is_some();
         let route = Route {
-            live: pool((service, LIVE)).filter(|_| !leads_to_preview),
-            preview: pool((service, PREVIEW)),
+            live: pool((service, ReplicaRole::Live)).filter(|_| !leads_to_preview),
+            preview: pool((service, ReplicaRole::Preview)),
             weight: if leads_to_preview {
                 100
             } else {
                 preview.map_or(0, |preview| preview.weight)
             },
             preview_clients: None,
+            standby: None,
             protocols: port.protocol.to_string(),
             port: Some(port.container_port),
         };
@@ -111,8 +126,8 @@ pub(super) fn add_chains(ruleset: &mut Ruleset, view: &View, addressing: FamilyA
 fn backends(view: &View, addressing: FamilyAddressing) -> BTreeMap<ReplicaSet, Backends> {
     let mut all = BTreeMap::<ReplicaSet, Backends>::new();
     let ready = view.endpoints.values();
-    for endpoint in ready.filter(|endpoint| endpoint.state == EndpointState::Ready) {
-        let backends = all.entry((endpoint.service, endpoint.is_preview)).or_default();
+    for endpoint in ready.filter(|endpoint| view::is_ready(endpoint)) {
+        let backends = all.entry((endpoint.service, view::role(endpoint))).or_default();
         for (network, address) in &endpoint.addresses {
             let address = addressing.address(*address);
             backends.by_network.entry(*network).or_default().insert(address);
@@ -153,24 +168,27 @@ impl Backends {
     }
 }
 
-fn set_name((service, is_preview): ReplicaSet) -> String {
-    format!("{}{service}", if is_preview { "new-" } else { "" })
+fn set_name((service, role): ReplicaSet) -> String {
+    match role {
+        ReplicaRole::Live => service.to_string(),
+        ReplicaRole::Preview => format!("new-{service}"),
+        ReplicaRole::Standby => format!("old-{service}"),
+    }
 }
 
-/// Adds the set of a blue-green stack's new tasks on this node, and returns its name.
-fn add_preview_clients(
+/// Adds a set with the addresses of the selected tasks on this node, and returns its name.
+fn add_clients(
     ruleset: &mut Ruleset,
     view: &View,
     addressing: FamilyAddressing,
-    stack: StackId,
+    name: String,
+    is_client: impl Fn(&Endpoint) -> bool,
 ) -> String {
-    let name = format!("previews-{stack}");
-    let clients =
-        view::local_endpoints(view).filter(|(_, client)| view::preview_stack(view, client) == Some(stack));
+    let clients = view::local_endpoints(view).filter(|(_, client)| is_client(client));
     let addresses = clients.flat_map(|(_, client)| client.addresses.values());
     ruleset.add_set(
         &name,
-        PREVIEW_CLIENTS,
+        CLIENTS,
         addresses.map(|address| addressing.address(*address)),
     );
     name
@@ -189,6 +207,9 @@ impl Route<'_> {
             format!("meta l4proto {protocols} dnat {ip} to numgen random mod {count} map @{name}{port}")
         };
         let mut rules = Vec::new();
+        if let Some((clients, pool)) = &self.standby {
+            rules.push(format!("{ip} saddr @{clients} {}", dnat(pool)));
+        }
         if let Some(clients) = &self.preview_clients {
             let verdict = self
                 .preview

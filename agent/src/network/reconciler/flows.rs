@@ -32,7 +32,7 @@ pub(super) fn dnat_flows(view: &View, task: TaskId, host_ports: &[HostPort]) -> 
 
 /// Returns the local tasks that receive new connections.
 pub(super) fn routable_tasks(view: &View) -> BTreeSet<TaskId> {
-    let ready = view::local_endpoints(view).filter(|(_, endpoint)| endpoint.state == EndpointState::Ready);
+    let ready = view::local_endpoints(view).filter(|(_, endpoint)| view::is_ready(endpoint));
     ready.map(|(task, _)| task).collect()
 }
 
@@ -59,7 +59,9 @@ pub(super) fn stale_flows(before: Option<&View>, after: Option<&View>) -> StaleF
             stale_flows.removed.extend(addresses);
             continue;
         }
-        let is_draining = endpoint.state == EndpointState::Ready && current.state == EndpointState::NotReady;
+        let is_draining = (endpoint.state == EndpointState::Ready
+            && current.state == EndpointState::NotReady)
+            || (view::is_ready(endpoint) && !view::is_ready(current));
         if is_draining || !is_balanced(after, current) {
             stale_flows.draining.extend(addresses);
         }

@@ -21,7 +21,7 @@ use super::super::testing::{
     set_not_ready, task, use_round_robin, view,
 };
 use super::{Answer, QueryType};
-use crate::network::model::view::{Isolation, Preview, View};
+use crate::network::model::view::{EndpointState, Isolation, Preview, View};
 
 /// Returns a view with four services:
 ///
@@ -558,4 +558,24 @@ fn only_the_preview_name_and_new_tasks_of_the_stack_resolve_new_tasks() {
         resolve(&shop, live_client, "preview.example.com"),
         Answer::External
     );
+}
+
+#[test]
+fn standby_tasks_resolve_standby_tasks_or_else_live_ones() {
+    let mut shop = shop();
+    // Tasks 5 and 6 are the old tasks of `web` and `api`.
+    for (old_task, s) in [(5, 1), (6, 3)] {
+        add_task(&mut shop, old_task, s, Some(1));
+        set_not_ready(&mut shop, old_task);
+        shop.endpoints.get_mut(&task(old_task)).unwrap().standby = Some(EndpointState::Ready);
+        shop.services.get_mut(&service(s)).unwrap().stack = Some(StackId::new(Timestamp::from_ms(5), 1));
+    }
+    let (live_client, old_client) = (address(1, 1), address(1, 5));
+    let (live_api, old_api) = (answer_with(&[address(1, 4)]), answer_with(&[address(1, 6)]));
+    for name in ["tasks.api", "api.1"] {
+        assert_eq!(resolve(&shop, live_client, name), live_api, "{name}");
+        assert_eq!(resolve(&shop, old_client, name), old_api, "{name}");
+    }
+    shop.endpoints.get_mut(&task(6)).unwrap().standby = Some(EndpointState::NotReady);
+    assert_eq!(resolve(&shop, old_client, "tasks.api"), live_api);
 }

@@ -7,8 +7,8 @@
 //! | --- | --- |
 //! | `all` | every connection |
 //! | `numgen inc` | the percentage of connections given by the weight |
-//! | `ip saddr` | connections from the new tasks of a blue-green stack |
-//! | `@pool`, `@pool-new` | DNAT to a live task, or to a new task |
+//! | `ip saddr` | connections from the new or the standby tasks of a blue-green stack |
+//! | `@pool`, `@pool-new`, `@pool-old` | DNAT to a live task, a new task, or a standby task |
 //! | `return` | no DNAT, so the connection is rejected |
 //!
 //! `put_task` takes `(task, service, network, node)`. The table is that of node 1.
@@ -54,7 +54,7 @@ fn rules(cluster: &View, prefix: &str) -> Vec<String> {
         let condition = ["ip saddr", "numgen inc"]
             .into_iter()
             .find(|start| rule.starts_with(start));
-        let target = ["@pool-new", "@pool", "return"]
+        let target = ["@pool-new", "@pool-old", "@pool", "return"]
             .into_iter()
             .find(|target| rule.contains(target));
         format!("{} {}", condition.unwrap_or("all"), target.unwrap())
@@ -120,4 +120,22 @@ fn new_tasks_of_a_blue_green_stack_never_reach_live_ones() {
     assert_eq!(Vec::from_iter(clients.elements.keys()), ["10.128.16.102"]);
     put_task(&mut cluster, (2, 1, 1, 1), EndpointState::NotReady);
     assert_eq!(rules(&cluster, "vip-"), ["ip saddr return", "all @pool"]);
+}
+
+#[test]
+fn standby_tasks_reach_standby_tasks_or_else_live_ones() {
+    let stack = StackId::new(Timestamp::from_ms(5), 1);
+    let mut cluster = view(2, 1);
+    virtual_ip(&mut cluster, 1, 1);
+    publish(&mut cluster, 1, 1, port(8_080));
+    service_mut(&mut cluster, 1).stack = Some(stack);
+    put_task(&mut cluster, (1, 1, 1, 1), EndpointState::Ready);
+    put_task(&mut cluster, (2, 1, 1, 1), EndpointState::NotReady);
+    cluster.endpoints.get_mut(&task(2)).unwrap().standby = Some(EndpointState::Ready);
+    assert_eq!(rules(&cluster, "vip-"), ["ip saddr @pool-old", "all @pool"]);
+    assert_eq!(rules(&cluster, "port-"), ["all @pool"]);
+    let clients = &build(&cluster, FamilyAddressing::V4).sets[&format!("standby-{stack}")];
+    assert_eq!(Vec::from_iter(clients.elements.keys()), ["10.128.16.102"]);
+    cluster.endpoints.get_mut(&task(2)).unwrap().standby = Some(EndpointState::NotReady);
+    assert_eq!(rules(&cluster, "vip-"), ["all @pool"]);
 }
