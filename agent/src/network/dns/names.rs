@@ -4,7 +4,8 @@
 //!
 //! A name is looked up on the networks of the querying container. A known name never returns `NXDOMAIN` and
 //! is never forwarded. In the table, `SERVICE` is a service name or an alias, and `SLOT` is the number of a
-//! replica. Any name may be qualified with `.NETWORK`.
+//! replica. Any name may be qualified with `.NETWORK`. Every form is tried in the client's own stack before any is
+//! tried elsewhere, so that another stack on a shared network cannot take a name over.
 //!
 //! | Name | Resolves to |
 //! | --- | --- |
@@ -19,6 +20,7 @@
 //! names select live tasks. For a new task of a blue-green stack, they select that stack's new tasks, and for
 //! a *standby* task, which is an old one after promotion, that stack's standby tasks.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
@@ -94,6 +96,13 @@ enum TaskSelector {
     Task(TaskId),
 }
 
+/// The services that a lookup considers.
+#[derive(Clone, Copy)]
+enum LookupScope {
+    OwnStack,
+    All,
+}
+
 /// The services on one network that match a name.
 struct ServiceMatch<'a> {
     services: Vec<&'a ZoneService>,
@@ -117,9 +126,12 @@ impl ClusterNames {
         };
         let found = match parse_reverse_name(&question.name) {
             Some(address) => self.lookup_reverse(&client, address, question.kind),
-            None => self
-                .lookup(&client, &question.name, question.kind)
-                .or_else(|| self.lookup_qualified(&client, question)),
+            None => [LookupScope::OwnStack, LookupScope::All]
+                .into_iter()
+                .find_map(|scope| {
+                    self.lookup(&client, &question.name, question.kind, scope)
+                        .or_else(|| self.lookup_qualified(&client, question, scope))
+                }),
         };
         // A container that is only on internal networks must not reach the outside through DNS either.
         let is_internal = self.zones(&client).all(|zone| zone.is_internal);
@@ -131,32 +143,46 @@ impl ClusterNames {
     }
 
     /// Looks up a name as a service name or alias, then as a hostname or short container id.
-    fn lookup(&self, client: &DnsClient, name: &str, kind: QueryType) -> Option<Answer> {
-        self.lookup_service(client, name, kind)
-            .or_else(|| self.lookup_host(client, name, kind))
+    fn lookup(&self, client: &DnsClient, name: &str, kind: QueryType, scope: LookupScope) -> Option<Answer> {
+        self.lookup_service(client, name, kind, scope)
+            .or_else(|| self.lookup_host(client, name, kind, scope))
     }
 
     /// Looks up `NAME.NETWORK` on that network only, if the container is attached to it.
-    fn lookup_qualified(&self, client: &DnsClient, question: &Question) -> Option<Answer> {
+    fn lookup_qualified(
+        &self,
+        client: &DnsClient,
+        question: &Question,
+        scope: LookupScope,
+    ) -> Option<Answer> {
         client.zones.iter().find_map(|zone| {
             let name = question.name.strip_suffix(&self.0.zones[*zone].name)?;
             let client = DnsClient {
                 zones: vec![*zone],
                 ..client.clone()
             };
-            self.lookup(&client, name.strip_suffix('.')?, question.kind)
+            self.lookup(&client, name.strip_suffix('.')?, question.kind, scope)
         })
     }
 
     /// Looks up tasks by hostname or short container id. If several tasks have the name, those on the
     /// client's side of a release hide the others. Among those, ready tasks hide the rest,
     /// so that a name moves to a replacement task.
-    fn lookup_host(&self, client: &DnsClient, name: &str, kind: QueryType) -> Option<Answer> {
-        let (zone, tasks) = self
-            .zones(client)
-            .find_map(|zone| Some((zone, zone.hosts.get(name)?)))?;
+    fn lookup_host(
+        &self,
+        client: &DnsClient,
+        name: &str,
+        kind: QueryType,
+        scope: LookupScope,
+    ) -> Option<Answer> {
+        let (zone, tasks, owners) = self.zones(client).find_map(|zone| {
+            let tasks = zone.hosts.get(name)?;
+            let owners: BTreeSet<ServiceId> = tasks.iter().map(|(service, _)| *service).collect();
+            Some((zone, tasks, scope.select(client, zone, name, &owners)?))
+        })?;
         let member = |(service, task): &(ServiceId, TaskId)| {
             let service = zone.services.get(service)?;
+            owners.iter().find(|owner| owner.name == service.name)?;
             Some((
                 service,
                 service.members.iter().find(|member| member.task == *task)?,
@@ -213,9 +239,15 @@ impl ClusterNames {
     ///
     /// The full name is tried before its parts, because an alias may look like `tasks.web`. IPv4 and IPv6
     /// answers come from the same network.
-    fn lookup_service(&self, client: &DnsClient, name: &str, kind: QueryType) -> Option<Answer> {
+    fn lookup_service(
+        &self,
+        client: &DnsClient,
+        name: &str,
+        kind: QueryType,
+        scope: LookupScope,
+    ) -> Option<Answer> {
         name_patterns(name).find_map(|pattern| {
-            let matched = self.matching_services(client, pattern.base)?;
+            let matched = self.matching_services(client, pattern.base, scope)?;
             if matches!(pattern.selector, TaskSelector::Service) && matched.is_shared() {
                 return Some(Answer::Weighted(matched.weights(kind)));
             }
@@ -225,42 +257,47 @@ impl ClusterNames {
         })
     }
 
-    /// Finds the services that match a name, on the first of the client's networks that has a match. In order
-    /// of precedence:
-    ///
-    /// 1. The service with that name, which no alias can shadow.
-    /// 2. The services in the client's own stack with that alias.
-    /// 3. All services with that alias.
-    fn matching_services<'a>(&'a self, client: &'a DnsClient, name: &'a str) -> Option<ServiceMatch<'a>> {
-        let services_by_id = |zone: &'a Zone, ids: &[ServiceId]| {
-            let services = ids.iter().filter_map(|id| zone.services.get(id));
-            services.collect::<Vec<_>>()
-        };
-        let named = self.zones(client).find_map(|zone| {
-            let id = zone.owners.get(name)?.service?;
-            Some(services_by_id(zone, &[id]))
-        });
-        if let Some(services) = named {
-            return Some(ServiceMatch {
+    /// Finds the services that match a name, on the first of the client's networks that has a match. A service with
+    /// that name takes precedence over those with that alias.
+    fn matching_services<'a>(
+        &'a self,
+        client: &'a DnsClient,
+        name: &'a str,
+        scope: LookupScope,
+    ) -> Option<ServiceMatch<'a>> {
+        [None, Some(name)].into_iter().find_map(|alias| {
+            let services = self.zones(client).find_map(|zone| {
+                let owners = zone.owners.get(name)?;
+                let ids = alias.map_or(owners.service.as_slice(), |_| owners.aliased.as_slice());
+                scope.select(client, zone, name, ids)
+            })?;
+            Some(ServiceMatch {
                 services,
-                alias: None,
+                alias,
                 client,
+            })
+        })
+    }
+}
+
+impl LookupScope {
+    /// Returns the services in this scope among `ids`, which share `name`, or `None` if there are none.
+    fn select<'a, 'i>(
+        self,
+        client: &DnsClient,
+        zone: &'a Zone,
+        name: &str,
+        ids: impl IntoIterator<Item = &'i ServiceId>,
+    ) -> Option<Vec<&'a ZoneService>> {
+        let mut services: Vec<_> = ids.into_iter().filter_map(|id| zone.services.get(id)).collect();
+        if matches!(self, Self::OwnStack) {
+            let by_name = filter_own_stack(client.service.as_deref()?, name, &services);
+            services.retain(|service| match (client.stack, service.stack) {
+                (Some(own), Some(other)) => own == other,
+                _ => by_name.iter().any(|own| own.name == service.name),
             });
         }
-        let aliased = |zone: &'a Zone| {
-            let ids = &zone.owners.get(name)?.aliased;
-            (!ids.is_empty()).then(|| services_by_id(zone, ids))
-        };
-        let in_client_stack = self.zones(client).find_map(|zone| {
-            let services = filter_own_stack(client.service.as_deref()?, name, &aliased(zone)?);
-            (!services.is_empty()).then_some(services)
-        });
-        let services = in_client_stack.or_else(|| self.zones(client).find_map(aliased))?;
-        Some(ServiceMatch {
-            services,
-            alias: Some(name),
-            client,
-        })
+        (!services.is_empty()).then_some(services)
     }
 }
 
@@ -363,7 +400,8 @@ fn preferred_task<'a>(members: impl Iterator<Item = &'a ZoneTask>) -> Vec<Ipv4Ad
     best.map(|member| member.address).into_iter().collect()
 }
 
-/// Filters services with a common alias down to those in the stack of `client`, which is a service name.
+/// Filters services with a common alias down to those in the stack of `client`, which is a service name. It goes by
+/// names alone, for services whose stack is not in the view.
 ///
 /// If two stacks on a network both define `db`, each resolves it to its own. A stack names a service
 /// `STACK_SERVICE` and gives it the alias `SERVICE`. Other services of the stack with the same alias match as

@@ -379,13 +379,36 @@ fn alias_prefers_the_client_stack() {
     }
     let both = answer_with(&[address(1, 22), address(1, 23)]);
     assert_eq!(resolve(&view, address(1, 4), "tasks.db"), both);
-    // A service name takes precedence over aliases for every client.
+    // A service name takes precedence over the aliases of other stacks.
     add_service(&mut view, 7, "db", &[(1, &[])]);
-    for client in [4, 6, 99] {
+    for (client, host) in [(4, 202), (6, 207), (99, 207)] {
         assert_eq!(
             resolve(&view, address(1, client), "db"),
-            answer_with(&[address(1, 207)])
+            answer_with(&[address(1, host)])
         );
+    }
+}
+
+#[test]
+fn another_stack_cannot_take_over_any_form_of_a_name() {
+    let mut view = view();
+    add_network(&mut view, 1, "a-shared");
+    add_network(&mut view, 2, "private");
+    add_service(&mut view, 1, "billing_web", &[(1, &[]), (2, &[])]);
+    add_service(&mut view, 2, "billing_db", &[(2, &["db"])]);
+    // The name of this service suggests that it belongs to `billing`.
+    let taken = ["ledger", "db", "tasks.db", "db.1", "ledger.private"];
+    add_service(&mut view, 3, "billing_eu_x", &[(1, &taken)]);
+    for (s, stack) in [(1, 1), (2, 1), (3, 2)] {
+        add_task(&mut view, s.into(), s, Some(1));
+        view.services.get_mut(&service(s)).unwrap().stack = Some(StackId::new(Timestamp::from_ms(5), stack));
+    }
+    for t in [2, 3] {
+        view.endpoints.get_mut(&task(t)).unwrap().names = vec!["ledger".to_owned()];
+    }
+    for name in taken {
+        let own = address(2, if name == "db" { 202 } else { 2 });
+        assert_eq!(resolve(&view, address(1, 1), name), answer_with(&[own]), "{name}");
     }
 }
 
