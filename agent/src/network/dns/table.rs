@@ -151,8 +151,7 @@ impl NameTable {
                     continue;
                 };
                 zones.push(*index);
-                let has_ipv6 = endpoint.node == view.node || has_ipv6(view, endpoint.node);
-                self.zones[*index].add_task(*id, endpoint, *address, has_ipv6);
+                self.zones[*index].add_task(view, *id, endpoint, *address);
             }
             zones.sort_unstable();
             let service = view.services.get(&endpoint.service);
@@ -215,7 +214,7 @@ impl Zone {
     }
 
     /// Adds a task's records. Does nothing if its service has no records in this zone.
-    fn add_task(&mut self, id: TaskId, endpoint: &Endpoint, address: Ipv4Addr, has_ipv6: bool) {
+    fn add_task(&mut self, view: &View, id: TaskId, endpoint: &Endpoint, address: Ipv4Addr) {
         let aliases = endpoint.aliases.get(&self.network).into_iter().flatten();
         let aliases: Vec<String> = aliases.map(|alias| alias.to_lowercase()).collect();
         let Some(zone_service) = self.services.get_mut(&endpoint.service) else {
@@ -224,8 +223,11 @@ impl Zone {
         let slot_or_node = endpoint
             .slot
             .map_or(endpoint.node.to_string(), |slot| slot.to_string());
+        // The Engine answers for the containers on the client's own node, and this is the name that it returns.
+        let service = &view.services[&endpoint.service].name;
+        let network = &view.networks[&self.network].name;
         self.pointers
-            .insert(address, format!("{}.{slot_or_node}", zone_service.name));
+            .insert(address, format!("{service}.{slot_or_node}.{id}.{network}"));
         zone_service.members.push(ZoneTask {
             task: id,
             slot: endpoint.slot,
@@ -233,7 +235,7 @@ impl Zone {
             address,
             is_ready: is_ready(endpoint),
             role: role(endpoint),
-            has_ipv6,
+            has_ipv6: endpoint.node == view.node || has_ipv6(view, endpoint.node),
             aliases: aliases.clone(),
         });
         for name in &endpoint.names {

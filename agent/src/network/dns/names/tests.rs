@@ -297,7 +297,10 @@ fn resolves_ipv6_reverse_names() {
         format!("{}ip6.arpa", digits.collect::<String>())
     };
     let rows = [
-        (address(1, 2), Answer::Pointer("shop_web.2".to_owned())),
+        (
+            address(1, 2),
+            Answer::Pointer(format!("shop_web.2.{}.shop_front", task(2))),
+        ),
         (address(1, WEB), Answer::Pointer("shop_web".to_owned())),
         (address(1, 99), Answer::NxDomain),
         // The back network has no IPv6.
@@ -326,9 +329,12 @@ fn resolves_ipv6_reverse_names() {
 fn resolves_ipv4_reverse_names() {
     let mut shop = shop();
     add_task(&mut shop, 5, 4, None);
-    let global = format!("lone.{}", node(1));
+    let global = format!("lone.{}.{}.shop_front", node(1), task(5));
     let rows = [
-        ("2.0.1.127", Answer::Pointer("shop_web.2".to_owned())),
+        (
+            "2.0.1.127",
+            Answer::Pointer(format!("shop_web.2.{}.shop_front", task(2))),
+        ),
         ("201.0.1.127", Answer::Pointer("shop_web".to_owned())),
         ("5.0.1.127", Answer::Pointer(global)),
         // An unused address, and an address on a network that the client is not attached to.
