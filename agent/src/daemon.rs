@@ -51,6 +51,7 @@ use crate::agent::{Agent, AgentDeps, AgentHandle, ManagerCommand};
 use crate::docker_socket::{DockerSockets, Managers};
 use crate::engine::docker::DockerEngine;
 use crate::engine::{Engine, EngineError, NodeInfo, support};
+use crate::network::dns;
 use crate::network::ipv6::Ipv6State;
 use crate::network::kernel::KernelError;
 use crate::network::kernel::linux::LinuxKernel;
@@ -140,7 +141,10 @@ enum MembershipEnd {
 /// Fails if startup fails, the stored identity or state is unusable, or the Engine is unsupported.
 pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonError> {
     let engine = DockerEngine::new(&args.engine);
-    support::check(&engine).await?;
+    // After a restart, DNS queries are waiting and a busy Engine must not delay them. It is checked again below.
+    if !dns::has_inherited_sockets() {
+        support::check(&engine).await?;
+    }
     make_dir(&args.host.data_dir)?;
     let data_dir = args.host.data_dir.join("agent");
     make_dir(&data_dir)?;

@@ -29,6 +29,7 @@ mod table;
 #[cfg(test)]
 mod testing;
 
+pub use fd_store::has_inherited_sockets;
 pub use handler::CustomResolvers;
 pub use names::{Answer, ClusterNames, QueryType, Question};
 pub use resolvers::{RESOLV_CONF, all_resolvers, container_resolvers, engine_resolver, reachable_resolvers};

@@ -22,6 +22,8 @@ use crate::network::host::port_owner;
 
 /// The TCP listen backlog.
 const BACKLOG: u32 = 128;
+/// Size of the UDP receive buffer, which holds the queries during a restart. The default fits only about 250.
+const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 /// Idle timeout of a TCP connection. RFC 7766 recommends a timeout on the order of seconds.
 const IDLE_TIMEOUT_S: u64 = 10;
 /// Delay after a failed receive or accept.
@@ -57,9 +59,11 @@ impl DnsListener {
         let address = SocketAddrV4::new(gateway, port);
         let failed = |protocol| move |error| listen_error(address, protocol, &error);
         let udp = bind_udp(address).map_err(failed(Protocol::Udp))?;
+        // This exceeds the host's limit, so it fails without privileges.
+        sockopt::set_socket_recv_buffer_size_force(&udp, RECEIVE_BUFFER_BYTES).ok();
         let tcp = bind_tcp(address).map_err(failed(Protocol::Tcp))?;
-        fd_store::store(Protocol::Udp, gateway, udp.as_fd());
-        fd_store::store(Protocol::Tcp, gateway, tcp.as_fd());
+        fd_store::store().add(Protocol::Udp, address, udp.as_fd());
+        fd_store::store().add(Protocol::Tcp, address, tcp.as_fd());
         let mut tasks = JoinSet::new();
         tasks.spawn(serve_udp(Arc::new(udp), Arc::clone(handler)));
         tasks.spawn(serve_tcp(tcp, Arc::clone(handler), Arc::clone(limiter)));
@@ -77,8 +81,8 @@ fn listen_error(address: SocketAddrV4, protocol: Protocol, error: &io::Error) ->
 }
 
 fn bind_udp(address: SocketAddrV4) -> io::Result<UdpSocket> {
-    if let Some(inherited) = fd_store::take_udp(address) {
-        return UdpSocket::from_std(inherited);
+    if let Some(inherited) = fd_store::store().get(Protocol::Udp, address) {
+        return UdpSocket::from_std(inherited.into());
     }
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = socket_with(AddressFamily::INET, SocketType::DGRAM, flags, None)?;
@@ -88,8 +92,8 @@ fn bind_udp(address: SocketAddrV4) -> io::Result<UdpSocket> {
 }
 
 fn bind_tcp(address: SocketAddrV4) -> io::Result<TcpListener> {
-    if let Some(inherited) = fd_store::take_tcp(address) {
-        return TcpListener::from_std(inherited);
+    if let Some(inherited) = fd_store::store().get(Protocol::Tcp, address) {
+        return TcpListener::from_std(inherited.into());
     }
     let socket = TcpSocket::new_v4()?;
     sockopt::set_ip_freebind(&socket, true)?;

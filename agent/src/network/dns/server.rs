@@ -128,14 +128,15 @@ impl ListenerSet {
                         return;
                     }
                     let view = views_rx.borrow_and_update().clone();
+                    let close_delay = view.as_ref().map_or(Duration::ZERO, |_| fd_store::CLOSE_DELAY);
                     match view {
                         Some(view) => self.apply_view(view).await,
                         None => self.wanted.clear(),
                     }
-                    self.sync_listeners();
-                    fd_store::remove_unclaimed();
+                    fd_store::store().retain(&self.wanted);
+                    self.sync_listeners(close_delay);
                 }
-                _ = retry.tick() => self.sync_listeners(),
+                _ = retry.tick() => self.sync_listeners(fd_store::CLOSE_DELAY),
             }
         }
     }
@@ -155,13 +156,9 @@ impl ListenerSet {
     }
 
     /// Closes the listeners of removed gateways, opens the missing ones, and publishes the errors.
-    fn sync_listeners(&mut self) {
-        for (gateway, _listener) in self
-            .open
-            .extract_if(.., |gateway, _| !self.wanted.contains(gateway))
-        {
-            fd_store::remove(gateway);
-        }
+    fn sync_listeners(&mut self, close_delay: Duration) {
+        self.open.retain(|gateway, _| self.wanted.contains(gateway));
+        fd_store::store().close_removed(close_delay);
         let mut errors = ListenerErrors::new();
         for gateway in &self.wanted {
             if self.open.contains_key(gateway) {
