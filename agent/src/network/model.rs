@@ -150,6 +150,8 @@ pub struct HostNetwork {
     pub down_bridges: BTreeSet<String>,
     /// The addresses that no network may contain.
     pub protected: ProtectedAddresses,
+    /// The device with the node's address, and the one with the default route.
+    pub uplinks: BTreeSet<String>,
     /// MTU of the path to other nodes, in bytes; 0 when it is unknown.
     pub underlay_mtu: u32,
     /// Whether the node's advertised address is on none of its devices, as with a public address in a cloud.

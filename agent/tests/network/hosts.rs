@@ -194,3 +194,15 @@ fn host_inside_a_network_recovers_and_keeps_its_other_networks() {
         http_get(&bed.containers["outsider"], PUBLISHED).is_ok()
     });
 }
+
+#[test]
+fn restores_forwarding_on_each_device_of_a_published_port() {
+    let bed = Bed::new("forwarding", Bridging::Plain);
+    bed.settle(&READY);
+    let bridge = naming::bridge(network(1));
+    for (index, device) in [(0, "eth0"), (0, "shlvx"), (1, bridge.as_str())] {
+        bed.nodes[index].run(&format!("sysctl -qw net.ipv4.conf.{device}.forwarding=0"));
+    }
+    bed.settle(&READY);
+    http_get(&bed.client, PUBLISHED).expect("the port works");
+}

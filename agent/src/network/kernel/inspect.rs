@@ -2,6 +2,8 @@
 //! state that they depend on.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::Read as _;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -24,6 +26,9 @@ use crate::network::model::mtu::DEFAULT_UNDERLAY_MTU;
 use crate::network::model::naming::DEVICE_PREFIX;
 use crate::network::model::sysctls::{IPV6_FORWARDING, accept_ra};
 use crate::network::model::{NdpProxy, ObservedNetworkState, TunnelKind};
+
+/// The first 32 lines of `/proc/net/route`.
+const ROUTE_TABLE_BYTES_MAX: u64 = 32 * 128;
 
 /// The host's IP addresses.
 #[derive(Debug, Default)]
@@ -65,16 +70,28 @@ pub(super) fn protected_addresses(
 /// jumbo frames, which NAT gateways rarely pass.
 pub(super) fn underlay_mtu(links: &Links, host_device: Option<u32>) -> u32 {
     let mtu = |index: u32| links.mtus.get(&index).copied();
-    let default_route_mtu = || {
-        let table = std::fs::read_to_string("/proc/thread-self/net/route").ok()?;
-        let defaults = routes::entries(&table).filter(|route| route.mask.is_unspecified());
-        let device = defaults.min_by_key(|route| route.metric)?.device;
-        let (index, _) = links.names.iter().find(|(_, name)| *name == device)?;
-        Some(mtu(*index)?.min(DEFAULT_UNDERLAY_MTU))
-    };
+    let default_route_mtu = || Some(mtu(default_route_device(links)?)?.min(DEFAULT_UNDERLAY_MTU));
     host_device
         .map_or_else(default_route_mtu, mtu)
         .unwrap_or_default()
+}
+
+/// Returns the names of the device that has the node's address and of the default route's device.
+pub(super) fn uplinks(links: &Links, host_device: Option<u32>) -> BTreeSet<String> {
+    let indexes = host_device.into_iter().chain(default_route_device(links));
+    indexes
+        .filter_map(|index| links.names.get(&index).cloned())
+        .collect()
+}
+
+fn default_route_device(links: &Links) -> Option<u32> {
+    // The table can be long. It is sorted by destination, so the default routes are near its start.
+    let file = File::open("/proc/thread-self/net/route").ok()?;
+    let table = std::io::read_to_string(file.take(ROUTE_TABLE_BYTES_MAX)).ok()?;
+    let defaults = routes::entries(&table).filter(|route| route.mask.is_unspecified());
+    let device = defaults.min_by_key(|route| route.metric)?.device;
+    let (index, _) = links.names.iter().find(|(_, name)| *name == device)?;
+    Some(*index)
 }
 
 impl LinuxKernel {

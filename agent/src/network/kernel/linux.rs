@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::features::KernelFeature;
-use super::inspect::{protected_addresses, underlay_mtu};
+use super::inspect::{protected_addresses, underlay_mtu, uplinks};
 use super::links::{self, Links};
 use super::messages::{self, TunnelIndexes};
 use super::nft_watch::NftPids;
@@ -252,6 +252,7 @@ impl Kernel for LinuxKernel {
         observed.local = HostNetwork {
             gateways: gateways.collect(),
             underlay_mtu: underlay_mtu(&links, host_device.copied()),
+            uplinks: uplinks(&links, host_device.copied()),
             behind_nat: host.is_some() && host_device.is_none(),
             protected: protected_addresses(&links, &addresses, &observed.local.protected),
             bridges: links.bridges,

@@ -4,13 +4,24 @@ use std::collections::BTreeMap;
 
 use super::{Bridging, HostNetwork, TunnelKind};
 
+/// The sysctl that enables IPv4 forwarding on the host.
+pub const IPV4_FORWARDING: &str = "net/ipv4/ip_forward";
 /// The sysctl that enables IPv6 forwarding on the host.
 pub const IPV6_FORWARDING: &str = "net/ipv6/conf/all/forwarding";
 
 /// Returns the required IPv4 sysctls for these tunnels and the node's bridges.
 #[must_use]
 pub fn sysctls(local: &HostNetwork, tunnel_kinds: &[TunnelKind]) -> BTreeMap<String, String> {
-    let mut wanted = vec![("net/ipv4/ip_forward".to_owned(), "1")];
+    let mut wanted = vec![(IPV4_FORWARDING.to_owned(), "1")];
+    // The kernel forwards a packet only if the device on which it arrived has forwarding on.
+    let devices = local
+        .uplinks
+        .iter()
+        .chain(local.bridges.keys())
+        .map(String::as_str);
+    for device in devices.chain(tunnel_kinds.iter().map(|tunnel_kind| tunnel_kind.device())) {
+        wanted.push((format!("net/ipv4/conf/{device}/forwarding"), "1"));
+    }
     for device in tunnel_kinds.iter().map(|tunnel_kind| tunnel_kind.device()) {
         // Use loose reverse path filtering, because a tunnel carries packets from clients that are routed via
         // another device.

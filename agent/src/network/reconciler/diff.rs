@@ -8,7 +8,7 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use crate::network::model::addressing::IpFamily;
-use crate::network::model::sysctls::IPV6_FORWARDING;
+use crate::network::model::sysctls::{IPV4_FORWARDING, IPV6_FORWARDING};
 use crate::network::model::{
     DesiredNetworkState, NetworkOp, ObservedDevice, ObservedNetworkState, RoutingRule, TunnelKind,
     TunnelState, VxlanDevice,
@@ -169,9 +169,11 @@ fn update_routing(
 fn update_settings(ops: &mut Vec<NetworkOp>, desired: &DesiredNetworkState, observed: &ObservedNetworkState) {
     let mismatched = desired.sysctls.iter();
     let mismatched = mismatched.filter(|(path, value)| observed.sysctls.get(*path) != Some(value));
-    // Enable forwarding last. Devices must first be configured to keep accepting router advertisements.
-    let (last, first): (Vec<_>, Vec<_>) = mismatched.partition(|(path, _)| *path == IPV6_FORWARDING);
-    let mismatched = first.into_iter().chain(last);
+    // IPv4 forwarding comes first, so that a repair names it and not the device settings that follow from it. IPv6
+    // forwarding comes last. Devices must first be configured to keep accepting router advertisements.
+    let mut mismatched: Vec<_> = mismatched.collect();
+    mismatched.sort_by_key(|(path, _)| (*path == IPV6_FORWARDING, *path != IPV4_FORWARDING));
+    let mismatched = mismatched.into_iter();
     ops.extend(mismatched.map(|(path, value)| NetworkOp::SetSysctl(path.clone(), value.clone())));
     let link_local = desired.link_local.difference(&observed.link_local);
     ops.extend(link_local.map(|bridge| NetworkOp::AddLinkLocal(bridge.clone())));
