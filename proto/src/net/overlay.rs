@@ -77,13 +77,14 @@ impl OverlayNumber {
     /// the node's unencrypted address has in the lower half.
     ///
     /// Returns `None` if the prefix is longer than [`ENCRYPTED_PREFIX_MAX`], because the addresses of two
-    /// nodes could then collide.
+    /// nodes could then collide, and for the subnet's broadcast address.
     #[must_use]
     pub fn wireguard_address_in(self, subnet: Subnet) -> Option<Ipv4Addr> {
         if subnet.prefix() > ENCRYPTED_PREFIX_MAX {
             return None;
         }
-        subnet.nth(subnet.size() / 2 + u64::from(self.0))
+        let address = subnet.nth(subnet.size() / 2 + u64::from(self.0))?;
+        (address != subnet.last()).then_some(address)
     }
 
     /// Returns the locally administered MAC address of the node's VXLAN device. Every node derives the same
@@ -141,6 +142,11 @@ mod tests {
         assert_eq!(wireguard(0x0102), Some([10, 255, 129, 2].into()));
         let last = OverlayNumber::new(OVERLAY_NUMBER_MAX).unwrap();
         assert!(last.address_in(subnet) < wireguard(1));
+        assert_eq!(
+            wireguard(OVERLAY_NUMBER_MAX - 1),
+            Some([10, 255, 255, 254].into())
+        );
+        assert_eq!(wireguard(OVERLAY_NUMBER_MAX), None);
         let small = "10.255.0.0/17".parse().unwrap();
         assert_eq!(last.wireguard_address_in(small), None);
     }

@@ -177,7 +177,9 @@ pub fn validate_subnet(state: &State, subnet: Subnet) -> Result<(), OverlayError
 #[must_use]
 pub fn size(subnet: Subnet) -> u16 {
     let usable = subnet.size().saturating_sub(2);
-    u16::try_from(usable).map_or(OVERLAY_NUMBER_MAX, |usable| usable.min(OVERLAY_NUMBER_MAX))
+    // In a /16, the highest number would have the broadcast address inside WireGuard.
+    let highest = OVERLAY_NUMBER_MAX - u16::from(subnet.prefix() == ENCRYPTED_PREFIX_MAX);
+    u16::try_from(usable).map_or(highest, |usable| usable.min(highest))
 }
 
 /// Returns the first number after `last` that is not taken, wrapping around from `size` to 1.

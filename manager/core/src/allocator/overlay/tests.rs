@@ -79,4 +79,5 @@ fn numbers_wrap_around_until_exhausted() {
     );
     // Numbers have 15 bits, however large the subnet is.
     assert_eq!(size("10.0.0.0/8".parse().unwrap()), 0x7fff);
+    assert_eq!(size("10.255.0.0/16".parse().unwrap()), 0x7ffe);
 }
