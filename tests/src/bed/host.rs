@@ -235,8 +235,11 @@ impl Host {
         })
     }
 
-    /// Cuts the power: kills all processes of the host at once. The disk is kept.
+    /// Cuts the power: takes the link down, and kills all processes of the host at once. The disk is kept.
     pub fn power_off(&self) -> Result<()> {
+        // The kernel closes the connections of killed processes, but a real power cut sends nothing. This fails
+        // if the host is off or rebooting, and so has no link.
+        self.unplug().ok();
         // The boot script holds this lock until the host is off.
         let lock_file = self.layout.dir.join("power");
         wait_for(
