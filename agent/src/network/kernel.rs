@@ -182,6 +182,9 @@ pub trait Kernel: Send + Sync {
         observed: &mut ObservedNetworkState,
     ) -> Result<(), KernelError>;
 
+    /// Returns whether the managed bridge with this name exists.
+    fn has_bridge(&self, name: &str) -> bool;
+
     /// Returns the features that the kernel lacks. The check has no side effects.
     async fn missing_features(&self) -> BTreeSet<KernelFeature>;
 

@@ -17,6 +17,7 @@
 //! Looking up an image costs the containerd image store almost as much as creating a container. A task without
 //! mounts therefore skips step 2 at first, and starts again from there if the Engine lacks the image.
 
+mod bridges;
 mod files;
 mod images;
 mod memory;
@@ -370,7 +371,8 @@ impl Executor {
         }
         plan.disable_ipv6_below_min_mtu();
         for network in &plan.networks {
-            self.engine.ensure_network(network).await?;
+            let has_bridge = || self.network_reconciler.has_bridge(&network.bridge);
+            bridges::ensure(self.engine.as_ref(), network, has_bridge).await?;
         }
         self.network_reconciler.wait_for_bridges(&bridges).await;
         if let Some(gateway) = plan.gateway {

@@ -129,6 +129,10 @@ impl Kernel for FakeKernel {
         Ok(0)
     }
 
+    fn has_bridge(&self, name: &str) -> bool {
+        self.state().local.bridges.contains_key(name)
+    }
+
     async fn missing_features(&self) -> BTreeSet<KernelFeature> {
         lock(&self.missing_features).clone()
     }

@@ -285,6 +285,10 @@ impl Kernel for LinuxKernel {
         Ok(())
     }
 
+    fn has_bridge(&self, name: &str) -> bool {
+        sysctl::value(&format!("net/ipv4/conf/{name}/forwarding")).is_some()
+    }
+
     async fn missing_features(&self) -> BTreeSet<KernelFeature> {
         self.probe_features().await
     }

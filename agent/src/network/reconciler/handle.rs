@@ -113,6 +113,12 @@ impl NetworkReconciler {
         self.wait_for(|status| status.encrypted_mtu > 0).await.is_some()
     }
 
+    /// Returns whether the kernel has this bridge now.
+    #[must_use]
+    pub fn has_bridge(&self, name: &str) -> bool {
+        self.kernel.has_bridge(name)
+    }
+
     /// Waits until these bridges are configured, so that their tasks start with a working network.
     pub async fn wait_for_bridges(&self, bridges: &BTreeSet<String>) {
         let configured = self.wait_for(|status| status.bridges.is_superset(bridges)).await;
