@@ -14,6 +14,7 @@ mod create;
 mod error_message;
 mod exec;
 mod image;
+mod interfaces;
 mod network;
 mod options;
 mod pull_ledger;

@@ -14,7 +14,7 @@ use futures::StreamExt;
 use shoal_proto::spec::container::{LogDriver, MountKind};
 use tokio::fs;
 
-use super::{DockerEngine, create, network};
+use super::{DockerEngine, create, interfaces, network};
 use crate::engine::{ContainerPlan, EngineError, EngineResult, LABEL_CLUSTER, LABEL_TASK, NetworkMode};
 
 /// Time added to the grace period before a stop request times out.
@@ -26,6 +26,8 @@ const TAR_BLOCK: usize = 512;
 
 /// Creates the container and connects it to its networks. Returns its id.
 pub(super) async fn create(engine: &DockerEngine, plan: &ContainerPlan) -> EngineResult<String> {
+    let plan = interfaces::with_names(plan, engine.api().await?);
+    let plan = plan.as_ref();
     let log = log_driver(engine, plan).await?;
     let body = create::body(plan, &log, engine.api().await?)?;
     create_bind_sources(plan).await?;
