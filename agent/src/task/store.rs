@@ -251,7 +251,10 @@ mod tests {
         let error = StateStore::new(dir.path()).load().unwrap_err();
         assert!(matches!(error, StoreError::UnsupportedFormat { found: 9, .. }));
         assert!(
-            error.to_string().contains("format 9") && error.to_string().contains("up to 2"),
+            error.to_string().contains(&format!(
+                "format 9, but this agent only supports up to {}",
+                super::FORMAT
+            )),
             "{error}"
         );
     }
