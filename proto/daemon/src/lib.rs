@@ -15,3 +15,4 @@ pub mod merge;
 pub mod program;
 pub mod routes;
 pub mod socket;
+pub mod watchdog;

@@ -67,8 +67,9 @@ async fn stop_on_signal(stop: CancellationToken, message: &'static str) {
     stop.cancel();
 }
 
-/// Notifies systemd that the daemon is ready to accept commands.
+/// Notifies systemd that the daemon is ready to accept commands, and starts to feed its watchdog.
 pub fn notify_ready() {
+    crate::watchdog::start();
     // Not fatal, because the daemon also runs without systemd.
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::debug!(%error, "failed to notify systemd");
