@@ -39,10 +39,21 @@ pub(super) async fn run(
         None => bail!("task {name} has no container on this node any more"),
     };
     tracing::info!(
-        operator = params.operator, task = name, command = ?command.argv, user = command.user,
-        privileged = command.privileged, "running a command in a task's container"
+        operator = params.operator,
+        task = name,
+        program = program(&command),
+        user = command.user,
+        privileged = command.privileged,
+        "running a command in a task's container"
     );
     run_command(&context.engine, &container.id, &command, out, input).await
+}
+
+/// Returns the command's program for the log, without the arguments, which may contain a password. A client may
+/// have passed a whole command line as one word.
+fn program(command: &CommandSpec) -> &str {
+    let first = command.argv.first().map_or("", String::as_str);
+    first.split([' ', '\t', '\n', '=']).next().unwrap_or_default()
 }
 
 /// Runs the command and relays its I/O until it exits or the client disconnects. A detached command is only

@@ -160,3 +160,14 @@ async fn detached_command_keeps_running() {
     let calls = exec.engine.with(|core| core.calls.clone());
     assert_eq!(calls.last().map(String::as_str), Some("exec sleep 1000"));
 }
+
+#[test]
+fn logs_only_the_program() {
+    for argv in [&["mysql", "-phunter2"][..], &["mysql -phunter2"]] {
+        let command = shoal_proto::spec::command::CommandSpec {
+            argv: argv.iter().map(|word| (*word).to_owned()).collect(),
+            ..Default::default()
+        };
+        assert_eq!(super::program(&command), "mysql");
+    }
+}
