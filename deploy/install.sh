@@ -82,8 +82,7 @@ check_engine() {
 
 # Checks each kernel feature that tasks and their networks need, so that an error names the missing one.
 check_kernel() {
-  [ -e /sys/fs/cgroup/cgroup.controllers ] || [ -d /sys/fs/cgroup/memory ] ||
-    error "no cgroups with a memory controller at /sys/fs/cgroup, so memory limits cannot be enforced; enable the controller and mount cgroups there"
+  check_cgroups
   grep -qw overlay /proc/filesystems || modprobe -q overlay 2>/dev/null ||
     warn "this kernel has no overlay file system, so the Engine may be slow; install a kernel with CONFIG_OVERLAY_FS"
   check_nft
@@ -106,6 +105,14 @@ check_kernel() {
   fi
 }
 
+check_cgroups() {
+  if [ ! -e /sys/fs/cgroup/cgroup.controllers ] && [ ! -d /sys/fs/cgroup/devices ]; then
+    error "no cgroups at /sys/fs/cgroup, which containers need; mount them there"
+  elif ! grep -qsw memory /sys/fs/cgroup/cgroup.controllers && [ ! -d /sys/fs/cgroup/memory ]; then
+    warn "this host has no memory controller, so memory limits are not enforced; boot it with cgroup_enable=memory"
+  fi
+}
+
 # Kernel WireGuard is optional: only encrypted networks need it, and they can fall back to userspace WireGuard.
 check_wireguard() {
   if ip link add shoal-check type wireguard 2>/dev/null; then
@@ -120,7 +127,7 @@ check_wireguard() {
 # Probes nftables features with `nft -c`, which validates commands without applying them.
 check_nft() {
   if ! command -v nft >/dev/null 2>&1; then
-    error "nft is not installed; run apt-get install nftables (1.0.6 or newer) or install.sh --with-engine"
+    error "nft is not installed; run apt-get install nftables or install.sh --with-engine"
     return
   fi
   before=$errors
@@ -138,7 +145,7 @@ check_nft() {
 
 try_nft() {
   output=$(printf 'add table ip shoal-check\n%s\n' "$2" | nft -c -f - 2>&1) ||
-    error "this host lacks $1: $(echo "$output" | head -n 1); install nftables 1.0.6 or newer and the kernel's nftables modules"
+    error "this host lacks $1: $(echo "$output" | head -n 1); install nftables 1.0.2 or newer and the kernel's nftables modules"
 }
 
 check_ports() {
@@ -229,8 +236,10 @@ start_daemons() {
   systemctl daemon-reload
   # The tmpfs for secrets is never remounted under running tasks.
   systemctl start shoal-secrets.service
-  # shellcheck disable=SC2046 # one word per unit
-  systemctl restart $(units | grep -v secrets)
+  # In one transaction, the agent would stay down until the manager is back. It goes first, while a leader can still
+  # receive its announcement of the restart.
+  systemctl restart shoal-agent.service
+  [ "$manager" = no ] || systemctl restart shoal-manager.service
 }
 
 # The host is checked before the Engine is installed, so that an unsupported host is left as it was.

@@ -152,7 +152,9 @@ fn missing_kernel_features_and_a_missing_nft_are_refused() -> Result<()> {
     host.sh("rm /usr/local/sbin/nft && mv /usr/sbin/nft /root")?;
     assert_rejected(host, "nft is not installed; run apt-get install nftables")?;
     host.sh("mv /root/nft /usr/sbin && mount -t tmpfs none /sys/fs/cgroup")?;
-    assert_rejected(host, "no cgroups with a memory controller")
+    assert_rejected(host, "no cgroups at /sys/fs/cgroup")?;
+    host.put("/sys/fs/cgroup/cgroup.controllers", "cpuset cpu io pids\n")?;
+    assert_warning(host, "no memory controller, so memory limits are not enforced")
 }
 
 #[test]

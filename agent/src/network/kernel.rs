@@ -67,7 +67,7 @@ pub enum KernelError {
     #[error("conntrack request failed")]
     Conntrack(#[source] std::io::Error),
     /// `nft` cannot be run.
-    #[error("cannot run nft (nftables 1.0.6 or newer is required)")]
+    #[error("cannot run nft (nftables 1.0.2 or newer is required)")]
     NftMissing(#[source] std::io::Error),
     /// `nft` exited with this error output.
     #[error("nft failed: {0}")]

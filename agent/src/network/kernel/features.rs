@@ -54,7 +54,7 @@ impl KernelFeature {
     const fn name(self) -> &'static str {
         match self {
             Self::Vxlan => "vxlan (modprobe vxlan)",
-            Self::Nftables => "nftables (modprobe nf_tables), or nft 1.0.6 or newer is not installed",
+            Self::Nftables => "nftables (modprobe nf_tables), or nft 1.0.2 or newer is not installed",
             Self::Nat => "NAT in nftables (modprobe nft_chain_nat)",
             Self::ConntrackMarks => "conntrack marks in nftables (modprobe nft_ct)",
             Self::FibLookups => "address lookups in nftables (modprobe nft_fib_ipv4)",
