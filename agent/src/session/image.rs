@@ -91,6 +91,7 @@ pub(super) async fn resolve(
 
 /// Pulls an image before a task needs it. Skips an image that is already present, as a task would.
 pub(super) async fn pull(engine: &dyn Engine, params: wire::ResolveImageOnNode) -> Result<()> {
+    let _hold = engine.hold_image(&params.image).await;
     if !engine.image_present(&params.image).await? {
         let credentials = params.credential.map(convert::decode_credentials);
         let ignore_progress = drop::<String>;

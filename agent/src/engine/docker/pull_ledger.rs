@@ -5,7 +5,7 @@
 //! spec) references it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bollard::query_parameters::RemoveImageOptions;
 use serde::{Deserialize, Serialize};
@@ -48,6 +48,17 @@ fn save(file: &Path, ledger: &PullLedger) {
     }
 }
 
+/// Changes the ledger. The lock is not held during any Engine call.
+async fn update(file: &tokio::sync::Mutex<PathBuf>, change: impl FnOnce(&mut PullLedger)) {
+    let file = file.lock().await;
+    let before = load(&file);
+    let mut ledger = before.clone();
+    change(&mut ledger);
+    if ledger != before {
+        save(&file, &ledger);
+    }
+}
+
 /// Returns the key by which references are compared: the digest, or the whole reference if it has none.
 fn key(reference: &str) -> &str {
     reference.split_once('@').map_or(reference, |(_, digest)| digest)
@@ -61,51 +72,57 @@ pub(super) async fn record(engine: &DockerEngine, reference: &str) -> EngineResu
     let id = image::inspect(engine, reference)
         .await?
         .and_then(|image| image.id);
-    let file = file.lock().await;
-    let mut ledger = load(&file);
-    ledger.insert(
-        reference.to_owned(),
-        PulledImage {
-            id,
-            pulled_at: clock::now(),
-            was_referenced: false,
-        },
-    );
-    save(&file, &ledger);
+    let pulled = PulledImage {
+        id,
+        pulled_at: clock::now(),
+        was_referenced: false,
+    };
+    update(file, |ledger| drop(ledger.insert(reference.to_owned(), pulled))).await;
     Ok(())
 }
 
-/// Deletes the ledger's images that are not in `keep`. An image that was never referenced gets a grace
-/// period.
+/// Deletes the ledger's images that are not in `keep` and that no task holds. An image that was never referenced
+/// gets a grace period.
 pub(super) async fn prune(engine: &DockerEngine, keep: &[String]) -> EngineResult<()> {
     let Some(file) = &engine.pull_ledger else {
         return Ok(());
     };
     let keep: BTreeSet<&str> = keep.iter().map(|reference| key(reference)).collect();
-    let file = file.lock().await;
-    let before = load(&file);
-    let mut ledger = PullLedger::new();
-    for (reference, mut pulled) in before.clone() {
-        let is_kept = keep.contains(key(&reference));
-        pulled.was_referenced |= is_kept;
-        let is_due =
-            !is_kept && (pulled.was_referenced || clock::now().ms_since(pulled.pulled_at) > UNUSED_GRACE_MS);
-        if !is_due || !remove(engine, &reference, &pulled).await? {
-            ledger.insert(reference, pulled);
+    let mut due = Vec::new();
+    update(file, |ledger| {
+        for (reference, pulled) in ledger {
+            let is_kept = keep.contains(key(reference));
+            pulled.was_referenced |= is_kept;
+            if !is_kept
+                && (pulled.was_referenced || clock::now().ms_since(pulled.pulled_at) > UNUSED_GRACE_MS)
+            {
+                due.push((reference.clone(), pulled.id.clone()));
+            }
         }
-    }
-    if ledger != before {
-        save(&file, &ledger);
+    })
+    .await;
+    for (reference, id) in due {
+        let Some(claim) = engine.image_locks.try_claim(&reference) else {
+            continue;
+        };
+        // Spawned, because the Engine completes a deletion even if the pruning is cancelled.
+        let (detached, image) = (engine.detached(), reference.clone());
+        let removal = tokio::spawn(async move { (remove(&detached, &image, id).await, claim) });
+        if let Ok((is_removed, _claim)) = removal.await
+            && is_removed?
+        {
+            update(file, |ledger| drop(ledger.remove(&reference))).await;
+        }
     }
     Ok(())
 }
 
-/// Deletes an image and returns whether its ledger entry can be dropped. The Engine does not delete an image
+/// Deletes the image `id` and returns whether its ledger entry can be dropped. The Engine does not delete an image
 /// that a container uses.
-async fn remove(engine: &DockerEngine, reference: &str, pulled: &PulledImage) -> EngineResult<bool> {
+async fn remove(engine: &DockerEngine, reference: &str, id: Option<String>) -> EngineResult<bool> {
     if image::inspect(engine, reference)
         .await?
-        .is_none_or(|image| image.id != pulled.id)
+        .is_none_or(|image| image.id != id)
     {
         return Ok(true);
     }

@@ -4,10 +4,21 @@ use shoal_proto::object::registry::registry_of;
 use shoal_proto::spec::container::{Mount, MountKind, PullPolicy};
 
 use super::{Executor, ExecutorEvent, JobOutcome};
-use crate::engine::{ContainerPlan, EngineError, EngineResult, with_each_credential};
+use crate::engine::{ContainerPlan, EngineError, EngineResult, ImageHold, with_each_credential};
 use crate::task::assignments::AssignedTask;
 
 impl Executor {
+    /// Protects the task's images from pruning until the result is dropped.
+    pub(super) async fn hold_images(&self, plan: &ContainerPlan) -> Vec<ImageHold> {
+        let mut holds = vec![self.engine.hold_image(&plan.image).await];
+        for mount in &plan.spec.mounts {
+            if let MountKind::Image { image, .. } = &mount.kind {
+                holds.push(self.engine.hold_image(image).await);
+            }
+        }
+        holds
+    }
+
     /// Pulls the task's images according to its pull policy.
     pub(super) async fn pull_images(
         &self,
@@ -21,12 +32,11 @@ impl Executor {
                 JobOutcome::Progress(message),
             ))
         };
-        for (image, credentials) in required_images(
-            &plan.image,
-            &plan.spec.mounts,
-            Some(assigned.credentials.as_slice()),
-        ) {
-            if policy != PullPolicy::Always && self.engine.image_present(image).await? {
+        let credentials = Some(assigned.credentials.as_slice());
+        for (image, credentials) in required_images(&plan.image, &plan.spec.mounts, credentials) {
+            // A pull cannot change the content of a digest.
+            let may_be_outdated = policy == PullPolicy::Always && !image.contains('@');
+            if !may_be_outdated && self.engine.image_present(image).await? {
                 continue;
             }
             if policy == PullPolicy::Never {
