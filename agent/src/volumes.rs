@@ -2,14 +2,17 @@
 //!
 //! A backup is a gzipped tar archive followed by a checksum. It is streamed, and the checksum is sent last,
 //! so an interrupted backup cannot pass for a complete one. A restore unpacks into a staging volume and swaps
-//! it with the target once the checksum is verified. The Engine reaches the files through temporary helper
-//! containers. `sweep` removes the helper containers and staging volumes that a crashed agent leaves behind.
+//! it with the target once the checksum is verified. The agent copies the files of a plain local volume itself,
+//! and the others through temporary helper containers. `sweep` removes the helper containers and staging
+//! volumes that a crashed agent leaves behind.
 //!
 //! A volume is never modified or removed while a container may use it. It is backed up while a container
 //! writes to it only if the operator passes `--live`.
 
 mod archive;
+mod files;
 mod hook;
+mod inventory;
 mod restore;
 mod size;
 
@@ -26,8 +29,10 @@ use crate::engine::{
     VolumeUser,
 };
 
+pub use files::keeps_attributes;
 pub use hook::BackupHooks;
-pub use restore::{BackupChunks, ReplacePolicy, restore};
+pub(crate) use inventory::find;
+pub use restore::{BackupChunks, Fidelity, ReplacePolicy, restore};
 
 /// Time limit for measuring the disk usage of all volumes.
 const SIZE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -40,6 +45,14 @@ pub enum VolumeError {
     /// The volume does not exist on this node.
     #[error("volume {0} not found on this node")]
     Missing(String),
+    /// The volume was not found, but may belong to one of these plugins.
+    #[error("cannot look up volume {0}: volume plugin {plugins} does not respond on this node", plugins = .1.join(", "))]
+    SilentPlugins(String, Vec<String>),
+    /// An exact restore would lose attributes, for this reason.
+    #[error(
+        "the copy would lose ACLs or extended attributes: {0}; to accept that, use `shoal volume backup` and `restore`"
+    )]
+    Inexact(String),
     /// A container uses the volume.
     #[error("volume {volume} is in use: {by}")]
     InUse {
@@ -99,23 +112,39 @@ pub enum LiveBackup {
     Forbidden,
 }
 
-/// Lists all volumes except staging volumes, each with its size in bytes if it was measured.
+/// This node's volumes, as far as their drivers respond.
+#[derive(Debug)]
+pub struct VolumeListing {
+    /// The volumes, each with its size in bytes if it was measured.
+    pub volumes: Vec<(ObservedVolume, Option<u64>)>,
+    /// The plugins whose volumes are missing from the list.
+    pub silent_plugins: Vec<String>,
+}
+
+/// Lists all volumes except staging volumes.
 ///
 /// # Errors
-/// Fails if the Engine cannot list its volumes.
+/// Fails if the Engine cannot list its local volumes.
 pub async fn list(
     engine: &dyn Engine,
     cluster: ClusterId,
     sizes: SizeMode,
-) -> Result<Vec<(ObservedVolume, Option<u64>)>, VolumeError> {
-    let mut volumes = engine.volumes(cluster).await?;
+) -> Result<VolumeListing, VolumeError> {
+    let inventory::NodeInventory {
+        mut volumes,
+        silent_plugins,
+    } = inventory::all(engine, cluster).await?;
     volumes.retain(|volume| !is_staged(volume, cluster));
     let dirs = volumes.iter().map(|volume| match sizes {
         SizeMode::Measure if volume.is_host_dir() => Some(volume.mountpoint.clone().into()),
         SizeMode::Measure | SizeMode::Skip => None,
     });
     let measured = size::disk_usage(dirs.collect(), SIZE_TIMEOUT).await;
-    Ok(volumes.into_iter().zip(measured).collect())
+    let volumes = volumes.into_iter().zip(measured).collect();
+    Ok(VolumeListing {
+        volumes,
+        silent_plugins,
+    })
 }
 
 /// Returns whether this is a staging volume of a running or interrupted restore in this cluster.
@@ -125,15 +154,6 @@ fn is_staged(volume: &ObservedVolume, cluster: ClusterId) -> bool {
         && labels
             .get(LABEL_CLUSTER)
             .is_some_and(|label| cluster.text() == **label)
-}
-
-async fn find(
-    engine: &dyn Engine,
-    cluster: ClusterId,
-    name: &str,
-) -> Result<Option<ObservedVolume>, VolumeError> {
-    let volumes = engine.volumes(cluster).await?;
-    Ok(volumes.into_iter().find(|volume| volume.plan.name == name))
 }
 
 fn in_use_error(volume: &ObservedVolume, user: &VolumeUser, remedy: &str) -> VolumeError {
@@ -183,8 +203,11 @@ pub async fn backup(
     out: mpsc::Sender<Bytes>,
 ) -> Result<(), VolumeError> {
     let volume = ensure_no_writer(engine, cluster, (name, live)).await?;
-    let mut files = engine.read_volume(cluster, name).await?;
-    let mut encoder = archive::BackupEncoder::new(&volume.plan.labels);
+    let (mut files, fidelity) = match files::directory(engine, &volume).await? {
+        Some(directory) => (files::read(directory), Fidelity::Exact),
+        None => (engine.read_volume(cluster, name).await?, Fidelity::BestEffort),
+    };
+    let mut encoder = archive::BackupEncoder::new(&volume.plan.labels, fidelity);
     while let Some(chunk) = files.next().await {
         for compressed in encoder.add(&chunk?) {
             out.send(compressed).await.map_err(|_| VolumeError::Interrupted)?;
@@ -226,8 +249,9 @@ pub async fn backup_with_hooks(
         () = out.closed() => Err(VolumeError::Interrupted),
     };
     let after_result = hook::run(engine, &container, &hooks.after).await;
-    if let (Err(_), Err(error)) = (&backup_result, &after_result) {
-        tracing::warn!(volume = name, %error, "--after command failed after a failed backup");
+    if backup_result.is_err() && after_result.is_err() {
+        // The error has the command, which may contain a password.
+        tracing::warn!(volume = name, "--after command failed after a failed backup");
     }
     backup_result.and(after_result)
 }
@@ -264,7 +288,7 @@ pub async fn sweep(engine: &dyn Engine, cluster: ClusterId) {
 }
 
 async fn sweep_once(engine: &dyn Engine, cluster: ClusterId) -> Result<(), VolumeError> {
-    for volume in engine.volumes(cluster).await? {
+    for volume in inventory::all(engine, cluster).await?.volumes {
         for user in volume
             .users
             .iter()

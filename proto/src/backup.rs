@@ -1,4 +1,4 @@
-//! The checksum trailer of a volume backup.
+//! The marker and the checksum trailer of a volume backup.
 //!
 //! A backup is a gzipped tar archive followed by one empty gzip member, which holds the SHA-256 of all
 //! preceding bytes in its extra field. The trailer detects truncation and corruption, and any `tar` can still
@@ -12,6 +12,17 @@ pub const TRAILER_LEN: usize = 58;
 const TRAILER_PREFIX: [u8; 16] = [0x1f, 0x8b, 8, 4, 0, 0, 0, 0, 0, 255, 36, 0, b'S', b'H', 32, 0];
 /// The end of the trailer: an empty deflate block, its CRC-32 and its length.
 const TRAILER_SUFFIX: [u8; 10] = [3, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+
+/// The extra field of the first gzip member, if the archive has the files' ACLs, extended attributes and holes:
+/// an empty subfield `SX`.
+pub const EXACT_MARKER: [u8; 4] = [b'S', b'X', 0, 0];
+
+/// Returns whether the backup that starts with these bytes has the [`EXACT_MARKER`].
+#[must_use]
+pub fn is_exact(start: &[u8]) -> bool {
+    // Byte 3 of a gzip header has the flag for an extra field, whose content starts at byte 12.
+    start.get(12..16) == Some(&EXACT_MARKER[..]) && start[3] & 4 != 0
+}
 
 /// Computes the trailer while a backup is written.
 #[derive(Debug, Clone, Default)]

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use super::SessionContext;
 use super::bulk::{BulkInput, Responder};
 use crate::engine::{ContainerOwner, ContainerState, ObservedVolume, VolumeUser};
-use crate::volumes::{self, BackupHooks, LiveBackup, ReplacePolicy, SizeMode};
+use crate::volumes::{self, BackupHooks, Fidelity, LiveBackup, ReplacePolicy, SizeMode};
 
 /// Number of backup chunks buffered between the Engine and the connection.
 const CHUNKS_MAX: usize = 4;
@@ -29,13 +29,16 @@ pub(super) async fn list(
         SizeMode::Skip
     };
     let listed = volumes::list(&*context.engine, context.node_info.cluster, sizes).await?;
-    let request = out.request;
-    let volumes = listed
-        .into_iter()
-        .map(|(volume, size)| encode_volume(volume, size))
-        .collect();
-    out.send(Up::Volumes(wire::VolumeReport { request, volumes }))
-        .await
+    let volumes = listed.volumes.into_iter();
+    let report = wire::VolumeReport {
+        request: out.request,
+        volumes: volumes
+            .map(|(volume, size)| encode_volume(volume, size))
+            .collect(),
+        silent_plugins: listed.silent_plugins,
+        keeps_attributes: volumes::keeps_attributes(&*context.engine).await?,
+    };
+    out.send(Up::Volumes(report)).await
 }
 
 /// Streams a backup of a volume to the client.
@@ -91,14 +94,18 @@ pub(super) async fn restore(
     } else {
         ReplacePolicy::Forbidden
     };
+    let fidelity = if params.exact {
+        Fidelity::Exact
+    } else {
+        Fidelity::BestEffort
+    };
     let (sender, incoming) = mpsc::channel(CHUNKS_MAX);
     let (engine, cluster) = (Arc::clone(&context.engine), context.node_info.cluster);
     // Spawned so that cleanup runs even if the client disconnects. The restore then fails on the truncated
     // input.
-    let mut restoring =
-        tokio::spawn(
-            async move { volumes::restore(&*engine, cluster, (&params.name, replace), incoming).await },
-        );
+    let mut restoring = tokio::spawn(async move {
+        volumes::restore(&*engine, cluster, (&params.name, replace), fidelity, incoming).await
+    });
     // Any other input ends the upload. The restore then detects a truncated backup by its trailer.
     let forwarding = async move {
         while let Some(BulkInput::Chunk(bytes)) = input.recv().await {
@@ -111,7 +118,11 @@ pub(super) async fn restore(
         restored = &mut restoring => restored,
         () = forwarding => restoring.await,
     };
-    Ok(restored??)
+    if let Some(warning) = restored?? {
+        let is_stderr = true;
+        out.chunk(warning.into_bytes(), is_stderr).await?;
+    }
+    Ok(())
 }
 
 fn encode_volume(volume: ObservedVolume, size_bytes: Option<u64>) -> wire::VolumeSeen {
@@ -137,5 +148,6 @@ fn encode_user(user: VolumeUser) -> wire::VolumeUser {
         task_id,
         ended: user.state == ContainerState::Exited,
         writes: user.writable,
+        running: user.state == ContainerState::Running,
     }
 }

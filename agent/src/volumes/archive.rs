@@ -9,7 +9,9 @@ use std::io::{Read as _, Write as _};
 use bytes::Bytes;
 use flate2::write::GzEncoder;
 use flate2::{Compression, GzBuilder};
-use shoal_proto::backup::Checksum;
+use shoal_proto::backup::{Checksum, EXACT_MARKER};
+
+use super::Fidelity;
 
 /// Maximum size of an output chunk, which fits into one message between agent and manager.
 const CHUNK_BYTES_MAX: usize = 64 * 1_024;
@@ -48,12 +50,14 @@ pub(super) fn starts_with_data_dir(first_chunk: &[u8]) -> bool {
 
 impl BackupEncoder {
     /// Starts the backup of a volume with these labels.
-    pub(super) fn new(labels: &BTreeMap<String, String>) -> Self {
+    pub(super) fn new(labels: &BTreeMap<String, String>, fidelity: Fidelity) -> Self {
         let text = serde_json::to_string(labels).expect("a string map serializes to JSON");
+        let mut header = GzBuilder::new().comment(text);
+        if fidelity == Fidelity::Exact {
+            header = header.extra(EXACT_MARKER);
+        }
         // The fast level is twice as fast as the default, and its output is about 10% larger.
-        let encoder = GzBuilder::new()
-            .comment(text)
-            .write(Vec::new(), Compression::fast());
+        let encoder = header.write(Vec::new(), Compression::fast());
         Self {
             encoder,
             checksum: Checksum::default(),

@@ -4,16 +4,18 @@
 //! A backup is a gzipped tar archive with the files under `data/`, followed by a checksum trailer. A
 //! `VolumePlan` holds the name, driver and labels with which the Engine creates a volume.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use shoal_proto::backup::BackupVerifier;
+use shoal_proto::backup::{BackupVerifier, is_exact};
 use shoal_proto::id::ClusterId;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{VolumeError, archive, find, in_use_error};
+use super::inventory::find_local;
+use super::{VolumeError, archive, files, find, in_use_error};
 use crate::engine::{Engine, EngineError, LABEL_CLUSTER, LABEL_STAGED, VolumePlan};
 
 /// How long to wait for the rest of the backup after the Engine has unpacked the archive.
@@ -31,20 +33,31 @@ pub enum ReplacePolicy {
     Forbidden,
 }
 
+/// Whether a copy keeps the files' ACLs, extended attributes and holes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fidelity {
+    /// It keeps them, or fails.
+    Exact,
+    /// It may lose them.
+    BestEffort,
+}
+
 /// The chunks of a backup, in order.
 pub type BackupChunks = mpsc::Receiver<Bytes>;
 
-/// Restores a backup into a volume, creating the volume if it does not exist.
+/// Restores a backup into a volume, creating the volume if it does not exist. Returns a warning if attributes
+/// in the backup were lost.
 ///
 /// # Errors
-/// Fails if the volume is in use, holds data that may not be replaced, or if the backup is incomplete or
-/// corrupt. The volume is then unchanged.
+/// Fails if the volume is in use or holds data that may not be replaced, if the backup is incomplete or
+/// corrupt, or if `fidelity` forbids a loss. The volume is then unchanged.
 pub async fn restore(
     engine: &dyn Engine,
     cluster: ClusterId,
     (name, replace): (&str, ReplacePolicy),
+    fidelity: Fidelity,
     mut incoming: BackupChunks,
-) -> Result<(), VolumeError> {
+) -> Result<Option<String>, VolumeError> {
     ensure_restorable(engine, cluster, (name, replace)).await?;
     let staged = staged_plan(cluster, name);
     engine.ensure_volume(&staged).await?;
@@ -57,15 +70,34 @@ pub async fn restore(
     };
     let has_data_dir = archive::starts_with_data_dir(&first_chunk);
     let result = async {
-        unpack(engine, cluster, &staged.name, (first_chunk, incoming)).await?;
+        let has_attributes = is_exact(&first_chunk);
+        let directory = match find_local(engine, cluster, &staged.name).await? {
+            Some(volume) if has_attributes => files::directory(engine, &volume).await?,
+            _ => None,
+        };
+        let engine_loss = (directory.is_none() && (has_attributes || fidelity == Fidelity::Exact))
+            .then(|| "the files went through the Docker Engine's archive API".to_owned());
+        let unpacked = unpack(
+            engine,
+            cluster,
+            (&staged.name, directory),
+            (first_chunk, incoming),
+        );
+        let lost = unpacked.await?.or(engine_loss);
+        if let (Some(reason), Fidelity::Exact) = (&lost, fidelity) {
+            return Err(VolumeError::Inexact(reason.clone()));
+        }
         // An empty result is valid only for the backup of an empty volume, which has just the `data` entry.
-        if !has_data_dir && engine.volume_is_empty(&staged.name).await? {
+        if !has_attributes && !has_data_dir && engine.volume_is_empty(&staged.name).await? {
             let message = format!(
                 "the archive has no files under data/, so it is not a volume backup; {name} is unchanged"
             );
             return Err(EngineError::Rejected(message).into());
         }
-        swap_in(engine, cluster, (&plan, replace), &staged.name).await
+        swap_in(engine, cluster, (&plan, replace), &staged.name).await?;
+        Ok(lost.map(|reason| {
+            format!("volume {name} may lack ACLs or extended attributes of its backup: {reason}")
+        }))
     };
     let result = result.await;
     // The staging volume holds either a partial restore or the replaced data. Neither is needed.
@@ -97,8 +129,11 @@ async fn ensure_restorable(
     cluster: ClusterId,
     (name, replace): (&str, ReplacePolicy),
 ) -> Result<(), VolumeError> {
-    let Some(volume) = find(engine, cluster, name).await? else {
-        return Ok(());
+    let volume = match find(engine, cluster, name).await {
+        Ok(Some(volume)) => volume,
+        // The restore creates a local volume, which cannot overwrite a plugin's.
+        Ok(None) | Err(VolumeError::SilentPlugins(..)) => return Ok(()),
+        Err(error) => return Err(error),
     };
     if let Some(user) = volume.active_user() {
         return Err(in_use_error(
@@ -116,19 +151,25 @@ async fn ensure_restorable(
     Ok(())
 }
 
-/// Unpacks the incoming backup into the staging volume and verifies its checksum.
+/// Unpacks the incoming backup into the staging volume and verifies its checksum. The Engine unpacks it unless
+/// the volume's `directory` is given. Returns a message if the file system rejected an attribute.
 async fn unpack(
     engine: &dyn Engine,
     cluster: ClusterId,
-    staged: &str,
+    (staged, directory): (&str, Option<PathBuf>),
     incoming: (Bytes, BackupChunks),
-) -> Result<(), VolumeError> {
-    // The Engine stops reading at the end of the tar archive, before the trailer, so the checksum is verified
-    // in a separate task.
+) -> Result<Option<String>, VolumeError> {
+    // Unpacking stops at the end of the tar archive, before the trailer, so the checksum is verified in a
+    // separate task.
     let (engine_tx, engine_rx) = mpsc::channel(1);
     let mut verification = tokio::spawn(forward_and_verify(incoming, engine_tx));
-    let archive = ReceiverStream::new(engine_rx).map(Ok).boxed();
-    let unpacked = engine.write_volume(cluster, staged, archive).await;
+    let unpacked = match directory {
+        Some(directory) => files::write(directory, engine_rx).await,
+        None => {
+            let archive = ReceiverStream::new(engine_rx).map(Ok).boxed();
+            engine.write_volume(cluster, staged, archive).await.map(|()| None)
+        }
+    };
     // If the Engine failed, wait only briefly. A truncated backup is the better error to report, but after an
     // error such as a full disk the rest of the upload is useless.
     let timeout = if unpacked.is_ok() {
@@ -146,7 +187,7 @@ async fn unpack(
     }
     unpacked.map_err(|error| match error {
         EngineError::Rejected(message) => {
-            EngineError::Rejected(format!("the engine cannot unpack the backup: {message}")).into()
+            EngineError::Rejected(format!("cannot unpack the backup: {message}")).into()
         }
         other => other.into(),
     })

@@ -16,12 +16,12 @@ use shoal_proto::spec::container::{Mount, MountKind};
 use tokio::sync::mpsc;
 
 use super::{
-    BackupHooks, LiveBackup, ReplacePolicy, SizeMode, VolumeError, backup, backup_with_hooks, list, remove,
-    restore, sweep,
+    BackupHooks, Fidelity, LiveBackup, ReplacePolicy, SizeMode, VolumeError, backup, backup_with_hooks, list,
+    remove, restore, sweep,
 };
 use crate::engine::fake::{FakeCall, FakeCore, FakeEngine};
 use crate::engine::{
-    ContainerPlan, Engine, EngineError, LABEL_CLUSTER, LABEL_STAGED, Networks, VolumePlan, plan,
+    ContainerPlan, Engine, EngineError, LABEL_CLUSTER, LABEL_STAGED, LOCAL_DRIVER, Networks, VolumePlan, plan,
 };
 use crate::testing::{IMAGE, assigned, cluster, test_node_info};
 
@@ -87,12 +87,12 @@ async fn restore_from(
             }
         }
     };
-    let restoring = restore(engine, cluster(), (name, replace), receiver);
-    tokio::join!(restoring, sending).0
+    let restoring = restore(engine, cluster(), (name, replace), Fidelity::BestEffort, receiver);
+    tokio::join!(restoring, sending).0.map(drop)
 }
 
 async fn volume_names(engine: &FakeEngine) -> Vec<String> {
-    let all = engine.volumes(cluster()).await.unwrap().into_iter();
+    let all = engine.volumes(cluster(), LOCAL_DRIVER).await.unwrap().into_iter();
     all.map(|volume| volume.plan.name).collect()
 }
 
@@ -140,11 +140,12 @@ async fn restores_a_backup_under_another_name() {
     let names: Vec<String> = list(&engine, cluster(), SizeMode::Skip)
         .await
         .unwrap()
+        .volumes
         .into_iter()
         .map(|(volume, _)| volume.plan.name)
         .collect();
     assert_eq!(names, ["copy", "db"], "no staging volume remains");
-    let labelled = engine.volumes(cluster()).await.unwrap();
+    let labelled = engine.volumes(cluster(), LOCAL_DRIVER).await.unwrap();
     assert_eq!(labelled[0].plan.labels["kind"], "data", "labels are restored");
 }
 
@@ -361,4 +362,49 @@ async fn restore_succeeds_even_if_the_cleanup_fails() {
     assert_eq!(volume_names(&engine).await.len(), 2);
     sweep(&engine, cluster()).await;
     assert_eq!(volume_names(&engine).await, ["db"]);
+}
+
+#[tokio::test]
+async fn exact_restore_rejects_a_backup_without_attributes() {
+    // The fake's volumes have no directory, so their files go through the Engine.
+    let engine = engine_with_volume(b"files");
+    let file = take_backup(&engine, LiveBackup::Forbidden).await.unwrap();
+    assert!(!shoal_proto::backup::is_exact(&file));
+    let (sender, receiver) = mpsc::channel(1);
+    sender.send(file.into()).await.unwrap();
+    drop(sender);
+    let target = ("copy", ReplacePolicy::Forbidden);
+    let restored = restore(&engine, cluster(), target, Fidelity::Exact, receiver).await;
+    assert!(matches!(restored, Err(VolumeError::Inexact(_))), "{restored:?}");
+    assert_eq!(volume_names(&engine).await, ["db"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_plugin_hides_only_its_own_volumes() {
+    let engine = engine_with_volume(b"files");
+    for (name, driver) in [("far", "stall"), ("near", "quick")] {
+        let plan = VolumePlan {
+            name: name.to_owned(),
+            driver: driver.to_owned(),
+            ..VolumePlan::default()
+        };
+        engine.ensure_volume(&plan).await.unwrap();
+    }
+    engine.with(|core| core.hung.insert("stall".to_owned()));
+    let listed = list(&engine, cluster(), SizeMode::Skip).await.unwrap();
+    let names: Vec<_> = listed
+        .volumes
+        .iter()
+        .map(|(volume, _)| &volume.plan.name)
+        .collect();
+    assert_eq!(names, ["db", "near"]);
+    assert_eq!(listed.silent_plugins, ["stall"]);
+
+    let file = take_backup(&engine, LiveBackup::Forbidden).await.unwrap();
+    restore_from(&engine, "copy", ReplacePolicy::Forbidden, &file)
+        .await
+        .unwrap();
+    remove(&engine, cluster(), "near").await.unwrap();
+    let error = remove(&engine, cluster(), "far").await.unwrap_err().to_string();
+    assert!(error.contains("volume plugin stall does not respond"), "{error}");
 }

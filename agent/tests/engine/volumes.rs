@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use shoal_agent::engine::{ContainerOwner, Engine as _, EngineError};
 use shoal_agent::volumes::{
-    LiveBackup, ReplacePolicy, SizeMode, VolumeError, backup, list, remove, restore, sweep,
+    Fidelity, LiveBackup, ReplacePolicy, SizeMode, VolumeError, backup, list, remove, restore, sweep,
 };
 use shoal_proto::id::ClusterId;
 use shoal_proto::time::Timestamp;
@@ -61,9 +61,11 @@ async fn restore_from(volume: &str, replace: ReplacePolicy, chunks: &[Bytes]) ->
         &*shared().engine,
         test_node_info().cluster,
         (volume, replace),
+        Fidelity::Exact,
         receiver,
     )
     .await
+    .map(drop)
 }
 
 /// Lists the volumes of `restore_is_exact_and_atomic`, including any staging volume.
@@ -177,7 +179,8 @@ fn volume_in_use_blocks_removal_and_non_live_backup() {
         // The listing shows the empty volume with its one user, a container from outside the cluster.
         let all = list(&*bed.engine, cluster, SizeMode::Measure)
             .await
-            .expect("list volumes");
+            .expect("list volumes")
+            .volumes;
         let (volume_in_use, size) = all
             .iter()
             .find(|(volume, _)| volume.plan.name == "in-use")

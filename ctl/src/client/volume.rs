@@ -79,6 +79,8 @@ pub struct StartedMove {
     volume_ids: Vec<String>,
     /// The ids of the services that mount the volumes.
     pub services: Vec<String>,
+    /// Warnings about what the copy loses.
+    pub warnings: Vec<String>,
 }
 
 impl ClusterClient {
@@ -93,6 +95,7 @@ impl ClusterClient {
             index: response.index,
             volume_ids: response.volume_ids,
             services: response.service_ids,
+            warnings: response.warnings,
         })
     }
 

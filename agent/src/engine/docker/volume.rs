@@ -1,7 +1,7 @@
 //! Creates, lists, removes, exports, imports and swaps volumes.
 //!
 //! Files are read and written through the archive API of a helper container that mounts the volume and is
-//! never started. This works the same for every volume driver and every kind of Engine.
+//! never started. This works for every volume driver, but loses ACLs, extended attributes and holes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -13,7 +13,8 @@ use bollard::models::{
 };
 use bollard::query_parameters::{
     CreateContainerOptions, CreateImageOptionsBuilder, DownloadFromContainerOptionsBuilder,
-    ListContainersOptionsBuilder, ListVolumesOptions, RemoveVolumeOptions, UploadToContainerOptionsBuilder,
+    ListContainersOptionsBuilder, ListPluginsOptionsBuilder, ListVolumesOptionsBuilder, RemoveVolumeOptions,
+    UploadToContainerOptionsBuilder,
 };
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
@@ -22,10 +23,10 @@ use rustix::io::Errno;
 use shoal_proto::id::ClusterId;
 use shoal_proto::time::Timestamp;
 
-use super::{DockerEngine, container, convert};
+use super::{DockerEngine, Filters, container, convert};
 use crate::engine::{
-    ContainerOwner, EngineError, EngineResult, EngineStream, LABEL_CLUSTER, LABEL_TASK, LABEL_VOLUME_HELPER,
-    ObservedVolume, Upload, VolumePlan, VolumeUser,
+    ContainerOwner, ContainerState, EngineError, EngineResult, EngineStream, LABEL_CLUSTER, LABEL_TASK,
+    LABEL_VOLUME_HELPER, LOCAL_DRIVER, ObservedVolume, Upload, VolumePlan, VolumeUser,
 };
 
 /// An image without files, which is enough for a container that never runs.
@@ -39,16 +40,19 @@ const MOUNT_POINT: &str = "/data";
 /// Timeout for writing or deleting the files of a volume.
 const FILE_OPERATION_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-/// Lists all volumes with the containers that mount them.
-pub(super) async fn list(engine: &DockerEngine, cluster: ClusterId) -> EngineResult<Vec<ObservedVolume>> {
-    let options = ListContainersOptionsBuilder::new().all(true);
-    let containers = engine.list_containers(options).await?;
-    let response = engine.check(engine.client()?.list_volumes(None::<ListVolumesOptions>).await)?;
-    let mut users = BTreeMap::<String, Vec<VolumeUser>>::new();
-    for container in &containers {
-        for (volume, user) in users_in(container, cluster) {
-            users.entry(volume).or_default().push(user);
-        }
+/// Lists one driver's volumes with the containers that mount them.
+pub(super) async fn list(
+    engine: &DockerEngine,
+    cluster: ClusterId,
+    driver: &str,
+) -> EngineResult<Vec<ObservedVolume>> {
+    let mut users = users_by_volume(engine, cluster).await?;
+    let filters = Filters::from([("driver", vec![driver.to_owned()])]);
+    let options = ListVolumesOptionsBuilder::new().filters(&filters).build();
+    let response = engine.check(engine.client()?.list_volumes(Some(options)).await)?;
+    // The Engine reports a plugin's failure only as a warning.
+    if let Some(warning) = response.warnings.into_iter().flatten().next() {
+        return Err(EngineError::Rejected(warning));
     }
     let to_observed = |volume: Volume| {
         let users = users.remove(&volume.name).unwrap_or_default();
@@ -72,6 +76,41 @@ pub(super) async fn list(engine: &DockerEngine, cluster: ClusterId) -> EngineRes
         .into_iter()
         .map(to_observed)
         .collect())
+}
+
+/// Returns the names of the volume plugins. The Engine's info has only the legacy ones, which run outside it.
+pub(super) async fn plugins(engine: &DockerEngine) -> EngineResult<Vec<String>> {
+    let client = engine.client()?;
+    let legacy = engine.check(client.info().await)?.plugins;
+    let mut names = legacy.and_then(|plugins| plugins.volume).unwrap_or_default();
+    let filters = Filters::from([("capability", vec!["volumedriver".to_owned()])]);
+    let options = ListPluginsOptionsBuilder::new().filters(&filters).build();
+    let managed = engine.check(client.list_plugins(Some(options)).await)?;
+    names.extend(
+        managed
+            .into_iter()
+            .filter(|plugin| plugin.enabled)
+            .map(|plugin| plugin.name),
+    );
+    names.retain(|name| name != LOCAL_DRIVER);
+    names.sort();
+    names.dedup();
+    Ok(names)
+}
+
+/// Returns the containers that mount each volume, by the volume's name.
+async fn users_by_volume(
+    engine: &DockerEngine,
+    cluster: ClusterId,
+) -> EngineResult<BTreeMap<String, Vec<VolumeUser>>> {
+    let options = ListContainersOptionsBuilder::new().all(true);
+    let mut users = BTreeMap::<String, Vec<VolumeUser>>::new();
+    for container in &engine.list_containers(options).await? {
+        for (volume, user) in users_in(container, cluster) {
+            users.entry(volume).or_default().push(user);
+        }
+    }
+    Ok(users)
 }
 
 /// Returns the name of each volume that a container mounts, with the details of that mount.
@@ -105,7 +144,7 @@ fn users_in(summary: &ContainerSummary, cluster: ClusterId) -> Vec<(String, Volu
 
 /// Returns the name of a volume driver, which is `local` by default.
 pub(super) fn driver_name(driver: &str) -> String {
-    if driver.is_empty() { "local" } else { driver }.to_owned()
+    if driver.is_empty() { LOCAL_DRIVER } else { driver }.to_owned()
 }
 
 pub(super) async fn ensure(engine: &DockerEngine, plan: &VolumePlan) -> EngineResult<()> {
@@ -286,25 +325,31 @@ pub(super) async fn exchange(
             EngineError::Rejected(format!("cannot swap {target_dir} and {replacement_dir}: {error}"))
         })
     };
-    // Block container starts until it is certain that no container started with the old files.
-    let _no_start = engine.start_lock.write().await;
-    exchange()?;
-    let failure = match list(engine, cluster).await {
-        Ok(volumes) => {
-            let volume = volumes.iter().find(|volume| volume.plan.name == target);
-            let Some(user) = volume.and_then(ObservedVolume::active_user) else {
-                return Ok(());
-            };
-            EngineError::Conflict(format!(
+    let ensure_unused = async || {
+        let users = users_by_volume(engine, cluster).await?.remove(target);
+        match users
+            .iter()
+            .flatten()
+            .find(|user| user.state != ContainerState::Exited)
+        {
+            Some(user) => Err(EngineError::Conflict(format!(
                 "container {} started using the volume during the operation",
                 user.name
-            ))
+            ))),
+            None => Ok(()),
         }
-        Err(error) => error,
     };
-    // Undo the swap.
+    // The first check finds a task whose start has passed the gate. The second finds a container that another
+    // client of the Engine started with the old files.
+    let _no_start = engine.start_gate.lock().await;
+    ensure_unused().await?;
     exchange()?;
-    Err(failure)
+    let unused = ensure_unused().await;
+    if unused.is_err() {
+        // Undo the swap.
+        exchange()?;
+    }
+    unused
 }
 
 fn exchange_dirs(first: &Path, second: &Path) -> std::io::Result<()> {

@@ -1,18 +1,29 @@
 //! Volumes of the fake Engine. A volume's content is the unparsed archive that was last written to it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::time::Timestamp;
 
 use super::{FakeCall, FakeCore};
 use crate::engine::{
-    ContainerOwner, ContainerState, EngineError, EngineResult, ObservedVolume, VolumePlan, VolumeUser,
+    ContainerOwner, ContainerState, EngineError, EngineResult, LOCAL_DRIVER, ObservedVolume, VolumePlan,
+    VolumeUser,
 };
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct FakeVolume {
     plan: VolumePlan,
     files: Vec<u8>,
+}
+
+impl FakeVolume {
+    fn driver(&self) -> &str {
+        if self.plan.driver.is_empty() {
+            LOCAL_DRIVER
+        } else {
+            &self.plan.driver
+        }
+    }
 }
 
 /// Volumes by name.
@@ -42,9 +53,16 @@ impl FakeCore {
         Ok(())
     }
 
-    pub(super) fn list_volumes(&mut self) -> EngineResult<Vec<ObservedVolume>> {
+    pub(super) fn volume_plugins(&self) -> Vec<String> {
+        let drivers: BTreeSet<&str> = self.volumes.values().map(FakeVolume::driver).collect();
+        let plugins = drivers.into_iter().filter(|driver| *driver != LOCAL_DRIVER);
+        plugins.map(str::to_owned).collect()
+    }
+
+    pub(super) fn list_volumes(&mut self, driver: &str) -> EngineResult<Vec<ObservedVolume>> {
         self.check_failure(FakeCall::Read)?;
-        let volumes = self.volumes.values().map(|volume| ObservedVolume {
+        let volumes = self.volumes.values().filter(|volume| volume.driver() == driver);
+        let volumes = volumes.map(|volume| ObservedVolume {
             mountpoint: format!("/nowhere/{}", volume.plan.name),
             users: self.volume_users(&volume.plan.name),
             plan: volume.plan.clone(),

@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use clap::{Args, ValueHint};
 use futures::{Stream, StreamExt as _};
 use indicatif::{ProgressBar, ProgressStyle};
-use shoal_proto::backup::{BackupVerifier, TrailerError};
+use shoal_proto::backup::{BackupVerifier, TrailerError, is_exact};
 use shoal_proto::limits::CHUNK_BYTES_MAX;
 
 use crate::client::volume::{BackupVolumeRequest, RestoreVolumeStart};
@@ -21,6 +21,9 @@ use crate::exit::{Exit, ExitError, usage_error};
 use crate::render::output::print_line;
 use crate::session::Session;
 use crate::values::format_bytes;
+
+const LOSS_WARNING: &str = "the backup lacks the files' ACLs, extended attributes and holes; only a plain local \
+                            volume keeps them, with an agent of 0.3.0 or later and an Engine without userns-remap";
 
 /// Arguments of `volume backup`.
 #[derive(Debug, Args)]
@@ -71,13 +74,20 @@ pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Resul
         before: args.before,
         after: args.after,
     };
-    let chunks = cluster.backup_volume(request).await?;
+    let mut keeps_attributes = None;
+    let chunks = cluster.backup_volume(request).await?.inspect(|chunk| {
+        let data = chunk.as_deref().ok().filter(|data| !data.is_empty());
+        keeps_attributes = keeps_attributes.or(data.map(is_exact));
+    });
     let bytes = tokio::select! {
         bytes = write_verified(chunks, output) => bytes?,
         _ = tokio::signal::ctrl_c() => {
             return Err(ExitError::with(Exit::Interrupted, "interrupted; no backup was saved"));
         }
     };
+    if keeps_attributes == Some(false) {
+        warn(&[LOSS_WARNING.to_owned()]);
+    }
     if is_file {
         print_line(args.output.display());
     }

@@ -8,7 +8,7 @@ use shoal_proto::object::volume::{Relocation, RelocationState, Volume};
 
 use crate::client::ClusterClient;
 use crate::client::volume::{MoveVolumesRequest, StartedMove};
-use crate::command::timeout;
+use crate::command::{timeout, warn};
 use crate::exit::{Exit, ExitError};
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
@@ -60,6 +60,7 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<Exi
             ..MoveVolumesRequest::default()
         };
         let started = cluster.move_volumes(request).await?;
+        warn(&started.warnings);
         wait.print_accepted(&format!("{}\n", args.volumes.join("\n")));
         if !args.cancel && !wait.detach {
             let moved = wait_for_move(&mut cluster, &started, wait);

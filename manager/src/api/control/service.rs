@@ -191,6 +191,7 @@ pub(super) async fn create(
     }
     let mut response = to_response(&outcome, None)?;
     response.get_mut().warnings.extend(port_warnings);
+    response.get_mut().warnings.extend(volumes.warnings);
     Ok(response)
 }
 
@@ -243,6 +244,7 @@ pub(super) async fn update(
     );
     let mut response = changed.await?;
     response.get_mut().warnings.extend(port_warnings);
+    response.get_mut().warnings.extend(side_writes.volumes.warnings);
     Ok(response)
 }
 

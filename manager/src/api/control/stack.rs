@@ -126,7 +126,10 @@ pub(super) async fn deploy(
             .map(|message| format!("service {}: {message}", service.name))
     });
     let warnings = spec_warnings.chain(path_warnings).chain(port_warnings);
-    response.get_mut().warnings.extend(warnings);
+    response
+        .get_mut()
+        .warnings
+        .extend(warnings.chain(volumes.warnings));
     if let Some((state, transaction)) = dry_run_plan {
         placement::add_predictions(api, state, transaction, response.get_mut()).await?;
     }

@@ -8,6 +8,7 @@ pub(super) mod discovery;
 pub(super) mod mover;
 pub(super) mod relocate;
 pub(super) mod rows;
+mod sharing;
 pub(super) mod transfer;
 
 use std::time::Duration;
@@ -26,7 +27,7 @@ use crate::api::redact::Redactor;
 use crate::api::write::{WriteContext, split_request};
 use crate::api::{Api, RpcResult};
 
-/// Time limit for an agent to list its volumes. The agent may spend 3 s of it on computing sizes.
+/// Time limit for an agent to list its volumes. The agent may spend 4 s of it on a plugin, and 3 s on sizes.
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
 /// Time limit for an agent to delete a volume, which can be slow on a large file system.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -58,15 +59,23 @@ pub(super) async fn list(
 
 /// Queries every node that has an agent for its volumes. With `sizes`, the agents also measure them.
 pub(super) async fn list_on_all_nodes(api: &Api, state: &State, sizes: bool) -> NodeVolumes {
-    let nodes: Vec<NodeId> = state
-        .nodes()
-        .filter(|node| has_agent(node))
-        .map(|node| node.id)
+    let query = wire::LookAtVolumes { sizes };
+    list_on_nodes(api, state, |_| true, query, LIST_TIMEOUT).await
+}
+
+/// Queries the selected nodes that have an agent.
+async fn list_on_nodes(
+    api: &Api,
+    state: &State,
+    is_selected: impl Fn(&Node) -> bool,
+    query: wire::LookAtVolumes,
+    timeout: Duration,
+) -> NodeVolumes {
+    let nodes = state.nodes().filter(|node| has_agent(node) && is_selected(node));
+    let queries: Vec<_> = nodes
+        .map(|node| list_on_node(api, node.id, query, timeout))
         .collect();
-    let query = AgentRequest::LookAtVolumes(wire::LookAtVolumes { sizes });
-    let queries = nodes.iter().map(|node| list_on_node(api, *node, query.clone()));
-    let results = join_all(queries).await;
-    nodes.into_iter().zip(results).collect()
+    join_all(queries).await.into_iter().collect()
 }
 
 /// Returns whether the node has an agent. A manager-only host holds no cluster volumes.
@@ -74,11 +83,18 @@ pub(super) fn has_agent(node: &Node) -> bool {
     node.plan.keys.agent.is_some()
 }
 
-async fn list_on_node(api: &Api, node: NodeId, query: AgentRequest) -> Result<Vec<wire::VolumeSeen>, String> {
-    match request_with_timeout(api, node, query, LIST_TIMEOUT).await? {
-        Some(AgentResponse::Volumes(report)) => Ok(report.volumes),
-        _ => Err("its agent sent an empty response".to_owned()),
-    }
+async fn list_on_node(
+    api: &Api,
+    node: NodeId,
+    query: wire::LookAtVolumes,
+    timeout: Duration,
+) -> (NodeId, Result<wire::VolumeReport, String>) {
+    let result = match request_with_timeout(api, node, AgentRequest::LookAtVolumes(query), timeout).await {
+        Ok(Some(AgentResponse::Volumes(report))) => Ok(report),
+        Ok(_) => Err("its agent sent an empty response".to_owned()),
+        Err(error) => Err(error),
+    };
+    (node, result)
 }
 
 fn unresponsive_nodes(state: &State, node_volumes: &NodeVolumes) -> Vec<wire::SilentNode> {
@@ -87,7 +103,7 @@ fn unresponsive_nodes(state: &State, node_volumes: &NodeVolumes) -> Vec<wire::Si
         Some(wire::SilentNode {
             node_id: node.to_string(),
             hostname: hostname.unwrap_or_default(),
-            why: result.as_ref().err()?.clone(),
+            why: rows::gap(result)?,
         })
     });
     unresponsive_nodes.collect()
@@ -102,7 +118,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
     let node_volumes = list_on_all_nodes(api, &state, false).await;
     // A retry finds no volume if the first attempt removed it. The data is known to be gone only if every
     // node has responded.
-    let all_responded = node_volumes.values().all(Result::is_ok);
+    let all_responded = node_volumes.values().all(|result| rows::gap(result).is_none());
     let is_retry = state.idempotency_record(context.request).is_some();
     let row = match select(
         &state,

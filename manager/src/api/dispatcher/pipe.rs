@@ -172,10 +172,14 @@ impl Pipe {
         Box::pin(first.chain(ReceiverStream::new(responses)))
     }
 
-    /// Sends data to the node, and waits until the node ends the request.
-    pub(crate) async fn upload(self, chunks: ResponseStream<Vec<u8>>) -> Result<(), Status> {
+    /// Sends data to the node, and waits until the node ends the request. Returns the node's warnings.
+    pub(crate) async fn upload(self, chunks: ResponseStream<Vec<u8>>) -> Result<Vec<String>, Status> {
         let input = chunks.map_ok(bulk_down::Message::Input).boxed();
-        self.relay((), input, |_| None).try_collect().await
+        let warnings = self.relay(String::new(), input, |up| match up {
+            bulk_up::Message::Piece(text) => Some(String::from_utf8_lossy(&text.bytes).into_owned()),
+            _ => None,
+        });
+        warnings.skip(1).try_collect().await
     }
 
     /// Returns the data that the node sends, after one empty chunk that shows that the transfer has started.

@@ -85,8 +85,7 @@ async fn serve_bulk(mut client: DispatcherClient<Channel>, bulk_id: u64, disk: F
         let mut error = String::new();
         match command.message {
             Some(Down::LookAtVolumes(_)) => {
-                let volumes = disk.lock().unwrap().values().cloned().collect();
-                send(Up::Volumes(wire::VolumeReport { request, volumes })).await;
+                send(Up::Volumes(volume_report(&disk, request))).await;
             }
             Some(Down::RemoveVolume(args)) if args.name == "stuck" => "device busy".clone_into(&mut error),
             Some(Down::RemoveVolume(args)) => drop(disk.lock().unwrap().remove(&args.name)),
@@ -133,6 +132,17 @@ async fn serve_bulk(mut client: DispatcherClient<Channel>, bulk_id: u64, disk: F
             other => panic!("unexpected request: {other:?}"),
         }
         send(Up::End(wire::BulkEnd { request, error })).await;
+    }
+}
+
+/// Lists the volumes. The name `stall` also stands for a plugin that hangs, and `old` for an agent that loses attributes.
+fn volume_report(disk: &FakeDisk, request: u64) -> wire::VolumeReport {
+    let disk = disk.lock().unwrap();
+    wire::VolumeReport {
+        request,
+        volumes: disk.values().cloned().collect(),
+        silent_plugins: disk.keys().filter(|name| *name == "stall").cloned().collect(),
+        keeps_attributes: !disk.contains_key("old"),
     }
 }
 

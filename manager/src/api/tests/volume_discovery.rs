@@ -7,7 +7,7 @@
 use shoal_proto::wire;
 use tonic::Code;
 
-use super::bulk_agent::{disk, run_fake_agent};
+use super::bulk_agent::{disk, run_fake_agent, send_heartbeats};
 use super::volume::{wait_for_placement, web_with_volume};
 use super::{FakeAgent, create_request, operator, request_id};
 use crate::tests::fixture::TestManager;
@@ -65,5 +65,129 @@ async fn rejects_an_external_volume_that_no_node_has() {
     assert!(error.message().starts_with(prefix), "{}", error.message());
     deploy(2, "db").await.unwrap();
     agent_task.abort();
+    fixture.manager.stop().await;
+}
+
+/// Returns the `web` service with the volume `db`, constrained to one host.
+fn web_on(host: &str) -> wire::ServiceSpec {
+    let mut spec = web_with_volume("db");
+    let placement = spec.template.as_mut().unwrap().placement.get_or_insert_default();
+    placement.constraints = vec![format!("node.hostname=={host}")];
+    spec
+}
+
+#[tokio::test]
+async fn sick_nodes_matter_only_where_the_volume_could_be() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let agent_task = tokio::spawn(run_fake_agent(
+        FakeAgent::join(&fixture, "host1").await,
+        disk(&["stall"]),
+    ));
+    // This agent stays ready, but responds to no request.
+    let mute = FakeAgent::join(&fixture, "host2").await;
+    tokio::spawn(send_heartbeats(mute.client.clone(), mute.welcome.clone()));
+
+    let request = wire::ListVolumesRequest::default();
+    let mut service = web_on("host1");
+    "shop_web".clone_into(&mut service.name);
+    let deploy = wire::DeployStackRequest {
+        request_id: request_id(1),
+        spec: Some(wire::StackSpec {
+            name: "shop".to_owned(),
+            services: vec![service],
+            ..wire::StackSpec::default()
+        }),
+        external_volumes: vec!["db".to_owned()],
+        ..wire::DeployStackRequest::default()
+    };
+    let mut other = control.clone();
+    let (deployed, listing) = tokio::join!(control.deploy_stack(deploy), other.list_volumes(request));
+    let error = deployed.unwrap_err();
+    let cause = "from host1 (volume plugin stall does not respond);";
+    assert!(error.message().contains(cause), "{}", error.message());
+    let silent = listing.unwrap().into_inner().silent;
+    assert!(
+        silent.iter().any(|node| node.why.contains("plugin stall")),
+        "{silent:?}"
+    );
+
+    control
+        .create_service(create_request(2, web_on("host1")))
+        .await
+        .unwrap();
+    agent_task.abort();
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn warns_of_a_container_that_writes_to_the_volume() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let disk = disk(&["db"]);
+    let user = |container: &str, writes| wire::VolumeUser {
+        container: container.to_owned(),
+        running: true,
+        writes,
+        ..wire::VolumeUser::default()
+    };
+    disk.lock().unwrap().get_mut("db").unwrap().users = vec![user("reader", false), user("old_db.1", true)];
+    let agent_task = tokio::spawn(run_fake_agent(FakeAgent::join(&fixture, "host1").await, disk));
+    // The first service discovers the volume, and the second finds its record.
+    for (number, name) in [(1, "first"), (2, "second")] {
+        let mut spec = web_with_volume("db");
+        name.clone_into(&mut spec.name);
+        let created = control.create_service(create_request(number, spec)).await;
+        let mut warnings = created.unwrap().into_inner().warnings;
+        warnings.retain(|warning| warning.starts_with("container "));
+        let expected = "container old_db.1 on node host1 mounts volume db read-write";
+        assert!(
+            matches!(&warnings[..], [warning] if warning.starts_with(expected)),
+            "{warnings:?}"
+        );
+    }
+    agent_task.abort();
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn move_that_loses_attributes_warns_and_keeps_its_source() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent_tasks = Vec::new();
+    for (name, disk) in [("host1", disk(&["db"])), ("host2", disk(&["old"]))] {
+        agent_tasks.push(tokio::spawn(run_fake_agent(
+            FakeAgent::join(&fixture, name).await,
+            disk,
+        )));
+    }
+    control
+        .create_service(create_request(1, web_with_volume("db")))
+        .await
+        .unwrap();
+    let request = |number, remove_source| wire::MoveVolumesRequest {
+        request_id: request_id(number),
+        names: vec!["db".to_owned()],
+        to: "host2".to_owned(),
+        remove_source,
+        ..wire::MoveVolumesRequest::default()
+    };
+    let error = control.move_volumes(request(2, true)).await.unwrap_err();
+    assert!(
+        error.message().contains("without --remove-source"),
+        "{}",
+        error.message()
+    );
+    let warnings = control
+        .move_volumes(request(3, false))
+        .await
+        .unwrap()
+        .into_inner()
+        .warnings;
+    assert!(
+        warnings[0].contains("ACLs") && warnings[0].contains("host2"),
+        "{warnings:?}"
+    );
+    agent_tasks.iter().for_each(tokio::task::JoinHandle::abort);
     fixture.manager.stop().await;
 }

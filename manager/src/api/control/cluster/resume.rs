@@ -86,7 +86,7 @@ fn missing_volumes<'a>(
     state.volumes_on_node(node.id).filter_map(move |volume| {
         let name = &volume.name;
         match node_volumes.get(&node.id)? {
-            Ok(present) if present.iter().any(|reported| reported.name == *name) => None,
+            Ok(present) if present.volumes.iter().any(|reported| reported.name == *name) => None,
             Ok(_) => Some(format!("volume {name} is gone; its tasks wait for `shoal volume restore {name} FILE`")),
             Err(_) => Some(format!(
                 "volume {name} is unreachable; its tasks wait for the node, or for `shoal volume restore --node NODE {name} FILE`"

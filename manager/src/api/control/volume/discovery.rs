@@ -20,14 +20,15 @@ use shoal_core::state::predicates::is_lost;
 use shoal_core::state::{State, Transaction};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::grant::matches_pattern;
+use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::service::{SchedulingMode, ServiceSpec, TaskTemplate};
 use shoal_proto::object::volume::Volume;
 use shoal_proto::spec::container::MountKind;
 use shoal_proto::wire;
 use tonic::Status;
 
-use super::list_on_all_nodes;
-use super::rows::NodeVolumes;
+use super::rows::{NodeVolumes, gap, reported};
+use super::{LIST_TIMEOUT, list_on_nodes, sharing};
 use crate::api::Api;
 use crate::api::access::limits_host_access;
 use crate::api::write::WriteContext;
@@ -36,14 +37,19 @@ use crate::api::write::WriteContext;
 const UNRESPONSIVE_NODE_TIMEOUT: Duration = Duration::from_secs(14);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Discovered volumes, as pairs of name and node.
+/// The result of a discovery.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct DiscoveredVolumes(BTreeSet<(String, NodeId)>);
+pub(crate) struct DiscoveredVolumes {
+    /// The volumes to record, as pairs of name and node.
+    found: BTreeSet<(String, NodeId)>,
+    /// Warnings about other containers that write to the services' volumes.
+    pub(crate) warnings: Vec<String>,
+}
 
 /// Searches the nodes for unrecorded node-local volumes that `services` mount. The volumes in `external` must
 /// exist on some node.
 ///
-/// Fails if an unresponsive node that is not yet down could hold one of the volumes, because starting a task
+/// Fails if an eligible, unresponsive node that is not yet down could hold one of the volumes, because starting a task
 /// with an empty volume cannot be undone. Also fails if a volume exists with other driver options, or on more
 /// nodes than the service has replicas, or if it gives host access that is not permitted.
 pub(crate) async fn discover(
@@ -73,10 +79,21 @@ pub(crate) async fn discover(
         && changed_volumes.is_empty()
         && added_patterns.is_empty()
     {
-        return Ok(DiscoveredVolumes::default());
+        let warnings = sharing::warnings(api, &state, services, &NodeVolumes::new()).await;
+        return Ok(DiscoveredVolumes {
+            warnings,
+            ..DiscoveredVolumes::default()
+        });
     }
     // Validate them against the volumes that the nodes report.
-    let inventory = query_with_retries(api).await;
+    let scope = if external.is_empty() && added_patterns.is_empty() {
+        QueryScope::Eligible
+    } else {
+        QueryScope::All
+    };
+    let has_volumes = |service: &&ServiceSpec| volume_options(&service.template).next().is_some();
+    let with_volumes: Vec<_> = services.iter().filter(has_volumes).collect();
+    let inventory = query_with_retries(api, &with_volumes, scope).await;
     let state = api.state();
     for (spec, patterns) in added_patterns {
         api.authorize_host_access(context, &spec.name, inventory.host_access(&patterns))?;
@@ -85,10 +102,21 @@ pub(crate) async fn discover(
         inventory.check_options(&state, mount)?;
     }
     for name in unrecorded_mounts.iter().map(|mount| &mount.name).chain(&external) {
-        inventory.check_absence(&state, name, external.contains(name))?;
+        inventory.check_absence(&state, services, name, external.contains(name))?;
     }
-    // Keep the copies on nodes that are suitable for their service.
-    let mut discovered = DiscoveredVolumes::default();
+    Ok(DiscoveredVolumes {
+        found: suitable_copies(&state, &inventory, unrecorded_mounts)?,
+        warnings: sharing::warnings(api, &state, services, &inventory.0).await,
+    })
+}
+
+/// Returns the copies of the mounted volumes that are on nodes suitable for their service.
+fn suitable_copies(
+    state: &State,
+    inventory: &VolumeInventory,
+    unrecorded_mounts: Vec<UnrecordedMount<'_>>,
+) -> Result<BTreeSet<(String, NodeId)>, Status> {
+    let mut found = BTreeSet::new();
     for UnrecordedMount {
         service,
         name,
@@ -106,14 +134,12 @@ pub(crate) async fn discover(
             return Err(ambiguous_volume_error(
                 &service.name,
                 name,
-                &node_names(&state, nodes.iter()),
+                &node_names(state, nodes.iter()),
             ));
         }
-        discovered
-            .0
-            .extend(nodes.into_iter().map(|node| (name.to_owned(), node)));
+        found.extend(nodes.into_iter().map(|node| (name.to_owned(), node)));
     }
-    Ok(discovered)
+    Ok(found)
 }
 
 /// A node-local volume that a service mounts, and that has no record in the state.
@@ -149,15 +175,41 @@ fn needs_lookup(state: &State, name: &str) -> bool {
     !name.contains("{{") && !is_recorded(state, name)
 }
 
-/// Queries all nodes, and retries while any node has neither responded nor been declared down. Such a node
+/// Returns whether a task of one of `services` could run on a node. That is assumed of a node whose agent has not
+/// connected yet.
+fn is_eligible<'a>(node: &Node, services: impl IntoIterator<Item = &'a ServiceSpec>) -> bool {
+    let suits = |service: &ServiceSpec| {
+        PlacementRequest::for_template(&service.template)
+            .suitability_obstacle(node)
+            .is_none()
+    };
+    node.status.state == NodeState::Unknown || services.into_iter().any(suits)
+}
+
+/// The nodes that a discovery queries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum QueryScope {
+    /// The nodes on which the services could run.
+    Eligible,
+    /// All nodes, for the checks that must hold wherever a service runs later.
+    All,
+}
+
+/// Queries the nodes, and retries while an eligible one has neither responded nor been declared down. Such a node
 /// may have just joined or failed.
-async fn query_with_retries(api: &Api) -> VolumeInventory {
+async fn query_with_retries(api: &Api, services: &[&ServiceSpec], scope: QueryScope) -> VolumeInventory {
     let deadline = Instant::now() + UNRESPONSIVE_NODE_TIMEOUT;
+    let matters = |node: &Node| is_eligible(node, services.iter().copied());
     loop {
-        let inventory = list_on_all_nodes(api, &api.state(), false).await;
+        let is_selected = |node: &Node| scope == QueryScope::All || matters(node);
+        let query = wire::LookAtVolumes::default();
+        let inventory = list_on_nodes(api, &api.state(), is_selected, query, LIST_TIMEOUT).await;
         let state = api.state();
         let is_pending = |(id, result): (&NodeId, &Result<_, _>)| {
-            result.is_err() && state.node(*id).is_some_and(|node| !is_lost(node))
+            result.is_err()
+                && state
+                    .node(*id)
+                    .is_some_and(|node| !is_lost(node) && matters(node))
         };
         if !inventory.iter().any(is_pending) || Instant::now() >= deadline {
             return VolumeInventory(inventory);
@@ -226,15 +278,15 @@ struct VolumeInventory(NodeVolumes);
 impl VolumeInventory {
     /// Returns the nodes that have a volume of this name.
     fn nodes(&self, name: &str) -> impl Iterator<Item = NodeId> {
-        let has_volume = move |(_, result): &(&NodeId, &Result<Vec<wire::VolumeSeen>, String>)| {
-            result.iter().flatten().any(|volume| volume.name == name)
+        let has_volume = move |(_, result): &(&NodeId, &Result<wire::VolumeReport, String>)| {
+            reported(result).iter().any(|volume| volume.name == name)
         };
         self.0.iter().filter(has_volume).map(|(node, _)| *node)
     }
 
     /// Returns the host access of the existing volumes that match one of the patterns.
     fn host_access(&self, patterns: &[String]) -> Vec<RequiredGrant> {
-        let volumes = self.0.values().flatten().flatten();
+        let volumes = self.0.values().flat_map(reported);
         let mut grants: Vec<RequiredGrant> = volumes
             .filter(|volume| {
                 volume.driver == "local"
@@ -255,7 +307,7 @@ impl VolumeInventory {
         let nodes = self
             .0
             .iter()
-            .filter(|(_, result)| result.iter().flatten().any(differs));
+            .filter(|(_, result)| reported(result).iter().any(differs));
         let nodes = node_names(state, nodes.map(|(node, _)| node));
         if nodes.is_empty() {
             return Ok(());
@@ -267,23 +319,38 @@ impl VolumeInventory {
         )))
     }
 
-    /// Checks a volume that no node reported. It counts as absent only if every node that is not down has
-    /// responded, and absence is an error only for an external volume.
-    fn check_absence(&self, state: &State, name: &str, is_external: bool) -> Result<(), Status> {
+    /// Checks a volume that no node reported. It counts as absent only if every node that is not down, and on which
+    /// a service that mounts it could run, has responded. Absence is an error only for an external volume, which may
+    /// also belong to a plugin.
+    fn check_absence(
+        &self,
+        state: &State,
+        services: &[ServiceSpec],
+        name: &str,
+        is_external: bool,
+    ) -> Result<(), Status> {
         if self.nodes(name).next().is_some() {
             return Ok(());
         }
-        let unresponsive = self
-            .0
-            .iter()
-            .filter(|(_, result)| result.is_err())
-            .map(|(node, _)| node);
-        let (lost, pending): (Vec<&NodeId>, Vec<&NodeId>) =
-            unresponsive.partition(|node| state.node(**node).is_none_or(|node| is_lost(node)));
+        let mounts_it =
+            |service: &&ServiceSpec| volume_options(&service.template).any(|(mounted, _)| mounted == name);
+        let (mut lost, mut pending) = (Vec::new(), Vec::new());
+        for (id, result) in &self.0 {
+            let (Some(node), Some(why)) = (state.node(*id), gap(result)) else {
+                continue;
+            };
+            if is_lost(node) {
+                lost.push(id);
+            } else if (is_external || result.is_err()) && is_eligible(node, services.iter().filter(mounts_it))
+            {
+                pending.push(format!("{} ({why})", node.name()));
+            }
+        }
         if !pending.is_empty() {
-            let pending = node_names(state, pending.into_iter());
             return Err(Status::aborted(format!(
-                "cannot check for volume {name}: no response from {pending}; try again in a moment"
+                "cannot check for volume {name}: no response from {}; try again when that is fixed, or exclude the \
+                 node with a constraint",
+                pending.join(", ")
             )));
         }
         if is_external {
@@ -333,7 +400,7 @@ impl DiscoveredVolumes {
     /// Adds records for the discovered volumes to `transaction`, so that tasks are scheduled on the nodes that have
     /// their data.
     pub(crate) fn adopt(&self, plan: &mut PlanContext<'_>, transaction: &mut Transaction) {
-        for (name, node) in &self.0 {
+        for (name, node) in &self.found {
             if is_recorded(plan.state, name) {
                 continue;
             }

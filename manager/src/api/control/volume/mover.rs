@@ -20,6 +20,8 @@ use shoal_proto::wire::{self, bulk_down};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
+use super::rows::losing_attributes;
+use super::{LIST_TIMEOUT, list_on_nodes};
 use crate::api::Api;
 use crate::api::control::volume;
 use crate::api::dispatcher::Pipe;
@@ -141,6 +143,28 @@ async fn node_lost(api: &Api, relocation: &Relocation) -> String {
     .await
 }
 
+/// Returns whether the copy must keep all attributes. That is the case unless the command warned of their loss.
+async fn is_exact(api: &Api, relocation: &Relocation) -> Result<bool, Status> {
+    let (ends, query) = ([relocation.from, relocation.to], wire::LookAtVolumes::default());
+    let reports = list_on_nodes(
+        api,
+        &api.state(),
+        |node| ends.contains(&node.id),
+        query,
+        LIST_TIMEOUT,
+    )
+    .await;
+    if let Some(error) = reports.values().find_map(|result| result.as_ref().err()) {
+        return Err(Status::aborted(format!("cannot query a node: {error}")));
+    }
+    match losing_attributes(&reports, ends) {
+        Some(node) if relocation.remove_source => Err(Status::failed_precondition(format!(
+            "node {node} would lose ACLs and extended attributes: move the volume without --remove-source"
+        ))),
+        losing => Ok(losing.is_none()),
+    }
+}
+
 /// Waits until no task uses the volume, then pipes it from the source agent to the destination agent. The
 /// destination verifies the checksum, and creates the volume only after all data has arrived.
 async fn copy(api: &Api, volume: &Volume, relocation: &Relocation) -> Result<(), Status> {
@@ -165,6 +189,7 @@ async fn copy(api: &Api, volume: &Volume, relocation: &Relocation) -> Result<(),
         name,
         replace: true,
         operator,
+        exact: is_exact(api, relocation).await?,
     };
     let source = Pipe::open(api, relocation.from, bulk_down::Message::SaveVolume(save)).await?;
     let destination = Pipe::open(api, relocation.to, bulk_down::Message::FillVolume(fill)).await?;

@@ -13,10 +13,11 @@ use shoal_proto::object::volume::{RelocationState, Volume};
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use super::rows::NodeVolumes;
+use super::rows::{self, NodeVolumes};
 use crate::api::control::volume;
 use crate::api::write::{WriteContext, split_request};
 use crate::api::{Api, RpcResult, error, refs};
+use crate::names::node_name;
 
 /// Minimum cluster level for volume moves. The write would be rejected below this level anyway, but only
 /// after the nodes have been queried.
@@ -50,6 +51,7 @@ pub(crate) async fn handle(
     let volumes = names.iter().map(|name| find(&state, &node_volumes, name, from));
     let volumes = volumes.collect::<Result<Vec<_>, _>>()?;
 
+    let mut warnings = Vec::new();
     let outcome = if request.cancel {
         api.write(&context, |plan| cancel(&reload(plan.state, &volumes)?))
             .await?
@@ -61,6 +63,13 @@ pub(crate) async fn handle(
             .filter(|volume| needs_copy(volume, to.id) && volume.copying().is_none())
         {
             check_nodes(&state, &node_volumes, volume, &to).map_err(Status::failed_precondition)?;
+            warnings.extend(check_attributes(
+                &state,
+                &node_volumes,
+                volume,
+                to.id,
+                request.remove_source,
+            )?);
         }
         let begin = |state: &State| {
             let mut volumes = reload(state, &volumes)?;
@@ -77,6 +86,7 @@ pub(crate) async fn handle(
         index: outcome.index,
         volume_ids: volumes.iter().map(|volume| volume.id.to_string()).collect(),
         service_ids: services.into_iter().collect(),
+        warnings,
     }))
 }
 
@@ -115,8 +125,7 @@ fn find(
         (None, _) => {
             let mut reported = node_volumes
                 .values()
-                .flatten()
-                .flatten()
+                .flat_map(rows::reported)
                 .filter(|reported| reported.name == name);
             Err(match reported.find(|reported| !is_plain_directory(reported)) {
                 Some(reported) => Status::failed_precondition(driver_backed_message(reported)),
@@ -149,7 +158,7 @@ fn driver_backed_message(reported: &wire::VolumeSeen) -> String {
 fn check_nodes(state: &State, node_volumes: &NodeVolumes, volume: &Volume, to: &Node) -> Result<(), String> {
     let name = &volume.name;
     let find_on = |node: &Node| match node_volumes.get(&node.id) {
-        Some(Ok(volumes)) => Ok(volumes.iter().find(|reported| reported.name == *name)),
+        Some(Ok(report)) => Ok(report.volumes.iter().find(|reported| reported.name == *name)),
         Some(Err(error)) => Err(format!(
             "cannot move volume {name}, because node {} is unreachable: {error}",
             node.name()
@@ -190,6 +199,31 @@ fn check_nodes(state: &State, node_volumes: &NodeVolumes, volume: &Volume, to: &
         ));
     }
     Ok(())
+}
+
+/// Returns a warning if a copy between the two nodes loses attributes. Fails instead if the source would be deleted.
+fn check_attributes(
+    state: &State,
+    node_volumes: &NodeVolumes,
+    volume: &Volume,
+    to: NodeId,
+    remove_source: bool,
+) -> Result<Option<String>, Status> {
+    let Some(node) = rows::losing_attributes(node_volumes, [volume.node, to]) else {
+        return Ok(None);
+    };
+    let loss = format!(
+        "the copy of volume {} loses its files' ACLs, extended attributes and holes, because node {} has an agent \
+         older than 0.3.0 or an Engine with userns-remap",
+        volume.name,
+        node_name(state, node)
+    );
+    if remove_source {
+        return Err(Status::failed_precondition(format!(
+            "{loss}: move it without --remove-source, check the copy, then run `shoal volume rm --node`"
+        )));
+    }
+    Ok(Some(loss))
 }
 
 /// Marks the moves as failed. Only a move that is still copying can be cancelled.

@@ -19,7 +19,33 @@ use crate::api::refs;
 use crate::names::task_name;
 
 /// The volumes that each queried node reported, or the error if it did not respond.
-pub(crate) type NodeVolumes = BTreeMap<NodeId, Result<Vec<wire::VolumeSeen>, String>>;
+pub(crate) type NodeVolumes = BTreeMap<NodeId, Result<wire::VolumeReport, String>>;
+
+/// Returns the volumes that a node reported, which are none if it did not respond.
+pub(crate) fn reported(result: &Result<wire::VolumeReport, String>) -> &[wire::VolumeSeen] {
+    result
+        .as_ref()
+        .map(|report| report.volumes.as_slice())
+        .unwrap_or_default()
+}
+
+/// Returns why a node's list of volumes is missing or incomplete.
+pub(crate) fn gap(result: &Result<wire::VolumeReport, String>) -> Option<String> {
+    match result {
+        Ok(report) if report.silent_plugins.is_empty() => None,
+        Ok(report) => Some(format!(
+            "volume plugin {} does not respond",
+            report.silent_plugins.join(", ")
+        )),
+        Err(error) => Some(error.clone()),
+    }
+}
+
+/// Returns the first of `nodes` that did not report that its copies keep the files' attributes.
+pub(crate) fn losing_attributes(node_volumes: &NodeVolumes, nodes: [NodeId; 2]) -> Option<NodeId> {
+    let keeps = |node: &NodeId| matches!(node_volumes.get(node), Some(Ok(report)) if report.keeps_attributes);
+    nodes.into_iter().find(|node| !keeps(node))
+}
 
 /// Returns all volumes, sorted by name and then by hostname.
 pub(crate) fn rows(state: &State, node_volumes: NodeVolumes) -> Vec<wire::VolumeRow> {
@@ -36,7 +62,7 @@ pub(crate) fn rows(state: &State, node_volumes: NodeVolumes) -> Vec<wire::Volume
         rows.insert((volume.name.clone(), volume.node), row);
     }
     for (node, reported) in node_volumes {
-        for reported in reported.unwrap_or_default() {
+        for reported in reported.unwrap_or_default().volumes {
             let key = (reported.name.clone(), node);
             let entry = rows
                 .entry(key)

@@ -70,6 +70,7 @@ pub(crate) async fn restore(
     let fill = wire::FillVolumeOnNode {
         name: start.name,
         replace: start.replace,
+        exact: false,
         operator: actor_name(&caller.actor()),
     };
     let pipe = Pipe::open(api, node, bulk_down::Message::FillVolume(fill)).await?;
@@ -79,7 +80,7 @@ pub(crate) async fn restore(
             "expected backup data after the first message",
         )),
     });
-    pipe.upload(chunks.boxed()).await?;
+    let warnings = pipe.upload(chunks.boxed()).await?;
     // Record the volume only after all data has arrived, because a task that waits for the volume is
     // scheduled immediately.
     let outcome = api
@@ -104,7 +105,9 @@ pub(crate) async fn restore(
             Ok(transaction)
         })
         .await?;
-    Ok(Response::new(outcome.to_done()))
+    let mut done = outcome.to_done();
+    done.warnings.extend(warnings);
+    Ok(Response::new(done))
 }
 
 /// Returns a service that mounts the volume in its current revision.
