@@ -583,12 +583,15 @@ impl ActiveMembership {
     }
 
     async fn stop_tasks_at_host_shutdown(&self) {
+        let has_session = || !self.session_status.borrow().manager.is_empty();
         if shutdown::host_is_stopping().await {
             tracing::info!("the host is shutting down; stopping all tasks");
-            let has_session = !self.session_status.borrow().manager.is_empty();
-            shutdown::stop_tasks(&self.handle, has_session).await;
+            shutdown::stop_tasks(&self.handle, has_session()).await;
         } else {
             tracing::info!("stopping; containers keep running");
+            if has_session() {
+                shutdown::announce_restart(&self.handle).await;
+            }
         }
     }
 

@@ -21,6 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::agent::{AgentHandle, AgentProgress, ManagerCommand};
 use crate::engine::ContainerState;
+use crate::session::reporter::EngineStatus;
 use crate::task::ShutdownPhase;
 use crate::task::executor::longest_stop_grace_ms;
 use crate::task::reconcile::LocalState;
@@ -33,8 +34,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Added to the longest grace period, for connection draining and a slow Engine.
 const STOP_SLACK: Duration = Duration::from_secs(30);
-/// Time for the final task statuses to reach the leader. They are also stored, and sent again after the
-/// reboot.
+/// Time for the last reports to reach the leader. Task statuses are also stored, and sent again in the next session.
 const REPORT_DELAY: Duration = Duration::from_millis(500);
 /// Interval and length of the extensions of systemd's stop timeout.
 const EXTEND_INTERVAL: Duration = Duration::from_secs(5);
@@ -86,6 +86,17 @@ pub(crate) async fn host_is_stopping() -> bool {
             false
         }
     }
+}
+
+/// Reports that the agent exits while its tasks keep running, so that the leader waits longer for its return. A node
+/// whose Engine is down gets no extra time.
+pub(crate) async fn announce_restart(agent: &AgentHandle) {
+    if !agent.progress.borrow().engine_reachable {
+        return;
+    }
+    agent.outbox.reporter().record_engine(EngineStatus::AgentStopping);
+    agent.outbox.notify.notify_one();
+    sleep(REPORT_DELAY).await;
 }
 
 /// Drains traffic from the node's tasks and stops them. `has_session` is whether a manager is connected.

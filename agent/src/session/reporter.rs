@@ -23,6 +23,8 @@ pub enum EngineStatus {
     Unresponsive(String),
     /// The host is shutting down.
     HostShutdown,
+    /// The Engine responds, and the agent is about to exit without stopping its tasks.
+    AgentStopping,
 }
 
 /// One message to the managers.
@@ -68,9 +70,12 @@ impl Reporter {
         self.unknown = unknown;
     }
 
-    /// Records the Engine's status. [`EngineStatus::HostShutdown`] is final and is never overwritten.
+    /// Records the Engine's status. [`EngineStatus::HostShutdown`] and [`EngineStatus::AgentStopping`] are final.
     pub fn record_engine(&mut self, status: EngineStatus) {
-        if self.engine == Some(EngineStatus::HostShutdown) {
+        if matches!(
+            self.engine,
+            Some(EngineStatus::HostShutdown | EngineStatus::AgentStopping)
+        ) {
             return;
         }
         self.engine_changed |= self.engine.as_ref() != Some(&status);

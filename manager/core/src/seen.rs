@@ -38,6 +38,8 @@ pub struct SeenNode {
     pub engine_unresponsive_since: Option<Timestamp>,
     /// The agent reported in this session that its host is shutting down.
     pub shutting_down: bool,
+    /// The agent reported in this session that it exits while its tasks keep running.
+    pub agent_stopping: bool,
     /// Index of the newest assignment set that the agent has applied.
     pub applied_index: u64,
     /// The heartbeat period last sent to the agent. If `None`, the cluster's setting applies.
@@ -168,6 +170,7 @@ impl Seen {
             last_heartbeat_at: now,
             engine_unresponsive_since: None,
             shutting_down: false,
+            agent_stopping: false,
             applied_index,
             period_ms: None,
         };
@@ -242,6 +245,15 @@ impl Seen {
     /// Fails if `session` is not the node's newest session.
     pub fn host_shutdown(&mut self, node: NodeId, session: SessionId) -> Result<(), SeenError> {
         self.current_session_mut(node, session)?.shutting_down = true;
+        Ok(())
+    }
+
+    /// Records that a node's agent exits while its tasks keep running. Only a new session clears this.
+    ///
+    /// # Errors
+    /// Fails if `session` is not the node's newest session.
+    pub fn agent_stopping(&mut self, node: NodeId, session: SessionId) -> Result<(), SeenError> {
+        self.current_session_mut(node, session)?.agent_stopping = true;
         Ok(())
     }
 

@@ -23,6 +23,9 @@ use crate::step::ReconcileStep;
 /// Multiplier of the heartbeat timeout for nodes that have not yet connected to a new leader, because their
 /// agents must find it first. Swarm uses the same factor.
 pub const NEW_LEADER_FACTOR: u64 = 2;
+/// The minimum heartbeat timeout of an agent that announced its exit, as for a restart or an upgrade. Its tasks keep
+/// running meanwhile.
+const RESTART_GRACE_MS: u64 = 30_000;
 
 /// The host information that an agent sends when it opens a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -192,6 +195,11 @@ fn evaluate_with_session(
     }
     // Use the period that the agent was last sent, which may differ from the current setting.
     let limit_ms = timeout_for_period_ms(spec, session.period_ms.unwrap_or(spec.heartbeat_period_ms));
+    let limit_ms = if session.agent_stopping {
+        limit_ms.max(RESTART_GRACE_MS)
+    } else {
+        limit_ms
+    };
     let deadline = session.last_heartbeat_at + limit_ms;
     if now >= deadline {
         // An agent that loses its session during a failover must queue with the agents that have none yet.

@@ -192,7 +192,7 @@ impl Inbox {
             .then(|| self.decide_unknown_tasks(state, &strays))
     }
 
-    /// Records in `Seen` whether the node's Docker Engine responds, or that its host is shutting down.
+    /// Records in `Seen` whether the node's Docker Engine responds, or that its host or its agent is stopping.
     fn handle_engine_report(&self, engine_report: &wire::EngineReport) {
         let engine_state = if engine_report.answering {
             EngineHealth::Responsive
@@ -203,6 +203,8 @@ impl Inbox {
         let recorded = if engine_report.host_shutdown {
             tracing::info!(node = self.description.hostname, "{HOST_SHUTDOWN}");
             leader.with_seen(|seen, _| seen.host_shutdown(self.node, self.session))
+        } else if engine_report.agent_stopping {
+            leader.with_seen(|seen, _| seen.agent_stopping(self.node, self.session))
         } else {
             if !engine_report.answering {
                 tracing::warn!(

@@ -77,6 +77,29 @@ fn host_shutdown_marks_the_node_down_until_its_next_session() {
 }
 
 #[test]
+fn announced_restart_gets_a_grace_period_once() {
+    let (mut fixture, node, mut seen) = one_node();
+    let first = session(&mut fixture);
+    seen.session_opened(node, first, EPOCH, fixture.now);
+    seen.agent_stopping(node, first).unwrap();
+    seen.session_closed(node, first);
+    let deadline = fixture.now + 30_000;
+    fixture.now = fixture.now + 29_999;
+    assert_eq!(
+        check(&mut fixture, &seen, node),
+        (NodeState::Ready, Some(deadline))
+    );
+    fixture.now = deadline;
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
+    let second = session(&mut fixture);
+    seen.session_opened(node, second, EPOCH, fixture.now);
+    assert_eq!(
+        check(&mut fixture, &seen, node),
+        (NodeState::Ready, Some(fixture.now + 6_000))
+    );
+}
+
+#[test]
 fn closed_session_does_not_mark_the_node_down() {
     let (mut fixture, node, mut seen) = one_node();
     let session = session(&mut fixture);
