@@ -14,7 +14,7 @@
 mod engine;
 mod managers;
 mod merge;
-mod remount;
+pub(crate) mod remount;
 mod router;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -123,7 +123,8 @@ impl DockerSockets {
                 fs::remove_dir_all(self.directory(*task)).ok();
                 return false;
             }
-            inherited.extend(server.is_none().then_some(*task));
+            // Reopening needs the container's process id, which only an inspection provides.
+            inherited.extend((server.is_none() && !local.unreadable.contains_key(task)).then_some(*task));
             true
         });
         for task in inherited {

@@ -7,6 +7,7 @@ pub mod clock;
 pub mod daemon;
 pub mod docker_socket;
 pub mod engine;
+mod engine_socket;
 pub mod network;
 pub mod secrets;
 pub mod session;

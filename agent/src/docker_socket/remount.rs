@@ -10,10 +10,11 @@ use std::path::Path;
 
 use nix::sched::{CloneFlags, setns, unshare};
 use rustix::fs::CWD;
-use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
+use rustix::io::Errno;
+use rustix::mount::{MoveMountFlags, OpenTreeFlags, UnmountFlags, move_mount, open_tree, unmount};
 
 /// Mounts the host's file `source` over `destination` in the mount namespace of the process `pid`. Needs Linux 5.2.
-pub(super) fn mount_in_container(pid: u32, source: &Path, destination: &str) -> io::Result<()> {
+pub(crate) fn mount_in_container(pid: u32, source: &Path, destination: &str) -> io::Result<()> {
     let detached_mount = open_tree(
         CWD,
         source,
@@ -25,7 +26,12 @@ pub(super) fn mount_in_container(pid: u32, source: &Path, destination: &str) -> 
         unshare(CloneFlags::CLONE_FS)?;
         setns(&namespace, CloneFlags::CLONE_NEWNS)?;
         let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
-        Ok(move_mount(detached_mount.as_fd(), "", CWD, destination, flags)?)
+        let mount = || move_mount(detached_mount.as_fd(), "", CWD, destination, flags);
+        Ok(match mount() {
+            // The destination is the mount of a deleted file, which no other mount can cover.
+            Err(Errno::NOENT) => unmount(destination, UnmountFlags::DETACH).and_then(|()| mount()),
+            result => result,
+        }?)
     };
     // The thread stays in the namespace, so it must be a new one that ends afterwards.
     let attached = std::thread::scope(|scope| scope.spawn(attach).join());

@@ -8,8 +8,9 @@ use std::time::Duration;
 use futures::StreamExt;
 use shoal_proto::id::ClusterId;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
-use crate::engine::{Engine, EngineError, EngineEvent, ListedContainer};
+use crate::engine::{ContainerState, Engine, EngineError, EngineEvent, ListedContainer};
 
 /// Interval between container lists while the event stream is open.
 pub const LIST_PERIOD_MS: u64 = 10_000;
@@ -39,7 +40,7 @@ pub async fn watch(
     attempts.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while !sender.is_closed() {
         attempts.tick().await;
-        let result = follow(engine.as_ref(), cluster, &sender).await;
+        let result = follow(&engine, cluster, &sender).await;
         let stream_error = result
             .err()
             .map_or_else(|| "event stream ended".to_owned(), |error| error.to_string());
@@ -63,7 +64,7 @@ pub async fn watch(
 
 /// Sends events and periodic container lists until the event stream ends or a list fails.
 async fn follow(
-    engine: &dyn Engine,
+    engine: &Arc<dyn Engine>,
     cluster: ClusterId,
     sender: &mpsc::UnboundedSender<EngineObservation>,
 ) -> Result<(), EngineError> {
@@ -71,13 +72,16 @@ async fn follow(
     let mut events = engine.events(cluster).await?;
     let mut tick = tokio::time::interval(Duration::from_millis(LIST_PERIOD_MS));
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    // Each restart of the Engine ends the subscription, and with it these jobs.
+    let mut health_checks = None;
     loop {
         tokio::select! {
             _ = tick.tick() => {
-                let polled = tokio::time::timeout(Duration::from_millis(POLL_TIMEOUT_MS), poll(engine, cluster));
+                let polled = tokio::time::timeout(Duration::from_millis(POLL_TIMEOUT_MS), poll(&**engine, cluster));
                 let (list, instance) = polled.await.map_err(|_| {
                     EngineError::Unreachable(format!("listing containers timed out after {POLL_TIMEOUT_MS} ms"))
                 })??;
+                health_checks.get_or_insert_with(|| resume_health_checks(engine, &list));
                 if sender.send(EngineObservation::List(list, instance)).is_err() {
                     return Ok(());
                 }
@@ -87,6 +91,26 @@ async fn follow(
                 None => return Ok(()),
             },
         }
+    }
+}
+
+/// Starts a job for each running container with a health check, which makes sure that the check runs.
+fn resume_health_checks(engine: &Arc<dyn Engine>, list: &[ListedContainer]) -> JoinSet<()> {
+    let checked = list
+        .iter()
+        .filter(|entry| entry.state == ContainerState::Running && entry.health.is_some());
+    checked
+        .map(|entry| resume_health_check(Arc::clone(engine), entry.id.clone()))
+        .collect()
+}
+
+async fn resume_health_check(engine: Arc<dyn Engine>, container: String) {
+    while let Err(error) = engine.resume_health_check(&container).await {
+        if matches!(error, EngineError::NotFound(_)) {
+            return;
+        }
+        tracing::warn!(container, %error, "cannot check that the health check runs; retrying");
+        tokio::time::sleep(Duration::from_millis(LIST_PERIOD_MS)).await;
     }
 }
 
