@@ -31,9 +31,22 @@ pub(super) fn is_runtime_crash(message: &str) -> bool {
     .any(|error| message.contains(error))
 }
 
+/// Removes the options from the error of a failed mount, because they can hold a password and viewers can read a
+/// task's errors. The Engine's format is `mount SOURCE:TARGET, data: OPTIONS: CAUSE`.
+pub(super) fn without_mount_data(message: &str) -> String {
+    let Some((mount, rest)) = message.split_once(", data: ") else {
+        return message.to_owned();
+    };
+    match rest.rsplit_once(": ") {
+        Some((_options, cause)) => format!("{mount}: {cause}"),
+        None => mount.to_owned(),
+    }
+}
+
 /// Strips the runtime prefixes from an error message, or adds the remedy if the Engine's iptables rules were
 /// flushed.
 pub(super) fn simplify(original: &str) -> String {
+    let original = without_mount_data(original);
     let is_missing_chain = MISSING_CHAIN.iter().any(|error| original.contains(error));
     if is_missing_chain && original.contains("iptables") && original.contains("DOCKER") {
         return format!(
@@ -95,6 +108,16 @@ mod tests {
                 "{message}"
             );
         }
+    }
+
+    #[test]
+    fn failed_mount_keeps_its_cause_but_not_its_options() {
+        assert_eq!(
+            simplify(
+                "failed to mount local volume: mount //nas/a:/v, flags: 0x1, data: user=a,pass=b: c: no such device"
+            ),
+            "failed to mount local volume: mount //nas/a:/v, flags: 0x1: no such device"
+        );
     }
 
     #[test]
