@@ -118,6 +118,7 @@ pub const ADDITIONS: &[Addition] = &[
     added(3, "Endpoint", "is_lost", "resetting connections to a lost task"),
     added(3, "Endpoint", "standby", "connections between standby tasks"),
     added(3, "ViewService", "stack", "name resolution by stack"),
+    added(3, "NodeDescription", "host_problems", "a node's problems"),
 ];
 
 /// Returns a peer's level from the value that it `announced`, which is zero if it announced none.

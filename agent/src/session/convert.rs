@@ -185,6 +185,12 @@ pub(super) fn encode_report(report: Report, epoch: u64) -> Message {
             answering: false,
             message: HOST_SHUTDOWN.to_owned(),
             host_shutdown: true,
+            ..Default::default()
+        }),
+        Report::Engine(EngineStatus::AgentStopping) => Message::Engine(wire::EngineReport {
+            answering: true,
+            agent_stopping: true,
+            ..Default::default()
         }),
         Report::Engine(EngineStatus::Unresponsive(message)) => Message::Engine(wire::EngineReport {
             message,
@@ -192,6 +198,9 @@ pub(super) fn encode_report(report: Report, epoch: u64) -> Message {
         }),
     }
 }
+
+const NO_MEMORY_CONTROLLER: &str =
+    "the host has no memory controller, so memory limits are not enforced; boot it with cgroup_enable=memory";
 
 /// Builds the node description. Values that are missing from the Engine's info are read from the host.
 pub(super) fn description(
@@ -238,6 +247,10 @@ pub(super) fn description(
         level: level::CURRENT,
         network_problems: Vec::new(),
         full_disk: None,
+        host_problems: Vec::from_iter(
+            info.ignores_memory_limits
+                .then(|| NO_MEMORY_CONTROLLER.to_owned()),
+        ),
     }
 }
 

@@ -34,6 +34,8 @@ const PROBLEM_CHARS_MAX: usize = 300;
 const FREE_BYTES_MIN: u64 = 8 << 20;
 const FREE_INODES_MIN: u64 = 100;
 
+const CONTAINERD_CONFIG: &str = "/etc/containerd/config.toml";
+
 /// The latest node description, or `None` before the first poll.
 pub(super) type DescriptionReceiver = watch::Receiver<Option<NodeDescription>>;
 
@@ -41,6 +43,7 @@ pub(super) type DescriptionReceiver = watch::Receiver<Option<NodeDescription>>;
 pub(super) async fn run(context: SessionContext, sender: watch::Sender<Option<NodeDescription>>) {
     let mut info = EngineInfo::default();
     let mut outages = Vec::new();
+    let mut unreadable = Vec::new();
     let mut wireguard = context.agent.wireguard.clone();
     while !sender.is_closed() {
         match timeout(Duration::from_millis(ENGINE_TIMEOUT_MS), context.engine.info()).await {
@@ -66,9 +69,18 @@ pub(super) async fn run(context: SessionContext, sender: watch::Sender<Option<No
             .filter(|outage| previous_outages.contains(outage))
             .take(PROBLEMS_MAX);
         description.network_problems = lasting.map(|outage| first_line(outage)).collect();
-        // Check the disks of the Engine's and the agent's data directories.
+        let previous = std::mem::replace(
+            &mut unreadable,
+            context.agent.progress.borrow().unreadable.clone(),
+        );
+        let lasting = unreadable.iter().filter(|problem| previous.contains(problem));
+        description
+            .host_problems
+            .splice(..0, lasting.take(PROBLEMS_MAX).map(|problem| first_line(problem)));
+        let containerd_config = std::fs::read_to_string(CONTAINERD_CONFIG).unwrap_or_default();
         let directories = [
             Path::new(&info.root_dir),
+            containerd_root(&containerd_config),
             &context.identity_dir.path().with_file_name("agent"),
         ];
         description.full_disk = directories
@@ -84,6 +96,20 @@ pub(super) async fn run(context: SessionContext, sender: watch::Sender<Option<No
             return;
         }
     }
+}
+
+/// Returns the directory in which containerd keeps its containers and, with its image store, their layers. The Engine
+/// does not report it.
+fn containerd_root(config: &str) -> &Path {
+    // The top-level keys of a TOML file precede its first table.
+    let top_level = config
+        .lines()
+        .map(str::trim)
+        .take_while(|line| !line.starts_with('['));
+    let mut settings = top_level.filter_map(|line| line.split_once('='));
+    let root = settings.find(|(key, _)| key.trim() == "root");
+    let root = root.and_then(|(_, value)| value.split(['"', '\'']).nth(1));
+    Path::new(root.unwrap_or("/var/lib/containerd"))
 }
 
 /// Returns whether the file system of `path` has too little space or too few inodes to create a container.
@@ -130,4 +156,26 @@ pub(super) async fn latest(context: &SessionContext, receiver: &mut DescriptionR
         wireguard_key: context.agent.wireguard.borrow().key,
         ..convert::description(&context.node_info, context.machine, EngineInfo::default())
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    #[test]
+    fn containerd_root_is_the_configured_one_or_the_default() {
+        for (config, root) in [
+            ("", "/var/lib/containerd"),
+            (
+                "#root = \"/old\"\n[plugins]\n  root = \"/plugin\"",
+                "/var/lib/containerd",
+            ),
+            (
+                "version = 2\nroot = '/data/containerd' # moved",
+                "/data/containerd",
+            ),
+        ] {
+            assert_eq!(super::containerd_root(config), Path::new(root));
+        }
+    }
 }

@@ -91,6 +91,10 @@ impl<'a> StatusEvaluator<'a> {
             .description
             .as_ref()
             .and_then(|description| description.network_problems.first());
+        let host_problem = status
+            .description
+            .as_ref()
+            .and_then(|description| description.host_problems.first());
         self.unknown_if_stale(match (status.state, node.full_disk(), network_problem) {
             (NodeState::Down | NodeState::EngineDown, ..) => {
                 let reason = status
@@ -109,9 +113,10 @@ impl<'a> StatusEvaluator<'a> {
             (_, _, Some(problem)) => {
                 Degraded.with_reason(format!("its tasks may be unreachable: {problem}"), since)
             }
-            _ => match node.plan.removing_since {
-                Some(since) => Updating.with_reason("it is being removed", since),
-                None => Healthy.with_reason("", since),
+            _ => match (node.plan.removing_since, host_problem) {
+                (Some(since), _) => Updating.with_reason("it is being removed", since),
+                (None, Some(problem)) => Degraded.with_reason(problem.clone(), since),
+                (None, None) => Healthy.with_reason("", since),
             },
         })
     }

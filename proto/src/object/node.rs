@@ -206,6 +206,9 @@ pub struct NodeDescription {
     /// this is set.
     #[serde(default)]
     pub full_disk: Option<String>,
+    /// Other problems of the host, such as a container that hangs in the Engine.
+    #[serde(default)]
+    pub host_problems: Vec<String>,
 }
 
 impl NodeDescription {
@@ -216,6 +219,9 @@ impl NodeDescription {
             self.level = 0;
             self.network_problems.clear();
             self.full_disk = None;
+        }
+        if level < 3 {
+            self.host_problems.clear();
         }
         self
     }

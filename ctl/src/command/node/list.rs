@@ -75,6 +75,7 @@ fn list_item(row: &NodeRow) -> ListItem {
     let note = match ready_description {
         Some(description) if description.full_disk.is_some() => " (disk full)",
         _ if !problems.is_empty() => " (network problem)",
+        Some(description) if !description.host_problems.is_empty() => " (host problem)",
         _ => "",
     };
     let address = text_or_empty(node.status.addr);
