@@ -12,6 +12,24 @@ pub const LABEL_VOLUME_HELPER: &str = "io.shoal.carrier";
 /// replace.
 pub const LABEL_STAGED: &str = "io.shoal.staged";
 
+/// The Engine's built-in volume driver.
+pub const LOCAL_DRIVER: &str = "local";
+
+/// A running container that does not belong to this cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ForeignContainer {
+    /// The container name.
+    pub name: String,
+    /// Whether it is a task of Swarm, or of another Shoal cluster.
+    pub is_task: bool,
+    /// Its Compose project, if it has one.
+    pub project: Option<String>,
+    /// The name of its service, with the stack or project as a prefix.
+    pub service: Option<String>,
+    /// The volume names and host paths that it mounts read-write.
+    pub writes: Vec<String>,
+}
+
 /// A volume that exists on the Engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObservedVolume {
@@ -75,6 +93,6 @@ impl ObservedVolume {
         let has_mount_options = ["type", "device", "o"]
             .iter()
             .any(|key| self.plan.options.contains_key(*key));
-        (driver.is_empty() || driver == "local") && !has_mount_options && !self.mountpoint.is_empty()
+        (driver.is_empty() || driver == LOCAL_DRIVER) && !has_mount_options && !self.mountpoint.is_empty()
     }
 }

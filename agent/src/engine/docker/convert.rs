@@ -10,11 +10,12 @@ use bollard::models::{
     ContainerSummaryStateEnum, EventMessage, Health as EngineHealth, HealthStatusEnum, NetworkSettings,
     SystemInfo,
 };
+use shoal_proto::id::ClusterId;
 
 use super::error_message;
 use crate::engine::{
-    ContainerState, EngineEvent, EngineInfo, Health, LABEL_BOOT, LABEL_TASK, ListedContainer, LogChunk,
-    ObservedContainer,
+    ContainerState, EngineEvent, EngineInfo, ForeignContainer, Health, LABEL_BOOT, LABEL_CLUSTER, LABEL_TASK,
+    ListedContainer, LogChunk, ObservedContainer,
 };
 use crate::network::default_route::DefaultRoute;
 
@@ -53,6 +54,12 @@ pub(super) fn engine_info(info: SystemInfo, api: (u32, u32)) -> EngineInfo {
         plugins: plugins.collect(),
         live_restore: info.live_restore_enabled.unwrap_or(false),
         root_dir: info.docker_root_dir.unwrap_or_default(),
+        remaps_users: info
+            .security_options
+            .iter()
+            .flatten()
+            .any(|option| option == "name=userns"),
+        ignores_memory_limits: info.memory_limit == Some(false),
     }
 }
 
@@ -71,9 +78,51 @@ pub(super) fn listed_container(summary: ContainerSummary) -> Option<ListedContai
     let found = markers.into_iter().find(|(marker, _)| status.contains(marker));
     Some(ListedContainer {
         id: summary.id?,
+        name: container_name(summary.names),
         task,
         state,
         health: found.map(|(_, health)| health),
+        volumes: summary
+            .mounts
+            .into_iter()
+            .flatten()
+            .filter_map(|mount| mount.name)
+            .collect(),
+    })
+}
+
+/// Returns a listed container's own name. Its other names are legacy links, such as `/web/db`.
+fn container_name(names: Option<Vec<String>>) -> String {
+    let mut names = names.iter().flatten().map(|name| name.trim_start_matches('/'));
+    names
+        .find(|name| !name.contains('/'))
+        .unwrap_or_default()
+        .to_owned()
+}
+
+/// Converts a container list entry. Returns `None` if the container belongs to `cluster`.
+pub(super) fn foreign_container(summary: ContainerSummary, cluster: ClusterId) -> Option<ForeignContainer> {
+    let mut labels = summary.labels.unwrap_or_default();
+    if labels
+        .get(LABEL_CLUSTER)
+        .is_some_and(|label| cluster.text() == **label)
+    {
+        return None;
+    }
+    let project = labels.remove("com.docker.compose.project");
+    let compose_service = project.as_ref().zip(labels.remove("com.docker.compose.service"));
+    let compose_service = compose_service.map(|(project, service)| format!("{project}_{service}"));
+    let writable = summary
+        .mounts
+        .into_iter()
+        .flatten()
+        .filter(|mount| mount.rw != Some(false));
+    Some(ForeignContainer {
+        name: container_name(summary.names),
+        is_task: labels.contains_key("com.docker.swarm.task.id"),
+        service: labels.remove("com.docker.swarm.service.name").or(compose_service),
+        project,
+        writes: writable.filter_map(|mount| mount.name.or(mount.source)).collect(),
     })
 }
 

@@ -205,6 +205,8 @@ fn slot_issue(
             (true, TaskNodeState::MustLeave(reason)) => {
                 format!("waiting to be moved: {}", ctx.reason(&reason))
             }
+            // The message of a running task is its agent's warning.
+            (true, _) if !main.status.message.is_empty() => main.status.message.clone(),
             (true, _) => return None,
         };
     }

@@ -98,7 +98,6 @@ fn status_reason(ctx: &ExplainContext<'_>, task: &Task) -> Option<String> {
     }
     hold_reason(ctx, task).or_else(|| match task.status.state {
         TaskState::New | TaskState::Pending => Some("waiting to be scheduled".to_owned()),
-        TaskState::Running => None,
         _ => Some(task.status.message.clone()).filter(|message| !message.is_empty()),
     })
 }

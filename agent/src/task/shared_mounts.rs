@@ -1,0 +1,157 @@
+//! Keeps a task from starting on data that a container outside the cluster is writing to.
+//!
+//! | The other container mounts, read-write | It is | The task |
+//! | --- | --- | --- |
+//! | one of the task's volumes | a Swarm task, or in the Compose project named like the task's stack | waits |
+//! | a host path that the task writes to | the same service, under Swarm or Compose | waits |
+//! | either | anything else | runs, with a warning |
+//!
+//! A task with such mounts starts only on a fresh list of the host's containers. The code is pure: it tells the
+//! event loop when to fetch a list.
+
+use std::path::Path;
+
+use shoal_proto::object::task::DesiredState;
+use shoal_proto::spec::container::{Mount, MountKind};
+use shoal_proto::time::Timestamp;
+
+use super::assignments::AssignedTask;
+use super::reconcile::LocalState;
+use crate::engine::{ContainerState, EngineResult, ForeignContainer, ObservedContainer};
+
+/// The age up to which a list can permit a start.
+const START_AGE_MS: u64 = 1_000;
+/// The age at which a list is renewed for the warnings of running tasks.
+const WARNING_AGE_MS: u64 = 10_000;
+/// Host directories with sockets, devices and settings, which containers share by design.
+const SYSTEM_DIRECTORIES: [&str; 6] = ["/dev", "/etc", "/proc", "/run", "/sys", "/var/run"];
+
+/// The latest list of the containers outside the cluster.
+#[derive(Debug, Default)]
+pub struct MountGuard {
+    latest: Option<(Timestamp, EngineResult<Vec<ForeignContainer>>)>,
+    is_fetching: bool,
+}
+
+impl MountGuard {
+    /// Records the list that [`MountGuard::apply`] requested.
+    pub fn record(&mut self, list: EngineResult<Vec<ForeignContainer>>, now: Timestamp) {
+        self.latest = Some((now, list));
+        self.is_fetching = false;
+    }
+
+    /// Holds back the tasks that may not start, and warns those that run. Returns whether to fetch a new list.
+    pub fn apply(&mut self, local: &mut LocalState, now: Timestamp) -> bool {
+        let age_ms = self.latest.as_ref().map_or(u64::MAX, |(at, _)| now.ms_since(*at));
+        let list = self.latest.as_ref().map(|(_, list)| list);
+        let foreign = list.and_then(|list| list.as_deref().ok()).unwrap_or_default();
+        let mut is_due = false;
+        local.held_back.clear();
+        for container in local.containers.values() {
+            let assigned = local.assignments.tasks.get(&container.task);
+            let Some(assigned) = assigned.filter(|assigned| has_data(assigned)) else {
+                continue;
+            };
+            let mut conflicts = conflicts(assigned, container, foreign);
+            let record = local.records.get_mut(&container.task);
+            let has_ended = record
+                .as_ref()
+                .is_some_and(|record| record.status.state.is_terminal());
+            let may_start =
+                assigned.desired.wants_to_run() && assigned.desired != DesiredState::Ready && !has_ended;
+            if container.state == ContainerState::Created && may_start {
+                let is_stale = age_ms > START_AGE_MS;
+                is_due |= is_stale;
+                let failure = list.and_then(|list| list.as_ref().err());
+                let failure =
+                    failure.map(|error| format!("cannot check who else uses the task's mounts: {error}"));
+                let wait = conflicts
+                    .find(|conflict| conflict.blocks)
+                    .map(|conflict| conflict.wait_message());
+                let message = wait.or(failure).or_else(|| is_stale.then(String::new));
+                local
+                    .held_back
+                    .extend(message.map(|message| (container.task, message)));
+            } else if container.state == ContainerState::Running {
+                is_due |= age_ms > WARNING_AGE_MS;
+                if let Some(record) = record.filter(|record| record.warning.is_empty()) {
+                    record.warning = conflicts
+                        .next()
+                        .map(|conflict| conflict.warning())
+                        .unwrap_or_default();
+                }
+            }
+        }
+        let should_fetch = is_due && !self.is_fetching;
+        self.is_fetching |= is_due;
+        should_fetch
+    }
+}
+
+/// Data of a task that another container writes to.
+struct MountConflict<'a> {
+    /// `volume NAME` or `host path PATH`.
+    data: String,
+    container: &'a str,
+    blocks: bool,
+}
+
+impl MountConflict<'_> {
+    fn wait_message(&self) -> String {
+        let Self { data, container, .. } = self;
+        format!(
+            "waiting for {data}: container {container}, which is not a task of this cluster, mounts it read-write; \
+             stop its Swarm service or Compose project"
+        )
+    }
+
+    fn warning(&self) -> String {
+        let Self { data, container, .. } = self;
+        format!("container {container}, which is not a task of this cluster, also mounts {data} read-write")
+    }
+}
+
+fn has_data(assigned: &AssignedTask) -> bool {
+    let mut mounts = assigned.template.container.mounts.iter();
+    mounts.any(|mount| mount.volume().is_some() || data_path(mount).is_some())
+}
+
+/// Returns the source of a writable bind mount, unless it is a part of the system.
+fn data_path(mount: &Mount) -> Option<&Path> {
+    let MountKind::Bind { source, .. } = &mount.kind else {
+        return None;
+    };
+    let path = Path::new(source);
+    let is_system =
+        path.parent().is_none() || SYSTEM_DIRECTORIES.iter().any(|system| path.starts_with(system));
+    (!mount.read_only && !is_system).then_some(path)
+}
+
+fn conflicts<'a>(
+    assigned: &'a AssignedTask,
+    container: &'a ObservedContainer,
+    foreign: &'a [ForeignContainer],
+) -> impl Iterator<Item = MountConflict<'a>> {
+    let writes = foreign
+        .iter()
+        .flat_map(|other| other.writes.iter().map(move |source| (other, source)));
+    writes.filter_map(move |(other, source)| {
+        let mut paths = assigned.template.container.mounts.iter().filter_map(data_path);
+        let (data, blocks) = if container.volumes.contains(source) {
+            let project = assigned.stack.as_ref().unwrap_or(&assigned.service_name);
+            (
+                format!("volume {source}"),
+                other.is_task || other.project.as_ref() == Some(project),
+            )
+        } else if paths.any(|path| path == Path::new(source)) {
+            (format!("host path {source}"), false)
+        } else {
+            return None;
+        };
+        Some(MountConflict {
+            data,
+            container: &other.name,
+            blocks: blocks || other.service.as_ref() == Some(&assigned.service_name),
+        })
+    })
+}
