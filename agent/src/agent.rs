@@ -10,22 +10,21 @@
 //! timer, network status           --+                  +--> store    (state file)
 //! ```
 //!
-//! The loop acts on containers only while its cache of them is complete. After the Engine restarts or stops
-//! responding, it waits for a new container list and for the inspection of every container that differs from
-//! the cache.
+//! After the Engine restarts or stops responding, the loop acts on no container until it has a new list. A task
+//! whose container differs from the cache then also waits for its own inspection, but for no other.
 
 mod handle;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_daemon::watchdog::LoopPulse;
 use shoal_proto::id::TaskId;
 use tokio::sync::{mpsc, watch};
 
 pub use self::handle::{AgentHandle, AgentProgress, ManagerCommand, Outbox};
 use crate::channel::send_if_changed;
-use crate::clock;
 use crate::daemon::shutdown::ShutdownProgress;
 use crate::docker_socket::DockerSockets;
 use crate::engine::watcher::{self, EngineObservation};
@@ -35,13 +34,16 @@ use crate::network::{Kernel, NodeNetwork, wireguard};
 use crate::secrets::SecretFiles;
 use crate::session::reporter::EngineStatus;
 use crate::task::assignments::{ApplyResult, UpdateKind};
+use crate::task::cache::CacheAge;
 use crate::task::executor::{ContentSource, Executor, ExecutorEvent, longest_stop_grace_ms};
 use crate::task::reconcile::{
     LocalState, accepts_connections, apply_outcome, reconcile, tasks_needing_files,
 };
+use crate::task::shared_mounts::MountGuard;
 use crate::task::store::{PersistedState, StateStore};
 use crate::task::sweeper::Sweeper;
 use crate::task::{NodeEnv, TaskJob};
+use crate::{clock, engine_socket};
 
 /// Maximum interval between two reconcile passes.
 const TICK_MS: u64 = 2_000;
@@ -79,7 +81,7 @@ pub struct Agent {
     leaving: bool,
     /// The Engine instance id from the last container list. `None` after a restart or outage of the Engine.
     instance: Option<String>,
-    cache_sync: CacheSync,
+    mount_guard: MountGuard,
     network: NodeNetwork,
     executor: Executor,
     /// Deletes the networks and files that no task needs any more.
@@ -91,18 +93,6 @@ pub struct Agent {
     executor_events: mpsc::UnboundedReceiver<ExecutorEvent>,
     /// Passes the state to the background task that writes it to disk.
     saver: watch::Sender<Arc<PersistedState>>,
-}
-
-/// Whether the container cache is in sync with the Engine. The loop does not act on a partial cache.
-#[derive(Debug, PartialEq, Eq)]
-enum CacheSync {
-    /// No container list has arrived since the agent started, or since the Engine restarted or was
-    /// unreachable.
-    Stale,
-    /// The list has arrived, and the containers with these ids are still being inspected.
-    Inspecting(BTreeSet<String>),
-    /// The cache is complete.
-    Synced,
 }
 
 /// An event that wakes the loop.
@@ -154,7 +144,7 @@ impl Agent {
             epoch: saved.epoch,
             leaving: false,
             instance: None,
-            cache_sync: CacheSync::Stale,
+            mount_guard: MountGuard::default(),
             network,
             executor,
             outbox,
@@ -177,7 +167,9 @@ impl Agent {
         ));
         let saver = tokio::spawn(save(self.deps.store.clone(), self.saver.subscribe()));
         let mut next_pass_in = Duration::ZERO;
+        let pulse = LoopPulse::start();
         loop {
+            pulse.beat();
             let input = tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => break,
                 Some(command) = self.commands.recv() => LoopInput::Command(command),
@@ -200,6 +192,7 @@ impl Agent {
             }
             next_pass_in = self.run_pass();
         }
+        drop(pulse);
         watcher.abort();
         drop(self.saver);
         // Wait until the final state is on disk.
@@ -266,38 +259,26 @@ impl Agent {
                 observed: seen,
                 instance,
             } => {
-                self.local.unreadable.remove(&task);
                 if instance
                     .is_some_and(|instance| self.instance.as_ref().is_some_and(|known| *known != instance))
                 {
                     // The Engine has restarted, so the other cached containers are stale. The end of the
                     // event stream triggers a new list.
                     self.instance = None;
-                    self.cache_sync = CacheSync::Stale;
                 }
-                match seen {
-                    Some(seen) => drop(self.local.containers.insert(container.clone(), *seen)),
-                    None => drop(self.local.containers.remove(&container)),
-                }
-                self.mark_inspected(&container);
+                self.local
+                    .observe_container(&container, task, seen.map(|seen| *seen));
             }
-            ExecutorEvent::InspectFailed { container, task } => {
-                self.local.unreadable.insert(task);
-                self.mark_inspected(&container);
-            }
+            ExecutorEvent::InspectFailed {
+                container,
+                task,
+                cause,
+            } => self.local.observe_failure(&container, task, &cause),
+            ExecutorEvent::Foreign(list) => self.mount_guard.record(list, clock::now()),
             ExecutorEvent::Outcome(task, result) => {
                 apply_outcome(&mut self.local, task, result, clock::now())
             }
             ExecutorEvent::EngineUnreachable(error) => self.mark_engine_unreachable(error),
-        }
-    }
-
-    fn mark_inspected(&mut self, container: &str) {
-        if let CacheSync::Inspecting(pending) = &mut self.cache_sync {
-            pending.remove(container);
-            if pending.is_empty() {
-                self.cache_sync = CacheSync::Synced;
-            }
         }
     }
 
@@ -323,45 +304,26 @@ impl Agent {
         }
     }
 
-    /// Compares a container list with the cache, and inspects each container that is new, changed or missing.
+    /// Inspects each container that differs from the list, and repairs the running ones.
     fn handle_list(&mut self, list: &[ListedContainer], instance: String) {
+        let mut age = CacheAge::Current;
         if self.instance.as_ref() != Some(&instance) {
             tracing::info!(instance, "connected to the Docker Engine");
-            self.cache_sync = CacheSync::Stale;
+            age = CacheAge::Stale;
             self.instance = Some(instance);
         }
         self.outbox.reporter().record_engine(EngineStatus::Responsive);
         refresh_default_routes(self.local.containers.values_mut());
-        let listed: BTreeSet<&str> = list.iter().map(|entry| entry.id.as_str()).collect();
-        let missing = self
-            .local
-            .containers
-            .values()
-            .filter(|seen| !listed.contains(seen.id.as_str()));
-        let mut to_inspect: BTreeMap<String, TaskId> =
-            missing.map(|seen| (seen.id.clone(), seen.task)).collect();
-        let changed = list
-            .iter()
-            .filter(|entry| entry.differs(self.local.containers.get(&entry.id)));
-        to_inspect.extend(changed.map(|entry| (entry.id.clone(), entry.task)));
-        for (container, task) in &to_inspect {
-            self.executor.inspect(container.clone(), *task);
+        for (container, task) in self.local.observe_list(list, age) {
+            self.executor.inspect(container, task);
         }
-        if self.cache_sync != CacheSync::Synced {
-            let pending: BTreeSet<String> = to_inspect.into_keys().collect();
-            self.cache_sync = if pending.is_empty() {
-                CacheSync::Synced
-            } else {
-                CacheSync::Inspecting(pending)
-            };
-        }
+        engine_socket::repair(&self.local);
     }
 
     fn mark_engine_unreachable(&mut self, error: String) {
         if self.instance.take().is_some() {
             tracing::warn!(error, "Docker Engine is unreachable");
         }
-        self.cache_sync = CacheSync::Stale;
         self.outbox
             .reporter()
             .record_engine(EngineStatus::Unresponsive(error));
@@ -371,17 +333,16 @@ impl Agent {
     fn run_pass(&mut self) -> Duration {
         let now = clock::now();
         // Without an instance id, `reconcile` does not act on containers.
-        let instance = self
-            .instance
-            .clone()
-            .filter(|_| self.cache_sync == CacheSync::Synced);
         let env = NodeEnv {
             now,
             boot: self.deps.node_info.boot.clone(),
-            instance,
+            instance: self.instance.clone(),
         };
         let is_synced = env.instance.is_some();
         self.network.warn(&mut self.local);
+        if is_synced && self.mount_guard.apply(&mut self.local, now) {
+            self.executor.list_foreign(self.deps.node_info.cluster);
+        }
         let plan = reconcile(&mut self.local, &env);
         // Update the network first, so that traffic is diverted before a container is stopped.
         self.network.update(&self.local);
@@ -453,6 +414,7 @@ impl Agent {
             containers,
             running,
             engine_reachable,
+            unreadable: self.local.unreadable.values().flatten().cloned().collect(),
             cleared,
             leave_grace_ms: self.leaving.then(|| longest_stop_grace_ms(&self.local)),
             network,

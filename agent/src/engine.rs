@@ -19,6 +19,7 @@ pub mod docker;
 pub mod exec;
 #[cfg(feature = "fake")]
 pub mod fake;
+mod image_locks;
 pub mod placeholder;
 mod plan;
 pub(crate) mod support;
@@ -45,8 +46,12 @@ pub use credentials::with_each_credential;
 pub use plan::{
     Attachment, ContainerPlan, DeviceRequest, FileMount, NetworkMode, Networks, NodeInfo, PlanError, plan,
 };
-pub use volume::{ContainerOwner, LABEL_STAGED, LABEL_VOLUME_HELPER, ObservedVolume, VolumeUser};
+pub use volume::{
+    ContainerOwner, ForeignContainer, LABEL_STAGED, LABEL_VOLUME_HELPER, LOCAL_DRIVER, ObservedVolume,
+    VolumeUser,
+};
 
+pub use image_locks::ImageHold;
 pub use placeholder::PlaceholderValues;
 pub use shoal_proto::usage::Usage;
 
@@ -159,6 +164,10 @@ pub struct EngineInfo {
     pub live_restore: bool,
     /// The directory with the images, containers and volumes.
     pub root_dir: String,
+    /// Whether user ids in containers differ from those on the host, as with `userns-remap`.
+    pub remaps_users: bool,
+    /// Whether the Engine discards memory limits, because the host has no memory controller.
+    pub ignores_memory_limits: bool,
 }
 
 /// User name and password for one registry.
@@ -247,12 +256,29 @@ pub struct ObservedContainer {
 pub struct ListedContainer {
     /// The container id.
     pub id: String,
+    /// The container name, without the leading slash.
+    pub name: String,
     /// The task that the container belongs to.
     pub task: TaskId,
     /// The lifecycle state.
     pub state: ContainerState,
     /// The health status, without the check's output. `None` without a health check.
     pub health: Option<Health>,
+    /// The names of the volumes that it mounts.
+    pub volumes: Vec<String>,
+}
+
+impl From<&ObservedContainer> for ListedContainer {
+    fn from(observed: &ObservedContainer) -> Self {
+        Self {
+            id: observed.id.clone(),
+            name: observed.name.clone(),
+            task: observed.task,
+            state: observed.state,
+            health: observed.health.clone(),
+            volumes: observed.volumes.clone(),
+        }
+    }
 }
 
 impl ListedContainer {
@@ -370,6 +396,13 @@ pub trait Engine: Send + Sync + 'static {
     /// Inspects a container. Returns `None` if it does not exist or does not belong to a task.
     async fn inspect(&self, container: &str) -> EngineResult<Option<ObservedContainer>>;
 
+    /// Lists the running containers that do not belong to the cluster.
+    async fn foreign_containers(&self, cluster: ClusterId) -> EngineResult<Vec<ForeignContainer>>;
+
+    /// Makes sure that a running container's health check runs, on an Engine that does not resume checks when it
+    /// restarts. Takes as long as one round of the check.
+    async fn resume_health_check(&self, container: &str) -> EngineResult<()>;
+
     /// Returns the name of any running container, task or not, that publishes this host port.
     async fn port_publisher(&self, protocol: Protocol, port: u16) -> EngineResult<Option<String>>;
 
@@ -388,6 +421,10 @@ pub trait Engine: Send + Sync + 'static {
     /// Deletes the images that `pull` brought to this node, except those in `keep` and those that a container
     /// uses.
     async fn prune_images(&self, keep: &[String]) -> EngineResult<()>;
+
+    /// Keeps `prune_images` from deleting an image until the result is dropped. Waits for a deletion that has
+    /// already begun.
+    async fn hold_image(&self, reference: &str) -> ImageHold;
 
     /// Pulls an image, and passes short status messages to `progress`.
     async fn pull(
@@ -436,8 +473,12 @@ pub trait Engine: Send + Sync + 'static {
     /// Creates a volume unless it exists.
     async fn ensure_volume(&self, plan: &VolumePlan) -> EngineResult<()>;
 
-    /// Lists all volumes, including those outside the cluster, with the containers that mount them.
-    async fn volumes(&self, cluster: ClusterId) -> EngineResult<Vec<ObservedVolume>>;
+    /// Lists one driver's volumes, including those outside the cluster, with the containers that mount them. The
+    /// Engine would make a list of all volumes wait for its slowest plugin.
+    async fn volumes(&self, cluster: ClusterId, driver: &str) -> EngineResult<Vec<ObservedVolume>>;
+
+    /// Returns the names of the volume drivers other than [`LOCAL_DRIVER`].
+    async fn volume_plugins(&self) -> EngineResult<Vec<String>>;
 
     /// Removes a volume and its data. Fails with a conflict if any container mounts it, even an exited one.
     /// Succeeds if it does not exist.

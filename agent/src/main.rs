@@ -14,13 +14,15 @@ use shoal_daemon::program::{exit_code, log_to_stderr, print_warnings, stopped_by
 
 /// Two threads are enough, because the Docker Engine does the heavy work.
 const WORKER_THREADS: usize = 2;
+/// Started on demand. A look at a path on a dead file server keeps its thread, and the state file needs one too.
+const BLOCKING_THREADS_MAX: usize = 64;
 
 fn main() -> ExitCode {
     let cli: Cli = parse_or_exit();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime
         .worker_threads(WORKER_THREADS)
-        .max_blocking_threads(4)
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
         .enable_all()
         .build();
     let runtime = runtime.expect("the tokio runtime starts");

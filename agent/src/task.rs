@@ -24,11 +24,14 @@
 
 mod action;
 pub mod assignments;
+pub mod cache;
 pub mod executor;
 pub mod generic_resources;
 mod hook;
+mod mount_options;
 mod observe;
 pub mod reconcile;
+pub mod shared_mounts;
 mod shutdown;
 pub mod store;
 pub mod sweeper;
@@ -271,7 +274,10 @@ impl TaskRecord {
     /// Handles a failed job. An unreachable Engine only causes a retry; the effect of other errors depends on
     /// the job.
     fn handle_failure(&mut self, error: &EngineError, now: Timestamp) {
-        let message = error.to_string();
+        let message = match &self.template {
+            Some(template) => mount_options::hide(error.to_string(), template),
+            None => error.to_string(),
+        };
         if error.is_unreachable() {
             if self.job == Some(TaskJob::PostStart) {
                 self.post_start = PostStartState::Pending;

@@ -14,6 +14,7 @@ use shoal_agent::engine::{ContainerState, Health, NodeInfo, ObservedContainer, p
 use shoal_agent::network::ipv6::Ipv6State;
 use shoal_agent::session::reporter::{EngineStatus, Report, Reporter};
 use shoal_agent::task::assignments::{ApplyResult, Assignments, UpdateKind};
+use shoal_agent::task::cache::CacheAge;
 use shoal_agent::task::generic_resources::ResourceSources;
 use shoal_agent::task::reconcile::{LocalState, apply_outcome, reconcile};
 use shoal_agent::task::{JobOutcome, NodeEnv, TaskAction, TaskRecord};
@@ -58,6 +59,8 @@ pub(crate) enum AgentEvent {
     Unhealthy(String),
     /// A container exits with this code.
     Exit(String, i64),
+    /// The Engine responds again to calls about this container or volume.
+    Unhang(String),
 }
 
 /// A host with its Engine and its agent.
@@ -207,14 +210,28 @@ impl Agent {
             return false;
         }
         let changed = self.engine.take_changed();
-        if std::mem::take(&mut self.needs_full_sync) {
-            self.local.containers = self.engine.containers();
+        let is_stale = std::mem::take(&mut self.needs_full_sync);
+        let mut to_inspect = BTreeMap::new();
+        // Without a hung container, the changes suffice, and are much cheaper than a list.
+        if is_stale || !self.engine.hung.is_empty() || !self.local.unreadable.is_empty() {
+            let list: Vec<_> = self.engine.all().map(Into::into).collect();
+            let age = if is_stale {
+                CacheAge::Stale
+            } else {
+                CacheAge::Current
+            };
+            to_inspect = self.local.observe_list(&list, age);
         }
-        let known = &mut self.local.containers;
         for id in &changed {
-            match self.engine.container(id) {
-                Some(observed) => drop(known.insert(id.clone(), observed.clone())),
-                None => drop(known.remove(id)),
+            let known = self.engine.container(id).or(self.local.containers.get(id));
+            to_inspect.extend(known.map(|observed| (id.clone(), observed.task)));
+        }
+        for (id, task) in to_inspect {
+            if self.engine.hung.contains(&id) {
+                self.local.observe_failure(&id, task, "the call hangs");
+            } else {
+                self.local
+                    .observe_container(&id, task, self.engine.container(&id).cloned());
             }
         }
         !changed.is_empty()
@@ -344,6 +361,10 @@ impl World {
                     self.reconcile_agent(agent);
                 }
             }
+            AgentEvent::Unhang(name) => {
+                self.agents[agent].engine.hung.remove(&name);
+                self.reconcile_agent(agent);
+            }
             AgentEvent::JobDone(number, action) if self.agents[agent].generation != generation => {
                 self.finish_orphaned_job(agent, number, &action);
             }
@@ -399,6 +420,7 @@ impl World {
         self.send_reports(agent);
         if engine_responds {
             self.sweep_secrets(agent);
+            self.check_statuses_are_current(agent);
         }
         if containers_changed {
             self.check_containers(agent);
@@ -423,7 +445,7 @@ impl World {
             let message = match report {
                 Report::Tasks(tasks) => AgentMessage::Reports(session, tasks),
                 Report::Unknown(tasks) => AgentMessage::Unknown(session, tasks.into_keys().collect()),
-                Report::Engine(EngineStatus::Responsive) => {
+                Report::Engine(EngineStatus::Responsive | EngineStatus::AgentStopping) => {
                     AgentMessage::Engine(session, EngineHealth::Responsive)
                 }
                 Report::Engine(EngineStatus::Unresponsive(_) | EngineStatus::HostShutdown) => {

@@ -50,6 +50,8 @@ described_enum! {
         HostJoined = "fault: host joined",
         EngineUnresponsive = "fault: engine unresponsive",
         EngineSlow = "fault: engine slow",
+        ContainerHung = "fault: calls about a container hung",
+        VolumeHung = "fault: calls about a volume hung",
         EngineResponseLost = "fault: engine response lost",
         EngineRestarted = "fault: engine restarted with live-restore",
         EngineRestartedWithoutLiveRestore = "fault: engine restarted without live-restore",

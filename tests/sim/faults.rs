@@ -36,6 +36,8 @@ described_enum! {
         CheckFlaps = "a health check fails and recovers",
         HooksFail = "hooks fail everywhere",
         EngineSlow = "an engine is slow",
+        ContainerHangs = "calls about one container hang",
+        VolumeHangs = "calls about one volume hang",
         RequestStorm = "many requests are planned on the same stale state",
         ClusterSplit = "half of the hosts are cut off",
     }
@@ -94,6 +96,8 @@ impl World {
             Fault::CheckFlaps => self.flap_health_check(agent),
             Fault::HooksFail => self.start_transient_failure(TransientFailure::Hooks),
             Fault::EngineSlow => self.slow_down_engine(agent),
+            Fault::ContainerHangs => self.hang_container(agent),
+            Fault::VolumeHangs => self.hang_volume(),
             Fault::RequestStorm => self.request_storm(),
         }
     }
@@ -149,6 +153,7 @@ impl World {
         host.powered = false;
         host.boot += 1;
         host.files.clear();
+        host.engine.hung.clear();
         host.engine.reboot();
     }
 
@@ -229,6 +234,39 @@ impl World {
         self.reconcile_agent(agent);
     }
 
+    /// Makes a container hang while another exits, and in half of the cases while the agent restarts.
+    fn hang_container(&mut self, agent: usize) {
+        let Some(container) = self.random_container(agent) else {
+            return;
+        };
+        self.coverage.count(CoveragePoint::ContainerHung);
+        self.agents[agent].engine.emit_event(&container, "kill");
+        self.hang(agent, container);
+        if self.chance(50) {
+            self.crash_agent(agent);
+        }
+        self.exit_container(agent);
+    }
+
+    /// Makes the volume of the service `store` hang on every host, and redeploys that service.
+    fn hang_volume(&mut self) {
+        self.coverage.count(CoveragePoint::VolumeHung);
+        for agent in 0..self.agents.len() {
+            self.hang(agent, "data".to_owned());
+        }
+        self.redeploy("store");
+    }
+
+    fn hang(&mut self, agent: usize, name: String) {
+        self.trace_line(|| format!("calls about {name} hang on host {agent}"));
+        self.agents[agent].engine.hung.insert(name.clone());
+        let (generation, duration_ms) = (self.agents[agent].generation, self.between(5_000, 90_000));
+        self.schedule_after(
+            duration_ms,
+            Event::Agent(agent, generation, AgentEvent::Unhang(name)),
+        );
+    }
+
     fn restart_engine(&mut self, agent: usize, live_restore: LiveRestore) {
         self.coverage.count(match live_restore {
             LiveRestore::On => CoveragePoint::EngineRestarted,
@@ -274,6 +312,7 @@ impl World {
         for agent in 0..self.agents.len() {
             self.restore_link(agent);
             self.agents[agent].engine.set_unreachable(false);
+            self.agents[agent].engine.hung.clear();
             self.power_on(agent);
             self.reconcile_agent(agent);
         }

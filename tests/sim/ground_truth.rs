@@ -2,10 +2,12 @@
 //!
 //! A task may be reported as running only after its container has started, passed its health check and run
 //! its post-start hooks. A failure may be attributed to the task only if its process exited, its health check
-//! failed, or the Engine rejected one of its operations.
+//! failed, or the Engine rejected one of its operations. While calls about one container or volume hang, the agent
+//! must still notice every other exit.
 
 use std::collections::BTreeSet;
 
+use shoal_agent::engine::ContainerState;
 use shoal_agent::task::{JobOutcome, TaskAction};
 use shoal_core::state::{Applied, Object};
 use shoal_proto::id::TaskId;
@@ -62,6 +64,41 @@ impl World {
         for event in &applied.events {
             if let (Some(Object::Task(before)), Some(Object::Task(after))) = (event.before(), event.after()) {
                 self.check_status_change(before, after);
+            }
+        }
+    }
+
+    /// Checks, after a reconcile pass on a host with a hung call, that no task with an exited container counts as
+    /// running and healthy, and that a task whose container cannot be inspected names it.
+    pub(crate) fn check_statuses_are_current(&self, agent: usize) {
+        let host = &self.agents[agent];
+        if host.engine.hung.is_empty() {
+            return;
+        }
+        for container in host.engine.all() {
+            let task = container.task;
+            let Some(record) = host.local.records.get(&task) else {
+                continue;
+            };
+            let status = &record.status;
+            if status.state != TaskState::Running || !host.local.assignments.tasks.contains_key(&task) {
+                continue;
+            }
+            let is_unreadable = host.local.unreadable.contains_key(&task);
+            if is_unreadable
+                && !(host.engine.hung.contains(&container.id) && status.message.contains(&container.name))
+            {
+                self.fail(&format!(
+                    "task {task} is held up, with the message {:?}",
+                    status.message
+                ));
+            }
+            // A job or a short wait for the cause of a kill ends with another pass.
+            let is_busy = record.job.is_some() || record.not_before.is_some();
+            if container.state == ContainerState::Exited && status.healthy != Some(false) && !is_busy {
+                self.fail(&format!(
+                    "task {task} counts as running, but its container has exited"
+                ));
             }
         }
     }

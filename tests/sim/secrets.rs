@@ -129,6 +129,7 @@ impl World {
             && host.linked
             && host.session.is_some()
             && host.engine.is_reachable()
+            && host.engine.hung.is_empty()
             && host.slow_until < now;
         for (task, since) in &mut host.files {
             let is_terminal = self

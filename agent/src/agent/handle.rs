@@ -75,8 +75,10 @@ pub struct AgentProgress {
     pub containers: usize,
     /// Number of running tasks.
     pub running: usize,
-    /// Whether the Engine responds and the container cache is in sync with it.
+    /// Whether the Engine responds and has listed its containers.
     pub engine_reachable: bool,
+    /// A message for each container that the Engine cannot inspect.
+    pub unreadable: Vec<String>,
     /// Whether the node is leaving and all of the cluster's containers, networks and files are removed.
     pub cleared: bool,
     /// While the node is leaving, the longest stop grace period of its remaining tasks.

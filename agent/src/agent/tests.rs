@@ -5,6 +5,8 @@
 //! `stack_web`, and `update(index, tasks)` is a complete assignment set at a Raft index. A task that a
 //! complete set omits is *unassigned*: its container keeps running until the manager removes it explicitly.
 
+mod host;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +22,7 @@ use tokio::task::JoinHandle;
 
 use super::{Agent, AgentDeps, AgentHandle, ManagerCommand};
 use crate::engine::fake::{FakeCore, FakeEngine};
-use crate::engine::{Engine as _, ResolvedImage};
+use crate::engine::{Engine as _, LOCAL_DRIVER, ResolvedImage};
 use crate::network::kernel::fake::FakeKernel;
 use crate::secrets::SecretFiles;
 use crate::session::reporter::{EngineStatus, Report};
@@ -123,7 +125,7 @@ impl TestNode {
         while let Some(report) = self.handle.outbox.reporter().take_next() {
             let Report::Tasks(batch) = report else { continue };
             for (task, status) in batch {
-                let number = (1..10).find(|n| task_id(*n) == task);
+                let number = (1..100).find(|n| task_id(*n) == task);
                 let number = number.expect("the task id belongs to this test");
                 self.states.insert(number, status.state);
             }
@@ -221,7 +223,7 @@ async fn failed_pull_leaves_no_volume() {
     node.until_state(1, TaskState::Rejected).await;
     assert!(
         node.engine
-            .volumes(test_node_info().cluster)
+            .volumes(test_node_info().cluster, LOCAL_DRIVER)
             .await
             .unwrap()
             .is_empty()

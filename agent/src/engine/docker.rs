@@ -13,6 +13,7 @@ mod convert;
 mod create;
 mod error_message;
 mod exec;
+mod health_check;
 mod image;
 mod interfaces;
 mod network;
@@ -40,10 +41,12 @@ use shoal_proto::object::service::Protocol;
 use shoal_proto::spec::command::{CommandSpec, TerminalSize};
 
 use super::exec::Execution;
+use super::image_locks::ImageLocks;
 use super::{
     API_MIN, ContainerPlan, Engine, EngineError, EngineEvent, EngineInfo, EngineResult, EngineStream,
-    LABEL_CLUSTER, LABEL_NETWORK, ListedContainer, LogChunk, LogQuery, NetworkPlan, ObservedContainer,
-    ObservedNetwork, ObservedVolume, RegistryCredentials, ResolvedImage, Upload, Usage, VolumePlan,
+    ForeignContainer, ImageHold, LABEL_CLUSTER, LABEL_NETWORK, ListedContainer, LogChunk, LogQuery,
+    NetworkPlan, ObservedContainer, ObservedNetwork, ObservedVolume, RegistryCredentials, ResolvedImage,
+    Upload, Usage, VolumePlan,
 };
 
 /// Timeout for calls other than stops, pulls and streams.
@@ -64,8 +67,10 @@ pub struct DockerEngine {
     /// Held from the lookup of a network until its creation, because the Engine accepts duplicate network
     /// names.
     network_creation_lock: tokio::sync::Mutex<()>,
-    /// Held for reading while a container starts, and for writing while two volumes swap their contents.
-    start_lock: tokio::sync::RwLock<()>,
+    /// Held while two volumes swap their contents. A start waits for it but does not hold it, because a start can
+    /// hang.
+    start_gate: tokio::sync::Mutex<()>,
+    image_locks: ImageLocks,
     /// The file that lists the images which this client pulled. Without it, no image is pruned.
     pull_ledger: Option<tokio::sync::Mutex<PathBuf>>,
 }
@@ -116,8 +121,8 @@ impl DockerEngine {
     fn convert_error(&self, error: ClientError) -> EngineError {
         match error {
             ClientError::DockerResponseServerError { status_code, message } => match status_code {
-                404 => EngineError::NotFound(message),
-                409 => EngineError::Conflict(message),
+                404 => EngineError::NotFound(error_message::without_mount_data(&message)),
+                409 => EngineError::Conflict(error_message::without_mount_data(&message)),
                 _ => EngineError::Rejected(error_message::simplify(&message)),
             },
             ClientError::DockerStreamError { error } => EngineError::Rejected(error),
@@ -270,6 +275,18 @@ impl Engine for DockerEngine {
         Ok(found.and_then(convert::observed_container))
     }
 
+    async fn foreign_containers(&self, cluster: ClusterId) -> EngineResult<Vec<ForeignContainer>> {
+        let running = self.list_containers(ListContainersOptionsBuilder::new()).await?;
+        let foreign = running
+            .into_iter()
+            .filter_map(|summary| convert::foreign_container(summary, cluster));
+        Ok(foreign.collect())
+    }
+
+    async fn resume_health_check(&self, container: &str) -> EngineResult<()> {
+        health_check::resume(self, container).await
+    }
+
     async fn port_publisher(&self, protocol: Protocol, port: u16) -> EngineResult<Option<String>> {
         let filters = Filters::from([("publish", vec![format!("{port}/{protocol}")])]);
         let options = ListContainersOptionsBuilder::new().filters(&filters);
@@ -299,6 +316,10 @@ impl Engine for DockerEngine {
 
     async fn prune_images(&self, keep: &[String]) -> EngineResult<()> {
         pull_ledger::prune(self, keep).await
+    }
+
+    async fn hold_image(&self, reference: &str) -> ImageHold {
+        self.image_locks.hold(reference).await
     }
 
     async fn pull(
@@ -336,7 +357,7 @@ impl Engine for DockerEngine {
     }
 
     async fn start(&self, container: &str) -> EngineResult<()> {
-        let _start_guard = self.start_lock.read().await;
+        drop(self.start_gate.lock().await);
         // bollard treats 304 (already running) as success.
         let start = async || self.check(self.client()?.start_container(container, None).await);
         match start().await {
@@ -385,8 +406,12 @@ impl Engine for DockerEngine {
         volume::ensure(self, plan).await
     }
 
-    async fn volumes(&self, cluster: ClusterId) -> EngineResult<Vec<ObservedVolume>> {
-        volume::list(self, cluster).await
+    async fn volumes(&self, cluster: ClusterId, driver: &str) -> EngineResult<Vec<ObservedVolume>> {
+        volume::list(self, cluster, driver).await
+    }
+
+    async fn volume_plugins(&self) -> EngineResult<Vec<String>> {
+        volume::plugins(self).await
     }
 
     async fn remove_volume(&self, name: &str) -> EngineResult<()> {

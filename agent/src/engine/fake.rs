@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::{
-    ContainerPlan, ContainerState, EngineError, EngineEvent, EngineResult, Health, LABEL_BOOT, LogChunk,
-    NetworkMode, NetworkPlan, ObservedContainer, ResolvedImage,
+    ContainerPlan, ContainerState, EngineError, EngineEvent, EngineResult, ForeignContainer, Health,
+    LABEL_BOOT, LogChunk, NetworkMode, NetworkPlan, ObservedContainer, ResolvedImage,
 };
 pub use adapter::FakeEngine;
 
@@ -59,6 +59,11 @@ pub struct FakeCore {
     volumes: volume::FakeVolumes,
     failures: BTreeMap<FakeCall, VecDeque<EngineError>>,
     unreachable: bool,
+    /// The ids of the containers, and the names of the volumes and plugins, about which no call returns.
+    /// `FakeEngine` waits until the entry is removed, and `perform` fails as after a timeout.
+    pub hung: BTreeSet<String>,
+    /// The running containers that belong to no task.
+    pub foreign: Vec<ForeignContainer>,
     /// Exit codes by exec id. `None` while the command runs.
     executions: BTreeMap<String, Option<i64>>,
     /// Log output by container id.
@@ -210,6 +215,9 @@ impl FakeCore {
     /// Executes an agent action synchronously. `plan` is the container that `TaskAction::Prepare` creates.
     pub fn perform(&mut self, action: &TaskAction, plan: Option<ContainerPlan>) -> JobOutcome {
         let done = |result: EngineResult<()>| result.map_or_else(JobOutcome::Failed, |()| JobOutcome::Done);
+        if self.hangs(action, plan.as_ref()) {
+            return JobOutcome::Failed(EngineError::Unreachable("the call timed out".to_owned()));
+        }
         match action {
             TaskAction::Cancel(_) => JobOutcome::Cancelled,
             TaskAction::Prepare(_) => match plan.map(|plan| self.prepare(plan)) {
@@ -222,6 +230,14 @@ impl FakeCore {
             TaskAction::Stop(_, container) => done(self.stop(container)),
             TaskAction::Remove(_, container) => done(self.remove(container)),
         }
+    }
+
+    /// Returns whether an action concerns a hung container or volume.
+    fn hangs(&self, action: &TaskAction, plan: Option<&ContainerPlan>) -> bool {
+        let mut volumes = plan.iter().flat_map(|plan| &plan.volumes);
+        let mut containers = self.hung.iter().filter_map(|id| self.container(id));
+        volumes.any(|volume| self.hung.contains(&volume.name))
+            || containers.any(|container| container.task == action.task())
     }
 
     fn post_start(&mut self, container: &str) -> EngineResult<()> {

@@ -90,20 +90,15 @@ async fn metrics(engine: Arc<dyn Engine>, cluster: ClusterId) -> String {
             |usage| usage.sent_bytes as f64,
         ),
     ];
-    let mut tasks = Vec::new();
-    for (listed, usage) in measure_all(&*engine, cluster).await.unwrap_or_default() {
-        if let Ok(Some(container)) = engine.inspect(&listed.id).await {
-            tasks.push((container.name, usage));
-        }
-    }
+    let tasks = measure_all(&*engine, cluster).await.unwrap_or_default();
     let mut page = Exposition::default();
     for (family, help, value) in FAMILIES {
         page.family(family, help);
-        for (name, usage) in &tasks {
+        for (container, usage) in &tasks {
             // Container names have the form `SERVICE.SLOT.TASK`.
             let labels: Vec<_> = ["service", "slot", "task_id"]
                 .into_iter()
-                .zip(name.splitn(3, '.'))
+                .zip(container.name.splitn(3, '.'))
                 .collect();
             page.sample(&labels, value(usage));
         }

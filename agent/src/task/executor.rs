@@ -10,7 +10,7 @@
 //! 1. Check that required volumes exist and published ports are free.
 //! 2. Pull the images.
 //! 3. Wait for WireGuard if a network is encrypted.
-//! 4. Create the networks and volumes.
+//! 4. Create the volumes and networks.
 //! 5. Write the secret and config files, and open the Docker API socket.
 //! 6. Create the container, then set the file owners that are given by name.
 //!
@@ -20,23 +20,30 @@
 mod bridges;
 mod files;
 mod images;
+mod inspection;
 mod memory;
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use async_trait::async_trait;
+use futures::future::join_all;
 use shoal_proto::id::{ClusterId, TaskId, VersionId};
 use shoal_proto::net::view::TrafficEncryption;
 use shoal_proto::object::service::{HostPort, TaskTemplate};
 use shoal_proto::spec::container::PullPolicy;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
+use self::inspection::{InspectionQueue, PATIENCE};
 use crate::agent::AgentDeps;
 use crate::docker_socket::DockerSockets;
 use crate::engine::{
-    ContainerPlan, ContainerState, Engine, EngineError, EngineResult, NodeInfo, ObservedContainer, plan,
+    ContainerPlan, Engine, EngineError, EngineResult, ForeignContainer, LOCAL_DRIVER, NodeInfo,
+    ObservedContainer, plan,
 };
 use crate::network::dns::{RESOLV_CONF, container_resolvers};
 use crate::network::reconciler::desired::encrypted_mtu;
@@ -46,10 +53,13 @@ use crate::task::assignments::AssignedTask;
 use crate::task::hook;
 use crate::task::reconcile::LocalState;
 use crate::task::{JobOutcome, TaskAction};
+use crate::volumes;
 
-/// Maximum number of jobs that concurrently create, start, inspect or remove containers. Pulls, hooks and
-/// stops are exempt, because they can take arbitrarily long.
+/// Maximum number of jobs that concurrently create, start or remove containers, and separately of background
+/// inspections. Pulls, hooks and stops are exempt, because they can take arbitrarily long.
 const JOBS_MAX: usize = 24;
+/// The time after which a job stops counting towards `JOBS_MAX`, so that jobs that hang cannot starve the others.
+const PERMIT_HOLD: Duration = Duration::from_secs(15);
 /// Docker's default stop grace period, used if the service sets none.
 const DEFAULT_STOP_GRACE_MS: u64 = 10_000;
 
@@ -88,7 +98,11 @@ pub enum ExecutorEvent {
         container: String,
         /// The task that the container belongs to.
         task: TaskId,
+        /// The Engine's error, or a note that the call hangs.
+        cause: String,
     },
+    /// The running containers outside the cluster.
+    Foreign(EngineResult<Vec<ForeignContainer>>),
     /// The Engine did not respond.
     EngineUnreachable(String),
 }
@@ -104,6 +118,9 @@ pub struct Executor {
     events: mpsc::UnboundedSender<ExecutorEvent>,
     /// Limits the concurrent jobs to `JOBS_MAX`.
     permits: Arc<Semaphore>,
+    /// Limits the background inspections, which must not wait for jobs.
+    inspection_permits: Arc<Semaphore>,
+    inspections: Arc<Mutex<InspectionQueue>>,
     /// The latest job of each task, so that it can be cancelled.
     running: Arc<Mutex<BTreeMap<TaskId, JoinHandle<()>>>>,
 }
@@ -125,6 +142,8 @@ impl Executor {
             content: Arc::clone(&deps.content),
             events,
             permits,
+            inspection_permits: Arc::new(Semaphore::new(JOBS_MAX)),
+            inspections: Arc::default(),
             running: Arc::default(),
         }
     }
@@ -165,51 +184,19 @@ impl Executor {
                 this.finish_job(task, container, stopped).await
             }),
             TaskAction::Remove(_, container) => self.spawn(task, async move {
-                let permit = this.permits.acquire().await;
-                let removed = this.engine.remove(&container).await;
-                drop(permit);
+                let removed = limited(&this.permits, PERMIT_HOLD, this.engine.remove(&container)).await;
                 this.finish_job(task, container, removed).await
             }),
         }
     }
 
-    /// Inspects a container in the background and sends the result to the loop.
-    pub fn inspect(&self, container: String, task: TaskId) {
+    /// Lists the containers outside the cluster in the background, and sends the result to the loop.
+    pub fn list_foreign(&self, cluster: ClusterId) {
         let this = self.clone();
         tokio::spawn(async move {
-            let _permit = this.permits.acquire().await;
-            this.inspect_now(container, task).await;
+            let list = this.engine.foreign_containers(cluster).await;
+            this.send(ExecutorEvent::Foreign(list));
         });
-    }
-
-    async fn inspect_now(&self, container: String, task: TaskId) {
-        let inspection = async {
-            let observed = self.engine.inspect(&container).await?;
-            let exited_or_gone = observed
-                .as_ref()
-                .is_none_or(|observed| observed.state == ContainerState::Exited);
-            // Fetch the instance id after the inspection. An Engine that is shutting down stops its
-            // containers and then fails this call, so their exits are not blamed on the tasks.
-            let instance = if exited_or_gone {
-                Some(self.engine.instance_id().await?)
-            } else {
-                None
-            };
-            Ok::<_, EngineError>((observed, instance))
-        };
-        match inspection.await {
-            Ok((observed, instance)) => self.send(ExecutorEvent::Inspected {
-                container,
-                task,
-                observed: observed.map(Box::new),
-                instance,
-            }),
-            Err(EngineError::Unreachable(message)) => self.send(ExecutorEvent::EngineUnreachable(message)),
-            Err(error) => {
-                tracing::error!(container, %task, %error, "failed to inspect container");
-                self.send(ExecutorEvent::InspectFailed { container, task });
-            }
-        }
     }
 
     fn send(&self, event: ExecutorEvent) {
@@ -264,12 +251,19 @@ impl Executor {
         {
             return Err(EngineError::Rejected(message).into());
         }
+        let _holds = self.hold_images(&plan).await;
         // Mounts can create volumes and host directories, which a failed pull must not leave behind.
         if plan.spec.pull != PullPolicy::Always && plan.spec.mounts.is_empty() {
             match self.create_container(assigned, plan.clone()).await {
                 Err(JobOutcome::Failed(EngineError::NotFound(_))) => {}
                 result => return result,
             }
+        }
+        self.pull_images(assigned, &plan).await?;
+        match self.create_container(assigned, plan.clone()).await {
+            // The holds do not stop `docker image prune`, or a deletion that the previous agent process began.
+            Err(JobOutcome::Failed(EngineError::NotFound(message))) if message.contains("No such image") => {}
+            result => return result,
         }
         self.pull_images(assigned, &plan).await?;
         self.create_container(assigned, plan).await
@@ -284,37 +278,77 @@ impl Executor {
             let message = "waiting for network encryption to be ready on this node";
             return Err(JobOutcome::Deferred(message.to_owned()));
         }
-        let permit = self.permits.acquire().await;
-        self.ensure_networks(&mut plan).await?;
+        self.ensure_volumes(assigned.task, &plan).await?;
+        let creation = self.create_with_files(assigned, &mut plan);
+        let container = limited(&self.permits, PERMIT_HOLD, creation).await?;
+        self.inspect_now(container.clone(), assigned.task).await;
+        Ok(JobOutcome::Prepared(container))
+    }
+
+    /// Creates the task's volumes, and names one whose driver hangs. Takes no permit, because a plugin can hang for
+    /// all of its tasks at once.
+    async fn ensure_volumes(&self, task: TaskId, plan: &ContainerPlan) -> Result<(), JobOutcome> {
         for volume in &plan.volumes {
-            self.engine.ensure_volume(volume).await?;
+            let driver = if volume.driver.is_empty() {
+                LOCAL_DRIVER
+            } else {
+                &volume.driver
+            };
+            let waiting = || {
+                format!(
+                    "waiting for volume driver {driver} to create volume {}",
+                    volume.name
+                )
+            };
+            let mut creation = self.engine.ensure_volume(volume);
+            let Ok(result) = timeout(PATIENCE, &mut creation).await else {
+                self.send(ExecutorEvent::Outcome(task, JobOutcome::Progress(waiting())));
+                match creation.await {
+                    Err(error) if error.is_unreachable() => return Err(JobOutcome::Deferred(waiting())),
+                    result => result?,
+                }
+                continue;
+            };
+            result?;
         }
-        self.write_files(assigned, &mut plan).await?;
+        Ok(())
+    }
+
+    /// Creates the networks, the files and the container. Returns the container's id.
+    async fn create_with_files(
+        &self,
+        assigned: &AssignedTask,
+        plan: &mut ContainerPlan,
+    ) -> Result<String, JobOutcome> {
+        self.ensure_networks(plan).await?;
+        self.write_files(assigned, plan).await?;
         if let Some(sockets) = &self.docker_sockets {
             let attached = sockets.attach(assigned.task, &assigned.template, &mut plan.spec.mounts);
             attached.map_err(|error| {
                 EngineError::Rejected(format!("cannot open the Docker API socket: {error}"))
             })?;
         }
-        let container = self.engine.create(&plan).await?;
-        self.chown_named_owners(assigned, &plan, &container).await?;
-        drop(permit);
-        self.inspect_now(container.clone(), assigned.task).await;
-        Ok(JobOutcome::Prepared(container))
+        let container = self.engine.create(plan).await?;
+        self.chown_named_owners(assigned, plan, &container).await?;
+        Ok(container)
     }
 
     /// Returns whether a task on this node publishes, in host mode, the port that the message `problem`
     /// names. Such a conflict is temporary: the managers reject a deploy that would leave one, so that task
     /// is about to be replaced.
     async fn task_holds_port(&self, cluster: ClusterId, problem: &str) -> bool {
-        for listed in self.engine.list(cluster).await.unwrap_or_default() {
-            let container = self.engine.inspect(&listed.id).await.ok().flatten();
-            let mut ports = container.iter().flat_map(|container| &container.host_ports);
-            if ports.any(|(_, port)| problem.starts_with(&format!("port {port}/"))) {
-                return true;
-            }
-        }
-        false
+        let list = self.engine.list(cluster).await.unwrap_or_default();
+        let inspections = list
+            .iter()
+            .map(|listed| timeout(PATIENCE, self.engine.inspect(&listed.id)));
+        let containers = join_all(inspections)
+            .await
+            .into_iter()
+            .flatten()
+            .flatten()
+            .flatten();
+        let mut ports = containers.flat_map(|container| container.host_ports);
+        ports.any(|(_, port)| problem.starts_with(&format!("port {port}/")))
     }
 
     /// Defers the task while a required volume is missing, so that it does not start with an empty one.
@@ -323,20 +357,18 @@ impl Executor {
         cluster: ClusterId,
         required: &[String],
     ) -> Result<(), JobOutcome> {
-        if required.is_empty() {
-            return Ok(());
+        for name in required {
+            let message = match volumes::find(&*self.engine, cluster, name).await {
+                Ok(Some(_)) => continue,
+                Ok(None) => format!(
+                    "volume {name} no longer exists on this node: run `shoal volume restore {name} FILE`, or \
+                     start empty with `docker volume create {name}` on the node"
+                ),
+                Err(error) => error.to_string(),
+            };
+            return Err(JobOutcome::Deferred(message));
         }
-        let present = self.engine.volumes(cluster).await?;
-        match required
-            .iter()
-            .find(|name| !present.iter().any(|volume| volume.plan.name == **name))
-        {
-            None => Ok(()),
-            Some(name) => Err(JobOutcome::Deferred(format!(
-                "volume {name} no longer exists on this node: run `shoal volume restore {name} FILE`, or \
-                 start empty with `docker volume create {name}` on the node"
-            ))),
-        }
+        Ok(())
     }
 
     /// Sets the MTU of the task's networks, creates them, and points the container's DNS at the agent.
@@ -384,9 +416,7 @@ impl Executor {
 
     /// Starts the container. Rewords an error that a low memory limit or a port conflict has caused.
     async fn start(&self, task: TaskId, container: String, template: &TaskTemplate) -> JobResult {
-        let permit = self.permits.acquire().await;
-        let started = self.engine.start(&container).await;
-        drop(permit);
+        let started = limited(&self.permits, PERMIT_HOLD, self.engine.start(&container)).await;
         let started = match started {
             Err(error) if is_network_gone(&error) && self.engine.remove(&container).await.is_ok() => {
                 // The container refers to the deleted network by its id, so the task must be prepared again.
@@ -433,6 +463,18 @@ impl Executor {
         self.inspect_now(container, task).await;
         result?;
         Ok(JobOutcome::Done)
+    }
+}
+
+/// Runs `call` with one of `permits`, and returns the permit early if the call takes longer than `hold`.
+pub(crate) async fn limited<T>(permits: &Semaphore, hold: Duration, call: impl Future<Output = T>) -> T {
+    let mut call = pin!(call);
+    let permit = permits.acquire().await;
+    let in_time = timeout(hold, &mut call).await;
+    drop(permit);
+    match in_time {
+        Ok(result) => result,
+        Err(_) => call.await,
     }
 }
 

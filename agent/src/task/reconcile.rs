@@ -39,8 +39,11 @@ pub struct LocalState {
     pub records: BTreeMap<TaskId, TaskRecord>,
     /// The containers that the Engine reports, by container id.
     pub containers: BTreeMap<String, ObservedContainer>,
-    /// Tasks with a container that exists but could not be inspected. Their state machines are not stepped.
-    pub unreadable: BTreeSet<TaskId>,
+    /// Tasks with a container that awaits its inspection, each with a message if that has failed or hangs. Their
+    /// state machines are not stepped.
+    pub unreadable: BTreeMap<TaskId, Option<String>>,
+    /// Tasks that may not start because of containers outside the cluster, each with its status message.
+    pub held_back: BTreeMap<TaskId, String>,
     /// When each stopped, unassigned container was first seen as a leftover, by container id.
     pub leftover_since: BTreeMap<String, Timestamp>,
     /// The phase of the host shutdown, if one is in progress.
@@ -170,6 +173,7 @@ fn step_task(
     let wait_message = assigned.and_then(|assigned| {
         volume_wait_message(local, by_task, assigned)
             .or_else(|| predecessor_wait_message(local, by_task, assigned.inherits?))
+            .or_else(|| local.held_back.get(&task).cloned())
     });
     let desired = match assigned {
         Some(assigned) => Some(DesiredTask::Assigned(assigned, wait_message.as_deref())),
@@ -185,13 +189,16 @@ fn step_task(
         Some(assigned) => !assigned.desired.wants_to_run(),
         None => local.assignments.removed.contains(&task),
     };
-    if local.unreadable.contains(&task) {
-        return;
-    }
     let container = by_task.get(task).first().copied();
     let Some(record) = local.records.get_mut(&task) else {
         return;
     };
+    if let Some(problem) = local.unreadable.get(&task) {
+        if let Some(message) = problem {
+            record.report_unreadable(message, container, env.now);
+        }
+        return;
+    }
     let action = match (local.shutdown, desired) {
         (Some(phase), _) if !stop_requested => record.step_shutdown(phase, container, env),
         (_, Some(desired)) => record.step(desired, container, env),

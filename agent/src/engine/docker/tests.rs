@@ -247,3 +247,42 @@ fn a_stop_yields_one_event() {
     let kept: Vec<_> = ["kill", "die", "stop"].into_iter().filter(is_kept).collect();
     assert_eq!(kept, ["die"]);
 }
+
+#[tokio::test]
+async fn pruning_skips_an_image_that_a_task_holds() {
+    let mock = MockEngine::start(vec![
+        ("DELETE ", 200, json!([])),
+        ("/images/", 200, json!({"Id": "sha256:1"})),
+    ]);
+    let file = mock.dir.path().join("pulled.json");
+    let ledger = json!({"r.example/app@sha256:2": {"id": "sha256:1", "pulled_at": 1, "was_kept": true}});
+    std::fs::write(&file, ledger.to_string()).unwrap();
+    let engine = mock.client.with_pull_ledger(file.clone());
+    let hold = engine.hold_image("r.example/app:1").await;
+    engine.prune_images(&[]).await.unwrap();
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), ledger.to_string());
+    drop(hold);
+    engine.prune_images(&[]).await.unwrap();
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), "{}");
+}
+
+#[tokio::test]
+async fn tells_swarm_tasks_and_compose_containers_from_its_own() {
+    let mounts = json!([{"Name": "data", "Source": "/v", "RW": true}, {"Name": "read", "RW": false}, {"Source": "/srv"}]);
+    let container = |labels: Value| json!({"Names": ["/web/db", "/db"], "Labels": labels, "Mounts": mounts});
+    let list = json!([
+        container(json!({"com.docker.swarm.task.id": "1", "io.shoal.cluster": cluster().to_string()})),
+        container(json!({"com.docker.swarm.task.id": "2", "com.docker.swarm.service.name": "shop_db"})),
+        container(json!({"com.docker.compose.project": "shop", "com.docker.compose.service": "db"})),
+    ]);
+    let engine = MockEngine::start(vec![("/containers/json", 200, list)]);
+    let expected = |is_task, project: Option<&str>| crate::engine::ForeignContainer {
+        name: "db".to_owned(),
+        is_task,
+        project: project.map(str::to_owned),
+        service: Some("shop_db".to_owned()),
+        writes: vec!["data".to_owned(), "/srv".to_owned()],
+    };
+    let foreign = engine.client.foreign_containers(cluster()).await.unwrap();
+    assert_eq!(foreign, [expected(true, None), expected(false, Some("shop"))]);
+}

@@ -2,6 +2,7 @@
 //! subscribers.
 
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::StreamExt;
@@ -13,20 +14,25 @@ use shoal_proto::spec::command::{CommandSpec, TerminalSize};
 
 use super::{FakeCall, FakeContainer, FakeCore, no_such_container};
 use crate::engine::exec::Execution;
+use crate::engine::image_locks::ImageLocks;
 use crate::engine::{
     ContainerPlan, ContainerState, Engine, EngineError, EngineEvent, EngineInfo, EngineResult, EngineStream,
-    LABEL_NETWORK, ListedContainer, LogChunk, LogQuery, NetworkPlan, ObservedContainer, ObservedNetwork,
-    ObservedVolume, RegistryCredentials, ResolvedImage, Upload, Usage, VolumePlan,
+    ForeignContainer, ImageHold, LABEL_NETWORK, ListedContainer, LogChunk, LogQuery, NetworkPlan,
+    ObservedContainer, ObservedNetwork, ObservedVolume, RegistryCredentials, ResolvedImage, Upload, Usage,
+    VolumePlan,
 };
 
 /// Chunk size for reading a volume, in bytes.
 const CHUNK_BYTES: usize = 1_000;
+/// How often a hung call checks whether it may continue.
+const HUNG_POLL: Duration = Duration::from_millis(20);
 
 /// A shared `FakeCore` that implements `Engine`.
 #[derive(Clone, Default)]
 pub struct FakeEngine {
     core: Arc<Mutex<FakeCore>>,
     listeners: Arc<Mutex<Vec<mpsc::UnboundedSender<EngineEvent>>>>,
+    image_locks: Arc<ImageLocks>,
 }
 
 impl FakeEngine {
@@ -35,7 +41,7 @@ impl FakeEngine {
     pub fn new(core: FakeCore) -> Self {
         Self {
             core: Arc::new(Mutex::new(core)),
-            listeners: Arc::default(),
+            ..Self::default()
         }
     }
 
@@ -52,6 +58,13 @@ impl FakeEngine {
                 .all(|event| sender.unbounded_send(event.clone()).is_ok())
         });
         out
+    }
+
+    /// Waits while calls about this container, volume or plugin hang.
+    async fn wait_while_hung(&self, name: &str) {
+        while self.with(|core| core.hung.contains(name)) {
+            tokio::time::sleep(HUNG_POLL).await;
+        }
     }
 
     /// Like `with`, but fails instead if a failure of this class was injected.
@@ -76,11 +89,21 @@ impl Engine for FakeEngine {
     }
 
     async fn list(&self, _cluster: ClusterId) -> EngineResult<Vec<ListedContainer>> {
-        self.call(FakeCall::Read, |core| core.all().map(listed_container).collect())
+        self.call(FakeCall::Read, |core| core.all().map(Into::into).collect())
     }
 
     async fn inspect(&self, container: &str) -> EngineResult<Option<ObservedContainer>> {
+        self.wait_while_hung(container).await;
         self.call(FakeCall::Read, |core| core.container(container).cloned())
+    }
+
+    async fn foreign_containers(&self, _cluster: ClusterId) -> EngineResult<Vec<ForeignContainer>> {
+        self.call(FakeCall::Read, |core| core.foreign.clone())
+    }
+
+    async fn resume_health_check(&self, container: &str) -> EngineResult<()> {
+        self.with(|core| core.calls.push(format!("resume health check {container}")));
+        Ok(())
     }
 
     async fn port_publisher(&self, _protocol: Protocol, port: u16) -> EngineResult<Option<String>> {
@@ -113,6 +136,10 @@ impl Engine for FakeEngine {
     /// The fake does not record which images it pulled, so it keeps all of them.
     async fn prune_images(&self, _keep: &[String]) -> EngineResult<()> {
         self.with(|core| core.check_failure(FakeCall::Read))
+    }
+
+    async fn hold_image(&self, reference: &str) -> ImageHold {
+        self.image_locks.hold(reference).await
     }
 
     async fn pull(
@@ -150,15 +177,18 @@ impl Engine for FakeEngine {
     }
 
     async fn start(&self, container: &str) -> EngineResult<()> {
+        self.wait_while_hung(container).await;
         self.with(|core| core.start(container))
     }
 
     async fn stop(&self, container: &str, grace_ms: u64) -> EngineResult<()> {
         self.with(|core| core.last_stop_grace_ms = Some(grace_ms));
+        self.wait_while_hung(container).await;
         self.with(|core| core.stop(container))
     }
 
     async fn remove(&self, container: &str) -> EngineResult<()> {
+        self.wait_while_hung(container).await;
         self.with(|core| core.remove(container))
     }
 
@@ -181,11 +211,18 @@ impl Engine for FakeEngine {
     }
 
     async fn ensure_volume(&self, plan: &VolumePlan) -> EngineResult<()> {
+        self.wait_while_hung(&plan.driver).await;
+        self.wait_while_hung(&plan.name).await;
         self.with(|core| core.ensure_volume(plan))
     }
 
-    async fn volumes(&self, _cluster: ClusterId) -> EngineResult<Vec<ObservedVolume>> {
-        self.with(FakeCore::list_volumes)
+    async fn volumes(&self, _cluster: ClusterId, driver: &str) -> EngineResult<Vec<ObservedVolume>> {
+        self.wait_while_hung(driver).await;
+        self.with(|core| core.list_volumes(driver))
+    }
+
+    async fn volume_plugins(&self) -> EngineResult<Vec<String>> {
+        self.call(FakeCall::Read, |core| core.volume_plugins())
     }
 
     async fn remove_volume(&self, name: &str) -> EngineResult<()> {
@@ -261,15 +298,6 @@ async fn read_all(mut archive: Upload) -> EngineResult<Vec<u8>> {
         bytes.extend(chunk.map_err(|error| EngineError::Rejected(error.to_string()))?);
     }
     Ok(bytes)
-}
-
-fn listed_container(observed: &ObservedContainer) -> ListedContainer {
-    ListedContainer {
-        id: observed.id.clone(),
-        task: observed.task,
-        state: observed.state,
-        health: observed.health.clone(),
-    }
 }
 
 fn observed_network(plan: &NetworkPlan) -> ObservedNetwork {
