@@ -95,7 +95,7 @@ fn lists() -> Vec<(&'static str, String, &'static str)> {
         (
             "environment",
             long_list("environment", 100_000, |n| format!("V{n}=x")),
-            "has 100000 entries, the limit is 1000",
+            "has 100000 entries, the limit is 10000",
         ),
         (
             "hosts",

@@ -71,6 +71,12 @@ pub fn parse_segments(text: &str) -> Result<Vec<Segment<'_>>, UnknownPlaceholder
     let mut out = Vec::new();
     let mut rest = text;
     while let Some((before, name, after)) = split_at_braces(rest) {
+        if let Some((pieces, after)) = string_literal(&rest[before.len() + "{{".len()..]) {
+            out.push(Segment::Text(before));
+            out.extend(pieces.into_iter().map(Segment::Text));
+            rest = after;
+            continue;
+        }
         let segment = parse_expression(name)?;
         let with_braces = &rest[before.len()..rest.len() - after.len()];
         out.extend([
@@ -90,15 +96,48 @@ fn split_at_braces(text: &str) -> Option<(&str, &str, &str)> {
     Some((before, name, after))
 }
 
+/// Parses an expression that is one Go string literal, which is Swarm's escape for braces: `{{"{{.Level}}"}}`.
+/// `text` starts after the opening braces. Returns the pieces of the value, and the text after the closing braces.
+fn string_literal(text: &str) -> Option<(Vec<&str>, &str)> {
+    let text = text.trim_start_matches('-').trim_start();
+    let (pieces, rest) = match text.strip_prefix('`') {
+        Some(raw) => raw.split_once('`').map(|(value, rest)| (vec![value], rest))?,
+        None => unquote(text.strip_prefix('"')?)?,
+    };
+    let after = rest.trim_start().trim_start_matches('-').strip_prefix("}}")?;
+    Some((pieces, after))
+}
+
+/// Reads up to the closing double quote. An unknown escape sequence stays as it is.
+fn unquote(mut rest: &str) -> Option<(Vec<&str>, &str)> {
+    const ESCAPES: [(&str, &str); 5] = [
+        ("\\\"", "\""),
+        ("\\\\", "\\"),
+        ("\\n", "\n"),
+        ("\\r", "\r"),
+        ("\\t", "\t"),
+    ];
+    let mut pieces = Vec::new();
+    loop {
+        let (plain, special) = rest.split_at(rest.find(['"', '\\'])?);
+        pieces.push(plain);
+        if let Some(after) = special.strip_prefix('"') {
+            return Some((pieces, after));
+        }
+        let known = ESCAPES
+            .into_iter()
+            .find(|(escape, _)| special.starts_with(escape));
+        let (escape, value) = known.unwrap_or(("\\", "\\"));
+        pieces.push(value);
+        rest = &special[escape.len()..];
+    }
+}
+
 /// Parses the expression between two braces. Returns `None` if it is not a Shoal placeholder and must pass
 /// through.
 fn parse_expression(expression: &str) -> Result<Option<Segment<'_>>, UnknownPlaceholder> {
     // Go's `{{-` and `-}}` trim adjacent whitespace. The markers are accepted here, but have no effect.
     let name = expression.trim_start_matches('-').trim_end_matches('-').trim();
-    // A string literal is Swarm's escape for braces: `{{"{{"}}`.
-    if let Some(text) = name.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
-        return Ok(Some(Segment::Text(text)));
-    }
     if let Some(key) = label_key(name) {
         return Ok(Some(Segment::Label(key)));
     }
@@ -178,6 +217,26 @@ mod tests {
         }
         let escaped = parse_segments("{{\"{{\"}}.Node.ID}}").unwrap();
         assert_eq!(escaped, [Text(""), Text("{{"), Text(".Node.ID}}")]);
+    }
+
+    #[test]
+    fn string_literal_may_contain_braces_and_escapes() {
+        for (text, expected) in [
+            (r#"{{"{{.Level}}"}}"#, "{{.Level}}"),
+            ("a{{ `{{.Task.Nope}} \\n` }}b", "a{{.Task.Nope}} \\nb"),
+            (
+                r#"{{"{{index . \"a\\b\"}}\n"}}{{"}}"}}"#,
+                "{{index . \"a\\b\"}}\n}}",
+            ),
+            (r#"{{"a" | upper}} {{"open}}"#, r#"{{"a" | upper}} {{"open}}"#),
+        ] {
+            let as_text = |segment| match segment {
+                Text(text) => text,
+                other => panic!("{other:?} in {text}"),
+            };
+            let joined: String = parse_segments(text).unwrap().into_iter().map(as_text).collect();
+            assert_eq!(joined, expected);
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::limits::{REPLICAS_MAX, SERVICE_NAME_MAX};
+use crate::limits::{LIST_ENTRIES_MAX, REPLICAS_MAX, SERVICE_NAME_MAX};
 use crate::object::service::{
     EndpointMode, HostPort, IngressPort, NetworkTarget, Placement, SLOT_ATTEMPTS_MAX, SchedulingMode,
     Service, ServiceSettings, ServiceSpec, TaskTemplate, addresses_overlap,
@@ -30,7 +30,7 @@ pub const MEMORY_LIMIT_MIN_BYTES: u64 = 6 * 1024 * 1024;
 /// The smallest CPU reservation or limit: a thousandth of a core. Matches Swarm.
 pub const NANO_CPUS_MIN: u64 = 1_000_000;
 
-/// Maximum number of environment variables, mounts or constraints in a template.
+/// Maximum number of mounts or constraints in a template.
 pub const LIST_MAX: usize = 1_000;
 
 /// A validation error in a service spec.
@@ -432,7 +432,7 @@ fn check_container(template: &TaskTemplate) -> Result<(), SpecError> {
     at_most(
         "number of environment entries",
         container.env.len() as u64,
-        LIST_MAX as u64,
+        LIST_ENTRIES_MAX as u64,
     )?;
     at_most("number of mounts", container.mounts.len() as u64, LIST_MAX as u64)?;
     if let Some(entry) = container

@@ -8,12 +8,13 @@ use shoal_proto::spec::resources::ResourceSpec;
 
 use super::ports;
 use crate::compose::finding::Findings;
-use crate::compose::model::{ComposeModel, Service};
+use crate::compose::model::{ComposeModel, Ownership, Service};
 
 pub(super) fn apply(model: &mut ComposeModel, findings: &mut Findings) {
     for (name, service) in &mut model.services {
         clamp_limits(name, service, findings);
     }
+    drop_default_bridge(model, findings);
     // Drop the ingress ports of services on the `host` or `none` network.
     ports::drop_unreachable(model, findings);
     // Break each `depends_on` cycle by dropping the edge that closes it.
@@ -29,6 +30,26 @@ pub(super) fn apply(model: &mut ComposeModel, findings: &mut Findings) {
                 format!("services.{name}.depends_on.{dependency_name}"),
                 message,
             );
+        }
+    }
+}
+
+/// Detaches the services from the Engine's default bridge. One without another network joins the stack's default one.
+fn drop_default_bridge(model: &mut ComposeModel, findings: &mut Findings) {
+    let bridges = model.networks.extract_if(.., |key, network| {
+        network.owner == Ownership::External && network.name.as_ref().unwrap_or(key) == "bridge"
+    });
+    for (key, _) in bridges {
+        for (name, service) in &mut model.services {
+            if let Some(attachment) = service.networks.remove(&key) {
+                let message = "is ignored: tasks cannot join the Engine's default bridge, and reach the outside \
+                               through their cluster networks";
+                findings.warning(
+                    attachment.span,
+                    format!("services.{name}.networks.{key}"),
+                    message,
+                );
+            }
         }
     }
 }

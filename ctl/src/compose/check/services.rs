@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_proto::limits::LIST_ENTRIES_MAX;
 use shoal_proto::object::service::RestartCondition;
 use shoal_proto::spec::container::MountKind;
 use shoal_proto::spec::dependency::Condition;
@@ -144,12 +145,12 @@ fn check_limits(name: &str, service: &Service, findings: &mut Findings) {
     }
     let constraints = &template.placement.constraints;
     let lengths = [
-        ("environment", template.container.env.len()),
-        ("volumes", service.mounts.len()),
-        ("deploy.placement.constraints", constraints.len()),
+        ("environment", template.container.env.len(), LIST_ENTRIES_MAX),
+        ("volumes", service.mounts.len(), LIST_MAX),
+        ("deploy.placement.constraints", constraints.len(), LIST_MAX),
     ];
-    for (key, count) in lengths.into_iter().filter(|(_, count)| *count > LIST_MAX) {
-        error(key, format!("has {count} entries, the limit is {LIST_MAX}"));
+    for (key, count, limit) in lengths.into_iter().filter(|(_, count, limit)| count > limit) {
+        error(key, format!("has {count} entries, the limit is {limit}"));
     }
     if let bytes @ 1..MEMORY_LIMIT_MIN_BYTES = template.resources.limits.memory_bytes {
         let message = format!("a memory limit of {bytes} bytes is below the Engine's minimum of 6m");

@@ -119,7 +119,9 @@ fn placement(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, deploy: &S
             return reader.reject(item.span, path, "expected spread: and a node label");
         };
         if let Err(error) = constraint::parse_spread(&text.value) {
-            reader.error(text.span, section.path.key("preferences"), error.to_string());
+            let message = format!("is ignored, as in Swarm: {error}");
+            reader.warning(text.span, section.path.key("preferences"), message);
+            return None;
         }
         Some(text.value)
     });

@@ -119,7 +119,14 @@ fn read_discrete_resource(reader: &mut ModelReader<'_>, item: &Node, path: KeyPa
         let message = "expected discrete_resource_spec: with kind: and value:";
         return reader.reject(item.span, path, message);
     };
-    let count = reader.parse(&spec, "value", quantity);
+    let count = reader.parse(&spec, "value", |text| match text {
+        "0" => Ok(None),
+        _ => quantity(text).map(Some),
+    });
+    if count == Some(None) {
+        reader.warning(item.span, path, "is ignored: a value of 0 reserves nothing");
+        return None;
+    }
     let Some(kind) = reader.text(&spec, "kind") else {
         return reader.reject(item.span, path, "expected kind:, such as gpu");
     };
@@ -127,7 +134,7 @@ fn read_discrete_resource(reader: &mut ModelReader<'_>, item: &Node, path: KeyPa
     if spec.map.get("value").is_none() {
         reader.error(item.span, path, "expected value: with a count");
     }
-    Some((kind, ResourceRequest::new(count?)))
+    Some((kind, ResourceRequest::new(count??)))
 }
 
 /// Validates and records a request. A second request for the same kind is an error, because it is unclear
