@@ -48,8 +48,8 @@ use crate::state_machine::{StateMachine, new_cause};
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent HTTP/2 streams per connection.
 const STREAMS_MAX: u32 = 1_024;
-/// Maximum size of a request's headers.
-const HEADERS_MAX_BYTES: u32 = 16 * 1_024;
+/// Maximum size of a request's headers. It fits the longest URL, and the registry credentials, of a Docker API request.
+const HEADERS_MAX_BYTES: u32 = 96 * 1_024;
 /// HTTP/2 keep-alive interval, and also the timeout for the ping's response.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 

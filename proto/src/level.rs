@@ -119,6 +119,20 @@ pub const ADDITIONS: &[Addition] = &[
     added(3, "Endpoint", "standby", "connections between standby tasks"),
     added(3, "ViewService", "stack", "name resolution by stack"),
     added(3, "NodeDescription", "host_problems", "a node's problems"),
+    added(3, "DockerApi", "NodeInfo", "`docker_api: node-info`"),
+    added(3, "NodePlan", "docker_name", "a node's `Name`"),
+    added(
+        3,
+        "NodePlan",
+        "standalone_networks",
+        "a standalone container on a node without a task on its network",
+    ),
+    added(
+        3,
+        "Service",
+        "docker_write",
+        "a spec as written through the Docker API",
+    ),
 ];
 
 /// Returns a peer's level from the value that it `announced`, which is zero if it announced none.

@@ -74,6 +74,7 @@ fn assigned_task(assignment: &Assignment) -> AssignedTask {
             .map(|content| (content.version, content.digest))
             .collect(),
         required_volumes: config.required_volumes.clone(),
+        refresh_image: config.refresh_image,
         templates: {
             let templates = config
                 .contents

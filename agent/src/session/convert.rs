@@ -131,6 +131,7 @@ fn decode_task(
         generic_resources: task.plan.generic_resources,
         templates: Default::default(),
         required_volumes: assignment.required_volumes,
+        refresh_image: assignment.refresh_image,
     };
     for content in assignment.contents {
         let version = parse(&content.version_id, "contents.version_id")?;

@@ -80,6 +80,9 @@ pub struct AssignedTask {
     /// Volumes that must exist before the task is prepared, because they held data when the cluster was restored.
     #[serde(default)]
     pub required_volumes: Vec<String>,
+    /// Whether to try a pull of an image that is named by its tag, even if the node has it. Never written to disk.
+    #[serde(skip)]
+    pub refresh_image: bool,
 }
 
 /// The version of an assignment set. Versions are ordered by incarnation first, then by index.
@@ -264,6 +267,7 @@ impl AssignedTask {
             generic_resources: GenericResources::new(),
             templates: BTreeSet::new(),
             required_volumes: Vec::new(),
+            refresh_image: false,
         }
     }
 

@@ -22,6 +22,7 @@ mod files;
 mod images;
 mod inspection;
 mod memory;
+mod refresh;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -252,6 +253,7 @@ impl Executor {
             return Err(EngineError::Rejected(message).into());
         }
         let _holds = self.hold_images(&plan).await;
+        self.refresh_image(assigned, &plan).await;
         // Mounts can create volumes and host directories, which a failed pull must not leave behind.
         if plan.spec.pull != PullPolicy::Always && plan.spec.mounts.is_empty() {
             match self.create_container(assigned, plan.clone()).await {

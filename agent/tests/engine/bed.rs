@@ -283,6 +283,7 @@ pub(crate) fn shell(script: &str) -> AssignedTask {
         contents: BTreeMap::new(),
         templates: Default::default(),
         required_volumes: Vec::new(),
+        refresh_image: false,
         credentials: Vec::new(),
         default_log: None,
         spares: Vec::new(),

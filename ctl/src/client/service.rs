@@ -134,6 +134,7 @@ impl ClusterClient {
                 credential: None,
                 dry_run,
                 stack: String::new(),
+                docker_write: None,
             };
             self.call(request, async |c, r| c.create_service(r).await).await?;
             return Ok(());
@@ -145,6 +146,7 @@ impl ClusterClient {
             spec,
             credential: None,
             dry_run,
+            docker_write: None,
         };
         self.call(request, async |c, r| c.update_service(r).await).await?;
         Ok(())
@@ -165,6 +167,7 @@ impl ClusterClient {
             credential: credential.map(Into::into),
             dry_run: false,
             stack: String::new(),
+            docker_write: None,
         };
         self.call(request, async |c, r| c.create_service(r).await).await
     }
@@ -187,6 +190,7 @@ impl ClusterClient {
             spec: Some(spec.into()),
             credential: credential.map(Into::into),
             dry_run: false,
+            docker_write: None,
         };
         self.call(request, async |c, r| c.update_service(r).await).await
     }
@@ -222,6 +226,7 @@ impl ClusterClient {
             version: 0,
             to_revision: options.to_revision,
             settings: options.settings,
+            docker_write: None,
         };
         self.call(request, async |c, r| c.rollback_service(r).await).await
     }

@@ -165,7 +165,11 @@ async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
     rows.sort_by(|a, b| natural_cmp(&a.stack.name, &b.stack.name));
     let item = |row: &StackRow| {
         let latest = row.stack.revisions.last();
-        let status = latest.map_or_else(String::new, |latest| outcome::status_label(&row.stack, latest));
+        // Only `docker stack deploy` creates a stack without a revision.
+        let status = latest.map_or_else(
+            || "deployed by docker".to_owned(),
+            |latest| outcome::status_label(&row.stack, latest),
+        );
         let data = json!({
             "ID": row.stack.id.to_string(),
             "Name": row.stack.name,

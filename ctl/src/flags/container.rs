@@ -113,7 +113,7 @@ pub(super) static FLAGS: &[Flag] = &[
     Flag::new(
         "docker-api",
         ("ACCESS", "read-only"),
-        "Access to Shoal's Docker API: read-only (on any node), off, or auto (by a socket mount on a manager)",
+        "Access to Shoal's Docker API: read-only (on any node), node-info (on workers), off, or auto (by a socket mount)",
         Set(|s, v| match v {
             "auto" => set(&mut s.template.docker_api, anyhow::Ok(None)),
             access => set(&mut s.template.docker_api, access.parse::<DockerApi>()),

@@ -337,6 +337,7 @@ impl Fixture {
             rollback_settings: None,
             retried_at: None,
             registry_credentials: Vec::new(),
+            docker_write: None,
             release: None,
         });
         TestService { id, revision }

@@ -14,6 +14,7 @@ pub mod relocation;
 pub mod required_grant;
 pub mod service;
 pub mod stack;
+pub mod standalone;
 
 use std::fmt;
 

@@ -42,6 +42,21 @@ impl Cluster {
         Self { client, node }
     }
 
+    /// Returns whether every manager supports the request fields of level 3. An older leader would reject them.
+    pub(crate) async fn has_level_3(&self) -> ApiResult<bool> {
+        Ok(self.local_status().await?.level >= 3)
+    }
+
+    /// Returns the cluster's status as this manager knows it, which needs no quorum.
+    pub(crate) async fn local_status(&self) -> ApiResult<wire::ClusterStatus> {
+        let request = wire::GetClusterStatusRequest {
+            stale: true,
+            brief: true,
+        };
+        self.retry(|mut client| async move { client.get_cluster_status(request).await })
+            .await
+    }
+
     /// Repeats `call` while a leader is being elected. Writes carry a request id, so they are applied once.
     pub(crate) async fn retry<T, F>(&self, call: impl Fn(ControlClient<Transport>) -> F) -> ApiResult<T>
     where

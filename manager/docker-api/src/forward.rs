@@ -20,6 +20,7 @@ use tonic::transport::Channel;
 use tower::ServiceExt as _;
 
 use crate::PATH_PREFIX;
+use crate::registry_auth::{self, REGISTRY_AUTH};
 use crate::request::{read_body, split_version};
 use crate::response::{ApiError, ApiResult, Response};
 
@@ -32,9 +33,6 @@ const IDLE_MAX: usize = 4;
 /// A connection that has been idle for longer is pinged before it is used, in case its manager has died.
 const PING_AFTER: Duration = Duration::from_millis(500);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The header with registry credentials. No other header of the client reaches the manager.
-pub(crate) const REGISTRY_AUTH: &str = "x-registry-auth";
 
 type Connect = dyn Fn() -> BoxFuture<'static, Result<Channel, String>> + Send + Sync;
 
@@ -177,7 +175,7 @@ impl Forwarder {
         *request.uri_mut() = format!("{PATH_PREFIX}{target}").parse().unwrap_or_default();
         let headers = request.headers_mut();
         if let Some(credentials) = head.headers.get(REGISTRY_AUTH) {
-            headers.insert(REGISTRY_AUTH, credentials.clone());
+            headers.insert(REGISTRY_AUTH, registry_auth::compact(credentials));
         }
         if let Some(socket_id) = &self.socket_id {
             headers.insert(DOCKER_SOCKET_METADATA, socket_id.clone());

@@ -144,6 +144,10 @@ pub(crate) fn is_zero(value: &impl IsZero) -> bool {
     value.is_zero()
 }
 
+pub(crate) fn unless_zero<T: IsZero>(value: T) -> Option<T> {
+    (!is_zero(&value)).then_some(value)
+}
+
 macro_rules! zero_by_default {
     ($($scalar:ty),+) => {$(
         impl IsZero for $scalar {
@@ -175,11 +179,13 @@ impl<T> IsZero for Option<T> {
 
 /// Defines structs for Docker's JSON objects. Each field is written as `"Key" name: Type`.
 ///
-/// Use `Option` where Go has a pointer, or where a response must contain a zero value.
+/// Use `Option` where Go has a pointer, or where a response must contain a zero value. `Deserialize` is only for JSON
+/// that this crate has written.
 macro_rules! json_objects {
     ($($(#[$doc:meta])* struct $name:ident { $($(#[$field_doc:meta])* $key:literal $field:ident: $type:ty,)* })+) => {$(
         $(#[$doc])*
-        #[derive(Debug, Clone, Default, PartialEq, serde::Serialize)]
+        #[derive(Debug, Clone, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+        #[serde(default)]
         pub(crate) struct $name {$(
             $(#[$field_doc])*
             #[serde(rename = $key, skip_serializing_if = "crate::json::is_zero")]

@@ -16,6 +16,7 @@ mod filters;
 pub mod forward;
 mod json;
 mod list;
+mod registry_auth;
 mod request;
 pub mod response;
 mod routes;

@@ -51,10 +51,15 @@ impl ApiRequest {
         })
     }
 
-    /// Parses the body of a route that cannot return warnings, and therefore rejects unsupported fields.
-    pub(crate) fn strict_json<T: FromJson>(&self) -> ApiResult<T> {
+    /// Parses the body of a route that cannot return warnings. Ignores unknown fields, as Docker does, but rejects the
+    /// `unsupported` ones, on which Swarm would act.
+    pub(crate) fn json<T: FromJson>(&self, unsupported: &[&str]) -> ApiResult<T> {
         let (value, ignored) = json::parse(&self.body)?;
-        match ignored.first() {
+        let is_unsupported = |path: &&String| {
+            let key = path.rsplit('.').next().unwrap_or_default();
+            unsupported.iter().any(|known| known.eq_ignore_ascii_case(key))
+        };
+        match ignored.iter().find(is_unsupported) {
             Some(field) => Err(ApiError::bad_request(format!(
                 "Shoal does not support {field}: remove it from the request"
             ))),
@@ -148,6 +153,19 @@ impl Query {
             .get(name)
             .map(String::as_str)
             .filter(|value| !value.is_empty())
+    }
+
+    /// Replaces a parameter.
+    pub fn set(&mut self, name: &str, value: String) {
+        self.0.insert(name.to_owned(), value);
+    }
+
+    /// Returns the query string.
+    #[must_use]
+    pub fn encode(&self) -> String {
+        form_urlencoded::Serializer::new(String::new())
+            .extend_pairs(&self.0)
+            .finish()
     }
 
     /// Returns a boolean parameter by Docker's rule, which also covers Python's `False` and `None`.

@@ -83,7 +83,7 @@ async fn route(cluster: &Cluster, request: &ApiRequest) -> ApiResult<Response> {
 
         ("GET", ["services"]) => service::list(cluster, request).await,
         ("POST", ["services", "create"]) => service::create(cluster, request).await,
-        ("GET", ["services", id]) => service::inspect(cluster, id).await,
+        ("GET", ["services", id]) => service::inspect(cluster, request, id).await,
         ("POST", ["services", id, "update"]) => service::update(cluster, request, id).await,
         ("DELETE", ["services", id]) => service::remove(cluster, id).await,
         ("GET", ["services", id, "logs"]) => logs::of_service(cluster, request, id).await,
@@ -95,6 +95,7 @@ async fn route(cluster: &Cluster, request: &ApiRequest) -> ApiResult<Response> {
         ("GET", ["networks"]) => network::list(cluster, request).await,
         ("POST", ["networks", "create"]) => network::create(cluster, request).await,
         ("POST", ["networks", "prune"]) => network::prune(cluster, request).await,
+        ("POST", ["networks", id, "attach"]) => network::attach(cluster, id).await,
         ("GET", ["networks", id]) => network::inspect(cluster, request, id).await,
         ("DELETE", ["networks", id]) => network::remove(cluster, id).await,
 

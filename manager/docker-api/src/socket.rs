@@ -1,5 +1,7 @@
 //! Serves HTTP/1.1 on a Unix socket, as Docker clients expect it.
 
+mod request_line;
+
 use std::convert::Infallible;
 use std::fs::{self, Permissions};
 use std::io;
@@ -8,6 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use futures::future::join;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -22,6 +25,13 @@ use crate::response::Response;
 const CONNECTIONS_MAX: usize = 1_024;
 /// Delay after a failed `accept`, which usually means that the process has no file descriptor left.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+
+/// Maximum size of a request's line and headers, as in Docker.
+const HEAD_BYTES_MAX: usize = (1 << 20) + 4_096;
+/// Maximum number of a request's headers.
+const HEADERS_MAX: usize = 1_000;
+/// Size of the buffer between a socket and the HTTP parser.
+const PIPE_BYTES: usize = 64 << 10;
 
 /// Binds a socket with the file mode `mode`. Replaces a socket file that no process listens on.
 ///
@@ -58,10 +68,15 @@ pub async fn serve<F>(
         let service = service_fn(move |request: http::Request<Incoming>| {
             handler(request.map(Body::new)).map(Ok::<_, Infallible>)
         });
+        let (from_client, to_client) = stream.into_split();
+        let (from_pipe, to_pipe) = tokio::io::duplex(PIPE_BYTES);
         let mut builder = http1::Builder::new();
         let connection = builder
             .title_case_headers(true)
-            .serve_connection(TokioIo::new(stream), service);
-        connections.spawn(connection.with_upgrades().map(drop));
+            .max_buf_size(HEAD_BYTES_MAX)
+            .max_headers(HEADERS_MAX)
+            .serve_connection(TokioIo::new(tokio::io::join(from_pipe, to_client)), service);
+        let requests = request_line::copy_requests(from_client, to_pipe);
+        connections.spawn(join(connection.with_upgrades(), requests).map(drop));
     }
 }

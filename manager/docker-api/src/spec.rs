@@ -2,7 +2,10 @@
 //!
 //! `model` declares the JSON objects, `write` fills them from a spec, and `read` does the reverse. Docker's form
 //! lacks Shoal's own settings, so an update goes through `merge`, which changes only what the client changed.
+//! `adjust` replaces values that only Swarm accepts, and `form` restores the client's spelling in responses.
 
+mod adjust;
+pub(crate) mod form;
 mod merge;
 pub(crate) mod model;
 mod names;
@@ -10,18 +13,23 @@ mod read;
 mod security;
 pub(crate) mod write;
 
-use shoal_proto::object::service::ServiceSpec;
+use shoal_proto::object::service::{IngressPort, ServiceSpec};
 
 use crate::json;
 use crate::response::ApiResult;
+
+/// Parameters of the request that dockerode and Portainer repeat in its body. They cause no warning.
+const REPEATED_PARAMETERS: [&str; 5] = ["id", "version", "rollback", "registryAuthFrom", "authconfig"];
 
 /// A spec from a client.
 #[derive(Debug)]
 pub struct RequestedSpec {
     /// The spec. It has not been validated yet.
     pub spec: ServiceSpec,
-    /// One message for each field that Shoal does not support.
+    /// One message for each field that Shoal does not support or has adjusted.
     pub warnings: Vec<String>,
+    /// The client's spelling of the spec.
+    pub(crate) form: String,
     /// The name and the id of each secret in the request. `spec` has only the names.
     pub(crate) secret_ids: Vec<(String, String)>,
     /// The same for configs.
@@ -40,7 +48,14 @@ pub fn to_json(spec: &ServiceSpec) -> Vec<u8> {
 /// # Errors
 /// Fails if the JSON is malformed, or a field has a value that Shoal does not support.
 pub fn from_json(body: &[u8], stored: Option<&ServiceSpec>) -> ApiResult<RequestedSpec> {
-    let (json, mut ignored) = json::parse::<model::ServiceSpec>(body)?;
+    let (mut json, mut ignored) = json::parse::<model::ServiceSpec>(body)?;
+    ignored.retain(|field| {
+        !REPEATED_PARAMETERS
+            .iter()
+            .any(|name| name.eq_ignore_ascii_case(field))
+    });
+    let form = form::of(&json);
+    let mut warnings = adjust::apply(&mut json);
     ignored.extend(read::unsupported_fields(&json));
     let model::ContainerSpec { secrets, configs, .. } = &json.task.container;
     let secret_ids = secrets
@@ -62,21 +77,47 @@ pub fn from_json(body: &[u8], stored: Option<&ServiceSpec>) -> ApiResult<Request
             &stored.settings,
             &stored.template,
         ))?;
-        // Another spelling of the same image is not a change.
-        let image = &mut spec.template.container.image;
-        if to_familiar(image) == to_familiar(&shown.template.container.image) {
-            image.clone_from(&shown.template.container.image);
-        }
+        use_spelling_of(&shown, &mut spec);
         spec = merge::apply_changes(stored, &shown, &spec)?;
     }
     let to_warning = |field| format!("Shoal does not support {field}, so it has no effect");
-    let warnings = ignored.into_iter().map(to_warning).collect();
+    warnings.extend(ignored.into_iter().map(to_warning));
     Ok(RequestedSpec {
         spec,
         warnings,
+        form,
         secret_ids,
         config_ids,
     })
+}
+
+/// Copies the values of `shown` that `requested` only spells differently, so that they do not count as changes.
+fn use_spelling_of(shown: &ServiceSpec, requested: &mut ServiceSpec) {
+    let (old, new) = (&shown.template.container, &mut requested.template.container);
+    if to_familiar(&new.image) == to_familiar(&old.image) {
+        new.image.clone_from(&old.image);
+    }
+    let grace = |ms: Option<u64>| ms.unwrap_or(form::DEFAULT_STOP_GRACE_MS);
+    if grace(new.stop_grace_ms) == grace(old.stop_grace_ms) {
+        new.stop_grace_ms = old.stop_grace_ms;
+    }
+    // A port without a number keeps its allocated one.
+    let ports = &mut requested.settings.ingress_ports;
+    for old in &shown.settings.ingress_ports {
+        let is_taken = ports
+            .iter()
+            .any(|port| port.published_port == old.published_port && port.protocol == old.protocol);
+        let without_number = IngressPort {
+            published_port: 0,
+            ..old.clone()
+        };
+        if let Some(port) = ports.iter_mut().find(|port| **port == without_number)
+            && !is_taken
+            && form::AUTOMATIC_PORTS.contains(&old.published_port)
+        {
+            port.published_port = old.published_port;
+        }
+    }
 }
 
 /// Normalizes an image reference as Docker's Go client does in every update: `docker.io/library/nginx` becomes

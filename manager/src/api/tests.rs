@@ -244,5 +244,6 @@ pub(super) fn create_request(number: u128, spec: wire::ServiceSpec) -> wire::Cre
         credential: None,
         dry_run: false,
         stack: String::new(),
+        docker_write: None,
     }
 }

@@ -110,6 +110,7 @@ pub const ACCESS_RULES: &[AccessRule] = &[
     rule("/shoal.v1.Ca/LeaveRaft", AllowedCallers::MANAGER),
     rule("/shoal.v1.Ca/RenewCertificate", RENEW),
     operators("/shoal.v1.Control/AddOperator", Admin, "operator add"),
+    operators("/shoal.v1.Control/AttachNode", Admin, "network attach"),
     operators("/shoal.v1.Control/Autolock", Admin, "cluster unlock-key"),
     operators("/shoal.v1.Control/BackupCluster", Admin, "cluster backup"),
     operators("/shoal.v1.Control/BackupVolume", Admin, "volume backup"),

@@ -55,6 +55,12 @@ pub struct NodePlan {
     /// The resources that the scheduler leaves free for other processes on the host.
     #[serde(default)]
     pub reserved: Resources,
+    /// The `Name` in the Docker API's node spec. It has no effect.
+    #[serde(default)]
+    pub docker_name: String,
+    /// The attachable networks that standalone containers have joined on this node. May list deleted networks.
+    #[serde(default)]
+    pub standalone_networks: Vec<crate::id::NetworkId>,
 }
 
 /// The recorded public key digests of a node's daemons.

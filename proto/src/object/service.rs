@@ -25,7 +25,7 @@ use crate::object::update::{Rollout, UpdatePolicy};
 use crate::spec::constraint::normalize_arch;
 use crate::spec::container::{ContainerSpec, LogDriver};
 use crate::spec::dependency::Dependency;
-use crate::spec::docker_api::DockerApi;
+use crate::spec::docker_api::{DockerApi, DockerWrite};
 use crate::spec::generic::ResourceRequests;
 use crate::spec::resources::ResourceSpec;
 use crate::time::Timestamp;
@@ -409,6 +409,9 @@ pub struct Service {
     /// The credentials that came with the service's deploys, one for each registry.
     #[serde(default)]
     pub registry_credentials: Vec<ServiceCredential>,
+    /// The last write through the Docker API.
+    #[serde(default)]
+    pub docker_write: Option<Arc<DockerWrite>>,
 }
 
 impl Service {

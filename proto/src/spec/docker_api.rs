@@ -1,4 +1,4 @@
-//! A task's access to the Docker API.
+//! The stored types of the Docker API: a task's access to it, and the record of a service's last write through it.
 //!
 //! By default, a task that mounts the Engine's socket on a manager gets Shoal's Docker API there, as it would get
 //! Swarm's. On a worker it gets the plain Engine.
@@ -9,9 +9,13 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::spec::container::{Mount, MountKind};
+use crate::time::Timestamp;
 
 /// The usual path of the Engine's socket, on a host and in a container.
 pub const ENGINE_SOCKET: &str = "/var/run/docker.sock";
+
+/// The network names that every Engine reserves.
+pub const ENGINE_NETWORKS: [&str; 4] = ["bridge", "default", "host", "none"];
 
 /// Identifies an agent's socket for root on the host. Its other sockets are identified by their task's id.
 pub const HOST_SOCKET_ID: &str = "host";
@@ -23,6 +27,30 @@ pub enum DockerApi {
     Off,
     /// On any node, the task gets a socket with the viewer role and without access to the Engine.
     ReadOnly,
+    /// Like the default, but on a worker the mount also shows the node and its networks as the cluster's.
+    NodeInfo,
+}
+
+/// A write of a service through the Docker API. It holds the facts that Swarm reports and Shoal does not need.
+///
+/// A *form* is the spelling of a spec in Docker's JSON, such as the defaults that it omits. It has no confidential
+/// value, and never affects a task.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DockerWrite {
+    /// The form of the written spec.
+    pub form: String,
+    /// The form of the spec that it replaced. Empty if that had none.
+    pub previous_form: String,
+    /// Whether the write restored the previous spec.
+    pub is_rollback: bool,
+    /// The time of the write.
+    pub at: Timestamp,
+    /// The service's revision number before the write, or zero if the write created the service.
+    pub revision_before: u64,
+    /// The service's revision number after the write.
+    pub revision_after: u64,
+    /// Whether the write left a task outdated.
+    pub replaces_tasks: bool,
 }
 
 /// Returns whether `mount` is a bind mount of the Engine's socket.
@@ -36,6 +64,7 @@ impl fmt::Display for DockerApi {
         f.write_str(match self {
             Self::Off => "off",
             Self::ReadOnly => "read-only",
+            Self::NodeInfo => "node-info",
         })
     }
 }
@@ -47,8 +76,9 @@ impl FromStr for DockerApi {
         match text {
             "off" => Ok(Self::Off),
             "read-only" => Ok(Self::ReadOnly),
+            "node-info" => Ok(Self::NodeInfo),
             _ => Err(format!(
-                "invalid Docker API access {text:?}; expected read-only or off"
+                "invalid Docker API access {text:?}; expected read-only, node-info or off"
             )),
         }
     }

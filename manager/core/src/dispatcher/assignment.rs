@@ -74,6 +74,8 @@ pub struct AssignmentConfig {
     /// The volumes that the task's node held at the last restore. They may have been deleted after the
     /// backup, and must not be created empty.
     pub required_volumes: Vec<String>,
+    /// Whether the agent first tries to pull an image that is named by its tag, as Swarm does.
+    pub refresh_image: bool,
 }
 
 impl Assignment {
@@ -178,6 +180,7 @@ fn config_for(state: &State, task: &Task, should_run: bool) -> Option<Assignment
         },
         default_log_driver: state.cluster_spec().log_driver.clone(),
         required_volumes: required_volumes(state, task, &revision.template),
+        refresh_image: service.is_some_and(|service| service.docker_write.is_some()),
     })
 }
 

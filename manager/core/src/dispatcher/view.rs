@@ -132,11 +132,28 @@ fn mesh_networks(view: &View) -> impl Iterator<Item = NetworkId> + '_ {
     endpoints.filter_map(|endpoint| endpoint.mesh)
 }
 
-/// Returns the networks that the node's non-terminal tasks are attached to.
+/// Returns the networks that the node's non-terminal tasks or its standalone containers are attached to.
 fn networks_on_node(state: &State, node: NodeId) -> BTreeSet<NetworkId> {
     let active = state.tasks_on_node(node).filter(|task| is_unfinished(task));
     let attached = active.flat_map(|task| task.plan.addresses.iter().map(|(network, _)| *network));
-    attached.collect()
+    attached.chain(standalone_networks(state, node)).collect()
+}
+
+fn standalone_networks(state: &State, node: NodeId) -> impl Iterator<Item = NetworkId> + '_ {
+    let listed = state
+        .node(node)
+        .into_iter()
+        .flat_map(|node| &node.plan.standalone_networks);
+    listed.copied().filter(|id| state.network(*id).is_some())
+}
+
+/// Returns whether `event` attaches a node to a network for standalone containers.
+fn attaches_node(event: &StateEvent) -> bool {
+    matches!(
+        (event.before(), event.after()),
+        (Some(Object::Node(before)), Some(Object::Node(after)))
+            if before.plan.standalone_networks != after.plan.standalone_networks
+    )
 }
 
 /// Computes the parts of one node's view.
@@ -487,7 +504,9 @@ pub(super) fn may_change_views(event: &StateEvent) -> bool {
                 || before.settings.ingress_ports != after.settings.ingress_ports
                 || before.addresses != after.addresses
         }
-        (Some(Object::Node(before)), Some(Object::Node(after))) => is_lost(before) != is_lost(after),
+        (Some(Object::Node(before)), Some(Object::Node(after))) => {
+            is_lost(before) != is_lost(after) || attaches_node(event)
+        }
         (Some(Object::Network(before)), Some(Object::Network(after))) => {
             // Quarantined addresses and the idle times of blocks are not part of a view.
             before.spec != after.spec

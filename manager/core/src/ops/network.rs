@@ -9,6 +9,7 @@ use shoal_proto::object::network::{
 };
 use shoal_proto::object::service::Service;
 use shoal_proto::object::update::RolloutState;
+use shoal_proto::spec::docker_api::ENGINE_NETWORKS;
 
 use crate::allocator::{address, overlay, subnet};
 use crate::ops::{ErrorKind, PlanError};
@@ -26,7 +27,9 @@ pub fn create(
     stack: Option<StackId>,
     spec: NetworkSpec,
 ) -> Result<Network, PlanError> {
-    if [INGRESS_NAME, INGRESS_ENGINE_NAME].contains(&fold_name(&spec.name).as_str()) {
+    if [INGRESS_NAME, INGRESS_ENGINE_NAME].contains(&fold_name(&spec.name).as_str())
+        || ENGINE_NETWORKS.contains(&spec.name.as_str())
+    {
         return Err(ErrorKind::Invalid.error(format!(
             "network name {} is reserved: choose another name",
             spec.name

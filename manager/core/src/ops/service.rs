@@ -11,6 +11,7 @@
 //! No operation here touches tasks. The orchestrator reconciles them once the change is committed.
 
 pub mod depends;
+pub mod docker_write;
 mod error;
 mod job;
 pub mod privilege;

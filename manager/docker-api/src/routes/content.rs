@@ -31,7 +31,7 @@ json_objects! {
         "Templating" templating: Templating,
     }
 
-    /// Has no `Options`, so a request that sets any is refused.
+    /// Swarm's only driver has no options, so they are ignored.
     struct Templating {
         "Name" name: String,
     }
@@ -148,7 +148,7 @@ pub(super) async fn create(
     request: &ApiRequest,
     kind: ContentKind,
 ) -> ApiResult<Response> {
-    let spec: ContentSpec = request.strict_json()?;
+    let spec: ContentSpec = request.json(&["Driver"])?;
     let template = spec.is_template()?;
     let data = spec.decode_data()?;
     // Upload the data first. The new object refers to it by digest.
@@ -186,7 +186,7 @@ pub(super) async fn update(
     kind: ContentKind,
     name_or_id: &str,
 ) -> ApiResult<Response> {
-    let spec: ContentSpec = request.strict_json()?;
+    let spec: ContentSpec = request.json(&["Driver"])?;
     let stored = StoredContent::fetch(cluster, kind, name_or_id).await?;
     request.check_object_version(&stored.name, stored.meta.version)?;
     let stored_digest = stored.current.as_ref().map(|version| version.digest);

@@ -166,9 +166,11 @@ fn summarize_service(service: Service) -> Option<ObjectSummary> {
     }
     let replicas = service.settings.mode.scale().map(|count| count.to_string());
     let update_state = service.rollout.as_ref().map(rollout_state_name);
-    let settings_changed_at = service
+    let written_at = service.docker_write.iter().map(|write| &write.at);
+    let changed_at = service
         .settings_changed_at
         .values()
+        .chain(written_at)
         .max()
         .map_or(0, |at| at.as_ms());
     Some(ObjectSummary {
@@ -179,7 +181,7 @@ fn summarize_service(service: Service) -> Option<ObjectSummary> {
             ("updatestate", update_state.unwrap_or_default().to_owned()),
         ],
         // Both numbers only grow, so the sum changes if either does.
-        spec_version: service.last_revision_number + settings_changed_at,
+        spec_version: service.last_revision_number + changed_at,
         name: service.name,
     })
 }

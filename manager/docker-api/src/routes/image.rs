@@ -1,24 +1,13 @@
 //! The Docker API's `/distribution` route, which resolves an image tag to a digest. Also parses the registry
 //! credentials in a request's `X-Registry-Auth` header.
 
-use data_encoding::BASE64URL_NOPAD;
 use serde_json::json;
 use shoal_proto::wire;
 
 use crate::cluster::{Cluster, rpc};
-use crate::forward::REGISTRY_AUTH;
-use crate::json::{self, json_objects};
+use crate::registry_auth::{REGISTRY_AUTH, RegistryAuth};
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResult, Response};
-
-json_objects! {
-    struct RegistryAuth {
-        "username" username: String,
-        "password" password: String,
-        "identitytoken" identity_token: String,
-        "registrytoken" registry_token: String,
-    }
-}
 
 pub(super) async fn inspect(cluster: &Cluster, request: &ApiRequest, image: &str) -> ApiResult<Response> {
     let lookup = wire::ResolveImageRequest {
@@ -49,11 +38,8 @@ pub(super) fn credential(
     else {
         return Ok(None);
     };
-    let encoded = header.to_str().unwrap_or_default().trim_end_matches('=');
-    let decoded = BASE64URL_NOPAD.decode(encoded.as_bytes()).unwrap_or_default();
-    let (auth, _) = json::parse::<RegistryAuth>(&decoded).map_err(|_| {
-        "X-Registry-Auth is not JSON in base64url, so the credentials were not stored".to_owned()
-    })?;
+    let auth = RegistryAuth::parse(header)
+        .ok_or("X-Registry-Auth is not JSON in base64url, so the credentials were not stored")?;
     if !auth.identity_token.is_empty() || !auth.registry_token.is_empty() {
         return Err(
             "Shoal does not support identity tokens: log in with a user name and a password".to_owned(),

@@ -9,6 +9,7 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use shoal_proto::id::NetworkId;
 use shoal_proto::object::network::{Network, NetworkSpec, ingress_network};
+use shoal_proto::spec::docker_api::ENGINE_NETWORKS;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 
@@ -45,6 +46,7 @@ json_objects! {
     struct Ipam {
         "Driver" driver: String,
         "Config" pools: Vec<IpamPool>,
+        "Options" options: StringMap,
     }
 
     struct IpamPool {
@@ -134,7 +136,7 @@ pub(super) async fn inspect(
 ) -> ApiResult<Response> {
     match (request.query.get("scope"), name_or_id) {
         // The docker CLI resolves `--network host` to an id, which the spec then names.
-        (Some(SCOPE), "host" | "none") => Ok(response::json(&json!({
+        (Some(SCOPE), "bridge" | "host" | "none") => Ok(response::json(&json!({
             "Name": name_or_id, "Id": name_or_id, "Scope": SCOPE, "Driver": name_or_id,
         }))),
         (Some(SCOPE) | None, _) => {
@@ -146,7 +148,12 @@ pub(super) async fn inspect(
 }
 
 pub(super) async fn create(cluster: &Cluster, request: &ApiRequest) -> ApiResult<Response> {
-    let mut json: NewNetwork = request.strict_json()?;
+    let mut json: NewNetwork =
+        request.json(&["ConfigOnly", "ConfigFrom", "IPRange", "AuxiliaryAddresses"])?;
+    if ENGINE_NETWORKS.contains(&json.name.as_str()) {
+        let message = format!("{} is a pre-defined network: choose another name", json.name);
+        return Err(ApiError::new(StatusCode::FORBIDDEN, message));
+    }
     let unsupported = [
         (json.ingress, "another ingress network"),
         (json.ipv4 == Some(false), "a network without IPv4"),
@@ -181,9 +188,43 @@ pub(super) async fn create(cluster: &Cluster, request: &ApiRequest) -> ApiResult
         spec: Some((&spec).into()),
         stack,
     };
-    let created = rpc!(cluster, create_network, creation)?;
+    let mut created = rpc!(cluster, create_network, creation)?;
+    if !json.ipam.options.is_empty() {
+        created.warnings.push("IPAM.Options have no effect".to_owned());
+    }
     let body = json!({"Id": created.id, "Warning": created.warnings.join("; ")});
     Ok(response::json_with_status(StatusCode::CREATED, &body))
+}
+
+/// Extends an attachable network to the caller's node. Docker lacks this route: an agent calls it before it creates a
+/// standalone container, and receives Shoal's own network object.
+pub(super) async fn attach(cluster: &Cluster, name_or_id: &str) -> ApiResult<Response> {
+    let node = cluster.node.ok_or_else(super::unknown_route)?;
+    let network = Network::try_from(rpc!(cluster, get_network, get_request(name_or_id))?)?;
+    // Shoal also matches the end of an id, and Docker does not.
+    if !network.spec.name.eq_ignore_ascii_case(name_or_id) && !network.id.text().starts_with(name_or_id) {
+        return Err(ApiError::not_found(format!("network {name_or_id} not found")));
+    }
+    if !network.spec.attachable {
+        let message = format!("network {name_or_id} is not manually attachable: create it with --attachable");
+        return Err(ApiError::new(StatusCode::FORBIDDEN, message));
+    }
+    if !cluster.has_level_3().await? {
+        let feature = "a standalone container on a node without a task on its network";
+        return Err(ApiError::bad_request(shoal_proto::level::upgrade_needed(
+            feature, 3,
+        )));
+    }
+    let attachment = wire::AttachNodeRequest {
+        request_id: request_id(),
+        r#ref: node.to_string(),
+        network: network.id.to_string(),
+    };
+    Ok(response::json(&Network::try_from(rpc!(
+        cluster,
+        attach_node,
+        attachment
+    )?)?))
 }
 
 pub(super) async fn remove(cluster: &Cluster, name_or_id: &str) -> ApiResult<Response> {

@@ -7,7 +7,7 @@ use shoal_proto::object::node::{Node, NodeDescription, NodeState};
 use shoal_proto::spec::generic::ResourceAmount;
 use shoal_proto::wire;
 
-use super::SwarmObject;
+use super::{SwarmObject, swarm};
 use crate::cluster::{Cluster, from_wire, get_request, list_request, request_id, rpc};
 use crate::filters::Filters;
 use crate::json::{StringMap, json_objects};
@@ -25,6 +25,7 @@ const FILTERS: [(&str, &str); 5] = [
 
 json_objects! {
     struct NodeSpec {
+        "Name" name: String,
         "Labels" labels: Option<StringMap>,
         "Role" role: String,
         "Availability" availability: String,
@@ -53,7 +54,7 @@ pub(super) async fn inspect(cluster: &Cluster, name_or_id: &str) -> ApiResult<Re
 }
 
 pub(super) async fn update(cluster: &Cluster, request: &ApiRequest, name_or_id: &str) -> ApiResult<Response> {
-    let requested: NodeSpec = request.strict_json()?;
+    let requested: NodeSpec = request.json(&[])?;
     let node = Node::try_from(rpc!(cluster, get_node, get_request(name_or_id))?)?;
     request.check_object_version(&format!("node {}", node.name()), node.meta.version)?;
     // In the gRPC request, an empty string leaves a value unchanged.
@@ -63,7 +64,9 @@ pub(super) async fn update(cluster: &Cluster, request: &ApiRequest, name_or_id: 
     };
     let labels = requested.labels.unwrap_or_default();
     let removed_labels = node.plan.labels.keys().filter(|key| !labels.contains_key(*key));
+    let is_renamed = requested.name != node.plan.docker_name && cluster.has_level_3().await?;
     let update = wire::UpdateNodeRequest {
+        docker_name: is_renamed.then_some(requested.name),
         request_id: request_id(),
         r#ref: node.id.to_string(),
         version: node.meta.version,
@@ -90,13 +93,20 @@ pub(super) async fn remove(cluster: &Cluster, request: &ApiRequest, name_or_id: 
 
 async fn fetch(cluster: &Cluster, filters: Vec<String>) -> ApiResult<Vec<SwarmObject<Value>>> {
     let rows = rpc!(cluster, list_nodes, list_request(filters))?.nodes;
-    rows.into_iter().map(to_json).collect()
+    // A rotation ends only when every node has switched. Until then, a node's issuer is unknown here.
+    let ca = cluster.local_status().await?.ca.unwrap_or_default();
+    let tls_info = match ca.rotation.is_empty() {
+        true => swarm::tls_info(&ca),
+        false => json!({"TrustRoot": ca.roots}),
+    };
+    rows.into_iter().map(|row| to_json(row, &tls_info)).collect()
 }
 
-fn to_json(row: wire::NodeRow) -> ApiResult<SwarmObject<Value>> {
+fn to_json(row: wire::NodeRow, tls_info: &Value) -> ApiResult<SwarmObject<Value>> {
     let node: Node = from_wire(row.node)?;
     let mut fields = json!({
         "Spec": NodeSpec {
+            name: node.plan.docker_name.clone(),
             labels: Some(node.plan.labels.clone()),
             role: node.plan.desired_role.to_string(),
             availability: node.plan.availability.to_string(),
@@ -107,6 +117,7 @@ fn to_json(row: wire::NodeRow) -> ApiResult<SwarmObject<Value>> {
             "Addr": node.status.addr.map(|address| address.to_string()).unwrap_or_default(),
         },
     });
+    fields["Description"]["TLSInfo"] = tls_info.clone();
     if let Some(reason) = &node.status.reason {
         fields["Status"]["Message"] = reason.to_string().into();
     }

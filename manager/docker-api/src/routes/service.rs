@@ -37,13 +37,21 @@ pub(super) async fn list(cluster: &Cluster, request: &ApiRequest) -> ApiResult<R
         ]),
         stale: false,
         with_status: request.query.flag("status"),
+        insert_defaults: request.query.flag("insertDefaults") && cluster.has_level_3().await?,
     };
     Ok(join_pages(rpc!(cluster, list_docker_services, query)?))
 }
 
-pub(super) async fn inspect(cluster: &Cluster, name_or_id: &str) -> ApiResult<Response> {
+pub(super) async fn inspect(
+    cluster: &Cluster,
+    request: &ApiRequest,
+    name_or_id: &str,
+) -> ApiResult<Response> {
     let stored = StoredService::fetch(cluster, name_or_id).await?;
-    Ok(response::json(&stored.to_json(&Networks::fetch(cluster).await?)))
+    let networks = Networks::fetch(cluster).await?;
+    Ok(response::json(
+        &stored.to_json(&networks, request.query.flag("insertDefaults")),
+    ))
 }
 
 pub(super) async fn create(cluster: &Cluster, request: &ApiRequest) -> ApiResult<Response> {
@@ -57,6 +65,7 @@ pub(super) async fn create(cluster: &Cluster, request: &ApiRequest) -> ApiResult
         credential: credential(request, &mut requested),
         spec: Some((&requested.spec).into()),
         dry_run: false,
+        docker_write: docker_write(cluster, &requested.form, "", false).await?,
         stack: stack_of(&requested.spec.settings.labels),
     };
     let created = rpc!(cluster, create_service, creation)?;
@@ -73,7 +82,18 @@ pub(super) async fn update(cluster: &Cluster, request: &ApiRequest, name_or_id: 
             let mut requested = spec::from_json(&request.body, Some(&stored.spec()))?;
             warn_about_ignored_ids(cluster, &mut requested).await;
             let credential = credential(request, &mut requested);
-            let written = replace_spec(cluster, &stored, &requested.spec, credential).await?;
+            if service.job.is_some() {
+                // In Swarm every update runs a job again. In Shoal a new template does.
+                let counter = &mut requested.spec.template.force_update;
+                *counter = stored
+                    .revision
+                    .template
+                    .force_update
+                    .wrapping_add(1)
+                    .max(*counter);
+            }
+            let write = docker_write(cluster, &requested.form, stored.form(), false).await?;
+            let written = replace_spec(cluster, &stored, &requested.spec, credential, write).await?;
             to_warnings(requested.warnings, written.warnings)
         }
         Some("previous") => to_warnings(Vec::new(), roll_back(cluster, &stored).await?.warnings),
@@ -91,12 +111,28 @@ pub(super) async fn remove(cluster: &Cluster, name_or_id: &str) -> ApiResult<Res
     Ok(response::empty(StatusCode::OK))
 }
 
+/// Returns the record of a write, unless the cluster's level is too low to store it.
+async fn docker_write(
+    cluster: &Cluster,
+    form: &str,
+    previous_form: &str,
+    is_rollback: bool,
+) -> ApiResult<Option<wire::DockerWrite>> {
+    Ok(cluster.has_level_3().await?.then(|| wire::DockerWrite {
+        form: form.to_owned(),
+        previous_form: previous_form.to_owned(),
+        is_rollback,
+        ..wire::DockerWrite::default()
+    }))
+}
+
 /// Updates the service to `spec`, unless it has changed since it was fetched.
 async fn replace_spec(
     cluster: &Cluster,
     stored: &StoredService,
     spec: &ServiceSpec,
     credential: Option<wire::RegistryCredential>,
+    docker_write: Option<wire::DockerWrite>,
 ) -> ApiResult<wire::ServiceWritten> {
     let service = &stored.service;
     let update = wire::UpdateServiceRequest {
@@ -105,6 +141,7 @@ async fn replace_spec(
         version: service.meta.version,
         spec: Some(spec.into()),
         credential,
+        docker_write,
         dry_run: false,
     };
     let changes_identity = spec.name != service.name
@@ -123,30 +160,26 @@ async fn replace_spec(
 /// update.
 async fn roll_back(cluster: &Cluster, stored: &StoredService) -> ApiResult<wire::ServiceWritten> {
     let service = &stored.service;
-    let undo = stored.undo_last_change();
-    match (undo.revision, undo.settings) {
-        (Some(revision), settings) => {
-            let rollback = wire::RollbackServiceRequest {
-                request_id: request_id(),
-                r#ref: service.id.to_string(),
-                version: service.meta.version,
-                to_revision: revision.number,
-                settings: settings.is_some(),
-            };
-            rpc!(cluster, rollback_service, rollback)
-        }
-        (None, Some(settings)) => {
-            let spec = ServiceSpec {
-                settings: settings.clone(),
-                ..stored.spec()
-            };
-            replace_spec(cluster, stored, &spec, None).await
-        }
-        (None, None) => Err(ApiError::bad_request(format!(
-            "service {} does not have a previous spec",
-            service.name
-        ))),
-    }
+    let undo = stored.undo_last_change().ok_or_else(|| {
+        ApiError::bad_request(format!("service {} does not have a previous spec", service.name))
+    })?;
+    let docker_write = docker_write(cluster, undo.form, stored.form(), true).await?;
+    let Some(revision) = undo.revision else {
+        let spec = ServiceSpec {
+            settings: undo.settings.unwrap_or(&service.settings).clone(),
+            ..stored.spec()
+        };
+        return replace_spec(cluster, stored, &spec, None, docker_write).await;
+    };
+    let rollback = wire::RollbackServiceRequest {
+        request_id: request_id(),
+        r#ref: service.id.to_string(),
+        version: service.meta.version,
+        to_revision: revision.number,
+        settings: undo.settings.is_some(),
+        docker_write,
+    };
+    rpc!(cluster, rollback_service, rollback)
 }
 
 /// Returns the request's registry credentials. As in Swarm, unusable ones cause a warning and do not fail the

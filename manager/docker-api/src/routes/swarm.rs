@@ -1,6 +1,7 @@
 //! The Docker API's `/swarm` routes, translated to gRPC calls: the cluster's settings, join tokens and unlock
 //! key. Durations in Docker's JSON are in nanoseconds.
 
+use data_encoding::BASE64;
 use http::StatusCode;
 use serde_json::{Value, json};
 use shoal_proto::id::ClusterId;
@@ -97,11 +98,23 @@ pub(super) fn cluster_info(status: &wire::ClusterStatus) -> ApiResult<Value> {
         "Version": {"Index": status.version},
         "CreatedAt": created_at,
         "Spec": swarm_spec,
-        "TLSInfo": {"TrustRoot": ca.roots},
+        "TLSInfo": tls_info(&ca),
         "RootRotationInProgress": !ca.rotation.is_empty(),
         "DefaultAddrPool": spec.address_pools.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "SubnetSize": spec.address_pool_prefix,
     }))
+}
+
+/// Returns the trusted roots, and the identity of the one that signs certificates.
+pub(super) fn tls_info(ca: &wire::CaStatus) -> Value {
+    let mut info = json!({"TrustRoot": ca.roots});
+    if let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(ca.roots.as_bytes())
+        && let Ok(root) = pem.parse_x509()
+    {
+        info["CertIssuerSubject"] = BASE64.encode(root.subject().as_raw()).into();
+        info["CertIssuerPublicKey"] = BASE64.encode(root.public_key().raw).into();
+    }
+    info
 }
 
 /// Returns the cluster's settings. Only an admin gets the join tokens. Other callers get placeholders instead
@@ -118,7 +131,7 @@ pub(super) async fn inspect(cluster: &Cluster) -> ApiResult<Response> {
 }
 
 pub(super) async fn update(cluster: &Cluster, request: &ApiRequest) -> ApiResult<Response> {
-    let requested: SwarmSpec = request.strict_json()?;
+    let requested: SwarmSpec = request.json(&["Raft", "ExternalCAs", "SigningCACert", "SigningCAKey"])?;
     let status = status(cluster).await?;
     request.check_object_version("the cluster", status.version)?;
     let update = wire::UpdateClusterRequest {

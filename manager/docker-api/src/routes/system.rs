@@ -40,11 +40,7 @@ pub(super) fn version() -> Response {
 
 /// Uses stale reads, so that `docker info` also works without quorum.
 pub(super) async fn info(cluster: &Cluster) -> ApiResult<Response> {
-    let request = wire::GetClusterStatusRequest {
-        stale: true,
-        brief: true,
-    };
-    let status = rpc!(cluster, get_cluster_status, request)?;
+    let status = cluster.local_status().await?;
     // Describe the caller's node. A client on a workstation has none, so it gets the responding manager's.
     let request = wire::GetRequest {
         r#ref: cluster

@@ -45,12 +45,15 @@ fn client_error(method: &str, target: &str, body: Vec<u8>) -> String {
 }
 
 #[test]
-fn templating_options_are_refused() {
-    let body = br#"{"Name": "motd", "Templating": {"Name": "golang", "Options": {"a": "b"}}}"#;
+fn only_keys_on_which_swarm_would_act_are_refused() {
+    let create = |body: &str| client_error("POST", "/docker/secrets/create", body.into());
     assert_eq!(
-        client_error("POST", "/docker/configs/create", body.to_vec()),
-        "Shoal does not support Templating.Options: remove it from the request"
+        create(r#"{"Name": "key", "driver": {"Name": "vault"}}"#),
+        "Shoal does not support driver: remove it from the request"
     );
+    // This request reaches the cluster.
+    let ignored = r#"{"Name": "key", "Id": "1", "version": 3, "Templating": {"Options": {"a": "b"}}}"#;
+    assert_eq!(create(ignored), "not found");
 }
 
 proptest! {

@@ -15,7 +15,7 @@ json_objects! {
         "RollbackConfig" rollback: Option<UpdateConfig>,
         /// Where clients before API 1.25 put `TaskTemplate.Networks`.
         "Networks" networks: Vec<NetworkAttachment>,
-        "EndpointSpec" endpoint: EndpointSpec,
+        "EndpointSpec" endpoint: Option<EndpointSpec>,
     }
 
     /// At most one field is set.
@@ -71,8 +71,8 @@ json_objects! {
     }
 
     struct ResourceSpec {
-        "Limits" limits: Resources,
-        "Reservations" reservations: Resources,
+        "Limits" limits: Option<Resources>,
+        "Reservations" reservations: Option<Resources>,
         /// Unsupported, like the next field. Both are declared because their zero value also needs a warning.
         "SwapBytes" swap_bytes: Option<i64>,
         "MemorySwappiness" swappiness: Option<i64>,
@@ -98,7 +98,7 @@ json_objects! {
         "Condition" condition: String,
         "Delay" delay: Option<u64>,
         "MaxAttempts" max_attempts: Option<u64>,
-        "Window" window: u64,
+        "Window" window: Option<u64>,
     }
 
     struct Placement {
@@ -143,7 +143,7 @@ json_objects! {
         "Dir" dir: String,
         "User" user: String,
         "Groups" groups: Vec<String>,
-        "Privileges" privileges: Privileges,
+        "Privileges" privileges: Option<Privileges>,
         "Init" init: Option<bool>,
         "StopSignal" stop_signal: String,
         "TTY" tty: bool,
@@ -153,7 +153,7 @@ json_objects! {
         "StopGracePeriod" stop_grace: Option<u64>,
         "Healthcheck" health: Option<HealthCheck>,
         "Hosts" hosts: Vec<String>,
-        "DNSConfig" dns: DnsConfig,
+        "DNSConfig" dns: Option<DnsConfig>,
         "Secrets" secrets: Vec<SecretReference>,
         "Configs" configs: Vec<ConfigReference>,
         "Isolation" isolation: String,

@@ -16,7 +16,7 @@ use shoal_proto::spec::resources::{ResourceSpec, Resources};
 
 use super::names::{DockerName as _, unsupported_value};
 use super::{model, security};
-use crate::json::{IgnoredFields, IsZero, is_zero};
+use crate::json::{IgnoredFields, is_zero, unless_zero};
 use crate::response::{ApiError, ApiResult};
 use crate::time::to_ms;
 
@@ -24,17 +24,18 @@ pub(super) fn service_spec(mut json: model::ServiceSpec) -> ApiResult<ServiceSpe
     if json.task.networks.is_empty() {
         json.task.networks = json.networks;
     }
+    let endpoint = json.endpoint.unwrap_or_default();
     let mut settings = ServiceSettings {
         mode: mode(&json.mode)?,
         labels: json.labels.unwrap_or_default(),
-        update: json.update.map(update_policy).transpose()?.unwrap_or_default(),
-        rollback: json.rollback.map(update_policy).transpose()?.unwrap_or_default(),
-        restart: restart_policy(json.task.restart.take().unwrap_or_default())?,
-        endpoint: EndpointMode::from_docker(&json.endpoint.mode)?,
+        update: update_policy(json.update)?,
+        rollback: update_policy(json.rollback)?,
+        restart: restart_policy(json.task.restart.take())?,
+        endpoint: EndpointMode::from_docker(&endpoint.mode)?,
         ..ServiceSettings::default()
     };
     let mut template = task_template(json.task)?;
-    for port in json.endpoint.ports {
+    for port in endpoint.ports {
         add_port(&mut settings, &mut template, port)?;
     }
     Ok(ServiceSpec {
@@ -55,7 +56,12 @@ pub(super) fn unsupported_fields(json: &model::ServiceSpec) -> IgnoredFields {
             fields.push("TaskTemplate.Resources.MemorySwappiness".to_owned());
         }
     }
-    for (index, port) in json.endpoint.ports.iter().enumerate() {
+    for (index, port) in json
+        .endpoint
+        .iter()
+        .flat_map(|endpoint| &endpoint.ports)
+        .enumerate()
+    {
         if port.mode == "host" && !port.name.is_empty() {
             fields.push(format!("EndpointSpec.Ports[{index}].Name"));
         }
@@ -90,8 +96,11 @@ fn mode(json: &model::Mode) -> ApiResult<SchedulingMode> {
     )
 }
 
-fn update_policy(json: model::UpdateConfig) -> ApiResult<UpdatePolicy> {
+pub(super) fn update_policy(json: Option<model::UpdateConfig>) -> ApiResult<UpdatePolicy> {
     let defaults = UpdatePolicy::default();
+    let Some(json) = json else {
+        return Ok(defaults);
+    };
     let ratio = json.max_failure_ratio.unwrap_or_default();
     if !(0.0..=1.0).contains(&ratio) {
         return Err(unsupported_value("MaxFailureRatio", &ratio.to_string(), "0 to 1"));
@@ -107,12 +116,13 @@ fn update_policy(json: model::UpdateConfig) -> ApiResult<UpdatePolicy> {
     })
 }
 
-fn restart_policy(json: model::RestartPolicy) -> ApiResult<RestartPolicy> {
+pub(super) fn restart_policy(json: Option<model::RestartPolicy>) -> ApiResult<RestartPolicy> {
+    let json = json.unwrap_or_default();
     Ok(RestartPolicy {
         condition: RestartCondition::from_docker(&json.condition)?,
         delay_ms: json.delay.map_or(RestartPolicy::default().delay_ms, to_ms),
         max_attempts: json.max_attempts.unwrap_or_default(),
-        window_ms: to_ms(json.window),
+        window_ms: json.window.map_or(0, to_ms),
     })
 }
 
@@ -144,21 +154,11 @@ fn task_template(json: model::TaskSpec) -> ApiResult<TaskTemplate> {
     if !["", "container"].contains(&json.runtime.as_str()) {
         return Err(unsupported_value("Runtime", &json.runtime, "container"));
     }
-    let model::ResourceSpec {
-        limits, reservations, ..
-    } = json.resources.unwrap_or_default();
-    if !limits.generic.is_empty() {
-        return Err(ApiError::bad_request(
-            "GenericResources cannot be a limit: move them to Reservations",
-        ));
-    }
+    let (resources, generic) = resource_spec(json.resources);
     Ok(TaskTemplate {
         container: container_spec(json.container)?,
-        resources: ResourceSpec {
-            limits: resources(&limits),
-            reservations: resources(&reservations),
-        },
-        placement: placement(json.placement.unwrap_or_default()),
+        resources,
+        placement: placement(json.placement),
         networks: json.networks.into_iter().map(network_attachment).collect(),
         host_ports: Vec::new(),
         log_driver: json.log_driver.map(|driver| LogDriver {
@@ -166,9 +166,19 @@ fn task_template(json: model::TaskSpec) -> ApiResult<TaskTemplate> {
             options: driver.options,
         }),
         force_update: json.force_update.unwrap_or_default(),
-        generic: generic_requests(reservations.generic),
+        generic,
         docker_api: None,
     })
+}
+
+pub(super) fn resource_spec(json: Option<model::ResourceSpec>) -> (ResourceSpec, ResourceRequests) {
+    let json = json.unwrap_or_default();
+    let reservations = json.reservations.unwrap_or_default();
+    let spec = ResourceSpec {
+        limits: resources(&json.limits.unwrap_or_default()),
+        reservations: resources(&reservations),
+    };
+    (spec, generic_requests(reservations.generic))
 }
 
 fn resources(json: &model::Resources) -> Resources {
@@ -188,7 +198,7 @@ fn generic_requests(json: Vec<model::GenericResource>) -> ResourceRequests {
             capabilities: Vec::new(),
             options: Default::default(),
         };
-        (resource.kind, request)
+        (resource.kind.to_ascii_lowercase(), request)
     };
     json.into_iter()
         .filter_map(|resource| resource.discrete)
@@ -196,7 +206,8 @@ fn generic_requests(json: Vec<model::GenericResource>) -> ResourceRequests {
         .collect()
 }
 
-fn placement(json: model::Placement) -> Placement {
+pub(super) fn placement(json: Option<model::Placement>) -> Placement {
+    let json = json.unwrap_or_default();
     let platforms = json.platforms.into_iter().map(|platform| Platform {
         os: platform.os,
         arch: platform.arch,
@@ -233,6 +244,7 @@ fn container_spec(json: model::ContainerSpec) -> ApiResult<ContainerSpec> {
         return Err(unsupported_value("Isolation", &json.isolation, "default"));
     }
     let (image, image_digest) = split_image(&json.image);
+    let dns = json.dns.unwrap_or_default();
     // The manager finds secrets and configs by name, and pins their current version.
     let secrets = json.secrets.into_iter().map(|used| SecretUse {
         name: used.name,
@@ -274,22 +286,18 @@ fn container_spec(json: model::ContainerSpec) -> ApiResult<ContainerSpec> {
         configs: configs.collect(),
         hosts: json.hosts,
         dns: DnsConfig {
-            nameservers: json.dns.nameservers,
-            search: json.dns.search,
-            options: json.dns.options,
+            nameservers: dns.nameservers,
+            search: dns.search,
+            options: dns.options,
         },
         cap_add: json.cap_add,
         cap_drop: json.cap_drop,
-        security_opt: security::to_options(&json.privileges)?,
+        security_opt: security::to_options(&json.privileges.unwrap_or_default())?,
         sysctls: json.sysctls,
         ulimits: ulimits.collect(),
         oom_score_adj: unless_zero(json.oom_score_adj),
         ..ContainerSpec::default()
     })
-}
-
-fn unless_zero<T: IsZero>(value: T) -> Option<T> {
-    (!is_zero(&value)).then_some(value)
 }
 
 /// Splits `NAME:TAG@DIGEST` into the image and its digest. A reference without a tag keeps its digest, because it
@@ -318,7 +326,7 @@ fn file_target(json: model::FileTarget) -> FileTarget {
     }
 }
 
-fn health_check(json: model::HealthCheck) -> HealthCheck {
+pub(super) fn health_check(json: model::HealthCheck) -> HealthCheck {
     HealthCheck {
         test: json.test,
         interval_ms: to_ms(json.interval),

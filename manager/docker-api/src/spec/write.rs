@@ -12,6 +12,7 @@ use shoal_proto::spec::resources::Resources;
 
 use super::names::DockerName as _;
 use super::{model, security};
+use crate::json::unless_zero;
 use crate::time::to_nanos;
 
 pub(crate) fn service_spec(
@@ -31,7 +32,7 @@ pub(crate) fn service_spec(
         update: has_rollouts.then(|| update_config(&settings.update)),
         rollback: has_rollouts.then(|| update_config(&settings.rollback)),
         networks: Vec::new(),
-        endpoint: endpoint_spec(settings, template),
+        endpoint: Some(endpoint_spec(settings, template)),
     }
 }
 
@@ -80,7 +81,7 @@ fn restart_policy(policy: &RestartPolicy) -> model::RestartPolicy {
         condition: policy.condition.to_docker(),
         delay: Some(to_nanos(policy.delay_ms)),
         max_attempts: Some(policy.max_attempts),
-        window: to_nanos(policy.window_ms),
+        window: unless_zero(to_nanos(policy.window_ms)),
     }
 }
 
@@ -131,11 +132,11 @@ pub(crate) fn task_spec(template: &TaskTemplate) -> model::TaskSpec {
     model::TaskSpec {
         container: container_spec(&template.container),
         resources: Some(model::ResourceSpec {
-            limits: resources(&template.resources.limits),
-            reservations: model::Resources {
+            limits: unless_zero(resources(&template.resources.limits)),
+            reservations: unless_zero(model::Resources {
                 generic: generic.collect(),
                 ..resources(&template.resources.reservations)
-            },
+            }),
             swap_bytes: None,
             swappiness: None,
         }),
@@ -218,7 +219,7 @@ fn container_spec(container: &ContainerSpec) -> model::ContainerSpec {
         dir: container.dir.clone().unwrap_or_default(),
         user: container.user.clone().unwrap_or_default(),
         groups: container.groups.clone(),
-        privileges: security::to_privileges(&container.security_opt),
+        privileges: unless_zero(security::to_privileges(&container.security_opt)),
         init: container.init,
         stop_signal: container.stop_signal.clone().unwrap_or_default(),
         tty: container.tty,
@@ -228,11 +229,11 @@ fn container_spec(container: &ContainerSpec) -> model::ContainerSpec {
         stop_grace: container.stop_grace_ms.map(to_nanos),
         health: container.health.as_ref().map(health_check),
         hosts: container.hosts.clone(),
-        dns: model::DnsConfig {
+        dns: unless_zero(model::DnsConfig {
             nameservers: container.dns.nameservers.clone(),
             search: container.dns.search.clone(),
             options: container.dns.options.clone(),
-        },
+        }),
         secrets: secrets.collect(),
         configs: configs.collect(),
         isolation: "default".to_owned(),

@@ -1,21 +1,26 @@
-//! Handlers for the two long lists of the Docker API. They respond in Docker's JSON, because encoding each object as
-//! protobuf and decoding it again would cost more than the rest of the request.
+//! Handlers that only the Docker API calls.
 //!
-//! Docker clients poll these lists hundreds of times a second, so the reads use the leader's lease.
+//! The two long lists respond in Docker's JSON, because encoding each object as protobuf and decoding it again would
+//! cost more than the rest of the request. Docker clients poll them hundreds of times a second, so the reads use the
+//! leader's lease.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use shoal_core::ops::standalone;
 use shoal_core::state::State;
 use shoal_docker_api::{Networks, ServicePage, ServiceStatus, StoredService, TaskPage};
 use shoal_proto::id::NetworkId;
 use shoal_proto::object::service::Service;
+use shoal_proto::spec::docker_api::DockerWrite;
 use shoal_proto::wire;
-use tonic::Request;
+use tonic::{Request, Response, Status};
 
 use super::{service, task};
+use crate::api::error::from_rejection;
 use crate::api::redact::Redactor;
-use crate::api::{Api, ResponseStream, RpcResult};
+use crate::api::write::{WriteContext, split_request};
+use crate::api::{Api, ResponseStream, RpcResult, refs};
 use crate::raft::LeaderCheck;
 
 /// Number of objects per page. Small pages stay in the CPU's cache.
@@ -30,6 +35,7 @@ pub(super) async fn list_services(
         filters,
         stale,
         with_status,
+        insert_defaults,
     } = request.into_inner();
     let (view, services) =
         service::select(api, wire::ListRequest { filters, stale }, LeaderCheck::Lease).await?;
@@ -55,7 +61,9 @@ pub(super) async fn list_services(
                 services: services.iter().filter_map(to_stored).collect(),
                 networks: networks(state, addresses.map(|(network, _)| *network)),
             };
-            wire::DockerPage { json: page.to_json() }
+            wire::DockerPage {
+                json: page.to_json(insert_defaults),
+            }
         }),
     )
 }
@@ -98,4 +106,32 @@ pub(super) async fn list_tasks(
 
 fn networks(state: &State, ids: impl Iterator<Item = NetworkId>) -> Networks {
     ids.filter_map(|id| state.network(id)).cloned().collect()
+}
+
+pub(super) async fn attach_node(
+    api: &Api,
+    request: Request<wire::AttachNodeRequest>,
+) -> RpcResult<wire::Network> {
+    let (caller, request) = split_request(request)?;
+    let action = format!("network attach {}", request.network);
+    let context = WriteContext::new(&caller, &request.request_id, action)?;
+    let find = |state: &State| -> Result<_, Status> {
+        Ok((
+            refs::node(state, &request.r#ref)?,
+            refs::network(state, &request.network)?,
+        ))
+    };
+    let outcome = api
+        .write(&context, |plan| {
+            let (node, network) = find(plan.state)?;
+            standalone::attach(plan.state, &node, &network).map_err(from_rejection)
+        })
+        .await?;
+    let (node, network) = find(&outcome.state)?;
+    Ok(Response::new((&network.for_node(node.id)).into()))
+}
+
+/// Converts the `docker_write` field of a request that changes a service.
+pub(super) fn parse_write(write: Option<wire::DockerWrite>) -> Result<Option<DockerWrite>, Status> {
+    Ok(write.map(DockerWrite::try_from).transpose()?)
 }

@@ -97,6 +97,7 @@ routes! {
     relabel_config(wire::RelabelRequest) -> wire::Done = content::relabel::<ConfigId>;
     remove_config(wire::RemoveRequest) -> wire::Done = content::remove::<ConfigId>;
     list_networks(wire::ListRequest) -> wire::ListNetworksResponse = network::list;
+    attach_node(wire::AttachNodeRequest) -> wire::Network = docker::attach_node;
     get_network(wire::GetRequest) -> wire::Network = network::get;
     create_network(wire::CreateNetworkRequest) -> wire::Created = network::create;
     remove_network(wire::RemoveRequest) -> wire::Done = network::remove;

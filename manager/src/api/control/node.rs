@@ -200,6 +200,14 @@ fn validate_labels(labels: &BTreeMap<String, String>) -> Result<(), InvalidField
 fn apply_changes(plan: &NodePlan, changes: &wire::UpdateNodeRequest) -> Result<NodePlan, Status> {
     let mut next = plan.clone();
     next.removing_since = None;
+    if let Some(name) = &changes.docker_name {
+        if name.len() > shoal_proto::limits::HOSTNAME_MAX {
+            return Err(Status::invalid_argument(
+                "the node's Name is longer than a hostname may be",
+            ));
+        }
+        next.docker_name.clone_from(name);
+    }
 
     let reserved = &mut next.reserved;
     reserved.nano_cpus = changes.reserved_nano_cpus.unwrap_or(reserved.nano_cpus);

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use shoal_core::ops::PlanContext;
 use shoal_core::ops::service::revise::{self, ReviseError, RollbackScope};
 use shoal_core::ops::service::rollout_action;
-use shoal_core::ops::service::{ServicePlan, admission_warnings, kept_settings_warnings};
+use shoal_core::ops::service::{ServicePlan, admission_warnings, docker_write, kept_settings_warnings};
 use shoal_core::ops::stack::membership;
 use shoal_core::simulate::validate_capacity;
 use shoal_core::state::{ObjectKey, State, Transaction};
@@ -23,11 +23,12 @@ use shoal_proto::level;
 use shoal_proto::object::ObjectKind;
 use shoal_proto::object::service::{SchedulingMode, Service, ServiceSpec};
 use shoal_proto::object::update::RolloutAction;
+use shoal_proto::spec::docker_api::DockerWrite;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
 use super::volume::discovery::{self, DiscoveredVolumes};
-use super::{member, registry};
+use super::{docker, member, registry};
 use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
 use crate::api::read::ReadView;
@@ -163,6 +164,7 @@ pub(super) async fn create(
 ) -> RpcResult<wire::ServiceWritten> {
     let (caller, request) = split_request(request)?;
     let spec: ServiceSpec = required("spec", request.spec)?;
+    let docker_write = docker::parse_write(request.docker_write)?;
     member::validate_stack_name(&request.stack)?;
     let action = format!("service create {}", spec.name);
     let context = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
@@ -178,6 +180,7 @@ pub(super) async fn create(
             let stack = membership::join(plan, &mut transaction, &request.stack);
             let planned =
                 revise::create(&mut plan.revise_as(&writer), spec.clone(), stack).map_err(from_rejection)?;
+            let planned = docker_write::record(&plan.revise_as(&writer), planned, docker_write.as_ref());
             transaction.guards.extend(planned.transaction.guards);
             transaction.changes.extend(planned.transaction.changes);
             volumes.adopt(plan, &mut transaction);
@@ -233,6 +236,7 @@ pub(super) async fn update(
     let side_writes = SideWrites {
         credentials: request.credential.as_slice(),
         specs: std::slice::from_ref(&spec),
+        docker_write: docker::parse_write(request.docker_write)?,
         volumes: discovery::discover(api, &context, std::slice::from_ref(&spec), &[]).await?,
     };
     let changed = revise_service(
@@ -261,7 +265,10 @@ pub(super) async fn rollback(
         api,
         &context,
         (&request.r#ref, request.version),
-        &SideWrites::default(),
+        &SideWrites {
+            docker_write: docker::parse_write(request.docker_write)?,
+            ..SideWrites::default()
+        },
         |plan, id| revise::rollback(plan, id, to, scope),
     )
     .await
@@ -374,6 +381,7 @@ struct SideWrites<'a> {
     credentials: &'a [wire::RegistryCredential],
     /// The spec that the credentials came with.
     specs: &'a [ServiceSpec],
+    docker_write: Option<DockerWrite>,
     volumes: DiscoveredVolumes,
 }
 
@@ -399,6 +407,11 @@ async fn revise_service(
             service_id = Some(service.id);
             let planned = revise(&mut plan.revise_as(&writer), service.id).map_err(from_rejection)?;
             warnings = kept_settings_warnings(&service, &planned.service);
+            let planned = docker_write::record(
+                &plan.revise_as(&writer),
+                planned,
+                side_writes.docker_write.as_ref(),
+            );
             let mut transaction = planned.transaction;
             validate_capacity(plan.state, &transaction, plan.now).map_err(from_rejection)?;
             side_writes.volumes.adopt(plan, &mut transaction);

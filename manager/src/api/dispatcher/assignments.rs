@@ -89,6 +89,7 @@ fn task_to_wire(assignment: &Assignment) -> wire::TaskAssignment {
         default_log_driver: Some((&config.default_log_driver).into()),
         spares: Vec::new(),
         required_volumes: config.required_volumes.clone(),
+        refresh_image: config.refresh_image,
     }
 }
 

@@ -26,7 +26,6 @@ use crate::object::update::{
 use crate::object::{Actor, Cause, Meta};
 use crate::spec::container::{BindRecursion, LogDriver, PullPolicy};
 use crate::spec::dependency::Condition;
-use crate::spec::docker_api::DockerApi;
 use crate::spec::engine::{IpcMode, NamespaceMode};
 use crate::spec::resources::{ResourceSpec, Resources};
 use crate::wire;
@@ -48,7 +47,6 @@ enums! {
     EndpointMode = EndpointMode { Vip, DnsRoundRobin }
     Protocol = Protocol { Tcp, Udp, Sctp }
     PullPolicy = PullPolicy { Missing, Always, Never }
-    DockerApi = DockerApi { Off, ReadOnly }
     BindRecursion = Recursion { Enabled, Disabled, Writable, ReadOnly }
     NamespaceMode = Space { Engine, Private, Host }
     IpcMode = IpcMode { Engine, None, Private, Shareable, Host }

@@ -22,7 +22,7 @@ messages! {
     NodePlan = NodePlan {
         desired_role, role, availability, labels, manager, keys,
         removing_since as removing_since_ms,
-        overlay, reserved,
+        overlay, reserved, docker_name, standalone_networks,
     };
     ManagerMembership = ManagerMembership { raft_id, addr };
     NodeStatus = NodeStatus { version, state, since as since_ms, reason, epoch, boot_id, addr, description };

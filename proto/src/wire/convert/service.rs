@@ -23,6 +23,7 @@ use crate::object::service::{
 };
 use crate::object::update::{Approval, DEFAULT_PROGRESS_DEADLINE_MS, FailureAction, Rollout, UpdatePolicy};
 use crate::spec::dependency::Dependency;
+use crate::spec::docker_api::{DockerApi, DockerWrite};
 use crate::time::Timestamp;
 use crate::wire;
 
@@ -55,7 +56,7 @@ messages! {
     };
     TaskTemplate = TaskTemplate {
         container, resources, placement, networks, host_ports, log_driver, force_update, generic,
-        docker_api,
+        docker_api as docker_api & docker_node_info,
     };
     Placement = Placement {
         constraints, spread, max_replicas_per_node, platforms, max_skew,
@@ -71,7 +72,13 @@ messages! {
         addresses, job, stopped_replicas, waits_for,
         settings_changed_at as settings_changed_at_ms,
         live_set, release,
+        docker_write,
     } withholding(rollback_settings, retried_at, registry_credentials);
+    DockerWrite = DockerWrite {
+        form, previous_form, is_rollback,
+        at as at_ms,
+        revision_before, revision_after, replaces_tasks,
+    };
     JobStatus = JobStatus { iteration, state, since as since_ms, reason };
     Revision = Revision { id, meta, service, number, digest, template };
     Rollout = Rollout {
@@ -160,6 +167,30 @@ impl TryFrom<wire::Dependency> for Dependency {
             required: !dependency.optional,
             restart: dependency.restart,
         })
+    }
+}
+
+/// Sent as the fields `docker_api` and `docker_node_info`, so that an older peer reads `NodeInfo` as the default.
+impl Convert<(Option<i32>, bool)> for Option<DockerApi> {
+    fn to_wire(&self) -> (Option<i32>, bool) {
+        match self {
+            None => (None, false),
+            Some(DockerApi::Off) => (Some(wire::DockerApi::Off.into()), false),
+            Some(DockerApi::ReadOnly) => (Some(wire::DockerApi::ReadOnly.into()), false),
+            Some(DockerApi::NodeInfo) => (None, true),
+        }
+    }
+
+    fn from_wire((access, node_info): (Option<i32>, bool), field: &str) -> Result<Self, InvalidField> {
+        let Some(access) = access else {
+            return Ok(node_info.then_some(DockerApi::NodeInfo));
+        };
+        Ok(Some(
+            match super::checks::enumeration::<wire::DockerApi>(access, field)? {
+                wire::DockerApi::Off => DockerApi::Off,
+                wire::DockerApi::ReadOnly => DockerApi::ReadOnly,
+            },
+        ))
     }
 }
 

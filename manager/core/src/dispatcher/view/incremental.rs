@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_proto::net::view::{Endpoint, MapDiff, View, ViewChange};
 
-use super::{ViewBuilder, is_placed_and_active, routed_sets};
+use super::{ViewBuilder, attaches_node, is_placed_and_active, routed_sets, standalone_networks};
 use crate::state::{Object, State, StateEvent};
 
 /// Applies `events` to `view` and returns the changes. The caller passes only the events that can change a
@@ -20,7 +20,9 @@ use crate::state::{Object, State, StateEvent};
 pub fn update(view: &mut View, state: &State, events: &[&StateEvent]) -> Option<ViewChange> {
     let builder = ViewBuilder::new(state, view.node);
     let is_local = |event: &&StateEvent| event.object().node() == Some(view.node);
-    if events.iter().any(is_local) && *builder.attached() != attached_networks(view) {
+    if events.iter().any(|event| is_local(event) && attaches_node(event))
+        || (events.iter().any(is_local) && *builder.attached() != attached_networks(state, view))
+    {
         return None;
     }
     // Update the peers, which are the nodes in the overlay, and collect the entries that the events affect.
@@ -74,14 +76,15 @@ pub fn update(view: &mut View, state: &State, events: &[&StateEvent]) -> Option<
     Some(change)
 }
 
-/// Returns the networks of the node's own tasks, according to `view`.
-fn attached_networks(view: &View) -> BTreeSet<NetworkId> {
+/// Returns the networks of the node's own tasks, according to `view`, and those of its standalone containers.
+fn attached_networks(state: &State, view: &View) -> BTreeSet<NetworkId> {
     let local_endpoints = view
         .endpoints
         .values()
         .filter(|endpoint| endpoint.node == view.node);
     local_endpoints
         .flat_map(|endpoint| endpoint.addresses.keys().copied())
+        .chain(standalone_networks(state, view.node))
         .collect()
 }
 

@@ -22,7 +22,7 @@ pub fn docker_socket_role(state: &State, node: NodeId, task: Option<TaskId>) -> 
     };
     let task = state.task(task).filter(|task| task.plan.node == Some(node))?;
     match state.template_of(task)?.docker_api {
-        None => admin_if_manager,
+        None | Some(DockerApi::NodeInfo) => admin_if_manager,
         Some(DockerApi::ReadOnly) => {
             let is_live = task.plan.desired.wants_to_run() && !task.status.state.is_terminal();
             is_live.then_some(OperatorRole::Viewer)

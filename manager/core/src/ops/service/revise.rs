@@ -105,6 +105,7 @@ pub fn create(
         job: None,
         waits_for,
         live_set: 0,
+        docker_write: None,
         release: None,
         rollback_settings: None,
         retried_at: None,

@@ -2,14 +2,17 @@
 //!
 //! Swarm keeps one previous spec, and every update replaces it. Shoal keeps the task template, whose versions
 //! are *revisions*, apart from the *settings*, such as the replica count. It changes each only when it
-//! differs. The times of those changes show which of the two the last update touched.
+//! differs. A write through the Docker API records which of the two it touched, if any. For any other change, the
+//! times of the two show it.
 
 use std::sync::Arc;
 
 use serde::Serialize;
 use serde_json::{Value, json};
-use shoal_proto::object::service::{Revision, Service, ServiceSettings, ServiceSpec};
+use shoal_proto::object::Actor;
+use shoal_proto::object::service::{Revision, SchedulingMode, Service, ServiceSettings, ServiceSpec};
 use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
+use shoal_proto::spec::docker_api::DockerWrite;
 use shoal_proto::time::Timestamp;
 
 use crate::cluster::{Cluster, from_wire, get_request, rpc};
@@ -18,7 +21,7 @@ use crate::list::to_page;
 use crate::response::{ApiError, ApiResult};
 use crate::routes::SwarmObject;
 use crate::routes::network::Networks;
-use crate::spec::{model, write};
+use crate::spec::{form, model, write};
 use crate::time::rfc3339;
 
 /// A page of `GET /services`.
@@ -32,11 +35,11 @@ pub struct ServicePage {
 impl ServicePage {
     /// Serializes the services as a JSON array.
     #[must_use]
-    pub fn to_json(&self) -> Vec<u8> {
+    pub fn to_json(&self, insert_defaults: bool) -> Vec<u8> {
         to_page(
             self.services
                 .iter()
-                .map(|service| service.to_json(&self.networks)),
+                .map(|service| service.to_json(&self.networks, insert_defaults)),
         )
     }
 }
@@ -57,6 +60,8 @@ pub struct StoredService {
 pub(super) struct Undo<'a> {
     pub(super) revision: Option<&'a Revision>,
     pub(super) settings: Option<&'a ServiceSettings>,
+    /// The spelling of the replaced spec.
+    pub(super) form: &'a str,
 }
 
 #[derive(Serialize)]
@@ -124,28 +129,66 @@ impl StoredService {
         }
     }
 
-    /// Returns the previous value of the part that changed last: the template, the settings, or both if they
-    /// changed at the same time.
-    pub(super) fn undo_last_change(&self) -> Undo<'_> {
-        let template_changed_at = Some(self.revision.meta.created_at);
+    /// Returns the spelling of the current spec, or an empty string if no Docker client has written it.
+    pub(super) fn form(&self) -> &str {
+        match &self.service.docker_write {
+            Some(write) if self.is_automatic_rollback() && write.revision_after < self.revision.number => {
+                &write.previous_form
+            }
+            Some(write) => &write.form,
+            None => "",
+        }
+    }
+
+    /// Returns whether the leader created the current revision, to undo a failed update.
+    fn is_automatic_rollback(&self) -> bool {
+        let mut rollout = self.service.rollout.iter();
+        self.revision.meta.cause.actor == Actor::Leader
+            && rollout.any(|rollout| rollout.direction == RolloutDirection::Rollback)
+    }
+
+    /// Returns the last write through the Docker API, unless the spec has changed since.
+    fn last_write(&self) -> Option<&DockerWrite> {
+        self.service.docker_write.as_deref().filter(|write| {
+            write.revision_after == self.revision.number && self.settings_changed_at() <= Some(write.at)
+        })
+    }
+
+    /// Returns the values that the last update replaced. As in Swarm, there are none after an automatic rollback.
+    pub(super) fn undo_last_change(&self) -> Option<Undo<'_>> {
         let settings_changed_at = self.settings_changed_at();
         let (revision, settings) = (
             self.previous_revision.as_deref(),
             self.service.previous_settings.as_deref(),
         );
-        Undo {
+        if let Some(write) = self.last_write() {
+            return (write.revision_before > 0).then(|| Undo {
+                revision: revision.filter(|_| write.revision_before != write.revision_after),
+                settings: settings.filter(|_| settings_changed_at == Some(write.at)),
+                form: &write.previous_form,
+            });
+        }
+        let template_changed_at = Some(self.revision.meta.created_at);
+        if self.is_automatic_rollback() && settings_changed_at <= template_changed_at {
+            return None;
+        }
+        let undo = Undo {
             revision: revision.filter(|_| template_changed_at >= settings_changed_at),
             settings: settings.filter(|_| settings_changed_at >= template_changed_at),
-        }
+            form: self.form(),
+        };
+        (undo.revision.is_some() || undo.settings.is_some()).then_some(undo)
     }
 
     fn settings_changed_at(&self) -> Option<Timestamp> {
         self.service.settings_changed_at.values().max().copied()
     }
 
-    pub(super) fn to_json(&self, networks: &Networks) -> SwarmObject<ServiceJson> {
+    pub(super) fn to_json(&self, networks: &Networks, insert_defaults: bool) -> SwarmObject<ServiceJson> {
         let service = &self.service;
-        let spec = write::service_spec(&service.name, &service.settings, &self.revision.template);
+        let mut spec = write::service_spec(&service.name, &service.settings, &self.revision.template);
+        let endpoint = spec.endpoint.clone().unwrap_or_default();
+        form::restore(&mut spec, self.form(), insert_defaults);
         let virtual_ips = service.addresses.iter().filter_map(|&(network, address)| {
             Some(VirtualIp {
                 network: network.to_string(),
@@ -160,32 +203,59 @@ impl StoredService {
         });
         let fields = ServiceJson {
             endpoint: Endpoint {
-                spec: spec.endpoint.clone(),
-                ports: spec.endpoint.ports.clone(),
+                ports: endpoint.ports.clone(),
+                spec: endpoint,
                 virtual_ips: virtual_ips.collect(),
             },
             spec,
-            previous_spec: self.previous_spec(),
+            previous_spec: self.previous_spec(insert_defaults),
             update_status: self.update_status(),
-            service_status: self.status,
+            service_status: self.service_status(),
             job_status,
         };
         SwarmObject::new(service.id, &service.meta, fields)
     }
 
-    fn previous_spec(&self) -> Option<model::ServiceSpec> {
-        let Undo { revision, settings } = self.undo_last_change();
-        (revision.is_some() || settings.is_some()).then(|| {
-            let template = &revision.unwrap_or(&self.revision).template;
-            write::service_spec(
-                &self.service.name,
-                settings.unwrap_or(&self.service.settings),
-                template,
-            )
+    fn previous_spec(&self, insert_defaults: bool) -> Option<model::ServiceSpec> {
+        let undo = self.undo_last_change()?;
+        let mut spec = write::service_spec(
+            &self.service.name,
+            undo.settings.unwrap_or(&self.service.settings),
+            &undo.revision.unwrap_or(&self.revision).template,
+        );
+        form::restore(&mut spec, undo.form, insert_defaults);
+        Some(spec)
+    }
+
+    fn service_status(&self) -> Option<ServiceStatus> {
+        let mut status = self.status?;
+        // For a global job, Swarm counts only the tasks that have yet to complete.
+        if self.service.settings.mode == SchedulingMode::GlobalJob {
+            status.desired_tasks = status.desired_tasks.saturating_sub(status.completed_tasks);
+        }
+        Some(status)
+    }
+
+    /// Returns the last write if no rollout has had work to do since.
+    fn write_without_rollout(&self) -> Option<&DockerWrite> {
+        self.last_write().filter(|write| {
+            let is_idle = |rollout: &Rollout| {
+                rollout.state == RolloutState::Completed
+                    && (write.revision_before != write.revision_after || rollout.ended_at <= Some(write.at))
+            };
+            !write.replaces_tasks && self.service.rollout.as_ref().is_none_or(is_idle)
         })
     }
 
     fn update_status(&self) -> Option<Value> {
+        // Swarm has no status for an update that replaces no task. The docker CLI then waits for the tasks to run.
+        if let Some(write) = self.write_without_rollout() {
+            let at = rfc3339(write.at);
+            let status = json!({
+                "State": "rollback_completed", "StartedAt": at, "CompletedAt": at, "Message": "rollback completed",
+            });
+            return (write.is_rollback && self.service.job.is_none()).then_some(status);
+        }
         let rollout = self.service.rollout.as_ref()?;
         // Swarm clears the status at each update. If a finished one stayed, `docker service scale` would not wait.
         let is_outdated =
