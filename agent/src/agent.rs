@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, watch};
 pub use self::handle::{AgentHandle, AgentProgress, ManagerCommand, Outbox};
 use crate::channel::send_if_changed;
 use crate::daemon::shutdown::ShutdownProgress;
-use crate::docker_socket::DockerSockets;
+use crate::docker_socket::{DockerSockets, standalone_networks};
 use crate::engine::watcher::{self, EngineObservation};
 use crate::engine::{Engine, ListedContainer, NodeInfo};
 use crate::network::default_route::refresh_default_routes;
@@ -114,6 +114,13 @@ impl Agent {
             deps.store.sibling_path(wireguard::KEY_FILE),
             deps.node_info.ipv6,
         );
+        if let Some(sockets) = &deps.docker_sockets {
+            sockets.enable_bridges(
+                Arc::clone(&deps.engine),
+                network.reconciler(),
+                deps.node_info.clone(),
+            );
+        }
         let executor = Executor::new(&deps, network.reconciler(), events_tx);
         let outbox = Arc::new(Outbox::default());
         let (progress, progress_rx) = watch::channel(AgentProgress::default());
@@ -360,7 +367,9 @@ impl Agent {
         self.report(unknown, is_synced);
         if is_synced {
             let live = tasks_needing_files(&self.local);
-            self.sweeper.sweep(&live, &self.local.assignments.networks, now);
+            let standalone = standalone_networks(&self.local).filter(|_| !self.leaving);
+            let networks = self.local.assignments.networks.keys().copied().chain(standalone);
+            self.sweeper.sweep(&live, networks, now);
             if let Some(sockets) = &self.deps.docker_sockets {
                 sockets.reconcile(&live, &self.local);
             }

@@ -5,12 +5,14 @@
 //! | --- | --- | --- | --- |
 //! | `docker.sock`, next to the agent's own socket | root on the host | a manager, as admin | the Engine |
 //! | one per task | a task on a manager that mounts the Engine's socket | a manager, as admin | the Engine |
+//! | one per task | such a task on a worker, with `docker_api: node-info` | refused | the Engine |
 //! | one per task | a task with `docker_api: read-only` | a manager, as viewer | refused |
 //!
 //! The agent only tells the manager which socket received a request. The manager derives the rights from the cluster
 //! state. A task's socket is a file in a directory of its own, and is bind-mounted in place of the Engine's socket.
 //! After a restart of the agent that file is dead, so `remount` puts a new one over it.
 
+mod bridges;
 mod engine;
 mod managers;
 mod merge;
@@ -32,8 +34,12 @@ use shoal_proto::spec::docker_api::{DockerApi, ENGINE_SOCKET, HOST_SOCKET_ID, is
 use tokio::net::UnixListener;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::bridges::Bridges;
+pub(crate) use self::bridges::standalone_networks;
 pub use self::managers::Managers;
-use self::router::Router;
+use self::router::{EngineAccess, Router};
+use crate::engine::{Engine, NodeInfo};
+use crate::network::NetworkReconciler;
 use crate::task::reconcile::LocalState;
 
 const HOST_SOCKET_MODE: u32 = 0o600;
@@ -49,6 +55,7 @@ struct Shared {
     task_root: PathBuf,
     engine_socket: PathBuf,
     managers: Managers,
+    bridges: Arc<Bridges>,
     /// The tasks that have a directory, each with its server. `None` if an earlier agent process created the socket.
     tasks: Mutex<BTreeMap<TaskId, Option<AbortOnDropHandle<()>>>>,
     _host_server: AbortOnDropHandle<()>,
@@ -64,7 +71,13 @@ impl DockerSockets {
         // The server of an earlier membership may not have closed the socket yet.
         fs::remove_file(&path).ok();
         let listener = socket::bind(&path, HOST_SOCKET_MODE)?;
-        let router = Router::new(HOST_SOCKET_ID, managers.clone(), Some(engine_socket.clone()));
+        let bridges = Arc::new(Bridges::default());
+        let engine = EngineAccess {
+            socket: engine_socket.clone(),
+            bridges: Arc::clone(&bridges),
+            describes_worker: false,
+        };
+        let router = Router::new(HOST_SOCKET_ID, managers.clone(), Some(engine));
         let task_root = run_dir.join("docker");
         let entries = fs::read_dir(&task_root).into_iter().flatten().flatten();
         let inherited = entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, None)));
@@ -73,8 +86,19 @@ impl DockerSockets {
             task_root,
             engine_socket,
             managers,
+            bridges,
             _host_server: spawn_server(listener, router),
         })))
+    }
+
+    /// Lets the sockets create bridges for standalone containers.
+    pub(crate) fn enable_bridges(
+        &self,
+        engine: Arc<dyn Engine>,
+        reconciler: NetworkReconciler,
+        node_info: NodeInfo,
+    ) {
+        self.0.bridges.enable(engine, reconciler, node_info);
     }
 
     /// Opens the task's socket if it gets one, and changes `mounts` to put that in the container.
@@ -87,10 +111,10 @@ impl DockerSockets {
         let gets_socket = match template.docker_api {
             Some(DockerApi::ReadOnly) => true,
             Some(DockerApi::Off) => false,
-            None => {
+            None | Some(DockerApi::NodeInfo) => {
                 mounts.iter().any(is_engine_socket)
                     && self.uses_default_engine()
-                    && self.0.managers.is_local()
+                    && (template.docker_api.is_some() || self.0.managers.is_local())
             }
         };
         if !gets_socket {
@@ -116,6 +140,7 @@ impl DockerSockets {
 
     /// Deletes the sockets of tasks that are not in `live`, and reopens those of the previous agent process.
     pub(crate) fn reconcile(&self, live: &BTreeSet<TaskId>, local: &LocalState) {
+        self.0.bridges.set_view(local.assignments.view.clone());
         let mut inherited = Vec::new();
         self.tasks().retain(|task, server| {
             if !live.contains(task) {
@@ -166,16 +191,21 @@ impl DockerSockets {
         let path = directory.join(format!("{generation}.sock"));
         // An earlier attempt to prepare the task may have bound the path.
         fs::remove_file(&path).ok();
-        let (listener, engine_socket) = if template.docker_api == Some(DockerApi::ReadOnly) {
+        let (listener, engine) = if template.docker_api == Some(DockerApi::ReadOnly) {
             (socket::bind(&path, READ_ONLY_MODE)?, None)
         } else {
             // A container that is not root relies on the group of the Engine's socket.
             let original = fs::metadata(&self.0.engine_socket)?;
             let listener = socket::bind(&path, original.mode() & 0o777)?;
             chown(&path, Some(original.uid()), Some(original.gid()))?;
-            (listener, Some(self.0.engine_socket.clone()))
+            let engine = EngineAccess {
+                socket: self.0.engine_socket.clone(),
+                bridges: Arc::clone(&self.0.bridges),
+                describes_worker: template.docker_api == Some(DockerApi::NodeInfo),
+            };
+            (listener, Some(engine))
         };
-        let router = Router::new(&task.to_string(), self.0.managers.clone(), engine_socket);
+        let router = Router::new(&task.to_string(), self.0.managers.clone(), engine);
         self.tasks().insert(task, Some(spawn_server(listener, router)));
         Ok(path)
     }

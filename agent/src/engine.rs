@@ -43,6 +43,7 @@ use shoal_proto::spec::command::{CommandSpec, TerminalSize};
 use crate::network::default_route::DefaultRoute;
 
 pub use credentials::with_each_credential;
+pub(crate) use plan::network_plan;
 pub use plan::{
     Attachment, ContainerPlan, DeviceRequest, FileMount, NetworkMode, Networks, NodeInfo, PlanError, plan,
 };

@@ -1,15 +1,19 @@
 //! The Docker API routes that combine the local Engine's data with the cluster's, as dockerd does in Swarm
-//! mode. The agent's Docker socket uses them on a node that is also a manager.
+//! mode. The agent's Docker socket uses them on a node that is also a manager. `worker` has those of other nodes.
 //!
 //! Each handler takes the client's request `head`, and sends it to the Engine, to a manager or to both.
 //! Local data stays available while the managers are not.
 
+mod containers;
 mod events;
+mod worker;
 
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use http::header::HOST;
 use http::request::Parts;
 use http::{HeaderValue, Method, Request, StatusCode};
 use http_body_util::{BodyExt as _, Full};
@@ -19,8 +23,10 @@ use shoal_docker_api::response::{self, ApiError, ApiResult, Response};
 use shoal_docker_api::{Query, read_body};
 use tonic::body::Body;
 
+use super::bridges::Bridges;
 use super::engine::pass_through;
-use crate::engine::LABEL_CLUSTER;
+use super::managers::Managers;
+use crate::engine::{LABEL_CLUSTER, LABEL_NETWORK};
 
 /// The length of the abbreviated ids that the docker CLI prints.
 const SHORT_ID_LEN: usize = 12;
@@ -29,8 +35,38 @@ const SHORT_ID_LEN: usize = 12;
 pub(super) struct Merger<'a> {
     /// The Engine's socket.
     pub(super) engine: &'a Path,
+    pub(super) bridges: &'a Bridges,
+    pub(super) managers: &'a Managers,
     /// Sends requests to a manager.
     pub(super) forwarder: &'a Arc<Forwarder>,
+}
+
+/// The Engine's network that carries a cluster network on this node. Clients see only the cluster's id.
+struct EngineBridge {
+    engine_id: String,
+    cluster_id: String,
+    name: String,
+    gateway: Option<Ipv4Addr>,
+}
+
+impl EngineBridge {
+    /// Returns `None` for any other network of the Engine.
+    fn from_json(network: &Value) -> Option<Self> {
+        let pools = network["IPAM"]["Config"].as_array().into_iter().flatten();
+        Some(Self {
+            engine_id: network["Id"].as_str()?.to_owned(),
+            cluster_id: network["Labels"][LABEL_NETWORK].as_str()?.to_owned(),
+            name: network["Name"].as_str()?.to_owned(),
+            gateway: pools
+                .filter_map(|pool| pool["Gateway"].as_str()?.parse().ok())
+                .next(),
+        })
+    }
+
+    /// Returns whether `text` is one of the two ids, in full or as the docker CLI abbreviates it.
+    fn has_id(&self, text: &str) -> bool {
+        text.len() >= SHORT_ID_LEN && (self.engine_id.starts_with(text) || self.cluster_id.starts_with(text))
+    }
 }
 
 impl Merger<'_> {
@@ -83,14 +119,22 @@ impl Merger<'_> {
     }
 
     /// Inspects (`GET`) or removes (`DELETE`) a network of the Engine or of the cluster.
-    pub(super) async fn inspect_or_remove_network(&self, head: Parts, name_or_id: &str) -> Response {
+    pub(super) async fn inspect_or_remove_network(&self, mut head: Parts, name_or_id: &str) -> Response {
+        let mut inspection = head.clone();
+        inspection.method = Method::GET;
+        let bridges = self.engine_bridges().await;
+        if let Some(bridge) = bridges
+            .iter()
+            .find(|bridge| head.method == Method::GET && bridge.has_id(name_or_id))
+        {
+            replace_in_target(&mut inspection, name_or_id, &bridge.engine_id);
+            replace_in_target(&mut head, name_or_id, &bridge.cluster_id);
+        }
         if Query::parse(head.uri.query().unwrap_or_default()).get("scope") == Some("swarm") {
             return self.send_to_manager(&head).await;
         }
 
         // A network that exists only on the Engine is the Engine's to handle.
-        let mut inspection = head.clone();
-        inspection.method = Method::GET;
         let local = read_json(self.send_to_engine(&inspection).await).await.ok();
         let is_local = local.as_ref().is_some_and(|network| {
             // The Engine also matches a short name as the prefix of an id.
@@ -162,6 +206,22 @@ impl Merger<'_> {
         response::json(&json!({"NetworksDeleted": deleted}))
     }
 
+    /// Returns the bridges of the cluster's networks. A failure shows in the request that the caller sends next.
+    async fn engine_bridges(&self) -> Vec<EngineBridge> {
+        let mut query = Query::default();
+        query.set("filters", json!({"label": [LABEL_NETWORK]}).to_string());
+        let head = new_head(Method::GET, &format!("/networks?{}", query.encode()));
+        let networks = read_json(self.send_to_engine(&head).await)
+            .await
+            .unwrap_or_default();
+        networks
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(EngineBridge::from_json)
+            .collect()
+    }
+
     async fn send_to_engine(&self, head: &Parts) -> Response {
         pass_through(self.engine, Request::from_parts(head.clone(), Body::empty())).await
     }
@@ -175,6 +235,22 @@ impl Merger<'_> {
         let local = async { read_json(self.send_to_engine(head).await).await };
         let cluster = async { read_json(self.send_to_manager(head).await).await };
         tokio::join!(local, cluster)
+    }
+}
+
+/// Returns the head of a request of the agent's own.
+fn new_head(method: Method, target: &str) -> Parts {
+    let mut head = Request::new(()).into_parts().0;
+    head.method = method;
+    head.uri = target.parse().unwrap_or_default();
+    head.headers.insert(HOST, HeaderValue::from_static("docker"));
+    head
+}
+
+/// Replaces an id in the path and the query of a request.
+fn replace_in_target(head: &mut Parts, old: &str, new: &str) {
+    if let Ok(uri) = head.uri.to_string().replace(old, new).parse() {
+        head.uri = uri;
     }
 }
 

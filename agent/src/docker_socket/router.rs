@@ -1,6 +1,6 @@
 //! Sends each request of a socket to a manager, to the Engine, or to both.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
@@ -10,6 +10,7 @@ use shoal_docker_api::response::{ApiError, Response};
 use shoal_docker_api::{refuse_membership_change, split_version};
 use tonic::body::Body;
 
+use super::bridges::Bridges;
 use super::engine::pass_through;
 use super::managers::Managers;
 use super::merge::Merger;
@@ -22,19 +23,27 @@ pub(super) struct Router {
     managers: Managers,
     forwarder: Arc<Forwarder>,
     /// `None` for a read-only socket, which has no access to the Engine.
-    engine_socket: Option<PathBuf>,
+    engine: Option<EngineAccess>,
+}
+
+/// A socket's access to the local Engine.
+pub(super) struct EngineAccess {
+    pub(super) socket: PathBuf,
+    pub(super) bridges: Arc<Bridges>,
+    /// Whether the socket also describes a worker and its networks as part of the cluster.
+    pub(super) describes_worker: bool,
 }
 
 impl Router {
     /// `socket_id` identifies the socket to the manager.
-    pub(super) fn new(socket_id: &str, managers: Managers, engine_socket: Option<PathBuf>) -> Self {
+    pub(super) fn new(socket_id: &str, managers: Managers, engine: Option<EngineAccess>) -> Self {
         let socket_id = HeaderValue::from_str(socket_id).expect("an id is ASCII");
         let dialer = managers.clone();
         let forwarder = Forwarder::new(Some(socket_id), move || dialer.clone().connect().boxed());
         Self {
             managers,
             forwarder: Arc::new(forwarder),
-            engine_socket,
+            engine,
         }
     }
 
@@ -47,7 +56,7 @@ impl Router {
             return error.into_response();
         }
         let is_swarm_route = segments.first().is_some_and(|first| SWARM_ROUTES.contains(first));
-        match &self.engine_socket {
+        match &self.engine {
             None => self.forwarder.forward(request).await,
             Some(engine) if self.managers.is_local() => match is_swarm_route {
                 true => self.forwarder.forward(request).await,
@@ -58,21 +67,46 @@ impl Router {
                 "This node is not a swarm manager. Run the command on a Shoal manager, or use `shoal docker-api`",
             )
             .into_response(),
-            Some(engine) => pass_through(engine, request).await,
+            Some(engine) if engine.describes_worker => self.handle_worker_route(engine, &segments, request).await,
+            Some(engine) => pass_through(&engine.socket, request).await,
+        }
+    }
+
+    fn merger<'a>(&'a self, engine: &'a EngineAccess) -> Merger<'a> {
+        Merger {
+            engine: &engine.socket,
+            bridges: &engine.bridges,
+            managers: &self.managers,
+            forwarder: &self.forwarder,
+        }
+    }
+
+    /// Handles a route of the Engine on a worker, without a request to a manager.
+    async fn handle_worker_route(
+        &self,
+        engine: &EngineAccess,
+        segments: &[&str],
+        request: Request<Body>,
+    ) -> Response {
+        let merger = self.merger(engine);
+        let method = request.method().clone();
+        match (method.as_str(), segments) {
+            ("GET" | "HEAD", ["_ping"]) => merger.worker_ping(request.into_parts().0).await,
+            ("GET", ["info"]) => merger.worker_info(request.into_parts().0).await,
+            ("GET", ["networks"]) => merger.worker_networks(request.into_parts().0, None).await,
+            ("GET", ["networks", name]) => merger.worker_networks(request.into_parts().0, Some(name)).await,
+            _ => merger.container_route(segments, request).await,
         }
     }
 
     /// Handles a route that the Engine also has, on a manager.
     async fn handle_shared_route(
         &self,
-        engine: &Path,
+        engine: &EngineAccess,
         segments: &[&str],
         request: Request<Body>,
     ) -> Response {
-        let merger = Merger {
-            engine,
-            forwarder: &self.forwarder,
-        };
+        let merger = self.merger(engine);
         let method = request.method().clone();
         match (method.as_str(), segments) {
             ("GET" | "HEAD", ["_ping"]) => merger.ping(request.into_parts().0).await,
@@ -86,7 +120,7 @@ impl Router {
             }
             ("POST", ["networks", "prune"]) => merger.prune_networks(request.into_parts().0).await,
             ("POST", ["networks", "create"]) => merger.create_network(request).await,
-            _ => pass_through(engine, request).await,
+            _ => merger.container_route(segments, request).await,
         }
     }
 }

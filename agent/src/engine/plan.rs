@@ -351,7 +351,8 @@ fn ipv6_prefix(network: &Network, node_info: &NodeInfo) -> Option<Ipv6Prefix> {
     has_ipv6.then(|| Ipv6Prefix::of_cluster(node_info.cluster))
 }
 
-fn network_plan(network: &Network, node_info: &NodeInfo) -> Result<NetworkPlan, PlanError> {
+/// Builds the plan of the bridge that carries a cluster network on this node.
+pub(crate) fn network_plan(network: &Network, node_info: &NodeInfo) -> Result<NetworkPlan, PlanError> {
     let spec = &network.spec;
     let mut labels = spec.labels.clone();
     labels.insert(LABEL_CLUSTER.to_owned(), node_info.cluster.to_string());

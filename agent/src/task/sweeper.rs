@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use shoal_proto::id::{ClusterId, NetworkId, TaskId};
-use shoal_proto::object::network::Network;
 use shoal_proto::time::Timestamp;
 
 use crate::engine::{Engine, EngineError};
@@ -67,7 +66,7 @@ impl Sweeper {
     pub fn sweep(
         &mut self,
         tasks: &BTreeSet<TaskId>,
-        networks: &BTreeMap<NetworkId, Network>,
+        networks: impl Iterator<Item = NetworkId>,
         now: Timestamp,
     ) {
         if self.tasks_with_files.as_ref() != Some(tasks) {
@@ -80,7 +79,7 @@ impl Sweeper {
         let period_ms = NETWORK_PERIOD_MS.min(self.grace_ms.max(200));
         if now.ms_since(self.last_network_scan) >= period_ms {
             self.last_network_scan = now;
-            self.sweep_networks(networks.keys().map(ToString::to_string).collect(), now);
+            self.sweep_networks(networks.map(|id| id.to_string()).collect(), now);
         }
     }
 
