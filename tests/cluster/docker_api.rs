@@ -2,11 +2,15 @@
 //!
 //! | module | subject |
 //! | --- | --- |
-//! | `oracle` | docker CLI output and Prometheus discovery, compared with a real Swarm |
+//! | `oracle` | docker CLI output, raw requests and Prometheus discovery, compared with a real Swarm |
 //! | `sockets` | the API sockets for hosts, tasks and workstations, and their permissions |
 //! | `traefik` | Traefik's Swarm and Docker providers |
+//! | `containers` | standalone containers on cluster networks, and a worker's view of the cluster |
 //! | `python` | docker-py and Ansible |
+//! | `dockerode` | dockerode |
 
+mod containers;
+mod dockerode;
 mod oracle;
 mod python;
 mod sockets;

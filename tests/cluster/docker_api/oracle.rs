@@ -4,16 +4,22 @@
 //! `session.sh`, on both. The tests then check that:
 //!
 //! - the docker CLI printed the same output on both hosts;
+//! - raw requests get the same responses on both hosts (`requests`);
+//! - a forced update runs the image that its tag names in the registry, or else the node's copy;
 //! - Prometheus's Swarm service discovery finds the same labels on both hosts;
 //! - the `shoal` CLI can take over a stack that `docker stack deploy` created. This test uses only h1.
+
+mod requests;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::Value;
+use shoal_tests::bed::registry::{Access, Registry};
 use shoal_tests::bed::{Bed, BedError, Engine, Host, Result, image, package, rootfs, swarm, wait_for};
 use shoal_tests::cluster::Cluster;
 
+use self::requests::raw_requests_match_swarm;
 use super::{HOST_SOCKET, TIMEOUT, put_file, through_shoal};
 
 /// Timeout for one run of `session.sh`.
@@ -31,6 +37,8 @@ shoal_tests::scenarios!(
     [
         docker_cli_output_matches_swarm,
         prometheus_discovery_labels_match_swarm,
+        raw_requests_match_swarm,
+        forced_update_pulls_the_tag_or_uses_the_nodes_copy,
         adopts_a_stack_deployed_by_the_docker_cli,
     ]
 );
@@ -62,7 +70,9 @@ fn run_session(host: &Host) -> Result<()> {
 /// Runs the session on Swarm until none of its tasks fails. On a busy host, Swarm sometimes kills a container
 /// while starting it, which pauses an update. Such a transcript is no valid reference.
 fn record_reference(host: &Host) -> Result<()> {
-    let new_failures = "journalctl -u docker --cursor-file /root/cursor | sed -n '/fatal task error/p'";
+    // The session expects the image `nope` to fail.
+    let new_failures =
+        "journalctl -u docker --cursor-file /root/cursor | sed -n '/nope:1/d; /fatal task error/p'";
     for _ in 0..REFERENCE_ATTEMPTS {
         run_session(host)?;
         let failures = host.sh(new_failures)?;
@@ -103,6 +113,45 @@ fn docker_cli_output_matches_swarm(cluster: &Cluster) -> Result<()> {
     )?;
     let diff = shoal.exec("diff -u /root/swarm /root/transcript")?;
     assert_eq!(diff.code, Some(0), "{}", diff.stdout);
+    Ok(())
+}
+
+/// Docker CLI 29 and dockerode send no digest. `--no-resolve-image` has the same effect.
+fn forced_update_pulls_the_tag_or_uses_the_nodes_copy(cluster: &Cluster) -> Result<()> {
+    let registry = Registry::start(&cluster.bed, 5000, Access::Open)?;
+    let tag = format!("{}/app:latest", registry.address());
+    let docker = |host: &Host, script: &str| {
+        host.sh(&format!(
+            "export DOCKER_HOST=unix://{}; {script}",
+            api_socket(host)
+        ))
+    };
+    let redeploy = |host: &Host, local_version: u32| {
+        docker(
+            host,
+            &format!(
+                "docker tag shoal/traffic:{local_version} {tag} &&
+             docker service update -q --no-resolve-image --force --image {tag} app >/dev/null &&
+             docker exec $(docker ps -q -f label=com.docker.swarm.service.name=app) sh -c 'echo $VERSION'"
+            ),
+        )
+    };
+    cluster
+        .bed
+        .host(SHOAL_HOST)
+        .sh(&format!("docker tag shoal/traffic:2 {tag} && docker push {tag}"))?;
+    cluster.bed.on_all(|host| {
+        docker(host, &format!(
+            "docker service create -q --name app --no-resolve-image --update-monitor 1s --stop-grace-period 1ms {tag}"
+        ))?;
+        assert_eq!(redeploy(host, 1)?.trim(), "2", "on {}", host.name());
+        Ok(())
+    })?;
+    drop(registry);
+    cluster.bed.on_all(|host| {
+        assert_eq!(redeploy(host, 1)?.trim(), "1", "on {}", host.name());
+        docker(host, "docker service rm app").map(drop)
+    })?;
     Ok(())
 }
 

@@ -113,3 +113,44 @@ timeout 30 sh -c "until grep -q 'network remove shop_default' events; do sleep 0
 kill $events
 run "grep ' create \| remove ' events | grep -v ingress | sort -u"
 run "grep 'update web [0-9]' events"
+
+# An update that changes nothing, an update that has no task to replace, and rollbacks.
+state='{{.Spec.TaskTemplate.ContainerSpec.Image}} {{.Spec.Labels}} {{json .Spec.EndpointSpec.Ports}} {{.Spec.UpdateConfig.Parallelism}}'
+status='{{with .UpdateStatus}}{{.State}}{{end}} previous: {{with .PreviousSpec}}{{.TaskTemplate.ContainerSpec.Image}} {{.Labels}}{{end}}'
+inspect="docker service inspect edge --format '$state $status'"
+run "docker service create -d --name edge --replicas 0 $quick --stop-grace-period 1ms -p 8099:80 --label v=1 shoal/idle:1"
+run "docker service update -d --no-resolve-image --image shoal/idle:1 edge; $inspect"
+run "timeout 5 docker service update -q --no-resolve-image --image 127.0.0.1:1/nope:1 --replicas 1 edge"
+run "$inspect"
+run "docker service update -d --replicas 0 edge"
+progress "docker service update --no-resolve-image --image shoal/idle:1 --replicas 1 edge"
+changes='--no-resolve-image --label-add v=2 --publish-rm 80 --publish-add 8099:90 --update-parallelism 2'
+progress "docker service update $changes --image shoal/traffic:1 edge"
+run "$inspect"
+progress "docker service rollback edge"
+run "$inspect"
+run "docker service update -d edge; $inspect"
+run "docker service update -d --label-add v=3 edge; docker service rollback -q edge; $inspect"
+
+# A task is not a standalone container, and its networks have the ids of the cluster's.
+run "docker run -d --name plain shoal/idle:1 >/dev/null; docker ps -f is-task=false --format '{{.Names}}'"
+run "docker ps -f is-task=true --format '{{.Label \"com.docker.swarm.service.name\"}}' | grep -x 'edge\|web\|' | sort -u"
+run "docker rm -f plain"
+export front=$(docker ps -q -f label=com.docker.swarm.service.name=web | head -n 1 |
+  xargs docker inspect -f '{{.NetworkSettings.Networks.front.NetworkID}}')
+run "docker network inspect \$front --format '{{.Name}} {{.Scope}} {{.Driver}} {{.ID}}' | sed s/\$front/SAME/"
+run "docker ps -q -f network=\$front | wc -l"
+run "docker service rm edge"
+fails "docker network create --driver overlay host"
+fails "docker run --rm --network front shoal/idle:1 true"
+
+# A job runs again after any update.
+run "docker service create -q --name once --mode global-job --no-resolve-image -e 'LEVEL={{\"{{.Level}}\"}}' \
+--network bridge --entrypoint sh shoal/idle:1 -c 'echo \$LEVEL'"
+run "docker service ls -f name=once --format '{{.Replicas}}'"
+run "docker service logs --raw once; docker service ps -q once >before"
+run "docker service update -q once; docker service ps -q once | grep -cvFf before"
+run "docker service inspect once --format '{{.Spec.TaskTemplate.ForceUpdate}}'"
+run "docker service rm once"
+
+run "docker swarm ca >old; timeout 90 docker swarm ca --rotate -q && docker swarm ca >new && ! cmp -s old new && grep -c BEGIN new"
