@@ -3,9 +3,10 @@
 //! Templates are rendered on the nodes, with data that only the nodes have, so the CLI checks only syntax and
 //! function names.
 
-use gotmpl::{Template, TemplateError, Value};
+use gotmpl::{TemplateError, Value};
 use shoal_proto::object::content::{ContentForm, TEMPLATE_FUNCTIONS};
 use shoal_proto::suggest::did_you_mean;
+use shoal_proto::template::BoundedTemplate;
 
 /// Docker's name for the only supported template driver.
 pub(crate) const TEMPLATE_DRIVER: &str = "golang";
@@ -25,16 +26,13 @@ pub(crate) fn validate(driver: Option<&str>, bytes: &[u8]) -> anyhow::Result<Con
     let text = std::str::from_utf8(bytes).map_err(|error| {
         anyhow::anyhow!("the template is not valid UTF-8 at byte {}", error.valid_up_to())
     })?;
-    let mut template = Template::new("");
+    let mut template = BoundedTemplate::default();
     for name in TEMPLATE_FUNCTIONS {
-        template = template.func(name, |_| Ok(Value::Nil));
+        template = template.with_function(name, |_| Ok(Value::Nil));
     }
     // Execute against nil to detect undefined functions. Other execution errors are expected without the real
     // data.
-    let result = template
-        .parse(text)
-        .map(|template| template.execute_to_string(&Value::Nil));
-    match result {
+    match template.run(text, &Value::Nil) {
         Ok(Err(TemplateError::UndefinedFunction(name))) => {
             let suggestion = did_you_mean(&name, TEMPLATE_FUNCTIONS.into_iter());
             anyhow::bail!("the template calls unknown function {name}{suggestion}")
@@ -69,6 +67,8 @@ mod tests {
         assert!(error_for("golang", b"a\nb={{env \"USER\"").starts_with("line 2, column "));
         assert!(error_for("golang", b"{{secert \"x\"}}").ends_with("did you mean secret?"));
         assert!(error_for("golang", b"ab\xff").contains("byte 2"));
+        let doubling = b"{{$x := 1}}{{range 99}}{{$x = print $x $x}}{{end}}";
+        assert_eq!(validate(Some("golang"), doubling).unwrap(), ContentForm::Template);
         assert!(error_for("jinja", b"x").contains("\"jinja\": only golang is supported"));
     }
 }

@@ -15,5 +15,7 @@ pub mod usage;
 
 #[cfg(feature = "backup")]
 pub mod cluster_backup;
+#[cfg(feature = "template")]
+pub mod template;
 #[cfg(feature = "wire")]
 pub mod wire;

@@ -1,21 +1,22 @@
 //! Renders secrets and configs that are Go templates, with values that only the task's node knows.
 //!
 //! A template can access only its own task's placeholders, environment, secrets and configs. This module does
-//! no file I/O.
+//! no file I/O. [`BoundedTemplate`] limits the time and memory of each template.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use gotmpl::{MissingKey, Template, TemplateError, Value};
+use gotmpl::{TemplateError, Value};
 use shoal_proto::object::config::CONFIG_BYTES_MAX;
+use shoal_proto::template::BoundedTemplate;
+use tokio::sync::Semaphore;
 
 use crate::engine::PlaceholderValues;
 use crate::secrets::FileKind;
 
-/// Maximum total number of `range` iterations in one template.
-const RANGE_ITERATIONS_MAX: u64 = 100_000;
+/// Templates are rendered one at a time, which bounds their total memory and leaves the other blocking threads free.
+static RENDERING: Semaphore = Semaphore::const_new(1);
 
 /// An unrendered secret or config of a task.
 #[derive(Clone, PartialEq, Eq)]
@@ -45,11 +46,29 @@ struct RenderState {
     failed_argument: OnceLock<String>,
 }
 
-/// Renders `file`. `task_files` holds all secrets and configs of the same task.
+/// Renders the file at `index` of `task_files`, which holds all secrets and configs of one task. The work is done
+/// outside the threads that serve the other tasks.
 ///
 /// # Errors
 /// Returns a message with the file's name and, if known, the line and column.
-pub(crate) fn render(
+pub(crate) async fn render(
+    index: usize,
+    task_files: &Arc<Vec<SourceFile>>,
+    values: &PlaceholderValues,
+    env: &[String],
+) -> Result<RenderedFile, String> {
+    let (task_files, values, env) = (Arc::clone(task_files), values.clone(), env.to_vec());
+    let permit = RENDERING.acquire().await;
+    let rendering = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        render_blocking(&task_files[index], &task_files, &values, &env)
+    });
+    rendering
+        .await
+        .map_err(|error| format!("cannot render a template: {error}"))?
+}
+
+fn render_blocking(
     file: &SourceFile,
     task_files: &Arc<Vec<SourceFile>>,
     values: &PlaceholderValues,
@@ -63,7 +82,8 @@ pub(crate) fn render(
     let text = std::str::from_utf8(&file.bytes)
         .map_err(|error| with_context(format!(": invalid UTF-8 at byte {}", error.valid_up_to())))?;
     let state = Arc::new(RenderState::default());
-    let rendered = execute(text, new_template(task_files, env, &state), values);
+    let rendered = new_template(task_files, env, &state).run(text, &value_tree(values));
+    let rendered = rendered.and_then(|output| output).map(String::into_bytes);
     let failed_argument = state.failed_argument.get().map(String::as_str);
     let bytes = rendered.map_err(|error| with_context(format_error(text, &error, failed_argument)))?;
     let kind = if state.uses_secret.load(Ordering::Relaxed) {
@@ -74,14 +94,12 @@ pub(crate) fn render(
     Ok(RenderedFile { bytes, kind })
 }
 
-fn execute(text: &str, template: Template, values: &PlaceholderValues) -> Result<Vec<u8>, TemplateError> {
-    let mut out = BoundedBuffer(String::new());
-    template.parse(text)?.execute_fmt(&mut out, &value_tree(values))?;
-    Ok(out.0.into_bytes())
-}
-
 /// Returns an empty Go template with the functions that Swarm adds to the language.
-fn new_template(task_files: &Arc<Vec<SourceFile>>, env: &[String], state: &Arc<RenderState>) -> Template {
+fn new_template(
+    task_files: &Arc<Vec<SourceFile>>,
+    env: &[String],
+    state: &Arc<RenderState>,
+) -> BoundedTemplate {
     let pairs = env.iter().filter_map(|pair| pair.split_once('='));
     let env: BTreeMap<String, String> = pairs.map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
     let variable = lookup_function(state, "environment variable", move |name| {
@@ -95,14 +113,12 @@ fn new_template(task_files: &Arc<Vec<SourceFile>>, env: &[String], state: &Arc<R
         secrets(name)
     });
     let config = lookup_function(state, "config", file_lookup(task_files, FileKind::Config));
-    Template::new("")
-        .missing_key(MissingKey::Error)
-        .max_range_iters(RANGE_ITERATIONS_MAX)
-        .func("env", variable)
-        .func("secret", secret)
-        .func("config", config)
-        .func("join", join)
-        .func("index", index)
+    BoundedTemplate::default()
+        .with_function("env", variable)
+        .with_function("secret", secret)
+        .with_function("config", config)
+        .with_function("join", join)
+        .with_function("index", index)
 }
 
 /// The value, or the known names if the requested one is not among them.
@@ -251,19 +267,6 @@ fn position_of(text: &str, needle: &str) -> Option<(usize, usize)> {
     let line_start = text[..offset].rfind('\n').map_or(0, |end| end + 1);
     let line = text[..offset].matches('\n').count() + 1;
     Some((line, text[line_start..offset].chars().count() + 1))
-}
-
-/// An output buffer that fails when it would exceed `CONFIG_BYTES_MAX`.
-struct BoundedBuffer(String);
-
-impl fmt::Write for BoundedBuffer {
-    fn write_str(&mut self, text: &str) -> fmt::Result {
-        if self.0.len() + text.len() > CONFIG_BYTES_MAX {
-            return Err(fmt::Error);
-        }
-        self.0.push_str(text);
-        Ok(())
-    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use shoal_proto::object::content::TEMPLATE_FUNCTIONS;
 
-use super::{RenderedFile, SourceFile, render};
+use super::{RenderedFile, SourceFile, render_blocking};
 use crate::engine::PlaceholderValues;
 use crate::secrets::FileKind;
 
@@ -40,7 +40,7 @@ fn render_file(kind: FileKind, text: &str) -> Result<RenderedFile, String> {
         fields: fields.map(|(name, value)| (name, value.to_owned())).into(),
         labels: labels.map(to_owned).into(),
     };
-    render(
+    render_blocking(
         &file,
         &task_files,
         &values,
@@ -113,4 +113,12 @@ fn output_size_and_iterations_are_limited() {
     let large = "{{range 99999}}0123456789012345678901234567890{{end}}";
     assert!(render_error(large).contains("exceeds the limit of 1024000 bytes"));
     assert!(render_file(FileKind::Config, "{{range 9999999}}{{end}}").is_err());
+}
+
+#[test]
+fn value_that_keeps_doubling_is_stopped() {
+    let text = r#"{{if .Task.Slot}}{{$x := "a"}}{{range 27}}{{$x = print $x $x}}{{end}}{{len $x}}{{end}}"#;
+    let expected =
+        "template of config shop_site: the template exceeds the limit of 16 MiB of values: simplify it";
+    assert_eq!(render_error(text), expected);
 }

@@ -38,11 +38,14 @@ impl Executor {
         let sources = Arc::new(sources);
         // Render the templates. The entry of any other file is `None`.
         let mut rendered = Vec::new();
-        for (file, source) in files_of(assigned).zip(sources.iter()) {
+        for (index, file) in files_of(assigned).enumerate() {
             let is_template = file
                 .version
                 .is_some_and(|version| assigned.templates.contains(&version));
-            let result = is_template.then(|| render(source, &sources, &plan.values, &plan.spec.env));
+            let result = match is_template {
+                true => Some(render(index, &sources, &plan.values, &plan.spec.env).await),
+                false => None,
+            };
             rendered.push(result.transpose().map_err(EngineError::Rejected)?);
         }
         // Write the files. A rendered file replaces its source.
