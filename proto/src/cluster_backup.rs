@@ -20,9 +20,15 @@ use crate::time::Timestamp;
 
 /// The scrypt cost as a power of two. This is age's default: about a second and 256 MiB. It is fixed, because
 /// age would otherwise derive it from the speed of the machine, and a slower machine could reject the file.
+/// A file with a higher cost is refused, because the cost is paid before the header can be authenticated.
 const WORK_FACTOR: u8 = 18;
-/// The highest cost that is accepted in a file, which needs 4 GiB.
-const WORK_FACTOR_MAX: u8 = 22;
+/// The start of an age file, and of the last line of its header.
+const AGE_MAGIC: &[u8] = b"age-encryption.org/";
+const HEADER_END: &[u8] = b"---";
+/// Limits of the age header, which fit over 100 post-quantum recipients. age itself reads a header of any size, and
+/// parses it again after each line.
+const HEADER_BYTES_MAX: u64 = 256 << 10;
+const HEADER_LINES_MAX: usize = 4_096;
 const MANIFEST_BYTES_MAX: u64 = 4 << 20;
 const KEY_FILE_BYTES_MAX: u64 = 64 << 10;
 
@@ -122,6 +128,12 @@ pub enum BackupError {
     /// The passphrase does not open the backup.
     #[error("the passphrase is wrong, or the start of the file is damaged")]
     WrongPassphrase,
+    /// The header requires more work for the passphrase than Shoal ever writes.
+    #[error(
+        "the file requires the scrypt work factor {0}, but a backup has {WORK_FACTOR}, so it was altered or encrypted \
+         again: use the file that `shoal cluster backup` wrote"
+    )]
+    ExcessiveWork(u8),
     /// No private key in the identity file opens the backup.
     #[error(
         "the backup is not encrypted to any key in the identity file, or the start of the file is damaged"
@@ -246,12 +258,13 @@ pub fn read(
     snapshot: &mut impl Write,
 ) -> Result<Manifest, BackupError> {
     // Read the age header, and decrypt it with the matching kind of key.
-    let file = File::open(path).map_err(read_error(path))?;
+    let mut file = BufReader::new(File::open(path).map_err(read_error(path))?);
+    let header = read_header(&mut file, path)?;
     let io_error = |error: io::Error| match error.kind() {
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => BackupError::Damaged,
         _ => read_error(path)(error),
     };
-    let decryptor = Decryptor::new_buffered(BufReader::new(file)).map_err(|error| match error {
+    let decryptor = Decryptor::new_buffered(header.as_slice().chain(file)).map_err(|error| match error {
         DecryptError::Io(error) => io_error(error),
         _ => BackupError::NotABackup,
     })?;
@@ -267,6 +280,7 @@ pub fn read(
             BackupError::WrongPassphrase
         }
         DecryptError::NoMatchingKeys => BackupError::WrongIdentity,
+        DecryptError::ExcessiveWork { required, .. } => BackupError::ExcessiveWork(required),
         _ => BackupError::Damaged,
     })?);
 
@@ -285,6 +299,22 @@ pub fn read(
     }
     io::copy(&mut plaintext, snapshot).map_err(io_error)?;
     Ok(manifest)
+}
+
+/// Reads the age header, up to its limits.
+fn read_header(file: &mut BufReader<File>, path: &Path) -> Result<Vec<u8>, BackupError> {
+    let (mut header, mut input) = (Vec::new(), file.take(HEADER_BYTES_MAX));
+    for _ in 0..HEADER_LINES_MAX {
+        let start = header.len();
+        input.read_until(b'\n', &mut header).map_err(read_error(path))?;
+        if !header.starts_with(AGE_MAGIC) {
+            return Err(BackupError::NotABackup);
+        }
+        if header[start..].starts_with(HEADER_END) && header.ends_with(b"\n") {
+            return Ok(header);
+        }
+    }
+    Err(BackupError::Damaged)
 }
 
 /// Returns the keys to decrypt with: the passphrase if `uses_passphrase`, and otherwise the private keys in
@@ -309,7 +339,7 @@ fn identities(
         None => Passphrase::new(prompt().map_err(BackupError::Prompt)?)?,
     };
     let mut identity = scrypt::Identity::new(passphrase.0);
-    identity.set_max_work_factor(WORK_FACTOR_MAX);
+    identity.set_max_work_factor(WORK_FACTOR);
     Ok(vec![Box::new(identity)])
 }
 
@@ -424,6 +454,29 @@ mod tests {
         assert!(matches!(
             open(&[b'x'; 500], None, ""),
             Err(BackupError::NotABackup)
+        ));
+    }
+
+    #[test]
+    fn refuses_an_endless_or_expensive_header() {
+        let no_prompt = || unreachable!();
+        let zeros = read(
+            "/dev/zero".as_ref(),
+            KeyFiles::default(),
+            no_prompt,
+            &mut std::io::sink(),
+        );
+        assert!(matches!(zeros, Err(BackupError::NotABackup)));
+        let endless = format!("age-encryption.org/v1\n{}", "-> a\n\n".repeat(100_000));
+        assert!(matches!(
+            open(endless.as_bytes(), None, ""),
+            Err(BackupError::Damaged)
+        ));
+        let (salt, key) = ("A".repeat(22), "A".repeat(43));
+        let expensive = format!("age-encryption.org/v1\n-> scrypt {salt} 22\n{key}\n--- {key}\n{key}");
+        assert!(matches!(
+            open(expensive.as_bytes(), None, "any"),
+            Err(BackupError::ExcessiveWork(22))
         ));
     }
 
