@@ -9,9 +9,12 @@
 //! write nothing: a read, an exec, or an update that changes nothing and would thereby confirm a guessed
 //! spec.
 
+mod facts;
+
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 
+use shoal_core::ops::access::facts::NodeFacts;
 use shoal_core::ops::access::{Permissions, Permitted};
 use shoal_core::ops::content::not_uploaded;
 use shoal_core::ops::required_grant::RequiredGrant;
@@ -22,8 +25,10 @@ use shoal_proto::digest::Digest;
 use shoal_proto::id::OperatorId;
 use shoal_proto::object::audit::AuditResult;
 use shoal_proto::object::cluster::PrivilegedPolicy;
+use shoal_proto::wire;
 use tonic::Status;
 
+pub(super) use self::facts::ReportedVolumes;
 use super::audit::object_of_action;
 use super::error::from_rejection;
 use super::write::WriteContext;
@@ -111,6 +116,24 @@ impl Api {
         })
     }
 
+    /// Checks that the caller of a write may delete this volume.
+    pub(crate) fn authorize_volume(
+        &self,
+        context: &WriteContext,
+        row: &wire::VolumeRow,
+    ) -> Result<(), Status> {
+        let Some(caller) = &context.caller else {
+            return Ok(());
+        };
+        let facts = NodeFacts {
+            volumes: row.seen.iter().filter_map(facts::existing_volume).collect(),
+            ..NodeFacts::default()
+        };
+        self.authorize(&self.state(), caller, &context.cause.action, |permissions| {
+            permissions.with_facts(&facts).check_volume(&row.name)
+        })
+    }
+
     /// Checks host access that a service gets from outside its template.
     pub(crate) fn authorize_host_access(
         &self,
@@ -127,12 +150,14 @@ impl Api {
         check_policy(&state, service, grants).map_err(from_rejection)
     }
 
-    /// Checks every change of a write that was planned against `state`.
-    pub(super) fn authorize_transaction(
+    /// Checks every change of a write that was planned against `state`. `facts` keeps the nodes' responses for the
+    /// write's further attempts.
+    pub(super) async fn authorize_transaction(
         &self,
         state: &State,
         context: &WriteContext,
         transaction: &Transaction,
+        facts: &mut Option<NodeFacts>,
     ) -> Result<(), Status> {
         let Some(caller) = &context.caller else {
             return Ok(());
@@ -140,8 +165,12 @@ impl Api {
         let Some(operator) = caller.restricted() else {
             return Ok(());
         };
+        let facts = match facts.take() {
+            Some(known) => facts.insert(known),
+            None => facts.insert(self.facts_for_write(state, transaction).await),
+        };
         self.authorize(state, caller, &context.cause.action, |permissions| {
-            permissions.check_transaction(transaction)
+            permissions.with_facts(facts).check_transaction(transaction)
         })?;
         // Blobs are shared by digest. Without this check, knowing a digest would be enough to copy another
         // stack's secret. The error is that of an unknown digest, so it does not confirm a guess.

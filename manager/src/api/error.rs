@@ -111,7 +111,10 @@ pub(crate) fn quorum_lost(error: &RequestError) -> Status {
 /// Converts the error of a proposal that cannot be encoded as a log entry.
 pub(crate) fn from_encode_error(error: EncodeError) -> Status {
     match &error {
-        EncodeError::Limit(limit) => Status::resource_exhausted(limit.to_string()),
+        EncodeError::Limit(limit) => Status::resource_exhausted(format!(
+            "the change is too large for one write: {limit}. Move large values from the environment and labels into \
+             configs, or deploy a stack in parts with --only"
+        )),
         EncodeError::Content(level::EncodeError::Level(addition)) => upgrade_required(addition),
         EncodeError::Content(_) | EncodeError::Io(_) => Status::internal(error.to_string()),
     }

@@ -52,8 +52,11 @@ pub(super) async fn exec(
     let removed = || Status::not_found(format!("task {name} was removed"));
     let service = view.state.service(task.plan.service).ok_or_else(removed)?;
     let template = view.state.template_of(&task).ok_or_else(removed)?;
+    let facts = api.facts_for_service(&view.state, &caller, service).await;
     api.authorize(&view.state, &caller, &action, |permissions| {
-        permissions.check_exec(service, template, command.privileged)
+        permissions
+            .with_facts(&facts)
+            .check_exec(service, template, command.privileged)
     })?;
     let object = format!("task {name}");
     check_policy(&view.state, &command).inspect_err(|status| {

@@ -18,7 +18,7 @@ use shoal_proto::object::{Actor, Cause, ObjectKind};
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Code, Request, Status};
 
-use super::audit::object_of_action;
+use super::audit::{attach_record, object_of_action};
 use super::{Api, error};
 use crate::state_machine::new_cause;
 
@@ -155,6 +155,7 @@ impl Api {
     ) -> Result<WriteOutcome, Status> {
         let mut last_conflict = None;
         let mut passed_barrier = false;
+        let mut facts = None;
         for _ in 0..ATTEMPTS_MAX {
             let state = self.machine.state();
             // A retry of a committed request gets the stored result.
@@ -178,13 +179,10 @@ impl Api {
                 continue;
             }
             let transaction = planned?;
-            self.authorize_transaction(&state, context, &transaction)?;
-            // A real write fails during encoding if the cluster's level lacks a feature that it uses. A dry
-            // run is never encoded, so check it here.
-            if context.dry_run
-                && let Some(addition) = transaction.missing_at(state.level())
-            {
-                return Err(error::upgrade_required(addition));
+            self.authorize_transaction(&state, context, &transaction, &mut facts)
+                .await?;
+            if context.dry_run && !transaction.is_empty() {
+                self.check_encoding(&state, context, &transaction)?;
             }
             if transaction.is_empty() || context.dry_run {
                 let index = state.index();
@@ -205,6 +203,28 @@ impl Api {
         }
         let conflict = last_conflict.expect("only conflicts exhaust the write attempts");
         Err(error::from_conflict(&conflict))
+    }
+
+    /// Fails as the encoding of a real write would: if the entry is too large, or the cluster's level lacks a feature.
+    fn check_encoding(
+        &self,
+        state: &State,
+        context: &WriteContext,
+        transaction: &Transaction,
+    ) -> Result<(), Status> {
+        let proposal = Proposal::new(
+            self.leader.now(),
+            context.cause.clone(),
+            vec![transaction.clone()],
+        );
+        let mut proposal = proposal.with_request(context.request);
+        if let Some(caller) = &context.caller {
+            attach_record(state, self.node, caller, &mut proposal);
+        }
+        state
+            .encode_entry(&mut proposal)
+            .map(drop)
+            .map_err(error::from_encode_error)
     }
 
     /// Commits one transaction without a request id or retries.

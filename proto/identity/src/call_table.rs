@@ -175,7 +175,7 @@ pub const ACCESS_RULES: &[AccessRule] = &[
     operators("/shoal.v1.Control/RemoveSecret", Deployer, "secret rm"),
     operators("/shoal.v1.Control/RemoveService", Deployer, "service rm"),
     operators("/shoal.v1.Control/RemoveStack", Deployer, "stack rm"),
-    operators("/shoal.v1.Control/RemoveVolume", Admin, "volume rm"),
+    operators("/shoal.v1.Control/RemoveVolume", Deployer, "volume rm"),
     operators("/shoal.v1.Control/ReplaceOperatorToken", Admin, "operator token"),
     operators("/shoal.v1.Control/ResolveImage", Deployer, "image resolve"),
     operators("/shoal.v1.Control/RestartStack", Deployer, "stack restart"),

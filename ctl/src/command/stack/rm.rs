@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
-use shoal_proto::object::operator::OperatorRole;
 use tokio::time::{Instant, sleep};
 
 use super::volumes::StackVolumes;
@@ -48,19 +47,6 @@ pub(crate) async fn run(session: &Session, args: StackRmArgs) -> anyhow::Result<
 async fn remove(session: &Session, args: StackRmArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let (mut service_ids, mut stack_names) = (Vec::new(), Vec::new());
-    // Check the role first, because the volumes would be denied only after the stack is gone. Managers of
-    // release 0.1.0 have no roles, and reject the call.
-    if args.volumes
-        && cluster.who_am_i().await.is_ok_and(|operator| {
-            matches!(
-                operator.role.parse(),
-                Ok(OperatorRole::Viewer | OperatorRole::Deployer)
-            )
-        })
-    {
-        let message = "--volumes needs the admin role: omit it to remove the stack and keep its volumes";
-        return Err(ExitError::with(Exit::Denied, message));
-    }
     let mut volumes = find_volumes(&mut cluster, &args.stacks).await?;
     if args.volumes
         && let Some(consequence) = volumes.deletion_prompt()

@@ -12,28 +12,28 @@
 //!    create that service.
 //!
 //! [`Permissions::check_transaction`] applies both rules to the planned changes, not to the request. It therefore
-//! covers every method that writes, and denies the kinds of change that it does not know.
+//! covers every method that writes, and denies the kinds of change that it does not know. A stack's automatic rollback
+//! goes through the same function (see `rollback`). It and exec both judge a spec with [`Permissions::check_service`].
 
+mod dns;
 mod docker_socket;
+pub mod facts;
 mod grants;
 mod owner;
+mod rollback;
 
-use std::sync::Arc;
-
-use shoal_proto::id::ServiceId;
 use shoal_proto::object::ObjectKind;
 use shoal_proto::object::grant::GrantKind;
 use shoal_proto::object::operator::{Operator, OperatorRole};
 use shoal_proto::object::service::{Revision, Service, TaskTemplate};
-use shoal_proto::object::stack::{DeployState, Stack, StackFailureAction, StackRevision};
 use shoal_proto::object::update::RolloutState;
 use shoal_proto::spec::container::MountKind;
 
 pub use self::docker_socket::docker_socket_role;
+use self::facts::NodeFacts;
 pub use self::grants::name_pattern;
+pub(super) use self::rollback::check_leaders_rollback;
 use super::required_grant::RequiredGrant;
-use super::service::privilege::host_access;
-use super::stack::{history, outcome::last_good};
 use crate::state::{Change, Object, ObjectKey, State, Transaction};
 
 /// Length of the part of the image id that `stack deploy --ship` appends to a tag.
@@ -46,6 +46,7 @@ pub struct Permissions<'a> {
     operator: &'a Operator,
     /// The changes under review. They may refer to objects that they also create.
     planned: &'a [Change],
+    facts: Option<&'a NodeFacts>,
 }
 
 /// A request that exceeds the operator's rights.
@@ -68,6 +69,16 @@ impl<'a> Permissions<'a> {
             state,
             operator,
             planned: &[],
+            facts: None,
+        }
+    }
+
+    /// Makes the checks also consider what exists on the nodes.
+    #[must_use]
+    pub const fn with_facts(self, facts: &'a NodeFacts) -> Self {
+        Self {
+            facts: Some(facts),
+            ..self
         }
     }
 
@@ -80,7 +91,11 @@ impl<'a> Permissions<'a> {
         let permissions = Self { planned, ..self };
         planned
             .iter()
-            .try_for_each(|change| permissions.check_change(change))
+            .try_for_each(|change| permissions.check_change(change))?;
+        planned.iter().try_for_each(|change| match change {
+            Change::Put(Object::Stack(stack)) => permissions.check_automatic_rollback(stack),
+            _ => Ok(()),
+        })
     }
 
     /// Checks that the operator may manage the stack with this name, which need not exist.
@@ -126,7 +141,7 @@ impl<'a> Permissions<'a> {
             .into_iter()
             .flatten()
             .filter_map(|id| self.object(&ObjectKey::Revision(id)));
-        let mut required = grants::for_ingress_ports(service);
+        let mut required = self.grants_for_settings(&service.settings);
         for revision in revisions {
             if let Object::Revision(revision) = revision {
                 required.extend(self.grants_for_template(service, &revision.template));
@@ -146,6 +161,18 @@ impl<'a> Permissions<'a> {
             is_privileged.then(|| RequiredGrant::new("--privileged", GrantKind::Option, "privileged")),
         );
         self.check_service_grants(service, required)
+    }
+
+    /// Checks that the operator may delete a volume: the volume is its own, and it could mount it.
+    ///
+    /// # Errors
+    /// Fails if the volume has another owner, binds a host directory, or is used by a service with host access.
+    pub fn check_volume(&self, name: &str) -> Permitted {
+        let (object, owner) = (format!("volume {name}"), self.owner_of_name(name));
+        self.check_owner(&object, owner.as_deref())?;
+        let mut required = self.existing_host_access(name);
+        required.extend(self.grant_for_volume(None, &owner, name));
+        self.check_grants(&object, required)
     }
 
     /// Checks that the operator may use the cluster's credentials for the registry of `image`, if it has any.
@@ -210,7 +237,7 @@ impl<'a> Permissions<'a> {
                 // The service is deleted, but a stack's history retains the revision for a rollback.
                 (None, Some(stack)) => {
                     self.check_managed(&ObjectKey::Stack(stack)).is_ok()
-                        && !self.has_ungranted_host_access(&revision.template)
+                        && !self.has_ungranted_host_access("*", &revision.template)
                 }
                 (None, None) => true,
             }
@@ -231,6 +258,10 @@ impl<'a> Permissions<'a> {
             Change::Delete(ObjectKey::Revision(_)) => Ok(()),
             Change::Delete(key @ (ObjectKey::Network(_) | ObjectKey::Secret(_) | ObjectKey::Config(_))) => {
                 self.check_managed(key)
+            }
+            Change::Delete(ObjectKey::Volume(id)) => {
+                let volume = self.state.volume(*id);
+                volume.map_or(Ok(()), |volume| self.check_volume(&volume.name))
             }
             other => Err(admin_only(other.describe_target())),
         }
@@ -260,8 +291,9 @@ impl<'a> Permissions<'a> {
                 self.check_service(service)?;
             }
             Object::Network(network) => required.extend(self.grants_for_network(&network.spec)),
-            Object::Secret(_) | Object::Config(_) => {}
-            Object::Stack(stack) => self.check_automatic_rollback(stack)?,
+            Object::Secret(secret) => required.extend(self.grant_for_stack_label(&secret.labels)),
+            Object::Config(config) => required.extend(self.grant_for_stack_label(&config.labels)),
+            Object::Stack(_) => {}
             Object::Cluster(_)
             | Object::Node(_)
             | Object::Slot(_)
@@ -275,44 +307,6 @@ impl<'a> Permissions<'a> {
             required.extend(self.grant_for_name(object));
         }
         self.check_grants(&describe(object), required)
-    }
-
-    /// Checks that an automatic rollback of this deploy would not change a template with host access that the
-    /// operator lacks. The leader performs such a rollback with its own rights.
-    fn check_automatic_rollback(&self, stack: &Stack) -> Permitted {
-        let may_roll_back = |newest: &&StackRevision| {
-            let state = newest.outcome.as_ref().map(|outcome| outcome.state);
-            newest.on_failure == StackFailureAction::Rollback && state == Some(DeployState::InProgress)
-        };
-        let target = last_good(stack).and_then(|number| history::find(stack, number).ok());
-        let newest = stack.revisions.last().filter(may_roll_back);
-        let (Some(newest), Some(target)) = (newest, target) else {
-            return Ok(());
-        };
-        // For each service that the rollback would change, both the new and the old template count.
-        let mut required = Vec::new();
-        for service in newest.services.keys().chain(target.services.keys()) {
-            let (new, old) = (
-                self.template_in(newest, *service),
-                self.template_in(target, *service),
-            );
-            if new != old {
-                required.extend(new.iter().chain(&old).flat_map(|template| host_access(template)));
-            }
-        }
-        let object = format!(
-            "the automatic rollback of stack {} to revision {}",
-            stack.name, target.number
-        );
-        self.check_grants(&object, required)
-    }
-
-    /// Returns the template that a stack revision has for `service`.
-    fn template_in(&self, deploy: &StackRevision, service: ServiceId) -> Option<Arc<TaskTemplate>> {
-        match self.object(&ObjectKey::Revision(*deploy.services.get(&service)?))? {
-            Object::Revision(revision) => Some(Arc::clone(&revision.template)),
-            _ => None,
-        }
     }
 
     fn check_service_grants(&self, service: &Service, required: Vec<RequiredGrant>) -> Permitted {

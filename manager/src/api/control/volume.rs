@@ -134,6 +134,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
         }
         row => row?,
     };
+    api.authorize_volume(&context, &row)?;
     let node = node_of(&row)?;
     let check_no_task_or_move = |state: &State| match rows::mounting_task(state, &row.name, node) {
         Some(task) => Err(in_use(&row, &format!("task {task}"))),

@@ -12,6 +12,7 @@
 
 use shoal_proto::digest::Digest;
 use shoal_proto::object::cluster::PrivilegedPolicy;
+use shoal_proto::object::stack::NAMESPACE_LABEL;
 use shoal_proto::wire;
 use tonic::Code;
 
@@ -506,5 +507,57 @@ async fn deployer_cannot_use_stored_credentials_or_overwrite_shared_image_tags()
         .send_image(futures::stream::iter([wire::SendImageUp { message }]))
         .await;
     assert_fails(sent, Code::PermissionDenied, &["postgres:16", "admin role"]);
+    fixture.manager.stop().await;
+}
+
+/// The nodes report `shop_host`, which binds `/`, and `shop_eu_data`, which the removed stack `shop_eu` left.
+#[tokio::test]
+async fn deployer_is_checked_against_the_volumes_on_the_nodes() {
+    let fixture = TestManager::init().await;
+    let volumes = disk(&["shop_host", "shop_eu_data", "shop_data", "billing_data"]);
+    let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
+    volumes.lock().unwrap().get_mut("shop_host").unwrap().options =
+        [pair("o", "bind"), pair("device", "/")].into();
+    volumes.lock().unwrap().get_mut("shop_eu_data").unwrap().labels =
+        [pair(NAMESPACE_LABEL, "shop_eu")].into();
+    tokio::spawn(run_fake_agent(
+        FakeAgent::join(&fixture, "host1").await,
+        volumes.clone(),
+    ));
+    let mut deployer = named_operator(&fixture, "ann", "deployer", &["shop"]).await;
+    let create = |name: &str, volume| wire::CreateServiceRequest {
+        request_id: new_request_id(),
+        spec: Some(wire::ServiceSpec {
+            name: name.to_owned(),
+            ..web_with_volume(volume)
+        }),
+        ..Default::default()
+    };
+
+    let mut admin = local_admin(&fixture).await;
+    admin
+        .create_service(create("shop_agent", "shop_host"))
+        .await
+        .unwrap();
+    let removal = deployer.remove_service(remove_request("shop_agent")).await;
+    assert_fails(removal, Code::PermissionDenied, &["--allow path:/"]);
+    let mount = deployer.create_service(create("shop_web", "shop_eu_data")).await;
+    assert_fails(mount, Code::PermissionDenied, &["belongs to stack shop_eu"]);
+
+    let remove = |name: &str| wire::RemoveVolumeRequest {
+        request_id: new_request_id(),
+        name: name.to_owned(),
+        ..Default::default()
+    };
+    for name in ["shop_host", "shop_eu_data", "billing_data"] {
+        assert_fails(
+            deployer.remove_volume(remove(name)).await,
+            Code::PermissionDenied,
+            &[name],
+        );
+    }
+    deployer.remove_volume(remove("shop_data")).await.unwrap();
+    let remaining: Vec<String> = volumes.lock().unwrap().keys().cloned().collect();
+    assert_eq!(remaining, ["billing_data", "shop_eu_data", "shop_host"]);
     fixture.manager.stop().await;
 }

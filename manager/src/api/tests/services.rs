@@ -308,3 +308,31 @@ async fn reports_ipv6_prefix_and_service_addresses() {
     assert_eq!(reported, [(dual_stack.id, address.to_string())]);
     fixture.manager.stop().await;
 }
+
+#[tokio::test]
+async fn dry_run_of_an_oversized_stack_fails_like_the_deploy() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let service = |number| {
+        let mut spec = web_spec();
+        spec.name = format!("shop_{number}");
+        let container = spec.template.as_mut().unwrap().container.as_mut().unwrap();
+        container.env = vec![format!("A={}", "x".repeat(20_000))];
+        spec
+    };
+    for (number, dry_run) in [(1, true), (2, false)] {
+        let request = wire::DeployStackRequest {
+            request_id: request_id(number),
+            spec: Some(wire::StackSpec {
+                name: "shop".to_owned(),
+                services: (0..55).map(service).collect(),
+                ..Default::default()
+            }),
+            dry_run,
+            ..Default::default()
+        };
+        let error = control.deploy_stack(request).await.unwrap_err();
+        assert!(error.message().contains("in parts with --only"), "{error}");
+    }
+    fixture.manager.stop().await;
+}

@@ -154,7 +154,7 @@ fn expected_role(name: &str) -> OperatorRole {
         _ if is_about(&["Operator", "Audit", "Token"]) => OperatorRole::Admin,
         _ if is_read => OperatorRole::Viewer,
         "DiagnoseNetwork" | "MeasureTasks" | "Simulate" | "Watch" | "WhoAmI" => OperatorRole::Viewer,
-        "Exec" | "UploadBlob" => OperatorRole::Deployer,
+        "Exec" | "RemoveVolume" | "UploadBlob" => OperatorRole::Deployer,
         _ if is_about(&["Service", "Stack", "Secret", "Config", "Network", "Image"]) => {
             OperatorRole::Deployer
         }

@@ -8,58 +8,78 @@
 //!
 //! A function that returns `Option<RequiredGrant>` returns `None` if no grant is needed.
 
-use shoal_proto::id::{NetworkId, ServiceId};
+use std::collections::BTreeMap;
+
+use shoal_proto::id::ServiceId;
 use shoal_proto::net::overlay::{ENCRYPTED_PORT, OVERLAY_PORT, WIREGUARD_PORT};
 use shoal_proto::net::probe::PROBE_PORT;
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::grant::{GrantKind, matches_pattern};
 use shoal_proto::object::network::{ENCRYPTED_OPTION, NetworkSpec, OPTION_MTU, ingress_network};
 use shoal_proto::object::registry::registry_of;
-use shoal_proto::object::service::{NetworkTarget, Service, TaskNetwork, TaskTemplate};
+use shoal_proto::object::service::{Service, ServiceSettings, TaskTemplate};
+use shoal_proto::object::stack::NAMESPACE_LABEL;
+use shoal_proto::spec::container::MountKind;
 use shoal_proto::spec::placeholder::{Segment, parse_segments};
 
+use super::facts::{ExistingVolume, volumes_of};
 use super::owner::Owner;
 use super::{Permissions, describe, name_of};
 use crate::ops::required_grant::RequiredGrant;
 use crate::ops::service::privilege::host_access;
 use crate::state::{Object, ObjectKey, fold_name, used_by};
 
-/// The ports of the Engine's API, the managers, the daemons' metrics, and the overlay network.
-const CLUSTER_PORTS: [u16; 9] = [
+/// The default ports of the Engine's API, the managers, the daemons' metrics, the agents' DNS and the overlay network.
+const CLUSTER_PORTS: [u16; 10] = [
     2_375,
     2_376,
     4_600,
     4_601,
     4_602,
+    4_753,
     PROBE_PORT,
     ENCRYPTED_PORT,
     WIREGUARD_PORT,
     OVERLAY_PORT,
 ];
 
-/// Returns the grants required for the service's ingress ports.
-pub(super) fn for_ingress_ports(service: &Service) -> Vec<RequiredGrant> {
-    let ports = service.settings.ingress_ports.iter();
-    ports
-        .filter_map(|port| grant_for_port(port.published_port))
-        .collect()
-}
-
-/// Returns the grant required for publishing a system port other than 80 and 443, or one of the cluster's own ports. A
-/// published port takes the traffic of any host process on that port, such as sshd.
-fn grant_for_port(port: u16) -> Option<RequiredGrant> {
-    let is_system_port = (1..1_024).contains(&port) && ![80, 443].contains(&port);
-    let requirement = || {
-        RequiredGrant::new(
-            format!("the published port {port}"),
-            GrantKind::Port,
-            &port.to_string(),
-        )
-    };
-    (is_system_port || CLUSTER_PORTS.contains(&port)).then(requirement)
-}
-
 impl Permissions<'_> {
+    /// Returns the grants required for a service's ingress ports and labels.
+    pub(super) fn grants_for_settings(&self, settings: &ServiceSettings) -> Vec<RequiredGrant> {
+        let ports = settings.ingress_ports.iter();
+        ports
+            .filter_map(|port| self.grant_for_port(port.published_port))
+            .chain(self.grant_for_stack_label(&settings.labels))
+            .collect()
+    }
+
+    /// Returns the grant required for publishing a system port other than 80 and 443, or one of the cluster's own
+    /// ports. A published port takes the traffic of any host process on that port, such as sshd.
+    fn grant_for_port(&self, port: u16) -> Option<RequiredGrant> {
+        let name = port.to_string();
+        let mut managers = self.state.nodes().filter_map(|node| node.plan.manager.as_ref());
+        let is_reserved = ((1..1_024).contains(&port) && ![80, 443].contains(&port))
+            || CLUSTER_PORTS.contains(&port)
+            || self
+                .facts
+                .is_some_and(|facts| facts.manager_ports.contains(&port))
+            || managers.any(|manager| manager.addr.rsplit(':').next() == Some(name.as_str()));
+        is_reserved.then(|| RequiredGrant::new(format!("the published port {port}"), GrantKind::Port, &name))
+    }
+
+    /// Returns the grant required for the label that makes Docker's tools treat an object as part of another stack.
+    pub(super) fn grant_for_stack_label(&self, labels: &BTreeMap<String, String>) -> Option<RequiredGrant> {
+        let stack = labels.get(NAMESPACE_LABEL).filter(|stack| !stack.is_empty())?;
+        let requirement = || {
+            RequiredGrant::new(
+                format!("the label {NAMESPACE_LABEL}={stack}"),
+                GrantKind::Name,
+                stack,
+            )
+        };
+        (!self.operator.rights.manages(Some(stack))).then(requirement)
+    }
+
     /// Returns the grants required for a task of `service` with this template. Registry credentials are not among them,
     /// because a running task has no access to those.
     pub(super) fn grants_for_template(
@@ -68,12 +88,12 @@ impl Permissions<'_> {
         template: &TaskTemplate,
     ) -> Vec<RequiredGrant> {
         let owner = self.owner(service.stack, &service.name);
-        let mut required = host_access(template);
+        let mut required = self.host_access_of(&service.name, template);
         required.extend(
             template
                 .host_ports
                 .iter()
-                .filter_map(|port| grant_for_port(port.published_port)),
+                .filter_map(|port| self.grant_for_port(port.published_port)),
         );
         // Networks, secrets and configs.
         let references = used_by(template).filter(|key| *key != ObjectKey::Network(ingress_network()));
@@ -83,29 +103,54 @@ impl Permissions<'_> {
                 _ => required.extend(self.grant_for_shared_object(&object, Some(service.id))),
             }
         }
-        // Volumes, and then DNS names.
-        let volumes = template
-            .container
-            .mounts
-            .iter()
-            .filter_map(|mount| mount.volume());
-        required.extend(volumes.filter_map(|name| self.grant_for_volume(service, &owner, name)));
-        for attachment in &template.networks {
-            let names = attachment.aliases.iter().chain(&template.container.hostname);
-            required.extend(names.filter_map(|name| self.grant_for_dns_name(service, attachment, name)));
+        for written in volumes_of(template) {
+            required.extend(match name_pattern(written, &service.name) {
+                Some(name) => self.grant_for_volume(Some(service.id), &owner, &name),
+                None => Some(volume_grant(written, "is named by a label")),
+            });
+        }
+        required.extend(self.grant_for_stack_label(&template.container.labels));
+        for mount in &template.container.mounts {
+            if let MountKind::Volume { labels, .. } = &mount.kind {
+                required.extend(self.grant_for_stack_label(labels));
+            }
+        }
+        required.extend(self.grants_for_dns_names(service, template));
+        required
+    }
+
+    /// Returns the host access of a template, including that of the existing volumes that it mounts.
+    fn host_access_of(&self, service: &str, template: &TaskTemplate) -> Vec<RequiredGrant> {
+        let mut required = host_access(template);
+        for written in volumes_of(template) {
+            // A label can expand to any text.
+            let by_prefix = || format!("{}*", written.split("{{").next().unwrap_or_default());
+            let pattern = name_pattern(written, service).unwrap_or_else(by_prefix);
+            required.extend(self.existing_host_access(&pattern));
         }
         required
     }
 
-    /// Returns the grants required for a subnet outside the address pools, and for driver options other than encryption
-    /// and MTU.
+    /// Returns the host access of the existing volumes that match `pattern`.
+    pub(super) fn existing_host_access(&self, pattern: &str) -> Vec<RequiredGrant> {
+        let volumes = self.existing_volumes(pattern);
+        volumes.filter_map(|volume| volume.host_access.clone()).collect()
+    }
+
+    fn existing_volumes(&self, pattern: &str) -> impl Iterator<Item = &ExistingVolume> {
+        let volumes = self.facts.into_iter().flat_map(|facts| &facts.volumes);
+        volumes.filter(move |volume| matches_pattern(pattern, &volume.name))
+    }
+
+    /// Returns the grants required for a subnet outside the address pools, for driver options other than encryption
+    /// and MTU, and for another stack's label.
     pub(super) fn grants_for_network(&self, spec: &NetworkSpec) -> Vec<RequiredGrant> {
         // Every node routes the subnet to the network, so it could capture the traffic to an outside host.
         let is_pooled = |subnet: Subnet| {
             let mut pools = self.state.cluster_spec().address_pools.iter();
             pools.any(|pool| pool.contains(subnet.first()) && pool.contains(subnet.last()))
         };
-        let mut required = Vec::new();
+        let mut required = Vec::from_iter(self.grant_for_stack_label(&spec.labels));
         if !spec.subnet.is_empty() && !spec.subnet.parse().is_ok_and(is_pooled) {
             let description = format!("the subnet {} outside the address pools", spec.subnet);
             required.push(RequiredGrant::new(description, GrantKind::Subnet, &spec.subnet));
@@ -169,8 +214,8 @@ impl Permissions<'_> {
     }
 
     /// Returns whether the template has host access that the operator lacks.
-    pub(super) fn has_ungranted_host_access(&self, template: &TaskTemplate) -> bool {
-        let mut required = host_access(template).into_iter();
+    pub(super) fn has_ungranted_host_access(&self, service: &str, template: &TaskTemplate) -> bool {
+        let mut required = self.host_access_of(service, template).into_iter();
         required.any(|requirement| !self.operator.rights.is_granted(&requirement.grant))
     }
 
@@ -179,118 +224,56 @@ impl Permissions<'_> {
     /// another stack, such as a backup agent, does not lock a stack out of its own data.
     fn protects(&self, service: &Service, template: &TaskTemplate, owner: &Owner) -> bool {
         (owner.is_none() || self.owner(service.stack, &service.name) == *owner)
-            && self.has_ungranted_host_access(template)
+            && self.has_ungranted_host_access(&service.name, template)
     }
 
-    /// Returns the grant required for mounting a volume that belongs to another owner or is shared with a service with
-    /// host access. `written` is the volume's name in the template, with its placeholders.
-    fn grant_for_volume(&self, service: &Service, owner: &Owner, written: &str) -> Option<RequiredGrant> {
-        let requirement = |name: &str, why: &str| {
-            Some(RequiredGrant::new(
-                format!("volume {name} (it {why})"),
-                GrantKind::Volume,
-                name,
-            ))
-        };
-        let Some(name) = name_pattern(written, &service.name) else {
-            return requirement(written, "is named by a label");
-        };
-        let name_owner = self.owner_of_name(&name);
+    /// Returns the grant required for a volume that belongs to another owner, or is shared with a service with host
+    /// access other than `user`. `name` may be a pattern.
+    pub(super) fn grant_for_volume(
+        &self,
+        user: Option<ServiceId>,
+        owner: &Owner,
+        name: &str,
+    ) -> Option<RequiredGrant> {
+        let name_owner = self.owner_of_name(name);
         if name_owner != *owner {
-            return requirement(&name, &belonging_to(&name_owner));
+            return Some(volume_grant(name, &belonging_to(&name_owner)));
+        }
+        // A volume outlives its stack, whose name may start with the owner's.
+        let mut creators = self.existing_volumes(name).map(|volume| &volume.stack);
+        if let Some(creator) =
+            creators.find(|stack| stack.is_some() && !self.operator.rights.manages(stack.as_deref()))
+        {
+            return Some(volume_grant(name, &belonging_to(creator)));
         }
         // The name itself is allowed. Check the other services that may mount the same volume.
-        let may_be_equal = |other: &str| matches_pattern(other, &name) || matches_pattern(&name, other);
-        let others = self.state.services().filter(|other| other.id != service.id);
+        let may_be_equal = |other: String| matches_pattern(&other, name) || matches_pattern(name, &other);
+        let others = self.state.services().filter(|other| Some(other.id) != user);
         others
             .filter(|other| other.removed_at.is_none())
             .find_map(|other| {
                 let template = &self.state.revision(other.revision)?.template;
-                let mut volumes = template
-                    .container
-                    .mounts
-                    .iter()
-                    .filter_map(|mount| mount.volume());
-                if !volumes.any(|volume| {
-                    name_pattern(volume, &other.name).is_some_and(|pattern| may_be_equal(&pattern))
-                }) {
+                if !volumes_of(template)
+                    .any(|volume| name_pattern(volume, &other.name).is_some_and(may_be_equal))
+                {
                     return None;
                 }
                 let other_owner = self.owner(other.stack, &other.name);
                 // A stack may give a volume a name without a prefix, or one that also starts with a longer stack name.
                 let has_claim =
-                    |stack: &String| owner.is_none() || fold_name(&name).starts_with(&format!("{stack}_"));
+                    |stack: &String| owner.is_none() || fold_name(name).starts_with(&format!("{stack}_"));
                 if other_owner != *owner && other_owner.as_ref().is_some_and(has_claim) {
-                    return requirement(&name, &belonging_to(&other_owner));
+                    return Some(volume_grant(name, &belonging_to(&other_owner)));
                 }
-                if self.protects(other, template, owner) {
-                    return requirement(&name, &shared_with(other));
-                }
-                None
+                self.protects(other, template, owner)
+                    .then(|| volume_grant(name, &shared_with(other)))
             })
     }
+}
 
-    /// Returns the grant required for an alias or host name that could capture the lookups of another stack on a
-    /// network that both use. `written` is the name in the template, with its placeholders.
-    fn grant_for_dns_name(
-        &self,
-        service: &Service,
-        attachment: &TaskNetwork,
-        written: &str,
-    ) -> Option<RequiredGrant> {
-        let NetworkTarget::Cluster(network) = attachment.network else {
-            return None;
-        };
-        let owner = self.owner(service.stack, &service.name);
-        let network_owner = self.owner_of(&self.object(&ObjectKey::Network(network))?);
-        let foreign_aliases = self.foreign_aliases(network, &owner);
-        // No lookup can be captured on the ingress network, which has no DNS, or on one that only the owner
-        // uses.
-        if network == ingress_network() || (network_owner == owner && foreign_aliases.is_none()) {
-            return None;
-        }
-        // Names that depend on a label are not published in DNS.
-        let name = fold_name(&name_pattern(written, &service.name)?);
-        // Compose gives every service its short name as an alias, so those may collide.
-        let is_short_name = owner
-            .as_ref()
-            .is_some_and(|stack| format!("{stack}_{name}") == fold_name(&service.name));
-        // The name is taken if it is another owner's service name, has another stack's prefix, or is another
-        // owner's alias. A name with a dot could shadow an external domain.
-        let namesake = self.state.service_named(&name);
-        let is_taken = namesake.is_some_and(|other| self.owner(other.stack, &other.name) != owner)
-            || self
-                .owner_of_name(&name)
-                .is_some_and(|other| Some(other) != owner)
-            || (!is_short_name && foreign_aliases.is_some_and(|aliases| aliases.contains(&name)));
-        let description = || format!("the DNS name {name} on a network that other stacks use");
-        (is_taken || name.contains('.')).then(|| RequiredGrant::new(description(), GrantKind::Name, &name))
-    }
-
-    /// Returns the case-folded aliases of other owners' services on a network, or `None` if it has no such service.
-    fn foreign_aliases(&self, network: NetworkId, owner: &Owner) -> Option<Vec<String>> {
-        let key = ObjectKey::Network(network);
-        let mut foreign = self
-            .state
-            .revisions_using(&key)
-            .filter(|revision| {
-                let service = self.state.service(revision.service);
-                service.is_some_and(|service| {
-                    service.revision == revision.id && self.owner(service.stack, &service.name) != *owner
-                })
-            })
-            .peekable();
-        foreign.peek()?;
-        let attachments = foreign.flat_map(|revision| &revision.template.networks);
-        let attachments =
-            attachments.filter(|attachment| attachment.network == NetworkTarget::Cluster(network));
-        Some(
-            attachments
-                .flat_map(|attachment| &attachment.aliases)
-                .map(|alias| fold_name(alias))
-                .collect(),
-        )
-    }
+/// Returns the grant for a volume. `why` completes the phrase "it ..." in the description.
+fn volume_grant(name: &str, why: &str) -> RequiredGrant {
+    RequiredGrant::new(format!("volume {name} (it {why})"), GrantKind::Volume, name)
 }
 
 /// Returns the grant required for using a network, secret or config. `why` completes the phrase "it ..." in the

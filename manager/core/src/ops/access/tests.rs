@@ -7,15 +7,24 @@
 //! `shop_net`, the secret `shop_key` and the config `shop_conf`. `billing` has the service `billing_web`,
 //! which mounts the volume `pgdata`. It is on its own network `proxy`, and on `shop_net` with the alias
 //! `payments`. The cluster has credentials for the registry `private.example`.
+//!
+//! On the nodes, the volume `shop_host` binds `/srv`, the removed stack `shop_eu` has left `shop_eu_data`, and a
+//! manager serves metrics on port 9601.
+
+mod sequences;
+
+use std::collections::BTreeMap;
 
 use shoal_proto::object::network::NetworkSpec;
+use shoal_proto::object::node::{ManagerMembership, Node, NodePlan, NodeStatus};
 use shoal_proto::object::operator::{Operator, OperatorRole, Rights};
 use shoal_proto::object::registry::Registry;
-use shoal_proto::object::service::{NetworkTarget, TaskNetwork, TaskTemplate};
-use shoal_proto::object::stack::{DeployState, StackFailureAction, StackSpec};
+use shoal_proto::object::service::{NetworkTarget, Service, TaskNetwork, TaskTemplate};
+use shoal_proto::object::stack::{DeployState, NAMESPACE_LABEL, StackFailureAction, StackSpec};
 use shoal_proto::object::{Meta, ObjectKind};
 use shoal_proto::time::Timestamp;
 
+use super::facts::{ExistingVolume, NodeFacts};
 use super::{Permissions, Permitted};
 use crate::fixture::volume_mount;
 use crate::ops::stack::RequestMode;
@@ -27,6 +36,25 @@ struct TwoStacks {
     fixture: StackFixture,
     shop: StackSpec,
     deployer: Operator,
+    facts: NodeFacts,
+}
+
+fn stack_label(stack: &str) -> BTreeMap<String, String> {
+    [(NAMESPACE_LABEL.to_owned(), stack.to_owned())].into()
+}
+
+fn node_facts() -> NodeFacts {
+    let bind = [("o", "bind"), ("device", "/srv")].map(|(key, value)| (key.to_owned(), value.to_owned()));
+    let none = BTreeMap::new();
+    let volumes = [
+        ExistingVolume::new("shop_host", "local", &bind.into(), &none),
+        ExistingVolume::new("shop_eu_data", "local", &none, &stack_label("shop_eu")),
+        ExistingVolume::new("shop_data", "local", &none, &stack_label("backup")),
+    ];
+    NodeFacts {
+        volumes: volumes.into_iter().flatten().collect(),
+        manager_ports: [9_601].into(),
+    }
 }
 
 fn attachment(network: &str, alias: &str) -> TaskNetwork {
@@ -55,8 +83,22 @@ impl TwoStacks {
         billing.configs[0].name = "billing_conf".to_owned();
         web(&mut billing).networks = vec![attachment("proxy", "web"), attachment("shop_net", "payments")];
         web(&mut billing).container.mounts = vec![volume_mount("pgdata")];
+        web(&mut billing).container.hostname = Some("ledger-{{.Task.Slot}}".to_owned());
         fixture.deploy(&billing, Prune::Nothing).unwrap();
         let mut transaction = Transaction::new();
+        let manager = Some(ManagerMembership {
+            raft_id: 1,
+            addr: "192.0.2.1:4700".to_owned(),
+        });
+        transaction.put(Node {
+            id: fixture.ids.node(Timestamp::ZERO),
+            meta: Meta::default(),
+            plan: NodePlan {
+                manager,
+                ..NodePlan::default()
+            },
+            status: NodeStatus::default(),
+        });
         transaction.put(Registry {
             meta: Meta::default(),
             host: "private.example".to_owned(),
@@ -74,11 +116,12 @@ impl TwoStacks {
             fixture,
             shop,
             deployer,
+            facts: node_facts(),
         }
     }
 
     fn permissions(&self) -> Permissions<'_> {
-        Permissions::new(&self.fixture.state, &self.deployer)
+        Permissions::new(&self.fixture.state, &self.deployer).with_facts(&self.facts)
     }
 
     /// Checks a deploy of the shop's file with a change, without applying it.
@@ -93,6 +136,19 @@ impl TwoStacks {
         self.permissions().check_transaction(&planned.transaction)
     }
 
+    /// Marks the update of every service as successful.
+    fn finish_rollouts(&mut self) {
+        let mut transaction = Transaction::new();
+        for service in self.fixture.state.services() {
+            transaction.put(Service {
+                good_revision: Some(service.revision),
+                rollout: None,
+                ..Service::clone(service)
+            });
+        }
+        self.fixture.apply(transaction);
+    }
+
     fn deploy_as_admin(&mut self, change: impl FnOnce(&mut StackSpec)) {
         change(&mut self.shop);
         self.fixture.deploy(&self.shop, Prune::Nothing).unwrap();
@@ -102,7 +158,35 @@ impl TwoStacks {
 type Edit = fn(&mut StackSpec);
 
 /// Changes to the shop's file, with the grant that each needs.
-const NEEDS: [(&str, Edit); 19] = [
+const NEEDS: [(&str, Edit); 29] = [
+    ("path:/srv", |s| {
+        web(s).container.mounts = vec![volume_mount("shop_host")]
+    }),
+    ("volume:shop_eu_data", |s| {
+        web(s).container.mounts = vec![volume_mount("shop_eu_data")]
+    }),
+    ("port:4700", |s| {
+        s.services[0].settings.ingress_ports[0].published_port = 4_700
+    }),
+    ("port:9601", |s| {
+        s.services[0].settings.ingress_ports[0].published_port = 9_601
+    }),
+    ("name:billing", |s| {
+        s.services[0].settings.labels = stack_label("billing")
+    }),
+    ("name:billing", |s| {
+        web(s).container.labels = stack_label("billing")
+    }),
+    ("name:billing", |s| s.secrets[0].labels = stack_label("billing")),
+    ("name:billing", |s| s.configs[0].labels = stack_label("billing")),
+    ("name:ledger-1", |s| {
+        web(s).networks[0].aliases.push("ledger-1".to_owned())
+    }),
+    // Compose gives the service its short name as an alias.
+    ("name:payments", |s| {
+        s.services.push(service("shop_payments", "nginx:1"));
+        s.services[2].template.networks = vec![attachment("shop_net", "payments")];
+    }),
     ("option:privileged", |s| web(s).container.privileged = true),
     ("secret:billing_key", |s| {
         web(s).container.secrets[0].name = "billing_key".to_owned()
@@ -122,8 +206,8 @@ const NEEDS: [(&str, Edit); 19] = [
     ("volume:billing_data", |s| {
         web(s).container.mounts = vec![volume_mount("{{\"billing\"}}_data")]
     }),
-    ("volume:shop_{{.Service.Labels.x}}", |s| {
-        web(s).container.mounts = vec![volume_mount("shop_{{.Service.Labels.x}}")]
+    ("volume:shop_db{{.Service.Labels.x}}", |s| {
+        web(s).container.mounts = vec![volume_mount("shop_db{{.Service.Labels.x}}")]
     }),
     ("registry:private.example", |s| {
         web(s).container.image = "private.example/web:1".to_owned()
@@ -184,7 +268,9 @@ fn denies_access_outside_the_stack_until_the_suggested_grant_is_added() {
 
 #[test]
 fn ordinary_changes_need_no_grant() {
-    let changes: [Edit; 6] = [
+    let changes: [Edit; 8] = [
+        |s| s.services[0].settings.labels = stack_label("shop"),
+        |s| web(s).networks[0].aliases.push("ledger-admin".to_owned()),
         |s| web(s).container.image = "nginx:2".to_owned(),
         |s| s.services[0].settings.ingress_ports[0].published_port = 443,
         |s| web(s).container.mounts = vec![volume_mount("shop_data")],
@@ -297,7 +383,8 @@ fn automatic_rollback_cannot_restore_host_access() {
     stacks.fixture.set_outcome(3, DeployState::Failed);
     let reason = stacks.check(update).unwrap_err().reason;
     assert!(
-        reason.contains("rollback of stack shop to revision 2 uses privileged"),
+        reason.contains("rollback of stack shop to revision 2")
+            && reason.contains("shop_agent uses privileged"),
         "{reason}"
     );
     assert!(stacks.permissions().check_shipped_image(image).is_err());
@@ -340,5 +427,98 @@ fn shipped_image_needs_a_tag_that_no_other_stack_can_use() {
             is_allowed,
             "{image}"
         );
+    }
+}
+
+#[test]
+fn automatic_rollback_cannot_restore_a_secret_that_an_admin_removed() {
+    let mut stacks = TwoStacks::new();
+    stacks.deploy_as_admin(|spec| web(spec).container.secrets[0].name = "billing_key".to_owned());
+    stacks.fixture.set_outcome(2, DeployState::Converged);
+    stacks
+        .fixture
+        .edit("shop_web", |spec| spec.template.container.secrets.clear());
+    stacks.finish_rollouts();
+    web(&mut stacks.shop).container.secrets.clear();
+
+    assert_eq!(
+        stacks.check(|spec| web(spec).container.image = "bad".to_owned()),
+        Ok(())
+    );
+    let denial = stacks.check(|spec| {
+        spec.on_failure = Some(StackFailureAction::Rollback);
+        web(spec).container.image = "bad".to_owned();
+    });
+    let reason = denial.unwrap_err().reason;
+    assert!(
+        reason.contains("--on-failure pause") && reason.contains("secret:billing_key"),
+        "{reason}"
+    );
+}
+
+#[test]
+fn later_deploy_of_another_stack_takes_no_rights_away() {
+    let mut stacks = TwoStacks::new();
+    stacks.deploy_as_admin(|spec| web(spec).container.hostname = Some("cart".to_owned()));
+    let mut intruder = service("cart", "nginx:1");
+    intruder.template.networks = vec![attachment("shop_net", "cart")];
+    let other = StackSpec {
+        name: "other".to_owned(),
+        services: vec![intruder],
+        ..StackSpec::default()
+    };
+    stacks.fixture.deploy(&other, Prune::Nothing).unwrap();
+    assert_eq!(
+        stacks.check(|spec| web(spec).container.image = "nginx:2".to_owned()),
+        Ok(())
+    );
+    assert_eq!(stacks.check(|spec| drop(spec.services.remove(0))), Ok(()));
+}
+
+#[test]
+fn service_cannot_be_named_like_a_foreign_name_on_its_network() {
+    let mut stacks = TwoStacks::new();
+    stacks.deployer.rights.stacks.clear();
+    let reason = stacks.check(|spec| {
+        spec.services.push(service("ledger-2", "nginx:1"));
+        spec.services[2].template.networks = vec![attachment("shop_net", "unused")];
+    });
+    let reason = reason.unwrap_err().reason;
+    assert!(reason.contains("the DNS name ledger-2"), "{reason}");
+}
+
+#[test]
+fn existing_volume_that_binds_a_directory_restricts_its_service_like_a_bind_mount() {
+    let mut stacks = TwoStacks::new();
+    stacks.deploy_as_admin(|spec| web(spec).container.mounts = vec![volume_mount("shop_host")]);
+    let service = stacks.fixture.state.service_named("shop_web").unwrap().clone();
+    for result in [
+        stacks
+            .permissions()
+            .check_exec(&service, &TaskTemplate::default(), false),
+        stacks.check(|spec| web(spec).container.image = "nginx:2".to_owned()),
+        stacks.check(|spec| web(spec).container.mounts.clear()),
+    ] {
+        let reason = result.unwrap_err().reason;
+        assert!(reason.contains("--allow path:/srv"), "{reason}");
+    }
+}
+
+#[test]
+fn deployer_may_delete_only_the_volumes_that_it_could_mount_in_its_stacks() {
+    let mut stacks = TwoStacks::new();
+    stacks.deploy_as_admin(|spec| {
+        web(spec).container.privileged = true;
+        web(spec).container.mounts = vec![volume_mount("shop_scripts")];
+    });
+    assert_eq!(stacks.permissions().check_volume("shop_data"), Ok(()));
+    for name in [
+        "billing_data",
+        "pgdata",
+        "shop_eu_data",
+        "shop_host",
+        "shop_scripts",
+    ] {
+        assert!(stacks.permissions().check_volume(name).is_err(), "{name}");
     }
 }

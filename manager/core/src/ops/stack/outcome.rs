@@ -22,6 +22,7 @@ use super::rollback::{RollbackCause, StackRollbackRequest, rollback};
 use crate::ids::IdSource;
 use crate::ops::PlanContext;
 use crate::settings::AUTOMATIC_WRITER;
+use crate::ops::access::check_leaders_rollback;
 use crate::state::{State, Transaction};
 
 /// Returns the next change that the stack needs, if any, with a description in the form of a CLI command.
@@ -123,6 +124,7 @@ fn roll_back(plan: &mut PlanContext<'_>, stack: &Stack) -> Result<(Transaction, 
         },
     };
     let planned = rollback(plan, &request).map_err(|error| error.message)?;
+    check_leaders_rollback(plan.state, stack, &planned.transaction).map_err(|denial| denial.reason)?;
     Ok((
         planned.transaction,
         format!("stack rollback --to {to} {}", stack.name),
