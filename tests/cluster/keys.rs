@@ -268,7 +268,7 @@ fn recovery_keeps_unknown_tasks_running_until_purged() -> Result<()> {
     second.sh(&unlock_command(&key))?;
     wait_state(second, "waiting")?;
     cluster.ok("node rm --force h3")?;
-    first.wait_sh("a second manager", TIMEOUT, "shoal node promote h2")?;
+    first.sh("shoal node promote h2")?;
     wait_state(second, "running")?;
     wait_key_file_removed(second)?;
     assert_eq!(ids(&cluster.running("known")), tasks);

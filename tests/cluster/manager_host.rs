@@ -30,13 +30,13 @@ fn membership_changes_work_when_every_data_directory_is_a_mount_point() -> Resul
     let cluster = Cluster::form(bed, 2)?;
     let (first, second) = (cluster.bed.host(1), cluster.bed.host(2));
 
-    first.wait_sh("the demotion", TIMEOUT, "shoal node demote h2")?;
+    first.sh("shoal node demote h2")?;
     wait_for_state(second, "waiting")?;
     let remaining = second.sh("cd /var/lib/shoal/manager && find . -mindepth 1 | sort")?;
     assert_eq!(remaining, "./lost+found\n./snapshots\n./snapshots/lost+found");
     assert_eq!(second.sh("stat -c %a /var/lib/shoal/manager")?, "700");
 
-    first.wait_sh("the promotion", TIMEOUT, "shoal node promote h2")?;
+    first.sh("shoal node promote h2")?;
     wait_for_state(second, "running")?;
 
     second.sh("/usr/local/lib/shoal/uninstall.sh --purge")?;

@@ -200,13 +200,27 @@ impl RaftHandle {
     // has just stopped, and a membership change without a quorum blocks all writes until that manager
     // returns.
     async fn probe_voters<'m>(&self, members: &'m RaftMembers) -> Vec<(&'m RaftMember, bool)> {
-        let probes = members.voters.iter().map(|member| async move {
-            // Try twice, because a healthy manager on a busy machine may miss the first request.
-            let responded =
-                member.raft_id == self.inner.me || self.greet(member).await || self.greet(member).await;
-            (member, responded)
-        });
+        let probes = members
+            .voters
+            .iter()
+            .map(|member| async move { (member, self.probe(member).await) });
         futures::future::join_all(probes).await
+    }
+
+    /// Probes every voter and learner, and returns the node ids of those that do not respond.
+    pub(crate) async fn unresponsive_nodes(&self) -> Vec<String> {
+        let members: Vec<RaftMember> = self.members().all().cloned().collect();
+        let responses = futures::future::join_all(members.iter().map(|member| self.probe(member))).await;
+        let unresponsive = members
+            .into_iter()
+            .zip(responses)
+            .filter(|(_, responded)| !responded);
+        unresponsive.map(|(member, _)| member.node).collect()
+    }
+
+    // Tries twice, because a healthy manager on a busy machine may miss the first request.
+    async fn probe(&self, member: &RaftMember) -> bool {
+        member.raft_id == self.inner.me || self.greet(member).await || self.greet(member).await
     }
 
     /// Updates a member's address.

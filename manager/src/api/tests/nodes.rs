@@ -184,6 +184,56 @@ async fn promotion_fails_without_a_manager_daemon_on_the_node() {
 }
 
 #[tokio::test]
+async fn promotion_waits_until_the_standby_manager_is_reported() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let token = fixture.token(Role::Worker);
+    let credentials = fixture.join(&token, Role::Worker).await.unwrap();
+    let agent = FakeAgent::session(&fixture, &credentials, "host1", "boot")
+        .await
+        .unwrap();
+    let request = update_role(1, &agent.node, "manager");
+    let mut promoting = tokio::spawn(async move { control.update_node(request).await });
+    let early = tokio::time::timeout(std::time::Duration::from_millis(300), &mut promoting).await;
+    assert!(early.is_err(), "{early:?}");
+
+    let hello = super::hello("host1", "boot", StandbyManager::Waiting);
+    let mut agent = FakeAgent::with_hello(&fixture, &credentials, hello)
+        .await
+        .unwrap();
+    // The token is sent again, because no manager redeems it.
+    for _ in 0..2 {
+        agent
+            .next_matching(|message| matches!(message, Message::Promote(_)).then_some(()))
+            .await;
+    }
+    promoting.abort();
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn upgrade_is_not_finished_while_a_manager_has_just_stopped() {
+    let first = TestManager::init().await;
+    let (second, third) = (
+        first.add_manager("second").await,
+        first.add_manager("third").await,
+    );
+    first.change_cluster(|cluster| cluster.level -= 1).await;
+    let mut control = operator(&first).await;
+    third.manager.stop().await;
+    let request = wire::FinishUpgradeRequest {
+        request_id: request_id(1),
+    };
+    let error = control.finish_upgrade(request).await.unwrap_err();
+    assert!(
+        error.message().contains("manager third is unreachable"),
+        "{error}"
+    );
+    second.manager.stop().await;
+    first.manager.stop().await;
+}
+
+#[tokio::test]
 async fn promotion_sends_a_one_use_token_to_the_agent() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;

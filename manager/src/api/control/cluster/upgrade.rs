@@ -13,9 +13,18 @@ pub(crate) async fn finish(api: &Api, request: Request<wire::FinishUpgradeReques
     let (caller, request) = split_request(request)?;
     let action = "cluster upgrade --finish".to_owned();
     let context = WriteContext::new(&caller, &request.request_id, action)?;
+    // A manager still counts as reachable just after it has stopped, for example to be downgraded.
+    let unresponsive = match api.state().level() < level::CURRENT {
+        true => api.raft.unresponsive_nodes().await,
+        false => Vec::new(),
+    };
     let outcome = modify_cluster(api, &context, |cluster| {
         if cluster.level < level::CURRENT {
-            let blockers = blockers(&managers::rows(api, &api.state()));
+            let mut managers = managers::rows(api, &api.state());
+            for manager in &mut managers {
+                manager.reachable &= !unresponsive.contains(&manager.node_id);
+            }
+            let blockers = blockers(&managers);
             if !blockers.is_empty() {
                 return Err(Status::failed_precondition(format!(
                     "cannot finish the upgrade: {}",

@@ -5,15 +5,18 @@
 //! `shoal-manager` that runs but belongs to no cluster. A demotion is performed by the leader's housekeeping
 //! loop.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use shoal_core::ops::PlanContext;
+use shoal_core::state::predicates::is_lost;
 use shoal_core::state::{State, Transaction};
 use shoal_identity::Role as TokenRole;
 use shoal_proto::id::NodeId;
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::node::{Node, NodeRole};
 use shoal_proto::wire::{self, session_down::Message};
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use crate::api::Api;
@@ -24,11 +27,45 @@ use crate::names::{node_name, with_names};
 
 /// Lifetime of a promotion token.
 const TOKEN_LIFETIME_MS: u64 = 10 * 60 * 1_000;
+const TOKEN_RESEND_INTERVAL: Duration = Duration::from_secs(3);
 /// Time that a request waits for the role change. The change continues in the background afterwards.
 const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time that a request waits for its preconditions. An agent reports a standby manager up to 10 s after that manager
+/// has deleted its old state.
+const PRECONDITION_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 3 } else { 20 });
+const PRECONDITION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Validates that the node can take the role. The error includes the remedy.
+/// Validates that the node can take the role. Waits for an obstacle that may be brief: a manager that is restarting, an
+/// agent that is reconnecting, or a standby manager that is not reported yet. The error includes the remedy.
 pub(super) async fn check(api: &Api, node: &Node, role: NodeRole) -> Result<(), Status> {
+    let deadline = Instant::now() + PRECONDITION_TIMEOUT;
+    loop {
+        let latest = api.state().node(node.id).cloned();
+        let node = latest.as_deref().unwrap_or(node);
+        let Err(obstacle) = check_now(api, node, role).await else {
+            return Ok(());
+        };
+        let is_lasting = match role {
+            NodeRole::Manager => is_lost(node),
+            NodeRole::Worker => api.raft.members().voters.len() == 1,
+        };
+        // After a change of leader, the client must repeat the request there.
+        if api
+            .raft
+            .current_leadership()
+            .leader
+            .is_some_and(|leader| leader.raft_id != api.raft.id())
+        {
+            return Err(Status::unavailable("the leader has changed: try again"));
+        }
+        if is_lasting || Instant::now() >= deadline {
+            return Err(obstacle);
+        }
+        sleep(PRECONDITION_POLL_INTERVAL).await;
+    }
+}
+
+async fn check_now(api: &Api, node: &Node, role: NodeRole) -> Result<(), Status> {
     if node.plan.role == role {
         return Ok(());
     }
@@ -90,10 +127,8 @@ pub(super) async fn wait_for_role(
     role: NodeRole,
     promotion: Option<String>,
 ) -> Result<Vec<String>, Status> {
-    if let Some(token) = promotion {
-        let managers = api.raft.voter_addresses();
-        api.sessions
-            .send_command(node, Message::Promote(wire::Promote { token, managers }))?;
+    if let Some(token) = &promotion {
+        send_token(api, node, token)?;
     }
     let name = node_name(&api.state(), node);
     let mut leader_term = api.leader.watch_term();
@@ -101,6 +136,7 @@ pub(super) async fn wait_for_role(
     let reached = api.wait_for(|state| has_role(state).then_some(()));
     let reached = tokio::select! {
         reached = tokio::time::timeout(ROLE_CHANGE_TIMEOUT, reached) => reached,
+        never = resend_token(api, node, promotion.as_deref()) => match never {},
         () = async { _ = leader_term.wait_for(Option::is_none).await } => {
             return Ok(vec![format!("the leader changed; the new leader continues the role change of node {name}, see `shoal \
                  node ls`")]);
@@ -116,13 +152,34 @@ pub(super) async fn wait_for_role(
     )])
 }
 
+fn send_token(api: &Api, node: NodeId, token: &str) -> Result<(), Status> {
+    let (token, managers) = (token.to_owned(), api.raft.voter_addresses());
+    api.sessions
+        .send_command(node, Message::Promote(wire::Promote { token, managers }))
+}
+
+/// Sends the token again for as long as it is unused. A manager that was demoted a moment ago may not accept it yet.
+async fn resend_token(api: &Api, node: NodeId, token: Option<&str>) -> Infallible {
+    loop {
+        sleep(TOKEN_RESEND_INTERVAL).await;
+        let is_unused = api
+            .state()
+            .node(node)
+            .is_some_and(|node| node.plan.keys.manager.is_none());
+        if let Some(token) = token.filter(|_| is_unused) {
+            // An agent without a session gets the token in a later round.
+            send_token(api, node, token).ok();
+        }
+    }
+}
+
 /// Returns the reason that a demotion is blocked, as a message suffix. Empty if the reason is unknown.
 async fn blocked_reason(api: &Api, node: NodeId, role: NodeRole) -> String {
     let state = api.state();
     let Some(node) = state.node(node) else {
         return String::new();
     };
-    match check(api, node, role).await {
+    match check_now(api, node, role).await {
         Err(reason) if role == NodeRole::Worker => format!(": {}", with_names(&state, reason.message())),
         _ => String::new(),
     }
