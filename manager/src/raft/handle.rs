@@ -37,7 +37,7 @@ pub(crate) const REACHABLE_WITHIN: Duration = Duration::from_millis(1500);
 
 /// How long a quorum's response confirms the leadership for [`LeaderCheck::Lease`]. It spans two heartbeats, and is
 /// less than half the time for which a follower refuses to vote for another manager.
-const READ_LEASE: Duration = Duration::from_millis(250);
+pub(super) const READ_LEASE: Duration = Duration::from_millis(250);
 
 /// How a read confirms that this manager is still the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,9 +8,12 @@
 use std::time::{Duration, Instant};
 
 use openraft::network::{RPCOption, RaftNetworkV2 as _};
+use openraft::raft::VoteRequest;
 
 use super::bed::{TEST_TIMEOUT, TestGroup, UNSUPPORTED_ENTRY, default_config, eventually, reachable_voters};
+use crate::raft::handle::READ_LEASE;
 use crate::raft::transport::pool::ChannelClass;
+use crate::raft::types::Vote;
 use crate::raft::{LeaderCheck, MAX_ENTRY_BYTES, RaftHandle, RequestError};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -209,6 +212,30 @@ async fn rejects_writes_and_reads_without_a_quorum() {
     group.hosts[(leader + 1) % 3].start().await.unwrap();
     group.write("after").await;
     assert_eq!(group.converged().await, ["before", "after"]);
+    group.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarted_follower_casts_no_vote_within_the_read_lease() {
+    let mut group = TestGroup::start(3, default_config).await;
+    let leader = group.leader().await;
+    let (follower, rival) = ((leader + 1) % 3, (leader + 2) % 3);
+    group.hosts[follower].stop().await;
+    group.hosts[follower].start().await.unwrap();
+    let (restarted, candidate) = (group.hosts[follower].raft(), group.hosts[rival].raft());
+    let mut network = candidate
+        .inner
+        .factory
+        .network(&group.hosts[follower].manager(), ChannelClass::Heartbeat);
+    // A request fails until the connection to the restarted manager is open again.
+    loop {
+        let request = VoteRequest::new(Vote::new(1, candidate.id()), None);
+        if network.vote(request, RPCOption::new(TEST_TIMEOUT)).await.is_ok() {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    assert!(restarted.inner.links.started.elapsed() > READ_LEASE);
     group.stop().await;
 }
 

@@ -19,6 +19,7 @@ use super::convert::{
 };
 use super::pool::Links;
 use crate::raft::disk::DiskMonitor;
+use crate::raft::handle::READ_LEASE;
 use crate::raft::snapshot::{SnapshotFile, SnapshotStore, SnapshotWriter};
 use crate::raft::types::{Raft, Types};
 
@@ -184,6 +185,12 @@ impl RaftService for RaftRpcService {
 
     async fn vote(&self, request: Request<wire::RaftVoteRequest>) -> RpcResult<wire::RaftVoteResponse> {
         check_envelope(request.get_ref().envelope.as_ref(), self.me)?;
+        // openraft does not store the leader's lease. A manager may have confirmed a leader just before it restarted,
+        // so it casts no vote until that leader's reads have stopped relying on it. The margin is for clock drift.
+        let hold = (READ_LEASE * 3 / 2).saturating_sub(self.links.started.elapsed());
+        if !hold.is_zero() {
+            tokio::time::sleep(hold).await;
+        }
         let response = self
             .raft
             .vote(vote_request_from_wire(request.get_ref())?)
