@@ -19,6 +19,7 @@
 
 mod bridges;
 mod files;
+mod held_port;
 mod images;
 mod inspection;
 mod memory;
@@ -248,7 +249,7 @@ impl Executor {
             .await?;
         // Reject the task if another process holds one of its service's published ports.
         if let Some(message) = self.network_reconciler.port_problem(assigned.service).await
-            && !self.task_holds_port(cluster, &message).await
+            && !held_port::task_holds_port(&*self.engine, cluster, &message).await
         {
             return Err(EngineError::Rejected(message).into());
         }
@@ -333,24 +334,6 @@ impl Executor {
         let container = self.engine.create(plan).await?;
         self.chown_named_owners(assigned, plan, &container).await?;
         Ok(container)
-    }
-
-    /// Returns whether a task on this node publishes, in host mode, the port that the message `problem`
-    /// names. Such a conflict is temporary: the managers reject a deploy that would leave one, so that task
-    /// is about to be replaced.
-    async fn task_holds_port(&self, cluster: ClusterId, problem: &str) -> bool {
-        let list = self.engine.list(cluster).await.unwrap_or_default();
-        let inspections = list
-            .iter()
-            .map(|listed| timeout(PATIENCE, self.engine.inspect(&listed.id)));
-        let containers = join_all(inspections)
-            .await
-            .into_iter()
-            .flatten()
-            .flatten()
-            .flatten();
-        let mut ports = containers.flat_map(|container| container.host_ports);
-        ports.any(|(_, port)| problem.starts_with(&format!("port {port}/")))
     }
 
     /// Defers the task while a required volume is missing, so that it does not start with an empty one.

@@ -106,10 +106,11 @@ impl Engine for FakeEngine {
         Ok(())
     }
 
-    async fn port_publisher(&self, _protocol: Protocol, port: u16) -> EngineResult<Option<String>> {
+    async fn port_publisher(&self, protocol: Protocol, port: u16) -> EngineResult<Option<String>> {
         let publishes = |entry: &&FakeContainer| {
             let mut ports = entry.plan.host_ports.iter();
-            entry.observed.state == ContainerState::Running && ports.any(|bound| bound.published_port == port)
+            entry.observed.state == ContainerState::Running
+                && ports.any(|bound| (bound.protocol, bound.published_port) == (protocol, port))
         };
         self.call(FakeCall::Read, |core| {
             Some(core.containers.values().find(publishes)?.plan.name.clone())
