@@ -164,8 +164,12 @@ fn logs_can_be_followed_and_filtered(cluster: &Cluster) -> Result<()> {
     cluster.ok("service rm logger")?;
     // A log driver that cannot be read is reported.
     cluster.ok("service create --name no-logs --log-driver none --no-resolve-image shoal/idle:1")?;
-    let unreadable = ["the output of task", "does not support reading"];
-    expect_output(cluster, "shoal service logs no-logs", SUCCESS, &unreadable)?;
+    let unreadable = [
+        "the output of task",
+        "does not support reading",
+        "no logs were read",
+    ];
+    expect_output(cluster, "shoal service logs no-logs", FAILURE, &unreadable)?;
     // The cluster's log driver applies to a service that sets none.
     cluster.ok("cluster update --log-driver local")?;
     cluster.ok("service create --name default-logs --no-resolve-image shoal/idle:1")?;

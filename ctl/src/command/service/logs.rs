@@ -193,7 +193,8 @@ impl<'a> LogPrinter<'a> {
     }
 
     /// Prints the log stream. If the connection is lost while following, returns the options with which to
-    /// resume. Without `--follow`, fails if a node is unreachable and no line was received.
+    /// resume. Without `--follow`, fails if no line was received and a node is unreachable or no task's log is
+    /// readable.
     async fn print(
         &mut self,
         cluster: &mut ClusterClient,
@@ -201,7 +202,7 @@ impl<'a> LogPrinter<'a> {
         options: LogOptions,
     ) -> anyhow::Result<Option<LogOptions>> {
         let mut resume = options;
-        let (mut has_lines, mut has_unreachable_node) = (false, false);
+        let (mut has_lines, mut has_unreachable_node, mut unreadable) = (false, false, 0);
         let mut lines = std::pin::pin!(cluster.logs(requested, options).await?);
         while let Some(line) = lines.next().await {
             let line = match line {
@@ -209,6 +210,7 @@ impl<'a> LogPrinter<'a> {
                 // node.
                 Err(error) if exit::from_error(&error) == Exit::Failure => {
                     has_unreachable_node |= error.is::<LogsUnreachable>();
+                    unreadable += 1;
                     warn(&[error.to_string()]);
                     continue;
                 }
@@ -238,6 +240,14 @@ impl<'a> LogPrinter<'a> {
         }
         if has_unreachable_node && !has_lines && !options.follow {
             anyhow::bail!("no logs were read because a node does not respond; check `shoal node ls`");
+        }
+        // A log that is readable but empty is no failure, even if those of older tasks are gone.
+        if unreadable > 0
+            && !has_lines
+            && !options.follow
+            && unreadable >= count_logs(cluster, requested).await
+        {
+            anyhow::bail!("no logs were read, for the reasons above");
         }
         Ok(None)
     }
@@ -302,6 +312,15 @@ impl<'a> LogPrinter<'a> {
         };
         written.context("cannot write the logs")
     }
+}
+
+/// Returns how many tasks of `services` have or had a container. Returns zero for a single task's name, and on error.
+async fn count_logs(cluster: &mut ClusterClient, services: &[String]) -> usize {
+    let filters = services.iter().map(|service| format!("service={service}"));
+    let rows = cluster.tasks(filters.collect()).await.unwrap_or_default();
+    rows.iter()
+        .filter(|row| row.task.status.container.is_some())
+        .count()
 }
 
 /// Fetches the prefixes for all tasks of `services`, or for `task` alone if that fails. Returns an empty map
