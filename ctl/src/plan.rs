@@ -18,8 +18,8 @@ use shoal_proto::object::service::{ServiceSettings, ServiceSpec, TaskTemplate};
 use self::fields::SpecFields;
 pub use self::fields::TaskImpact;
 use crate::client::{DeployResult, SpecNames, StackChange, StackRevisionDetail};
-use crate::render::inspect;
 use crate::render::table::time_ago;
+use crate::render::{count_of, inspect};
 
 /// The change to one object of a stack.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -132,7 +132,7 @@ pub fn from_deployment(deployed: &DeployResult) -> Vec<PlannedChange> {
     deployed.changes.iter().map(change).collect()
 }
 
-/// Returns the remarks on a change: reverted drift (changes made outside the stack's deploys), kept replicas,
+/// Returns the remarks on a change: reverted drift (changes made outside the stack's deploys), replica counts,
 /// new image digests, the steps of a canary or blue-green release, and predicted placement.
 fn notes(change: &StackChange) -> Vec<String> {
     let mut notes = Vec::new();
@@ -150,9 +150,16 @@ fn notes(change: &StackChange) -> Vec<String> {
             time_ago(*at)
         ));
     }
+    if let Some((before, after)) = change.replicas {
+        notes.push(format!("replicas {before} → {after}"));
+    }
     if let Some(writer) = &change.scaled_by {
+        let (kept, declared) = match change.kept_replicas {
+            Some((kept, declared)) => (count_of(kept, "replica"), format!(", {declared},")),
+            None => ("the current replicas".to_owned(), String::new()),
+        };
         notes.push(format!(
-            "keeping the current replicas (scaled by {writer}); the file's value has not changed"
+            "keeping {kept} (scaled by {writer}); the file's value{declared} has not changed"
         ));
     }
     if let Some((before, after)) = &change.digests {

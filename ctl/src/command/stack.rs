@@ -9,6 +9,7 @@ pub mod history;
 pub(super) mod outcome;
 mod ports;
 pub mod pull;
+mod replicas;
 pub mod restart;
 pub mod rm;
 pub mod select;

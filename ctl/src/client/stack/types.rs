@@ -67,6 +67,10 @@ pub struct StackChange {
     pub reverts_release: bool,
     /// Who scaled the service since the last deploy, if that replica count is kept.
     pub scaled_by: Option<String>,
+    /// The replica count that is kept, and the count in the file.
+    pub kept_replicas: Option<(u64, u64)>,
+    /// Applied changes only: the old and the new replica count, if it changed.
+    pub replicas: Option<(u64, u64)>,
     /// Manually changed settings that the deploy resets to the file's values, each with who changed it and
     /// when.
     pub reset_settings: BTreeMap<String, (String, Timestamp)>,
@@ -137,6 +141,8 @@ fn decode_change(change: wire::StackChange) -> anyhow::Result<StackChange> {
         starts_release: change.starts_release,
         reverts_release: change.reverts_release,
         scaled_by: change.scaled_by,
+        kept_replicas: None,
+        replicas: None,
         reset_settings: change.set_back.into_iter().map(by_name).collect(),
         digests: change.digest.map(|digest| (digest.before, digest.after)),
         drift: cause.map(|cause| (cause, drifted_at)),

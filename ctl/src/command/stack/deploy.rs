@@ -23,7 +23,7 @@ use super::build::{BuildMode, DockerCli};
 use super::files::ComposeFileArgs;
 use super::ports::PortLocations;
 use super::select::SelectArgs;
-use super::{outcome, ship, unset};
+use super::{outcome, replicas, ship, unset};
 use crate::client::{
     ClusterClient, DeployOptions, DeployResult, RegistryCredential, ServiceRow, StackChange,
 };
@@ -120,7 +120,9 @@ impl PreparedStack {
     /// Submits the stack to the manager.
     pub(super) async fn submit(&mut self, options: DeployOptions) -> anyhow::Result<DeployResult> {
         let result = self.cluster.deploy_stack(&self.converted.spec, options).await;
-        result.map_err(|error| self.ports.add_to(error))
+        let mut result = result.map_err(|error| self.ports.add_to(error))?;
+        replicas::record_kept(&mut result, &self.before, &self.converted.spec.services);
+        Ok(result)
     }
 }
 
@@ -252,20 +254,26 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
     for blob in &prepared.converted.blobs {
         prepared.cluster.upload(&blob.bytes).await?;
     }
-    let deployed = prepared.submit(deploy_options).await?;
+    let mut deployed = prepared.submit(deploy_options).await?;
     let PreparedStack {
         mut cluster,
         stack,
         converted,
         ..
     } = prepared;
+    // The deploy is committed, so its result is printed even if this listing fails.
+    let after = stack_services(&mut cluster, &stack).await;
+    replicas::record_changes(
+        &mut deployed,
+        &prepared.before,
+        after.as_deref().unwrap_or_default(),
+    );
     warn(&deployed.warnings);
     print_result(&stack, &deployed, args.wait.format);
     // Wait for the outcome.
     let mut exit = Exit::Success;
     if !args.wait.detach {
-        let after = stack_services(&mut cluster, &stack).await?;
-        let goals = goals(&deployed, &prepared.before, &after);
+        let goals = goals(&deployed, &prepared.before, &after?);
         exit = outcome::wait_and_report(&mut cluster, &deployed, goals, args.wait).await?;
     }
     // Warn about anonymous volumes last, because only images that a node already has can be inspected.
@@ -333,7 +341,10 @@ pub(super) fn print_plan(changes: &[PlannedChange], format: Format) {
 }
 
 /// Lists the stack's services. The list is empty before the first deploy.
-async fn stack_services(cluster: &mut ClusterClient, stack: &str) -> anyhow::Result<Vec<ServiceRow>> {
+pub(super) async fn stack_services(
+    cluster: &mut ClusterClient,
+    stack: &str,
+) -> anyhow::Result<Vec<ServiceRow>> {
     cluster.services(vec![format!("stack={stack}")]).await
 }
 

@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::deploy::{print_plan, print_result};
-use super::outcome;
+use super::{outcome, replicas};
 use crate::client::{DeployResult, RollbackOptions};
 use crate::command::{InspectFormatArgs, warn};
 use crate::exit::Exit;
@@ -128,12 +128,17 @@ async fn rollback_and_wait(session: &Session, args: StackRollbackArgs) -> anyhow
         to_revision: args.to,
         settings: args.settings,
     };
-    let result = cluster.rollback_stack(&args.stack, options, args.dry_run).await?;
-    warn(&result.warnings);
     if args.dry_run {
-        print_plan(&plan::from_deployment(&result), args.wait.format);
+        let planned = cluster.rollback_stack(&args.stack, options, true).await?;
+        warn(&planned.warnings);
+        print_plan(&plan::from_deployment(&planned), args.wait.format);
         return Ok(Exit::Success);
     }
+    let result = replicas::track_changes(&mut cluster, &args.stack, async |cluster| {
+        cluster.rollback_stack(&args.stack, options, false).await
+    });
+    let result = result.await?;
+    warn(&result.warnings);
     print_result(&args.stack, &result, args.wait.format);
     if args.wait.detach {
         return Ok(Exit::Success);

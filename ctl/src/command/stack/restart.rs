@@ -5,6 +5,7 @@ use clap::Args;
 
 use super::deploy::print_result;
 use super::history::goals;
+use super::replicas;
 use crate::client::StackRunState;
 use crate::command::warn;
 use crate::exit::Exit;
@@ -35,10 +36,11 @@ pub(super) async fn run(
     } = args;
     let change = async {
         let mut cluster = session.cluster().await?;
-        let result = match state {
-            Some(state) => cluster.set_stack_run_state(&stack, services, state).await?,
-            None => cluster.restart_stack(&stack, services).await?,
-        };
+        let result = replicas::track_changes(&mut cluster, &stack, async |cluster| match state {
+            Some(state) => cluster.set_stack_run_state(&stack, services, state).await,
+            None => cluster.restart_stack(&stack, services).await,
+        });
+        let result = result.await?;
         warn(&result.warnings);
         print_result(&stack, &result, wait.format);
         wait::all(&mut cluster, goals(&result), wait).await

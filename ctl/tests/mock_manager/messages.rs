@@ -1,0 +1,68 @@
+//! Tests that messages state the numbers, the real outcome, the cause of an error and the next command.
+
+use std::process::Output;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use prost::Message as _;
+use shoal_proto::object::service::{SchedulingMode, Service};
+use shoal_proto::wire;
+
+use crate::responses::{deployed_service, services};
+use crate::run;
+
+const DEPLOY: &str = "stack deploy --resolve-image never -c compose.yaml shop";
+
+/// Asserts that standard output or standard error contains `expected`.
+#[track_caller]
+fn assert_prints(output: &Output, expected: &str) {
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(text.contains(expected), "{text}");
+}
+
+/// Returns the listing of the stack's service, after applying `edit` to the service.
+fn services_with(edit: impl FnOnce(&mut Service)) -> Vec<u8> {
+    let mut listing = wire::ListServicesResponse::decode(&*services()).expect("the listing is valid");
+    let stored = listing.services[0].service.take().expect("the row has a service");
+    let mut service = Service::try_from(stored).expect("the service is valid");
+    edit(&mut service);
+    listing.services[0].service = Some((&service).into());
+    listing.encode_to_vec()
+}
+
+fn scaled_to(replicas: u64) -> Vec<u8> {
+    services_with(|service| service.settings.mode = SchedulingMode::Replicated { replicas })
+}
+
+#[tokio::test]
+async fn stack_commands_print_both_replica_counts_of_a_change() {
+    for command in [DEPLOY, "stack rollback --settings shop", "stack start shop"] {
+        let calls = AtomicUsize::new(0);
+        let output = run(&format!("{command} --detach"), move |method| match method {
+            "ListServices" if calls.fetch_add(1, Ordering::Relaxed) == 0 => Ok(scaled_to(3)),
+            "ListServices" => Ok(scaled_to(1)),
+            "DeployStack" | "RollbackStack" | "StopStack" => Ok(deployed_service("updated")),
+            _ => Ok(Vec::new()),
+        })
+        .await;
+        assert_prints(&output, "note: service shop_api: replicas 3 → 1\n");
+    }
+}
+
+#[tokio::test]
+async fn note_about_a_kept_replica_count_has_both_numbers() {
+    for flag in ["--detach", "--dry-run"] {
+        let mut response = wire::StackDeployed::decode(&*deployed_service("unchanged")).unwrap();
+        response.changes[0].name = "shop_web".to_owned();
+        response.changes[0].scaled_by = Some("bob".to_owned());
+        let output = run(&format!("{DEPLOY} {flag}"), move |method| match method {
+            "ListServices" => Ok(scaled_to(3)),
+            "DeployStack" => Ok(response.encode_to_vec()),
+            _ => Ok(Vec::new()),
+        })
+        .await;
+        assert_prints(
+            &output,
+            "keeping 3 replicas (scaled by bob); the file's value, 1, has not changed",
+        );
+    }
+}
