@@ -12,6 +12,7 @@ mod image;
 mod job;
 mod logs;
 mod measure;
+mod messages;
 mod node_isolation;
 mod nodes;
 mod operators;

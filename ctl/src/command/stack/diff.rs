@@ -8,6 +8,7 @@ use super::files::ComposeFileArgs;
 use super::select::SelectArgs;
 use crate::client::DeployOptions;
 use crate::command::images::ResolvePolicy;
+use crate::command::warn;
 use crate::exit::{Exit, usage_error};
 use crate::plan::{self, ChangeKind, PlannedChange};
 use crate::render::output::FormatArgs;
@@ -81,6 +82,7 @@ async fn diff_files(session: &Session, args: &StackDiffArgs) -> anyhow::Result<V
         ..DeployOptions::default()
     };
     let planned = prepared.submit(options).await?;
+    warn(&planned.warnings);
     Ok(plan::from_deployment(&planned))
 }
 

@@ -15,6 +15,7 @@ use shoal_proto::object::task::TaskState;
 use shoal_proto::object::update::{Rollout, RolloutState};
 
 use super::{ExplainContext, Explanation, Issue, job, task, timeline};
+use crate::ops::service::hostname::hostname_warning;
 use crate::orchestrator::context::{ServiceContext, TaskNodeState};
 use crate::orchestrator::restart;
 use crate::orchestrator::slot::{self, SlotTasks};
@@ -59,6 +60,10 @@ impl ExplainContext<'_> {
         if service.removed_at.is_some() {
             return Some(explanation);
         }
+        let desired = self.state.revision(service.revision);
+        facts.extend(
+            desired.and_then(|desired| hostname_warning(&service.name, &service.settings, &desired.template)),
+        );
 
         // List the issues, and explain the placement of the oldest pending task.
         if let Some(service_ctx) = ServiceContext::for_live_set(self.state, service) {

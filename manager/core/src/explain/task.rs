@@ -7,6 +7,7 @@ use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::time::Timestamp;
 
 use super::{ExplainContext, Explanation, Issue, timeline};
+use crate::ops::service::hostname::hostname_warning;
 use crate::orchestrator::{crash_loop, restart};
 use crate::scheduler::needs_node;
 use crate::state::State;
@@ -165,6 +166,12 @@ fn facts(ctx: &ExplainContext<'_>, task: &Task) -> Vec<String> {
     let is_current = is_unfinished(task) && ctx.status().unknown_task(task).is_none();
     if task.status.healthy == Some(false) && is_current {
         facts.push("its health check is failing".to_owned());
+    }
+    if is_current
+        && let Some(service) = ctx.state.service(task.plan.service)
+        && let Some(template) = ctx.state.template_of(task)
+    {
+        facts.extend(hostname_warning(&service.name, &service.settings, template));
     }
     if let Some(slot) = ctx.state.slot(task.plan.service, task.plan.slot) {
         if slot.attempts_total > 0 {

@@ -13,6 +13,7 @@
 pub mod depends;
 pub mod docker_write;
 mod error;
+pub mod hostname;
 mod job;
 pub mod privilege;
 pub mod release;

@@ -12,6 +12,7 @@ pub(super) mod port_conflicts;
 use std::sync::Arc;
 
 use shoal_core::ops::PlanContext;
+use shoal_core::ops::service::hostname::hostname_warning;
 use shoal_core::ops::service::revise::{self, ReviseError, RollbackScope};
 use shoal_core::ops::service::rollout_action;
 use shoal_core::ops::service::{ServicePlan, admission_warnings, docker_write, kept_settings_warnings};
@@ -446,9 +447,15 @@ fn to_response(outcome: &WriteOutcome, service_id: Option<ServiceId>) -> RpcResu
     };
     let service = outcome.state.service(id);
     let revision = service.and_then(|service| outcome.state.revision(service.revision));
-    let warnings = service
-        .zip(revision)
-        .map(|(service, revision)| admission_warnings(&outcome.state, &service.settings, &revision.template));
+    let warnings = service.zip(revision).map(|(service, revision)| {
+        let mut warnings = admission_warnings(&outcome.state, &service.settings, &revision.template);
+        warnings.extend(hostname_warning(
+            &service.name,
+            &service.settings,
+            &revision.template,
+        ));
+        warnings
+    });
     Ok(Response::new(wire::ServiceWritten {
         id: id.to_string(),
         version: version

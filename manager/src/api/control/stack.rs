@@ -14,6 +14,7 @@ pub(super) mod revision;
 use std::sync::Arc;
 
 use shoal_core::ops::service::admission_warnings;
+use shoal_core::ops::service::hostname::hostname_warning;
 use shoal_core::ops::service::stop::RunState;
 use shoal_core::ops::stack::deploy::{DeployRequest, Prune};
 use shoal_core::ops::stack::response::{StackChange, StackResponse};
@@ -123,6 +124,11 @@ pub(super) async fn deploy(
         let messages = admission_warnings(&state, &service.settings, &service.template);
         messages
             .into_iter()
+            .chain(hostname_warning(
+                &service.name,
+                &service.settings,
+                &service.template,
+            ))
             .map(|message| format!("service {}: {message}", service.name))
     });
     let warnings = spec_warnings.chain(path_warnings).chain(port_warnings);
