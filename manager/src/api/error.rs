@@ -97,13 +97,8 @@ pub(super) fn with_unknown_outcome(mut status: Status) -> Status {
 
 /// Returns the status for a request that fails immediately, because quorum has been lost for longer than an
 /// election takes.
-pub(crate) fn quorum_lost(error: &RequestError) -> Status {
-    let mut status = Status::unavailable(format!(
-        "{error}. Tasks keep running, but those of a dead node are not replaced and still get requests. Start \
-         the other managers or, if they are lost for good, run \
-         `shoal-manager recover` on a surviving one. With --stale, read-only commands show the last known \
-         state, as in `shoal --stale cluster status`"
-    ));
+pub(crate) fn quorum_lost(message: String) -> Status {
+    let mut status = Status::unavailable(message);
     status.metadata_mut().insert(NO_QUORUM_METADATA, 1.into());
     status
 }

@@ -7,6 +7,8 @@
 //!
 //! Every response passes through this layer, so it also replaces the ids in error messages with names.
 
+mod outage;
+
 use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
@@ -145,11 +147,18 @@ impl Forwarder {
         u64::try_from(behind.as_millis()).unwrap_or(u64::MAX)
     }
 
+    /// Returns a warning if quorum is lost and a reboot has stopped this host's tasks.
+    pub(super) fn reboot_warning(&self) -> Option<String> {
+        let raft = Some(&self.0.raft).filter(|raft| raft.is_quorum_lost())?;
+        outage::reboot_notice(raft, &self.0.machine.state()).map(str::to_owned)
+    }
+
     /// Returns the leader, or `None` if this manager is the leader. Waits up to `LEADER_WAIT` for an
     /// election.
     async fn remote_leader(&self) -> Result<Option<RaftMember>, Status> {
         if self.0.raft.is_quorum_lost() {
-            return Err(error::quorum_lost(&self.0.raft.no_quorum_error()));
+            let message = outage::quorum_lost_message(&self.0.raft, &self.0.machine.state());
+            return Err(error::quorum_lost(message));
         }
         let mut leadership = self.0.raft.leadership();
         let leader_known = leadership.wait_for(|current| current.is_leader() || current.leader.is_some());
@@ -162,7 +171,7 @@ impl Forwarder {
             Ok(Err(_)) => Err(Status::unavailable("this manager is shutting down")),
             Err(_) => Err(Status::unavailable(format!(
                 "the cluster has no leader: {}",
-                self.0.raft.no_quorum_error()
+                outage::missing_managers(&self.0.raft)
             ))),
         }
     }

@@ -162,6 +162,7 @@ fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec
                 .to_owned(),
         );
     }
+    warnings.extend(api.forwarder.reboot_warning());
     warnings.extend(node_limit_warning(view.state.nodes().count(), api.max_nodes));
     warnings.extend(warn::warnings(&view.state));
     warnings.extend(lag_warnings(api, view));
