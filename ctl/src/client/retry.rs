@@ -13,6 +13,7 @@ use super::{
     status_to_error,
 };
 use crate::render::split_words;
+use crate::values::format_duration;
 
 /// How long a call is retried while there is no leader. Longer than any election.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -123,9 +124,11 @@ fn print_age(metadata: &MetadataMap, freshness: Freshness) {
         .get(AGE_METADATA)
         .and_then(|age| age.to_str().ok()?.parse::<u64>().ok());
     if let Some(age_ms) = age_ms.filter(|age_ms| *age_ms > 0 || freshness == Freshness::Stale) {
-        let age_s = age_ms as f64 / 1e3;
-        PRINTED
-            .call_once(|| anstream::eprintln!("stale: the response may be up to {age_s:.1} s out of date"));
+        let age = match age_ms {
+            0..60_000 => format!("{:.1} s", age_ms as f64 / 1e3),
+            _ => format_duration(age_ms.div_ceil(1_000).saturating_mul(1_000)),
+        };
+        PRINTED.call_once(|| anstream::eprintln!("stale: the response may be up to {age} out of date"));
     }
 }
 

@@ -208,7 +208,11 @@ fn cells(row: &TaskRow, no_trunc: bool) -> Vec<String> {
             _ => task.plan.desired.to_string(),
         },
         match row.unknown_since {
-            Some(since) => format!("unknown, was {} {}", task.status.state, time_ago(since)),
+            Some(since) => format!(
+                "unknown, was {}; node marked down {}",
+                task.status.state,
+                time_ago(since)
+            ),
             None => format!("{state} {}", time_ago(task.status.since)),
         },
         error_text(row),

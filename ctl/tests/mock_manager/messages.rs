@@ -4,7 +4,11 @@ use std::process::Output;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use prost::Message as _;
+use shoal_proto::id::NodeId;
+use shoal_proto::object::Meta;
+use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::service::{SchedulingMode, Service};
+use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 
 use crate::responses::{deployed_service, services};
@@ -65,4 +69,28 @@ async fn note_about_a_kept_replica_count_has_both_numbers() {
             "keeping 3 replicas (scaled by bob); the file's value, 1, has not changed",
         );
     }
+}
+
+/// Runs `node ls` for one node in `state`, from which the leader has had no heartbeat.
+async fn list_silent_node(state: NodeState, health: Option<wire::Health>) -> Output {
+    let mut node = Node {
+        id: NodeId::new(Timestamp::ZERO, 1),
+        meta: Meta::default(),
+        plan: Default::default(),
+        status: Default::default(),
+    };
+    node.status.state = state;
+    let row = wire::NodeRow {
+        node: Some((&node).into()),
+        health,
+        ..Default::default()
+    };
+    let nodes = vec![row];
+    let listing = wire::ListNodesResponse { nodes, index: 1 }.encode_to_vec();
+    run("node ls", move |_| Ok(listing.clone())).await
+}
+
+#[tokio::test]
+async fn last_seen_is_unknown_without_a_heartbeat() {
+    assert_prints(&list_silent_node(NodeState::Down, None).await, "   unknown\n");
 }

@@ -29,6 +29,7 @@ use tower::{Layer, Service, ServiceExt as _};
 
 use super::error;
 use super::metrics::REQUEST_DURATION;
+use crate::clock::system_now;
 use crate::names::with_names;
 use crate::raft::{Dial, Leadership, RaftHandle, RaftMember};
 use crate::state_machine::StateMachine;
@@ -53,6 +54,7 @@ struct ForwarderState {
     /// The time since which this manager may be missing log entries, because it knows no leader or its disk
     /// is full. `None` if neither is the case.
     behind_since: Mutex<Option<Instant>>,
+    started_at: Instant,
 }
 
 /// The connection to the leader that most forwarded requests share.
@@ -125,26 +127,34 @@ impl Forwarder {
     /// Must be called within a tokio runtime, because it spawns a task that tracks leadership and disk space.
     pub(super) fn new(raft: RaftHandle, machine: Arc<StateMachine>, dial: Arc<dyn Dial>) -> Self {
         let leadership = raft.leadership();
+        let started_at = Instant::now();
         let shared = Arc::new(ForwarderState {
             raft,
             machine,
             dial,
             shared_channel: Mutex::new(None),
-            behind_since: Mutex::new(Some(Instant::now())),
+            behind_since: Mutex::new(Some(started_at)),
+            started_at,
         });
         tokio::spawn(track_lag(Arc::downgrade(&shared), leadership));
         Self(shared)
     }
 
     /// Returns for how many milliseconds this manager has been out of contact with a leader and a quorum, or
-    /// has had a full disk. Zero if it is healthy.
+    /// has had a full disk. Zero if it is healthy. Without any contact since the start, the time counts from the
+    /// newest entry in the state, because the length of the downtime is unknown.
     pub(super) fn behind_ms(&self) -> u64 {
+        let uptime = self.0.started_at.elapsed();
         let since = *self.0.behind_since.lock().unwrap_or_else(PoisonError::into_inner);
         let behind = since
             .map(|since| since.elapsed())
             .unwrap_or_default()
             .max(self.0.raft.isolated_for());
-        u64::try_from(behind.as_millis()).unwrap_or(u64::MAX)
+        let behind_ms = u64::try_from(behind.as_millis()).unwrap_or(u64::MAX);
+        if behind < uptime {
+            return behind_ms;
+        }
+        behind_ms.max(system_now().ms_since(self.0.machine.state().newest_time()))
     }
 
     /// Returns a warning if quorum is lost and a reboot has stopped this host's tasks.

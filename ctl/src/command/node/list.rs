@@ -1,7 +1,8 @@
 //! `shoal node ls`: formats nodes as table rows and JSON.
 
 use serde_json::json;
-use shoal_proto::object::node::NodeState;
+use shoal_proto::object::node::{HOST_SHUTDOWN, NodeState};
+use shoal_proto::object::reason::Reason;
 
 use crate::client::{ManagerRow, NodeRow};
 use crate::command::version;
@@ -147,11 +148,16 @@ fn capacity(row: &NodeRow) -> (String, String) {
     )
 }
 
+/// Formats the time of the last heartbeat. The time at which a node was marked down is no substitute: that also
+/// happens after a restore or a blackout, to a host that has long been gone.
 fn last_seen(row: &NodeRow) -> String {
+    let status = &row.node.status;
+    let was_shut_down = matches!(&status.reason, Some(Reason::Other(reason)) if reason == HOST_SHUTDOWN);
     match row.heartbeat_age_ms {
         Some(0..1_000) => "now".to_owned(),
         Some(age_ms) => format!("{} ago", format_age(age_ms)),
-        None if row.node.status.state == NodeState::Down => time_ago(row.node.status.since),
+        None if was_shut_down => time_ago(status.since),
+        None if status.state == NodeState::Down => "unknown".to_owned(),
         None => String::new(),
     }
 }

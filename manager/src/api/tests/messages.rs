@@ -1,10 +1,14 @@
 //! Tests that warnings and errors are true, and name their cause and the next step.
 
+use std::time::Duration;
+
+use shoal_identity::Role;
 use shoal_proto::object::service::{NetworkTarget, ServiceSpec, TaskNetwork};
 use shoal_proto::wire;
+use shoal_proto::wire::control_client::ControlClient;
 
-use super::{operator, request_id, web_spec};
-use crate::tests::fixture::TestManager;
+use super::{channel, operator, request_id, web_spec};
+use crate::tests::fixture::{TestManager, clone_credentials};
 
 /// Returns the stack `shop`, whose service `shop_web` has the alias `web` on the network `shop_net`.
 fn shop(edit: impl FnOnce(&mut ServiceSpec)) -> wire::StackSpec {
@@ -60,4 +64,38 @@ async fn plan_deploy_and_why_warn_about_a_hostname_that_hides_the_service() {
         expected,
     );
     fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn age_of_a_stale_read_includes_the_downtime() {
+    const DOWNTIME_MS: u64 = 4_000;
+    let first = TestManager::init().await;
+    let admin = first
+        .join(&first.token(Role::Operator), Role::Operator)
+        .await
+        .unwrap();
+    let second = first.add_manager("second").await;
+    let credentials = clone_credentials(&second.manager.live_credentials.load());
+    first.manager.stop().await;
+    second.manager.stop().await;
+    tokio::time::sleep(Duration::from_millis(DOWNTIME_MS)).await;
+    let second = TestManager::start(second.temp_dir, second.store, second.address, credentials).await;
+    let mut control = ControlClient::new(channel(&second, &admin).await);
+    let request = wire::GetClusterStatusRequest {
+        stale: true,
+        brief: true,
+    };
+    // The manager needs a moment to notice that its last leader is gone.
+    let mut age_ms = 0;
+    while age_ms == 0 {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        age_ms = control
+            .get_cluster_status(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .age_ms;
+    }
+    assert!(age_ms >= DOWNTIME_MS, "{age_ms}");
+    second.manager.stop().await;
 }
