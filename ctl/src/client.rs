@@ -34,6 +34,7 @@ mod service;
 pub(crate) mod simulate;
 mod stack;
 mod types;
+mod unavailable;
 pub(crate) mod usage;
 pub(crate) mod volume;
 mod watch;
@@ -102,6 +103,8 @@ pub struct ClusterClient {
     address: Option<String>,
     /// The comma-separated manager list from the last response.
     managers: String,
+    /// The managers' hostnames by address, from the last brief status.
+    manager_names: BTreeMap<String, String>,
     channel: Channel,
     control: Control,
     freshness: Freshness,
@@ -159,6 +162,7 @@ impl ClusterClient {
             target,
             address: connection.address,
             managers: String::new(),
+            manager_names: BTreeMap::new(),
             control: control_client(connection.channel.clone()),
             channel: connection.channel,
             freshness,
@@ -219,10 +223,13 @@ impl ClusterClient {
             stale: false,
             brief: true,
         };
-        self.call_with_retries(request, wire::schema::is_write, async |c, r| {
+        let status = self.call_with_retries(request, wire::schema::is_write, async |c, r| {
             c.get_cluster_status(r).await
-        })
-        .await
+        });
+        let status: wire::ClusterStatus = status.await?;
+        let name = |manager: &wire::ManagerStatus| (manager.addr.clone(), manager.hostname.clone());
+        self.manager_names = status.managers.iter().map(name).collect();
+        Ok(status)
     }
 
     fn list_request(&self, filters: Vec<String>) -> wire::ListRequest {
@@ -280,10 +287,8 @@ fn is_retryable(status: &Status) -> bool {
     }
 }
 
-const NOT_SERVING_MESSAGE: &str = "the manager does not serve this request: it is not in a cluster yet (check with `shoal-manager \
-     status`, then run `shoal-manager init` or `shoal-manager join ADDR --token T`), it is locked (run \
-     `shoal-manager unlock`), or its version differs from this client's (see `shoal --version`). To use a \
-     cluster on other hosts, run `shoal context create` or set SHOAL_CREDENTIAL";
+const NOT_SERVING_MESSAGE: &str = "the manager does not serve this request: it is locked, it is not in a cluster yet, or its \
+     version differs from this client's. Run `shoal-manager status` on its host to see which";
 
 /// The message with which managers from 0.1.0 on reject an unknown method.
 const UNKNOWN_METHOD: &str = "the call is not in the call table";

@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use self::progress::{Progress, ProgressState, ReleaseStatus, TaskFailure};
 use self::stall::StallDetector;
 use crate::client::{ChangeWatcher, ClusterClient};
-use crate::exit::{Exit, ExitError};
+use crate::exit::{self, Exit, ExitError};
 use crate::render::output::Format;
 use crate::render::progress::{ProgressDisplay, ProgressMode};
 
@@ -154,6 +154,7 @@ where
     tokio::pin!(interrupted);
     loop {
         let step = async {
+            cluster.learn_manager_names().await?;
             let mut snapshots = poll::poll(cluster, &waiting.goals).await?;
             // Once the managers report the request as complete, stop waiting for unchanged services that are
             // unhealthy.
@@ -172,12 +173,32 @@ where
             Ok(None)
         };
         let outcome = tokio::select! {
-            result = step => result?,
+            result = step => result.or_else(disconnected)?,
             _ = &mut interrupted => Some(WaitOutcome::Interrupted),
         };
         if let Some(outcome) = outcome {
             return report::finish(cluster, &mut waiting, outcome).await;
         }
+    }
+}
+
+/// Turns the loss of the managers into an outcome. Returns other errors unchanged.
+fn disconnected(error: anyhow::Error) -> anyhow::Result<Option<WaitOutcome>> {
+    match exit::from_error(&error) {
+        Exit::NoManager => Ok(Some(WaitOutcome::Disconnected(format!("{error:#}")))),
+        _ => Err(error),
+    }
+}
+
+/// Adds `shoal stack wait` to an error that ended only the wait, and not the change to the stack.
+#[must_use]
+pub fn suggest_stack_wait(error: anyhow::Error, stack: &str) -> anyhow::Error {
+    match exit::from_error(&error) {
+        exit @ (Exit::Interrupted | Exit::TimedOut | Exit::NoManager) => ExitError::with(
+            exit,
+            format!("{error:#}; to wait for the result, run `shoal stack wait {stack}`"),
+        ),
+        _ => error,
     }
 }
 
@@ -198,6 +219,8 @@ enum WaitOutcome {
     Deleted(String),
     /// There was no progress for the whole timeout.
     TimedOut,
+    /// No manager responds, or the managers have no quorum. Holds the cause.
+    Disconnected(String),
     /// The user pressed Ctrl-C.
     Interrupted,
 }

@@ -250,7 +250,7 @@ async fn dial_any(
     });
     dialing.await.map_err(|AllAttemptsFailed(reasons)| {
         let text = format!(
-            "cannot connect to any manager of {origin}: {}",
+            "cannot connect to any manager of {origin}: {}. Run `shoal-manager status` on those hosts",
             reasons.join("; ")
         );
         ExitError::with(Exit::NoManager, text)

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use shoal_proto::wire;
 use tokio::time::{Instant, sleep};
-use tonic::Status;
 use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
 
 use super::{
     AGE_METADATA, ClusterClient, ConnectMode, Control, Freshness, control_client, is_retryable,
@@ -59,6 +59,7 @@ impl ClusterClient {
     {
         let start = Instant::now();
         let mut may_be_applied = false;
+        let mut reconnect_error: Option<String> = None;
         loop {
             let status = match method(&mut self.control, request.clone()).await {
                 Ok(response) => {
@@ -76,6 +77,9 @@ impl ClusterClient {
             } else {
                 RETRY_TIMEOUT
             };
+            if status.code() == Code::Unimplemented && status.message().is_empty() {
+                return Err(self.not_serving_error(status).await);
+            }
             if !is_retryable(&status) {
                 return Err(status_to_error(status));
             }
@@ -84,18 +88,24 @@ impl ClusterClient {
             may_be_applied |=
                 is_connection_lost || status.metadata().contains_key(wire::OUTCOME_UNKNOWN_METADATA);
             if start.elapsed() >= retry_timeout {
-                let error = status_to_error(status);
+                let error = match is_connection_lost {
+                    true => {
+                        self.connection_lost_error(reconnect_error.as_deref().unwrap_or(status.message()))
+                    }
+                    false => status_to_error(status),
+                };
                 return Err(match may_be_applied && is_write(&request) {
                     true => error.context("the change is not confirmed, but may still be applied"),
                     false => error,
                 });
             }
             sleep(RETRY_DELAY).await;
-            if let Ok(connection) = self
+            let connected = self
                 .target
                 .connect(self.address.as_deref(), ConnectMode::Full)
-                .await
-            {
+                .await;
+            reconnect_error = connected.as_ref().err().map(ToString::to_string);
+            if let Ok(connection) = connected {
                 self.control = control_client(connection.channel.clone());
                 self.channel = connection.channel;
                 self.address = connection.address;

@@ -89,7 +89,7 @@ pub(super) async fn stack(session: &Session, args: StackWaitArgs) -> anyhow::Res
             (row.service.id.to_string(), goal)
         });
         let deploy = DeployResult::from_revision(&stack, revision.number);
-        outcome::wait_and_report(&mut cluster, &deploy, goals.collect(), args.wait).await
+        outcome::wait_and_report(&mut cluster, &stack.name, &deploy, goals.collect(), args.wait).await
     };
     args.wait.run(attach).await
 }

@@ -14,7 +14,7 @@ use super::log_filter::{TimeArg, parse_time};
 use super::warn;
 use crate::client::{ClusterClient, WatchItem, WatchStart, WatchedObject};
 use crate::clock;
-use crate::exit::{Exit, usage_error};
+use crate::exit::{self, Exit, ExitError, usage_error};
 use crate::render::escape;
 use crate::render::event_format::{self, EventRow};
 use crate::render::format::{ListFormat, ListFormatParser};
@@ -116,7 +116,10 @@ async fn follow(
     printer: &mut EventPrinter,
 ) -> anyhow::Result<Exit> {
     loop {
-        let mut events = cluster.events(from).await?;
+        let mut events = cluster
+            .events(from)
+            .await
+            .map_err(|error| suggest_resuming(error, from))?;
         // If the connection is lost, an incomplete transaction is dropped and read again from the next
         // manager.
         let mut pending = EventBatch::default();
@@ -164,6 +167,17 @@ async fn follow(
             }
         }
         tokio::time::sleep(RECONNECT_DELAY).await;
+    }
+}
+
+/// Adds the command that resumes the watch to the error of a lost connection.
+fn suggest_resuming(error: anyhow::Error, from: WatchStart) -> anyhow::Error {
+    match (exit::from_error(&error), from) {
+        (Exit::NoManager, WatchStart::After(index)) => ExitError::with(
+            Exit::NoManager,
+            format!("{error:#}; to resume, run `shoal events --after {index}`"),
+        ),
+        _ => error,
     }
 }
 

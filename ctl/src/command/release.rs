@@ -75,5 +75,9 @@ async fn control(
             .filter(|service| !service.waits_for.is_empty() || service.unpromoted_release().is_some());
         ids.extend(waiting.map(|service| service.id.to_string()));
     }
-    wait::services(&mut cluster, ids, goal, wait).await
+    let result = wait::services(&mut cluster, ids, goal, wait).await;
+    result.map_err(|error| match target {
+        ReleaseTarget::Stack(stack) => wait::suggest_stack_wait(error, stack),
+        _ => error,
+    })
 }

@@ -157,6 +157,10 @@ pub(super) async fn finish(
             );
             (Exit::TimedOut, message)
         }
+        WaitOutcome::Disconnected(cause) => (
+            Exit::NoManager,
+            format!("{cause}. The change is saved, and continues whenever the managers have a quorum{hint}"),
+        ),
         WaitOutcome::Interrupted => (Exit::Interrupted, format!("interrupted; {continues}")),
     };
     Err(ExitError::with(exit, escape::line(&message)))

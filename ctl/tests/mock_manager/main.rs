@@ -18,7 +18,7 @@ use prost::Message as _;
 use responses::{deployed_network, deployed_service, revision, services, stack, tasks};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-use server::MockManager;
+use server::{MockDaemon, MockManager};
 use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
 use shoal_proto::object::Meta;
 use shoal_proto::object::node::{Node, NodeDescription};
@@ -78,6 +78,7 @@ where
     };
     tokio::spawn(
         Server::builder()
+            .add_service(MockDaemon(manager.clone()))
             .add_service(manager)
             .serve_with_incoming(incoming),
     );

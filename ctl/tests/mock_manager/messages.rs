@@ -2,17 +2,21 @@
 
 use std::process::Output;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use prost::Message as _;
+use rustix::process::{Pid, Signal, kill_process};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::Meta;
 use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::service::{SchedulingMode, Service};
+use shoal_proto::object::task::TaskState;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
+use tonic::Status;
 
-use crate::responses::{deployed_service, services};
-use crate::run;
+use crate::responses::{deployed_service, services, tasks};
+use crate::{run, start, wait_for_exit};
 
 const DEPLOY: &str = "stack deploy --resolve-image never -c compose.yaml shop";
 
@@ -93,4 +97,77 @@ async fn list_silent_node(state: NodeState, health: Option<wire::Health>) -> Out
 #[tokio::test]
 async fn last_seen_is_unknown_without_a_heartbeat() {
     assert_prints(&list_silent_node(NodeState::Down, None).await, "   unknown\n");
+}
+
+#[tokio::test]
+async fn locked_manager_is_not_advised_to_init() {
+    for (state, advice, other) in [("locked", "unlock", "init"), ("waiting", "init", "unlock")] {
+        let status = wire::LocalStatusResponse {
+            state: state.to_owned(),
+            ..Default::default()
+        };
+        let output = run("node ls", move |method| match method {
+            "Status" => Ok(status.encode_to_vec()),
+            _ => Err(Status::unimplemented("")),
+        })
+        .await;
+        assert_prints(&output, &format!("`shoal-manager {advice}`"));
+        assert!(!String::from_utf8_lossy(&output.stderr).contains(other));
+    }
+}
+
+/// Responds as a manager whose deploy never finishes, and calls `on_watch` when the client starts to wait.
+fn stuck_deploy(method: &str, on_watch: impl FnOnce()) -> Vec<u8> {
+    match method {
+        "DeployStack" => deployed_service("updated"),
+        "ListServices" => services(),
+        "ListTasks" => tasks(TaskState::Starting),
+        "Watch" => {
+            on_watch();
+            Vec::new()
+        }
+        _ => Vec::new(),
+    }
+}
+
+#[tokio::test]
+async fn interrupted_deploy_names_stack_wait() {
+    let pid = Arc::new(OnceLock::new());
+    let child_pid = Arc::clone(&pid);
+    let (_folder, child) = start(DEPLOY, move |method| {
+        Ok(stuck_deploy(method, || {
+            kill_process(*child_pid.get().unwrap(), Signal::INT).unwrap()
+        }))
+    });
+    pid.set(Pid::from_child(&child)).unwrap();
+    let output = wait_for_exit(child).await;
+    assert_prints(&output, "interrupted; the operation continues in the background");
+    assert_prints(&output, "run `shoal stack wait shop`");
+}
+
+#[test]
+fn deploy_whose_manager_dies_reports_that_the_change_continues() {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    let is_waiting = Arc::new(tokio::sync::Notify::new());
+    let notify = Arc::clone(&is_waiting);
+    let (_folder, child) = runtime.block_on(async {
+        let started = start(DEPLOY, move |method| {
+            Ok(stuck_deploy(method, || notify.notify_one()))
+        });
+        is_waiting.notified().await;
+        started
+    });
+    // The manager and its connections end with the runtime.
+    drop(runtime);
+    let output = child.wait_with_output().unwrap();
+    assert_prints(
+        &output,
+        "lost the connection to this host's manager: cannot connect",
+    );
+    assert_prints(&output, "The change is saved, and continues");
+    assert_prints(&output, "run `shoal stack wait shop`");
+    assert_eq!(output.status.code(), Some(6));
 }

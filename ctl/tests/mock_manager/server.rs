@@ -92,3 +92,25 @@ impl Decoder for RawCodec {
         Ok(Some(bytes))
     }
 }
+
+/// Serves the daemon's local API from the same responder.
+#[derive(Clone)]
+pub(crate) struct MockDaemon(pub(crate) MockManager);
+
+impl NamedService for MockDaemon {
+    const NAME: &'static str = "shoal.v1.Local";
+}
+
+impl tower::Service<http::Request<Body>> for MockDaemon {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.0.poll_ready(context)
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        self.0.call(request)
+    }
+}

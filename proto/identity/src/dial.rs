@@ -12,6 +12,7 @@ use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::net::{TcpStream, lookup_host};
+use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
@@ -148,6 +149,7 @@ pub async fn dial_local(socket: &Path) -> Result<Channel, DialError> {
     let path = socket.to_owned();
     let connector = service_fn(move |_: http::Uri| open_local(path.clone()));
     endpoint()
+        .connect_timeout(CONNECT_TIMEOUT)
         .connect_with_connector(connector)
         .await
         .map_err(|source| to_dial_error(&socket.display().to_string(), source))
@@ -176,7 +178,6 @@ fn endpoint() -> Endpoint {
     // The scheme is `http` because the connector does the TLS handshake instead of tonic. The host name is
     // never resolved.
     Endpoint::from_static("http://shoal")
-        .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)
         .tcp_nodelay(true)
@@ -187,13 +188,26 @@ async fn open_tls(
     tls: TlsConnector,
     tcp_timeout: Duration,
 ) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
-    let resolved: Vec<_> = lookup_host(address).await?.collect();
-    let connected = tokio::time::timeout(tcp_timeout, TcpStream::connect(resolved.as_slice())).await;
-    let stream = connected.map_err(|elapsed| io::Error::new(io::ErrorKind::TimedOut, elapsed))??;
+    let deadline = Instant::now() + CONNECT_TIMEOUT;
+    let resolved = timeout_at(deadline, lookup_host(address)).await;
+    let resolved: Vec<_> = resolved
+        .map_err(|_| timed_out("the DNS lookup timed out: check the name and the resolver"))??
+        .collect();
+    let tcp_deadline = deadline.min(Instant::now() + tcp_timeout);
+    let connected = timeout_at(tcp_deadline, TcpStream::connect(resolved.as_slice())).await;
+    let stream = connected
+        .map_err(|_| timed_out("no response: the host is down, or a firewall blocks the port"))??;
     stream.set_nodelay(true)?;
     // rustls requires a server name, but the verifiers ignore it.
     let name = ServerName::try_from("shoal.invalid").expect("a constant name is valid");
-    Ok(TokioIo::new(tls.connect(name, stream).await?))
+    let stream = timeout_at(deadline, tls.connect(name, stream)).await;
+    let stream =
+        stream.map_err(|_| timed_out("the TLS handshake timed out: the daemon hangs or is overloaded"))??;
+    Ok(TokioIo::new(stream))
+}
+
+fn timed_out(message: &'static str) -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, message)
 }
 
 /// Converts a transport error, extracting the certificate verification error if there is one.
@@ -261,12 +275,16 @@ mod tests {
         let listener = socket.listen(0).unwrap();
         let address = listener.local_addr().unwrap().to_string();
         // The first connection fills the accept queue. The kernel then drops packets, as if the host were down.
-        for timeout in [CONNECT_TIMEOUT, CANDIDATE_TCP_TIMEOUT] {
+        for (timeout, cause) in [
+            (CONNECT_TIMEOUT, "TLS handshake"),
+            (CANDIDATE_TCP_TIMEOUT, "firewall"),
+        ] {
             let began = Instant::now();
-            dial_candidate(&address, ExpectedPeer::manager(ca.cluster), &live)
+            let error = dial_candidate(&address, ExpectedPeer::manager(ca.cluster), &live)
                 .await
                 .unwrap_err();
             assert_eq!(began.elapsed().as_secs(), timeout.as_secs());
+            assert!(error.to_string().contains(cause), "{error}");
         }
     }
 }

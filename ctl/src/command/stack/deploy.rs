@@ -34,7 +34,7 @@ use crate::exit::{Exit, usage_error};
 use crate::plan::{self, PlannedChange};
 use crate::render::output::{Format, print_line, write_stdout};
 use crate::session::Session;
-use crate::wait::{Goal, WaitArgs};
+use crate::wait::{Goal, WaitArgs, suggest_stack_wait};
 use crate::{registry_auth, render};
 
 /// Arguments of `stack deploy`.
@@ -273,8 +273,9 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
     // Wait for the outcome.
     let mut exit = Exit::Success;
     if !args.wait.detach {
-        let goals = goals(&deployed, &prepared.before, &after?);
-        exit = outcome::wait_and_report(&mut cluster, &deployed, goals, args.wait).await?;
+        let after = after.map_err(|error| suggest_stack_wait(error, &stack))?;
+        let goals = goals(&deployed, &prepared.before, &after);
+        exit = outcome::wait_and_report(&mut cluster, &stack, &deployed, goals, args.wait).await?;
     }
     // Warn about anonymous volumes last, because only images that a node already has can be inspected.
     let changes = deployed

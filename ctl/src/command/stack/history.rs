@@ -143,7 +143,7 @@ async fn rollback_and_wait(session: &Session, args: StackRollbackArgs) -> anyhow
     if args.wait.detach {
         return Ok(Exit::Success);
     }
-    outcome::wait_and_report(&mut cluster, &result, goals(&result), args.wait).await
+    outcome::wait_and_report(&mut cluster, &args.stack, &result, goals(&result), args.wait).await
 }
 
 /// Selects the condition to wait for, by service id. Updated services get `Goal::Settled`, for which a

@@ -31,12 +31,19 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(10);
 /// Returns the failure, with the exit code that matches the outcome.
 pub(crate) async fn wait_and_report(
     cluster: &mut ClusterClient,
+    stack: &str,
     deployed: &DeployResult,
     goals: BTreeMap<String, Goal>,
     wait: WaitArgs,
 ) -> anyhow::Result<Exit> {
     let label = wait::success_label(&goals);
-    let exit = wait_for_outcome(cluster, deployed, goals, wait).await?;
+    let result = tokio::select! {
+        // Poll the wait first, so that its own Ctrl-C message takes precedence.
+        biased;
+        result = wait_for_outcome(cluster, deployed, goals, wait) => result,
+        _ = tokio::signal::ctrl_c() => Err(exit::interrupted()),
+    };
+    let exit = result.map_err(|error| wait::suggest_stack_wait(error, stack))?;
     wait.print_done(label.filter(|_| exit == Exit::Success));
     Ok(exit)
 }
