@@ -244,7 +244,7 @@ fn wait_reports_a_failed_detached_deploy(cluster: &Cluster) -> Result<()> {
     assert_exit(
         &cluster.shoal("stack wait bad")?,
         ROLLED_BACK,
-        &["was rolled back to revision 1"],
+        &["was rolled back to stack revision 1"],
     );
     cluster.ok("service update --detach --update-monitor 60s --args false bad_app")?;
     assert_exit(

@@ -262,7 +262,10 @@ fn service_events(before: &Service, after: &Service) -> Vec<Event> {
     }
     if before.revision != after.revision {
         let number = after.last_revision_number;
-        events.push(event("updated", format!("updating to revision {number}{author}")));
+        events.push(event(
+            "updated",
+            format!("updating to service revision {number}{author}"),
+        ));
     }
     // Report an update or rollback when its target revision or its state changes.
     let old_state = before.rollout.as_ref().map(|old| (old.to, old.state));

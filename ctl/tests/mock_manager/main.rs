@@ -215,7 +215,7 @@ async fn reports_a_rollback_despite_unhealthy_services() {
     let output = output.await;
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
-        stderr.contains("stack shop was rolled back to revision 1"),
+        stderr.contains("stack shop was rolled back to stack revision 1"),
         "{stderr}"
     );
     assert_eq!(output.status.code(), Some(ROLLED_BACK), "{stderr}");

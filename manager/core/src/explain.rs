@@ -21,6 +21,7 @@ mod timeline;
 use shoal_proto::id::{NodeId, RevisionId, TaskId};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::task::Task;
+use shoal_proto::object::update::{Rollout, RolloutDirection};
 use shoal_proto::time::Timestamp;
 
 use crate::scheduler::NodeCache;
@@ -133,6 +134,30 @@ impl<'a> ExplainContext<'a> {
     /// Returns a revision's number, or 0 if the revision was pruned.
     fn revision_number(&self, id: RevisionId) -> u64 {
         self.state.revision(id).map_or(0, |revision| revision.number)
+    }
+
+    /// Names a rollout, such as `update from service revision 1 to 2`. A rollback creates a new revision, so its
+    /// name includes the earlier revision that has the same template.
+    fn rollout_name(&self, rollout: &Rollout) -> String {
+        let (from, to) = (
+            self.revision_number(rollout.from),
+            self.revision_number(rollout.to),
+        );
+        let name = format!(
+            "{} from service revision {from} to {to}",
+            text::rollout_kind(rollout.direction)
+        );
+        let copy = self.state.revision(rollout.to);
+        let original = copy
+            .filter(|_| rollout.direction == RolloutDirection::Rollback)
+            .and_then(|copy| {
+                let mut revisions = self.state.revisions_of(copy.service);
+                revisions.rfind(|earlier| earlier.number < to && earlier.template == copy.template)
+            });
+        match original {
+            Some(original) => format!("{name} (a copy of {})", original.number),
+            None => name,
+        }
     }
 
     fn reason(&self, reason: &Reason) -> String {

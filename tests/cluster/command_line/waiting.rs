@@ -136,7 +136,7 @@ fn services_start_in_dependency_order(cluster: &Cluster) -> Result<()> {
         &format!("{deploy} --format json"),
         ROLLED_BACK,
         &[
-            "stack shop was rolled back to revision 1: shop_db: ",
+            "stack shop was rolled back to stack revision 1: shop_db: ",
             "\"ExitCode\":3",
         ],
     )?;

@@ -211,7 +211,10 @@ async fn wait_for_rollback(
     ))
     .await?;
     let to = newest.restores.unwrap_or(newest.number);
-    let message = format!("stack {} was rolled back to revision {to}: {failure}", stack.name);
+    let message = format!(
+        "stack {} was rolled back to stack revision {to}: {failure}",
+        stack.name
+    );
     Err(ExitError::with(Exit::RolledBack, message))
 }
 

@@ -37,7 +37,7 @@ impl Explanation {
                     .is_some_and(|scope| !scope.is_paused() && !scope.is_up_to_date(task))
                 {
                     outcome += &format!(
-                        ", and is updated to revision {}",
+                        ", and is updated to service revision {}",
                         ctx.revision_number(service.revision)
                     );
                 }

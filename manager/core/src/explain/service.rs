@@ -87,7 +87,7 @@ impl ExplainContext<'_> {
     }
 }
 
-/// Returns the first line of the explanation, such as `2 of 3 tasks running; desired revision is 4`.
+/// Returns the first line of the explanation, such as `2 of 3 tasks running; desired service revision is 4`.
 fn summary(ctx: &ExplainContext<'_>, service: &Arc<Service>, status: &ServiceStatus) -> String {
     let tasks = ctx.state.tasks_of_service(service.id);
     if service.removed_at.is_some() {
@@ -100,24 +100,22 @@ fn summary(ctx: &ExplainContext<'_>, service: &Arc<Service>, status: &ServiceSta
         ServiceContext::new(ctx.state, service).filter(|_| service.settings.mode.is_job())
     {
         let progress = job::progress(ctx, &service_ctx, *running);
-        return format!("{progress}; the current run is revision {revision}");
+        return format!("{progress}; the current run is service revision {revision}");
     }
     let pending = match tasks.filter(|task| needs_node(task)).count() {
         0 => String::new(),
         count => format!(", {count} pending"),
     };
-    format!("{running} of {desired} tasks running{pending}; desired revision is {revision}")
+    format!("{running} of {desired} tasks running{pending}; desired service revision is {revision}")
 }
 
 fn describe_rollout(ctx: &ExplainContext<'_>, rollout: &Rollout) -> String {
-    let (from, to) = (ctx.revision_number(rollout.from), ctx.revision_number(rollout.to));
     let state = match rollout.state {
         RolloutState::Running => "in progress",
         RolloutState::Paused => "paused",
         RolloutState::Completed => "complete",
     };
-    let kind = text::rollout_kind(rollout.direction);
-    let mut line = format!("the {kind} from revision {from} to {to} is {state}");
+    let mut line = format!("the {} is {state}", ctx.rollout_name(rollout));
     if rollout.failed_slots > 0 {
         line += &format!(" with {}", text::count(rollout.failed_slots, "failed slot"));
     }
@@ -204,9 +202,9 @@ fn slot_issue(
         let revision = ctx.revision_number(main.plan.revision);
         issue.reason = match (service_ctx.is_up_to_date(main), service_ctx.task_node_state(main)) {
             (false, _) if service_ctx.is_paused() => {
-                format!("it stays at revision {revision} while the rollout is paused")
+                format!("it stays at service revision {revision} while the rollout is paused")
             }
-            (false, _) => format!("waiting to be updated from revision {revision}"),
+            (false, _) => format!("waiting to be updated from service revision {revision}"),
             (true, TaskNodeState::MustLeave(reason)) => {
                 format!("waiting to be moved: {}", ctx.reason(&reason))
             }

@@ -180,7 +180,7 @@ fn facts(ctx: &ExplainContext<'_>, task: &Task) -> Vec<String> {
                 ctx.revision_number(slot.revision),
             );
             facts.push(format!(
-                "{tasks} of revision {revision} exited or failed in this slot"
+                "{tasks} of service revision {revision} exited or failed in this slot"
             ));
         }
         if let Some(data_node) = slot.volume_node {

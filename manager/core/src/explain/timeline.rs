@@ -51,7 +51,7 @@ pub(super) fn for_task(ctx: &ExplainContext<'_>, task: &Task) -> Vec<TimelineEnt
             .and_then(|predecessor| ctx.state.task(predecessor))
             .map(Arc::as_ref);
     }
-    entries.extend(revisions.into_iter().filter_map(|id| revision_entry(ctx, id)));
+    entries.extend(revisions.into_iter().flat_map(|id| revision_entries(ctx, id)));
     sort_and_truncate(entries)
 }
 
@@ -60,7 +60,7 @@ pub(super) fn for_task(ctx: &ExplainContext<'_>, task: &Task) -> Vec<TimelineEnt
 pub(super) fn for_service(ctx: &ExplainContext<'_>, service: &Service) -> Vec<TimelineEntry> {
     let revisions = ctx.state.revisions_of(service.id).rev().take(REVISIONS_MAX);
     let mut entries: Vec<TimelineEntry> = revisions
-        .filter_map(|revision| revision_entry(ctx, revision.id))
+        .flat_map(|revision| revision_entries(ctx, revision.id))
         .collect();
     if let Some(rollout) = &service.rollout {
         entries.extend(rollout_entries(ctx, rollout));
@@ -112,7 +112,7 @@ fn task_entries(ctx: &ExplainContext<'_>, task: &Task) -> Vec<TimelineEntry> {
     );
     text.extend(task.plan.node.map(|node| format!(" on {}", ctx.node_name(node))));
     if let Some(revision) = ctx.state.revision(task.plan.revision) {
-        text += &format!(", revision {}", revision.number);
+        text += &format!(", service revision {}", revision.number);
     }
     if let Some((old, reason)) = task.plan.replaces() {
         text += &format!(", replacing {}: {}", text::short_id(old), ctx.reason(reason));
@@ -135,37 +135,48 @@ fn node_lost(ctx: &ExplainContext<'_>, id: NodeId) -> Option<TimelineEntry> {
     ))
 }
 
-/// Returns an entry for the creation of a revision. It names the deployment (`deploy 14 of stack shop`) or
-/// the command.
-fn revision_entry(ctx: &ExplainContext<'_>, id: RevisionId) -> Option<TimelineEntry> {
-    let revision = ctx.state.revision(id)?;
+/// Returns an entry for the creation of a service revision, and one for the stack deployment behind it. The
+/// two have separate entries, because each has its own numbering.
+fn revision_entries(ctx: &ExplainContext<'_>, id: RevisionId) -> Vec<TimelineEntry> {
+    let Some(revision) = ctx.state.revision(id) else {
+        return Vec::new();
+    };
     let mut text = format!(
-        "revision {} ({}) created",
+        "service revision {} ({}) created",
         revision.number, revision.template.container.image
     );
-    let origin = describe_deployment(ctx, revision).or_else(|| text::cause(ctx.state, &revision.meta.cause));
-    text.extend(origin.map(|origin| format!(": {origin}")));
-    Some(entry(revision.meta.created_at, text))
+    let deployment = deployment_entry(ctx, revision);
+    let command = text::cause(ctx.state, &revision.meta.cause).filter(|_| deployment.is_none());
+    text.extend(command.map(|command| format!(": {command}")));
+    deployment
+        .into_iter()
+        .chain([entry(revision.meta.created_at, text)])
+        .collect()
 }
 
-/// Names the first stack deployment that used `revision`, such as `deploy 14 of stack shop by ann`.
-fn describe_deployment(ctx: &ExplainContext<'_>, revision: &Revision) -> Option<String> {
+/// Returns an entry for the first stack deployment that used `revision`, such as `deploy 14 of stack shop by ann`.
+fn deployment_entry(ctx: &ExplainContext<'_>, revision: &Revision) -> Option<TimelineEntry> {
     let stack = ctx.state.service(revision.service)?.stack?;
     let stack = ctx.state.stack(stack)?;
     let first = stack
         .revisions
         .iter()
         .find(|deployed| deployed.services.get(&revision.service) == Some(&revision.id))?;
-    let deploy = format!("deploy {} of stack {}", first.number, stack.name);
-    Some(match first.deployed_by.as_str() {
-        "" => deploy,
-        operator => format!("{deploy} by {operator}"),
-    })
+    let mut text = format!("deploy {} of stack {}", first.number, stack.name);
+    if !first.deployed_by.is_empty() {
+        text += &format!(" by {}", first.deployed_by);
+    }
+    text.extend(
+        first
+            .restores
+            .map(|number| format!(", a rollback to stack revision {number}")),
+    );
+    Some(entry(first.created_at, text))
 }
 
 /// Returns the entries for the start of a rollout, and for its pause or completion.
 fn rollout_entries(ctx: &ExplainContext<'_>, rollout: &Rollout) -> Vec<TimelineEntry> {
-    let (from, to) = (ctx.revision_number(rollout.from), ctx.revision_number(rollout.to));
+    let to = ctx.revision_number(rollout.to);
     let kind = text::rollout_kind(rollout.direction);
     // A rollback's reason is why it started. After `completed`, it would read as the rollback's own failure.
     let (start_reason, end_reason) = match (rollout.direction, rollout.state) {
@@ -173,7 +184,7 @@ fn rollout_entries(ctx: &ExplainContext<'_>, rollout: &Rollout) -> Vec<TimelineE
         _ => (None, rollout.reason.as_ref()),
     };
     let reason = text::because(ctx.state, start_reason);
-    let started = format!("{kind} from revision {from} to {to} started{reason}");
+    let started = format!("{} started{reason}", ctx.rollout_name(rollout));
     let mut entries = vec![entry(rollout.started_at, started)];
     let verb = match rollout.state {
         RolloutState::Running => return entries,
@@ -181,7 +192,7 @@ fn rollout_entries(ctx: &ExplainContext<'_>, rollout: &Rollout) -> Vec<TimelineE
         RolloutState::Completed => "completed",
     };
     let reason = text::because(ctx.state, end_reason);
-    let ended = format!("{kind} to revision {to} {verb}{reason}");
+    let ended = format!("{kind} to service revision {to} {verb}{reason}");
     entries.extend(rollout.ended_at.map(|at| entry(at, ended)));
     entries
 }

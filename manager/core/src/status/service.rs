@@ -206,8 +206,8 @@ impl StatusEvaluator<'_> {
         let (kind, revision) = (text::rollout_kind(rollout.direction), scope.desired.number);
         let cause = text::because(self.state, rollout.reason.as_ref());
         let reason = match self.describe_release(scope.service) {
-            Some(release) => format!("revision {revision}: {release}{cause}"),
-            None => format!("the {kind} to revision {revision} {verb}{cause}"),
+            Some(release) => format!("service revision {revision}: {release}{cause}"),
+            None => format!("the {kind} to service revision {revision} {verb}{cause}"),
         };
         Some(state.with_reason(reason, since.unwrap_or(rollout.started_at)))
     }

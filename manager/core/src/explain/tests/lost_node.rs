@@ -103,7 +103,7 @@ fn job_task_on_a_down_node_does_not_count_as_running() {
     let explanation = context(&fixture).explain_service(job.id).unwrap();
     assert_eq!(
         explanation.summary,
-        "0 of 1 completions are done; the current run is revision 1"
+        "0 of 1 completions are done; the current run is service revision 1"
     );
     assert_eq!(descriptions(&explanation), [BRING_BACK]);
 }
@@ -120,7 +120,7 @@ fn fix_for_a_lost_volume_mentions_a_waiting_update() {
     let explanation = context(&fixture).explain_service(db).unwrap();
     assert_eq!(
         descriptions(&explanation)[0],
-        format!("{BRING_BACK}; db then runs again with its data, and is updated to revision 2")
+        format!("{BRING_BACK}; db then runs again with its data, and is updated to service revision 2")
     );
 }
 

@@ -69,22 +69,25 @@ fn timeline_shows_revision_node_loss_and_replacement() {
     assert!(
         timeline[..2]
             .iter()
-            .any(|text| text.starts_with("revision 1 (nginx:1.27)")),
+            .any(|text| text.starts_with("service revision 1 (nginx:1.27)")),
         "{timeline:?}"
     );
     assert!(
         timeline[..2]
             .iter()
-            .any(|text| text.contains("created for web.1 on n1, revision 1")),
+            .any(|text| text.contains("created for web.1 on n1, service revision 1")),
         "{timeline:?}"
     );
     has(2, "node n1 was marked down");
-    has(3, "created for web.1 on n2, revision 1, replacing ");
+    has(3, "created for web.1 on n2, service revision 1, replacing ");
     has(3, ": node n1 is down");
     let explanation = ExplainContext::new(&fixture.state, fixture.now)
         .explain_service(web)
         .unwrap();
-    assert_eq!(explanation.summary, "1 of 1 tasks running; desired revision is 1");
+    assert_eq!(
+        explanation.summary,
+        "1 of 1 tasks running; desired service revision is 1"
+    );
     assert!(explanation.issues.is_empty(), "{:?}", explanation.issues);
     assert!(
         explanation
@@ -112,7 +115,7 @@ fn timeline_gives_a_completed_rollbacks_reason_at_its_start() {
     let explanation = ExplainContext::new(&fixture.state, fixture.now).explain_service(web.id);
     let timeline = format!("{:?}", explanation.unwrap().causes);
     assert!(
-        timeline.contains("to 2 started: a task failed") && !timeline.contains("completed:"),
+        timeline.contains("to 2 (a copy of 1) started: a task failed") && !timeline.contains("completed:"),
         "{timeline}"
     );
 }
@@ -152,11 +155,11 @@ fn service_reports_its_rollout_and_slot_issues() {
         .unwrap();
     assert_eq!(
         explanation.summary,
-        "2 of 3 tasks running, 1 pending; desired revision is 2"
+        "2 of 3 tasks running, 1 pending; desired service revision is 2"
     );
     assert_eq!(
         explanation.facts[0],
-        "the update from revision 1 to 2 is paused with 1 failed slot: paused by ann"
+        "the update from service revision 1 to 2 is paused with 1 failed slot: paused by ann"
     );
     let issues: Vec<(&str, &str)> = explanation
         .issues
@@ -166,8 +169,14 @@ fn service_reports_its_rollout_and_slot_issues() {
     assert_eq!(
         issues,
         [
-            ("web.1", "it stays at revision 1 while the rollout is paused"),
-            ("web.2", "it stays at revision 1 while the rollout is paused"),
+            (
+                "web.1",
+                "it stays at service revision 1 while the rollout is paused"
+            ),
+            (
+                "web.2",
+                "it stays at service revision 1 while the rollout is paused"
+            ),
             (
                 "web.3",
                 "no suitable node (1 node does not satisfy the constraint node.labels.zone==a)"
@@ -298,7 +307,7 @@ fn job_reports_its_progress() {
         .unwrap();
     assert_eq!(
         explanation.summary,
-        "1 of 3 completions are done, 1 running; the current run is revision 1"
+        "1 of 3 completions are done, 1 running; the current run is service revision 1"
     );
     assert!(
         explanation.issues.is_empty(),
@@ -307,5 +316,25 @@ fn job_reports_its_progress() {
     assert!(
         explanation.facts[0].starts_with("the job has been running"),
         "{explanation:?}"
+    );
+}
+
+#[test]
+fn rollback_names_its_numbering_and_the_revision_that_it_restores() {
+    let mut fixture = Fixture::new();
+    let web = fixture.service("web", 0).id;
+    let mut broken = TaskTemplate::default();
+    broken.container.image = "broken".to_owned();
+    for (number, template) in [(2, broken), (3, TaskTemplate::default())] {
+        let revision = fixture.revision(web, number, template);
+        fixture.begin_rollout(web, revision);
+    }
+    fixture.edit_service(web, |web| {
+        web.rollout.as_mut().unwrap().direction = RolloutDirection::Rollback
+    });
+    let explanation = ExplainContext::new(&fixture.state, fixture.now).explain_service(web);
+    assert_eq!(
+        explanation.unwrap().facts,
+        ["the rollback from service revision 2 to 3 (a copy of 1) is in progress"]
     );
 }
