@@ -69,6 +69,16 @@ pub async fn services(
     all(cluster, same_goal(ids, goal), args).await
 }
 
+/// Waits until the services have undone an aborted update or release, then prints that outcome.
+///
+/// # Errors
+/// Same as [`all`].
+pub async fn aborted(cluster: &mut ClusterClient, ids: Vec<String>, args: WaitArgs) -> anyhow::Result<Exit> {
+    let exit = until_complete(cluster, same_goal(ids, Goal::Settled), args, async |_| false).await?;
+    args.print_done((exit == Exit::Success).then_some("aborted: the previous version has all traffic"));
+    Ok(exit)
+}
+
 /// Assigns the same goal to each id.
 pub fn same_goal(ids: Vec<String>, goal: Goal) -> BTreeMap<String, Goal> {
     ids.into_iter().map(|id| (id, goal)).collect()

@@ -45,8 +45,7 @@ pub(super) async fn abort(
         .await
 }
 
-/// Sends the action, prints the affected services and waits for them. With `Goal::Converged` a rollback is a
-/// failure, whereas `Goal::Settled` accepts the rollback that an abort requests.
+/// Sends the action, prints the affected services and waits for them.
 async fn control(
     session: &Session,
     target: ReleaseTarget<'_>,
@@ -55,17 +54,18 @@ async fn control(
 ) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let mut ids = cluster.control_release(target, action).await?;
-    let (verb, goal) = match action {
-        ReleaseAction::Abort => ("aborting", Goal::Settled),
-        ReleaseAction::Promote | ReleaseAction::PromoteFull => ("promoting", Goal::Converged),
-    };
+    let is_abort = action == ReleaseAction::Abort;
+    let verb = if is_abort { "aborting" } else { "promoting" };
     for row in cluster
         .services(ids.iter().map(|id| format!("id={id}")).collect())
         .await?
     {
         wait.print_accepted(&format!("{verb} {}\n", row.service.name));
     }
-    if let (ReleaseTarget::Stack(stack), Goal::Converged) = (target, goal) {
+    if is_abort {
+        return wait::aborted(&mut cluster, ids, wait).await;
+    }
+    if let ReleaseTarget::Stack(stack) = target {
         // The rest of the deploy may have been waiting for this promotion. Also wait for the services that
         // have unmet dependencies or an unpromoted release.
         let stack = cluster.stack(stack).await?.name;
@@ -75,7 +75,7 @@ async fn control(
             .filter(|service| !service.waits_for.is_empty() || service.unpromoted_release().is_some());
         ids.extend(waiting.map(|service| service.id.to_string()));
     }
-    let result = wait::services(&mut cluster, ids, goal, wait).await;
+    let result = wait::services(&mut cluster, ids, Goal::Converged, wait).await;
     result.map_err(|error| match target {
         ReleaseTarget::Stack(stack) => wait::suggest_stack_wait(error, stack),
         _ => error,

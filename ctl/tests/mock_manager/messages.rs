@@ -6,7 +6,8 @@ use std::sync::{Arc, OnceLock};
 
 use prost::Message as _;
 use rustix::process::{Pid, Signal, kill_process};
-use shoal_proto::id::NodeId;
+use serde_json::json;
+use shoal_proto::id::{NodeId, RevisionId, ServiceId};
 use shoal_proto::object::Meta;
 use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::service::{SchedulingMode, Service};
@@ -15,8 +16,8 @@ use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 use tonic::Status;
 
-use crate::responses::{deployed_service, services, tasks};
-use crate::{run, start, wait_for_exit};
+use crate::responses::{deployed_service, revision, services, stack, tasks};
+use crate::{lines, run, start, wait_for_exit};
 
 const DEPLOY: &str = "stack deploy --resolve-image never -c compose.yaml shop";
 
@@ -170,4 +171,66 @@ fn deploy_whose_manager_dies_reports_that_the_change_continues() {
     assert_prints(&output, "The change is saved, and continues");
     assert_prints(&output, "run `shoal stack wait shop`");
     assert_eq!(output.status.code(), Some(6));
+}
+
+/// Returns the listing of the service after a completed rollback from its revision 2.
+fn aborted_service() -> Vec<u8> {
+    let id = |number| RevisionId::new(Timestamp::ZERO, number);
+    let rollout = json!({
+        "direction": "Rollback", "state": "Completed", "from": id(2), "to": id(3), "started_at": 0, "failed_slots": 0,
+    });
+    services_with(|service| {
+        service.rollout = Some(serde_json::from_value(rollout).expect("the rollout is valid"))
+    })
+}
+
+#[tokio::test]
+async fn aborted_release_is_not_current_in_the_history() {
+    let history = async |format: &str, changes_another_service: bool| {
+        let mut aborted = revision(2, 2);
+        let other = (
+            ServiceId::new(Timestamp::ZERO, 9),
+            RevisionId::new(Timestamp::ZERO, 9),
+        );
+        aborted.services.extend(changes_another_service.then_some(other));
+        let stored = stack(&[revision(1, 1), aborted]);
+        let responder = move |method: &str| match method {
+            "GetStack" => Ok(stored.clone()),
+            _ => Ok(aborted_service()),
+        };
+        run(&format!("stack history --format {format} shop"), responder).await
+    };
+    let last_words = |output: Output| -> Vec<String> {
+        let text = String::from_utf8_lossy(&output.stdout);
+        let rows = text.lines().skip(1);
+        rows.filter_map(|row| Some(row.rsplit(' ').next()?.to_owned()))
+            .collect()
+    };
+    assert_eq!(last_words(history("table", false).await), ["deployed", "current"]);
+    assert_eq!(last_words(history("table", true).await), ["partly", "deployed"]);
+    let rows = lines(&history("json", false).await);
+    assert_eq!(
+        [&rows[0]["Running"], &rows[1]["Running"], &rows[0]["Current"]],
+        [false, true, true]
+    );
+}
+
+#[tokio::test]
+async fn abort_ends_with_its_outcome() {
+    let written = wire::ControlReleaseResponse {
+        services: vec![ServiceId::new(Timestamp::ZERO, 1).to_string()],
+    };
+    let output = run("service abort shop_api", move |method| match method {
+        "ControlServiceRelease" => Ok(written.encode_to_vec()),
+        "ListServices" => Ok(aborted_service()),
+        "ListTasks" => Ok(tasks(TaskState::Running)),
+        _ => Ok(Vec::new()),
+    })
+    .await;
+    assert!(
+        output
+            .stderr
+            .ends_with(b"aborted: the previous version has all traffic\n"),
+        "{output:?}"
+    );
 }

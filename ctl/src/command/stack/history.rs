@@ -1,14 +1,17 @@
 //! `shoal stack history`, `inspect` and `rollback`: list, display and restore the numbered revisions of a
 //! stack.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use serde_json::json;
+use shoal_proto::id::ServiceId;
+use shoal_proto::object::stack::{DeployState, Stack};
+use shoal_proto::object::update::RolloutDirection;
 
 use super::deploy::{print_plan, print_result};
 use super::{outcome, replicas};
-use crate::client::{DeployResult, RollbackOptions};
+use crate::client::{DeployResult, RollbackOptions, ServiceRow};
 use crate::command::{InspectFormatArgs, warn};
 use crate::exit::Exit;
 use crate::plan;
@@ -62,16 +65,21 @@ pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow
     let mut cluster = session.cluster().await?;
     let stack = cluster.stack(&args.stack).await?;
     let services = cluster.services(vec![format!("stack={}", stack.name)]).await?;
-    // Describe the canary and blue-green releases in progress. They are shown with the current revision.
+    // Describe the canary and blue-green releases in progress. They are shown with the newest revision.
     let releases = services
         .iter()
         .filter_map(|row| Some(format!("{}: {}", row.service.name, row.release_status()?)));
     let releases: Vec<String> = releases.collect();
     let mut items = Vec::new();
-    // List the newest revision first. It is the current one.
+    let running = running_revision(&stack, &services);
     for revision in stack.revisions.iter().rev() {
         let action = revision.restores.map(|number| format!("rollback to {number}"));
-        let is_current = items.is_empty();
+        let is_newest = items.is_empty();
+        let marker = match running {
+            Some(number) if number == revision.number => "current",
+            None if is_newest => "partly",
+            _ => "",
+        };
         let status = outcome::status_label(&stack, revision);
         let failure = outcome::failure_message(&mut cluster, revision.outcome.as_ref()).await;
         let data = json!({
@@ -80,7 +88,8 @@ pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow
             "By": revision.deployed_by,
             "Services": revision.services.len(),
             "Restores": revision.restores,
-            "Current": is_current,
+            "Current": is_newest,
+            "Running": running == Some(revision.number),
             "Status": status,
             "Failure": failure,
         });
@@ -92,8 +101,8 @@ pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow
                 revision.deployed_by.clone(),
                 revision.services.len().to_string(),
                 action.unwrap_or_else(|| "deployed".to_owned()),
-                if is_current { "current" } else { "" }.to_owned(),
-                match is_current && !releases.is_empty() {
+                marker.to_owned(),
+                match is_newest && !releases.is_empty() {
                     true => format!("{status} ({})", releases.join("; ")),
                     false => status,
                 },
@@ -106,6 +115,31 @@ pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow
         "REVISION", "CREATED", "BY", "SERVICES", "ACTION", "CURRENT", "STATUS", "FAILURE",
     ];
     print_list(&args.print, &headers, items)
+}
+
+/// Returns the number of the revision that the services run. That is the newest, unless services were rolled back
+/// from it, as by an abort. Returns `None` if only a part of it was undone.
+fn running_revision(stack: &Stack, services: &[ServiceRow]) -> Option<u64> {
+    let (newest, older) = stack.revisions.split_last()?;
+    let undone = services.iter().filter_map(|row| {
+        let (id, rollout) = (row.service.id, row.service.rollout.as_ref()?);
+        let is_undone = rollout.direction == RolloutDirection::Rollback
+            && newest.services.get(&id) == Some(&rollout.from);
+        is_undone.then_some(id)
+    });
+    let undone: BTreeSet<ServiceId> = undone.collect();
+    if undone.is_empty() {
+        return Some(newest.number);
+    }
+    let converged = older.iter().rfind(|revision| {
+        let outcome = revision.outcome.as_ref();
+        outcome.is_none_or(|outcome| outcome.state == DeployState::Converged)
+    })?;
+    // An undone service must differ between the two revisions, and every other service must not.
+    let mut deployed = newest.services.iter();
+    deployed
+        .all(|(id, revision)| undone.contains(id) != (converged.services.get(id) == Some(revision)))
+        .then_some(converged.number)
 }
 
 pub(super) async fn inspect(session: &Session, args: StackInspectArgs) -> anyhow::Result<Exit> {
