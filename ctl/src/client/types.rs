@@ -13,7 +13,7 @@ use shoal_proto::object::node::Node;
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::{HostPort, Revision, Service, SlotKey};
 use shoal_proto::object::stack::Stack;
-use shoal_proto::object::task::Task;
+use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::update::{Approval, RolloutState};
 use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
@@ -181,6 +181,20 @@ impl ServiceRow {
 }
 
 impl TaskRow {
+    /// Returns the task's state. The steps of a start are not stored, so they come from the agent's progress.
+    #[must_use]
+    pub fn current_state(&self) -> TaskState {
+        let steps = [
+            TaskState::Accepted,
+            TaskState::Preparing,
+            TaskState::Ready,
+            TaskState::Starting,
+        ];
+        let reported = self.progress.split(':').next().unwrap_or_default();
+        let step = steps.into_iter().find(|step| step.to_string() == reported);
+        step.unwrap_or_default().max(self.task.status.state)
+    }
+
     /// Returns the display name: `web.1`, or `web.HOST` for a task of a global service.
     #[must_use]
     pub fn name(&self) -> String {

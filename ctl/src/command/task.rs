@@ -88,6 +88,8 @@ struct SortableRow {
     /// Identifies and orders the task's slot: by replica number, or by node name in a global service.
     slot: (u64, String, SlotKey),
     item: ListItem,
+    /// Whether the task should run and has not ended.
+    is_active: bool,
     /// Whether the task is left over from a canary or blue-green release that aborted or replaced it.
     is_retired: bool,
     /// The task's service, if the task is part of a canary or blue-green release.
@@ -129,6 +131,7 @@ async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[Stri
             SlotKey::Node(_) => (0, row.node),
         };
         SortableRow {
+            is_active: row.task.plan.desired.wants_to_run() && !row.task.status.state.is_terminal(),
             is_retired: row.role == TaskRole::Retired,
             releasing: matches!(row.role, TaskRole::Preview | TaskRole::Standby)
                 .then_some(row.task.plan.service),
@@ -139,7 +142,7 @@ async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[Stri
     };
     let mut cluster = session.cluster().await?;
     let mut rows = cluster.map_tasks(list.filters, to_sortable_row).await?;
-    // Sort by service and slot, with the newest task of a slot first. Task ids are ordered by creation time.
+    // Sort by service and slot, with a slot's active tasks first, and then the newest. Task ids are ordered by creation time.
     rows.sort_unstable_by(|a, b| {
         let by_service = if a.service == b.service {
             Ordering::Equal
@@ -148,11 +151,12 @@ async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[Stri
         };
         by_service
             .then_with(|| a.slot.cmp(&b.slot))
+            .then_with(|| b.is_active.cmp(&a.is_active))
             // The tasks of an aborted release are newer than those that serve.
             .then_with(|| a.is_retired.cmp(&b.is_retired))
             .then_with(|| b.item.id.cmp(&a.item.id))
     });
-    // Indent the older tasks of each slot under the newest, as `docker service ps` does.
+    // Indent the other tasks of each slot under the first, as `docker service ps` does.
     for slot_rows in rows.chunk_by_mut(|a, b| a.service == b.service && a.slot == b.slot) {
         for older in &mut slot_rows[1..] {
             older.item.cells[NAME_COLUMN].insert_str(0, " \\_ ");
@@ -229,7 +233,8 @@ fn to_json(row: &TaskRow) -> Value {
         "Image": row.image,
         "Node": row.node,
         "DesiredState": task.plan.desired.to_string(),
-        "CurrentState": task.status.state.to_string(),
+        "CurrentState": row.current_state().to_string(),
+        "Progress": row.progress,
         "Since": inspect::time(task.status.since),
         "UnknownSince": row.unknown_since.map(inspect::time),
         "Error": error_text(row),

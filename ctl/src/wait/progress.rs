@@ -196,10 +196,16 @@ pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
         .rollout
         .as_ref()
         .filter(|rollout| rollout.state != RolloutState::Completed);
+    // Outside a rollout, a slot also counts as running while a task waits there for its replacement.
+    let running = per_slot(tasks.iter().filter(is_ready), |row| row.task.id).len() as u64;
     Progress {
         id: row.service.id.to_string(),
         name: row.service.name.clone(),
-        done,
+        done: if rollout.is_none() {
+            done.max(running.min(reported).min(row.desired))
+        } else {
+            done
+        },
         total: row.desired,
         phase: match rollout.map(|rollout| rollout.direction) {
             None => Phase::Running,
@@ -537,7 +543,7 @@ pub(crate) fn slot_status(row: &TaskRow) -> SlotStatus {
     let note = note(row);
     SlotStatus {
         slot,
-        state: task.status.state,
+        state: row.current_state(),
         is_stopping: !task.plan.desired.wants_to_run() && !task.status.state.is_terminal(),
         is_stranded: !is_status_known(row) && task.plan.desired.wants_to_run() && task.plan.pending.is_some(),
         is_live: !note.is_empty() && note == row.progress,

@@ -7,11 +7,12 @@ use std::sync::{Arc, OnceLock};
 use prost::Message as _;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
-use shoal_proto::id::{NodeId, RevisionId, ServiceId};
+use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
 use shoal_proto::object::Meta;
+use shoal_proto::object::health::HealthState;
 use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::service::{SchedulingMode, Service};
-use shoal_proto::object::task::TaskState;
+use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 use tonic::Status;
@@ -85,6 +86,7 @@ async fn list_silent_node(state: NodeState, health: Option<wire::Health>) -> Out
         status: Default::default(),
     };
     node.status.state = state;
+    node.status.description = Some(Default::default());
     let row = wire::NodeRow {
         node: Some((&node).into()),
         health,
@@ -232,5 +234,35 @@ async fn abort_ends_with_its_outcome() {
             .stderr
             .ends_with(b"aborted: the previous version has all traffic\n"),
         "{output:?}"
+    );
+}
+
+#[tokio::test]
+async fn node_that_has_not_connected_to_the_leader_is_unconfirmed() {
+    let health = HealthState::Unknown.with_reason("its agent has not connected", Timestamp::ZERO);
+    assert_prints(
+        &list_silent_node(NodeState::Ready, Some(health.into())).await,
+        "ready (unconfirmed)",
+    );
+}
+
+#[tokio::test]
+async fn task_listing_starts_with_the_active_task_in_its_reported_state() {
+    let mut listing = wire::ListTasksResponse::decode(&*tasks(TaskState::Assigned)).unwrap();
+    let mut newer = listing.tasks[0].clone();
+    let mut failed = Task::try_from(newer.task.unwrap()).unwrap();
+    failed.id = TaskId::new(Timestamp::ZERO, 2);
+    (failed.plan.desired, failed.status.state) = (DesiredState::Shutdown, TaskState::Failed);
+    newer.task = Some((&failed).into());
+    listing.tasks[0].progress = "starting: waiting for the health check".to_owned();
+    listing.tasks.push(newer);
+    let output = run("service ps --format json shop_api", move |_| {
+        Ok(listing.encode_to_vec())
+    })
+    .await;
+    let rows = lines(&output);
+    assert_eq!(
+        [&rows[0]["CurrentState"], &rows[1]["CurrentState"]],
+        ["starting", "failed"]
     );
 }

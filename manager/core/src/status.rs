@@ -75,6 +75,12 @@ impl<'a> StatusEvaluator<'a> {
         })
     }
 
+    /// Returns whether a node is ready, and has connected to this leader if its sessions are known.
+    #[must_use]
+    pub fn is_ready(&self, node: &Node) -> bool {
+        node.status.state == NodeState::Ready && self.seen.is_none_or(|seen| seen.node(node.id).is_some())
+    }
+
     /// Returns the health of a node. Drained and paused nodes are healthy, because an operator chose that
     /// availability.
     #[must_use]

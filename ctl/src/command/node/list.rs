@@ -1,6 +1,7 @@
 //! `shoal node ls`: formats nodes as table rows and JSON.
 
 use serde_json::json;
+use shoal_proto::object::health::HealthState;
 use shoal_proto::object::node::{HOST_SHUTDOWN, NodeState};
 use shoal_proto::object::reason::Reason;
 
@@ -77,6 +78,10 @@ fn list_item(row: &NodeRow) -> ListItem {
         Some(description) if description.full_disk.is_some() => " (disk full)",
         _ if !problems.is_empty() => " (network problem)",
         Some(description) if !description.host_problems.is_empty() => " (host problem)",
+        // The node has not connected to a new leader yet, or the read is stale. 0.1.0 reports no health.
+        Some(_) if row.health.state == HealthState::Unknown && !row.health.reason.is_empty() => {
+            " (unconfirmed)"
+        }
         _ => "",
     };
     let address = text_or_empty(node.status.addr);

@@ -469,3 +469,14 @@ fn removal_counts_an_unscheduled_task_as_stopped() {
     let progress = super::for_removal("1", &[pending]).unwrap();
     assert_eq!(progress.summary(), "web: 1/1 stopped");
 }
+
+#[test]
+fn slot_counts_as_running_while_its_task_moves() {
+    let tasks = [
+        task(1, 1, NEW, DesiredState::Running, TaskState::Running),
+        task(2, 1, NEW, DesiredState::Running, TaskState::Starting),
+    ];
+    let progress = for_service(&service(1, None), &tasks);
+    assert_eq!(progress.count_text(), "1/1 running");
+    assert_eq!(progress.state, ProgressState::InProgress);
+}

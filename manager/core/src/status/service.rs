@@ -6,6 +6,7 @@ use std::sync::Arc;
 use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Paused, Unknown, Updating};
 use shoal_proto::object::health::{Health, ServiceHealth};
 use shoal_proto::object::job::{JobState, JobStatus};
+use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::{SchedulingMode, Service, SlotKey};
 use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::update::RolloutState;
@@ -14,7 +15,7 @@ use super::StatusEvaluator;
 use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::job;
 use crate::orchestrator::slot::{live_tasks, tasks_by_slot};
-use crate::state::predicates::is_running;
+use crate::state::predicates::{accepts_connections, is_running};
 use crate::text;
 
 /// The task counts and the health of a service.
@@ -67,13 +68,15 @@ impl StatusEvaluator<'_> {
             slot_health.extend(health);
         }
         let available = slot_health.iter().filter(|slot| slot.state == Healthy).count() as u64;
+        let canaries = self.serving_canaries(service);
         let health = match &service.job {
             Some(job) => self.job_health(job, &slot_health),
-            None => self.combined_health(&scope, &slot_health, available, desired),
+            None => self.combined_health(&scope, &slot_health, (available, canaries), desired),
         };
+        let with_canaries = |live: u64| live + canaries.min(desired.saturating_sub(live));
         ServiceStatus {
             desired,
-            running: count(&|task| is_running(self.state, task)),
+            running: with_canaries(count(&|task| is_running(self.state, task))),
             completed: if service.settings.mode.is_job() {
                 count_slots(&|task| job::is_completion_record(self.state, task))
             } else {
@@ -81,11 +84,27 @@ impl StatusEvaluator<'_> {
             },
             health: ServiceHealth {
                 health: self.unknown_if_stale(health),
-                available,
+                available: with_canaries(available),
                 updated,
                 crashing: count_slots(&|task| is_active_and_current(task) && self.crash_loop(task).is_some()),
             },
         }
+    }
+
+    /// Counts the new tasks of a release that receive connections. They stand in for missing live tasks.
+    fn serving_canaries(&self, service: &Service) -> u64 {
+        if service
+            .unpromoted_release()
+            .is_none_or(|release| release.weight == 0)
+        {
+            return 0;
+        }
+        let is_serving = |task: &&Arc<Task>| {
+            service.role_of(&task.plan) == TaskRole::Preview
+                && accepts_connections(task)
+                && is_running(self.state, task)
+        };
+        self.state.tasks_of_service(service.id).filter(is_serving).count() as u64
     }
 
     /// Returns the time left in the timed pause of the service's release, or in the standby of its old set.
@@ -157,7 +176,7 @@ impl StatusEvaluator<'_> {
         &self,
         scope: &ServiceContext<'_>,
         slots: &[Health],
-        available: u64,
+        (available, canaries): (u64, u64),
         desired: u64,
     ) -> Health {
         let lacks_replicas = available < desired || (scope.is_global() && available == 0);
@@ -173,6 +192,13 @@ impl StatusEvaluator<'_> {
         let update = self.rollout_health(scope).filter(|_| desired > 0);
         // In order of precedence: down, paused rollout, degraded, running rollout, starting, healthy.
         match (broken, update) {
+            (Some(slot), _) if canaries > 0 => Degraded.with_reason(
+                format!(
+                    "the canary serves, and {available} of {desired} old tasks are available: {}",
+                    slot.reason
+                ),
+                slot.since,
+            ),
             (Some(slot), _) if available == 0 => Down.with_reason(&slot.reason, slot.since),
             (_, Some(update)) if update.state == Paused => update,
             (Some(slot), _) => Degraded.with_reason(

@@ -77,6 +77,14 @@ impl StatusEvaluator<'_> {
                     exit_code: Some(0), ..
                 }),
             ) => Healthy.with_reason("", since),
+            // The stored reason would state that the node is still down.
+            (None, Some(Reason::NodeDown(id))) if self.state.node(*id).is_some_and(|node| !is_lost(node)) => {
+                let node = text::node_name(self.state, *id);
+                Down.with_reason(
+                    format!("a task is starting in place of one that was lost while node {node} was down"),
+                    since,
+                )
+            }
             (None, Some(reason)) if is_failure(reason) => Down.with_reason(explain(reason), since),
             _ if deadline_ms > 0 && since + deadline_ms <= self.now => {
                 let reason = format!(

@@ -6,6 +6,7 @@
 use shoal_proto::id::{ServiceId, SessionId, TaskId};
 use shoal_proto::object::health::HealthState::{self, Degraded, Down, Healthy, Paused, Unknown, Updating};
 use shoal_proto::object::reason::Reason;
+use shoal_proto::object::release::{Release, ReleasePhase, ReleasePolicy, Strategy};
 use shoal_proto::object::service::{CrashStreak, SchedulingMode, Slot, SlotKey, TaskTemplate};
 use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::update::RolloutState;
@@ -209,10 +210,56 @@ fn node_is_unknown_until_it_connects_to_a_new_leader() {
     let health = |seen: &Seen| {
         let status = StatusEvaluator::new(&fixture.state, fixture.now).with_sessions(Some(seen));
         let node_health = status.node(fixture.state.node(node).unwrap());
+        assert_eq!(
+            status.is_ready(fixture.state.node(node).unwrap()),
+            node_health.state == Healthy
+        );
         (node_health.state, status.cluster(&managers(1, 1)).health.state)
     };
     let mut seen = Seen::new(fixture.now);
     assert_eq!(health(&seen), (Unknown, Degraded));
     seen.session_opened(node, SessionId::new(fixture.now, 1), 1, fixture.now);
     assert_eq!(health(&seen), (Healthy, Healthy));
+}
+
+#[test]
+fn serving_canary_stands_in_for_a_failed_old_task() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = fixture.service("web", 1);
+    let new = fixture.revision(web.id, 2, TaskTemplate::default());
+    fixture.task(web, 1, Some(node), TaskState::Failed);
+    fixture.task_with(web.with_revision(new), 1, Some(node), |task| {
+        (task.plan.replica_set, task.status.state) = (1, TaskState::Running);
+    });
+    fixture.begin_rollout(web.id, new);
+    // Without a weight, the new task gets no connections.
+    for (weight, expected) in [(0, (Down, 0, 1)), (10, (Degraded, 1, 1))] {
+        let release = Release {
+            policy: ReleasePolicy::new(Strategy::Canary),
+            other_set: 1,
+            step: 0,
+            weight,
+            phase: ReleasePhase::Observing,
+            since: fixture.now,
+            check_revision: None,
+            check_passed_at: None,
+        };
+        fixture.edit_service(web.id, |web| web.release = Some(Box::new(release)));
+        assert_eq!(summary(&fixture, web.id), expected);
+    }
+}
+
+#[test]
+fn replacement_does_not_report_a_node_as_down_after_its_return() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let other = fixture.node();
+    let web = fixture.service("web", 1);
+    let replaces = Some(Box::new((TaskId::new(fixture.now, 1), Reason::NodeDown(node))));
+    fixture.task_with(web, 1, Some(other), |task| task.plan.replaces = replaces);
+    let reason = |fixture: &Fixture| status(fixture, web.id).health.health.reason;
+    assert!(reason(&fixture).ends_with("lost while node n1 was down"));
+    fixture.mark_down(node);
+    assert_eq!(reason(&fixture), "node n1 is down");
 }

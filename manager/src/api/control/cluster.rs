@@ -73,7 +73,7 @@ pub(super) async fn status(
     let tolerance = Quorum::from_reports(&reports).tolerance();
     let state = &view.state;
     let running = state.tasks().filter(|task| is_running(state, task));
-    let ready = state.nodes().filter(|node| node.status.state == NodeState::Ready);
+    let ready = state.nodes().filter(|node| view.status().is_ready(node));
     let services = state.services().filter(|service| service.removed_at.is_none());
     let message = wire::ClusterStatus {
         cluster_id: cluster.id.to_string(),
