@@ -15,7 +15,7 @@ mod text;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_proto::object::reason::Reason;
+use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::release::{CHECK_SLOT, TaskRole};
 use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::{DesiredState, TaskState};
@@ -378,6 +378,8 @@ pub fn for_drain(id: &str, node: &str, tasks: &[TaskRow]) -> Progress {
         if let Some(replacement) = successor.map(slot_status) {
             status.note = format!("its replacement is {}", replacement.describe());
             status.is_live = false;
+        } else if let Some(note) = pinned_note(row) {
+            status.note = note;
         }
         status
     });
@@ -391,6 +393,24 @@ pub fn for_drain(id: &str, node: &str, tasks: &[TaskRow]) -> Progress {
         down_nodes: down_nodes(tasks.iter().filter(is_on_node)),
         ..Progress::default()
     }
+}
+
+/// Returns the remedy for a task that cannot leave its node because of a local volume.
+fn pinned_note(row: &TaskRow) -> Option<String> {
+    let Reason::NoSuitableNode(obstacles) = row.task.plan.pending.as_deref()? else {
+        return None;
+    };
+    let volume = obstacles.iter().find_map(|(obstacle, _)| match obstacle {
+        Obstacle::VolumeElsewhere { volume, .. } => Some(volume),
+        _ => None,
+    })?;
+    Some(match volume.contains("{{") {
+        true => format!(
+            "volume {volume} is on this node and cannot move: scale {} down",
+            row.service
+        ),
+        false => format!("volume {volume} is on this node: run `shoal volume move --to NODE {volume}`"),
+    })
 }
 
 /// Returns true if the task is running as desired, or has completed and will not be restarted.

@@ -480,3 +480,20 @@ fn slot_counts_as_running_while_its_task_moves() {
     assert_eq!(progress.count_text(), "1/1 running");
     assert_eq!(progress.state, ProgressState::InProgress);
 }
+
+#[test]
+fn drain_that_waits_on_a_volume_names_the_command_that_moves_it() {
+    let node = NodeId::new(Timestamp::ZERO, 1);
+    let mut pinned = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
+    let volume = "data".to_owned();
+    let obstacles = vec![
+        (Obstacle::VolumeElsewhere { volume, node }, 1),
+        (Obstacle::Drained, 1),
+    ];
+    pinned.task.plan.pending = Some(Box::new(Reason::NoSuitableNode(obstacles)));
+    let summary = super::for_drain(&node.to_string(), "h1", &[pinned]).summary();
+    assert!(
+        summary.ends_with("run `shoal volume move --to NODE data`"),
+        "{summary}"
+    );
+}

@@ -10,7 +10,7 @@ use super::remedy::{NodeEdit, SuggestedChange};
 use super::resource::RESOURCE_KINDS;
 use super::{ExplainContext, Explanation, Fix, Issue, LISTED_MAX, generic, task, timeline};
 use crate::scheduler::needs_node;
-use crate::state::predicates::is_unfinished;
+use crate::state::predicates::{is_drained, is_lost, is_unfinished};
 use crate::text;
 
 impl ExplainContext<'_> {
@@ -35,6 +35,11 @@ impl ExplainContext<'_> {
             .take(LISTED_MAX);
         let rejected = pending.filter_map(|task| rejected_task_issue(self, id, task));
         explanation.set_issues(stuck.chain(rejected).collect());
+        if is_drained(node) && !is_lost(node) {
+            // Suggest moving the first volume that holds up the drain.
+            let mut remaining = self.state.tasks_on_node(id).filter(|task| is_unfinished(task));
+            remaining.any(|task| explanation.add_recovery(self, task));
+        }
         Some(explanation)
     }
 }

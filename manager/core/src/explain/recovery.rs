@@ -1,5 +1,5 @@
 //! Suggests fixes for a task that is tied to one node: its node is down, or its volumes are on a node that is
-//! down, removed or excluded by the task's constraints.
+//! down, removed, drained or excluded by the task's constraints.
 
 use shoal_proto::id::NodeId;
 use shoal_proto::object::service::Service;
@@ -10,7 +10,7 @@ use super::{ExplainContext, Explanation, Fix};
 use crate::ops::relocation::{suggest_destination, unpin_command};
 use crate::orchestrator::context::ServiceContext;
 use crate::scheduler::volumes;
-use crate::state::predicates::{is_lost, lost_since};
+use crate::state::predicates::{is_drained, is_global, is_lost, lost_since};
 use crate::text;
 
 impl Explanation {
@@ -47,6 +47,12 @@ impl Explanation {
             // The node is up, but the service's constraints exclude it.
             Some(node) if unpin_command(state, service, node).is_some() => {
                 Vec::from_iter(move_fix(ctx, service, data_node, &names))
+            }
+            // The volumes of a global service, and those with a template in their name, cannot be moved.
+            Some(node) if is_drained(node) && !is_global(service) && !names.concat().contains("{{") => {
+                let (_, commands) = move_commands(ctx, service, data_node, &names);
+                let description = format!("move {} to another node", text::volumes(&names));
+                vec![volume_fix(description, commands)]
             }
             Some(_) => Vec::new(),
             // The node was removed from the cluster.
@@ -87,22 +93,31 @@ const fn volume_fix(description: String, commands: Vec<String>) -> Fix {
     }
 }
 
-/// Suggests moving volumes from `data_node`, if another node satisfies the service's constraints.
-fn move_fix(ctx: &ExplainContext<'_>, service: &Service, data_node: NodeId, names: &[String]) -> Option<Fix> {
-    let (target, unpin_commands) = suggest_destination(ctx.state, data_node, &[service]);
+/// Returns the commands that move volumes from `data_node`, and whether they must first remove constraints.
+fn move_commands(
+    ctx: &ExplainContext<'_>,
+    service: &Service,
+    data_node: NodeId,
+    names: &[String],
+) -> (bool, Vec<String>) {
+    let (target, mut commands) = suggest_destination(ctx.state, data_node, &[service]);
+    let removes_constraints = !commands.is_empty();
     let from = text::node_for_command(ctx.state, data_node);
-    let command = format!(
+    commands.push(format!(
         "shoal volume move --from {from} --to {target} {}",
         names.join(" ")
-    );
+    ));
+    (removes_constraints, commands)
+}
+
+/// Suggests moving volumes from `data_node`, if another node satisfies the service's constraints.
+fn move_fix(ctx: &ExplainContext<'_>, service: &Service, data_node: NodeId, names: &[String]) -> Option<Fix> {
+    let (removes_constraints, commands) = move_commands(ctx, service, data_node, names);
     let description = format!(
         "move {} to a node that satisfies the constraints",
         text::volumes(names)
     );
-    // There are commands only if the constraints would have to be removed first.
-    unpin_commands
-        .is_empty()
-        .then(|| volume_fix(description, vec![command]))
+    (!removes_constraints).then(|| volume_fix(description, commands))
 }
 
 /// Suggests restoring or discarding the volumes on a node that is down or removed.

@@ -3,6 +3,7 @@
 
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::object::health::HealthState;
+use shoal_proto::object::node::Availability;
 use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
 use shoal_proto::object::task::TaskState;
 use shoal_proto::object::volume::Volume;
@@ -168,4 +169,25 @@ fn issue_uses_node_names_and_does_not_repeat_its_state() {
         action: "session".to_owned(),
     };
     assert_eq!(text::cause(&fixture.state, &cause).unwrap(), "session by node n1");
+}
+
+#[test]
+fn drained_node_and_its_pinned_task_suggest_a_volume_move() {
+    let mut fixture = Fixture::new();
+    let (node, _other) = (fixture.node(), fixture.node());
+    let db = service(&mut fixture, "db", |template| {
+        template.container.mounts = vec![volume_mount("data")]
+    });
+    fixture.pin_slot(db, 1, node);
+    let task = fixture.task(db, 1, Some(node), TaskState::Running);
+    fixture.edit_node(node, |node| node.plan.availability = Availability::Drain);
+    for explanation in [
+        explain_task(&fixture, task),
+        context(&fixture).explain_node(node).unwrap(),
+    ] {
+        assert_eq!(
+            explanation.fixes.last().unwrap().commands,
+            ["shoal volume move --from n1 --to n2 data"]
+        );
+    }
 }
