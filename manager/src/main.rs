@@ -4,6 +4,8 @@
 use std::process::ExitCode;
 
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
+use shoal_core::explain::restore::restore_effects;
+use shoal_core::state::State;
 use shoal_daemon::args::{label_map, parse_or_exit};
 use shoal_daemon::command::{DaemonPhase, LeaveMode, RecoverMode, RestoreCommand};
 use shoal_daemon::kind::DaemonKind;
@@ -175,6 +177,10 @@ async fn restore(args: RestoreArgs) -> anyhow::Result<ExitCode> {
     };
     let mut snapshot = Vec::new();
     let manifest = cluster_backup::read(&args.file, keys, || read_secret("Passphrase"), &mut snapshot)?;
+    let effects = match args.dry_run {
+        true => Some(restore_effects(&State::from_snapshot(&snapshot)?)),
+        false => None,
+    };
     let command = RestoreCommand {
         snapshot,
         backup_at: manifest.created_at,
@@ -184,9 +190,9 @@ async fn restore(args: RestoreArgs) -> anyhow::Result<ExitCode> {
     let restored = daemon.restore(command).await?;
     println!("{manifest}");
     print_warnings(&restored.warnings);
-    if args.dry_run {
+    if let Some(effects) = effects {
         println!(
-            "Dry run: nothing was changed. This host would become the only manager, at {}.",
+            "{effects}\nDry run: nothing was changed. This host would become the only manager, at {}.",
             restored.address
         );
         return Ok(ExitCode::SUCCESS);

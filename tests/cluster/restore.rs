@@ -161,10 +161,9 @@ fn failed_restore_leaves_the_host_unchanged(lost: &LostCluster) -> Result<()> {
     }
     spare.sh(unmount_small_disk)?;
     let dry_run = spare.sh(&format!("{RESTORE} --dry-run cluster.age"))?;
-    assert!(
-        dry_run.contains("services 3") && dry_run.contains("nothing was changed"),
-        "{dry_run}"
-    );
+    for expected in ["services 3", "db: 1 task of shoal/idle:1", "nothing was changed"] {
+        assert!(dry_run.contains(expected), "{dry_run}");
+    }
     assert!(spare.sh("shoal-manager status")?.contains("waiting"));
     Ok(())
 }

@@ -14,6 +14,7 @@ mod placement;
 mod recovery;
 pub mod remedy;
 pub mod resource;
+pub mod restore;
 mod service;
 pub mod task;
 mod timeline;

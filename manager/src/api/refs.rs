@@ -117,11 +117,44 @@ macro_rules! finders {
 }
 
 finders! {
-    node(nodes) -> Node, "node", |node| Some(node.name());
+    scan_nodes(nodes) -> Node, "node", |node| Some(node.name());
     scan_services(services) -> Service, "service", |service| service.removed_at.is_none().then_some(service.name.as_str().into());
     task(tasks) -> Task, "task", |_| None;
     network(networks) -> Network, "network", |network| Some(network.spec.name.as_str().into());
     stack_or_removed(stacks) -> Stack, "stack", |stack| stack.removed_at.is_none().then_some(stack.name.as_str().into());
+}
+
+/// Resolves a reference to a node. A host that replaces a lost one may share its name, so the error for an
+/// ambiguous name has the state of each node.
+pub(crate) fn node(state: &State, reference: &str) -> Result<Arc<Node>, Status> {
+    let named = state
+        .nodes()
+        .filter(|node| fold_name(&node.name()) == fold_name(reference));
+    let describe = |node: &Arc<Node>| {
+        let address = node
+            .status
+            .addr
+            .map(|address| format!(" at {address}"))
+            .unwrap_or_default();
+        format!(
+            "{} ({}), which is {}{address}",
+            node.name(),
+            node.id,
+            node.status.state
+        )
+    };
+    match named
+        .take(LISTED_MAX)
+        .map(describe)
+        .collect::<Vec<_>>()
+        .as_slice()
+    {
+        [] | [_] => scan_nodes(state, reference),
+        several => Err(Status::invalid_argument(format!(
+            "node {reference:?} is ambiguous: it may mean {}; use the id",
+            several.join(", or ")
+        ))),
+    }
 }
 
 /// Resolves a reference to a service, which may have been removed. Clients poll by name or full id, so those two are

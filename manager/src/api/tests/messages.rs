@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use shoal_core::state::{Change, Proposal, State, Transaction};
 use shoal_identity::Role;
+use shoal_proto::object::node::NodeState;
 use shoal_proto::object::service::{NetworkTarget, ServiceSpec, TaskNetwork};
 use shoal_proto::wire;
 use shoal_proto::wire::control_client::ControlClient;
 
-use super::{channel, operator, request_id, web_spec};
+use super::{FakeAgent, channel, operator, request_id, web_spec};
 use crate::tests::fixture::{TestManager, clone_credentials};
 
 /// Returns the stack `shop`, whose service `shop_web` has the alias `web` on the network `shop_net`.
@@ -98,4 +100,27 @@ async fn age_of_a_stale_read_includes_the_downtime() {
     }
     assert!(age_ms >= DOWNTIME_MS, "{age_ms}");
     second.manager.stop().await;
+}
+
+#[tokio::test]
+async fn ambiguous_node_name_shows_which_node_is_down() {
+    let fixture = TestManager::init().await;
+    let (lost, live) = (
+        FakeAgent::join(&fixture, "h1").await,
+        FakeAgent::join(&fixture, "h1").await,
+    );
+    let mut state = State::clone(&fixture.manager.machine.state());
+    let node = lost.node.parse().unwrap();
+    let mut status = Box::new(state.node(node).unwrap().status.clone());
+    status.state = NodeState::Down;
+    let mut transaction = Transaction::new();
+    transaction.change(Change::NodeStatus { node, status });
+    let proposal = Proposal::new(state.newest_time(), Default::default(), vec![transaction]);
+    state.apply(state.index() + 1, &proposal);
+    let error = crate::api::refs::node(&state, "h1").unwrap_err();
+    for (agent, condition) in [(lost, "down"), (live, "ready")] {
+        let expected = format!("h1 ({}), which is {condition}", agent.node);
+        assert!(error.message().contains(&expected), "{error}");
+    }
+    fixture.manager.stop().await;
 }

@@ -114,7 +114,8 @@ pub(crate) async fn resume(
         let absent: Vec<_> = state
             .nodes()
             .filter(|node| is_absent(node))
-            .map(|node| node.name())
+            // The forwarding layer replaces each id with the name, unless another node shares it.
+            .map(|node| node.id.to_string())
             .collect();
         if !absent.is_empty() && !request.force {
             return Err(Status::failed_precondition(format!(
