@@ -9,7 +9,7 @@ use shoal_proto::object::service::{NetworkTarget, ServiceSpec, TaskNetwork};
 use shoal_proto::wire;
 use shoal_proto::wire::control_client::ControlClient;
 
-use super::{FakeAgent, channel, operator, request_id, web_spec};
+use super::{FakeAgent, channel, create_request, operator, request_id, web_spec};
 use crate::tests::fixture::{TestManager, clone_credentials};
 
 /// Returns the stack `shop`, whose service `shop_web` has the alias `web` on the network `shop_net`.
@@ -122,5 +122,32 @@ async fn ambiguous_node_name_shows_which_node_is_down() {
         let expected = format!("h1 ({}), which is {condition}", agent.node);
         assert!(error.message().contains(&expected), "{error}");
     }
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn pull_ignores_a_port_conflict() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let (mut holder, mut spec) = (web_spec(), shop(|_| {}));
+    for service in [&mut holder, &mut spec.services[0]] {
+        service.settings.as_mut().unwrap().ingress_ports = vec![wire::IngressPort {
+            container_port: 80,
+            published_port: 8000,
+            ..Default::default()
+        }];
+    }
+    control.create_service(create_request(1, holder)).await.unwrap();
+    control
+        .deploy_stack(deploy_request(2, &spec, true))
+        .await
+        .unwrap_err();
+    let _agent = FakeAgent::join(&fixture, "h1").await;
+    let pull = wire::PullStackRequest {
+        spec: Some(spec),
+        request_id: request_id(3),
+        ..Default::default()
+    };
+    control.pull_stack(pull).await.unwrap();
     fixture.manager.stop().await;
 }

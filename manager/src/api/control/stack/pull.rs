@@ -3,11 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
-use shoal_core::ops::stack::{RequestMode, StackCaller};
-use shoal_core::state::{Proposal, State};
+use shoal_core::state::State;
 use shoal_proto::id::NodeId;
 use shoal_proto::object::registry::registry_of;
+use shoal_proto::object::service::TaskTemplate;
 use shoal_proto::object::stack::StackSpec;
 use shoal_proto::spec::container::PullPolicy;
 use shoal_proto::wire;
@@ -18,8 +17,7 @@ use tonic::{Request, Response, Status};
 use super::host_paths::eligible_nodes;
 use crate::api::control::registry::{check_pull, with_credential};
 use crate::api::dispatcher::{AgentRequest, send_request};
-use crate::api::error::from_rejection;
-use crate::api::write::{WriteContext, split_request};
+use crate::api::write::split_request;
 use crate::api::{Api, ResponseStream, RpcResult, refs};
 use crate::names::node_name;
 
@@ -34,27 +32,14 @@ pub(crate) async fn pull(
     // Pulls share the concurrency limit of log requests.
     let permit = api.log_readers.try_acquire()?;
     let (caller, mut request) = split_request(request)?;
-    // With a spec, pull the images that its deploy would need. Otherwise pull those of the stored stack.
-    let (state, stack) = match request.spec.take() {
-        Some(spec) => {
-            let spec = StackSpec::try_from(spec).map_err(|error| error.within("spec"))?;
-            let action = format!("stack pull {}", spec.name);
-            let context = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(true);
-            api.authorize(&api.state(), &caller, &context.cause.action, |permissions| {
-                permissions.check_stack(&spec.name)
-            })?;
-            (state_after_deploy(api, &context, &spec).await?, spec.name)
-        }
-        None => (
-            State::clone(&api.linearizable_view().await?.state),
-            request.r#ref.clone(),
-        ),
-    };
-    let images_by_node = images_by_node(api, &state, &stack)?;
-    let name = refs::stack(&state, &stack)?.name.clone();
+    let state = api.linearizable_view().await?.state;
+    let (name, templates) = stack_templates(&state, request.spec.take(), &request.r#ref)?;
     let action = format!("stack pull {name}");
     api.authorize(&state, &caller, &action, |permissions| {
-        permissions.check_stack(&name)?;
+        permissions.check_stack(&name)
+    })?;
+    let images_by_node = images_by_node(api, &state, &name, &templates)?;
+    api.authorize(&state, &caller, &action, |permissions| {
         let mut images = images_by_node.values().flatten();
         images.try_for_each(|image| check_pull(permissions, image, given_credential(&request, image)))
     })?;
@@ -96,57 +81,50 @@ pub(crate) async fn pull(
     Ok(Response::new(Box::pin(ReceiverStream::new(results))))
 }
 
-/// Returns the state that would result from deploying `spec`.
-async fn state_after_deploy(api: &Api, context: &WriteContext, spec: &StackSpec) -> Result<State, Status> {
-    let writer = context.writer();
-    let command = DeployRequest {
-        spec,
-        prune: Prune::Nothing,
-        caller: StackCaller {
-            writer: &writer,
-            cause: &context.cause,
-            mode: RequestMode::DryRun,
-        },
-    };
-    // The write is a dry run, so it validates and authorizes the deploy without committing it. The
-    // transaction is applied to a copy of the state instead.
-    let mut after = None;
-    api.write(context, |plan| {
-        let transaction = deploy(plan, &command).map_err(from_rejection)?.transaction;
-        let mut state = plan.state.clone();
-        let proposal = Proposal::new(plan.now, context.cause.clone(), vec![transaction.clone()]);
-        state.apply(state.index() + 1, &proposal);
-        after = Some(state);
-        Ok(transaction)
-    })
-    .await?;
-    after.ok_or_else(|| Status::internal("the deployment was not planned"))
-}
-
-/// Returns the images to pull on each node that is eligible for at least one of the stack's services.
-fn images_by_node(
-    api: &Api,
+/// Returns the name and the task templates of `spec`, or else of the stored stack `reference`. A spec is not
+/// planned as a deploy, because its ports, networks and secrets do not affect a pull.
+fn stack_templates(
     state: &State,
-    stack: &str,
-) -> Result<BTreeMap<NodeId, BTreeSet<String>>, Status> {
-    let stack = refs::stack(state, stack)?;
-    let mut images_by_node: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
+    spec: Option<wire::StackSpec>,
+    reference: &str,
+) -> Result<(String, Vec<TaskTemplate>), Status> {
+    if let Some(spec) = spec {
+        let spec = StackSpec::try_from(spec).map_err(|error| error.within("spec"))?;
+        return Ok((
+            spec.name,
+            spec.services
+                .into_iter()
+                .map(|service| service.template)
+                .collect(),
+        ));
+    }
+    let stack = refs::stack(state, reference)?;
     let services = state.live_services(stack.id);
     let revisions = services
         .iter()
         .filter_map(|service| state.revision(service.revision));
-    let templates = revisions.map(|revision| &revision.template);
-    let templates: Vec<_> = templates
-        .filter(|template| template.container.pull != PullPolicy::Never)
-        .collect();
-    if templates.is_empty() && !services.is_empty() {
+    let templates = revisions.map(|revision| TaskTemplate::clone(&revision.template));
+    Ok((stack.name.clone(), templates.collect()))
+}
+
+/// Returns the images to pull on each node that is eligible for at least one of the templates.
+fn images_by_node(
+    api: &Api,
+    state: &State,
+    stack: &str,
+    templates: &[TaskTemplate],
+) -> Result<BTreeMap<NodeId, BTreeSet<String>>, Status> {
+    let mut images_by_node: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
+    let pulled = templates
+        .iter()
+        .filter(|template| template.container.pull != PullPolicy::Never);
+    if pulled.clone().next().is_none() && !templates.is_empty() {
         return Err(Status::failed_precondition(format!(
-            "stack {} has no images to pull from a registry: they were sent to the nodes, or must already \
-             exist there",
-            stack.name
+            "stack {stack} has no images to pull from a registry: they were sent to the nodes, or must already \
+             exist there"
         )));
     }
-    for template in templates {
+    for template in pulled {
         for node in eligible_nodes(api, state, template) {
             images_by_node
                 .entry(node)
@@ -156,8 +134,7 @@ fn images_by_node(
     }
     if images_by_node.is_empty() {
         return Err(Status::failed_precondition(format!(
-            "no ready node can run a task of stack {}: run `shoal why` for details",
-            stack.name
+            "no ready node can run a task of stack {stack}: compare its constraints with `shoal node ls`"
         )));
     }
     Ok(images_by_node)
