@@ -468,6 +468,9 @@ pub trait Engine: Send + Sync + 'static {
     /// Lists the networks with the cluster's label.
     async fn networks(&self, cluster: ClusterId) -> EngineResult<Vec<ObservedNetwork>>;
 
+    /// Lists the names of the networks without the cluster's label.
+    async fn foreign_networks(&self, cluster: ClusterId) -> EngineResult<Vec<String>>;
+
     /// Removes a network. Fails if it is in use, and succeeds if it does not exist.
     async fn remove_network(&self, name: &str) -> EngineResult<()>;
 

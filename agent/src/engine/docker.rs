@@ -386,6 +386,18 @@ impl Engine for DockerEngine {
         network::ensure(self, plan).await
     }
 
+    async fn foreign_networks(&self, cluster: ClusterId) -> EngineResult<Vec<String>> {
+        let list = self.list_networks(&Filters::new()).await?;
+        let foreign = list.into_iter().filter(|network| {
+            let owner = network
+                .labels
+                .as_ref()
+                .and_then(|labels| labels.get(LABEL_CLUSTER));
+            owner != Some(&cluster.to_string())
+        });
+        Ok(foreign.filter_map(|network| network.name).collect())
+    }
+
     async fn networks(&self, cluster: ClusterId) -> EngineResult<Vec<ObservedNetwork>> {
         let list = self.list_networks(&cluster_filter(cluster)).await?;
         let networks = list.into_iter().filter_map(|network| {

@@ -207,6 +207,11 @@ async fn route(
         Down::LoadImage(params) => image::load(&**engine, out, params, input).await,
         Down::LookForPaths(params) => check_paths(out, params).await,
         Down::LookForPorts(params) => check_ports(out, params).await,
+        Down::ListForeignNetworks(_) => {
+            let (request, names) = (out.request, engine.foreign_networks(cluster).await?);
+            out.send(Up::ForeignNetworks(wire::ForeignNetworks { request, names }))
+                .await
+        }
         Down::InspectImage(reference) => image::inspect(&**engine, out, &reference).await,
         // These start no request. `dispatch` handles them.
         Down::Cancel(_) | Down::Input(_) | Down::InputEnd(_) | Down::Resize(_) => Ok(()),

@@ -201,6 +201,11 @@ impl Engine for FakeEngine {
         })
     }
 
+    async fn foreign_networks(&self, _cluster: ClusterId) -> EngineResult<Vec<String>> {
+        // Only the agent creates networks on this Engine.
+        self.call(FakeCall::Other, |_| Vec::new())
+    }
+
     async fn networks(&self, _cluster: ClusterId) -> EngineResult<Vec<ObservedNetwork>> {
         self.call(FakeCall::Other, |core| {
             core.networks.values().map(observed_network).collect()

@@ -6,6 +6,7 @@
 //! response. The handlers authorize the request, check it against the nodes and commit that plan.
 
 mod host_paths;
+mod network_conflicts;
 mod placement;
 pub(super) mod pull;
 mod response;
@@ -23,6 +24,7 @@ use shoal_core::ops::stack::{self, RequestMode, StackCaller, StackPlan};
 use shoal_core::ops::{ChangeKind, PlanContext};
 use shoal_core::simulate::validate_capacity;
 use shoal_core::state::{ObjectKey, State, WriteResult};
+use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::object::stack::{Stack, StackSpec};
 use shoal_proto::wire;
 use tonic::{Request, Response, Status};
@@ -94,7 +96,14 @@ pub(super) async fn deploy(
         .filter(|network| state.network_named(&network.name).is_none())
         .collect();
     check_mtu(api, &new_networks).await?;
-    let port_warnings = port_conflicts::warnings(api, &state, &spec.services).await;
+    let mut conflicts = port_conflicts::warnings(api, &state, &spec.services).await;
+    // Only a dry run also queries the nodes about the stack's existing networks.
+    let networks = if request.dry_run {
+        spec.networks.iter().collect()
+    } else {
+        new_networks
+    };
+    conflicts.extend(network_conflicts::warnings(api, &state, &spec.services, &networks).await);
     let volumes = discovery::discover(api, &context, &spec.services, &request.external_volumes).await?;
     // Commit the deploy.
     let mut dry_run_plan = None;
@@ -120,26 +129,30 @@ pub(super) async fn deploy(
     // Add warnings and, for a dry run, the predicted placement.
     let state = api.state();
     let path_warnings = host_paths::missing_path_warnings(api, &state, &spec.services).await;
-    let spec_warnings = spec.services.iter().flat_map(|service| {
-        let messages = admission_warnings(&state, &service.settings, &service.template);
-        messages
-            .into_iter()
-            .chain(hostname_warning(
-                &service.name,
-                &service.settings,
-                &service.template,
-            ))
-            .map(|message| format!("service {}: {message}", service.name))
-    });
-    let warnings = spec_warnings.chain(path_warnings).chain(port_warnings);
-    response
-        .get_mut()
-        .warnings
-        .extend(warnings.chain(volumes.warnings));
+    let spec_warnings = spec
+        .services
+        .iter()
+        .flat_map(|service| service_warnings(&state, service));
+    let warnings = spec_warnings.chain(path_warnings).chain(conflicts);
+    response.get_mut().warnings.extend(warnings.chain(volumes.warnings));
     if let Some((state, transaction)) = dry_run_plan {
         placement::add_predictions(api, state, transaction, response.get_mut()).await?;
     }
     Ok(response)
+}
+
+fn service_warnings(state: &State, service: &ServiceSpec) -> Vec<String> {
+    let ServiceSpec {
+        name,
+        settings,
+        template,
+    } = service;
+    let mut messages = admission_warnings(state, settings, template);
+    messages.extend(hostname_warning(name, settings, template));
+    messages
+        .iter()
+        .map(|message| format!("service {name}: {message}"))
+        .collect()
 }
 
 /// Replaces the name conflict of two concurrent first deploys of a stack with an error that explains the

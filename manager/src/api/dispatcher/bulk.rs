@@ -226,6 +226,7 @@ async fn route_responses(api: &Api, node: NodeId, inbound: &mut Streaming<wire::
             AgentResponse::Volumes(report) => report.request,
             AgentResponse::Paths(report) => report.request,
             AgentResponse::Ports(report) => report.request,
+            AgentResponse::ForeignNetworks(report) => report.request,
             AgentResponse::LocalImage(image) => image.request,
             AgentResponse::End(end) => end.request,
             // These messages are valid only in a pipe or as the first message, so close the connection.

@@ -113,6 +113,10 @@ async fn serve_bulk(mut client: DispatcherClient<Channel>, bulk_id: u64, disk: F
                 let missing = missing.filter(|path| !contents.contains_key(path)).collect();
                 send(Up::Paths(wire::PathsSeen { request, missing })).await;
             }
+            Some(Down::ListForeignNetworks(_)) => {
+                let names = disk.lock().unwrap().keys().cloned().collect();
+                send(Up::ForeignNetworks(wire::ForeignNetworks { request, names })).await;
+            }
             Some(Down::LookForPorts(args)) => {
                 let taken = port_conflicts(&disk, &args);
                 send(Up::Ports(wire::PortsSeen { request, taken })).await;

@@ -9,6 +9,7 @@ use shoal_proto::object::service::{NetworkTarget, ServiceSpec, TaskNetwork};
 use shoal_proto::wire;
 use shoal_proto::wire::control_client::ControlClient;
 
+use super::bulk_agent::{disk, run_fake_agent};
 use super::{FakeAgent, channel, create_request, operator, request_id, web_spec};
 use crate::tests::fixture::{TestManager, clone_credentials};
 
@@ -149,5 +150,28 @@ async fn pull_ignores_a_port_conflict() {
         ..Default::default()
     };
     control.pull_stack(pull).await.unwrap();
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn dry_run_and_deploy_find_a_foreign_network_of_the_same_name() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agents = Vec::new();
+    for (name, network) in [("h1", "other"), ("h2", "shop_net")] {
+        let agent = FakeAgent::join(&fixture, name).await;
+        agents.push(tokio::spawn(run_fake_agent(agent, disk(&[network]))));
+    }
+    for (number, dry_run) in [(1, true), (2, false)] {
+        let deployed = control
+            .deploy_stack(deploy_request(number, &shop(|_| {}), dry_run))
+            .await;
+        let warnings = deployed.unwrap().into_inner().warnings;
+        assert_any_contains(
+            &warnings,
+            "network shop_net: the Engine on h2 already has a network",
+        );
+    }
+    agents.iter().for_each(tokio::task::JoinHandle::abort);
     fixture.manager.stop().await;
 }
