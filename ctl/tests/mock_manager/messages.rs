@@ -266,3 +266,21 @@ async fn task_listing_starts_with_the_active_task_in_its_reported_state() {
         ["starting", "failed"]
     );
 }
+
+#[test]
+fn bridge_driver_gets_a_note_that_strict_accepts() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let text = "services: {web: {image: nginx}}\nnetworks: {default: {driver: bridge}}";
+    std::fs::write(&file, text).unwrap();
+    let mut check = std::process::Command::new(env!("CARGO_BIN_EXE_shoal"));
+    let output = check
+        .args(["stack", "check", "--strict", "shop", "-c"])
+        .arg(file.path())
+        .output()
+        .unwrap();
+    assert_prints(
+        &output,
+        "note: network default: with driver: bridge it still spans all nodes",
+    );
+    assert!(output.status.success());
+}

@@ -14,6 +14,7 @@ use crate::compose::{self, ComposeInput, LoadOptions, LoadReport, LoadedStack};
 use crate::exit::{Exit, usage_error};
 use crate::render::count_of;
 use crate::render::diagnostic::{self, ColorMode};
+use crate::render::escape;
 use crate::render::output::{Format, FormatArgs, print_line, write_stdout};
 
 /// Maximum number of bytes read from standard input.
@@ -78,7 +79,21 @@ impl ComposeFileArgs {
             "{}",
             diagnostic::text(&report.sources, &report.findings, color_mode())
         );
-        result.map_err(|_| usage_error("the file cannot be deployed; fix the errors above"))
+        let loaded = result.map_err(|_| usage_error("the file cannot be deployed; fix the errors above"))?;
+        // This is a note and not a warning, so that `--strict` accepts the file.
+        for (key, _) in loaded
+            .model
+            .networks
+            .iter()
+            .filter(|(_, network)| network.spec.driver == "bridge")
+        {
+            anstream::eprintln!(
+                "note: network {}: with driver: bridge it still spans all nodes, like an overlay network; set \
+                 driver: overlay, or omit the key",
+                escape::line(key)
+            );
+        }
+        Ok(loaded)
     }
 
     /// Loads the files without printing. With `--strict`, warnings become errors.
