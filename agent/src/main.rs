@@ -10,6 +10,7 @@ use shoal_daemon::args::{label_map, parse_or_exit};
 use shoal_daemon::command::LeaveMode;
 use shoal_daemon::kind::DaemonKind;
 use shoal_daemon::local_client::{DaemonCallError, DaemonClient, JoinOptions};
+use shoal_daemon::output::{print_error_line, print_line};
 use shoal_daemon::program::{exit_code, log_to_stderr, print_warnings, stopped_by_signal};
 
 /// Two threads are enough, because the Docker Engine does the heavy work.
@@ -29,7 +30,7 @@ fn main() -> ExitCode {
     match runtime.block_on(dispatch(cli)) {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("shoal-agent: {error:#}");
+            print_error_line(format!("shoal-agent: {error:#}"));
             ExitCode::FAILURE
         }
     }
@@ -45,7 +46,7 @@ async fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Join(args) => join(args).await?,
         Command::Reconnect(args) => reconnect(args).await?,
         Command::Leave(args) => leave(args).await?,
-        Command::Status(socket) => println!("{}", connect(&socket).await?.status().await?),
+        Command::Status(socket) => print_line(connect(&socket).await?.status().await?)?,
         Command::Tunnel(args) => {
             log_to_stderr("warn");
             userspace::run(&args.device, &args.socket).await?;
@@ -74,10 +75,10 @@ async fn join(args: JoinArgs) -> anyhow::Result<()> {
     } else {
         "is now"
     };
-    println!(
+    print_line(format!(
         "this host {state} node {} of cluster {}",
         response.node, response.cluster
-    );
+    ))?;
     Ok(())
 }
 
@@ -89,10 +90,10 @@ async fn reconnect(args: ReconnectArgs) -> anyhow::Result<()> {
         .await?;
     print_warnings(&response.warnings);
     DaemonClient::wait_until_running(DaemonKind::Agent, &args.socket.socket).await?;
-    println!(
+    print_line(format!(
         "node {} is connected to cluster {}",
         response.node, response.cluster
-    );
+    ))?;
     Ok(())
 }
 
@@ -103,9 +104,9 @@ async fn leave(args: LeaveArgs) -> anyhow::Result<()> {
         LeaveMode::Graceful
     };
     print_warnings(&connect(&args.socket).await?.leave(mode).await?);
-    println!(
+    print_line(
         "this host left the cluster; its volumes were kept; run `shoal node rm` to remove it from the node \
-         list"
-    );
+         list",
+    )?;
     Ok(())
 }

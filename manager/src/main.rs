@@ -10,6 +10,7 @@ use shoal_daemon::args::{label_map, parse_or_exit};
 use shoal_daemon::command::{DaemonPhase, LeaveMode, RecoverMode, RestoreCommand};
 use shoal_daemon::kind::DaemonKind;
 use shoal_daemon::local_client::{DaemonCallError, DaemonClient, InitOptions, JoinOptions};
+use shoal_daemon::output::{print_error_line, print_line};
 use shoal_daemon::program::{exit_code, log_to_stderr, print_warnings, stopped_by_signal};
 use shoal_manager::daemon;
 use shoal_manager::daemon::address_ranges;
@@ -29,7 +30,7 @@ fn main() -> ExitCode {
     match runtime.block_on(run_command(cli)) {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("shoal-manager: {error:#}");
+            print_error_line(format!("shoal-manager: {error:#}"));
             ExitCode::FAILURE
         }
     }
@@ -81,13 +82,15 @@ async fn init(args: InitArgs) -> anyhow::Result<ExitCode> {
     } else {
         "initialized"
     };
-    println!(
+    print_line(format!(
         "cluster {} {state}; this host is node {}",
         outcome.cluster, outcome.node
-    );
-    println!("next: to run tasks on this host or add other hosts, get a join token:");
-    println!("  shoal cluster join-token worker     (then on that host: shoal-agent join ADDR --token T)");
-    println!("  shoal cluster join-token manager    (then on that host: shoal-manager join ADDR --token T)");
+    ))?;
+    print_line("next: to run tasks on this host or add other hosts, get a join token:")?;
+    print_line("  shoal cluster join-token worker     (then on that host: shoal-agent join ADDR --token T)")?;
+    print_line(
+        "  shoal cluster join-token manager    (then on that host: shoal-manager join ADDR --token T)",
+    )?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -108,10 +111,10 @@ async fn join(args: JoinArgs) -> anyhow::Result<ExitCode> {
     } else {
         "is now"
     };
-    println!(
+    print_line(format!(
         "this host {state} a manager of cluster {}, as node {}",
         outcome.cluster, outcome.node
-    );
+    ))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -123,18 +126,18 @@ async fn leave(args: LeaveArgs) -> anyhow::Result<ExitCode> {
         LeaveMode::Graceful
     };
     daemon.leave(mode).await?;
-    println!("this host is no longer a manager; the daemon is waiting for `init`, `join` or `restore`");
+    print_line("this host is no longer a manager; the daemon is waiting for `init`, `join` or `restore`")?;
     Ok(ExitCode::SUCCESS)
 }
 
 async fn unlock(args: &SocketArgs) -> anyhow::Result<ExitCode> {
     let mut daemon = connect(args).await?;
     if daemon.status().await?.state != DaemonPhase::Locked.as_str() {
-        println!("this manager is not locked");
+        print_line("this manager is not locked")?;
         return Ok(ExitCode::SUCCESS);
     }
     daemon.unlock(read_secret("Unlock key")?).await?;
-    println!("this manager is unlocked");
+    print_line("this manager is unlocked")?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -161,11 +164,11 @@ async fn recover(args: RecoverArgs) -> anyhow::Result<ExitCode> {
         RecoverMode::DryRun
     };
     connect(&args.socket).await?.recover(mode).await?;
-    println!("recovered: this host is the only manager now");
-    println!(
+    print_line("recovered: this host is the only manager now")?;
+    print_line(
         "next: check `shoal cluster status`, remove lost nodes with `shoal node rm --force`, and add \
-         managers with `shoal node promote`"
-    );
+         managers with `shoal node promote`",
+    )?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -188,18 +191,18 @@ async fn restore(args: RestoreArgs) -> anyhow::Result<ExitCode> {
         dry_run: args.dry_run,
     };
     let restored = daemon.restore(command).await?;
-    println!("{manifest}");
+    print_line(&manifest)?;
     print_warnings(&restored.warnings);
     if let Some(effects) = effects {
-        println!(
+        print_line(format!(
             "{effects}\nDry run: nothing was changed. This host would become the only manager, at {}.",
             restored.address
-        );
+        ))?;
         return Ok(ExitCode::SUCCESS);
     }
     DaemonClient::wait_until_running(DaemonKind::Manager, &args.socket.socket).await?;
     let (address, token) = (restored.address, restored.token);
-    println!(
+    print_line(format!(
         "The cluster is restored, and scheduling is paused. This host is its only manager.
 
 1. On every surviving node, run this. The node keeps its containers.
@@ -208,8 +211,8 @@ async fn restore(args: RestoreArgs) -> anyhow::Result<ExitCode> {
      shoal cluster status
 3. Start scheduling:
      shoal cluster resume"
-    );
-    eprintln!(
+    ))?;
+    print_error_line(
         "
 warning: every change after the backup is lost, including node removals and revoked tokens and certificates. When all nodes
 have reconnected, remove such nodes again and rotate the credentials:
@@ -222,6 +225,6 @@ have reconnected, remove such nodes again and rotate the credentials:
 }
 
 async fn status(args: &SocketArgs) -> anyhow::Result<ExitCode> {
-    println!("{}", connect(args).await?.status().await?);
+    print_line(connect(args).await?.status().await?)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -12,6 +12,7 @@ pub mod local;
 pub mod local_client;
 pub mod log_buffer;
 pub mod merge;
+pub mod output;
 pub mod program;
 pub mod routes;
 pub mod socket;

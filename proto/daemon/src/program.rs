@@ -95,6 +95,6 @@ pub fn exit_code(kind: DaemonKind, result: Result<Exit, impl FatalError>) -> Exi
 /// Prints warnings to standard error.
 pub fn print_warnings(warnings: &[String]) {
     for warning in warnings {
-        eprintln!("warning: {warning}");
+        crate::output::print_error_line(format!("warning: {warning}"));
     }
 }
