@@ -118,9 +118,8 @@ pub fn check_model(model: &mut ComposeModel, stack: &str, findings: &mut Finding
 /// Runs the manager-side validation that needs no cluster state. `spec` must be the conversion of `model`.
 pub fn check_specs(model: &ComposeModel, spec: &StackSpec, findings: &mut Findings) {
     for ((name, service), spec) in model.services.iter().zip(&spec.services) {
-        if let (Some(span), Err(error)) = (service.strategy, release::validate(spec)) {
-            let key = format!("services.{name}.deploy.update_config.x-shoal.strategy");
-            findings.error(span, key, error.to_string());
+        if let (Some(key), Err(error)) = (&service.strategy, release::validate(spec)) {
+            findings.error(key.span, &key.value, error.to_string());
         } else if let Err(message) = validate::validate_request(spec) {
             findings.error(service.span, format!("services.{name}"), message);
         }

@@ -5,6 +5,7 @@
 
 mod block_io;
 mod build;
+mod extension;
 mod guide;
 mod network;
 
@@ -54,6 +55,7 @@ pub fn all() -> impl Iterator<Item = (&'static str, KeySupport)> {
     let nested_keys = |key: &str| match key {
         "services.*.blkio_config" => block_io::KEYS,
         "services.*.build" => build::KEYS,
+        "services.*.x-shoal" => extension::KEYS,
         "networks" => network::KEYS,
         _ => &[],
     };
@@ -522,7 +524,6 @@ const KEYS: &[(&str, KeySupport)] = &[
     ),
     ("services.*.working_dir", Supported),
     ("services.*.x-shoal", Supported),
-    ("services.*.x-shoal.docker_api", Supported),
     ("networks", Supported),
     ("volumes", Supported),
     ("volumes.*", Supported),

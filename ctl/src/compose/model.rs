@@ -88,8 +88,8 @@ pub struct Service {
     pub build: Option<SourceSpan>,
     /// Location of `deploy.endpoint_mode`, if it is `dnsrr`.
     pub dnsrr: Option<SourceSpan>,
-    /// Location of `deploy.update_config.x-shoal.strategy`, if it is canary or blue-green.
-    pub strategy: Option<SourceSpan>,
+    /// The key path and location of the update's `strategy`, if it is canary or blue-green.
+    pub strategy: Option<Spanned<String>>,
     /// The policy from `deploy.restart_policy`, or else from `restart`. The default depends on other services.
     pub restart: Option<RestartPolicy>,
     /// Mounts from `volumes:` and `tmpfs:`.

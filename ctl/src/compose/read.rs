@@ -11,6 +11,7 @@ mod content;
 mod deploy;
 mod engine;
 mod environment;
+mod extension;
 mod generic_resources;
 mod hook;
 mod links;

@@ -9,7 +9,7 @@ use shoal_proto::object::update::{FailureAction, UpdatePolicy};
 use shoal_proto::spec::constraint;
 use shoal_proto::spec::resources::{ResourceSpec, Resources};
 
-use super::{ModelReader, Section, generic_resources, release};
+use super::{ModelReader, Section, extension, generic_resources, release};
 use crate::compose::finding::Finding;
 use crate::compose::model::{Service, Spanned};
 use crate::values;
@@ -23,17 +23,20 @@ pub(super) fn read(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, serv
     let (settings, template) = (&mut service.settings, &mut service.template);
     settings.mode = mode(reader, section, deploy);
     settings.labels = reader.text_map(deploy, "labels");
-    settings.update = update_policy(reader, deploy, "update_config", &settings.mode);
-    settings.rollback = update_policy(reader, deploy, "rollback_config", &settings.mode);
-    let extension = reader.section_or_empty(deploy, "x-shoal");
-    settings.drain_ms = reader.duration_ms(&extension, "drain");
-    settings.min_available = reader.number(&extension, "min_available").unwrap_or_default();
+    let shoal = &reader.section_or_empty(section, "x-shoal");
+    settings.update = update_policy(reader, deploy, shoal, "update_config", &settings.mode);
+    settings.rollback = update_policy(reader, deploy, shoal, "rollback_config", &settings.mode);
+    let nested = &reader.section_or_empty(deploy, "x-shoal");
+    let holder = extension::holder_of(reader, shoal, nested, "drain");
+    settings.drain_ms = reader.duration_ms(holder, "drain");
+    let holder = extension::holder_of(reader, shoal, nested, "min_available");
+    settings.min_available = reader.number(holder, "min_available").unwrap_or_default();
     if let Some(endpoint) = reader.parse_spanned(deploy, "endpoint_mode", values::parse_endpoint_mode) {
         settings.endpoint = endpoint.value;
         service.dnsrr = (endpoint.value == EndpointMode::DnsRoundRobin).then_some(endpoint.span);
     }
     service.restart = restart_policy(reader, deploy).or(restart(reader, section));
-    template.placement = placement(reader, section, deploy);
+    template.placement = placement(reader, section, deploy, shoal);
     let resources = reader.section_or_empty(deploy, "resources");
     let limits = reader.section_or_empty(&resources, "limits");
     let reservations = reader.section_or_empty(&resources, "reservations");
@@ -41,9 +44,12 @@ pub(super) fn read(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, serv
     template.resources.reservations = read_resources(reader, &reservations);
     apply_legacy_limits(reader, section, &mut template.resources);
     template.generic = generic_resources::read(reader, section, &reservations);
-    let extension = reader.section_or_empty(section, "x-shoal");
-    template.docker_api = reader.parse(&extension, "docker_api", str::parse);
-    release::read(reader, deploy, service);
+    template.docker_api = reader.parse(shoal, "docker_api", str::parse);
+    extension::apply_port_settings(reader, shoal, &mut service.ports);
+    // `update_policy` has reported any error in these two sections, and findings are not repeated.
+    let update = &reader.section_or_empty(deploy, "update_config");
+    let release = &extension::section(reader, shoal, update, "update_config");
+    release::read(reader, release, service);
 }
 
 /// Reads `mode:` with the replica count and `max_concurrent:`, and reports those that the mode does not have.
@@ -103,9 +109,14 @@ fn replicas(
 }
 
 /// Reads `deploy.placement` with its `x-shoal` extensions, and the service's `platform:`.
-fn placement(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, deploy: &Section<'_, '_>) -> Placement {
+fn placement(
+    reader: &mut ModelReader<'_>,
+    service: &Section<'_, '_>,
+    deploy: &Section<'_, '_>,
+    shoal: &Section<'_, '_>,
+) -> Placement {
     let section = &reader.section_or_empty(deploy, "placement");
-    let extension = &reader.section_or_empty(section, "x-shoal");
+    let extension = &extension::section(reader, shoal, section, "placement");
     let mut constraints = reader.spanned_texts(section, "constraints");
     constraints.extend(reader.spanned_text(extension, "constraint"));
     for text in &constraints {
@@ -276,15 +287,16 @@ fn quota(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> u64 {
 fn update_policy(
     reader: &mut ModelReader<'_>,
     deploy: &Section<'_, '_>,
+    shoal: &Section<'_, '_>,
     key: &str,
     mode: &SchedulingMode,
 ) -> UpdatePolicy {
     let policy = &reader.section_or_empty(deploy, key);
-    let extension = &reader.section_or_empty(policy, "x-shoal");
+    let extension = &extension::section(reader, shoal, policy, key);
     let default = UpdatePolicy::default();
     let is_rollback = key == "rollback_config";
     if mode.is_job()
-        && let Some(span) = deploy.key_span(key)
+        && let Some(span) = deploy.key_span(key).or_else(|| shoal.key_span(key))
     {
         let message = format!(
             "jobs do not support rolling updates: a change stops all tasks and reruns the job; remove {key}"

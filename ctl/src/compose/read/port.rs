@@ -72,7 +72,8 @@ fn read_raw_port(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -
         _ => Err(format!("{text:?} is not a mode; expected ingress or host")),
     });
     let mode = mode.unwrap_or_default();
-    let prefer = prefer(reader, &section, mode);
+    let extension = reader.section_or_empty(&section, "x-shoal");
+    let prefer = preference(reader, &extension, mode);
     Some(RawPort {
         name: reader.text(&section, "name").unwrap_or_default(),
         parts: ShortPort {
@@ -88,10 +89,13 @@ fn read_raw_port(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -
     })
 }
 
-/// Reads `x-shoal: {prefer: local}`, which is valid only for ingress ports.
-fn prefer(reader: &mut ModelReader<'_>, port: &Section<'_, '_>, mode: PortMode) -> Option<RoutingPreference> {
-    let extension = reader.section(port, "x-shoal")?;
-    reader.parse(&extension, "prefer", |text| match (text, mode) {
+/// Reads `prefer: local`, which is valid only for ingress ports.
+pub(super) fn preference(
+    reader: &mut ModelReader<'_>,
+    extension: &Section<'_, '_>,
+    mode: PortMode,
+) -> Option<RoutingPreference> {
+    reader.parse(extension, "prefer", |text| match (text, mode) {
         ("local", PortMode::Ingress) => Ok(RoutingPreference::Local),
         ("local", PortMode::Host) => {
             Err("requires mode: ingress; a host-mode port is served only by its own node".to_owned())

@@ -1,4 +1,5 @@
-//! Reads the canary and blue-green settings in a Compose service's `deploy.update_config.x-shoal`.
+//! Reads the canary and blue-green settings in a Compose service's `x-shoal.update_config`, or in
+//! `deploy.update_config.x-shoal`.
 //!
 //! Such an update is called a release. The new tasks start alongside the old ones, pass through steps that
 //! each have a weight (a percentage of new connections) and a pause, and are then promoted to take all
@@ -21,20 +22,7 @@ const STRATEGY_KEYS: [(&str, Option<Strategy>); 5] = [
 ];
 
 /// Reads the release policy and the preview ports into `service`.
-pub(super) fn read(reader: &mut ModelReader<'_>, deploy: &Section<'_, '_>, service: &mut Service) {
-    // A value that is not a mapping has already been reported by `deploy::update_policy`.
-    let Some(map) = deploy
-        .map
-        .get("update_config")
-        .and_then(|update| update.as_map()?.get("x-shoal")?.as_map())
-    else {
-        return;
-    };
-    let update_path = deploy.path.key("update_config");
-    let section = &Section {
-        map,
-        path: update_path.key("x-shoal"),
-    };
+pub(super) fn read(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, service: &mut Service) {
     // `declared` is `None` if the key is absent or invalid. `strategy` is also `None` for `rolling`.
     let declared = reader.parse_spanned(section, "strategy", parse_strategy);
     let strategy = declared.as_ref().and_then(|declared| declared.value);
@@ -58,7 +46,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, deploy: &Section<'_, '_>, servi
         .unwrap_or(policy.keep_old_ms);
     policy.check = check(reader, section);
     service.settings.release = Some(Box::new(policy));
-    service.strategy = declared.map(|declared| declared.span);
+    service.strategy = declared.map(|declared| declared.span.wrap(section.path.key("strategy").to_string()));
     for mut port in port::read(reader, section, "preview_ports") {
         port.value.spec.preview = true;
         service.ports.push(port);
