@@ -254,7 +254,11 @@ fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
     // While h3 is old, the new level is rejected under a new leader and under an old one.
     make_leader(cluster, 1)?;
     let old = release.version;
-    assert_refused(first, "shoal cluster upgrade --finish", &format!("manager h3 runs {old}"))?;
+    assert_refused(
+        first,
+        "shoal cluster upgrade --finish",
+        &format!("manager h3 runs {old}"),
+    )?;
     assert_newer_features_refused(first, release)?;
     first.sh(&format!(
         "shoal node ls | grep 'h3 .* {old}' && shoal version | tee /dev/stderr | grep 'h2 .*{VERSION}'"
@@ -265,7 +269,11 @@ fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
          shoal service update --env-add A=1 --label-add a=1 --update-parallelism 0 mixed && shoal service rm mixed",
     )?;
     make_leader(cluster, 3)?;
-    let refusal = if release.level == 1 { "a manager is too old" } else { "is too old for level 3" };
+    let refusal = if release.level == 1 {
+        "a manager is too old"
+    } else {
+        "is too old for level 3"
+    };
     assert_refused(first, "shoal cluster upgrade --finish", refusal)?;
     assert_refused(first, MOVE_INGRESS, "shoal cluster upgrade --finish")?;
 
@@ -368,7 +376,10 @@ fn old_programs_work_at_the_new_level(cluster: &Cluster, release: Release) -> Re
 fn old_managers_are_refused(cluster: &Cluster, release: Release) -> Result<()> {
     let (member, outsider) = (cluster.bed.host(3), cluster.bed.host(4));
     let run_old = "systemctl stop shoal-manager; timeout 60 old/bin/shoal-manager run";
-    let refusal = format!("has level {LEVEL}, this build understands up to {}", release.level);
+    let refusal = format!(
+        "has level {LEVEL}, this build understands up to {}",
+        release.level
+    );
     assert_refused(member, run_old, &refusal)?;
     member.sh("systemctl start shoal-manager")?;
     wait_healthy(cluster)?;

@@ -90,8 +90,13 @@ fn network_conflicts_are_rejected_and_name_their_owner() -> Result<()> {
     assert!(subnet_and_usage("ingress").is_some(), "{networks:?}");
 
     // The ingress network moves with its tasks, but not onto the host.
-    cluster.ok("service create --name edge -p 8000:8000 --update-monitor 0s --no-resolve-image shoal/web:1")?;
-    assert_rejected(&cluster, &format!("cluster update --ingress-subnet {host_subnet}"), &["on node h1"])?;
+    cluster
+        .ok("service create --name edge -p 8000:8000 --update-monitor 0s --no-resolve-image shoal/web:1")?;
+    assert_rejected(
+        &cluster,
+        &format!("cluster update --ingress-subnet {host_subnet}"),
+        &["on node h1"],
+    )?;
     cluster.ok("cluster update --ingress-subnet 172.30.0.0/16")?;
     let serves = "curl -sf -m 2 127.0.0.1:8000 && shoal exec edge hostname -i | grep 172.30.0. && ! ip route | grep 10.128.";
     host.wait_sh("edge to serve from the new subnet", TIMEOUT, serves)?;

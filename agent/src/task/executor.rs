@@ -31,7 +31,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures::future::join_all;
 use shoal_proto::id::{ClusterId, TaskId, VersionId};
 use shoal_proto::net::view::TrafficEncryption;
 use shoal_proto::object::service::{HostPort, TaskTemplate};

@@ -3,7 +3,7 @@
 use shoal_proto::spec::container::PullPolicy;
 
 use super::{Executor, ExecutorEvent, JobOutcome};
-use crate::engine::ContainerPlan;
+use crate::engine::{ContainerPlan, with_each_credential};
 use crate::task::assignments::AssignedTask;
 
 impl Executor {
@@ -21,11 +21,8 @@ impl Executor {
                 JobOutcome::Progress(message),
             ))
         };
-        if let Err(error) = self
-            .engine
-            .pull(image, assigned.credential.as_ref(), &progress)
-            .await
-        {
+        let pull = |credential| self.engine.pull(image, credential, &progress);
+        if let Err(error) = with_each_credential(&assigned.credentials, pull).await {
             tracing::warn!(task = %assigned.task, image, %error, "cannot pull the image; using the node's copy");
         }
     }

@@ -112,7 +112,11 @@ impl World {
             wake_at: None,
             leader_seed: seed,
         };
-        let cluster = Cluster::new(world.ids.cluster(now), shoal_proto::level::CURRENT, RootCa::default());
+        let cluster = Cluster::new(
+            world.ids.cluster(now),
+            shoal_proto::level::CURRENT,
+            RootCa::default(),
+        );
         let mut transaction = Transaction::new();
         transaction.put(cluster);
         world.apply(vec![transaction]);

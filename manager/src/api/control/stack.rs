@@ -134,7 +134,10 @@ pub(super) async fn deploy(
         .iter()
         .flat_map(|service| service_warnings(&state, service));
     let warnings = spec_warnings.chain(path_warnings).chain(conflicts);
-    response.get_mut().warnings.extend(warnings.chain(volumes.warnings));
+    response
+        .get_mut()
+        .warnings
+        .extend(warnings.chain(volumes.warnings));
     if let Some((state, transaction)) = dry_run_plan {
         placement::add_predictions(api, state, transaction, response.get_mut()).await?;
     }

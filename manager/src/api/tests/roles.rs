@@ -471,7 +471,12 @@ async fn deployer_cannot_use_stored_credentials_or_overwrite_shared_image_tags()
         ..deploy_request_with_password("shop")
     };
     deployer.deploy_stack(with_own_credential).await.unwrap();
-    let stored = fixture.manager.machine.state().registry("private.example").cloned();
+    let stored = fixture
+        .manager
+        .machine
+        .state()
+        .registry("private.example")
+        .cloned();
     assert_eq!(stored.unwrap().password, "old");
 
     // Using the stored credential to pull or resolve an image needs a registry grant.

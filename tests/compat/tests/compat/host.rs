@@ -117,7 +117,10 @@ async fn recovers_the_records_that_are_only_in_a_released_write_ahead_log() -> R
         assert!(open(&whole).await?.config_named("last-write-3").is_some());
 
         fs::remove_file(without_wal.path().join("killed/manager/log.wal"))?;
-        let error = open(&without_wal).await.err().context("the database has every write")?;
+        let error = open(&without_wal)
+            .await
+            .err()
+            .context("the database has every write")?;
         assert!(format!("{error:#}").contains("is truncated"), "{error:#}");
     }
     Ok(())
@@ -134,15 +137,30 @@ fn reads_a_released_cluster_backup() -> Result<()> {
         };
         let mut snapshot = Vec::new();
         let no_prompt = || Err(std::io::Error::other("the passphrase is in a file"));
-        let manifest = cluster_backup::read(&host.path().join("cluster.age"), keys, no_prompt, &mut snapshot)?;
-        assert_eq!((&*manifest.version, manifest.level), (release.version, release.level));
+        let manifest =
+            cluster_backup::read(&host.path().join("cluster.age"), keys, no_prompt, &mut snapshot)?;
+        assert_eq!(
+            (&*manifest.version, manifest.level),
+            (release.version, release.level)
+        );
 
         let state = State::from_snapshot(&snapshot)?;
         assert_same_bytes("the backup's state", &state.to_snapshot()?, &snapshot);
-        assert!(state.service_named("canary").context("no canary")?.awaits_promotion());
-        let names: BTreeSet<_> = state.operators().filter_map(|operator| operator.name.as_deref()).collect();
+        assert!(
+            state
+                .service_named("canary")
+                .context("no canary")?
+                .awaits_promotion()
+        );
+        let names: BTreeSet<_> = state
+            .operators()
+            .filter_map(|operator| operator.name.as_deref())
+            .collect();
         assert_eq!(names, BTreeSet::from(["ann", "bob", "eve"]));
-        let results: BTreeSet<_> = state.audit_records().map(|record| record.result.as_str()).collect();
+        let results: BTreeSet<_> = state
+            .audit_records()
+            .map(|record| record.result.as_str())
+            .collect();
         assert_eq!(results, BTreeSet::from(["denied", "failed", "ok"]));
     }
     Ok(())

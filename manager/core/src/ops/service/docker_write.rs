@@ -28,6 +28,7 @@ pub fn record(
     };
     let (state, service) = (request.state, &mut plan.service);
     let before = state.service(service.id);
+    let stored = service.clone();
     let new_revision = plan.transaction.changes.iter().find_map(|change| match change {
         Change::Put(Object::Revision(revision)) if revision.id == service.revision => Some(revision),
         _ => None,
@@ -46,20 +47,10 @@ pub fn record(
         replaces_tasks,
         ..write.clone()
     }));
-    let planned = plan
-        .transaction
-        .changes
-        .iter_mut()
-        .find_map(|change| match change {
-            Change::Put(object @ Object::Service(_)) => Some(object),
-            _ => None,
-        });
-    match planned {
-        Some(object) => *object = service.clone().into(),
-        None => {
-            plan.transaction.put(service.clone());
-        }
-    }
+    plan.transaction.amend_service(&stored, |planned| {
+        planned.previous_revision = plan.service.previous_revision;
+        planned.docker_write.clone_from(&plan.service.docker_write);
+    });
     plan
 }
 

@@ -21,8 +21,8 @@ use super::remove::clean_up;
 use super::rollback::{RollbackCause, StackRollbackRequest, rollback};
 use crate::ids::IdSource;
 use crate::ops::PlanContext;
-use crate::settings::AUTOMATIC_WRITER;
 use crate::ops::access::check_leaders_rollback;
+use crate::settings::AUTOMATIC_WRITER;
 use crate::state::{State, Transaction};
 
 /// Returns the next change that the stack needs, if any, with a description in the form of a CLI command.
