@@ -142,6 +142,9 @@ impl<'a> Permissions<'a> {
             .flatten()
             .filter_map(|id| self.object(&ObjectKey::Revision(id)));
         let mut required = self.grants_for_settings(&service.settings);
+        if let (Some(_), Some(restored)) = (unfinished, &service.rollback_settings) {
+            required.extend(self.grants_for_settings(restored));
+        }
         for revision in revisions {
             if let Object::Revision(revision) = revision {
                 required.extend(self.grants_for_template(service, &revision.template));

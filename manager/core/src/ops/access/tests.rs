@@ -522,3 +522,20 @@ fn deployer_may_delete_only_the_volumes_that_it_could_mount_in_its_stacks() {
         assert!(stacks.permissions().check_volume(name).is_err(), "{name}");
     }
 }
+
+#[test]
+fn settings_that_a_failed_update_would_restore_need_their_grants() {
+    let mut stacks = TwoStacks::new();
+    stacks
+        .fixture
+        .edit("shop_web", |spec| spec.template.force_update += 1);
+    let mut service = Service::clone(stacks.fixture.state.service_named("shop_web").unwrap());
+    let mut restored = service.settings.clone();
+    restored.ingress_ports[0].published_port = 22;
+    service.rollback_settings = Some(Box::new(restored));
+    let reason = stacks.permissions().check_service(&service).unwrap_err().reason;
+    assert!(reason.contains("--allow port:22"), "{reason}");
+
+    service.rollout = None;
+    assert_eq!(stacks.permissions().check_service(&service), Ok(()));
+}
