@@ -286,3 +286,19 @@ async fn tells_swarm_tasks_and_compose_containers_from_its_own() {
     let foreign = engine.client.foreign_containers(cluster()).await.unwrap();
     assert_eq!(foreign, [expected(true, None), expected(false, Some("shop"))]);
 }
+
+#[tokio::test]
+async fn lists_the_volumes_of_a_plugin_that_the_client_cannot_parse() {
+    let volume = |name: &str, driver: &str| json!({"Name": name, "Driver": driver, "Mountpoint": "", "Labels": {}, "Options": {}, "Scope": "local"});
+    let (near, far) = (volume("near", "local"), volume("far", "sshfs:latest"));
+    let engine = MockEngine::start(vec![
+        ("/plugins", 200, json!([{"Name": "sshfs:latest", "Config": null}])),
+        ("/containers/json", 200, json!([])),
+        ("driver", 200, json!({"Volumes": [near]})),
+        ("/volumes", 200, json!({"Volumes": [near, far]})),
+    ]);
+    let listed = crate::volumes::list(&engine.client, cluster(), crate::volumes::SizeMode::Skip).await;
+    let volumes = listed.unwrap().volumes;
+    let names: Vec<_> = volumes.iter().map(|(volume, _)| &volume.plan.name).collect();
+    assert_eq!(names, ["near", "far"]);
+}

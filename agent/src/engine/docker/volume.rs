@@ -40,6 +40,9 @@ const MOUNT_POINT: &str = "/data";
 /// Timeout for writing or deleting the files of a volume.
 const FILE_OPERATION_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3_600);
 
+/// Stands for all plugins if their names cannot be read.
+const UNNAMED_PLUGINS: &str = "(name unknown)";
+
 /// Lists one driver's volumes with the containers that mount them.
 pub(super) async fn list(
     engine: &DockerEngine,
@@ -47,7 +50,10 @@ pub(super) async fn list(
     driver: &str,
 ) -> EngineResult<Vec<ObservedVolume>> {
     let mut users = users_by_volume(engine, cluster).await?;
-    let filters = Filters::from([("driver", vec![driver.to_owned()])]);
+    let mut filters = Filters::new();
+    if driver != UNNAMED_PLUGINS {
+        filters.insert("driver", vec![driver.to_owned()]);
+    }
     let options = ListVolumesOptionsBuilder::new().filters(&filters).build();
     let response = engine.check(engine.client()?.list_volumes(Some(options)).await)?;
     // The Engine reports a plugin's failure only as a warning.
@@ -74,6 +80,7 @@ pub(super) async fn list(
         .volumes
         .unwrap_or_default()
         .into_iter()
+        .filter(|volume| driver != UNNAMED_PLUGINS || volume.driver != LOCAL_DRIVER)
         .map(to_observed)
         .collect())
 }
@@ -85,7 +92,12 @@ pub(super) async fn plugins(engine: &DockerEngine) -> EngineResult<Vec<String>> 
     let mut names = legacy.and_then(|plugins| plugins.volume).unwrap_or_default();
     let filters = Filters::from([("capability", vec!["volumedriver".to_owned()])]);
     let options = ListPluginsOptionsBuilder::new().filters(&filters).build();
-    let managed = engine.check(client.list_plugins(Some(options)).await)?;
+    let managed = match engine.check(client.list_plugins(Some(options)).await) {
+        Ok(managed) => managed,
+        Err(error) if error.is_unreachable() => return Err(error),
+        // bollard rejects a plugin with a setting that has no value.
+        Err(_) => return Ok(vec![UNNAMED_PLUGINS.to_owned()]),
+    };
     names.extend(
         managed
             .into_iter()
@@ -341,7 +353,7 @@ pub(super) async fn exchange(
     };
     // The first check finds a task whose start has passed the gate. The second finds a container that another
     // client of the Engine started with the old files.
-    let _no_start = engine.start_gate.lock().await;
+    let no_start = engine.start_gate.lock().await;
     ensure_unused().await?;
     exchange()?;
     let unused = ensure_unused().await;
@@ -349,7 +361,16 @@ pub(super) async fn exchange(
         // Undo the swap.
         exchange()?;
     }
-    unused
+    drop(no_start);
+    unused?;
+    // The source of a move may be deleted as soon as this returns.
+    let parent = Path::new(&target_dir).with_file_name("");
+    let flushed = async { tokio::fs::File::open(parent).await?.sync_all().await };
+    flushed.await.map_err(|error| {
+        EngineError::Rejected(format!(
+            "{target_dir} was replaced, but not flushed to disk: {error}"
+        ))
+    })
 }
 
 fn exchange_dirs(first: &Path, second: &Path) -> std::io::Result<()> {
