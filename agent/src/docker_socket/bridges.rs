@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use shoal_proto::id::NetworkId;
 use shoal_proto::net::view::{TrafficEncryption, View};
 use shoal_proto::object::network::Network;
@@ -58,6 +58,10 @@ impl Bridges {
         );
 
         let mut plan = network_plan(network, node_info)?;
+        let bridges = BTreeSet::from([plan.bridge.clone()]);
+        if let Some(conflict) = reconciler.network_conflict(&bridges).await {
+            bail!(conflict);
+        }
         let mut max_mtu = reconciler.mtu().await;
         if plan.encryption == TrafficEncryption::Encrypted {
             ensure!(
@@ -71,7 +75,7 @@ impl Bridges {
             plan.prefix = None;
         }
         engine.ensure_network(&plan).await?;
-        reconciler.wait_for_bridges(&BTreeSet::from([plan.bridge])).await;
+        reconciler.wait_for_bridges(&bridges).await;
         Ok(())
     }
 }
