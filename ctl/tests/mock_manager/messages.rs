@@ -10,7 +10,7 @@ use serde_json::json;
 use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
 use shoal_proto::object::Meta;
 use shoal_proto::object::health::HealthState;
-use shoal_proto::object::node::{Node, NodeState};
+use shoal_proto::object::node::{Node, NodeDescription, NodeState};
 use shoal_proto::object::service::{SchedulingMode, Service};
 use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::time::Timestamp;
@@ -86,7 +86,10 @@ async fn list_silent_node(state: NodeState, health: Option<wire::Health>) -> Out
         status: Default::default(),
     };
     node.status.state = state;
-    node.status.description = Some(Default::default());
+    node.status.description = Some(NodeDescription {
+        hostname: "h1".to_owned(),
+        ..Default::default()
+    });
     let row = wire::NodeRow {
         node: Some((&node).into()),
         health,
