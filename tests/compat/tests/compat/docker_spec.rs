@@ -6,11 +6,30 @@
 use serde_json::{Value, json};
 use shoal_compat::sampler::Sampler;
 use shoal_docker_api::spec::{from_json, to_json};
-use shoal_proto::object::service::{IngressPort, Protocol, RoutingPreference, ServiceSpec};
+use shoal_proto::object::service::{
+    IngressPort, Protocol, RoutingPreference, SLOT_ATTEMPTS_MAX, ServiceSpec,
+};
 
 fn random_specs(count: usize) -> impl Iterator<Item = ServiceSpec> {
     let mut sampler = Sampler::random(2);
-    (0..count).map(move |_| sampler.sample())
+    (0..count).map(move |_| without_adjusted_values(sampler.sample()))
+}
+
+/// Replaces the values that no manager stores, and that `from_json` adjusts with a warning.
+fn without_adjusted_values(mut spec: ServiceSpec) -> ServiceSpec {
+    let placement = &mut spec.template.placement;
+    for (index, label) in placement.spread.iter_mut().enumerate() {
+        *label = format!("node.labels.zone{index}");
+    }
+    if spec.settings.mode.scale().is_none() {
+        placement.max_replicas_per_node = 0;
+    }
+    spec.settings.restart.max_attempts %= SLOT_ATTEMPTS_MAX as u64;
+    let resources = &mut spec.template.resources;
+    let (reserved, limits) = (&mut resources.reservations, &resources.limits);
+    reserved.nano_cpus = reserved.nano_cpus.min(limits.nano_cpus);
+    reserved.memory_bytes = reserved.memory_bytes.min(limits.memory_bytes);
+    spec
 }
 
 fn docker_json(spec: &ServiceSpec) -> Value {
