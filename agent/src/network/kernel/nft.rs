@@ -44,12 +44,12 @@ pub(super) async fn probe_conntrack_timeout(nft_pids: &NftPids) -> Result<Conntr
     Ok(ConntrackTimeout::Fixed)
 }
 
-/// Probes whether the kernel supports conntrack zones and deleting set elements from rules, using a dry run.
+/// Probes whether the kernel supports conntrack zones and sets that rules fill, using a dry run.
 pub(super) async fn probe_conntrack_zones(nft_pids: &NftPids) -> Result<ConntrackZones, KernelError> {
     let probe = "add table ip shoal-check
          add set ip shoal-check s { type ipv4_addr; flags dynamic,timeout; timeout 1m; size 1; }
          add chain ip shoal-check c { type filter hook prerouting priority -295; }
-         add rule ip shoal-check c delete @s { ip saddr } ct original zone set @ll,80,16";
+         add rule ip shoal-check c update @s { ip saddr } ct original zone set @ll,80,16";
     let stderr = match run(&["--check", "-f", "-"], probe, nft_pids).await {
         Err(KernelError::Nft(stderr)) => stderr,
         other => return other.map(|_| ConntrackZones::Supported),

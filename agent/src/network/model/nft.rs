@@ -202,7 +202,7 @@ impl SetType {
         }
     }
 
-    /// Returns the type of a set that rules fill.
+    /// Returns the type of a set that rules fill. Its elements last as long as conntrack keeps an idle TCP connection.
     #[must_use]
     pub const fn cache(key: &'static str) -> Self {
         Self {
@@ -243,7 +243,7 @@ impl SetType {
             text.push_str(" flags interval;");
         }
         if self.is_cache {
-            text.push_str(" flags dynamic,timeout; timeout 10m; size 65535;");
+            text.push_str(" flags dynamic,timeout; timeout 5d; size 65535;");
         }
         text + " }"
     }

@@ -85,7 +85,7 @@ pub(super) fn static_chains(view: &View, addressing: FamilyAddressing) -> BTreeM
     BTreeMap::from(chains.map(|(name, hook, rules)| (name.to_owned(), NftChain::new(hook, rules))))
 }
 
-pub(super) const fn icmp(family: IpFamily) -> &'static str {
+const fn icmp(family: IpFamily) -> &'static str {
     match family {
         IpFamily::V4 => "icmp",
         IpFamily::V6 => "icmpv6",
@@ -266,10 +266,11 @@ fn reject() -> Vec<String> {
     ]
 }
 
-/// Resets TCP connections to a lost task. Nothing else would, because its node does not respond.
+/// Resets TCP connections to a lost task. Nothing else would, because its node does not respond. The task's own
+/// connections are spared: if only its agent is down, it may still serve clients.
 fn reset_lost(family: IpFamily) -> String {
     let ip = family.nft_keyword();
-    format!("oifname \"shl*\" {ip} daddr @lost meta l4proto tcp reject with tcp reset")
+    format!("oifname \"shl*\" {ip} daddr @lost ct direction original meta l4proto tcp reject with tcp reset")
 }
 
 fn drop_redirects(family: IpFamily) -> String {
