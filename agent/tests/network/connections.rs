@@ -1,10 +1,10 @@
 //! Tests that a TCP connection to a task either works or is reset.
 //!
-//! They run on `packets::Bed`, and listen in `task2` (10.128.16.102, on node 2) themselves to hold connections open.
+//! They run on `packets::Bed`, and listen in a task themselves to hold connections open. `task2` is 10.128.16.102, on
+//! node 2.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
-use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_agent::network::kernel::linux::LinuxKernel;
@@ -16,12 +16,12 @@ use tokio::net::TcpSocket;
 use crate::fixture::{node, reconcile_host, view};
 use crate::netns::NetNamespace;
 use crate::packets::{Bed, address, cluster, with_either_bridging};
-use crate::reconciler::{TIMINGS, apply_view};
+use crate::reconciler::{TIMINGS, apply_view, kernel_without_resolvers};
 
 const READY: [&str; 1] = ["task2"];
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Both ends of a connection to `task2`.
+/// Both ends of a connection to a task.
 struct Connection {
     client: TcpStream,
     server: TcpStream,
@@ -56,9 +56,22 @@ impl Connection {
     }
 }
 
-fn listen(bed: &mut Bed) -> TcpListener {
+fn listen(bed: &mut Bed, task: &str) -> TcpListener {
     bed.tasks.clear();
-    bed.containers["task2"].within(async || TcpListener::bind("0.0.0.0:80").expect("a free port"))
+    bed.containers[task].within(async || TcpListener::bind("0.0.0.0:80").expect("a free port"))
+}
+
+/// Gives node 1 a view in which the tasks of node 2 are lost.
+fn lose_second_node(bed: &Bed) {
+    let mut replaced = cluster(0, &["task1"]);
+    for endpoint in replaced.endpoints.values_mut() {
+        endpoint.is_lost = endpoint.node == node(2);
+    }
+    bed.nodes[0].within(async || {
+        let (reconciler, _task) = NetworkReconciler::start(kernel_without_resolvers(), TIMINGS);
+        apply_view(&reconciler, &cluster(0, &READY), 1).await;
+        apply_view(&reconciler, &replaced, 2).await;
+    });
 }
 
 /// Returns a node's view of the test bed with a third node, which has no tasks.
@@ -71,7 +84,7 @@ fn with_third_node(node_index: usize, ready: &[&str]) -> View {
 #[test]
 fn one_source_port_reaches_a_task_through_every_node() {
     with_either_bridging("same-port", |mut bed| {
-        let listener = listen(&mut bed);
+        let listener = listen(&mut bed, "task2");
         bed.nodes.push(NetNamespace::new());
         bed.connect_host(&bed.nodes[2], 13);
         bed.settle_as(&READY, with_third_node);
@@ -89,9 +102,12 @@ fn one_source_port_reaches_a_task_through_every_node() {
             removed: [address(1, 102).into()].into(),
             ..StaleFlows::default()
         };
-        let _held = Connection::open(&listener, &bed.client, 0, "10.99.0.11:8001");
+        let _held = ["10.99.0.11:8001", "10.99.0.13:8001"]
+            .map(|to| Connection::open(&listener, &bed.client, 5_002, to));
         bed.nodes[1].within(async || {
             let kernel = LinuxKernel::open().expect("netlink");
+            let changes = reconcile_host(&kernel, &with_third_node(1, &READY), [10, 99, 0, 12].into()).await;
+            assert_eq!(changes, [], "the elements that rules added are no drift");
             assert!(kernel.delete_connections(&stale).await.expect("conntrack") > 0);
         });
         let entries = bed.nodes[1].run("cat /proc/net/nf_conntrack");
@@ -100,27 +116,34 @@ fn one_source_port_reaches_a_task_through_every_node() {
 }
 
 #[test]
-fn connection_from_before_the_zones_survives() {
+fn connection_survives_a_downgrade_and_an_upgrade() {
     with_either_bridging("unzoned", |mut bed| {
-        let listener = listen(&mut bed);
+        let listener = listen(&mut bed, "task2");
         bed.settle(&READY);
-        bed.nodes[1].run("nft flush chain ip shoal zone");
         let connection = Connection::open(&listener, &bed.client, 0, "10.99.0.11:8001");
+        // Older releases have no zones.
+        bed.nodes[1].run("nft flush chain ip shoal zone && nft flush chain ip shoal clash");
         connection.assert_works();
         bed.settle(&READY);
         connection.assert_works();
-        let changes = bed.nodes[1].within(async || {
-            let kernel = LinuxKernel::open().expect("netlink");
-            reconcile_host(&kernel, &cluster(1, &READY), [10, 99, 0, 12].into()).await
-        });
-        assert_eq!(changes, [], "the elements that rules added are no drift");
+    });
+}
+
+#[test]
+fn lost_task_that_still_runs_keeps_its_own_connections() {
+    with_either_bridging("spared", |mut bed| {
+        let listener = listen(&mut bed, "task1");
+        bed.settle(&READY);
+        let connection = Connection::open(&listener, &bed.containers["caller2"], 0, "10.128.16.101:80");
+        lose_second_node(&bed);
+        connection.assert_works();
     });
 }
 
 #[test]
 fn connections_to_a_lost_task_are_reset() {
     with_either_bridging("lost", |mut bed| {
-        let listener = listen(&mut bed);
+        let listener = listen(&mut bed, "task2");
         bed.settle(&READY);
         // A task and the host connect to the task's address and to the virtual IP, and a client to the port.
         let mut paths = vec![(&bed.client, "10.99.0.11:8001")];
@@ -132,16 +155,7 @@ fn connections_to_a_lost_task_are_reset() {
         connections.iter().for_each(Connection::assert_works);
 
         bed.switch.run("ip link set p12 down");
-        let mut replaced = cluster(0, &["task1"]);
-        for endpoint in replaced.endpoints.values_mut() {
-            endpoint.is_lost = endpoint.node == node(2);
-        }
-        bed.nodes[0].within(async || {
-            let (reconciler, _task) =
-                NetworkReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), TIMINGS);
-            apply_view(&reconciler, &cluster(0, &READY), 1).await;
-            apply_view(&reconciler, &replaced, 2).await;
-        });
+        lose_second_node(&bed);
         for (index, mut connection) in connections.into_iter().enumerate() {
             let sent = connection.client.write_all(b"x");
             let result = sent.and_then(|()| connection.client.read_exact(&mut [0]));

@@ -11,7 +11,6 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
-use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_agent::network::kernel::linux::LinuxKernel;
@@ -23,7 +22,7 @@ use shoal_proto::net::overlay::OverlayNumber;
 use crate::fixture::{host, node, reconcile_host, view};
 use crate::netns::{in_new_namespace, run, wait_until};
 use crate::packets::{Bed, cluster, http_get, network};
-use crate::reconciler::{TIMINGS, apply_view};
+use crate::reconciler::{TIMINGS, apply_view, kernel_without_resolvers};
 
 /// Only the task on the second node is ready, so a request to `PUBLISHED` crosses the tunnel.
 const READY: [&str; 1] = ["task2"];
@@ -100,8 +99,7 @@ fn upgrade_replaces_old_marks_and_keeps_connections_open() {
     let (mut server, _) = listener.accept().expect("a connection");
     // Upgrade: the current reconciler replaces the old mask and the open connection's mark, 0x10000 (65536).
     bed.nodes[1].within(async || {
-        let (reconciler, _task) =
-            NetworkReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), TIMINGS);
+        let (reconciler, _task) = NetworkReconciler::start(kernel_without_resolvers(), TIMINGS);
         apply_view(&reconciler, &cluster(1, &READY), 1).await;
     });
     let state = bed.nodes[1].run("ip rule; nft list table ip shoal; cat /proc/net/nf_conntrack");
@@ -128,8 +126,7 @@ fn deletes_a_leftover_bridge_on_subnet_reuse_or_leave() {
             ));
         }
         host();
-        let (reconciler, _task) =
-            NetworkReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), TIMINGS);
+        let (reconciler, _task) = NetworkReconciler::start(kernel_without_resolvers(), TIMINGS);
         apply_view(&reconciler, &view(), 1).await;
         let links = run("ip -br link");
         assert!(
@@ -161,15 +158,17 @@ fn host_inside_a_network_recovers_and_keeps_its_other_networks() {
         .run("ip addr add 10.128.32.1/20 dev eth0 && ip addr add 192.0.2.1/32 dev lo");
     bed.nodes[0]
         .run("ip addr add 10.128.32.2/32 dev eth0 && ip route add 192.0.2.1 via 10.128.32.1 dev eth0 onlink");
-    let ping_host = || bed.client.try_run("busybox ping -c 1 -W 1 10.128.32.2");
+    let ping_host = || {
+        bed.client
+            .try_run("busybox ping -c 1 -W 1 -I 192.0.2.1 10.128.32.2")
+    };
     ping_host().expect_err("the installed network cuts the host off");
 
     let bridges = [1, 2].map(|n| [naming::bridge(network(n))].into());
     // Starts a reconciler, and returns the conflict of each network.
     let conflicts = || {
         bed.nodes[0].within(async || {
-            let (reconciler, _task) =
-                NetworkReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), TIMINGS);
+            let (reconciler, _task) = NetworkReconciler::start(kernel_without_resolvers(), TIMINGS);
             apply_view(&reconciler, &cluster(0, &READY), 1).await;
             let first = reconciler.network_conflict(&bridges[0]).await;
             (first, reconciler.network_conflict(&bridges[1]).await)

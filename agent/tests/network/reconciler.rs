@@ -29,6 +29,12 @@ pub(crate) const TIMINGS: ReconcileTiming = ReconcileTiming {
     retry_max_ms: 400,
 };
 
+/// Opens the kernel for a reconciler. It ignores the test machine's resolvers, which may lie in a subnet of the view.
+pub(crate) fn kernel_without_resolvers() -> Arc<LinuxKernel> {
+    let kernel = LinuxKernel::open().expect("netlink");
+    Arc::new(kernel.with_resolv_conf("/nonexistent/etc/resolv.conf".into()))
+}
+
 /// Starts a reconciler and waits until it has applied `view`.
 async fn start_reconciler(kernel: &Arc<LinuxKernel>, view: &View) -> NetworkReconciler {
     let (reconciler, _task) = NetworkReconciler::start(kernel.clone(), TIMINGS);
@@ -71,7 +77,7 @@ async fn wait_for_repair(kernel: &LinuxKernel, view: &View, fault: &str) -> Dura
 fn repairs_drift_automatically() {
     in_new_namespace(async || {
         host();
-        let kernel = Arc::new(LinuxKernel::open().expect("netlink"));
+        let kernel = kernel_without_resolvers();
         let mut service_view = view();
         add_service(&mut service_view, 1, 6);
         let _reconciler = start_reconciler(&kernel, &service_view).await;
@@ -101,7 +107,7 @@ fn repairs_drift_automatically() {
 fn isolates_a_new_bridge_port_promptly() {
     in_new_namespace(async || {
         host();
-        let kernel = Arc::new(LinuxKernel::open().expect("netlink"));
+        let kernel = kernel_without_resolvers();
         let _reconciler = start_reconciler(&kernel, &view()).await;
         let bridge = naming::bridge(network());
         for n in 2..6 {

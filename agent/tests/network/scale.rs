@@ -5,7 +5,6 @@
 //! `add_service(view, n, tasks)` adds service `n` with that many endpoints, and `reconcile` returns the
 //! kernel operations that it applied.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use shoal_agent::network::kernel::linux::LinuxKernel;
@@ -14,7 +13,7 @@ use shoal_agent::network::reconciler::NetworkReconciler;
 
 use crate::fixture::{add_service, host, reconcile, view};
 use crate::netns::in_new_namespace;
-use crate::reconciler::{TIMINGS, apply_view};
+use crate::reconciler::{TIMINGS, apply_view, kernel_without_resolvers};
 
 /// The service counts to test. Each service has ten tasks.
 const SERVICES: [u16; 3] = [10, 100, 1_000];
@@ -24,7 +23,7 @@ fn applies_thousands_of_endpoints_quickly() {
     for services in SERVICES {
         in_new_namespace(async || {
             host();
-            let kernel = Arc::new(LinuxKernel::open().expect("netlink"));
+            let kernel = kernel_without_resolvers();
             let mut service_view = view();
             let (reconciler, _task) = NetworkReconciler::start(kernel, TIMINGS);
             (1..=services).for_each(|number| add_service(&mut service_view, number, 10));

@@ -19,7 +19,7 @@ use shoal_daemon::routes;
 use super::links::{self, Links};
 use super::linux::{LinuxKernel, is_unsupported};
 use super::{KernelError, messages, sysctl};
-use crate::network::dns::{RESOLV_CONF, all_resolvers};
+use crate::network::dns::all_resolvers;
 use crate::network::model::addressing::IpFamily;
 use crate::network::model::conflicts::{AddressUse, ProtectedAddresses};
 use crate::network::model::mtu::DEFAULT_UNDERLAY_MTU;
@@ -48,9 +48,10 @@ pub(super) struct HostAddresses {
 pub(super) fn protected_addresses(
     links: &Links,
     addresses: &HostAddresses,
+    resolv_conf: &Path,
     previous: &ProtectedAddresses,
 ) -> ProtectedAddresses {
-    let resolvers = all_resolvers(Path::new(RESOLV_CONF)).into_iter();
+    let resolvers = all_resolvers(resolv_conf).into_iter();
     let mut protected: ProtectedAddresses = resolvers.map(|ip| (ip, AddressUse::Resolver)).collect();
     for (index, address) in &addresses.all {
         let device = links

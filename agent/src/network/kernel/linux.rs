@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Mutex;
 
 use async_trait::async_trait;
@@ -56,6 +56,8 @@ pub struct LinuxKernel {
     pub(super) nft_pids: NftPids,
     /// Userspace WireGuard, used if the kernel has no WireGuard.
     pub(super) userspace: UserspaceProcess,
+    /// The host's resolver configuration.
+    resolv_conf: PathBuf,
     firewalld: Firewalld,
     firewall_cache: PassCache,
     /// Support for conntrack timeout policies, probed once.
@@ -88,12 +90,20 @@ impl LinuxKernel {
             bridges: Mutex::default(),
             nft_pids: NftPids::default(),
             userspace,
+            resolv_conf: RESOLV_CONF.into(),
             firewalld: Firewalld::default(),
             firewall_cache: PassCache::default(),
             conntrack_timeout: tokio::sync::OnceCell::new(),
             conntrack_zones: tokio::sync::OnceCell::new(),
             dump_lock: tokio::sync::RwLock::default(),
         })
+    }
+
+    /// Reads the host's resolvers from this file instead of `/etc/resolv.conf`.
+    #[must_use]
+    pub fn with_resolv_conf(mut self, path: PathBuf) -> Self {
+        self.resolv_conf = path;
+        self
     }
 
     /// Sends a request that changes kernel state, and waits for the acknowledgement.
@@ -254,12 +264,12 @@ impl Kernel for LinuxKernel {
             underlay_mtu: underlay_mtu(&links, host_device.copied()),
             uplinks: uplinks(&links, host_device.copied()),
             behind_nat: host.is_some() && host_device.is_none(),
-            protected: protected_addresses(&links, &addresses, &observed.local.protected),
+            protected: protected_addresses(&links, &addresses, &self.resolv_conf, &observed.local.protected),
             bridges: links.bridges,
             down_bridges: links.down_bridges,
             wireguard: links.wireguard,
             bridging: sysctl::bridging()?,
-            resolver: Some(engine_resolver(Path::new(RESOLV_CONF))),
+            resolver: Some(engine_resolver(&self.resolv_conf)),
             needs_accept_ra: self
                 .devices_needing_accept_ra(host_device.copied(), &links.names)
                 .await?,
