@@ -320,11 +320,9 @@ impl<'a> ViewBuilder<'a> {
             .and_then(|template| mesh_network(self.state, template));
         let is_visible =
             |network: &NetworkId| is_local || self.resolves_names_on(*network) || mesh == Some(*network);
-        let addresses = task
-            .plan
-            .addresses
-            .iter()
-            .filter(|(network, _)| is_visible(network));
+        let addresses = task.plan.addresses.iter().filter(|(network, address)| {
+            is_visible(network) && !self.is_left_behind(task, *network, *address)
+        });
         let addresses: BTreeMap<NetworkId, Ipv4Addr> = addresses.copied().collect();
         if addresses.is_empty() {
             return None;
@@ -364,6 +362,16 @@ impl<'a> ViewBuilder<'a> {
             is_lost: has_details && !is_local && !node_is_up && !task.plan.desired.wants_to_run(),
             standby: stands_by.then(|| readiness(true)),
         })
+    }
+
+    /// Returns whether a remote task's address is in a subnet from which the ingress network has moved. A move does
+    /// not wait for the tasks of lost nodes, and a route to such an address could capture a host's traffic.
+    fn is_left_behind(&self, task: &Task, network: NetworkId, address: Ipv4Addr) -> bool {
+        let subnet = || self.state.network(network)?.subnet;
+        network == ingress_network()
+            && task.plan.node != Some(self.node)
+            && !task.plan.desired.wants_to_run()
+            && subnet().is_some_and(|subnet| !subnet.contains(address))
     }
 
     /// Returns the task's hostname and, while it receives connections, its short container id. Omits a

@@ -128,6 +128,11 @@ impl StaleViewEntries {
             }
             Object::Network(network) => {
                 self.networks.insert(network.id);
+                if matches!(event.before(), Some(Object::Network(before)) if before.subnet != network.subnet)
+                {
+                    self.tasks
+                        .extend(state.tasks_on_network(network.id).map(|task| task.id));
+                }
             }
             Object::Node(node) if event.before().is_some() => {
                 self.nodes.insert(node.id);

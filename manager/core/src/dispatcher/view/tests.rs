@@ -269,6 +269,33 @@ fn ingress_network_has_no_dns_names() {
 }
 
 #[test]
+fn address_from_before_an_ingress_move_leaves_the_view() {
+    let mut fixture = Fixture::new();
+    let (here, there) = (node(&mut fixture), node(&mut fixture));
+    let spec = NetworkSpec {
+        name: INGRESS_NAME.to_owned(),
+        ..NetworkSpec::default()
+    };
+    let ingress = ingress_network();
+    fixture.put(Network {
+        subnet: "10.1.0.0/16".parse().ok(),
+        ..Network::new(ingress, None, spec)
+    });
+    let web = fixture.service_on("web", 1, &[ingress]);
+    let remote = task(&mut fixture, web, there, (ingress, 1));
+    publish(&mut fixture, web.id);
+    fixture.edit_task(remote, |task| task.plan.desired = DesiredState::Shutdown);
+    let mut view = view_for(&fixture.state, here);
+    assert!(view.endpoints.contains_key(&remote));
+
+    fixture.edit_network(ingress, |network| network.subnet = "10.2.0.0/16".parse().ok());
+    let events = Vec::from_iter(fixture.last_events());
+    super::update(&mut view, &fixture.state, &events).unwrap();
+    assert!(view.endpoints.is_empty());
+    assert_eq!(view, view_for(&fixture.state, here));
+}
+
+#[test]
 fn only_attachable_networks_include_the_blocks_of_other_nodes() {
     let mut fixture = Fixture::new();
     let (here, there) = (node(&mut fixture), node(&mut fixture));
