@@ -40,6 +40,7 @@ const FREE_FORM_ARGS: &[&str] = &[
     "heartbeat_misses",
     "host",
     "if_revision",
+    "ingress_subnet",
     "keep",
     "label_add",
     "label_rm",
