@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::{DaemonError, run};
+use super::{DaemonError, address_ranges, run};
 use crate::daemon::config::{ClusterSpecArgs, RunArgs, SocketArgs};
 use crate::tests::fixture::{TestManager, free_address};
 
@@ -91,7 +91,11 @@ impl TestDaemon {
         self.init_with(wire::InitRequest::default()).await
     }
 
-    async fn init_with(&self, request: wire::InitRequest) -> Result<wire::InitResponse, Status> {
+    /// Like the `init` command, replaces default address ranges that this machine uses.
+    async fn init_with(&self, mut request: wire::InitRequest) -> Result<wire::InitResponse, Status> {
+        let on_host = address_ranges::on_host().await.unwrap();
+        let (spec, _) = ClusterSpecArgs::default().into_spec(&on_host);
+        request.spec.get_or_insert((&spec).into());
         Ok(self.client().await.init(request).await?.into_inner())
     }
 
@@ -266,7 +270,7 @@ async fn init_validates_custom_address_pools() {
         .init_with(request_with_pool("172.24.128.0/17"))
         .await
         .unwrap_err();
-    assert!(error.message().contains("172.24.128.0/17"), "{error}");
+    assert!(error.message().contains("another --address-pool"), "{error}");
     daemon.wait_for_state("waiting").await;
     daemon
         .init_with(request_with_pool("172.24.0.0/15"))
