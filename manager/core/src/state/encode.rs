@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shoal_proto::level;
 
-use super::change::{Change, FORMAT, Proposal, Transaction};
+use super::change::{Change, FORMAT, Proposal};
 use super::limit::{ENTRY_BYTES_MAX, LimitError, check_limit};
 use super::{LEVEL, Object, State};
 
@@ -143,14 +143,6 @@ impl Proposal {
             });
         }
         Ok(proposal)
-    }
-}
-
-impl Transaction {
-    /// Returns a field or variant that the transaction uses and that `level` lacks, if there is one.
-    #[must_use]
-    pub fn missing_at(&self, level: u32) -> Option<&'static level::Addition> {
-        level::missing_at(level, self)
     }
 }
 
