@@ -34,6 +34,8 @@ pub use hook::BackupHooks;
 pub(crate) use inventory::find;
 pub use restore::{BackupChunks, Fidelity, ReplacePolicy, restore};
 
+/// Time limit for listing all volumes. It is below the managers' limit, so that they receive the cause.
+const LIST_TIMEOUT: Duration = Duration::from_secs(7);
 /// Time limit for measuring the disk usage of all volumes.
 const SIZE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before the cleanup is retried while the Engine is unresponsive.
@@ -48,6 +50,11 @@ pub enum VolumeError {
     /// The volume was not found, but may belong to one of these plugins.
     #[error("cannot look up volume {0}: volume plugin {plugins} does not respond on this node", plugins = .1.join(", "))]
     SilentPlugins(String, Vec<String>),
+    /// Even the list of local volumes hangs, as it does while the Engine tries to load a dead legacy plugin.
+    #[error(
+        "the Docker Engine does not list its volumes; look for a dead volume plugin in /run/docker/plugins"
+    )]
+    ListHangs,
     /// An exact restore would lose attributes, for this reason.
     #[error(
         "the copy would lose ACLs or extended attributes: {0}; to accept that, use `shoal volume backup` and `restore`"
@@ -133,7 +140,9 @@ pub async fn list(
     let inventory::NodeInventory {
         mut volumes,
         silent_plugins,
-    } = inventory::all(engine, cluster).await?;
+    } = tokio::time::timeout(LIST_TIMEOUT, inventory::all(engine, cluster))
+        .await
+        .map_err(|_| VolumeError::ListHangs)??;
     volumes.retain(|volume| !is_staged(volume, cluster));
     let dirs = volumes.iter().map(|volume| match sizes {
         SizeMode::Measure if volume.is_host_dir() => Some(volume.mountpoint.clone().into()),

@@ -408,3 +408,11 @@ async fn hung_plugin_hides_only_its_own_volumes() {
     let error = remove(&engine, cluster(), "far").await.unwrap_err().to_string();
     assert!(error.contains("volume plugin stall does not respond"), "{error}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn list_that_hangs_as_a_whole_fails_in_time() {
+    let engine = engine_with_volume(b"files");
+    engine.with(|core| core.hung.insert(LOCAL_DRIVER.to_owned()));
+    let error = list(&engine, cluster(), SizeMode::Skip).await.unwrap_err();
+    assert_eq!(error, VolumeError::ListHangs);
+}
