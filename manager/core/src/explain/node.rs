@@ -65,7 +65,7 @@ fn summary(ctx: &ExplainContext<'_>, node: &Node) -> String {
     }
 }
 
-/// Describes the node's task count, unreserved capacity and volumes, one sentence each.
+/// Describes the node's task count, unreserved capacity, volumes and problems, one sentence each.
 fn facts(ctx: &ExplainContext<'_>, node: &Node) -> Vec<String> {
     let (mut assigned, mut stopping) = (0, 0);
     for task in ctx
@@ -99,6 +99,10 @@ fn facts(ctx: &ExplainContext<'_>, node: &Node) -> Vec<String> {
     let names: Vec<String> = volumes.map(|volume| volume.name.clone()).collect();
     if !names.is_empty() {
         facts.push(format!("it holds the data of {}", text::volumes(&names)));
+    }
+    if let (NodeState::Ready, Some(description)) = (node.status.state, &node.status.description) {
+        facts.extend_from_slice(&description.network_problems);
+        facts.extend_from_slice(&description.host_problems);
     }
     facts
 }

@@ -338,3 +338,17 @@ fn rollback_names_its_numbering_and_the_revision_that_it_restores() {
         ["the rollback from service revision 2 to 3 (a copy of 1) is in progress"]
     );
 }
+
+#[test]
+fn lists_the_problems_that_a_node_reports() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let mut status = Box::new(fixture.state.node(node).unwrap().status.clone());
+    let description = status.description.as_mut().unwrap();
+    description.network_problems = vec!["network front is disabled".to_owned()];
+    description.host_problems = vec!["container web.1 hangs".to_owned()];
+    fixture.change(Change::NodeStatus { node, status });
+    let explanation = ExplainContext::new(&fixture.state, fixture.now).explain_node(node);
+    let expected = ["network front is disabled", "container web.1 hangs"].map(String::from);
+    assert!(explanation.unwrap().facts.ends_with(&expected));
+}
