@@ -18,6 +18,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
+use shoal_proto::level;
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
 use shoal_proto::net::overlay::{OVERLAY_PORT, OVERLAY_VNI};
 use shoal_proto::net::subnet::Subnet;
@@ -38,7 +39,7 @@ use crate::state::{Object, ObjectKey, State, StateEvent};
 const SHORT_ID_CHARS: usize = 12;
 /// The first level at which views have lost endpoints, standby endpoints and stacks. An agent stores its view, and
 /// must be able to return to an older release until the cluster has this level.
-const DETAILS_LEVEL: u32 = 3;
+const DETAILS_LEVEL: u32 = level::THIRD;
 
 /// Computes the complete network view of `node`.
 #[must_use]

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::join_all;
 use shoal_core::state::State;
 use shoal_proto::id::NodeId;
+use shoal_proto::level;
 use shoal_proto::object::network::NetworkSpec;
 use shoal_proto::object::service::{NetworkTarget, ServiceSpec};
 
@@ -15,7 +16,7 @@ use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
 use crate::names::node_name;
 
 /// The first level whose agents list foreign networks.
-const AGENT_LEVEL: u32 = 3;
+const AGENT_LEVEL: u32 = level::THIRD;
 
 /// Returns a warning for each of `networks` whose name is taken on a node that is eligible for one of its services.
 pub(super) async fn warnings(
