@@ -107,7 +107,10 @@ impl MountConflict<'_> {
 
     fn warning(&self) -> String {
         let Self { data, container, .. } = self;
-        format!("container {container}, which is not a task of this cluster, also mounts {data} read-write")
+        format!(
+            "container {container}, which is not a task of this cluster, also mounts {data} read-write; stop it \
+             unless the data is meant for two writers"
+        )
     }
 }
 

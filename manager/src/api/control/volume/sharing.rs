@@ -54,8 +54,9 @@ pub(super) async fn warnings(
                 .filter(|user| user.task_id.is_empty() && user.running && user.writes);
             warnings.extend(writers.map(|user| {
                 format!(
-                    "container {} on node {} mounts volume {} read-write, and is not a task of this cluster; if it is \
-                     a Swarm task or in the stack's Compose project, new tasks on that node wait until it stops",
+                    "container {} on node {} mounts volume {} read-write, and is not a task of this cluster: stop \
+                     it, because two writers can corrupt the data. New tasks start beside it, unless it is a Swarm \
+                     task or in the Compose project of the stack's name",
                     user.container,
                     node_name(state, *node),
                     volume.name
