@@ -315,6 +315,11 @@ fn changed_settings(before: &ClusterSpec, after: &ClusterSpec) -> String {
                 )
                 .collect()
         }
+        "address_pools" => {
+            let pools = after.address_pools.iter().map(ToString::to_string);
+            format!(" {key}={}", pools.collect::<Vec<_>>().join(","))
+        }
+        "overlay_subnet" => format!(" {key}={}", after.overlay_subnet),
         // Its options may include a token.
         "log_driver" => format!(" {key}={}", after.log_driver.name),
         _ => format!(" {key}={}", value.to_string().replace('"', "").to_lowercase()),

@@ -68,6 +68,7 @@ async fn changes_disclosures_and_rejections_are_recorded_once() {
         .unwrap();
     let mut spec = status.into_inner().spec.unwrap();
     spec.set_privileged(wire::Privileged::Refuse);
+    spec.address_pools = vec!["172.20.0.0/14".to_owned()];
     ann.update_cluster(wire::UpdateClusterRequest {
         request_id: new_request_id(),
         spec: Some(spec),
@@ -85,7 +86,7 @@ async fn changes_disclosures_and_rejections_are_recorded_once() {
         "Ok | service logs | service shop_web",
         "Ok | cluster join-token manager | cluster",
         "Ok | cluster unlock-key | cluster",
-        "Ok | cluster update privileged=refuse | cluster",
+        "Ok | cluster update address_pools=172.20.0.0/14 privileged=refuse | cluster",
         "Ok | cluster backup | cluster",
         "Ok | service rm shop_web | service shop_web",
         "Failed | secret rm absent | secret absent",
