@@ -12,7 +12,7 @@ use crate::exit::{Exit, ExitError};
 pub(super) struct StackVolumes {
     /// Volumes that the stacks created. Only these may be deleted.
     owned: Vec<VolumeRow>,
-    /// Volumes that the stacks use but did not create (`external` in the Compose file).
+    /// Volumes that the stacks use but did not create: `external` ones, and those that Swarm or Compose left.
     external: Vec<VolumeRow>,
 }
 
@@ -30,15 +30,17 @@ impl StackVolumes {
     }
 
     /// Splits `rows` into the volumes that one of `stacks` (names) created, and the other volumes whose data
-    /// belongs to one of `services` (ids). Drops the rest.
+    /// belongs to one of `services` (ids) or that are named after one of `stacks`. Drops the rest.
     fn classify(rows: Vec<VolumeRow>, stacks: &[String], services: &[String]) -> Self {
         let mut volumes = Self::default();
         for row in rows {
             let record = row.record.as_ref();
             let used = record.is_some_and(|volume| services.contains(&volume.service.to_string()));
+            let is_named_after = |stack: &String| row.name.starts_with(&format!("{stack}_"));
+            let is_adopted = row.stack.is_empty() && stacks.iter().any(is_named_after);
             if stacks.contains(&row.stack) {
                 volumes.owned.push(row);
-            } else if used {
+            } else if used || is_adopted {
                 volumes.external.push(row);
             }
         }
@@ -119,15 +121,17 @@ mod tests {
 
     #[test]
     fn deletes_only_volumes_that_the_stack_created() {
-        // Stack `shop` has service 1. That service also uses the external volume `shared`.
+        // Stack `shop` has service 1. That service also uses the external volume `shared`. The stack adopted
+        // `shop_old`, which belongs to no service.
         let rows = vec![
             row("shop_data", "shop", 1),
             row("shared", "", 1),
+            row("shop_old", "", 0),
             row("blog_data", "blog", 2),
         ];
         let service = ServiceId::new(Timestamp::from_ms(1), 1).to_string();
         let found = StackVolumes::classify(rows, &["shop".to_owned()], &[service]);
-        assert_eq!((found.owned.len(), found.external.len()), (1, 1));
+        assert_eq!((found.owned.len(), found.external.len()), (1, 2));
         assert!(
             found
                 .deletion_prompt()
