@@ -97,7 +97,11 @@ fn network_conflicts_are_rejected_and_name_their_owner() -> Result<()> {
         &format!("cluster update --ingress-subnet {host_subnet}"),
         &["on node h1"],
     )?;
-    cluster.ok("cluster update --ingress-subnet 172.30.0.0/16")?;
+    let moved = cluster.ok("cluster update --ingress-subnet 172.30.0.0/16 2>&1")?;
+    assert!(
+        moved.contains("can still get addresses in 10.128.0.0/16"),
+        "{moved}"
+    );
     let serves = "curl -sf -m 2 127.0.0.1:8000 && shoal exec edge hostname -i | grep 172.30.0. && ! ip route | grep 10.128.";
     host.wait_sh("edge to serve from the new subnet", TIMEOUT, serves)?;
 

@@ -62,7 +62,7 @@ pub struct ClusterUpdateArgs {
     #[arg(long, value_name = "GRANT")]
     disallow: Vec<Grant>,
     /// Address pool for networks without an explicit subnet (repeatable; replaces all pools; default
-    /// 10.128.0.0/9)
+    /// 10.128.0.0/9, unless the first host used it)
     #[arg(long, value_name = "SUBNET")]
     address_pool: Vec<Subnet>,
     /// Prefix length of the subnets allocated from the address pools (default 20)
@@ -128,6 +128,10 @@ pub(super) async fn run(session: &Session, args: ClusterUpdateArgs) -> anyhow::R
     });
     let ingress_subnet = args.ingress_subnet;
     let has_settings = apply(&mut spec, args)?;
+    let vacated = match ingress_subnet {
+        Some(_) => cluster.network(INGRESS_NAME).await?.network.subnet,
+        None => None,
+    };
     if has_settings || ingress_subnet.is_some() {
         cluster.update_spec(&spec, status.version, ingress_subnet).await?;
     } else if autolock.is_none() {
@@ -141,6 +145,13 @@ pub(super) async fn run(session: &Session, args: ClusterUpdateArgs) -> anyhow::R
     }
     if let Some(subnet) = ingress_subnet {
         wait_for_ingress(&mut cluster, subnet).await?;
+        let is_in_pool = |old: &Subnet| spec.address_pools.iter().any(|pool| pool.overlaps(*old));
+        if let Some(old) = vacated.filter(|old| *old != subnet).filter(is_in_pool) {
+            anstream::eprintln!(
+                "note: new networks can still get addresses in {old}; to prevent that, run `shoal cluster update \
+                 --address-pool SUBNET`"
+            );
+        }
     }
     Ok(Exit::Success)
 }

@@ -75,7 +75,10 @@ pub enum SubnetError {
         gateway: String,
     },
     /// The subnet overlaps a range that is in use.
-    #[error("subnet {subnet} of network {network} overlaps {range}: choose another subnet, or omit it")]
+    #[error(
+        "subnet {subnet} of network {network} overlaps {range}: choose another subnet{}",
+        if network.as_str() == INGRESS_NAME { "" } else { ", or omit it" }
+    )]
     Overlap {
         /// The network's name.
         network: String,
