@@ -200,13 +200,13 @@ fn exec_works_in_a_task_on_another_node(cluster: &Cluster) -> Result<()> {
         cmp /root/sent /root/back && shoal exec remote sh -c 'yes | head -c 9000000' | head -c 3";
     expect_output(cluster, pipe_large_data, SUCCESS, &["y"])?;
 
-    // The manager and the agent both log the command.
+    // The manager and the agent both log the command. The agent omits the arguments, which may be secret.
     for (host, daemon, fragments) in [
         (1, "shoal-manager", ["audit", "exec remote."]),
         (
             2,
             "shoal-agent",
-            ["running a command in a task's container", "exit 42"],
+            ["running a command in a task's container", "program=\"sh\""],
         ),
     ] {
         let log = cluster.bed.host(host).log(daemon)?;
@@ -215,6 +215,7 @@ fn exec_works_in_a_task_on_another_node(cluster: &Cluster) -> Result<()> {
             .any(|line| fragments.iter().all(|fragment| line.contains(fragment)));
         assert!(is_logged, "{daemon} logs the exec command");
     }
+    assert!(!cluster.bed.host(2).log("shoal-agent")?.contains("exit 42"));
     check_exec_on_a_terminal(cluster)?;
     check_exec_ends_with_its_client(cluster, &task.container)?;
     cluster.ok("service rm remote").map(drop)
