@@ -80,9 +80,12 @@ fn transcript(host: &Host) -> Result<Vec<String>> {
         let path = format!("/services/raw{number}");
         api.call("POST", "/services/create", &spec)?;
         api.show(&path, &["/Spec", "/PreviousSpec"])?;
+        // Swarm omits empty limits and reservations. Shoal keeps these keys, because release 0.2.0 has them.
         let defaults = [
             "/Spec/TaskTemplate/ContainerSpec",
-            "/Spec/TaskTemplate/Resources",
+            "/Spec/TaskTemplate/Resources/Limits/NanoCPUs",
+            "/Spec/TaskTemplate/Resources/Reservations/NanoCPUs",
+            "/Spec/TaskTemplate/Resources/Reservations/GenericResources",
             "/Spec/UpdateConfig",
         ];
         api.show(&format!("{path}?insertDefaults=true"), &defaults)?;
