@@ -19,6 +19,8 @@ type Types = BTreeMap<String, String>;
 
 /// Length of an object id. Keys that are ids differ between runs, so paths have `ID` in their place.
 const ID_LENGTH: usize = 25;
+/// Length of a container id, which is treated likewise.
+const CONTAINER_ID_LENGTH: usize = 64;
 
 /// Records the type of `value` at `path`, and the types of everything nested in it.
 fn add_json(path: &str, value: &Value, types: &mut Types) {
@@ -35,7 +37,8 @@ fn add_json(path: &str, value: &Value, types: &mut Types) {
         }
         Value::Object(members) => {
             for (key, member) in members {
-                let is_id = key.len() == ID_LENGTH && key.starts_with(|c: char| c.is_ascii_digit());
+                let is_id = key.len() == CONTAINER_ID_LENGTH
+                    || (key.len() == ID_LENGTH && key.starts_with(|c: char| c.is_ascii_digit()));
                 add_json(
                     &format!("{path}.{}", if is_id { "ID" } else { key }),
                     member,
