@@ -357,9 +357,14 @@ fn newer_tasks_avoid_the_first_agent(cluster: &Cluster) -> Result<()> {
 fn old_programs_work_at_the_new_level(cluster: &Cluster, release: Release) -> Result<()> {
     let (new, old) = (cluster.bed.host(1), cluster.bed.host(4));
     assert_eq!(old.sh("shoal --version")?, format!("shoal {}", release.version));
-    // The old agent is first the destination and then the source of a volume move. It then runs a task
-    // created by the old CLI.
-    new.sh("shoal volume move --remove-source --to h4 shop_data && shoal volume move --remove-source --to h1 shop_data")?;
+    // The old agent is first the destination and then the source of a volume move, in which it loses extended
+    // attributes. It then runs a task created by the old CLI.
+    let lossy_move = "shoal volume move --remove-source --to h4 shop_data";
+    assert_refused(new, lossy_move, "move it without --remove-source")?;
+    new.sh(
+        "set -e; shoal volume move --to h4 shop_data; shoal volume rm --force --node h1 shop_data
+         shoal volume move --to h1 shop_data; shoal volume rm --force --node h4 shop_data",
+    )?;
     old.sh(
         "set -e; shoal cluster update --log-driver json-file --task-history-limit 4; shoal service scale shop_web=8
          shoal stack restart shop db; shoal run --no-resolve-image --constraint node.hostname==h4 shoal/idle:1 true
