@@ -381,10 +381,10 @@ fn old_programs_work_at_the_new_level(cluster: &Cluster, release: Release) -> Re
 fn old_managers_are_refused(cluster: &Cluster, release: Release) -> Result<()> {
     let (member, outsider) = (cluster.bed.host(3), cluster.bed.host(4));
     let run_old = "systemctl stop shoal-manager; timeout 60 old/bin/shoal-manager run";
-    let refusal = format!(
-        "has level {LEVEL}, this build understands up to {}",
-        release.level
-    );
+    let refusal = match release.level {
+        1 => format!("has level {LEVEL}, this build understands up to 1"),
+        level => format!("has level {LEVEL}, but this build supports up to {level}"),
+    };
     assert_refused(member, run_old, &refusal)?;
     member.sh("systemctl start shoal-manager")?;
     wait_healthy(cluster)?;
