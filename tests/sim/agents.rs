@@ -214,13 +214,11 @@ impl Agent {
         let mut to_inspect = BTreeMap::new();
         // Without a hung container, the changes suffice, and are much cheaper than a list.
         if is_stale || !self.engine.hung.is_empty() || !self.local.unreadable.is_empty() {
-            let list: Vec<_> = self.engine.all().map(Into::into).collect();
-            let age = if is_stale {
+            to_inspect = self.list_containers(if is_stale {
                 CacheAge::Stale
             } else {
                 CacheAge::Current
-            };
-            to_inspect = self.local.observe_list(&list, age);
+            });
         }
         for id in &changed {
             let known = self.engine.container(id).or(self.local.containers.get(id));
@@ -234,7 +232,17 @@ impl Agent {
                     .observe_container(&id, task, self.engine.container(&id).cloned());
             }
         }
+        // The agent's next periodic list shows the state of a container that it cannot inspect.
+        if !self.local.unreadable.is_empty() {
+            self.list_containers(CacheAge::Current);
+        }
         !changed.is_empty()
+    }
+
+    /// Passes a list of the containers to the agent, and returns those that it wants to inspect.
+    fn list_containers(&mut self, age: CacheAge) -> BTreeMap<String, TaskId> {
+        let list: Vec<_> = self.engine.all().map(Into::into).collect();
+        self.local.observe_list(&list, age)
     }
 
     fn applied_version(&self) -> AppliedVersion {
