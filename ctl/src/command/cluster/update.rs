@@ -61,8 +61,8 @@ pub struct ClusterUpdateArgs {
     /// Remove an exception; running services are not changed (repeatable)
     #[arg(long, value_name = "GRANT")]
     disallow: Vec<Grant>,
-    /// Address pool for networks without an explicit subnet (repeatable; replaces all pools; default
-    /// 10.128.0.0/9, unless the first host used it)
+    /// Address pool for networks without an explicit subnet (repeatable; replaces all pools; `init` picks
+    /// another if the first host uses the default 10.128.0.0/9)
     #[arg(long, value_name = "SUBNET")]
     address_pool: Vec<Subnet>,
     /// Prefix length of the subnets allocated from the address pools (default 20)
