@@ -65,6 +65,12 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<Exi
         if !args.cancel && !wait.detach {
             let moved = wait_for_move(&mut cluster, &started, wait);
             timeout::with_timeout(wait.explicit_timeout_ms(), moved).await?;
+            if !args.remove_source && !wait.quiet {
+                let volumes = args.volumes.join(" ");
+                anstream::eprintln!(
+                    "note: the source node keeps its copy; to delete it, run `shoal volume rm --node NODE {volumes}`"
+                );
+            }
         }
         wait::services(&mut cluster, started.services, Goal::Settled, wait).await
     })
