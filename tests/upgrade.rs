@@ -109,7 +109,11 @@ fn upgrade_under_load(release: Release) -> Result<Cluster> {
         let writes = scope.spawn(|| repeat(&stop, |number| write(&cluster, number)));
         let upgraded = std::panic::catch_unwind(|| upgrade(&cluster, release));
         stop.store(true, Ordering::Relaxed);
-        (upgraded, requests.join().unwrap(), writes.join().unwrap())
+        (
+            upgraded,
+            requests.join().expect("the requests do not panic"),
+            writes.join().expect("the writes do not panic"),
+        )
     });
     upgraded.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
     let (requests, writes) = (requests?, writes?);

@@ -27,6 +27,26 @@ fn assert_rejected(cluster: &Cluster, arguments: &str, expected: &[&str]) -> Res
     Ok(())
 }
 
+/// The ingress network moves with its tasks, but not onto the host.
+fn check_ingress_move(cluster: &Cluster, host_subnet: &str) -> Result<()> {
+    cluster
+        .ok("service create --name edge -p 8000:8000 --update-monitor 0s --no-resolve-image shoal/web:1")?;
+    assert_rejected(
+        cluster,
+        &format!("cluster update --ingress-subnet {host_subnet}"),
+        &["on node h1"],
+    )?;
+    let moved = cluster.ok("cluster update --ingress-subnet 172.30.0.0/16 2>&1")?;
+    assert!(
+        moved.contains("can still get addresses in 10.128.0.0/16"),
+        "{moved}"
+    );
+    let serves = "curl -sf -m 2 127.0.0.1:8000 && shoal exec edge hostname -i | grep 172.30.0. && ! ip route | grep 10.128.";
+    let host = cluster.bed.host(1);
+    host.wait_sh("edge to serve from the new subnet", TIMEOUT, serves)
+        .map(drop)
+}
+
 #[test]
 fn network_conflicts_are_rejected_and_name_their_owner() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
@@ -89,21 +109,7 @@ fn network_conflicts_are_rejected_and_name_their_owner() -> Result<()> {
     );
     assert!(subnet_and_usage("ingress").is_some(), "{networks:?}");
 
-    // The ingress network moves with its tasks, but not onto the host.
-    cluster
-        .ok("service create --name edge -p 8000:8000 --update-monitor 0s --no-resolve-image shoal/web:1")?;
-    assert_rejected(
-        &cluster,
-        &format!("cluster update --ingress-subnet {host_subnet}"),
-        &["on node h1"],
-    )?;
-    let moved = cluster.ok("cluster update --ingress-subnet 172.30.0.0/16 2>&1")?;
-    assert!(
-        moved.contains("can still get addresses in 10.128.0.0/16"),
-        "{moved}"
-    );
-    let serves = "curl -sf -m 2 127.0.0.1:8000 && shoal exec edge hostname -i | grep 172.30.0. && ! ip route | grep 10.128.";
-    host.wait_sh("edge to serve from the new subnet", TIMEOUT, serves)?;
+    check_ingress_move(&cluster, host_subnet)?;
 
     // A conflicting route appears after the network was created.
     host.sh(

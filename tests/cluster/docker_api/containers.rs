@@ -110,8 +110,9 @@ fn spec_after_an_automatic_rollback_is_the_one_that_runs(cluster: &Cluster) -> R
         "docker service create -q --name app {ON_WORKER} --update-failure-action rollback --rollback-monitor 1s shoal/idle:1"
     )))?;
     let before = inspect()?;
+    // A busy Engine can take seconds to report the exit, which must fall within the monitor period.
     host.sh(&through_shoal(
-        "docker service update -d --limit-memory 64M --entrypoint false app",
+        "docker service update -d --update-monitor 5m --limit-memory 64M --entrypoint false app",
     ))?;
     let rolled_back = "docker service inspect app | grep rollback_completed";
     host.wait_sh("the rollback", TIMEOUT, &through_shoal(rolled_back))?;
