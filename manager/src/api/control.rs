@@ -25,7 +25,7 @@ mod network;
 mod node;
 mod operator;
 mod rebalance;
-mod registry;
+pub(crate) mod registry;
 mod release;
 mod secret;
 mod service;

@@ -98,7 +98,8 @@ impl ContainerSpec {
 }
 
 /// Strips the tag. Older Docker versions reject `name:tag@digest`, and all versions ignore the tag in it.
-fn without_tag(image: &str) -> &str {
+#[must_use]
+pub fn without_tag(image: &str) -> &str {
     match image.rfind(':') {
         Some(colon) if !image[colon..].contains('/') => &image[..colon],
         _ => image,

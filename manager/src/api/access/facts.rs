@@ -19,7 +19,7 @@ use shoal_proto::wire;
 use crate::api::Api;
 use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
 
-/// How an agent describes a port that a manager holds.
+/// How an agent describes a port that a manager holds. The agents of every release send this text.
 const HELD_BY_MANAGER: &str = "process shoal-manager ";
 
 /// The volumes that each node last reported. They stand in for a node that does not respond.

@@ -80,8 +80,10 @@ pub(super) async fn inspect(
     api.auditor
         .record_access(&caller, &action, &format!("image {}", request.image))
         .await;
-    let pull = registry::with_credential(&state, &request.image, request.credential);
-    match request_with_timeout(api, node.id, AgentRequest::Pull(pull), PULL_TIMEOUT).await {
+    let deployer = caller.restricted().map(AsRef::as_ref);
+    let query = registry::ImageQuery::new(&state, deployer, request.image.clone(), request.credential);
+    let pull = |query| request_with_timeout(api, node.id, AgentRequest::Pull(query), PULL_TIMEOUT);
+    match query.send(pull).await {
         Ok(_) => Ok(Response::new(inspect_on(api, &nodes, &request.image).await)),
         // The task will report the failed pull.
         Err(_) => Ok(Response::new(inspection)),

@@ -3,11 +3,13 @@
 
 use shoal_core::ops::access::{Permissions, Permitted};
 use shoal_core::ops::registry;
-use shoal_core::state::{State, Transaction};
+use shoal_core::state::{ObjectKey, State, Transaction};
 use shoal_identity::Caller;
 use shoal_proto::object::Meta;
+use shoal_proto::object::operator::Operator;
 use shoal_proto::object::registry::{Registry, registry_of};
 use shoal_proto::object::service::ServiceSpec;
+use shoal_proto::spec::container::without_tag;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
@@ -145,15 +147,16 @@ pub(super) async fn resolve_image(
         &format!("image resolve {}", request.image),
         |permissions| check_pull(permissions, &request.image, request.credential.as_ref()),
     )?;
-    let query = with_credential(&state, &request.image, request.credential);
+    let deployer = caller.restricted().map(AsRef::as_ref);
+    let query = ImageQuery::new(&state, deployer, request.image, request.credential);
     let nodes = state
         .nodes()
         .map(|node| node.id)
         .filter(|node| api.sessions.is_open(*node));
     let mut warning = "no connected node is available to query the registry".to_owned();
     for node in nodes.take(RESOLVE_NODES_MAX) {
-        let result = tokio::time::timeout(RESOLVE_TIMEOUT, resolve_on_node(api, node, query.clone())).await;
-        match result {
+        let resolving = query.send(|query| resolve_on_node(api, node, query));
+        match tokio::time::timeout(RESOLVE_TIMEOUT, resolving).await {
             Ok(Ok(image)) => return Ok(Response::new(image)),
             Ok(Err(error)) => warning = format!("node {node}: {error}"),
             Err(_) => warning = format!("node {node} did not respond within {RESOLVE_TIMEOUT:?}"),
@@ -166,7 +169,7 @@ pub(super) async fn resolve_image(
     }))
 }
 
-/// Checks that a deployer may use the credential that [`with_credential`] selects.
+/// Checks that a deployer may use the cluster's credential, unless the request brings one.
 pub(super) fn check_pull(
     permissions: Permissions<'_>,
     image: &str,
@@ -178,24 +181,62 @@ pub(super) fn check_pull(
     }
 }
 
-/// Builds the agent request for an image, with the given credential or else the one stored for the image's
-/// registry.
-pub(super) fn with_credential(
-    state: &State,
-    image: &str,
-    given: Option<wire::RegistryCredential>,
-) -> wire::ResolveImageOnNode {
-    let stored = || {
-        state
-            .registry(registry_of(image))
-            .map(|stored| credential(stored))
-    };
-    wire::ResolveImageOnNode {
-        image: image.to_owned(),
-        credential: given
-            .filter(|credential| !credential.host.is_empty())
-            .or_else(stored),
+/// An image, and the credentials to try for it, in order.
+pub(crate) struct ImageQuery {
+    pub(crate) image: String,
+    pub(crate) credentials: Vec<wire::RegistryCredential>,
+}
+
+impl ImageQuery {
+    /// Uses the `given` credential alone. Without one, uses the cluster's, and then that of the newest service which
+    /// runs the same repository and which the `deployer` manages: another account's deploy may have replaced the
+    /// cluster's.
+    pub(crate) fn new(
+        state: &State,
+        deployer: Option<&Operator>,
+        image: String,
+        given: Option<wire::RegistryCredential>,
+    ) -> Self {
+        if let Some(given) = given.filter(|given| !given.host.is_empty()) {
+            let credentials = vec![given];
+            return Self { image, credentials };
+        }
+        let is_managed = |id| {
+            deployer.is_none_or(|deployer| {
+                let permissions = Permissions::new(state, deployer);
+                permissions.check_managed(&ObjectKey::Service(id)).is_ok()
+            })
+        };
+        let own = state.services().rev().find_map(|service| {
+            let own = service.credential_for(&image)?;
+            let running = &state.revision(service.revision)?.template.container.image;
+            (repository(running) == repository(&image) && is_managed(service.id)).then_some(&own.registry)
+        });
+        let stored = state.registry(registry_of(&image)).into_iter().chain(own);
+        let mut credentials: Vec<_> = stored.map(|stored| credential(stored)).collect();
+        credentials.dedup();
+        Self { image, credentials }
     }
+
+    /// Calls `request` with each credential until it succeeds, or once without any. Returns the last error.
+    pub(super) async fn send<T, F: Future<Output = Result<T, String>>>(
+        &self,
+        request: impl Fn(wire::ResolveImageOnNode) -> F,
+    ) -> Result<T, String> {
+        let mut attempt = 0;
+        loop {
+            let (image, credential) = (self.image.clone(), self.credentials.get(attempt).cloned());
+            let result = request(wire::ResolveImageOnNode { image, credential }).await;
+            attempt += 1;
+            if result.is_ok() || attempt >= self.credentials.len() {
+                return result;
+            }
+        }
+    }
+}
+
+fn repository(image: &str) -> &str {
+    without_tag(image.split_once('@').map_or(image, |(name, _digest)| name))
 }
 
 /// Resolves a tag through one node. If the registry rejects the request, returns the registry's error

@@ -1,11 +1,15 @@
 //! Tests of which registry credentials the pulls of each service get.
 
 use shoal_core::dispatcher::assignment::assignments_for;
+use shoal_proto::object::operator::Operator;
+use shoal_proto::spec::container::without_tag;
 use shoal_proto::wire;
 use shoal_proto::wire::control_client::ControlClient;
 use tonic::transport::Channel;
 
+use super::operators::named_operator;
 use super::{FakeAgent, create_request, operator, request_id, web_spec};
+use crate::api::control::registry::ImageQuery;
 use crate::raft::tests::bed::eventually;
 use crate::tests::fixture::TestManager;
 
@@ -61,4 +65,34 @@ async fn service_keeps_its_credential_and_falls_back_to_the_cluster() {
     control.login_registry(login).await.unwrap();
     deploy(&mut control, 4, "c").await;
     assert_users(&fixture, &agent, "c", &["c", "b"]).await;
+}
+
+#[tokio::test]
+async fn query_without_a_credential_also_tries_that_of_the_repositorys_service() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    deploy(&mut control, 1, "a").await;
+    let login = wire::LoginRegistryRequest {
+        request_id: request_id(2),
+        credential: credential("b"),
+    };
+    control.login_registry(login).await.unwrap();
+
+    named_operator(&fixture, "ci", "deployer", &["shop"]).await;
+
+    let state = fixture.manager.machine.state();
+    let users = |deployer: Option<&Operator>, image: &str, given| -> Vec<String> {
+        let credentials = ImageQuery::new(&state, deployer, image.to_owned(), given).credentials;
+        credentials.into_iter().map(|tried| tried.username).collect()
+    };
+    let revision = state
+        .revision(state.service_named("a").unwrap().revision)
+        .unwrap();
+    let next = format!("{}:next", without_tag(&revision.template.container.image));
+    assert_eq!(users(None, &next, None), ["b", "a"]);
+    assert_eq!(users(None, "other/app:1", None), ["b"]);
+    assert_eq!(users(None, &next, credential("c")), ["c"]);
+    let mut operators = state.operators();
+    let outsider = operators.find(|operator| operator.name.as_deref() == Some("ci"));
+    assert_eq!(users(Some(outsider.unwrap()), &next, None), ["b"]);
 }

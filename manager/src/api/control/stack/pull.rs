@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::host_paths::eligible_nodes;
-use crate::api::control::registry::{check_pull, with_credential};
+use crate::api::control::registry::{ImageQuery, check_pull};
 use crate::api::dispatcher::{AgentRequest, send_request};
 use crate::api::write::split_request;
 use crate::api::{Api, ResponseStream, RpcResult, refs};
@@ -54,20 +54,22 @@ pub(crate) async fn pull(
         let name = node_name(&state, node);
         let queries: Vec<_> = images
             .into_iter()
-            .map(|image| with_credential(&state, &image, given_credential(&request, &image).cloned()))
+            .map(|image| {
+                let given = given_credential(&request, &image).cloned();
+                ImageQuery::new(&state, caller.restricted().map(AsRef::as_ref), image, given)
+            })
             .collect();
         let (api, results_tx, permit) = (api.clone(), results_tx.clone(), permit.clone());
         tokio::spawn(async move {
-            for pull_request in queries {
-                let image = pull_request.image.clone();
-                let pulling = send_request(&api, node, AgentRequest::Pull(pull_request));
+            for query in queries {
+                let pulling = query.send(|query| send_request(&api, node, AgentRequest::Pull(query)));
                 let error = tokio::select! {
                     pulled = pulling => pulled.err().unwrap_or_default(),
                     () = results_tx.closed() => return,
                 };
                 let result = wire::ImagePulled {
                     node_name: name.clone(),
-                    image,
+                    image: query.image,
                     error,
                     total,
                 };
