@@ -5,6 +5,7 @@
 
 use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
 use shoal_core::ops::stack::{RequestMode, StackCaller};
+use shoal_core::state::predicates::accepts_connections;
 use shoal_core::status::StatusEvaluator;
 use shoal_proto::object::Cause;
 use shoal_proto::object::release::TaskRole;
@@ -92,7 +93,7 @@ impl World {
     }
 
     /// Compares each service's reported number of running tasks with the containers of its live set on powered
-    /// hosts, using `agree`.
+    /// hosts, using `agree`. Canaries that receive connections stand in for missing live tasks.
     fn check_counts(&self, agree: fn(usize, usize) -> bool) {
         let state = self.committed_state();
         let status = StatusEvaluator::new(state, state.newest_time());
@@ -106,12 +107,21 @@ impl World {
             .collect();
         for service in state.services() {
             let reported = status.service(service);
-            let actual = running
-                .iter()
-                .filter(|task| {
-                    task.plan.service == service.id && service.role_of(&task.plan) == TaskRole::Live
-                })
-                .count();
+            let tasks = running.iter().filter(|task| task.plan.service == service.id);
+            let in_role = |role| {
+                tasks
+                    .clone()
+                    .filter(move |task| service.role_of(&task.plan) == role)
+            };
+            let live = in_role(TaskRole::Live).count();
+            let has_weight = service
+                .unpromoted_release()
+                .is_some_and(|release| release.weight > 0);
+            let canaries = in_role(TaskRole::Preview).filter(|task| has_weight && accepts_connections(task));
+            let actual = live
+                + canaries
+                    .count()
+                    .min((reported.desired as usize).saturating_sub(live));
             if !agree(reported.running as usize, actual) {
                 self.fail(&format!(
                     "{} has {actual} containers, and is reported as {reported:?}\n{}",

@@ -58,7 +58,9 @@ fn check_completed(state: &State, service: &Service, rollout: &Rollout, violatio
     for task in state.tasks_of_service(service.id) {
         let slot = state.slot(service.id, task.plan.slot);
         // `None` compares below any time, so a slot that never failed gives `false`.
-        let failed = slot.and_then(|slot| slot.update_failed_at) >= Some(rollout.started_at);
+        let is_marked = slot.and_then(|slot| slot.update_failed_at) >= Some(rollout.started_at);
+        // The rollout also counts a failure whose slot's transaction met a conflict, and is repeated later.
+        let failed = is_marked || (task.status.state.is_terminal() && rollout.failed_slots > 0);
         let belongs_to_rollout = is_created_by(state, rollout, task) || predates_resume(state, rollout, task);
         let applies = is_monitored(state, task)
             && belongs_to_rollout

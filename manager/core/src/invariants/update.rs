@@ -8,7 +8,7 @@
 //! A slot is one replica's position in a service, which successive tasks fill. A *rollout* is a running
 //! update or rollback.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::object::node::NodeState;
 use shoal_proto::object::reason::Reason;
@@ -32,11 +32,15 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         }
     }
     // Check the parallelism of each service for which this step creates a replacement. Zero means no limit.
-    let updating_services: BTreeSet<_> = changed_tasks(transition)
-        .filter(|(before, after)| before.is_none() && is_update(after))
-        .map(|(_, after)| after.plan.service)
-        .collect();
-    for id in updating_services {
+    let mut begun_slots = BTreeMap::<_, BTreeSet<SlotKey>>::new();
+    for (_, task) in changed_tasks(transition).filter(|(before, after)| before.is_none() && is_update(after))
+    {
+        begun_slots
+            .entry(task.plan.service)
+            .or_default()
+            .insert(task.plan.slot);
+    }
+    for (id, begun) in begun_slots {
         let Some(service) = transition.after.service(id) else {
             continue;
         };
@@ -46,7 +50,8 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         let allowed = policy(service, rollout).parallelism;
         let slots = in_progress(transition.after, service, rollout);
         let count = (slots.len() as u64).saturating_sub(surplus_slots(transition.after, service));
-        if allowed > 0 && count > allowed {
+        // A retry in a failed slot adds nothing to the count, which a node that recovered may have raised.
+        if allowed > 0 && count > allowed && !begun.is_disjoint(&slots) {
             violations.push(format!(
                 "service {id} replaces {count} slots at once, {allowed} are allowed"
             ));
