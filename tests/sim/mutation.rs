@@ -97,9 +97,8 @@ fn simulation(copy: &Path, seeds: u64) -> Command {
         &seeds.to_string(),
     ]);
     command.current_dir(copy).env_remove(MUTANT_ENV);
-    // The patched code need not pass the lints.
-    command.env("CARGO_TARGET_DIR", copy.join("target"));
-    command.env("RUSTFLAGS", "--cap-lints=allow");
+    // The copy is inside the workspace's target directory, and shares its compiled dependencies.
+    command.env("CARGO_TARGET_DIR", copy.join(".."));
     command
 }
 
@@ -128,7 +127,8 @@ fn with_mutants(path: &Path, mut text: String) -> String {
         text = text.replacen(from, &switch, 1);
     }
     if path.ends_with("lib.rs") {
-        text.push_str(&format!("\nmod mutant {{\n{MODULE}}}\n"));
+        // The patched code need not pass the lints.
+        text = format!("#![allow(warnings)]\n{text}\nmod mutant {{\n{MODULE}}}\n");
     }
     text
 }
