@@ -80,8 +80,8 @@ pub(super) async fn stack(session: &Session, args: StackWaitArgs) -> anyhow::Res
         let state = revision.outcome.as_ref().map(|outcome| outcome.state);
         let rows = cluster.services(vec![format!("stack={}", stack.name)]).await?;
         let goals = rows.iter().map(|row| {
-            // Problems that arose after the deploy converged are not its outcome.
-            let goal = if state == Some(DeployState::Converged) {
+            // The managers have decided the outcome, so other problems of the services do not change it.
+            let goal = if matches!(state, Some(DeployState::Converged | DeployState::RolledBack)) {
                 Goal::Unchanged
             } else {
                 goal(&row.service)

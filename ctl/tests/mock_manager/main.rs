@@ -188,6 +188,13 @@ async fn warns_when_a_variable_renames_an_existing_stack() {
 
 #[tokio::test]
 async fn reports_a_rollback_despite_unhealthy_services() {
+    assert_reports_the_rollback(DEPLOY, "updated", 1).await;
+    assert_reports_the_rollback(DEPLOY, "unchanged", 0).await;
+    assert_reports_the_rollback("stack wait --timeout 20s shop", "unchanged", 0).await;
+}
+
+/// The service's task runs in the first `healthy_listings` listings, and is unhealthy from then on.
+async fn assert_reports_the_rollback(command: &str, change: &'static str, healthy_listings: usize) {
     let revision_in = |number: u64, state: DeployState| StackRevision {
         outcome: Some(DeployOutcome {
             state,
@@ -203,12 +210,13 @@ async fn reports_a_rollback_despite_unhealthy_services() {
     );
     rollback.restores = Some(1);
     let calls = AtomicUsize::new(0);
-    let output = run(DEPLOY, move |method| match method {
-        "DeployStack" => Ok(deployed_service("updated")),
+    let output = run(command, move |method| match method {
+        "DeployStack" => Ok(deployed_service(change)),
         "GetStack" => Ok(stack(&[failed.clone(), rollback.clone()])),
         "ListServices" => Ok(services()),
-        // The task runs only in the first listing, so the service is unhealthy from then on.
-        "ListTasks" if calls.fetch_add(1, Ordering::Relaxed) == 0 => Ok(tasks(TaskState::Running)),
+        "ListTasks" if calls.fetch_add(1, Ordering::Relaxed) < healthy_listings => {
+            Ok(tasks(TaskState::Running))
+        }
         "ListTasks" => Ok(tasks(TaskState::Starting)),
         _ => Ok(Vec::new()),
     });

@@ -55,10 +55,9 @@ async fn wait_for_outcome(
     goals: BTreeMap<String, Goal>,
     wait: WaitArgs,
 ) -> anyhow::Result<Exit> {
-    // The closure reports whether the managers have recorded the deploy as converged.
     let observed = wait::until_complete(cluster, goals, wait, async |cluster| {
         let stack = cluster.stack(&deployed.id).await;
-        stack.is_ok_and(|stack| has_converged(&equivalent_revisions(&stack, deployed)))
+        stack.is_ok_and(|stack| is_finished(&stack, deployed))
     });
     let observed = observed.await;
     resolve_outcome(cluster, deployed, observed, wait).await
@@ -154,6 +153,14 @@ fn equivalent_revisions<'s>(stack: &'s Stack, deployed: &DeployResult) -> Vec<&'
     equivalent_revisions.reverse();
     equivalent_revisions.push(deploy_revision);
     equivalent_revisions
+}
+
+/// Returns whether the managers have recorded that the deploy has converged, or that its rollback has.
+fn is_finished(stack: &Stack, deployed: &DeployResult) -> bool {
+    let equivalent = equivalent_revisions(stack, deployed);
+    let outcome = equivalent.first().and_then(|newest| newest.outcome.as_ref());
+    let is_rolled_back = outcome.is_some_and(|outcome| outcome.state == DeployState::RolledBack);
+    has_converged(&equivalent) || (is_rolled_back && has_converged(stack.revisions.last().as_slice()))
 }
 
 fn has_converged(revisions: &[&StackRevision]) -> bool {
