@@ -17,7 +17,9 @@ use futures::future::join_all;
 use shoal_core::state::{Guard, ObjectKey, State, Transaction};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::node::Node;
+use shoal_proto::object::task::DesiredState;
 use shoal_proto::wire;
+use tokio::time::{Instant, sleep};
 use tonic::{Code, Request, Response, Status};
 
 use self::rows::NodeVolumes;
@@ -31,6 +33,9 @@ use crate::api::{Api, RpcResult};
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
 /// Time limit for an agent to delete a volume, which can be slow on a large file system.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Time that a removal waits for the agents to delete the containers of removed tasks.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const FILTERS: [&str; 6] = ["name", "node", "service", "stack", "label", "driver"];
 
 pub(super) async fn list(
@@ -115,7 +120,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
     let action = format!("volume rm {}", request.name);
     let context = WriteContext::new(&caller, &request.request_id, action)?;
     let state = api.linearizable_view().await?.state;
-    let node_volumes = list_on_all_nodes(api, &state, false).await;
+    let node_volumes = list_once_released(api, &state, &request.name).await;
     // A retry finds no volume if the first attempt removed it. The data is known to be gone only if every
     // node has responded.
     let all_responded = node_volumes.values().all(|result| rows::gap(result).is_none());
@@ -254,6 +259,32 @@ fn in_use(row: &wire::VolumeRow, user: &str) -> Status {
         "volume {} on node {} is in use by {user}: remove that first",
         row.name, row.hostname
     ))
+}
+
+/// Lists the volumes on all nodes, once no container of a removed task mounts the volume `name`. An agent reports a
+/// task as stopped before it deletes the container.
+async fn list_once_released(api: &Api, state: &State, name: &str) -> NodeVolumes {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    loop {
+        let node_volumes = list_on_all_nodes(api, state, false).await;
+        let volumes = node_volumes.values().flat_map(rows::reported);
+        let mut users = volumes
+            .filter(|volume| volume.name == name)
+            .flat_map(|volume| &volume.users);
+        if !users.any(|user| is_being_deleted(state, user)) || Instant::now() >= deadline {
+            return node_volumes;
+        }
+        sleep(RELEASE_POLL_INTERVAL).await;
+    }
+}
+
+fn is_being_deleted(state: &State, user: &wire::VolumeUser) -> bool {
+    let is_removed = |id| {
+        state
+            .task(id)
+            .is_none_or(|task| task.plan.desired == DesiredState::Remove)
+    };
+    !user.running && user.task_id.parse().is_ok_and(is_removed)
 }
 
 /// Fails if a container on the node holds the volume: a task container that has not ended, or any container

@@ -7,6 +7,10 @@
 //! In a listing, `known` is the cluster's record of a volume, `seen` is the node's report, and `silent` lists
 //! the nodes that did not respond.
 
+use std::time::Duration;
+
+use shoal_proto::id::TaskId;
+use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 use shoal_proto::wire::control_client::ControlClient;
 use shoal_proto::wire::restore_volume_up::Message as Part;
@@ -150,6 +154,29 @@ fn shutdown_report(task_id: String) -> wire::SessionUp {
     wire::SessionUp {
         message: Some(wire::session_up::Message::Reports(wire::TaskReports { reports })),
     }
+}
+
+#[tokio::test]
+async fn removal_waits_for_the_container_of_a_removed_task() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let disk = disk(&["db"]);
+    let set_users = |users| disk.lock().unwrap().get_mut("db").unwrap().users = users;
+    set_users(vec![wire::VolumeUser {
+        task_id: TaskId::new(Timestamp::ZERO, 1).to_string(),
+        ..wire::VolumeUser::default()
+    }]);
+    let host = FakeAgent::join(&fixture, "host1").await;
+    let agent_task = tokio::spawn(run_fake_agent(host, disk.clone()));
+    assert_eq!(list(&mut control).await.volumes.len(), 1);
+
+    let delete_container = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        set_users(Vec::new());
+    };
+    let (removed, ()) = tokio::join!(remove(&mut control, 1, "db", ""), delete_container);
+    assert_eq!((removed, disk.lock().unwrap().len()), (Ok(()), 0));
+    agent_task.abort();
 }
 
 #[tokio::test]

@@ -172,6 +172,13 @@ async fn move_that_loses_attributes_warns_and_keeps_its_source() {
         remove_source,
         ..wire::MoveVolumesRequest::default()
     };
+    let backwards = wire::MoveVolumesRequest {
+        from: "host2".to_owned(),
+        to: "host1".to_owned(),
+        ..request(4, false)
+    };
+    let error = control.move_volumes(backwards).await.unwrap_err();
+    assert!(error.message().contains("use is on node host1"), "{error}");
     let error = control.move_volumes(request(2, true)).await.unwrap_err();
     assert!(
         error.message().contains("without --remove-source"),

@@ -123,6 +123,15 @@ fn find(
             "several nodes have a volume {name}: choose the source with --from"
         ))),
         (None, _) => {
+            if let Some(used) = state
+                .volumes_named(name)
+                .find(|volume| state.node(volume.node).is_some())
+            {
+                return Err(Status::not_found(format!(
+                    "the copy of volume {name} that services use is on node {}: omit --from to move that one",
+                    node_name(state, used.node)
+                )));
+            }
             let mut reported = node_volumes
                 .values()
                 .flat_map(rows::reported)
