@@ -68,7 +68,8 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<Exi
             if !args.remove_source && !wait.quiet {
                 let volumes = args.volumes.join(" ");
                 anstream::eprintln!(
-                    "note: the source node keeps its copy; to delete it, run `shoal volume rm --node NODE {volumes}`"
+                    "note: the source node keeps its copy; find that node in `shoal volume ls`, and delete the copy with \
+                     `shoal volume rm --node NODE {volumes}`"
                 );
             }
         }
