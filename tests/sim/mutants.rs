@@ -145,7 +145,7 @@ pub(crate) static MUTANTS: [Mutant; 21] = [
     Mutant {
         name: "an automatic rollback keeps the failed update's settings",
         file: "manager/core/src/orchestrator/update/undo.rs",
-        from: "Ok(()) => spec.settings",
-        to: "Ok(()) => service.settings.clone()",
+        from: "restorable(draft.state, &service, *earlier, &older.template, &mut kept)",
+        to: "service.settings.clone()",
     },
 ];
