@@ -7,6 +7,8 @@
 //! A service's *good* revision is its rollback target. A failure is counted by setting `update_failed_at` on
 //! the task's slot, the record of that replica's position in the service.
 
+use std::collections::BTreeSet;
+
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::Actor;
 use shoal_proto::object::node::NodeState;
@@ -55,21 +57,29 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
 /// Checks that the tasks of a completed rollout ran for the monitor period, except in slots that failed.
 fn check_completed(state: &State, service: &Service, rollout: &Rollout, violations: &mut Vec<String>) {
     let ended_at = rollout.ended_at.unwrap_or(service.meta.updated_at);
+    // `None` compares below any time, so a slot that never failed is not marked.
+    let marked: BTreeSet<_> = state
+        .slots_of(service.id)
+        .filter(|slot| slot.update_failed_at >= Some(rollout.started_at))
+        .map(|slot| slot.key)
+        .collect();
+    // The rollout counts a failure at once. If the transaction that marks the slot meets a conflict, the mark follows later.
+    let mut pending_marks = rollout.failed_slots.saturating_sub(marked.len() as u64);
     for task in state.tasks_of_service(service.id) {
-        let slot = state.slot(service.id, task.plan.slot);
-        // `None` compares below any time, so a slot that never failed gives `false`.
-        let is_marked = slot.and_then(|slot| slot.update_failed_at) >= Some(rollout.started_at);
-        // The rollout also counts a failure whose slot's transaction met a conflict, and is repeated later.
-        let failed = is_marked || (task.status.state.is_terminal() && rollout.failed_slots > 0);
         let belongs_to_rollout = is_created_by(state, rollout, task) || predates_resume(state, rollout, task);
         let applies = is_monitored(state, task)
             && belongs_to_rollout
-            && !failed
+            && !marked.contains(&task.plan.slot)
             && is_node_stable(state, task, ended_at);
         let Some(since) = task.status.running_since.filter(|_| applies) else {
             continue;
         };
-        if since + policy(service, rollout).monitor_ms > ended_at {
+        if since + policy(service, rollout).monitor_ms <= ended_at {
+            continue;
+        }
+        if task.status.state.is_terminal() && pending_marks > 0 {
+            pending_marks -= 1;
+        } else {
             violations.push(format!(
                 "the update of service {} completed before the monitor period of task {} ended",
                 service.id, task.id

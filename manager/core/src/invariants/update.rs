@@ -50,7 +50,8 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         let allowed = policy(service, rollout).parallelism;
         let slots = in_progress(transition.after, service, rollout);
         let count = (slots.len() as u64).saturating_sub(surplus_slots(transition.after, service));
-        // A retry in a failed slot adds nothing to the count, which a node that recovered may have raised.
+        // A recovered node can raise the count above the limit. A retry in a failed slot is then no violation, because
+        // failed slots are not counted.
         if allowed > 0 && count > allowed && !begun.is_disjoint(&slots) {
             violations.push(format!(
                 "service {id} replaces {count} slots at once, {allowed} are allowed"
