@@ -182,6 +182,7 @@ pub(super) fn check_pull(
 }
 
 /// An image, and the credentials to try for it, in order.
+#[derive(Clone)]
 pub(crate) struct ImageQuery {
     pub(crate) image: String,
     pub(crate) credentials: Vec<wire::RegistryCredential>,
@@ -219,6 +220,7 @@ impl ImageQuery {
     }
 
     /// Calls `request` with each credential until it succeeds, or once without any. Returns the last error.
+    /// An agent returns only the text of an error, so any failure tries the next credential. There are at most two.
     pub(super) async fn send<T, F: Future<Output = Result<T, String>>>(
         &self,
         request: impl Fn(wire::ResolveImageOnNode) -> F,
@@ -258,7 +260,34 @@ async fn resolve_on_node(
 
 #[cfg(test)]
 mod tests {
-    use super::canonical_host;
+    use super::{ImageQuery, canonical_host, wire};
+
+    /// Sends a query with the credentials of `users` to a registry that accepts only the user `accepted`.
+    async fn send(users: &[&str], accepted: &str) -> Result<String, String> {
+        let credential = |user: &&str| wire::RegistryCredential {
+            username: (*user).to_owned(),
+            ..wire::RegistryCredential::default()
+        };
+        let query = ImageQuery {
+            image: "app".to_owned(),
+            credentials: users.iter().map(credential).collect(),
+        };
+        let registry = |query: wire::ResolveImageOnNode| {
+            let user = query
+                .credential
+                .map_or("anonymous".to_owned(), |credential| credential.username);
+            std::future::ready(if user == accepted { Ok(user) } else { Err(user) })
+        };
+        query.send(registry).await
+    }
+
+    #[tokio::test]
+    async fn query_tries_each_credential_in_order() {
+        assert_eq!(send(&["cluster", "own"], "cluster").await.unwrap(), "cluster");
+        assert_eq!(send(&["cluster", "own"], "own").await.unwrap(), "own");
+        assert_eq!(send(&["cluster", "own"], "nobody").await.unwrap_err(), "own");
+        assert_eq!(send(&[], "anonymous").await.unwrap(), "anonymous");
+    }
 
     #[test]
     fn normalizes_registry_hosts() {

@@ -265,17 +265,20 @@ fn in_use(row: &wire::VolumeRow, user: &str) -> Status {
 /// task as stopped before it deletes the container.
 async fn list_once_released(api: &Api, state: &State, name: &str) -> NodeVolumes {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
-    loop {
-        let node_volumes = list_on_all_nodes(api, state, false).await;
-        let volumes = node_volumes.values().flat_map(rows::reported);
-        let mut users = volumes
-            .filter(|volume| volume.name == name)
-            .flat_map(|volume| &volume.users);
-        if !users.any(|user| is_being_deleted(state, user)) || Instant::now() >= deadline {
-            return node_volumes;
+    let is_held = |result: &Result<wire::VolumeReport, String>| {
+        let volumes = rows::reported(result).iter().filter(|volume| volume.name == name);
+        volumes
+            .flat_map(|volume| &volume.users)
+            .any(|user| is_being_deleted(state, user))
+    };
+    let mut node_volumes = list_on_all_nodes(api, state, false).await;
+    for (&node, result) in &mut node_volumes {
+        while is_held(result) && Instant::now() < deadline {
+            sleep(RELEASE_POLL_INTERVAL).await;
+            (_, *result) = list_on_node(api, node, wire::LookAtVolumes::default(), LIST_TIMEOUT).await;
         }
-        sleep(RELEASE_POLL_INTERVAL).await;
     }
+    node_volumes
 }
 
 fn is_being_deleted(state: &State, user: &wire::VolumeUser) -> bool {

@@ -50,14 +50,20 @@ pub(crate) async fn pull(
     let total = images_by_node.values().map(|images| images.len() as u64).sum();
     let (results_tx, results) = mpsc::channel(RESULT_BUFFER);
     let permit = std::sync::Arc::new(permit);
-    for (node, images) in images_by_node {
+    let distinct_images: BTreeSet<_> = images_by_node.values().flatten().collect();
+    let deployer = caller.restricted().map(AsRef::as_ref);
+    let queries_by_image: BTreeMap<_, _> = distinct_images
+        .into_iter()
+        .map(|image| {
+            let given = given_credential(&request, image).cloned();
+            (image, ImageQuery::new(&state, deployer, image.clone(), given))
+        })
+        .collect();
+    for (&node, images) in &images_by_node {
         let name = node_name(&state, node);
         let queries: Vec<_> = images
-            .into_iter()
-            .map(|image| {
-                let given = given_credential(&request, &image).cloned();
-                ImageQuery::new(&state, caller.restricted().map(AsRef::as_ref), image, given)
-            })
+            .iter()
+            .map(|image| queries_by_image[image].clone())
             .collect();
         let (api, results_tx, permit) = (api.clone(), results_tx.clone(), permit.clone());
         tokio::spawn(async move {
