@@ -70,7 +70,8 @@ fn has_volume(cluster: &Cluster, host: usize, name: &str) -> bool {
 
 fn moves_a_volume_with_its_service_and_keeps_the_source(cluster: &Cluster) -> Result<()> {
     create_service_with_volume(cluster, "plain", "shoal/idle:1")?;
-    cluster.ok("volume move --to h3 plain")?;
+    let output = cluster.bed.host(1).sh("shoal volume move --to h3 plain 2>&1")?;
+    assert!(output.contains("`shoal volume rm --node NODE plain`"), "{output}");
     assert_eq!(
         cluster.running("plain").len(),
         1,

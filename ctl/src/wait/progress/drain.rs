@@ -1,4 +1,4 @@
-//! Computes the progress of a node drain: the tasks that are still on the node, and what each waits for.
+//! Computes the progress of a node drain: the tasks that are still on the node, each with the reason why it has not moved.
 
 use shoal_proto::object::reason::{Obstacle, Reason};
 
