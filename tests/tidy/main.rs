@@ -33,7 +33,7 @@ const DEPENDENCIES: [(&str, &[&str]); 8] = [
     ("proto/identity", &["shoal-proto"]),
     ("proto/daemon", &["shoal-proto", "shoal-identity"]),
     ("manager/core", &["shoal-proto"]),
-    ("manager/docker-api", &["shoal-proto"]),
+    ("proto/docker-api", &["shoal-proto"]),
     (
         "manager",
         &[
@@ -79,7 +79,7 @@ const RESTRICTED_NAMES: [(&str, &[&str]); 8] = [
             "proto/src",
             "proto/identity",
             "manager/src/api",
-            "manager/docker-api",
+            "proto/docker-api",
             "manager/src/raft/transport",
             // The daemons' local sockets, which serve `init`, `join` and `leave`.
             "proto/daemon/src/local",

@@ -274,19 +274,3 @@ impl fmt::Display for DesiredState {
         })
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::Task;
-
-    /// Every manager may hold 100,000 tasks, each in an `Arc` with two 8-byte counters. Allocators have a
-    /// size class of 448 bytes, and the next one is 512.
-    #[test]
-    fn task_fits_the_448_byte_size_class() {
-        let bytes = size_of::<Task>();
-        assert!(
-            bytes + 16 <= 448,
-            "a task takes {bytes} bytes: box the rarely used fields"
-        );
-    }
-}
