@@ -26,6 +26,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 pub(crate) use container::{set_env, set_env_from_file};
 use shoal_proto::object::service::ServiceSpec;
+use shoal_proto::spec::option::{OptionKind, PLAIN_OPTIONS};
 
 use crate::exit::{Exit, ExitError};
 
@@ -47,6 +48,8 @@ enum FlagAction {
     Set(fn(&mut ServiceSpec, &str) -> anyhow::Result<()>),
     /// A boolean flag, given bare or with `=true` or `=false`.
     Switch(fn(&mut ServiceSpec, bool)),
+    /// Sets one of the `PLAIN_OPTIONS`.
+    Plain(&'static OptionKind),
     /// An unsupported flag. The message gives the reason and an alternative.
     Unsupported(&'static str),
 }
@@ -120,10 +123,13 @@ impl Flag {
         self
     }
 
-    /// Returns the help text. Appends the example if it shows a syntax, or a unit that no default shows.
+    /// Returns the help text. Appends a number's range, or an example that shows a syntax or a unit that no
+    /// default shows.
     fn help_text(&self) -> String {
         let has_unit = matches!(self.value_name, "BYTES" | "CPUS" | "DURATION");
-        if self.example.contains(['=', ':']) || (has_unit && !self.help.contains("default")) {
+        if let FlagAction::Plain(OptionKind::Integer(_, range, _)) = self.action {
+            format!("{} ({} to {})", self.help, range.start(), range.end())
+        } else if self.example.contains(['=', ':']) || (has_unit && !self.help.contains("default")) {
             format!("{} [example: {}]", self.help, self.example)
         } else {
             self.help.to_owned()
@@ -133,8 +139,15 @@ impl Flag {
 
 /// Returns all flags in the order they are applied. Removals come before additions of the same kind.
 fn all_flags() -> impl Iterator<Item = Flag> {
+    let plain = PLAIN_OPTIONS.iter().filter_map(|option| {
+        let (flag, action) = (option.flag.as_ref()?, FlagAction::Plain(&option.kind));
+        Some(Flag::new(flag.name, flag.value, flag.help, action))
+    });
+    let plain: Vec<Flag> = plain.collect();
     let tables = [
-        container::FLAGS,
+        container::PROCESS_FLAGS,
+        &plain,
+        container::ENVIRONMENT_FLAGS,
         health::FLAGS,
         mounts::FLAGS,
         network::FLAGS,
@@ -143,9 +156,9 @@ fn all_flags() -> impl Iterator<Item = Flag> {
         policy::FLAGS,
         release::FLAGS,
     ];
-    tables.into_iter().flatten().flat_map(|flag| {
+    tables.concat().into_iter().flat_map(|flag| {
         let for_update = |name| Flag::update(name, (flag.value_name, flag.example), flag.help, flag.action);
-        std::iter::once(*flag).chain(flag.update_name.map(for_update))
+        std::iter::once(flag).chain(flag.update_name.map(for_update))
     })
 }
 
@@ -172,11 +185,13 @@ pub fn add_to(mut command: Command, scope: FlagScope) -> Command {
             .hide(matches!(flag.action, FlagAction::Unsupported(_)))
             .action(ArgAction::Append);
         command = command.arg(match flag.action {
-            FlagAction::Switch(_) => arg
+            FlagAction::Switch(_) | FlagAction::Plain(OptionKind::Switch(_)) => arg
                 .num_args(0..=1)
                 .require_equals(true)
                 .default_missing_value("true"),
-            FlagAction::Set(_) | FlagAction::Unsupported(_) => arg.num_args(1).allow_hyphen_values(true),
+            FlagAction::Set(_) | FlagAction::Plain(_) | FlagAction::Unsupported(_) => {
+                arg.num_args(1).allow_hyphen_values(true)
+            }
         });
     }
     command
@@ -215,14 +230,28 @@ pub fn any_of(matches: &ArgMatches, names: &[&str]) -> bool {
 
 /// Applies one occurrence of a flag.
 fn apply_one(spec: &mut ServiceSpec, flag: Flag, value: &str) -> anyhow::Result<()> {
-    match (flag.action, value) {
-        (FlagAction::Set(set), _) => set(spec, value)?,
-        (FlagAction::Switch(set), "true" | "1" | "yes") => set(spec, true),
-        (FlagAction::Switch(set), "false" | "0" | "no") => set(spec, false),
-        (FlagAction::Switch(_), _) => bail!("{value:?} is neither true nor false"),
-        (FlagAction::Unsupported(reason), _) => bail!("{reason}"),
+    let container = &mut spec.template.container;
+    match flag.action {
+        FlagAction::Set(set) => set(spec, value)?,
+        FlagAction::Switch(set) => set(spec, parse_switch(value)?),
+        FlagAction::Plain(OptionKind::Switch(field)) => (field.set)(container, parse_switch(value)?),
+        // The managers validate the text, and the range of the number.
+        FlagAction::Plain(OptionKind::Text(field, _)) => (field.set)(container, value.to_owned()),
+        FlagAction::Plain(OptionKind::Integer(field, range, _)) => match value.parse() {
+            Ok(number) => (field.set)(container, Some(number)),
+            Err(_) => bail!("expected a number from {} to {}", range.start(), range.end()),
+        },
+        FlagAction::Unsupported(reason) => bail!("{reason}"),
     }
     Ok(())
+}
+
+fn parse_switch(value: &str) -> anyhow::Result<bool> {
+    match value {
+        "true" | "1" | "yes" => Ok(true),
+        "false" | "0" | "no" => Ok(false),
+        _ => bail!("{value:?} is neither true nor false"),
+    }
 }
 
 /// Splits `KEY=VALUE`. The value may be empty, but the key may not.

@@ -3,6 +3,7 @@
 //! | topic | modules |
 //! | --- | --- |
 //! | the container | `container`, `engine` (options that Swarm lacks), `docker_api` (API access) |
+//! | the names of plain options in Compose files, flags and JSON | `option` |
 //! | commands in a running container | `command`, `hook` |
 //! | scheduling | `constraint`, `resources`, `generic` (GPUs, licences), `dependency` |
 //! | placeholders such as `{{.Node.Hostname}}` | `placeholder` |
@@ -16,6 +17,7 @@ pub mod docker_api;
 pub mod engine;
 pub mod generic;
 pub mod hook;
+pub mod option;
 pub mod placeholder;
 pub mod release;
 pub mod resources;

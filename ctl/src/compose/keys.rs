@@ -9,7 +9,10 @@ mod extension;
 mod guide;
 mod network;
 
+use std::sync::LazyLock;
+
 pub use guide::markdown;
+use shoal_proto::spec::option::PLAIN_OPTIONS;
 
 /// The level of support for a Compose key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,6 +55,13 @@ const MOUNTS: &str = "volumes and absolute host paths are supported; a local fil
 ///
 /// If a key has no children in the table, its contents are validated only by the code that reads it.
 pub fn all() -> impl Iterator<Item = (&'static str, KeySupport)> {
+    static TABLE: LazyLock<Vec<(String, KeySupport)>> = LazyLock::new(table);
+    TABLE
+        .iter()
+        .map(|(pattern, support)| (pattern.as_str(), *support))
+}
+
+fn table() -> Vec<(String, KeySupport)> {
     let nested_keys = |key: &str| match key {
         "services.*.blkio_config" => block_io::KEYS,
         "services.*.build" => build::KEYS,
@@ -59,12 +69,25 @@ pub fn all() -> impl Iterator<Item = (&'static str, KeySupport)> {
         "networks" => network::KEYS,
         _ => &[],
     };
-    KEYS.iter()
+    let mut rows: Vec<_> = KEYS
+        .iter()
         .flat_map(move |row| std::iter::once(row).chain(nested_keys(row.0)))
-        .copied()
+        .map(|&(pattern, support)| (pattern.to_owned(), support))
+        .collect();
+    // A plain option without a row of its own is supported, and goes to its alphabetical place.
+    for option in PLAIN_OPTIONS {
+        let pattern = format!("services.*.{}", option.compose_key);
+        if rows.iter().all(|(key, _)| *key != pattern) {
+            let next = rows
+                .iter()
+                .position(|(key, _)| key.starts_with("services.") && *key > pattern);
+            rows.insert(next.unwrap_or(rows.len()), (pattern, Supported));
+        }
+    }
+    rows
 }
 
-/// All keys except those listed in the submodules.
+/// All keys except the supported plain options and those listed in the submodules.
 const KEYS: &[(&str, KeySupport)] = &[
     (
         "version",
@@ -109,7 +132,6 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.cap_add", Supported),
     ("services.*.cap_drop", Supported),
     ("services.*.cgroup", DependsOnValue(NAMESPACE_MODES)),
-    ("services.*.cgroup_parent", Supported),
     ("services.*.cgroupns_mode", DependsOnValue(NAMESPACE_MODES)),
     ("services.*.command", Supported),
     ("services.*.configs", Supported),
@@ -141,7 +163,6 @@ const KEYS: &[(&str, KeySupport)] = &[
         "services.*.cpus",
         Warning("is treated as deploy.resources.limits.cpus"),
     ),
-    ("services.*.cpuset", Supported),
     ("services.*.credential_spec", Warning(WINDOWS_ONLY)),
     ("services.*.depends_on", Supported),
     ("services.*.depends_on.*", Supported),
@@ -402,7 +423,6 @@ const KEYS: &[(&str, KeySupport)] = &[
     ),
     ("services.*.networks.*.use_service_name_alias", Supported),
     ("services.*.oom_kill_disable", DependsOnValue(NOT_ON_CGROUP2)),
-    ("services.*.oom_score_adj", Supported),
     ("services.*.pid", DependsOnValue(NAMESPACE_MODES)),
     (
         "services.*.pids_limit",
@@ -451,7 +471,6 @@ const KEYS: &[(&str, KeySupport)] = &[
     ),
     ("services.*.read_only", Supported),
     ("services.*.restart", Supported),
-    ("services.*.runtime", Supported),
     ("services.*.scale", Supported),
     ("services.*.secrets", Supported),
     ("services.*.secrets[].source", Supported),

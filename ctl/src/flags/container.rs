@@ -14,7 +14,7 @@ pub(super) fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {
 }
 
 /// Each entry has a name, a value name and example, help text and an action that applies `v` to spec `s`.
-pub(super) static FLAGS: &[Flag] = &[
+pub(super) static PROCESS_FLAGS: &[Flag] = &[
     Flag::update(
         "image",
         ("IMAGE", "nginx:1.27"),
@@ -101,15 +101,9 @@ pub(super) static FLAGS: &[Flag] = &[
         "Time to wait before killing a stopping container (default 10s)",
         Set(|s, v| set(&mut container(s).stop_grace_ms, parse_duration_ms(v))),
     ),
-    Flag::new(
-        "oom-score-adj",
-        ("N", "500"),
-        "Adjust the host's out-of-memory score (-1000 to 1000)",
-        Set(|s, v| {
-            let score = v.parse::<i64>().context("expected a number from -1000 to 1000");
-            set(&mut container(s).oom_score_adj, score)
-        }),
-    ),
+];
+
+pub(super) static ENVIRONMENT_FLAGS: &[Flag] = &[
     Flag::new(
         "docker-api",
         ("ACCESS", "read-only"),

@@ -13,6 +13,7 @@ use shoal_proto::spec::container::{
 };
 use shoal_proto::spec::engine::{DeviceRate, EngineOptions};
 use shoal_proto::spec::hook::Hook;
+use shoal_proto::spec::option::PLAIN_OPTIONS;
 
 use super::fields::SpecFields;
 use crate::client::SpecNames;
@@ -41,12 +42,14 @@ pub(super) fn add(fields: &mut SpecFields, container: &ContainerSpec, names: &Sp
     fields.flag("privileged", container.privileged);
     fields.list("security_opt", &container.security_opt);
     fields.map("sysctls", &container.sysctls);
-    fields.optional("oom_score_adj", container.oom_score_adj);
     fields.list("extra_hosts", &container.hosts);
     fields.list("dns", &container.dns.nameservers);
     fields.list("dns_search", &container.dns.search);
     fields.list("dns_opt", &container.dns.options);
     fields.optional("shm_size", container.shm_bytes.map(format_size));
+    for option in PLAIN_OPTIONS {
+        fields.optional(option.compose_key, option.get(container));
+    }
     match container.pull {
         PullPolicy::Missing => {}
         PullPolicy::Always => fields.scalar("pull_policy", "always"),
@@ -99,14 +102,10 @@ fn add_engine_options(fields: &mut SpecFields, options: &EngineOptions) {
     fields.optional("uts", options.uts.as_str());
     fields.optional("userns_mode", options.users.as_str());
     fields.optional("cgroup", options.cgroup.as_str());
-    fields.nonzero("cgroup_parent", &options.cgroup_parent);
-    fields.nonzero("cpuset", &options.cpuset);
     fields.nonzero("domainname", &options.domain_name);
-    fields.nonzero("runtime", &options.runtime);
     fields.nonzero("cpu_shares", &options.cpu_shares);
     fields.optional("memswap_limit", options.memory_swap_bytes.map(format_swap));
     fields.optional("mem_swappiness", options.swappiness);
-    fields.flag("oom_kill_disable", options.oom_kill_disable);
     fields.list("device_cgroup_rules", &options.device_rules);
     fields.map("storage_opt", &options.storage);
     fields.map("annotations", &options.annotations);

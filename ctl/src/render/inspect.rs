@@ -2,31 +2,29 @@
 //! working.
 
 pub mod release;
-mod task_template;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use serde_json::{Value, json};
+use shoal_docker_api::spec::inspect as docker;
 use shoal_proto::id::NetworkId;
 use shoal_proto::object::content::ContentVersion;
 use shoal_proto::object::health::Health;
 use shoal_proto::object::node::NodeState;
-use shoal_proto::object::service::{
-    DEFAULT_DRAIN_MS, EndpointMode, SchedulingMode, ServiceSettings, ServiceSpec, TaskTemplate,
-};
+use shoal_proto::object::service::{DEFAULT_DRAIN_MS, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_proto::object::stack::StackFailureAction;
-use shoal_proto::object::update::{
-    FailureAction, Rollout, RolloutDirection, RolloutState, UpdateOrder, UpdatePolicy,
-};
+use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 use shoal_proto::object::{Actor, Meta};
 use shoal_proto::spec::dependency::Dependency;
+use shoal_proto::spec::generic::{GenericResources, ResourceAmount};
 
-use self::task_template as template;
-pub(crate) use self::task_template::{NANOS_PER_MS, generic_resources};
 use crate::client::{ContentRow, NetworkRow, NodeRow, ServiceDetail, StackRevisionDetail};
 use crate::content_template::TEMPLATE_DRIVER;
 use crate::render::legacy::{Output, with_old_keys};
+
+/// Nanoseconds per millisecond. Docker reports durations in nanoseconds.
+pub(crate) const NANOS_PER_MS: u64 = 1_000_000;
 
 /// JSON pointers to the fields that hold a reason. A reason may mention nodes by id, which the caller
 /// replaces with their names.
@@ -113,12 +111,13 @@ pub fn service(detail: &ServiceDetail) -> Value {
     spec["MinAvailable"] = json!(settings.min_available);
     spec["Drain"] = json!(settings.drain_ms.unwrap_or(DEFAULT_DRAIN_MS) * NANOS_PER_MS);
     spec["DependsOn"] = settings.depends_on.iter().map(dependency).collect();
+    let endpoint = &spec["EndpointSpec"];
     merge(
         common_fields(service.id.to_string(), &service.meta),
         json!({
             "Spec": spec,
-            "PreviousSpec": detail.previous.as_ref().map(|p| json!({"TaskTemplate": template::task(&p.template, settings)})),
-            "Endpoint": {"Spec": {"Mode": endpoint(settings)}, "Ports": template::ports(&detail.revision.template, settings), "VirtualIPs": virtual_ips},
+            "PreviousSpec": detail.previous.as_ref().map(|p| json!({"TaskTemplate": docker::task_spec(settings, &p.template)})),
+            "Endpoint": {"Spec": {"Mode": endpoint["Mode"]}, "Ports": endpoint["Ports"], "VirtualIPs": virtual_ips},
             "UpdateStatus": service.rollout.as_ref().map(rollout),
             "Release": service.release.as_ref().map(|state| release::status(state, detail.row.release_left_ms)),
             "WaitsFor": service.waits_for.iter().map(dependency).collect::<Vec<_>>(),
@@ -167,60 +166,22 @@ pub fn stack(detail: &StackRevisionDetail) -> Value {
 }
 
 fn service_spec(name: &str, task: &TaskTemplate, settings: &ServiceSettings) -> Value {
-    json!({
-        "Name": name,
-        "Labels": settings.labels,
-        "TaskTemplate": template::task(task, settings),
-        "Mode": mode(&settings.mode),
-        "UpdateConfig": policy(&settings.update),
-        "RollbackConfig": policy(&settings.rollback),
-        "ReleaseConfig": settings.release.as_deref().map(release::policy),
-        "EndpointSpec": {"Mode": endpoint(settings), "Ports": template::ports(task, settings)},
-    })
+    let mut spec = docker::service_spec(name, settings, task);
+    spec["ReleaseConfig"] = json!(settings.release.as_deref().map(release::policy));
+    spec
 }
 
-fn endpoint(settings: &ServiceSettings) -> &'static str {
-    match settings.endpoint {
-        EndpointMode::Vip => "vip",
-        EndpointMode::DnsRoundRobin => "dnsrr",
-    }
-}
-
-fn mode(mode: &SchedulingMode) -> Value {
-    match mode {
-        SchedulingMode::Replicated { replicas } => json!({"Replicated": {"Replicas": replicas}}),
-        SchedulingMode::Global => json!({"Global": {}}),
-        SchedulingMode::ReplicatedJob {
-            max_concurrent,
-            total_completions,
-        } => {
-            json!({"ReplicatedJob": {"MaxConcurrent": max_concurrent, "TotalCompletions": total_completions}})
-        }
-        SchedulingMode::GlobalJob => json!({"GlobalJob": {}}),
-    }
-}
-
-/// Builds `UpdateConfig` or `RollbackConfig`.
-fn policy(policy: &UpdatePolicy) -> Value {
-    let action = match policy.failure_action {
-        FailureAction::Pause => "pause",
-        FailureAction::Continue => "continue",
-        FailureAction::Rollback => "rollback",
+/// Converts the generic resources that a node advertises or a task holds to Docker's format, with one entry
+/// per named resource.
+pub(crate) fn generic_resources(resources: &GenericResources) -> Value {
+    let convert = |(kind, amount): (&String, &ResourceAmount)| match amount {
+        ResourceAmount::Count(count) => vec![json!({"DiscreteResourceSpec": {"Kind": kind, "Value": count}})],
+        ResourceAmount::Named(names) => names
+            .iter()
+            .map(|name| json!({"NamedResourceSpec": {"Kind": kind, "Value": name}}))
+            .collect(),
     };
-    let order = match policy.order {
-        UpdateOrder::StopFirst => "stop-first",
-        UpdateOrder::StartFirst => "start-first",
-    };
-    json!({
-        "Parallelism": policy.parallelism,
-        "Delay": policy.delay_ms * NANOS_PER_MS,
-        "FailureAction": action,
-        "Monitor": policy.monitor_ms * NANOS_PER_MS,
-        "MaxFailureRatio": f64::from(policy.max_failure_ratio_ppm) / 1e6,
-        "Order": order,
-        "ProgressDeadline": policy.progress_deadline_ms * NANOS_PER_MS,
-        "PauseAfter": policy.pause_after.as_str(),
-    })
+    resources.iter().flat_map(convert).collect()
 }
 
 /// Builds `UpdateStatus`, with Swarm's state names.

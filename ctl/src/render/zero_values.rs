@@ -25,13 +25,7 @@ pub(super) fn fill(name: &str, value: &mut Value) {
 /// are null.
 fn fields_of(name: &str) -> Value {
     match name {
-        "ContainerSpec" => json!({
-            "Labels": {}, "Command": [], "Args": [], "Hostname": "", "Env": [], "Dir": "", "User": "", "Groups": [],
-            "Privileges": null, "Init": null, "StopSignal": "", "TTY": false, "OpenStdin": false, "ReadOnly": false,
-            "Mounts": [], "StopGracePeriod": null, "Healthcheck": null, "Hosts": [], "DNSConfig": null, "Secrets": [],
-            "Configs": [], "Isolation": "", "Sysctls": {}, "CapabilityAdd": [], "CapabilityDrop": [], "Ulimits": [],
-            "OomScoreAdj": 0, "Privileged": false, "SecurityOpt": [], "Devices": [],
-        }),
+        "ContainerSpec" => shoal_docker_api::spec::inspect::container_zero_values(),
         "Mode" => json!({"Replicated": null, "Global": null, "ReplicatedJob": null, "GlobalJob": null}),
         "Mounts" => json!({
             "Consistency": "", "BindOptions": null, "VolumeOptions": null, "TmpfsOptions": null, "ImageOptions": null,

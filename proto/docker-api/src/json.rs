@@ -50,6 +50,8 @@ macro_rules! scalars {
                 serde_json::from_value(value).map_err(|error| invalid(path, error))
             }
         }
+
+        impl FullJson for $scalar {}
     )+};
 }
 
@@ -121,7 +123,7 @@ impl<'a> ObjectReader<'a> {
     }
 }
 
-fn is_zero_json(value: &Value) -> bool {
+pub(crate) fn is_zero_json(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::Bool(flag) => !flag,
@@ -177,12 +179,38 @@ impl<T> IsZero for Option<T> {
     }
 }
 
+/// A type that can also be written with the zero values that a response omits.
+pub(crate) trait FullJson: serde::Serialize {
+    fn full_json(&self) -> Value {
+        serde_json::json!(self)
+    }
+}
+
+impl FullJson for StringMap {}
+
+impl<T: FullJson> FullJson for Option<T> {
+    fn full_json(&self) -> Value {
+        self.as_ref().map_or(Value::Null, T::full_json)
+    }
+}
+
+impl<T: FullJson> FullJson for Vec<T> {
+    fn full_json(&self) -> Value {
+        self.iter().map(T::full_json).collect()
+    }
+}
+
 /// Defines structs for Docker's JSON objects. Each field is written as `"Key" name: Type`.
 ///
 /// Use `Option` where Go has a pointer, or where a response must contain a zero value. `Deserialize` is only for JSON
 /// that this crate has written.
+///
+/// A last line `..name = take,` adds a map of further keys, which the function `take` reads from a request.
 macro_rules! json_objects {
-    ($($(#[$doc:meta])* struct $name:ident { $($(#[$field_doc:meta])* $key:literal $field:ident: $type:ty,)* })+) => {$(
+    ($($(#[$doc:meta])* struct $name:ident {
+        $($(#[$field_doc:meta])* $key:literal $field:ident: $type:ty,)*
+        $(..$rest:ident = $take:path,)?
+    })+) => {$(
         $(#[$doc])*
         #[derive(Debug, Clone, Default, PartialEq, serde::Serialize, serde::Deserialize)]
         #[serde(default)]
@@ -190,11 +218,21 @@ macro_rules! json_objects {
             $(#[$field_doc])*
             #[serde(rename = $key, skip_serializing_if = "crate::json::is_zero")]
             pub(crate) $field: $type,
-        )*}
+        )* $(
+            #[serde(flatten)]
+            pub(crate) $rest: serde_json::Map<String, serde_json::Value>,
+        )?}
+
+        impl crate::json::FullJson for $name {
+            fn full_json(&self) -> serde_json::Value {
+                let entries = [$(($key.to_owned(), crate::json::FullJson::full_json(&self.$field))),*];
+                serde_json::Value::Object(entries.into_iter()$(.chain(self.$rest.clone()))?.collect())
+            }
+        }
 
         impl crate::json::IsZero for $name {
             fn is_zero(&self) -> bool {
-                true $(&& crate::json::is_zero(&self.$field))*
+                true $(&& crate::json::is_zero(&self.$field))* $(&& self.$rest.values().all(crate::json::is_zero_json))?
             }
         }
 
@@ -206,7 +244,10 @@ macro_rules! json_objects {
                 ignored: &mut crate::json::IgnoredFields,
             ) -> crate::response::ApiResult<Self> {
                 let mut reader = crate::json::ObjectReader::new(value, path)?;
-                let object = Self { $($field: reader.take($key, ignored)?,)* };
+                let object = Self {
+                    $($field: reader.take($key, ignored)?,)*
+                    $($rest: $take(&mut reader, ignored)?,)?
+                };
                 reader.finish(ignored);
                 Ok(object)
             }

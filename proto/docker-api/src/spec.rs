@@ -3,12 +3,15 @@
 //! `model` declares the JSON objects, `write` fills them from a spec, and `read` does the reverse. Docker's form
 //! lacks Shoal's own settings, so an update goes through `merge`, which changes only what the client changed.
 //! `adjust` replaces values that only Swarm accepts, and `form` restores the client's spelling in responses.
+//! `inspect` extends the output of `write` for the `shoal` command.
 
 mod adjust;
 pub(crate) mod form;
+pub mod inspect;
 mod merge;
 pub(crate) mod model;
 mod names;
+mod option;
 mod read;
 mod security;
 pub(crate) mod write;

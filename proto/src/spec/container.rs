@@ -74,7 +74,7 @@ pub struct ContainerSpec {
     pub devices: Vec<Device>,
     /// Size of `/dev/shm`. `None` selects the Engine's default.
     pub shm_bytes: Option<u64>,
-    /// OOM score adjustment, from -1000 to 1000.
+    /// Added to the score by which the kernel selects a process to kill when memory runs out.
     pub oom_score_adj: Option<i64>,
     /// When to pull the image.
     pub pull: PullPolicy,

@@ -6,7 +6,7 @@ use shoal_proto::spec::engine::{self, BlockIo, DeviceRate, EngineOptions, IpcMod
 use super::{ModelReader, Section};
 use crate::compose::model::Service;
 
-/// Reads the Engine options of one service.
+/// Reads the Engine options of one service, except those in `PLAIN_OPTIONS`.
 pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> EngineOptions {
     let cgroup = reader.parse(service, "cgroup", parse_namespace_mode);
     let legacy_cgroup = reader.parse(service, "cgroupns_mode", parse_namespace_mode);
@@ -22,10 +22,6 @@ pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> E
             .parse(service, "userns_mode", parse_namespace_mode)
             .unwrap_or_default(),
         cgroup: cgroup.or(legacy_cgroup).unwrap_or_default(),
-        cgroup_parent: reader.text(service, "cgroup_parent").unwrap_or_default(),
-        cpuset: reader
-            .parse(service, "cpuset", engine::validate_cpuset)
-            .unwrap_or_default(),
         cpu_shares: reader.number(service, "cpu_shares").unwrap_or_default(),
         memory_swap_bytes: reader
             .parse(service, "memswap_limit", swap)
@@ -33,21 +29,18 @@ pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> E
         swappiness: reader.parse(service, "mem_swappiness", |text| {
             engine::validate_swappiness(number(text)?)
         }),
-        oom_kill_disable: reader.is_true(service, "oom_kill_disable"),
         block_io: block_io(reader, service),
         device_rules: reader.parse_texts(service, "device_cgroup_rules", |_, rule| {
             engine::validate_device_rule(rule)
         }),
         storage: reader.text_map(service, "storage_opt"),
-        runtime: reader
-            .parse(service, "runtime", engine::validate_runtime)
-            .unwrap_or_default(),
         annotations: reader.text_map(service, "annotations"),
         // If `hostname` is set, `domainname` is read as part of the host name instead.
         domain_name: match reader.text(service, "hostname") {
             Some(_) => String::new(),
             None => reader.text(service, "domainname").unwrap_or_default(),
         },
+        ..EngineOptions::default()
     }
 }
 

@@ -7,6 +7,7 @@ use shoal_proto::object::network::OPTION_INTERFACE;
 use shoal_proto::object::service::{NetworkTarget, Platform, ServiceSettings, TaskTemplate};
 use shoal_proto::spec::container::{ContainerSpec, Device, DnsConfig, HealthCheck, LogDriver, Ulimit};
 use shoal_proto::spec::dependency::{Condition, Dependency};
+use shoal_proto::spec::option::{OptionKind, PLAIN_OPTIONS};
 
 use super::{
     ModelReader, Section, deploy, engine, environment, hook, mount, port, pull, reference, security,
@@ -61,7 +62,7 @@ fn container(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> Contain
     let cap_add = capabilities(reader, service, "cap_add");
     // A capability in both lists is added.
     let cap_drop = &capabilities(reader, service, "cap_drop") - &cap_add;
-    ContainerSpec {
+    let mut spec = ContainerSpec {
         entrypoint: command(reader, service, "entrypoint").map(normalize_entrypoint),
         command: command(reader, service, "command"),
         env: environment::entries(environment::variables(reader, service)),
@@ -87,11 +88,34 @@ fn container(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> Contain
         ulimits: ulimits(reader, service),
         devices: reader.list(service, "devices", device),
         shm_bytes: reader.bytes(service, "shm_size"),
-        oom_score_adj: reader.parse(service, "oom_score_adj", parse_oom_score),
         pull: pull::read(reader, service),
         engine: engine::read(reader, service),
         hooks: hook::read(reader, service),
         ..ContainerSpec::default()
+    };
+    plain_options(reader, service, &mut spec);
+    spec
+}
+
+fn plain_options(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, spec: &mut ContainerSpec) {
+    for option in PLAIN_OPTIONS {
+        let key = option.compose_key;
+        match &option.kind {
+            OptionKind::Switch(field) => (field.set)(spec, reader.is_true(service, key)),
+            OptionKind::Integer(field, range, noun) => {
+                let (min, max) = (range.start(), range.end());
+                let parse = |text: &str| match text.parse::<i64>() {
+                    Ok(number) if range.contains(&number) => Ok(number),
+                    _ => Err(format!(
+                        "{text:?} is not {noun}; expected a number from {min} to {max}"
+                    )),
+                };
+                (field.set)(spec, reader.parse(service, key, parse));
+            }
+            OptionKind::Text(field, validate) => {
+                (field.set)(spec, reader.parse(service, key, validate).unwrap_or_default());
+            }
+        }
     }
 }
 
@@ -151,15 +175,6 @@ fn parse_signal(text: &str) -> Result<String, String> {
     Err(format!(
         "{text:?} is not a signal; expected a name such as SIGTERM"
     ))
-}
-
-fn parse_oom_score(text: &str) -> Result<i64, String> {
-    match text.parse::<i64>() {
-        Ok(score) if (-1000..=1000).contains(&score) => Ok(score),
-        _ => Err(format!(
-            "{text:?} is not a score; expected a number from -1000 to 1000"
-        )),
-    }
 }
 
 /// Parses `os/arch` and ignores any variant. A bare common architecture, such as `arm64`, implies Linux.

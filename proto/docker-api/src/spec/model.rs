@@ -161,7 +161,7 @@ json_objects! {
         "CapabilityAdd" cap_add: Vec<String>,
         "CapabilityDrop" cap_drop: Vec<String>,
         "Ulimits" ulimits: Vec<Ulimit>,
-        "OomScoreAdj" oom_score_adj: i64,
+        ..options = super::option::take,
     }
 
     struct Privileges {

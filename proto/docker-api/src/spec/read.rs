@@ -15,7 +15,7 @@ use shoal_proto::spec::generic::{Quantity, ResourceRequest, ResourceRequests};
 use shoal_proto::spec::resources::{ResourceSpec, Resources};
 
 use super::names::{DockerName as _, unsupported_value};
-use super::{model, security};
+use super::{model, option, security};
 use crate::json::{IgnoredFields, is_zero, unless_zero};
 use crate::response::{ApiError, ApiResult};
 use crate::time::to_ms;
@@ -295,8 +295,7 @@ fn container_spec(json: model::ContainerSpec) -> ApiResult<ContainerSpec> {
         security_opt: security::to_options(&json.privileges.unwrap_or_default())?,
         sysctls: json.sysctls,
         ulimits: ulimits.collect(),
-        oom_score_adj: unless_zero(json.oom_score_adj),
-        ..ContainerSpec::default()
+        ..option::read(&json.options)
     })
 }
 

@@ -2,8 +2,8 @@
 
 use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::service::{
-    HostPort, NetworkTarget, Placement, RestartPolicy, SchedulingMode, ServiceSettings, TaskNetwork,
-    TaskTemplate,
+    HostPort, IngressPort, NetworkTarget, Placement, RestartPolicy, SchedulingMode, ServiceSettings,
+    TaskNetwork, TaskTemplate,
 };
 use shoal_proto::object::update::UpdatePolicy;
 use shoal_proto::spec::container::{BindRecursion, ContainerSpec, FileTarget, HealthCheck, Mount, MountKind};
@@ -11,7 +11,7 @@ use shoal_proto::spec::generic::Quantity;
 use shoal_proto::spec::resources::Resources;
 
 use super::names::DockerName as _;
-use super::{model, security};
+use super::{model, option, security};
 use crate::json::unless_zero;
 use crate::time::to_nanos;
 
@@ -65,7 +65,7 @@ fn mode(mode: &SchedulingMode) -> model::Mode {
     json
 }
 
-fn update_config(policy: &UpdatePolicy) -> model::UpdateConfig {
+pub(super) fn update_config(policy: &UpdatePolicy) -> model::UpdateConfig {
     model::UpdateConfig {
         parallelism: Some(policy.parallelism),
         delay: to_nanos(policy.delay_ms),
@@ -76,7 +76,7 @@ fn update_config(policy: &UpdatePolicy) -> model::UpdateConfig {
     }
 }
 
-fn restart_policy(policy: &RestartPolicy) -> model::RestartPolicy {
+pub(super) fn restart_policy(policy: &RestartPolicy) -> model::RestartPolicy {
     model::RestartPolicy {
         condition: policy.condition.to_docker(),
         delay: Some(to_nanos(policy.delay_ms)),
@@ -91,16 +91,20 @@ fn endpoint_spec(settings: &ServiceSettings, template: &TaskTemplate) -> model::
         .ingress_ports
         .iter()
         .filter(|port| !port.preview)
-        .map(|port| model::Port {
-            name: port.name.clone(),
-            protocol: port.protocol.to_docker(),
-            target: port.container_port,
-            published: port.published_port,
-            mode: "ingress".to_owned(),
-        });
+        .map(ingress_port);
     model::EndpointSpec {
         mode: settings.endpoint.to_docker(),
         ports: ingress.chain(template.host_ports.iter().map(host_port)).collect(),
+    }
+}
+
+pub(super) fn ingress_port(port: &IngressPort) -> model::Port {
+    model::Port {
+        name: port.name.clone(),
+        protocol: port.protocol.to_docker(),
+        target: port.container_port,
+        published: port.published_port,
+        mode: "ingress".to_owned(),
     }
 }
 
@@ -129,6 +133,9 @@ pub(crate) fn task_spec(template: &TaskTemplate) -> model::TaskSpec {
     let generic = counted.map(|resource| model::GenericResource {
         discrete: Some(resource),
     });
+    // The manager attaches the ingress network by itself.
+    let ingress = NetworkTarget::Cluster(ingress_network());
+    let networks = template.networks.iter().filter(|used| used.network != ingress);
     model::TaskSpec {
         container: container_spec(&template.container),
         resources: Some(model::ResourceSpec {
@@ -142,7 +149,7 @@ pub(crate) fn task_spec(template: &TaskTemplate) -> model::TaskSpec {
         }),
         restart: None,
         placement: Some(placement(&template.placement)),
-        networks: template.networks.iter().filter_map(network_attachment).collect(),
+        networks: networks.map(network_attachment).collect(),
         log_driver: template.log_driver.as_ref().map(|driver| model::Driver {
             name: driver.name.clone(),
             options: driver.options.clone(),
@@ -152,7 +159,7 @@ pub(crate) fn task_spec(template: &TaskTemplate) -> model::TaskSpec {
     }
 }
 
-fn resources(resources: &Resources) -> model::Resources {
+pub(super) fn resources(resources: &Resources) -> model::Resources {
     model::Resources {
         nano_cpus: resources.nano_cpus,
         memory_bytes: resources.memory_bytes,
@@ -177,23 +184,21 @@ fn placement(placement: &Placement) -> model::Placement {
     }
 }
 
-/// Returns `None` for the ingress network, which the manager attaches by itself.
-fn network_attachment(attachment: &TaskNetwork) -> Option<model::NetworkAttachment> {
+pub(super) fn network_attachment(attachment: &TaskNetwork) -> model::NetworkAttachment {
     let target = match &attachment.network {
-        NetworkTarget::Cluster(id) if *id == ingress_network() => return None,
         NetworkTarget::Cluster(id) => id.to_string(),
         NetworkTarget::Named(name) => name.clone(),
         NetworkTarget::Host => "host".to_owned(),
         NetworkTarget::None => "none".to_owned(),
     };
-    Some(model::NetworkAttachment {
+    model::NetworkAttachment {
         target,
         aliases: attachment.aliases.clone(),
         driver_options: attachment.driver_options.clone(),
-    })
+    }
 }
 
-fn container_spec(container: &ContainerSpec) -> model::ContainerSpec {
+pub(super) fn container_spec(container: &ContainerSpec) -> model::ContainerSpec {
     let secrets = container.secrets.iter().map(|used| model::SecretReference {
         file: file_target(&used.file),
         id: used.secret.map(|id| id.to_string()).unwrap_or_default(),
@@ -241,7 +246,7 @@ fn container_spec(container: &ContainerSpec) -> model::ContainerSpec {
         cap_add: container.cap_add.clone(),
         cap_drop: container.cap_drop.clone(),
         ulimits: ulimits.collect(),
-        oom_score_adj: container.oom_score_adj.unwrap_or_default(),
+        options: option::write(container),
     }
 }
 
@@ -274,7 +279,7 @@ fn health_check(check: &HealthCheck) -> model::HealthCheck {
     }
 }
 
-fn mount(mount: &Mount) -> model::Mount {
+pub(super) fn mount(mount: &Mount) -> model::Mount {
     let common = |kind: &str, source: String| model::Mount {
         kind: kind.to_owned(),
         source,

@@ -10,6 +10,7 @@ use super::checks::{Checked, absolute_path, duration, each, ensure, if_set, in_r
 use super::field::Convert;
 use crate::digest::Digest;
 use crate::spec::container::{ContainerSpec, Device, DnsConfig, HealthCheck, Ulimit};
+use crate::spec::option;
 use crate::wire;
 
 messages! {
@@ -23,7 +24,7 @@ messages! {
         stop_grace_ms where if_set(duration),
         health, mounts, secrets, configs, hosts, dns,
         cap_add, cap_drop, privileged, security_opt, sysctls, ulimits, devices, shm_bytes,
-        oom_score_adj where if_set(in_range(-1_000..=1_000)),
+        oom_score_adj where if_set(in_range(option::OOM_SCORE_ADJ_RANGE)),
         pull, engine, hooks,
     };
     HealthCheck = HealthCheck {
