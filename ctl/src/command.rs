@@ -41,9 +41,10 @@ use serde_json::Value;
 
 use crate::client::{ClusterClient, Done};
 use crate::exit::{Exit, ExitError};
+use crate::inspect;
 use crate::render::format::{InspectFormat, parse_inspect_format};
 use crate::render::output::{print_line, write_stdout};
-use crate::render::{escape, inspect, pretty};
+use crate::render::{escape, pretty};
 use crate::session::Session;
 
 /// The objects that a command operates on.

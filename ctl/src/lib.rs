@@ -12,6 +12,7 @@ pub mod context;
 pub mod exit;
 pub mod flags;
 mod image;
+pub mod inspect;
 pub mod plan;
 mod registry_auth;
 pub mod render;

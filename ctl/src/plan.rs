@@ -5,11 +5,12 @@
 //! flattened into maps from Compose key to formatted value, and the maps are diffed. Each differing field
 //! records whether it replaces tasks.
 //!
-//! This module does no I/O. It works on the managers' responses, and `render::plan` prints the result.
+//! This module does no I/O. It works on the managers' responses, and `plan::render` prints the result.
 
 mod container;
 mod fields;
 mod release;
+pub mod render;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +19,9 @@ use shoal_proto::object::service::{ServiceSettings, ServiceSpec, TaskTemplate};
 use self::fields::SpecFields;
 pub use self::fields::TaskImpact;
 use crate::client::{DeployResult, SpecNames, StackChange, StackRevisionDetail};
+use crate::inspect;
+use crate::render::count_of;
 use crate::render::table::time_ago;
-use crate::render::{count_of, inspect};
 
 /// The change to one object of a stack.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,20 +1,15 @@
-//! Terminal and JSON output: tables, `inspect` objects, `--format` templates, plans, diagnostics and
-//! progress.
+//! Terminal and JSON output: tables, `--format` templates and diagnostics.
 //!
 //! Results go to standard output through `output`. Progress text goes to standard error, so that results can
 //! be piped. Untrusted text should pass through `escape` before it reaches a terminal.
 
 pub mod diagnostic;
 pub mod escape;
-pub mod event_format;
 pub mod format;
-pub mod inspect;
 pub(crate) mod legacy;
 pub mod output;
-pub mod plan;
 pub mod ports;
 pub mod pretty;
-pub mod progress;
 pub mod table;
 pub mod template;
 mod zero_values;

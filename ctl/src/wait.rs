@@ -16,6 +16,7 @@
 //! release is a canary or blue-green update, which may pause for a set time or until an operator promotes it.
 
 mod args;
+pub mod display;
 mod poll;
 pub mod progress;
 mod report;
@@ -33,7 +34,7 @@ use self::stall::StallDetector;
 use crate::client::{ChangeWatcher, ClusterClient};
 use crate::exit::{self, Exit, ExitError};
 use crate::render::output::Format;
-use crate::render::progress::{ProgressDisplay, ProgressMode};
+use crate::wait::display::{ProgressDisplay, ProgressMode};
 
 /// Time without progress after which a "still waiting" line is printed.
 const STILL_WAITING_AFTER: Duration = Duration::from_secs(10);

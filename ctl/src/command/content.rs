@@ -16,7 +16,7 @@ use crate::client::{ContentKind, ContentRow, ContentUser};
 use crate::content_template;
 use crate::exit::Exit;
 use crate::flags;
-use crate::render::inspect;
+use crate::inspect;
 use crate::render::output::{ListArgs, ListItem, print_line, print_list};
 use crate::render::table::{natural_cmp, time_ago};
 use crate::session::Session;

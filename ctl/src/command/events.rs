@@ -2,6 +2,8 @@
 //!
 //! If the connection is lost, the command resumes after the last Raft index that it printed in full.
 
+mod format;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -10,13 +12,13 @@ use clap::Args;
 use serde_json::json;
 use shoal_proto::time::Timestamp;
 
+use self::format::{EventRow, events_for_change};
 use super::log_filter::{TimeArg, parse_time};
 use super::warn;
 use crate::client::{ClusterClient, WatchItem, WatchStart, WatchedObject};
 use crate::clock;
 use crate::exit::{self, Exit, ExitError, usage_error};
 use crate::render::escape;
-use crate::render::event_format::{self, EventRow};
 use crate::render::format::{ListFormat, ListFormatParser};
 use crate::render::legacy::{Output, old_value, with_old_keys};
 use crate::render::output::{PipeState, print_line, write_stdout};
@@ -235,7 +237,7 @@ impl EventPrinter {
             self.last_at = batch.at.unwrap_or(self.last_at);
             self.cache_names(before.iter().chain(&after));
             self.fill_in_names(after.as_mut());
-            let mut rows = event_format::events_for_change(before.as_ref(), after.as_ref());
+            let mut rows = events_for_change(before.as_ref(), after.as_ref());
             // An object's own times are cluster time, which may be ahead of the clock.
             for row in &mut rows {
                 row.at = row.at.into_iter().chain(batch.at).min();
@@ -370,9 +372,9 @@ fn format_time(at: Timestamp) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::EventRow;
     use super::{EventBatch, EventPrinter, parse_filters};
     use crate::client::WatchItem;
-    use crate::render::event_format::EventRow;
     use crate::render::format::ListFormat;
 
     #[test]

@@ -13,7 +13,7 @@ use super::{InspectArgs, NamesArgs, inspect_each, warn, write_each};
 use crate::client::NetworkRow;
 use crate::exit::Exit;
 use crate::flags;
-use crate::render::inspect;
+use crate::inspect;
 use crate::render::output::{ListArgs, ListItem, print_line, print_list};
 use crate::render::table::natural_cmp;
 use crate::session::Session;

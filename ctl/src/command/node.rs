@@ -14,7 +14,7 @@ use super::{InspectFormatArgs, NamesArgs, for_each, inspect_each, simulate, task
 use crate::client::{ClusterClient, NodeUpdate};
 use crate::exit::{Exit, ExitError, usage_error};
 use crate::flags;
-use crate::render::inspect;
+use crate::inspect;
 use crate::render::output::{ListArgs, write_stdout};
 use crate::session::Session;
 use crate::values;

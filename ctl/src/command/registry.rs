@@ -10,7 +10,7 @@ use shoal_proto::time::Timestamp;
 use super::warn;
 use crate::client::{RegistryCredential, RegistryRow};
 use crate::exit::Exit;
-use crate::render::inspect;
+use crate::inspect;
 use crate::render::output::{ListItem, PrintArgs, print_line, print_list};
 use crate::render::table::time_ago;
 use crate::session::Session;

@@ -10,7 +10,7 @@ use super::{InspectFormatArgs, attach, for_each, inspect_each, task, warn};
 use crate::client::ReleaseTarget;
 use crate::command::release;
 use crate::exit::{Exit, usage_error};
-use crate::render::inspect;
+use crate::inspect;
 use crate::render::output::ListArgs;
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};

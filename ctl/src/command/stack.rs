@@ -28,7 +28,7 @@ use crate::client::ReleaseTarget;
 use crate::client::{StackRow, StackRunState};
 use crate::command::release;
 use crate::exit::Exit;
-use crate::render::inspect;
+use crate::inspect;
 use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::{ListArgs, ListItem, print_list};
 use crate::render::table::natural_cmp;

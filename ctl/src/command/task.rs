@@ -15,11 +15,12 @@ use shoal_proto::object::task::TaskState;
 
 use crate::client::TaskRow;
 use crate::exit::Exit;
+use crate::inspect;
 use crate::render::format::ListFormat;
 use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::{ListArgs, ListItem, print_list};
+use crate::render::ports;
 use crate::render::table::{natural_cmp, time_ago, truncate};
-use crate::render::{inspect, ports};
 use crate::session::Session;
 use crate::wait::progress::note;
 

@@ -14,9 +14,10 @@ use super::{InspectFormatArgs, for_each, warn};
 use crate::client::volume::{VolumeList, VolumeRow, VolumeSizes};
 use crate::confirm::ConfirmArgs;
 use crate::exit::Exit;
+use crate::inspect;
 use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::{ListArgs, ListItem, print_line, print_list, write_stdout};
-use crate::render::{inspect, table};
+use crate::render::table;
 use crate::session::Session;
 use crate::values::format_bytes;
 

@@ -8,10 +8,11 @@ use serde_json::{Value, json};
 
 use crate::client::why::{CausalLink, Explanation, Fix, Issue, NodeFilterResult, Shortfall};
 use crate::exit::Exit;
+use crate::inspect;
+use crate::render::escape;
 use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::{Format, FormatArgs, print_line, write_stdout};
 use crate::render::table::{self, or_dash};
-use crate::render::{escape, inspect};
 use crate::session::Session;
 
 /// Text that `--help` prints after the options.

@@ -15,9 +15,9 @@ use shoal_proto::spec::engine::{DeviceRate, NamespaceMode};
 use shoal_proto::spec::hook::Hook;
 use shoal_proto::time::Timestamp;
 
+use super::render;
 use super::{ChangeKind, PlannedChange, SpecFields, TaskImpact, between_revisions, from_deployment};
 use crate::client::{DeployResult, SpecNames, StackChange, StackRevisionDetail};
-use crate::render;
 
 /// Returns `shop_web` with one replica of `nginx:1`, and the variables `LEVEL=info` and `OLD=1`.
 fn web() -> ServiceSpec {
@@ -125,7 +125,7 @@ fn lists_each_changed_field_with_its_effect() {
                   environment.OLD: removed 1 (replaces tasks)\n    \
                   image: nginx:1 → nginx:2@sha256:ab (replaces tasks)\n\
                   1 rolling update\n";
-    assert_eq!(render::plan::text(&updated(after)), expected);
+    assert_eq!(render::text(&updated(after)), expected);
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn shows_a_settings_change_as_in_place() {
                   deploy.labels.team: added a\n    \
                   ports: added 8000:80/tcp\n\
                   1 changed in place\n";
-    assert_eq!(render::plan::text(&updated(after)), expected);
+    assert_eq!(render::text(&updated(after)), expected);
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn compares_list_entries_and_shows_names() {
                   secrets.shop_key: version 1 at key, mode 444 → version 2 at key, mode 444 (replaces tasks)\n    \
                   volumes: volume shop_data:/data → volume shop_data:/data, read-only (replaces tasks)\n\
                   1 rolling update\n";
-    assert_eq!(render::plan::text(&changes), expected);
+    assert_eq!(render::text(&changes), expected);
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn placement_change_replaces_only_misplaced_tasks() {
     let expected = "~ service shop_web: rolling update\n    \
                   deploy.placement.constraints: added node.labels.zone==a (replaces tasks that no longer fit)\n\
                   1 rolling update\n";
-    assert_eq!(render::plan::text(&updated(after)), expected);
+    assert_eq!(render::text(&updated(after)), expected);
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn notes_a_resumed_update_without_field_changes() {
     let expected =
         "~ service shop_web: rolling update\n    note: resumes the paused update\n1 rolling update\n";
     let actual = from_deployment(&deployed(vec![resumed], SpecNames::default()));
-    assert_eq!(render::plan::text(&actual), expected);
+    assert_eq!(render::text(&actual), expected);
 }
 
 #[test]
@@ -222,14 +222,14 @@ fn relabelling_a_config_creates_no_version() {
                   labels\n\
                   ~ config shop_site: new version\n\
                   1 changed in place, 1 new version\n";
-    assert_eq!(render::plan::text(&actual), expected);
+    assert_eq!(render::text(&actual), expected);
 }
 
 #[test]
 fn json_has_one_line_per_applied_change() {
     let mut result = deployed(vec![change("updated", None, None)], SpecNames::default());
     result.changes[0].scaled_by = Some("bob".to_owned());
-    let lines = render::plan::deployment_json("shop", &result, &from_deployment(&result));
+    let lines = render::deployment_json("shop", &result, &from_deployment(&result));
     let (change, accepted) = (&lines[0], &lines[1]);
     let string_at = |line: &Value, key: &str| line[key].as_str().unwrap().to_owned();
     let actual = ["Type", "Kind", "Name", "Change"].map(|key| string_at(change, key));
@@ -270,7 +270,7 @@ fn new_service_lists_non_default_fields() {
                   image: nginx:1\n\
                   - service shop_web: removed\n\
                   1 created, 1 removed\n";
-    assert_eq!(render::plan::text(&changes), expected);
+    assert_eq!(render::text(&changes), expected);
 }
 
 #[test]
@@ -285,7 +285,7 @@ fn notes_kept_and_reverted_changes_with_their_author() {
         action: "service update shop_web".to_owned(),
     };
     drifted.drift = Some((cause, Timestamp::from_ms(1)));
-    let text = render::plan::text(&from_deployment(&deployed(vec![drifted], SpecNames::default())));
+    let text = render::text(&from_deployment(&deployed(vec![drifted], SpecNames::default())));
     assert!(text.contains("note: reverting a change made by ann "), "{text}");
     assert!(
         text.contains("note: resetting labels to the file's value (changed by eve "),
@@ -313,7 +313,7 @@ fn moved_tag_shows_both_digests() {
                   image: nginx:1@sha256:aa → nginx:1@sha256:bb (replaces tasks)\n\
                   1 rolling update\n";
     let actual = from_deployment(&deployed(vec![moved], SpecNames::default()));
-    assert_eq!(render::plan::text(&actual), expected);
+    assert_eq!(render::text(&actual), expected);
 }
 
 #[test]
@@ -323,7 +323,7 @@ fn notes_predicted_placement_and_pending_tasks() {
     let mut scaled = change("updated", Some(web()), Some(after));
     scaled.placements = [("h1".to_owned(), 2), ("h2".to_owned(), 1)].into();
     scaled.pending_reasons = vec!["2 nodes need more memory".to_owned()];
-    let text = render::plan::text(&from_deployment(&deployed(vec![scaled], SpecNames::default())));
+    let text = render::text(&from_deployment(&deployed(vec![scaled], SpecNames::default())));
     for note in [
         "note: tasks would be placed on h1 (2), h2\n",
         "note: DOES NOT FIT, tasks would stay pending: 2 nodes need more memory\n",
@@ -335,7 +335,7 @@ fn notes_predicted_placement_and_pending_tasks() {
 #[test]
 fn prints_one_line_for_an_unchanged_stack() {
     let unchanged = change("unchanged", None, None);
-    let text = render::plan::text(&from_deployment(&deployed(vec![unchanged], SpecNames::default())));
+    let text = render::text(&from_deployment(&deployed(vec![unchanged], SpecNames::default())));
     assert_eq!(text, "1 unchanged\n");
 }
 
@@ -386,8 +386,8 @@ fn json_values_are_not_truncated() {
     let mut after = web();
     after.template.container.env = vec![format!("LEVEL={}", "x".repeat(500)), "OLD=1".to_owned()];
     let changes = updated(after);
-    assert!(render::plan::text(&changes).contains('…'));
-    let data = &render::plan::json(&changes)[0];
+    assert!(render::text(&changes).contains('…'));
+    let data = &render::json(&changes)[0];
     assert_eq!(data["Action"], "rolling update");
     // `Change` and `Field` are the keys of release 0.1.0, which the output keeps.
     assert_eq!(data["Change"], "rolled");
@@ -411,7 +411,7 @@ fn engine_options_use_compose_keys() {
                   memswap_limit: added -1 (replaces tasks)\n    \
                   pid: added host (replaces tasks)\n\
                   1 rolling update\n";
-    assert_eq!(render::plan::text(&updated(after)), expected);
+    assert_eq!(render::text(&updated(after)), expected);
 }
 
 /// A container spec in which no field has its default value.

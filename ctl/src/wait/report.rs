@@ -9,8 +9,8 @@ use super::{WaitOutcome, WaitState};
 use crate::client::{ClusterClient, LogOptions};
 use crate::exit::{Exit, ExitError};
 use crate::render::escape;
-use crate::render::progress::ProgressDisplay;
 use crate::values::format_duration;
+use crate::wait::display::ProgressDisplay;
 use crate::wait::progress::{Progress, ProgressState, TaskFailure};
 
 /// Number of log lines printed for a failed task.

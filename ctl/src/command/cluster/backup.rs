@@ -14,7 +14,7 @@ use shoal_proto::cluster_backup::{self, Encryption, KeyFiles, Manifest, Passphra
 use crate::clock;
 use crate::command::output_file::OutputFile;
 use crate::exit::{Exit, ExitError, usage_error};
-use crate::render::inspect;
+use crate::inspect;
 use crate::render::output::{Format, FormatArgs, print_line, write_stdout};
 use crate::session::Session;
 use crate::values::format_bytes;

@@ -9,10 +9,11 @@ use super::spare;
 use crate::client::{ClusterStatus, ManagerRow, PausedRestore};
 use crate::command::warn;
 use crate::exit::Exit;
+use crate::inspect;
 use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::{Format, FormatArgs, print_line, write_stdout};
 use crate::render::table::{self, time_ago};
-use crate::render::{count_of, escape, inspect};
+use crate::render::{count_of, escape};
 use crate::session::Session;
 
 /// Arguments of `cluster status`.

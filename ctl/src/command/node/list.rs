@@ -8,10 +8,11 @@ use shoal_proto::object::reason::Reason;
 use crate::client::{ManagerRow, NodeRow};
 use crate::command::version;
 use crate::exit::Exit;
+use crate::inspect;
 use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::{ListArgs, ListItem, print_list};
 use crate::render::table::{format_age, natural_cmp, time_ago};
-use crate::render::{inspect, text_or_empty};
+use crate::render::text_or_empty;
 use crate::session::Session;
 
 pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {

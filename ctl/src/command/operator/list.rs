@@ -5,9 +5,10 @@ use shoal_proto::time::Timestamp;
 
 use crate::client::OperatorRow;
 use crate::exit::Exit;
+use crate::inspect;
+use crate::render::escape;
 use crate::render::output::{Format, FormatArgs, ListArgs, ListItem, print_line, print_list};
 use crate::render::table::{local_time, natural_cmp, or_dash, time_ago};
-use crate::render::{escape, inspect};
 use crate::session::Session;
 
 const HEADER: [&str; 8] = [

@@ -9,7 +9,7 @@ use shoal_proto::object::update::{RolloutDirection, RolloutState};
 
 use crate::client::ServiceRow;
 use crate::exit::Exit;
-use crate::render::inspect;
+use crate::inspect;
 use crate::render::output::{ListArgs, ListItem, PrintArgs, print_list};
 use crate::render::ports;
 use crate::render::table::{natural_cmp, time_ago};

@@ -32,10 +32,10 @@ use crate::command::warn;
 use crate::compose::{self, ConvertedStack, LoadedStack};
 use crate::exit::{Exit, usage_error};
 use crate::plan::{self, PlannedChange};
+use crate::registry_auth;
 use crate::render::output::{Format, print_line, write_stdout};
 use crate::session::Session;
 use crate::wait::{Goal, WaitArgs, suggest_stack_wait};
-use crate::{registry_auth, render};
 
 /// Arguments of `stack deploy`.
 #[derive(Debug, Args)]
@@ -336,8 +336,8 @@ fn print_lines(lines: impl IntoIterator<Item: std::fmt::Display>) {
 /// Prints a plan or a diff.
 pub(super) fn print_plan(changes: &[PlannedChange], format: Format) {
     match format {
-        Format::Table => drop(write_stdout(&render::plan::text(changes))),
-        Format::Json => print_lines(render::plan::json(changes)),
+        Format::Table => drop(write_stdout(&plan::render::text(changes))),
+        Format::Json => print_lines(plan::render::json(changes)),
     }
 }
 
@@ -456,7 +456,7 @@ pub(super) fn print_result(stack: &str, deployed: &DeployResult, format: Format)
             print_lines(deployed.changes.iter().map(StackChange::summary));
             print_line(format!("stack {stack} is at revision {}", deployed.revision));
         }
-        Format::Json => print_lines(render::plan::deployment_json(stack, deployed, &changes)),
+        Format::Json => print_lines(plan::render::deployment_json(stack, deployed, &changes)),
     }
     for change in changes {
         for note in &change.notes {

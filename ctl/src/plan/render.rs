@@ -3,10 +3,10 @@
 
 use serde_json::{Value, json};
 
-use super::table::truncate;
 use crate::client::{DeployResult, StackChange};
 use crate::plan::{ChangeKind, FieldChange, PlannedChange, TaskImpact};
 use crate::render::legacy::{Output, with_old_keys};
+use crate::render::table::truncate;
 
 /// Maximum length of a value in text output. JSON output is not truncated.
 const MAX_VALUE_CHARS: usize = 200;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use self::layout::{Screen, lines};
 use crate::clock;
-use crate::render::inspect;
+use crate::inspect;
 use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::print_line;
 use crate::render::table::local_time;

@@ -12,8 +12,9 @@ use shoal_proto::object::{Actor, Meta};
 use shoal_proto::time::Timestamp;
 
 use crate::client::{ContentRow, TaskRow, WatchedObject};
+use crate::inspect;
 use crate::render::legacy::{Output, with_old_keys};
-use crate::render::{inspect, text_or_empty};
+use crate::render::text_or_empty;
 use crate::wait::progress::note;
 
 /// The name of an event and its message.
@@ -21,21 +22,21 @@ type Event = (String, String);
 
 /// One line of event output.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EventRow {
+pub(super) struct EventRow {
     /// Time of the event. `None` if the change leaves no timestamp, as with a deleted object.
-    pub at: Option<Timestamp>,
+    pub(super) at: Option<Timestamp>,
     /// Object type, such as `node`, `service` or `task`.
-    pub kind: &'static str,
+    pub(super) kind: &'static str,
     /// Object name, such as `web.2` or `h3`.
-    pub name: String,
+    pub(super) name: String,
     /// Name of the service that the event concerns, or empty.
-    pub service: String,
+    pub(super) service: String,
     /// Name of the node that the event concerns, or empty.
-    pub node: String,
+    pub(super) node: String,
     /// Event name for filters, such as `failed`, `down` or `updated`.
-    pub event: String,
+    pub(super) event: String,
     /// Human-readable description, including the reason.
-    pub message: String,
+    pub(super) message: String,
 }
 
 impl EventRow {
@@ -59,7 +60,7 @@ impl EventRow {
 
     /// Converts the event to JSON. `index` is the Raft index of the change.
     #[must_use]
-    pub fn to_json(&self, index: u64) -> Value {
+    pub(super) fn to_json(&self, index: u64) -> Value {
         let object = json!({
             "Index": index,
             "Time": self.at.map(inspect::time),
@@ -76,7 +77,10 @@ impl EventRow {
 
 /// Returns the events for one object change. Irrelevant changes yield none.
 #[must_use]
-pub fn events_for_change(before: Option<&WatchedObject>, after: Option<&WatchedObject>) -> Vec<EventRow> {
+pub(super) fn events_for_change(
+    before: Option<&WatchedObject>,
+    after: Option<&WatchedObject>,
+) -> Vec<EventRow> {
     use WatchedObject as Object;
     let events = match (before, after) {
         (Some(Object::Task(before)), Some(Object::Task(after))) => return task_events(Some(before), after),
