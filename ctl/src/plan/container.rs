@@ -11,7 +11,7 @@ use shoal_proto::id::VersionId;
 use shoal_proto::spec::container::{
     BindRecursion, ContainerSpec, FileTarget, HealthCheck, Mount, MountKind, PullPolicy,
 };
-use shoal_proto::spec::engine::{DeviceRate, EngineOptions};
+use shoal_proto::spec::engine::DeviceRate;
 use shoal_proto::spec::hook::Hook;
 use shoal_proto::spec::option::PLAIN_OPTIONS;
 
@@ -47,9 +47,6 @@ pub(super) fn add(fields: &mut SpecFields, container: &ContainerSpec, names: &Sp
     fields.list("dns_search", &container.dns.search);
     fields.list("dns_opt", &container.dns.options);
     fields.optional("shm_size", container.shm_bytes.map(format_size));
-    for option in PLAIN_OPTIONS {
-        fields.optional(option.compose_key, option.get(container));
-    }
     match container.pull {
         PullPolicy::Missing => {}
         PullPolicy::Always => fields.scalar("pull_policy", "always"),
@@ -92,10 +89,14 @@ pub(super) fn add(fields: &mut SpecFields, container: &ContainerSpec, names: &Sp
     }
     add_hooks(fields, "post_start", &container.hooks.post_start);
     add_hooks(fields, "pre_stop", &container.hooks.pre_stop);
-    add_engine_options(fields, &container.engine);
+    add_engine_options(fields, container);
 }
 
-fn add_engine_options(fields: &mut SpecFields, options: &EngineOptions) {
+fn add_engine_options(fields: &mut SpecFields, container: &ContainerSpec) {
+    for option in PLAIN_OPTIONS {
+        fields.optional(option.compose_key, option.get(container));
+    }
+    let options = &container.engine;
     let format_swap = |bytes| u64::try_from(bytes).map_or("-1".to_owned(), format_size);
     fields.optional("ipc", options.ipc.as_str());
     fields.optional("pid", options.pid.as_str());
