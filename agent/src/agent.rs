@@ -13,8 +13,6 @@
 //! After the Engine restarts or stops responding, the loop acts on no container until it has a new list. A task
 //! whose container differs from the cache then also waits for its own inspection, but for no other.
 
-mod handle;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,19 +21,20 @@ use shoal_daemon::watchdog::LoopPulse;
 use shoal_proto::id::TaskId;
 use tokio::sync::{mpsc, watch};
 
-pub use self::handle::{AgentHandle, AgentProgress, ManagerCommand, Outbox};
 use crate::channel::send_if_changed;
-use crate::daemon::shutdown::ShutdownProgress;
-use crate::docker_socket::{DockerSockets, standalone_networks};
+use crate::clock;
+use crate::docker_socket::{DockerSockets, engine_socket, standalone_networks};
 use crate::engine::watcher::{self, EngineObservation};
-use crate::engine::{Engine, ListedContainer, NodeInfo};
-use crate::network::default_route::refresh_default_routes;
-use crate::network::{Kernel, NodeNetwork, wireguard};
+use crate::engine::{Engine, ListedContainer};
+use crate::handle::{AgentHandle, AgentProgress, ManagerCommand, Outbox, ShutdownProgress};
+use crate::network::{Kernel, wireguard};
+use crate::reporter::EngineStatus;
 use crate::secrets::SecretFiles;
-use crate::session::reporter::EngineStatus;
 use crate::task::assignments::{ApplyResult, UpdateKind};
 use crate::task::cache::CacheAge;
 use crate::task::executor::{ContentSource, Executor, ExecutorEvent, longest_stop_grace_ms};
+use crate::task::network::{NodeNetwork, refresh_default_routes};
+use crate::task::plan::NodeInfo;
 use crate::task::reconcile::{
     LocalState, accepts_connections, apply_outcome, reconcile, tasks_needing_files,
 };
@@ -43,7 +42,6 @@ use crate::task::shared_mounts::MountGuard;
 use crate::task::store::{PersistedState, StateStore};
 use crate::task::sweeper::Sweeper;
 use crate::task::{NodeEnv, TaskJob};
-use crate::{clock, engine_socket};
 
 /// Maximum interval between two reconcile passes.
 const TICK_MS: u64 = 2_000;
@@ -108,7 +106,6 @@ impl Agent {
     #[must_use]
     pub fn new(deps: AgentDeps, saved: PersistedState) -> (Self, AgentHandle) {
         let (commands_tx, commands) = mpsc::unbounded_channel();
-        let (events_tx, executor_events) = mpsc::unbounded_channel();
         let network = NodeNetwork::start(
             Arc::clone(&deps.kernel),
             deps.store.sibling_path(wireguard::KEY_FILE),
@@ -121,7 +118,13 @@ impl Agent {
                 deps.node_info.clone(),
             );
         }
-        let executor = Executor::new(&deps, network.reconciler(), events_tx);
+        let (executor, executor_events) = Executor::new(
+            Arc::clone(&deps.engine),
+            network.reconciler(),
+            deps.files.clone(),
+            deps.docker_sockets.clone().map(|sockets| Arc::new(sockets) as _),
+            Arc::clone(&deps.content),
+        );
         let outbox = Arc::new(Outbox::default());
         let (progress, progress_rx) = watch::channel(AgentProgress::default());
         let applied_index = watch::Sender::new(0);

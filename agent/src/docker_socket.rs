@@ -14,9 +14,10 @@
 
 mod bridges;
 mod engine;
+pub(crate) mod engine_socket;
 mod managers;
 mod merge;
-pub(crate) mod remount;
+mod remount;
 mod router;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,8 +39,10 @@ use self::bridges::Bridges;
 pub(crate) use self::bridges::standalone_networks;
 pub use self::managers::Managers;
 use self::router::{EngineAccess, Router};
-use crate::engine::{Engine, NodeInfo};
+use crate::engine::Engine;
 use crate::network::NetworkReconciler;
+use crate::task::executor::TaskSockets;
+use crate::task::plan::NodeInfo;
 use crate::task::reconcile::LocalState;
 
 const HOST_SOCKET_MODE: u32 = 0o600;
@@ -99,43 +102,6 @@ impl DockerSockets {
         node_info: NodeInfo,
     ) {
         self.0.bridges.enable(engine, reconciler, node_info);
-    }
-
-    /// Opens the task's socket if it gets one, and changes `mounts` to put that in the container.
-    pub(crate) fn attach(
-        &self,
-        task: TaskId,
-        template: &TaskTemplate,
-        mounts: &mut Vec<Mount>,
-    ) -> io::Result<()> {
-        let gets_socket = match template.docker_api {
-            Some(DockerApi::ReadOnly) => true,
-            Some(DockerApi::Off) => false,
-            None | Some(DockerApi::NodeInfo) => {
-                mounts.iter().any(is_engine_socket)
-                    && self.uses_default_engine()
-                    && (template.docker_api.is_some() || self.0.managers.is_local())
-            }
-        };
-        if !gets_socket {
-            return Ok(());
-        }
-        let source = self.open(task, template, 0)?.to_string_lossy().into_owned();
-        let read_only = mounts
-            .iter()
-            .any(|mount| is_engine_socket(mount) && mount.read_only);
-        mounts.retain(|mount| !is_engine_socket(mount));
-        mounts.extend(destinations(template).into_iter().map(|destination| Mount {
-            destination: destination.to_owned(),
-            read_only,
-            kind: MountKind::Bind {
-                source: source.clone(),
-                propagation: String::new(),
-                create: false,
-                recursion: Default::default(),
-            },
-        }));
-        Ok(())
     }
 
     /// Deletes the sockets of tasks that are not in `live`, and reopens those of the previous agent process.
@@ -221,6 +187,39 @@ impl DockerSockets {
 
     fn tasks(&self) -> MutexGuard<'_, BTreeMap<TaskId, Option<AbortOnDropHandle<()>>>> {
         self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl TaskSockets for DockerSockets {
+    fn attach(&self, task: TaskId, template: &TaskTemplate, mounts: &mut Vec<Mount>) -> io::Result<()> {
+        let gets_socket = match template.docker_api {
+            Some(DockerApi::ReadOnly) => true,
+            Some(DockerApi::Off) => false,
+            None | Some(DockerApi::NodeInfo) => {
+                mounts.iter().any(is_engine_socket)
+                    && self.uses_default_engine()
+                    && (template.docker_api.is_some() || self.0.managers.is_local())
+            }
+        };
+        if !gets_socket {
+            return Ok(());
+        }
+        let source = self.open(task, template, 0)?.to_string_lossy().into_owned();
+        let read_only = mounts
+            .iter()
+            .any(|mount| is_engine_socket(mount) && mount.read_only);
+        mounts.retain(|mount| !is_engine_socket(mount));
+        mounts.extend(destinations(template).into_iter().map(|destination| Mount {
+            destination: destination.to_owned(),
+            read_only,
+            kind: MountKind::Bind {
+                source: source.clone(),
+                propagation: String::new(),
+                create: false,
+                recursion: Default::default(),
+            },
+        }));
+        Ok(())
     }
 }
 

@@ -1,7 +1,7 @@
 //! The agent's interface to the Docker Engine: the `Engine` trait and the types that it accepts and returns.
 //!
 //! ```text
-//! assignment --plan()--> ContainerPlan --Engine::create--> container
+//! assignment --task::plan--> ContainerPlan --Engine::create--> container
 //! container  --Engine::list, inspect, events--> ListedContainer, ObservedContainer, EngineEvent
 //! ```
 //!
@@ -43,10 +43,7 @@ use shoal_proto::spec::command::{CommandSpec, TerminalSize};
 use crate::network::default_route::DefaultRoute;
 
 pub use credentials::with_each_credential;
-pub(crate) use plan::network_plan;
-pub use plan::{
-    Attachment, ContainerPlan, DeviceRequest, FileMount, NetworkMode, Networks, NodeInfo, PlanError, plan,
-};
+pub use plan::{Attachment, ContainerPlan, DeviceRequest, FileMount, NetworkMode};
 pub use volume::{
     ContainerOwner, ForeignContainer, LABEL_STAGED, LABEL_VOLUME_HELPER, LOCAL_DRIVER, ObservedVolume,
     VolumeUser,

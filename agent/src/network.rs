@@ -17,7 +17,7 @@
 //!
 //! # Control path
 //!
-//! The manager sends each node a `View` of its networks, services, endpoints and peers. `NodeNetwork` passes
+//! The manager sends each node a `View` of its networks, services, endpoints and peers. `task::network` passes
 //! the view to independent background jobs: the network reconciler, the DNS server, the host firewall
 //! integration, the WireGuard reconciler and the peer probes.
 //!
@@ -36,7 +36,6 @@
 //!
 //! | Layer | Modules | Contents |
 //! | --- | --- | --- |
-//! | 6 | `node` | The interface to the agent's main loop |
 //! | 5 | `reconciler` | The loops that keep the kernel, the host firewalls and WireGuard in line with the view |
 //! | 4 | `kernel` | The `Kernel` trait and its implementations |
 //! | 3 | `dns`, `firewall` | The DNS server, and the rules for the host's firewalls |
@@ -58,7 +57,6 @@ pub mod host;
 pub mod kernel;
 pub mod model;
 pub mod nftables;
-pub mod node;
 pub mod probe;
 pub mod reconciler;
 mod util;
@@ -70,6 +68,5 @@ mod testing;
 pub use host::{default_route, ipv6, port_owner};
 pub use kernel::Kernel;
 pub use model::{naming, repairs};
-pub use node::{NetworkStatus, NodeNetwork};
 pub use reconciler::NetworkReconciler;
 pub use reconciler::ports::check_conflict as port_conflict;

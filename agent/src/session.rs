@@ -29,7 +29,6 @@ mod heartbeat;
 mod image;
 mod logs;
 mod renewal;
-pub mod reporter;
 mod stream;
 mod usage;
 mod volume;
@@ -46,9 +45,10 @@ use tokio::sync::watch;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::agent::AgentHandle;
 use crate::clock;
-use crate::engine::{Engine, NodeInfo};
+use crate::engine::Engine;
+use crate::handle::AgentHandle;
+use crate::task::plan::NodeInfo;
 
 use backoff::{Backoff, FailureLogLimiter};
 pub use content::ContentFetcher;

@@ -26,10 +26,14 @@ mod action;
 pub mod assignments;
 pub mod cache;
 pub mod executor;
+#[cfg(feature = "fake")]
+mod fake;
 pub mod generic_resources;
 mod hook;
 mod mount_options;
+pub mod network;
 mod observe;
+pub mod plan;
 pub mod reconcile;
 pub mod shared_mounts;
 mod shutdown;

@@ -8,11 +8,11 @@ use shoal_proto::object::service::{SlotKey, TaskTemplate};
 use shoal_proto::object::task::{DesiredState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
-use crate::engine::NodeInfo;
 use crate::engine::fake::FakeCore;
 use crate::task::NodeEnv;
 use crate::task::assignments::{AssignedTask, AssignmentUpdate};
 use crate::task::generic_resources::ResourceSources;
+use crate::task::plan::NodeInfo;
 use crate::task::reconcile::{LocalState, ReconcilePlan, apply_outcome, reconcile};
 
 /// The only image that the simulated node's Engine can provide.
@@ -131,7 +131,7 @@ impl SimulatedNode {
             let mut node_info = test_node_info();
             node_info.boot.clone_from(&self.boot);
             let container = assigned.map(|assigned| {
-                crate::engine::plan(assigned, &self.local.assignments.networks, &node_info).expect("plan")
+                crate::task::plan::plan(assigned, &self.local.assignments.networks, &node_info).expect("plan")
             });
             let result = self.engine.perform(action, container);
             apply_outcome(&mut self.local, action.task(), result, at(self.now));

@@ -10,12 +10,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_agent::engine::fake::FakeCore;
-use shoal_agent::engine::{ContainerState, Health, NodeInfo, ObservedContainer, plan};
+use shoal_agent::engine::{ContainerState, Health, ObservedContainer};
 use shoal_agent::network::ipv6::Ipv6State;
-use shoal_agent::session::reporter::{EngineStatus, Report, Reporter};
+use shoal_agent::reporter::{EngineStatus, Report, Reporter};
 use shoal_agent::task::assignments::{ApplyResult, Assignments, UpdateKind};
 use shoal_agent::task::cache::CacheAge;
 use shoal_agent::task::generic_resources::ResourceSources;
+use shoal_agent::task::plan::{NodeInfo, plan};
 use shoal_agent::task::reconcile::{LocalState, apply_outcome, reconcile};
 use shoal_agent::task::{JobOutcome, NodeEnv, TaskAction, TaskRecord};
 use shoal_core::dispatcher::unknown_containers::{AppliedVersion, ContainerDecision};

@@ -1,21 +1,76 @@
-//! Checks that modules import only from their own or lower layers.
+//! Checks that modules import only from lower layers, in every crate of the workspace.
 //!
 //! The check reads every `crate::` and `super::` path outside test code, in `use` declarations and inline. It
-//! does not follow re-exports, and it ignores items that the directory's parent module defines.
+//! follows the named re-exports of the directory's parent module, and ignores the items that it defines.
 
-use super::{Source, assert_no_violations, sources};
+use std::fs;
+
+use super::{Source, assert_no_violations, root, sources};
 
 /// The layers of the modules in one directory.
 struct Layering {
     directory: &'static str,
     /// The path of the module that the directory belongs to.
     module: &'static str,
-    /// The direct child modules, from the lowest layer to the highest. Modules of one layer may not import
-    /// each other.
+    /// The child modules, from the lowest layer to the highest. Entries of one layer may not import each other.
+    /// An entry `a::b` takes `b` out of the layer of `a`, and an entry `a b` treats two modules as one.
     layers: &'static [&'static [&'static str]],
 }
 
 const LAYERINGS: &[Layering] = &[
+    Layering {
+        directory: "proto/src",
+        module: "crate",
+        layers: &[
+            &[
+                "backup",
+                "digest",
+                "level",
+                "limits",
+                "suggest",
+                "time",
+                "unlock_key",
+                "usage",
+            ],
+            &["id"],
+            &["cluster_backup", "net", "spec"],
+            &["object"],
+            &["net::view", "spec::constraint", "spec::release", "template"],
+            &["wire"],
+            &["spec::validate"],
+        ],
+    },
+    Layering {
+        directory: "proto/identity/src",
+        module: "crate",
+        layers: &[
+            &[
+                "address",
+                "clock",
+                "key",
+                "machine",
+                "raft_membership",
+                "signed_at",
+                "subject",
+            ],
+            &["certificate", "token"],
+            &["caller", "verify"],
+            &["call_table", "credentials", "forward"],
+            &["directory", "portable", "tls"],
+            &["dial"],
+            &["accept", "authorization", "join"],
+        ],
+    },
+    Layering {
+        directory: "proto/daemon/src",
+        module: "crate",
+        layers: &[
+            &["command", "exposition", "journal", "kind", "log_buffer"],
+            &["merge", "output", "routes", "socket", "watchdog"],
+            &["args", "data_dir", "health", "local", "local_client", "program"],
+            &["identity_store"],
+        ],
+    },
     Layering {
         directory: "manager/core/src",
         module: "crate",
@@ -35,6 +90,22 @@ const LAYERINGS: &[Layering] = &[
         ],
     },
     Layering {
+        directory: "agent/src",
+        module: "crate",
+        layers: &[
+            &["atomic_file", "channel", "clock"],
+            &["network"],
+            &["engine"],
+            &["secrets", "volumes"],
+            &["reporter", "task"],
+            &["handle"],
+            &["session"],
+            &["docker_socket"],
+            &["agent"],
+            &["daemon"],
+        ],
+    },
+    Layering {
         directory: "agent/src/network",
         module: "crate::network",
         layers: &[
@@ -43,17 +114,67 @@ const LAYERINGS: &[Layering] = &[
             &["dns", "firewall"],
             &["kernel"],
             &["reconciler"],
-            &["node"],
+        ],
+    },
+    Layering {
+        directory: "tests/src",
+        module: "crate",
+        layers: &[
+            &["bed"],
+            &["guide", "loopback", "scenario"],
+            &["cluster"],
+            &["bin"],
+        ],
+    },
+    Layering {
+        directory: "tests/compat/src",
+        module: "crate",
+        layers: &[&["interface", "manager_dir", "sampler"], &["fixtures"], &["bin"]],
+    },
+    Layering {
+        directory: "tests/sim",
+        module: "crate",
+        layers: &[
+            &["convert", "described_enum", "mutants", "params", "queue", "trace"],
+            &["coverage"],
+            &[SIMULATED_WORLD],
+            &[
+                "capacity",
+                "chaos",
+                "content",
+                "operators",
+                "outage",
+                "stale_leader",
+                "traffic",
+            ],
+            &["runner", "stacks"],
+            &["mutation", "scenarios"],
         ],
     },
 ];
+
+/// The simulation's `World`, and the modules that each define some of its fields and handle some of its events.
+const SIMULATED_WORLD: &str =
+    "world agents faults ground_truth leader link managers oracle secrets services transient watchers";
 
 /// A word or a punctuation mark, with its line number.
 type Token<'a> = (usize, &'a str);
 
 impl Layering {
-    fn layer_of(&self, child: &str) -> Option<usize> {
-        self.layers.iter().position(|layer| layer.contains(&child))
+    /// Returns each listed module with its layer and its entry.
+    fn listed(&self) -> impl Iterator<Item = (&str, usize, &str)> {
+        let layers = self.layers.iter().enumerate();
+        layers
+            .flat_map(|(layer, entries)| entries.iter().map(move |entry| (layer, *entry)))
+            .flat_map(|(layer, entry)| entry.split(' ').map(move |name| (name, layer, entry)))
+    }
+
+    /// Returns the innermost listed module that contains `path`, with its layer and its entry.
+    fn find(&self, path: &[&str]) -> Option<(&str, usize, &str)> {
+        let path = path.join("::") + "::";
+        self.listed()
+            .filter(|(name, ..)| path.starts_with(&format!("{}::{name}::", self.module)))
+            .max_by_key(|(name, ..)| name.len())
     }
 
     /// Returns each file in the directory that is not test code, with its module path and its tokens.
@@ -72,8 +193,8 @@ impl Layering {
             test_modules.extend(declared.into_iter().map(|name| [&path[..], &[name]].concat()));
             modules.push((source, path, code));
         }
-        modules.retain(|(source, path, _)| {
-            !source.is_test() && !test_modules.iter().any(|test| path.starts_with(test))
+        modules.retain(|(_, path, _)| {
+            !path.contains(&"tests") && !test_modules.iter().any(|test| path.starts_with(test))
         });
         modules
     }
@@ -81,27 +202,42 @@ impl Layering {
     /// Returns a message for each forbidden import, each module without a layer, and each layer entry without
     /// a module.
     fn violations(&self, sources: &[Source]) -> Vec<String> {
-        let root: Vec<&str> = self.module.split("::").collect();
-        let child_of = |path: &[&str]| Some((*path.strip_prefix(&root[..])?.first()?).to_owned());
-        let (mut violations, mut children) = (Vec::new(), Vec::new());
-        for (source, path, code) in self.modules(sources) {
-            let Some(importer) = child_of(&path) else {
+        let parent: Vec<&str> = self.module.split("::").collect();
+        let (parents, children): (Vec<_>, Vec<_>) = self
+            .modules(sources)
+            .into_iter()
+            .partition(|(_, path, _)| *path == parent);
+        let exports: Vec<_> = parents
+            .iter()
+            .flat_map(|(_, path, code)| use_targets(path, code))
+            .collect();
+        let find_export = |target: &[&str]| {
+            let name = target.strip_prefix(&parent[..])?.first();
+            exports
+                .iter()
+                .filter(|(_, export)| export.last() == name)
+                .find_map(|(_, export)| self.find(export))
+        };
+        let (mut violations, mut seen) = (Vec::new(), Vec::new());
+        for (source, path, code) in children {
+            let Some((importer, own_layer, own_entry)) = self.find(&path) else {
+                violations.push(format!("{}: {} is in no layer", source.path, path[parent.len()]));
                 continue;
             };
-            children.push(importer.clone());
-            let Some(importer_layer) = self.layer_of(&importer) else {
-                violations.push(format!("{}: {importer} is in no layer", source.path));
-                continue;
-            };
+            seen.push(importer);
             for (line, target) in paths(&path, &code) {
-                let imported = child_of(&target).filter(|name| *name != importer);
-                if let Some(imported) = imported.filter(|name| self.layer_of(name) >= Some(importer_layer)) {
+                if let Some((imported, layer, entry)) = self.find(&target).or_else(|| find_export(&target))
+                    && entry != own_entry
+                    && layer >= own_layer
+                {
                     violations.push(format!("{}:{line}: {importer} imports {imported}", source.path));
                 }
             }
         }
-        let layered = self.layers.iter().copied().flatten();
-        let missing = layered.filter(|name| !children.iter().any(|child| child == *name));
+        let missing = self
+            .listed()
+            .map(|(name, ..)| name)
+            .filter(|name| !seen.contains(name));
         violations.extend(missing.map(|name| format!("{}: {name} does not exist", self.directory)));
         violations
     }
@@ -218,6 +354,15 @@ fn paths<'a>(module: &[&'a str], mut code: &[Token<'a>]) -> Vec<(usize, Vec<&'a 
     found
 }
 
+/// Returns the targets of a module's `use` declarations, taking a bare path as relative to the module.
+fn use_targets<'a>(module: &[&'a str], code: &[Token<'a>]) -> Vec<(usize, Vec<&'a str>)> {
+    let mut found = Vec::new();
+    for declaration in code.split(|(_, word)| *word == "use").skip(1) {
+        read_path(module.to_vec(), declaration, &mut found);
+    }
+    found
+}
+
 /// Reads a path or a `use` group relative to `path`, adds its targets to `found`, and returns the remaining
 /// code.
 fn read_path<'a, 'c>(
@@ -263,11 +408,37 @@ fn modules_import_only_from_lower_layers() {
 }
 
 #[test]
+fn every_crate_has_layers() {
+    let manifest = fs::read_to_string(root().join("Cargo.toml")).expect("the workspace's manifest");
+    let (_, rest) = manifest.split_once("\nmembers = [").expect("a list of members");
+    let (members, _) = rest.split_once(']').expect("the end of the list");
+    let has_layers = |member: &str| {
+        LAYERINGS
+            .iter()
+            .any(|layering| layering.directory.trim_end_matches("/src") == member)
+    };
+    let members = members.split('"').skip(1).step_by(2);
+    let violations: Vec<_> = members
+        .filter(|member| !has_layers(member))
+        .map(str::to_owned)
+        .collect();
+    assert_no_violations(
+        "every crate has an entry in LAYERINGS (tests/tidy/layers.rs)",
+        &violations,
+    );
+}
+
+#[test]
 fn detects_layer_violations() {
     let layering = Layering {
         directory: "src/net",
         module: "crate::net",
-        layers: &[&["low"], &["left", "right"], &["high", "gone"]],
+        layers: &[
+            &["low"],
+            &["left", "right twin"],
+            &["high", "gone"],
+            &["low::top"],
+        ],
     };
     let low = r##"
         use crate::{other::high, net::{low::A as B, high::{self, C}}};
@@ -279,14 +450,16 @@ fn detects_layer_violations() {
     let files = [
         (
             "src/net.rs",
-            "mod low; use crate::net::high; #[cfg(test)] mod fixture;",
+            "mod low; pub use high::{E}; use crate::net::high; #[cfg(test)] mod fixture;",
         ),
         ("src/net/fixture.rs", "use super::high;"),
         ("src/net/high.rs", "use super::{left, low::A};"),
         ("src/net/left/deep.rs", "use super::super::right::*;"),
         ("src/net/low.rs", low),
+        ("src/net/low/top.rs", "use crate::net::high;"),
         ("src/net/new.rs", ""),
-        ("src/net/right.rs", ""),
+        ("src/net/right.rs", "use super::{twin, low::top::F};"),
+        ("src/net/twin.rs", "use super::{right, E};"),
         ("src/network.rs", "use crate::net::high;"),
     ];
     let sources = files.map(|(path, text)| Source {
@@ -303,6 +476,8 @@ fn detects_layer_violations() {
             "src/net/low.rs:4: low imports right",
             "src/net/low.rs:7: low imports high",
             "src/net/new.rs: new is in no layer",
+            "src/net/right.rs:1: right imports low::top",
+            "src/net/twin.rs:1: twin imports high",
             "src/net: gone does not exist",
         ]
     );

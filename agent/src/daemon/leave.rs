@@ -7,8 +7,8 @@ use shoal_proto::id::ClusterId;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use crate::agent::AgentProgress;
 use crate::engine::LABEL_CLUSTER;
+use crate::handle::AgentProgress;
 
 /// Whether all of the cluster's containers, networks and files were removed from this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,7 +96,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::{CleanupResult, FORCED, GRACEFUL, LeaveTimeouts, leftovers_message};
-    use crate::agent::AgentProgress;
+    use crate::handle::AgentProgress;
     use crate::testing::test_node_info;
 
     fn progress(engine_reachable: bool, containers: usize) -> AgentProgress {

@@ -13,18 +13,14 @@
 use std::time::Duration;
 
 use sd_notify::NotifyState;
-use shoal_proto::net::view::EndpointState;
 use shoal_proto::object::service::DEFAULT_DRAIN_MS;
 use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::agent::{AgentHandle, AgentProgress, ManagerCommand};
-use crate::engine::ContainerState;
-use crate::session::reporter::EngineStatus;
+use crate::handle::{AgentHandle, AgentProgress, ManagerCommand};
+use crate::reporter::EngineStatus;
 use crate::task::ShutdownPhase;
-use crate::task::executor::longest_stop_grace_ms;
-use crate::task::reconcile::LocalState;
 
 /// Timeout of `systemctl is-system-running`.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,34 +35,6 @@ const REPORT_DELAY: Duration = Duration::from_millis(500);
 /// Interval and length of the extensions of systemd's stop timeout.
 const EXTEND_INTERVAL: Duration = Duration::from_secs(5);
 const EXTEND_USEC: u32 = 30_000_000;
-
-/// The work that remains before the host can shut down.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ShutdownProgress {
-    /// Whether the network view still routes connections to a task on this node.
-    routed: bool,
-    /// Whether a container is running or an Engine call for a task is in progress.
-    busy: bool,
-    /// The longest grace period of the node's tasks, and at least the default.
-    grace_ms: u64,
-}
-
-impl ShutdownProgress {
-    pub(crate) fn from_state(local: &LocalState) -> Self {
-        let routed = local.assignments.view.as_ref().is_some_and(|view| {
-            let mut endpoints = view.endpoints.values();
-            endpoints.any(|endpoint| endpoint.node == view.node && endpoint.state == EndpointState::Ready)
-        });
-        let mut containers = local.containers.values();
-        let busy = containers.any(|container| container.state == ContainerState::Running)
-            || local.records.values().any(|record| record.job.is_some());
-        Self {
-            routed,
-            busy,
-            grace_ms: longest_stop_grace_ms(local),
-        }
-    }
-}
 
 /// Returns whether the agent runs under systemd and the host is powering off or rebooting.
 pub(crate) async fn host_is_stopping() -> bool {

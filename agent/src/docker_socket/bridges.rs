@@ -10,9 +10,10 @@ use shoal_proto::net::view::{TrafficEncryption, View};
 use shoal_proto::object::network::Network;
 use tokio::sync::watch;
 
-use crate::engine::{Engine, NodeInfo, network_plan};
+use crate::engine::Engine;
 use crate::network::NetworkReconciler;
 use crate::network::reconciler::desired::{MIN_IPV6_MTU, encrypted_mtu};
+use crate::task::plan::{NodeInfo, network_plan};
 use crate::task::reconcile::LocalState;
 
 /// Maximum wait for the view that contains a newly attached network.

@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, UnmountFlags, move_mount, open_tree, unmount};
 
 /// Mounts the host's file `source` over `destination` in the mount namespace of the process `pid`. Needs Linux 5.2.
-pub(crate) fn mount_in_container(pid: u32, source: &Path, destination: &str) -> io::Result<()> {
+pub(super) fn mount_in_container(pid: u32, source: &Path, destination: &str) -> io::Result<()> {
     let detached_mount = open_tree(
         CWD,
         source,

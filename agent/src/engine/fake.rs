@@ -17,7 +17,6 @@ use super::{
 pub use adapter::FakeEngine;
 
 use crate::network::default_route::DefaultRoute;
-use crate::task::{JobOutcome, TaskAction};
 
 /// The exit code after SIGKILL.
 const SIGKILL_EXIT_CODE: i64 = 137;
@@ -212,41 +211,13 @@ impl FakeCore {
         std::mem::take(&mut self.changed)
     }
 
-    /// Executes an agent action synchronously. `plan` is the container that `TaskAction::Prepare` creates.
-    pub fn perform(&mut self, action: &TaskAction, plan: Option<ContainerPlan>) -> JobOutcome {
-        let done = |result: EngineResult<()>| result.map_or_else(JobOutcome::Failed, |()| JobOutcome::Done);
-        if self.hangs(action, plan.as_ref()) {
-            return JobOutcome::Failed(EngineError::Unreachable("the call timed out".to_owned()));
-        }
-        match action {
-            TaskAction::Cancel(_) => JobOutcome::Cancelled,
-            TaskAction::Prepare(_) => match plan.map(|plan| self.prepare(plan)) {
-                Some(Ok(container)) => JobOutcome::Prepared(container),
-                Some(Err(error)) => JobOutcome::Failed(error),
-                None => JobOutcome::Failed(EngineError::Rejected("no plan".to_owned())),
-            },
-            TaskAction::Start(_, container) => done(self.start(container)),
-            TaskAction::PostStart(_, container) => done(self.post_start(container)),
-            TaskAction::Stop(_, container) => done(self.stop(container)),
-            TaskAction::Remove(_, container) => done(self.remove(container)),
-        }
-    }
-
-    /// Returns whether an action concerns a hung container or volume.
-    fn hangs(&self, action: &TaskAction, plan: Option<&ContainerPlan>) -> bool {
-        let mut volumes = plan.iter().flat_map(|plan| &plan.volumes);
-        let mut containers = self.hung.iter().filter_map(|id| self.container(id));
-        volumes.any(|volume| self.hung.contains(&volume.name))
-            || containers.any(|container| container.task == action.task())
-    }
-
-    fn post_start(&mut self, container: &str) -> EngineResult<()> {
+    pub(crate) fn post_start(&mut self, container: &str) -> EngineResult<()> {
         self.check_failure(FakeCall::Hook)?;
         self.calls.push(format!("post_start {container}"));
         Ok(())
     }
 
-    fn prepare(&mut self, plan: ContainerPlan) -> EngineResult<String> {
+    pub(crate) fn prepare(&mut self, plan: ContainerPlan) -> EngineResult<String> {
         if !self.images.contains(&plan.image) {
             self.pull(&plan.image)?;
         }
@@ -322,7 +293,7 @@ impl FakeCore {
         Ok(id)
     }
 
-    fn start(&mut self, container: &str) -> EngineResult<()> {
+    pub(crate) fn start(&mut self, container: &str) -> EngineResult<()> {
         self.check_failure(FakeCall::Start)?;
         let created_count = self.created_count;
         let entry = self
@@ -359,7 +330,7 @@ impl FakeCore {
         Ok(())
     }
 
-    fn stop(&mut self, container: &str) -> EngineResult<()> {
+    pub(crate) fn stop(&mut self, container: &str) -> EngineResult<()> {
         self.check_failure(FakeCall::Stop)?;
         if let Some(observed) = self.container(container)
             && observed.state == ContainerState::Running

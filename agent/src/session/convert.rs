@@ -22,10 +22,11 @@ use shoal_proto::wire::{self, InvalidField, session_up::Message};
 
 use crate::task::assignments::{AssignedTask, AssignmentUpdate, AssignmentVersion, UpdateKind};
 
-use crate::engine::{EngineInfo, NodeInfo, RegistryCredentials};
+use crate::engine::{EngineInfo, RegistryCredentials};
 use crate::network::dns::{self, RESOLV_CONF};
 use crate::network::repairs::Repair;
-use crate::session::reporter::{EngineStatus, Report};
+use crate::reporter::{EngineStatus, Report};
+use crate::task::plan::NodeInfo;
 
 /// Nano-CPUs per core.
 const NANO_CPUS: u64 = 1_000_000_000;

@@ -22,8 +22,8 @@ use tonic::transport::Channel;
 use super::describe::DescriptionReceiver;
 use super::heartbeat::{HeartbeatHandle, HeartbeatTarget};
 use super::{DisconnectReason, SessionContext, bulk, convert, describe};
-use crate::agent::ManagerCommand;
 use crate::clock;
+use crate::handle::ManagerCommand;
 
 /// Capacity of the outgoing message queue.
 const OUTGOING_QUEUE_MAX: usize = 8;

@@ -26,6 +26,7 @@ mod memory;
 mod refresh;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -34,17 +35,14 @@ use async_trait::async_trait;
 use shoal_proto::id::{ClusterId, TaskId, VersionId};
 use shoal_proto::net::view::TrafficEncryption;
 use shoal_proto::object::service::{HostPort, TaskTemplate};
-use shoal_proto::spec::container::PullPolicy;
+use shoal_proto::spec::container::{Mount, PullPolicy};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use self::inspection::{InspectionQueue, PATIENCE};
-use crate::agent::AgentDeps;
-use crate::docker_socket::DockerSockets;
 use crate::engine::{
-    ContainerPlan, Engine, EngineError, EngineResult, ForeignContainer, LOCAL_DRIVER, NodeInfo,
-    ObservedContainer, plan,
+    ContainerPlan, Engine, EngineError, EngineResult, ForeignContainer, LOCAL_DRIVER, ObservedContainer,
 };
 use crate::network::dns::{RESOLV_CONF, container_resolvers};
 use crate::network::reconciler::desired::encrypted_mtu;
@@ -52,6 +50,7 @@ use crate::network::{NetworkReconciler, port_owner};
 use crate::secrets::SecretFiles;
 use crate::task::assignments::AssignedTask;
 use crate::task::hook;
+use crate::task::plan::{NodeInfo, plan};
 use crate::task::reconcile::LocalState;
 use crate::task::{JobOutcome, TaskAction};
 use crate::volumes;
@@ -70,6 +69,12 @@ pub trait ContentSource: Send + Sync + 'static {
     /// Fetches the content of one version. Returns an error message if no manager can provide it at the
     /// moment.
     async fn fetch(&self, version: VersionId) -> Result<Vec<u8>, String>;
+}
+
+/// Serves the Docker API to the tasks that may use it.
+pub trait TaskSockets: Send + Sync + 'static {
+    /// Opens the task's socket if it gets one, and changes `mounts` to put that in the container.
+    fn attach(&self, task: TaskId, template: &TaskTemplate, mounts: &mut Vec<Mount>) -> io::Result<()>;
 }
 
 /// The outcome of a job. `Err` lets a step end the job early with `?`.
@@ -114,7 +119,7 @@ pub struct Executor {
     engine: Arc<dyn Engine>,
     network_reconciler: NetworkReconciler,
     files: SecretFiles,
-    docker_sockets: Option<DockerSockets>,
+    docker_sockets: Option<Arc<dyn TaskSockets>>,
     content: Arc<dyn ContentSource>,
     events: mpsc::UnboundedSender<ExecutorEvent>,
     /// Limits the concurrent jobs to `JOBS_MAX`.
@@ -127,26 +132,29 @@ pub struct Executor {
 }
 
 impl Executor {
-    /// Creates an executor that sends its events to `events`.
+    /// Creates an executor and the receiver of its events.
     #[must_use]
     pub fn new(
-        deps: &AgentDeps,
+        engine: Arc<dyn Engine>,
         network_reconciler: NetworkReconciler,
-        events: mpsc::UnboundedSender<ExecutorEvent>,
-    ) -> Self {
-        let permits = Arc::new(Semaphore::new(JOBS_MAX));
-        Self {
-            engine: Arc::clone(&deps.engine),
+        files: SecretFiles,
+        docker_sockets: Option<Arc<dyn TaskSockets>>,
+        content: Arc<dyn ContentSource>,
+    ) -> (Self, mpsc::UnboundedReceiver<ExecutorEvent>) {
+        let (events, receiver) = mpsc::unbounded_channel();
+        let executor = Self {
+            engine,
             network_reconciler,
-            files: deps.files.clone(),
-            docker_sockets: deps.docker_sockets.clone(),
-            content: Arc::clone(&deps.content),
+            files,
+            docker_sockets,
+            content,
             events,
-            permits,
+            permits: Arc::new(Semaphore::new(JOBS_MAX)),
             inspection_permits: Arc::new(Semaphore::new(JOBS_MAX)),
             inspections: Arc::default(),
             running: Arc::default(),
-        }
+        };
+        (executor, receiver)
     }
 
     /// Starts a job for the action and returns without waiting for it.

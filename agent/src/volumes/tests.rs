@@ -21,8 +21,9 @@ use super::{
 };
 use crate::engine::fake::{FakeCall, FakeCore, FakeEngine};
 use crate::engine::{
-    ContainerPlan, Engine, EngineError, LABEL_CLUSTER, LABEL_STAGED, LOCAL_DRIVER, Networks, VolumePlan, plan,
+    ContainerPlan, Engine, EngineError, LABEL_CLUSTER, LABEL_STAGED, LOCAL_DRIVER, VolumePlan,
 };
+use crate::task::plan::{Networks, plan};
 use crate::testing::{IMAGE, assigned, cluster, test_node_info};
 
 /// Returns the plan of a task container that mounts the volume `db`.

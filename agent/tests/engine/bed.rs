@@ -11,10 +11,11 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
 use shoal_agent::engine::docker::DockerEngine;
-use shoal_agent::engine::{ContainerState, Engine, LogQuery, Networks, NodeInfo, ObservedContainer, plan};
+use shoal_agent::engine::{ContainerState, Engine, LogQuery, ObservedContainer};
 use shoal_agent::network::ipv6::Ipv6State;
 use shoal_agent::task::assignments::AssignedTask;
 use shoal_agent::task::generic_resources::ResourceSources;
+use shoal_agent::task::plan::{Networks, NodeInfo, plan};
 use shoal_proto::id::{ClusterId, NodeId, RevisionId, ServiceId, TaskId};
 use shoal_proto::object::service::{SlotKey, TaskTemplate};
 use shoal_proto::object::task::{DesiredState, TaskStatus};

@@ -13,8 +13,9 @@ use shoal_proto::spec::engine::{EngineOptions, IpcMode, NamespaceMode};
 use shoal_proto::spec::generic;
 
 use serde_json::json;
-use shoal_agent::engine::{ContainerState, DeviceRequest, Engine as _, EngineError, Networks, plan};
+use shoal_agent::engine::{ContainerState, DeviceRequest, Engine as _, EngineError};
 use shoal_agent::task::generic_resources::ResourceSources;
+use shoal_agent::task::plan::{Networks, plan};
 
 use crate::bed::{block_on, shared, shell, shell_with, test_node_info};
 

@@ -4,8 +4,9 @@
 //! image sets `FROM_IMAGE=yes`.
 
 use futures::StreamExt as _;
+use shoal_agent::engine::Engine;
 use shoal_agent::engine::exec::Execution;
-use shoal_agent::engine::{Engine, Networks, plan};
+use shoal_agent::task::plan::{Networks, plan};
 use shoal_proto::spec::command::{AttachMode, CommandSpec, TerminalSize};
 use tokio::io::AsyncWriteExt as _;
 

@@ -6,7 +6,8 @@
 
 use shoal_proto::spec::container::HealthCheck;
 
-use shoal_agent::engine::{Engine as _, EngineError, Health, Networks, plan};
+use shoal_agent::engine::{Engine as _, EngineError, Health};
+use shoal_agent::task::plan::{Networks, plan};
 
 use crate::bed::{block_on, shared, shell_with, test_node_info};
 use crate::container_spec::strings;

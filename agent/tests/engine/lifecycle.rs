@@ -8,7 +8,7 @@
 //!
 //! `Fault::Own` means that a task ended by itself, and `Fault::None` that the cause was external.
 
-use shoal_agent::agent::ManagerCommand;
+use shoal_agent::handle::ManagerCommand;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::NetworkId;
 use shoal_proto::object::network::{Network, NetworkSpec};

@@ -7,7 +7,8 @@
 use shoal_proto::object::service::TaskTemplate;
 use shoal_proto::spec::container::{Mount, MountKind};
 
-use shoal_agent::engine::{Engine as _, EngineError, Networks, plan};
+use shoal_agent::engine::{Engine as _, EngineError};
+use shoal_agent::task::plan::{Networks, plan};
 
 use crate::bed::{IMAGE, block_on, shared, shell_with, test_node_info};
 use crate::container_spec::assert_output;

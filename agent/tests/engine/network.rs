@@ -6,8 +6,9 @@
 
 use std::sync::Arc;
 
-use shoal_agent::engine::{ContainerState, Engine as _, EngineError, Networks, plan};
+use shoal_agent::engine::{ContainerState, Engine as _, EngineError};
 use shoal_agent::task::assignments::AssignedTask;
+use shoal_agent::task::plan::{Networks, plan};
 use shoal_proto::id::NetworkId;
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
 use shoal_proto::object::network::{AddressBlock, Network, NetworkSpec, OPTION_INTERFACE};

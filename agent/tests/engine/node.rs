@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use shoal_agent::agent::{Agent, AgentDeps, AgentHandle, ManagerCommand};
+use shoal_agent::agent::{Agent, AgentDeps};
+use shoal_agent::handle::{AgentHandle, ManagerCommand};
 use shoal_agent::network::kernel::fake::FakeKernel;
 use shoal_agent::secrets::SecretFiles;
 use shoal_agent::task::assignments::{AssignedTask, AssignmentUpdate, AssignmentVersion};
@@ -44,7 +45,7 @@ pub(crate) struct TestNode<'a> {
     pub(crate) bed: &'a Bed,
     pub(crate) runtime: Option<Runtime>,
     pub(crate) dir: tempfile::TempDir,
-    node_info: shoal_agent::engine::NodeInfo,
+    node_info: shoal_agent::task::plan::NodeInfo,
     handle: Option<AgentHandle>,
     stop: watch::Sender<bool>,
     /// The Raft index of the last assignment set.

@@ -1,6 +1,7 @@
 //! Tests container resource statistics against a real Engine.
 
-use shoal_agent::engine::{Engine, Networks, plan};
+use shoal_agent::engine::Engine;
+use shoal_agent::task::plan::{Networks, plan};
 
 use crate::bed::{block_on, shared, shell, test_node_info};
 

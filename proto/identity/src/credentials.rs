@@ -1,27 +1,16 @@
-//! TLS credentials (trusted roots, certificate and private key) that can be replaced at runtime, and the
-//! rustls configurations that use them.
-//!
-//! A replacement affects only new connections. All connections use TLS 1.3 with ALPN `h2`. Session resumption
-//! and early data are disabled, so every connection verifies certificates in a full handshake.
+//! TLS credentials (trusted roots, certificate and private key) that can be replaced at runtime. A replacement
+//! affects only new connections.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use rustls::client::ResolvesClientCert;
-use rustls::client::danger::ServerCertVerifier;
-use rustls::crypto::CryptoProvider;
-use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{ClientConfig, ServerConfig, SignatureScheme};
+use shoal_proto::id::ClusterId;
 
 use super::certificate::{Certificate, TrustedRoots};
 use super::key::PrivateKey;
-use super::subject::{ExpectedPeer, Identity};
-use super::verify::{CallerVerifier, MemberVerifier, PinnedVerifier, VerifyError, check_chain};
-use shoal_proto::digest::Digest;
-use shoal_proto::id::ClusterId;
-
-const ALPN: &[u8] = b"h2";
+use super::subject::Identity;
+use super::verify::{VerifyError, check_chain, provider};
 
 /// An error from combining roots, a certificate and a key.
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +32,7 @@ pub struct Credentials {
     certificate: Certificate,
     key: PrivateKey,
     /// The chain and signing key in the form that rustls presents in a handshake.
-    certified_key: Arc<CertifiedKey>,
+    pub(super) certified_key: Arc<CertifiedKey>,
 }
 
 impl std::fmt::Debug for Credentials {
@@ -141,109 +130,5 @@ impl LiveCredentials {
     /// Replaces the credentials for new connections.
     pub fn swap(&self, next: Credentials) {
         self.0.store(Arc::new(next));
-    }
-
-    /// Returns the TLS server configuration.
-    #[must_use]
-    pub(super) fn accept_config(&self) -> Arc<ServerConfig> {
-        let verifier = Arc::new(CallerVerifier { live: self.clone() });
-        let mut config = ServerConfig::builder_with_provider(provider())
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .expect("the provider has tls 1.3 suites")
-            .with_client_cert_verifier(verifier)
-            .with_cert_resolver(Arc::new(CertResolver(self.clone())));
-        config.alpn_protocols = vec![ALPN.to_vec()];
-        config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
-        config.send_tls13_tickets = 0;
-        config.max_early_data_size = 0;
-        Arc::new(config)
-    }
-
-    /// Returns a TLS client configuration that accepts only a server that matches `expect`.
-    #[must_use]
-    pub(super) fn dial_config(&self, expect: ExpectedPeer) -> Arc<ClientConfig> {
-        let verifier = Arc::new(MemberVerifier {
-            live: self.clone(),
-            expect,
-        });
-        client_config(verifier, Arc::new(CertResolver(self.clone())))
-    }
-
-    /// Returns a TLS client configuration that presents these credentials, and verifies the server against a
-    /// join token's root digest.
-    #[must_use]
-    pub(super) fn pinned_config(&self, verifier: Arc<PinnedVerifier>) -> Arc<ClientConfig> {
-        client_config(verifier, Arc::new(CertResolver(self.clone())))
-    }
-}
-
-/// Returns a TLS client configuration for joining without a client certificate.
-pub(super) fn anonymous_config(verifier: Arc<PinnedVerifier>) -> Arc<ClientConfig> {
-    client_config(verifier, Arc::new(NoClientCert))
-}
-
-/// Returns a verifier that trusts only the root certificate with this digest, as taken from a join token.
-pub(super) fn pinned_verifier(digest: Digest) -> Arc<PinnedVerifier> {
-    Arc::new(PinnedVerifier {
-        digest,
-        verified: OnceLock::new(),
-    })
-}
-
-fn client_config(
-    verifier: Arc<dyn ServerCertVerifier>,
-    resolver: Arc<dyn ResolvesClientCert>,
-) -> Arc<ClientConfig> {
-    let mut config = ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .expect("the provider has tls 1.3 suites")
-        .dangerous()
-        .with_custom_certificate_verifier(verifier)
-        .with_client_cert_resolver(resolver);
-    config.alpn_protocols = vec![ALPN.to_vec()];
-    config.resumption = rustls::client::Resumption::disabled();
-    config.enable_early_data = false;
-    config.enable_sni = false;
-    Arc::new(config)
-}
-
-/// Returns the crypto provider. It is passed explicitly to avoid depending on the process-wide default.
-pub(super) fn provider() -> Arc<CryptoProvider> {
-    static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
-    PROVIDER
-        .get_or_init(|| Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-        .clone()
-}
-
-/// Presents the current certificate in each handshake, so that a swap needs no new TLS configuration.
-#[derive(Debug)]
-struct CertResolver(LiveCredentials);
-
-impl ResolvesServerCert for CertResolver {
-    fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.0.load().certified_key.clone())
-    }
-}
-
-impl ResolvesClientCert for CertResolver {
-    fn resolve(&self, _hints: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.0.load().certified_key.clone())
-    }
-
-    fn has_certs(&self) -> bool {
-        true
-    }
-}
-
-#[derive(Debug)]
-struct NoClientCert;
-
-impl ResolvesClientCert for NoClientCert {
-    fn resolve(&self, _hints: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        None
-    }
-
-    fn has_certs(&self) -> bool {
-        false
     }
 }

@@ -19,8 +19,9 @@ use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
 use super::certificate::RootCertificate;
-use super::credentials::{LiveCredentials, anonymous_config, pinned_verifier};
+use super::credentials::LiveCredentials;
 use super::subject::ExpectedPeer;
+use super::tls::{anonymous_config, pinned_verifier};
 use super::verify::VerifyError;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::ClusterId;

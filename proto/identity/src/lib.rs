@@ -18,6 +18,7 @@ mod portable;
 mod raft_membership;
 mod signed_at;
 mod subject;
+mod tls;
 mod token;
 mod verify;
 

@@ -1,26 +1,19 @@
-//! Custom rustls certificate verifiers.
+//! The checks of a peer's certificate.
 //!
-//! They check the chain and the cluster ID. Clients also check the server's role, node ID and validity period.
+//! Both sides check the chain and the cluster ID. Clients also check the server's role, node ID and validity period.
 //! Addresses are never checked, because certificates contain none. Servers accept client certificates outside
 //! their validity period, so that they can be renewed; `call_table.rs` decides which methods those may call.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::crypto::verify_tls13_signature;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
-    SignatureScheme,
-};
+use rustls::{CertificateError, Error, OtherError, RootCertStore};
 
-use super::certificate::{Certificate, MalformedCertificate, RootCertificate, TrustedRoots};
-use super::clock::from_unix;
-use super::credentials::{LiveCredentials, provider};
+use super::certificate::{Certificate, MalformedCertificate, TrustedRoots};
 use super::subject::{ExpectedPeer, ExpiryPolicy, Role};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{ClusterId, NodeId};
@@ -92,6 +85,14 @@ impl From<VerifyError> for Error {
     }
 }
 
+/// Returns the crypto provider. It is passed explicitly to avoid depending on the process-wide default.
+pub(super) fn provider() -> Arc<CryptoProvider> {
+    static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
+    PROVIDER
+        .get_or_init(|| Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+        .clone()
+}
+
 /// Verifies that one of the `trusted` roots signed the certificate. Callers check the validity period
 /// separately.
 pub(super) fn check_chain(
@@ -111,14 +112,14 @@ pub(super) fn check_chain(
     Ok(certificate)
 }
 
-fn check_not_before(certificate: &Certificate, now: Timestamp) -> Result<(), VerifyError> {
+pub(super) fn check_not_before(certificate: &Certificate, now: Timestamp) -> Result<(), VerifyError> {
     match certificate.not_before().ms_since(now) {
         0 => Ok(()),
         early_ms => Err(VerifyError::NotYetValid(early_ms.div_ceil(1_000))),
     }
 }
 
-fn check_cluster(certificate: &Certificate, expected: ClusterId) -> Result<(), VerifyError> {
+pub(super) fn check_cluster(certificate: &Certificate, expected: ClusterId) -> Result<(), VerifyError> {
     let found = certificate.identity().cluster;
     if found == expected {
         Ok(())
@@ -127,7 +128,7 @@ fn check_cluster(certificate: &Certificate, expected: ClusterId) -> Result<(), V
     }
 }
 
-fn check_role(certificate: &Certificate, expected: Role) -> Result<(), VerifyError> {
+pub(super) fn check_role(certificate: &Certificate, expected: Role) -> Result<(), VerifyError> {
     let found = certificate.identity().role();
     if found == expected {
         Ok(())
@@ -136,7 +137,7 @@ fn check_role(certificate: &Certificate, expected: Role) -> Result<(), VerifyErr
     }
 }
 
-fn check_not_expired(certificate: &Certificate, now: Timestamp) -> Result<(), VerifyError> {
+pub(super) fn check_not_expired(certificate: &Certificate, now: Timestamp) -> Result<(), VerifyError> {
     match now.ms_since(certificate.not_after()) {
         0 => Ok(()),
         ago_ms => Err(VerifyError::Expired {
@@ -147,7 +148,7 @@ fn check_not_expired(certificate: &Certificate, now: Timestamp) -> Result<(), Ve
 }
 
 /// Checks a server certificate's cluster, role, node and validity period against `expect`.
-fn check_expected(
+pub(super) fn check_expected(
     certificate: &Certificate,
     expect: &ExpectedPeer,
     now: Timestamp,
@@ -165,139 +166,4 @@ fn check_expected(
         ExpiryPolicy::AcceptKey(recorded, next) if recorded == key || next == Some(key) => Ok(()),
         _ => check_not_before(certificate, now).and(check_not_expired(certificate, now)),
     }
-}
-
-/// Implements the methods common to all verifiers: TLS 1.3 only, with ECDSA P-256 signatures.
-macro_rules! tls13_only {
-    () => {
-        fn verify_tls12_signature(
-            &self,
-            _message: &[u8],
-            _cert: &CertificateDer<'_>,
-            _dss: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, Error> {
-            Err(Error::General("TLS 1.2 is not supported".to_owned()))
-        }
-
-        fn verify_tls13_signature(
-            &self,
-            message: &[u8],
-            cert: &CertificateDer<'_>,
-            dss: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls13_signature(
-                message,
-                cert,
-                dss,
-                &provider().signature_verification_algorithms,
-            )
-        }
-
-        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            vec![SignatureScheme::ECDSA_NISTP256_SHA256]
-        }
-    };
-}
-
-/// Verifies client certificates on a server. A certificate is optional, but must belong to this cluster if
-/// present.
-#[derive(Debug)]
-pub(super) struct CallerVerifier {
-    pub(super) live: LiveCredentials,
-}
-
-impl ClientCertVerifier for CallerVerifier {
-    fn client_auth_mandatory(&self) -> bool {
-        false
-    }
-
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[]
-    }
-
-    fn verify_client_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _now: UnixTime,
-    ) -> Result<ClientCertVerified, Error> {
-        let current = self.live.load();
-        let certificate = check_chain(current.roots(), end_entity)?;
-        check_cluster(&certificate, current.cluster())?;
-        Ok(ClientCertVerified::assertion())
-    }
-
-    tls13_only!();
-}
-
-/// Verifies the server certificate for a client that is a cluster member.
-#[derive(Debug)]
-pub(super) struct MemberVerifier {
-    pub(super) live: LiveCredentials,
-    pub(super) expect: ExpectedPeer,
-}
-
-impl ServerCertVerifier for MemberVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let certificate = check_chain(self.live.load().roots(), end_entity)?;
-        check_expected(&certificate, &self.expect, from_unix(now))?;
-        Ok(ServerCertVerified::assertion())
-    }
-
-    tls13_only!();
-}
-
-/// Verifies the server certificate for a client that has only a join token. The presented chain must contain
-/// the root that the token pins, and the leaf must be a manager certificate signed by that root.
-#[derive(Debug)]
-pub(super) struct PinnedVerifier {
-    pub(super) digest: Digest,
-    /// The matching root and the cluster ID, set by the first successful handshake.
-    pub(super) verified: OnceLock<(RootCertificate, ClusterId)>,
-}
-
-impl PinnedVerifier {
-    fn check(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        now: Timestamp,
-    ) -> Result<(), VerifyError> {
-        let mismatch = || VerifyError::CaMismatch(self.digest);
-        let root = intermediates
-            .iter()
-            .find(|der| Digest::of(der) == self.digest)
-            .ok_or_else(mismatch)?;
-        let root = RootCertificate::from_der(root)?;
-        let certificate = check_chain(&root.clone().into(), leaf).map_err(|_| mismatch())?;
-        check_role(&certificate, Role::Manager)?;
-        check_not_before(&certificate, now)?;
-        check_not_expired(&certificate, now)?;
-        // The value is already set on a reconnect. The digest pins the root, so it cannot differ.
-        let _ = self.verified.set((root, certificate.identity().cluster));
-        Ok(())
-    }
-}
-
-impl ServerCertVerifier for PinnedVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        self.check(end_entity, intermediates, from_unix(now))?;
-        Ok(ServerCertVerified::assertion())
-    }
-
-    tls13_only!();
 }

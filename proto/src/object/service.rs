@@ -7,6 +7,7 @@
 //! Each replica occupies a slot. A slot outlives its tasks and records their restart history and the node
 //! that holds their volumes.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
@@ -22,7 +23,6 @@ use crate::object::reason::Reason;
 use crate::object::registry::{ServiceCredential, registry_of};
 use crate::object::release::{CHECK_SLOT, Release, ReleasePolicy};
 use crate::object::update::{Rollout, UpdatePolicy};
-use crate::spec::constraint::normalize_arch;
 use crate::spec::container::{ContainerSpec, LogDriver};
 use crate::spec::dependency::Dependency;
 use crate::spec::docker_api::{DockerApi, DockerWrite};
@@ -292,6 +292,22 @@ impl Platform {
         let same_os = self.os.is_empty() || self.os.eq_ignore_ascii_case(os);
         same_os && (self.arch.is_empty() || normalize_arch(&self.arch) == normalize_arch(arch))
     }
+}
+
+/// Normalizes an architecture name to the form that images use, for example `x86_64` to `amd64`.
+#[must_use]
+pub fn normalize_arch(arch: &str) -> Cow<'_, str> {
+    if arch.bytes().any(|byte| byte.is_ascii_uppercase()) {
+        return normalize_arch(&arch.to_ascii_lowercase()).into_owned().into();
+    }
+    let normalized = match arch {
+        "x86_64" | "x86-64" => "amd64",
+        "aarch64" | "arm64/v8" => "arm64",
+        "i386" | "i686" | "x86" => "386",
+        "armhf" | "armv7l" | "armv6l" | "armel" => "arm",
+        other => other,
+    };
+    normalized.into()
 }
 
 /// A task's attachment to a network.

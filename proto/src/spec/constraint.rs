@@ -16,9 +16,10 @@ mod comparison;
 
 use std::fmt;
 
-pub use comparison::{Comparison, ComparisonOperator, ConstraintError, KEYS, NodeAttribute, normalize_arch};
+pub use comparison::{Comparison, ComparisonOperator, ConstraintError, KEYS, NodeAttribute};
 
 use crate::object::node::Node;
+pub use crate::object::service::normalize_arch;
 
 /// Maximum nesting depth of an expression.
 const DEPTH_MAX: usize = 16;

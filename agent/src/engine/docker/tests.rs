@@ -11,9 +11,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{UnixListener, UnixStream};
 
 use super::DockerEngine;
-use crate::engine::{
-    ContainerPlan, Engine as _, LABEL_TASK, Networks, RegistryCredentials, plan, support, watcher,
-};
+use crate::engine::{ContainerPlan, Engine as _, LABEL_TASK, RegistryCredentials, support, watcher};
+use crate::task::plan::{Networks, plan};
 use crate::testing::{assigned, cluster, task_id, test_node_info};
 
 /// A substring of the request line, and the status and body of the response.

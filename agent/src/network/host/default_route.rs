@@ -1,16 +1,10 @@
-//! Checks that a container's default route uses the network on which published ports reach it. Replies follow
-//! the default route regardless of where the request arrived, so a mismatch breaks those ports.
+//! Reads a container's default route. Replies follow it regardless of where the request arrived, so published
+//! ports work only if it uses the network on which they reach the container.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::net::Ipv4Addr;
 
 use shoal_daemon::routes;
-use shoal_proto::id::TaskId;
-
-use crate::engine::ObservedContainer;
-use crate::network::model::view::View;
-use crate::task::assignments::Assignments;
 
 /// The default route of a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -38,43 +32,6 @@ impl DefaultRoute {
         let first = defaults.min_by_key(|line| line.metric);
         first.map_or(Self::Missing, |line| Self::Via(line.gateway))
     }
-}
-
-/// Rereads the default routes of running containers. Connecting a container to another network manually can
-/// change its route.
-pub fn refresh_default_routes<'a>(containers: impl IntoIterator<Item = &'a mut ObservedContainer>) {
-    for container in containers {
-        container.default_route = container
-            .pid
-            .map_or(DefaultRoute::Unknown, DefaultRoute::from_process);
-    }
-}
-
-/// Returns a message for each task that published ports cannot reach because of a wrong default route.
-#[must_use]
-pub fn misrouted_tasks<'a>(
-    assignments: &Assignments,
-    view: &View,
-    containers: impl IntoIterator<Item = &'a ObservedContainer>,
-) -> BTreeMap<TaskId, String> {
-    let problems = containers.into_iter().filter_map(|container| {
-        let mesh_network = view.endpoints.get(&container.task)?.mesh?;
-        let network = assignments.networks.get(&mesh_network)?;
-        let gateway = network.gateway_of(view.node)?;
-        let description = match container.default_route {
-            DefaultRoute::Unknown => return None,
-            DefaultRoute::Via(actual) if actual == gateway => return None,
-            DefaultRoute::Via(actual) => format!("goes through {actual}"),
-            DefaultRoute::Missing => "is missing".to_owned(),
-        };
-        let name = &network.spec.name;
-        let problem = format!(
-            "published ports cannot reach the task: its default route {description}, but must go through \
-             {gateway}, the node's gateway on network {name}"
-        );
-        Some((container.task, problem))
-    });
-    problems.collect()
 }
 
 #[cfg(test)]

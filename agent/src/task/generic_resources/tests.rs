@@ -10,8 +10,9 @@ use shoal_proto::object::task::DesiredState;
 use shoal_proto::spec::generic::{self, Quantity, ResourceRequest};
 
 use super::ResourceSources;
-use crate::engine::{ContainerPlan, Networks, plan};
+use crate::engine::ContainerPlan;
 use crate::task::assignments::AssignedTask;
+use crate::task::plan::{Networks, plan};
 use crate::testing::{assigned, test_node_info};
 
 /// Writes `text` as the resources file in `dir`. `dir/gpus` stands in for the NVIDIA driver's directory.

@@ -2,7 +2,6 @@
 //!
 //! Syntax and matching follow Swarm, except that an unknown key is an error instead of never matching.
 
-use std::borrow::Cow;
 use std::fmt;
 use std::net::IpAddr;
 
@@ -10,6 +9,7 @@ use ipnet::IpNet;
 
 use super::DEPTH_MAX;
 use crate::object::node::{Node, NodeRole};
+use crate::object::service::normalize_arch;
 use crate::suggest::nearest;
 
 /// The valid constraint keys, as listed in error messages.
@@ -186,22 +186,6 @@ impl Comparison {
             ),
         }
     }
-}
-
-/// Normalizes an architecture name to the form that images use, for example `x86_64` to `amd64`.
-#[must_use]
-pub fn normalize_arch(arch: &str) -> Cow<'_, str> {
-    if arch.bytes().any(|byte| byte.is_ascii_uppercase()) {
-        return normalize_arch(&arch.to_ascii_lowercase()).into_owned().into();
-    }
-    let normalized = match arch {
-        "x86_64" | "x86-64" => "amd64",
-        "aarch64" | "arm64/v8" => "arm64",
-        "i386" | "i686" | "x86" => "386",
-        "armhf" | "armv7l" | "armv6l" | "armel" => "arm",
-        other => other,
-    };
-    normalized.into()
 }
 
 /// Splits a comparison into key, operator and value at the first `==` or `!=`.

@@ -5,7 +5,7 @@
 //! The view arrives as part of an *assignment set*, the manager's list of this node's tasks, which is
 //! versioned by a Raft index.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,9 +14,10 @@ use shoal_proto::id::{NetworkId, ServiceId, TaskId};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::engine::ObservedContainer;
 use crate::network::dns::{self, DnsServer};
 use crate::network::firewall::FirewallStatus;
-use crate::network::host::default_route::misrouted_tasks;
+use crate::network::host::default_route::DefaultRoute;
 use crate::network::host::ipv6::Ipv6State;
 use crate::network::kernel::Kernel;
 use crate::network::kernel::features::FeatureMonitor;
@@ -29,6 +30,7 @@ use crate::network::reconciler::{
     WireguardReconciler,
 };
 use crate::network::wireguard::{WireguardBackend, WireguardStatus};
+use crate::task::assignments::Assignments;
 use crate::task::reconcile::{LocalState, accepts_connections};
 
 /// Owns the components that apply a view to this node.
@@ -367,6 +369,42 @@ fn accepting_tasks(local: &LocalState) -> BTreeSet<TaskId> {
         assigned.desired.wants_to_run() && local.records.get(id).is_some_and(accepts_connections)
     });
     running.map(|(id, _)| *id).collect()
+}
+
+/// Rereads the default routes of running containers. Connecting a container to another network manually can
+/// change its route.
+pub fn refresh_default_routes<'a>(containers: impl IntoIterator<Item = &'a mut ObservedContainer>) {
+    for container in containers {
+        container.default_route = container
+            .pid
+            .map_or(DefaultRoute::Unknown, DefaultRoute::from_process);
+    }
+}
+
+/// Returns a message for each task that published ports cannot reach because of a wrong default route.
+fn misrouted_tasks<'a>(
+    assignments: &Assignments,
+    view: &View,
+    containers: impl IntoIterator<Item = &'a ObservedContainer>,
+) -> BTreeMap<TaskId, String> {
+    let problems = containers.into_iter().filter_map(|container| {
+        let mesh_network = view.endpoints.get(&container.task)?.mesh?;
+        let network = assignments.networks.get(&mesh_network)?;
+        let gateway = network.gateway_of(view.node)?;
+        let description = match container.default_route {
+            DefaultRoute::Unknown => return None,
+            DefaultRoute::Via(actual) if actual == gateway => return None,
+            DefaultRoute::Via(actual) => format!("goes through {actual}"),
+            DefaultRoute::Missing => "is missing".to_owned(),
+        };
+        let name = &network.spec.name;
+        let problem = format!(
+            "published ports cannot reach the task: its default route {description}, but must go through \
+             {gateway}, the node's gateway on network {name}"
+        );
+        Some((container.task, problem))
+    });
+    problems.collect()
 }
 
 #[cfg(test)]

@@ -4,15 +4,19 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use shoal_proto::id::TaskId;
+use shoal_proto::net::view::EndpointState;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::daemon::shutdown::ShutdownProgress;
+use crate::engine::ContainerState;
 use crate::network::probe::Probes;
-use crate::network::{NetworkStatus, wireguard};
-use crate::session::reporter::Reporter;
+use crate::network::wireguard;
+use crate::reporter::Reporter;
 use crate::task::ShutdownPhase;
 use crate::task::assignments::{AssignmentUpdate, AssignmentVersion};
+use crate::task::executor::longest_stop_grace_ms;
+use crate::task::network::NetworkStatus;
+use crate::task::reconcile::LocalState;
 use crate::task::store::PersistedState;
 
 /// A command for the event loop. All but `HostShutdown` come from a manager.
@@ -89,11 +93,39 @@ pub struct AgentProgress {
     pub shutdown: Option<ShutdownProgress>,
 }
 
+/// The work that remains before the host can shut down.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ShutdownProgress {
+    /// Whether the network view still routes connections to a task on this node.
+    pub(crate) routed: bool,
+    /// Whether a container is running or an Engine call for a task is in progress.
+    pub(crate) busy: bool,
+    /// The longest grace period of the node's tasks, and at least the default.
+    pub(crate) grace_ms: u64,
+}
+
+impl ShutdownProgress {
+    pub(crate) fn from_state(local: &LocalState) -> Self {
+        let routed = local.assignments.view.as_ref().is_some_and(|view| {
+            let mut endpoints = view.endpoints.values();
+            endpoints.any(|endpoint| endpoint.node == view.node && endpoint.state == EndpointState::Ready)
+        });
+        let mut containers = local.containers.values();
+        let busy = containers.any(|container| container.state == ContainerState::Running)
+            || local.records.values().any(|record| record.job.is_some());
+        Self {
+            routed,
+            busy,
+            grace_ms: longest_stop_grace_ms(local),
+        }
+    }
+}
+
 /// A handle to a running event loop. Cheap to clone.
 #[derive(Clone)]
 pub struct AgentHandle {
-    pub(super) commands: mpsc::UnboundedSender<ManagerCommand>,
-    pub(super) state: watch::Receiver<Arc<PersistedState>>,
+    pub(crate) commands: mpsc::UnboundedSender<ManagerCommand>,
+    pub(crate) state: watch::Receiver<Arc<PersistedState>>,
     /// Reports for the manager.
     pub outbox: Arc<Outbox>,
     /// The node's current progress.

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use shoal_proto::spec::docker_api::{ENGINE_SOCKET, is_engine_socket};
 
-use crate::docker_socket::remount::mount_in_container;
+use super::remount::mount_in_container;
 use crate::task::reconcile::LocalState;
 
 /// Mounts the Engine's current socket wherever a task has a deleted one.
