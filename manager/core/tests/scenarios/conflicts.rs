@@ -4,8 +4,6 @@
 //! `World` is an in-memory cluster with the real leader and simulated agents. With `contention` set to n, it
 //! drops every nth transaction of the leader. It checks all invariants after every applied entry.
 
-mod world;
-
 use proptest::prelude::*;
 use shoal_core::ops::service::revise;
 use shoal_proto::object::node::Availability;
@@ -13,7 +11,7 @@ use shoal_proto::object::service::{SchedulingMode, ServiceSpec, TaskTemplate};
 use shoal_proto::object::update::RolloutState;
 use shoal_proto::spec::resources::Resources;
 
-use world::World;
+use crate::world::World;
 
 fn spec(image: &str, replicas: u64) -> ServiceSpec {
     let mut spec = ServiceSpec {

@@ -8,8 +8,6 @@
 //! every applied entry. `settle` runs it until it is idle, and `advance` also moves its clock by that many
 //! milliseconds.
 
-mod world;
-
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
@@ -26,8 +24,8 @@ use shoal_proto::object::service::{SchedulingMode, ServiceSpec, TaskTemplate};
 use shoal_proto::object::task::{Fault, Task, TaskState};
 use shoal_proto::spec::resources::Resources;
 
-use world::agent::Rebooted;
-use world::{World, net};
+use crate::world::agent::Rebooted;
+use crate::world::{World, net};
 
 fn spec(name: &str, replicas: u64, networks: &[&str]) -> ServiceSpec {
     let mut template = TaskTemplate::default();

@@ -3,8 +3,6 @@
 //!
 //! `World` is an in-memory cluster with the real leader and simulated agents.
 
-mod world;
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
@@ -17,7 +15,7 @@ use shoal_proto::object::service::{HostPort, SchedulingMode, ServiceSpec, SlotKe
 use shoal_proto::object::task::TaskState;
 use shoal_proto::spec::resources::Resources;
 
-use world::World;
+use crate::world::World;
 
 #[derive(Debug, Clone)]
 struct ServiceParams {

@@ -4,8 +4,6 @@
 //! every applied entry. `settle` runs it until it is idle, and `advance` also moves its clock by that many
 //! milliseconds. An update parallelism of 0 means all replicas at once.
 
-mod world;
-
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -21,8 +19,8 @@ use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::update::{FailureAction, RolloutState, UpdateOrder};
 use shoal_proto::spec::resources::Resources;
 
-use world::agent::ImageBehavior;
-use world::{World, parse_generic_request, parse_generic_resources};
+use crate::world::agent::ImageBehavior;
+use crate::world::{World, parse_generic_request, parse_generic_resources};
 
 /// A value of `Host::availability` that leaves the node active.
 const ACTIVE: u8 = 5;

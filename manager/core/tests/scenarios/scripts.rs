@@ -5,13 +5,12 @@
 //! before committing it.
 
 mod language;
-#[path = "../world/mod.rs"]
-mod world;
 
 use std::path::{Path, PathBuf};
 
 use language::Scenario;
-use world::FailoverTimeouts;
+
+use crate::world::FailoverTimeouts;
 
 const OUTPUT_INDENT: &str = "    ";
 

@@ -3,7 +3,6 @@
 //! The leader's transactions are applied directly, without Raft, and time advances only when the
 //! test advances it. All invariants are checked after every applied entry. Tests can inject node failures,
 //! leader changes and write conflicts.
-#![allow(dead_code, reason = "each test binary uses only part of this module")]
 
 pub(crate) mod agent;
 pub(crate) mod log;

@@ -4,8 +4,6 @@
 //! `World` is an in-memory cluster with the real leader and simulated agents. It checks the invariants after
 //! every applied entry.
 
-mod world;
-
 use proptest::prelude::*;
 use shoal_core::invariants;
 use shoal_core::ops::service::revise::{self, RollbackScope};
@@ -19,8 +17,8 @@ use shoal_proto::spec::constraint;
 use shoal_proto::spec::container::{Mount, MountKind};
 use shoal_proto::spec::resources::Resources;
 
-use world::World;
-use world::agent::{ImageBehavior, Rebooted};
+use crate::world::World;
+use crate::world::agent::{ImageBehavior, Rebooted};
 
 const NODES: usize = 4;
 /// The CPU reservation of a `web` task. Each node has four cores.

@@ -5,8 +5,6 @@
 //! `World` is an in-memory cluster with the real leader and simulated agents. An *obstacle* is the reason why
 //! a placement filter rejects a node.
 
-mod world;
-
 use std::sync::Arc;
 
 use proptest::prelude::*;
@@ -27,7 +25,7 @@ use shoal_proto::spec::container::LogDriver;
 use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
 
-use world::World;
+use crate::world::{self, World};
 
 #[derive(Debug, Clone)]
 struct Host {

@@ -1,0 +1,10 @@
+//! Tests that run the core on an in-memory cluster. They form one program, so that `world` is compiled once.
+
+mod addresses;
+mod chaos;
+mod conflicts;
+mod explain;
+mod properties;
+mod scripts;
+mod simulate;
+mod world;
