@@ -23,7 +23,7 @@
 //! # Storage
 //!
 //! Objects live in persistent ordered maps, so a clone is a cheap, consistent view. Secondary indexes are
-//! derived from these tables and are rebuilt when a snapshot is loaded.
+//! derived from these tables and are rebuilt when a snapshot is loaded. `object.rs` declares the kinds.
 
 mod address;
 mod apply;
@@ -53,23 +53,7 @@ mod upload;
 pub mod watch;
 mod write;
 
-use std::sync::Arc;
-
 use shoal_proto::digest::Digest;
-use shoal_proto::id::{
-    ConfigId, NetworkId, NodeId, OperatorId, RevisionId, SecretId, ServiceId, StackId, TaskId, VolumeId,
-};
-use shoal_proto::object::cluster::Cluster;
-use shoal_proto::object::config::Config;
-use shoal_proto::object::network::Network;
-use shoal_proto::object::node::Node;
-use shoal_proto::object::operator::Operator;
-use shoal_proto::object::registry::Registry;
-use shoal_proto::object::secret::Secret;
-use shoal_proto::object::service::{Revision, Service, Slot, SlotKey};
-use shoal_proto::object::stack::Stack;
-use shoal_proto::object::task::Task;
-use shoal_proto::object::volume::Volume;
 use shoal_proto::time::Timestamp;
 
 pub use apply::Applied;
@@ -89,6 +73,8 @@ use index::Indexes;
 pub use index::fold_name;
 pub(crate) use index::used_by;
 pub use merge::is_status_change;
+pub(crate) use object::AgentInput;
+use object::Tables;
 pub use object::{Object, ObjectKey};
 pub use shoal_proto::level::CURRENT as LEVEL;
 use table::Table;
@@ -98,19 +84,7 @@ use table::Table;
 pub struct State {
     index: u64,
     newest_time: Timestamp,
-    cluster: Option<Arc<Cluster>>,
-    nodes: Table<NodeId, Node>,
-    services: Table<ServiceId, Service>,
-    revisions: Table<RevisionId, Revision>,
-    slots: Table<(ServiceId, SlotKey), Slot>,
-    tasks: Table<TaskId, Task>,
-    networks: Table<NetworkId, Network>,
-    secrets: Table<SecretId, Secret>,
-    configs: Table<ConfigId, Config>,
-    volumes: Table<VolumeId, Volume>,
-    stacks: Table<StackId, Stack>,
-    registries: Table<String, Registry>,
-    operators: Table<OperatorId, Operator>,
+    tables: Tables,
     audit: AuditLog,
     blobs: Table<Digest, Blob>,
     idempotency: IdempotencyCache,

@@ -11,7 +11,7 @@ use shoal_proto::net::view::View;
 
 use super::view::may_change_views;
 use crate::state::predicates::is_unfinished;
-use crate::state::{EventBatch, Object, StateEvent};
+use crate::state::{AgentInput, EventBatch, Object, StateEvent};
 
 /// The events between two states, grouped by the part of an assignment set that they affect.
 #[derive(Debug, Default)]
@@ -36,10 +36,10 @@ impl<'e> ChangeSet<'e> {
     pub fn from_batches(batches: &'e [Arc<EventBatch>], view: &View) -> Option<Self> {
         let mut changes = Self::default();
         for event in batches.iter().flat_map(|batch| batch.relevant_to(view)) {
-            match event.object() {
-                Object::Cluster(_) if changes_cluster_settings(event) => return None,
-                Object::Registry(_) => return None,
-                Object::Task(task) => {
+            match event.object().agent_input() {
+                Some(AgentInput::Cluster) if changes_cluster_settings(event) => return None,
+                Some(AgentInput::Registry) => return None,
+                Some(AgentInput::Task(task)) => {
                     let list = if is_status_only(event) {
                         &mut changes.status_changes
                     } else {
@@ -47,11 +47,11 @@ impl<'e> ChangeSet<'e> {
                     };
                     list.extend(task.plan.node.map(|node| (node, task.id)));
                 }
-                Object::Service(service) if changes_service_metadata(event) => {
+                Some(AgentInput::Service(service)) if changes_service_metadata(event) => {
                     changes.metadata_changes.insert(service.id);
                 }
-                Object::Network(_) => changes.networks.push(event),
-                _ => {}
+                Some(AgentInput::Network(_)) => changes.networks.push(event),
+                Some(AgentInput::Cluster | AgentInput::Service(_) | AgentInput::Node(_)) | None => {}
             }
             if may_change_views(event) {
                 changes.views.push(event);

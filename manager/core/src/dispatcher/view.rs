@@ -33,7 +33,7 @@ use shoal_proto::spec::placeholder::{Segment, parse_segments};
 
 use crate::allocator::address::attached_networks;
 use crate::state::predicates::{accepts_connections, is_lost, is_unfinished};
-use crate::state::{Object, ObjectKey, State, StateEvent};
+use crate::state::{AgentInput, Object, ObjectKey, State, StateEvent};
 
 /// The length of a container's default hostname.
 const SHORT_ID_CHARS: usize = 12;
@@ -462,22 +462,22 @@ impl<'a> ViewBuilder<'a> {
 
     /// Returns whether `object` is in the view or belongs in it.
     fn is_relevant(&self, view: &View, object: &Object) -> bool {
-        match object {
-            Object::Task(task) => {
+        match object.agent_input() {
+            Some(AgentInput::Task(task)) => {
                 let mut networks = task.plan.addresses.iter();
                 view.services.contains_key(&task.plan.service)
                     || networks.any(|(network, _)| {
                         task.plan.node == Some(self.node) || self.resolves_names_on(*network)
                     })
             }
-            Object::Service(service) => {
+            Some(AgentInput::Service(service)) => {
                 view.services.contains_key(&service.id)
                     || !service.settings.ingress_ports.is_empty()
                     || self.shares_network(service)
             }
-            Object::Network(network) => view.networks.contains_key(&network.id),
-            Object::Node(_) => true,
-            _ => false,
+            Some(AgentInput::Network(network)) => view.networks.contains_key(&network.id),
+            Some(AgentInput::Node(_)) => true,
+            Some(AgentInput::Cluster | AgentInput::Registry) | None => false,
         }
     }
 
@@ -502,7 +502,6 @@ pub(super) fn may_change_views(event: &StateEvent) -> bool {
             };
             view_fields(before) != view_fields(after) || before.plan.addresses != after.plan.addresses
         }
-        (Some(Object::Task(task)), None) | (None, Some(Object::Task(task))) => is_placed_and_active(task),
         (Some(Object::Service(before)), Some(Object::Service(after))) => {
             let view_fields = |service: &Service| {
                 let removed = service.removed_at.is_some();
@@ -522,10 +521,11 @@ pub(super) fn may_change_views(event: &StateEvent) -> bool {
                 || before.subnet != after.subnet
                 || node_blocks(before).ne(node_blocks(after))
         }
-        _ => matches!(
-            event.object(),
-            Object::Service(_) | Object::Node(_) | Object::Network(_)
-        ),
+        _ => match event.object().agent_input() {
+            Some(AgentInput::Task(task)) => is_placed_and_active(task),
+            Some(AgentInput::Service(_) | AgentInput::Node(_) | AgentInput::Network(_)) => true,
+            Some(AgentInput::Cluster | AgentInput::Registry) | None => false,
+        },
     }
 }
 

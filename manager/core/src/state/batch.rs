@@ -12,7 +12,7 @@ use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::task::Task;
 
 use super::event::StateEvent;
-use super::object::Object;
+use super::object::{AgentInput, Object};
 
 /// The events of one log entry, in order.
 #[derive(Debug)]
@@ -74,8 +74,9 @@ impl EventBatch {
         self.index.get_or_init(|| {
             let mut index = BatchIndex::default();
             for (position, event) in (0..).zip(&self.events) {
-                for object in [event.before(), event.after()].into_iter().flatten() {
-                    index.add(position, object);
+                let objects = [event.before(), event.after()].into_iter().flatten();
+                for input in objects.filter_map(Object::agent_input) {
+                    index.add(position, input);
                 }
             }
             index.by_node.sort_unstable();
@@ -87,15 +88,14 @@ impl EventBatch {
 }
 
 impl BatchIndex {
-    fn add(&mut self, position: u32, object: &Object) {
-        match object {
-            Object::Task(task) => self.add_task(position, task),
-            Object::Cluster(_)
-            | Object::Registry(_)
-            | Object::Node(_)
-            | Object::Service(_)
-            | Object::Network(_) => push_once(&mut self.general, position),
-            _ => {}
+    fn add(&mut self, position: u32, input: AgentInput<'_>) {
+        match input {
+            AgentInput::Task(task) => self.add_task(position, task),
+            AgentInput::Cluster
+            | AgentInput::Registry
+            | AgentInput::Node(_)
+            | AgentInput::Service(_)
+            | AgentInput::Network(_) => push_once(&mut self.general, position),
         }
     }
 

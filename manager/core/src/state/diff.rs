@@ -17,36 +17,36 @@ pub type ObjectDiff<'a, T> = (Option<&'a Arc<T>>, Option<&'a Arc<T>>);
 impl State {
     /// Returns the nodes that differ from `older`.
     pub fn nodes_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = ObjectDiff<'a, Node>> {
-        self.nodes.differences(&older.nodes)
+        self.tables.nodes.differences(&older.tables.nodes)
     }
 
     /// Returns the services that differ from `older`.
     pub fn services_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = ObjectDiff<'a, Service>> {
-        self.services.differences(&older.services)
+        self.tables.services.differences(&older.tables.services)
     }
 
     /// Returns the revisions that differ from `older`.
     pub fn revisions_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = ObjectDiff<'a, Revision>> {
-        self.revisions.differences(&older.revisions)
+        self.tables.revisions.differences(&older.tables.revisions)
     }
 
     /// Returns the slots that differ from `older`.
     pub fn slots_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = ObjectDiff<'a, Slot>> {
-        self.slots.differences(&older.slots)
+        self.tables.slots.differences(&older.tables.slots)
     }
 
     /// Returns the tasks that differ from `older`.
     pub fn tasks_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = ObjectDiff<'a, Task>> {
-        self.tasks.differences(&older.tasks)
+        self.tables.tasks.differences(&older.tables.tasks)
     }
 
     /// Returns the networks that differ from `older`.
     pub fn networks_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = ObjectDiff<'a, Network>> {
-        self.networks.differences(&older.networks)
+        self.tables.networks.differences(&older.tables.networks)
     }
 
     /// Returns the volumes that differ from `older`.
     pub fn volumes_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = ObjectDiff<'a, Volume>> {
-        self.volumes.differences(&older.volumes)
+        self.tables.volumes.differences(&older.tables.volumes)
     }
 }

@@ -193,7 +193,14 @@ impl Indexes {
                     edit.apply_to_multi(&mut self.stack_history, *revision, stack.id);
                 }
             }
-            _ => {}
+            Object::Cluster(_)
+            | Object::Slot(_)
+            | Object::Network(_)
+            | Object::Secret(_)
+            | Object::Config(_)
+            | Object::Stack(_)
+            | Object::Registry(_)
+            | Object::Operator(_) => {}
         }
     }
 

@@ -1,4 +1,9 @@
-//! A stored object of any kind, and its key. Both are cheap to clone.
+//! Declares the kinds of stored object.
+//!
+//! A row of the list gives a kind its variants of [`Object`] and [`ObjectKey`], its table and its lookups. Writes,
+//! snapshots, checksums and watches work on those. The two matches below the list hold the differences between kinds.
+
+mod expand;
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,241 +26,156 @@ use shoal_proto::object::task::Task;
 use shoal_proto::object::volume::Volume;
 use shoal_proto::object::{Meta, ObjectKind};
 
-/// The key of an object in the state.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum ObjectKey {
-    /// The cluster singleton.
+use super::State;
+use super::table::Table;
+
+// The names and the order of the rows are stored. A new kind goes last.
+expand::kinds! {
+    Cluster in cluster;
+    Node(id: NodeId) in nodes, by_id node(NodeId);
+    Service(id: ServiceId) in services, by_id service(ServiceId), by_name service_named;
+    Revision(id: RevisionId) in revisions, by_id revision(RevisionId);
+    Slot(service: ServiceId, key: SlotKey) in slots;
+    Task(id: TaskId) in tasks, by_id task(TaskId);
+    Network(id: NetworkId) in networks, by_id network(NetworkId), by_name network_named;
+    Secret(id: SecretId) in secrets, by_id secret(SecretId), by_name secret_named;
+    Config(id: ConfigId) in configs, by_id config(ConfigId), by_name config_named;
+    Volume(id: VolumeId) in volumes, by_id volume(VolumeId);
+    Stack(id: StackId) in stacks, by_id stack(StackId), by_name stack_named;
+    Registry(host: String) in registries;
+    Operator(id: OperatorId) in operators, by_id operator(OperatorId);
+}
+
+/// The values by which indexes and watch filters find an object.
+#[derive(Default)]
+struct SearchFields<'a> {
+    name: Option<&'a str>,
+    stack: Option<StackId>,
+    service: Option<ServiceId>,
+    node: Option<NodeId>,
+    versions: &'a [ContentVersion],
+}
+
+/// An object whose events reach the agents' sessions. The dispatcher matches on this type exhaustively.
+pub(crate) enum AgentInput<'a> {
     Cluster,
-    /// A node.
-    Node(NodeId),
-    /// A service.
-    Service(ServiceId),
-    /// A service revision.
-    Revision(RevisionId),
-    /// A slot of a service.
-    Slot(ServiceId, SlotKey),
-    /// A task.
-    Task(TaskId),
-    /// A network.
-    Network(NetworkId),
-    /// A secret.
-    Secret(SecretId),
-    /// A config.
-    Config(ConfigId),
-    /// A volume on a node.
-    Volume(VolumeId),
-    /// A stack.
-    Stack(StackId),
-    /// Registry credentials, keyed by host.
-    Registry(String),
-    /// An operator.
-    Operator(OperatorId),
-}
-
-/// An object in the state.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Object {
-    /// The cluster singleton.
-    Cluster(Arc<Cluster>),
-    /// A node.
-    Node(Arc<Node>),
-    /// A service.
-    Service(Arc<Service>),
-    /// A service revision.
-    Revision(Arc<Revision>),
-    /// A slot.
-    Slot(Arc<Slot>),
-    /// A task.
-    Task(Arc<Task>),
-    /// A network.
-    Network(Arc<Network>),
-    /// A secret.
-    Secret(Arc<Secret>),
-    /// A config.
-    Config(Arc<Config>),
-    /// A volume.
-    Volume(Arc<Volume>),
-    /// A stack.
-    Stack(Arc<Stack>),
-    /// Credentials for a registry.
-    Registry(Arc<Registry>),
-    /// An operator.
-    Operator(Arc<Operator>),
-}
-
-impl ObjectKey {
-    /// Returns the kind of the object.
-    #[must_use]
-    pub fn kind(&self) -> ObjectKind {
-        match self {
-            Self::Cluster => ObjectKind::Cluster,
-            Self::Node(_) => ObjectKind::Node,
-            Self::Service(_) => ObjectKind::Service,
-            Self::Revision(_) => ObjectKind::Revision,
-            Self::Slot(..) => ObjectKind::Slot,
-            Self::Task(_) => ObjectKind::Task,
-            Self::Network(_) => ObjectKind::Network,
-            Self::Secret(_) => ObjectKind::Secret,
-            Self::Config(_) => ObjectKind::Config,
-            Self::Volume(_) => ObjectKind::Volume,
-            Self::Stack(_) => ObjectKind::Stack,
-            Self::Registry(_) => ObjectKind::Registry,
-            Self::Operator(_) => ObjectKind::Operator,
-        }
-    }
-}
-
-/// Evaluates an expression on the inner value of any variant.
-macro_rules! with_inner {
-    ($object:expr, $inner:ident => $then:expr) => {
-        match $object {
-            Object::Cluster($inner) => $then,
-            Object::Node($inner) => $then,
-            Object::Service($inner) => $then,
-            Object::Revision($inner) => $then,
-            Object::Slot($inner) => $then,
-            Object::Task($inner) => $then,
-            Object::Network($inner) => $then,
-            Object::Secret($inner) => $then,
-            Object::Config($inner) => $then,
-            Object::Volume($inner) => $then,
-            Object::Stack($inner) => $then,
-            Object::Registry($inner) => $then,
-            Object::Operator($inner) => $then,
-        }
-    };
+    Registry,
+    Node(&'a Node),
+    Service(&'a Service),
+    Task(&'a Task),
+    Network(&'a Network),
 }
 
 impl Object {
-    /// Returns the object's key.
-    #[must_use]
-    pub fn key(&self) -> ObjectKey {
+    #[inline]
+    fn search_fields(&self) -> SearchFields<'_> {
+        let mut fields = SearchFields::default();
         match self {
-            Self::Cluster(_) => ObjectKey::Cluster,
-            Self::Node(node) => ObjectKey::Node(node.id),
-            Self::Service(service) => ObjectKey::Service(service.id),
-            Self::Revision(revision) => ObjectKey::Revision(revision.id),
-            Self::Slot(slot) => ObjectKey::Slot(slot.service, slot.key),
-            Self::Task(task) => ObjectKey::Task(task.id),
-            Self::Network(network) => ObjectKey::Network(network.id),
-            Self::Secret(secret) => ObjectKey::Secret(secret.id),
-            Self::Config(config) => ObjectKey::Config(config.id),
-            Self::Volume(volume) => ObjectKey::Volume(volume.id),
-            Self::Stack(stack) => ObjectKey::Stack(stack.id),
-            Self::Registry(registry) => ObjectKey::Registry(registry.host.clone()),
-            Self::Operator(operator) => ObjectKey::Operator(operator.id),
+            Self::Cluster(_) | Self::Registry(_) => {}
+            Self::Node(node) => fields.node = Some(node.id),
+            Self::Service(service) => {
+                fields.name = service.removed_at.is_none().then_some(service.name.as_str());
+                fields.stack = service.stack;
+                fields.service = Some(service.id);
+            }
+            Self::Revision(revision) => fields.service = Some(revision.service),
+            Self::Slot(slot) => fields.service = Some(slot.service),
+            Self::Task(task) => {
+                fields.service = Some(task.plan.service);
+                fields.node = task.plan.node;
+            }
+            Self::Network(network) => {
+                fields.name = Some(&network.spec.name);
+                fields.stack = network.stack;
+            }
+            Self::Secret(secret) => {
+                fields.name = Some(&secret.name);
+                fields.stack = secret.stack;
+                fields.versions = &secret.versions;
+            }
+            Self::Config(config) => {
+                fields.name = Some(&config.name);
+                fields.stack = config.stack;
+                fields.versions = &config.versions;
+            }
+            Self::Volume(volume) => {
+                fields.service = Some(volume.service);
+                fields.node = Some(volume.node);
+            }
+            Self::Stack(stack) => {
+                fields.name = stack.removed_at.is_none().then_some(stack.name.as_str());
+                fields.stack = Some(stack.id);
+            }
+            Self::Operator(operator) => {
+                fields.name = operator.name.as_deref().filter(|_| operator.revoked_at.is_none());
+            }
         }
+        fields
     }
 
-    /// Returns the object's metadata. For a task or node, it describes the plan and not the status.
-    #[must_use]
-    pub fn meta(&self) -> &Meta {
-        with_inner!(self, inner => &inner.meta)
-    }
-
-    #[must_use]
-    pub(crate) fn with_meta(mut self, meta: Meta) -> Self {
-        with_inner!(&mut self, inner => Arc::make_mut(inner).meta = meta);
-        self
+    /// Returns `None` if a write of this kind alone needs no message to an agent.
+    pub(crate) fn agent_input(&self) -> Option<AgentInput<'_>> {
+        match self {
+            Self::Cluster(_) => Some(AgentInput::Cluster),
+            Self::Registry(_) => Some(AgentInput::Registry),
+            Self::Node(node) => Some(AgentInput::Node(node)),
+            Self::Service(service) => Some(AgentInput::Service(service)),
+            Self::Task(task) => Some(AgentInput::Task(task)),
+            Self::Network(network) => Some(AgentInput::Network(network)),
+            // An agent receives these for the task that uses them.
+            Self::Revision(_) | Self::Secret(_) | Self::Config(_) => None,
+            Self::Slot(_) | Self::Volume(_) | Self::Stack(_) | Self::Operator(_) => None,
+        }
     }
 
     /// Returns the unique name that the object reserves. `None` if its kind has no unique names or it is
     /// marked as removed.
     #[must_use]
     pub fn unique_name(&self) -> Option<&str> {
-        match self {
-            Self::Service(service) if service.removed_at.is_none() => Some(&service.name),
-            Self::Network(network) => Some(&network.spec.name),
-            Self::Secret(secret) => Some(&secret.name),
-            Self::Config(config) => Some(&config.name),
-            Self::Stack(stack) if stack.removed_at.is_none() => Some(&stack.name),
-            Self::Operator(operator) if operator.revoked_at.is_none() => operator.name.as_deref(),
-            _ => None,
-        }
+        self.search_fields().name
     }
 
     /// Returns the versions of a secret or config. Other objects have none.
     pub(crate) fn versions(&self) -> &[ContentVersion] {
-        match self {
-            Self::Secret(secret) => &secret.versions,
-            Self::Config(config) => &config.versions,
-            _ => &[],
-        }
+        self.search_fields().versions
     }
 
     /// Returns the stack that the object belongs to, or its own id for a stack.
     #[must_use]
     pub fn stack(&self) -> Option<StackId> {
-        match self {
-            Self::Service(service) => service.stack,
-            Self::Network(network) => network.stack,
-            Self::Secret(secret) => secret.stack,
-            Self::Config(config) => config.stack,
-            Self::Stack(stack) => Some(stack.id),
-            _ => None,
-        }
+        self.search_fields().stack
     }
 
     /// Returns the service that the object belongs to, or its own id for a service.
     #[must_use]
     pub fn service(&self) -> Option<ServiceId> {
-        match self {
-            Self::Service(service) => Some(service.id),
-            Self::Revision(revision) => Some(revision.service),
-            Self::Slot(slot) => Some(slot.service),
-            Self::Task(task) => Some(task.plan.service),
-            Self::Volume(volume) => Some(volume.service),
-            _ => None,
-        }
+        self.search_fields().service
     }
 
     /// Returns the node that the object is on, or its own id for a node.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
-        match self {
-            Self::Node(node) => Some(node.id),
-            Self::Task(task) => task.plan.node,
-            Self::Volume(volume) => Some(volume.node),
-            _ => None,
+        self.search_fields().node
+    }
+}
+
+impl ObjectKey {
+    /// Returns the id that the API shows: the key's fields joined by dots, or the kind of a singleton.
+    #[must_use]
+    pub fn id(&self) -> String {
+        match self.fields().as_slice() {
+            [] => self.kind().to_string(),
+            fields => fields.join("."),
         }
     }
 }
 
 impl fmt::Display for ObjectKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Cluster => write!(f, "cluster"),
-            Self::Node(id) => write!(f, "node {id}"),
-            Self::Service(id) => write!(f, "service {id}"),
-            Self::Revision(id) => write!(f, "revision {id}"),
-            Self::Slot(service, key) => write!(f, "slot {key} of service {service}"),
-            Self::Task(id) => write!(f, "task {id}"),
-            Self::Network(id) => write!(f, "network {id}"),
-            Self::Secret(id) => write!(f, "secret {id}"),
-            Self::Config(id) => write!(f, "config {id}"),
-            Self::Volume(id) => write!(f, "volume {id}"),
-            Self::Stack(id) => write!(f, "stack {id}"),
-            Self::Registry(host) => write!(f, "registry {host}"),
-            Self::Operator(id) => write!(f, "operator {id}"),
+        if let Self::Slot(service, key) = self {
+            return write!(f, "slot {key} of service {service}");
         }
+        write!(f, "{}", self.kind())?;
+        self.fields().iter().try_for_each(|field| write!(f, " {field}"))
     }
 }
-
-/// Implements `From<T>` and `From<Arc<T>>` for each kind of object.
-macro_rules! impl_from {
-    ($($kind:ident),*) => {$(
-        impl From<$kind> for Object {
-            fn from(object: $kind) -> Self {
-                Self::$kind(Arc::new(object))
-            }
-        }
-        impl From<Arc<$kind>> for Object {
-            fn from(object: Arc<$kind>) -> Self {
-                Self::$kind(object)
-            }
-        }
-    )*};
-}
-impl_from!(
-    Cluster, Node, Service, Revision, Slot, Task, Network, Secret, Config, Volume, Stack, Registry, Operator
-);

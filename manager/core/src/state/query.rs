@@ -6,23 +6,17 @@ use std::sync::{Arc, LazyLock};
 
 use imbl::OrdMap;
 use shoal_proto::digest::Digest;
-use shoal_proto::id::{
-    ConfigId, NetworkId, NodeId, OperatorId, RevisionId, SecretId, ServiceId, StackId, TaskId, VolumeId,
-};
+use shoal_proto::id::{NodeId, RevisionId, ServiceId, StackId, TaskId};
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
 use shoal_proto::net::view::Peer;
 use shoal_proto::object::ObjectKind;
 use shoal_proto::object::audit::AuditRecord;
 use shoal_proto::object::cluster::{Cluster, ClusterSpec};
-use shoal_proto::object::config::Config;
 use shoal_proto::object::network::Network;
 use shoal_proto::object::node::Node;
-use shoal_proto::object::operator::Operator;
 use shoal_proto::object::registry::Registry;
 use shoal_proto::object::release::CHECK_REVISION_NUMBER;
-use shoal_proto::object::secret::Secret;
 use shoal_proto::object::service::{Protocol, Revision, Service, ServiceSpec, Slot, SlotKey, TaskTemplate};
-use shoal_proto::object::stack::Stack;
 use shoal_proto::object::task::Task;
 use shoal_proto::object::volume::Volume;
 use shoal_proto::time::Timestamp;
@@ -55,7 +49,7 @@ impl State {
     /// Returns the cluster object, or `None` before the cluster is initialized.
     #[must_use]
     pub fn cluster(&self) -> Option<&Arc<Cluster>> {
-        self.cluster.as_ref()
+        self.tables.cluster.get(&())
     }
 
     /// Returns the cluster's IPv6 prefix, or `None` before the cluster is initialized.
@@ -74,7 +68,7 @@ impl State {
     #[must_use]
     pub fn cluster_spec(&self) -> &ClusterSpec {
         static DEFAULTS: LazyLock<ClusterSpec> = LazyLock::new(ClusterSpec::default);
-        match &self.cluster {
+        match self.cluster() {
             Some(cluster) => &cluster.spec,
             None => &DEFAULTS,
         }
@@ -83,36 +77,26 @@ impl State {
     /// Returns the cluster's compatibility level, which is 1 before the cluster is initialized.
     #[must_use]
     pub fn level(&self) -> u32 {
-        self.cluster
-            .as_ref()
+        self.cluster()
             .map_or(shoal_proto::level::FIRST, |cluster| cluster.level)
     }
 
     /// Returns whether scheduling is paused after a restore.
     #[must_use]
     pub fn is_paused(&self) -> bool {
-        let restore = self.cluster.as_ref().and_then(|cluster| cluster.restore);
+        let restore = self.cluster().and_then(|cluster| cluster.restore);
         restore.is_some_and(|restore| restore.paused)
     }
 
     /// Looks up an object of any kind.
     #[must_use]
     pub fn object(&self, key: &ObjectKey) -> Option<Object> {
-        match key {
-            ObjectKey::Cluster => self.cluster.clone().map(Object::Cluster),
-            ObjectKey::Node(id) => self.nodes.get(id).cloned().map(Object::Node),
-            ObjectKey::Service(id) => self.services.get(id).cloned().map(Object::Service),
-            ObjectKey::Revision(id) => self.revisions.get(id).cloned().map(Object::Revision),
-            ObjectKey::Slot(service, key) => self.slot(*service, *key).cloned().map(Object::Slot),
-            ObjectKey::Task(id) => self.tasks.get(id).cloned().map(Object::Task),
-            ObjectKey::Network(id) => self.networks.get(id).cloned().map(Object::Network),
-            ObjectKey::Secret(id) => self.secrets.get(id).cloned().map(Object::Secret),
-            ObjectKey::Config(id) => self.configs.get(id).cloned().map(Object::Config),
-            ObjectKey::Volume(id) => self.volumes.get(id).cloned().map(Object::Volume),
-            ObjectKey::Stack(id) => self.stacks.get(id).cloned().map(Object::Stack),
-            ObjectKey::Registry(host) => self.registries.get(host).cloned().map(Object::Registry),
-            ObjectKey::Operator(id) => self.operators.get(id).cloned().map(Object::Operator),
-        }
+        self.tables.get(key)
+    }
+
+    /// Returns all objects: the cluster first, then each kind in key order.
+    pub fn objects(&self) -> impl Iterator<Item = Object> + '_ {
+        self.tables.iter()
     }
 
     /// Looks up an object by kind and name, ignoring case. Removed services and stacks are excluded.
@@ -121,57 +105,12 @@ impl State {
         self.indexes.names.get(&(kind, fold_name(name)))
     }
 
-    /// Looks up a service by name. Removed services are excluded.
-    #[must_use]
-    pub fn service_named(&self, name: &str) -> Option<&Arc<Service>> {
-        match self.named(ObjectKind::Service, name)? {
-            ObjectKey::Service(id) => self.services.get(id),
-            _ => None,
-        }
-    }
-
-    /// Looks up a network by name.
-    #[must_use]
-    pub fn network_named(&self, name: &str) -> Option<&Arc<Network>> {
-        match self.named(ObjectKind::Network, name)? {
-            ObjectKey::Network(id) => self.networks.get(id),
-            _ => None,
-        }
-    }
-
-    /// Looks up a secret by name.
-    #[must_use]
-    pub fn secret_named(&self, name: &str) -> Option<&Arc<Secret>> {
-        match self.named(ObjectKind::Secret, name)? {
-            ObjectKey::Secret(id) => self.secrets.get(id),
-            _ => None,
-        }
-    }
-
-    /// Looks up a config by name.
-    #[must_use]
-    pub fn config_named(&self, name: &str) -> Option<&Arc<Config>> {
-        match self.named(ObjectKind::Config, name)? {
-            ObjectKey::Config(id) => self.configs.get(id),
-            _ => None,
-        }
-    }
-
-    /// Looks up a stack by name. Removed stacks are excluded.
-    #[must_use]
-    pub fn stack_named(&self, name: &str) -> Option<&Arc<Stack>> {
-        match self.named(ObjectKind::Stack, name)? {
-            ObjectKey::Stack(id) => self.stacks.get(id),
-            _ => None,
-        }
-    }
-
     /// Returns all tasks of a service, ordered by slot and then by id.
     pub fn tasks_of_service(&self, service: ServiceId) -> impl DoubleEndedIterator<Item = &Arc<Task>> {
         self.indexes
             .tasks_by_slot
             .range((service, 0)..=(service, u64::MAX))
-            .filter_map(|(_, id)| self.tasks.get(id))
+            .filter_map(|(_, id)| self.task(*id))
     }
 
     /// Returns the tasks of a service that were created to replace another task.
@@ -193,13 +132,13 @@ impl State {
         let page = self.indexes.tasks_by_slot.get((service, page_of(slot)));
         let first = page.partition_point(|(other, _)| *other < slot);
         let end = page.partition_point(|(other, _)| *other <= slot);
-        page[first..end].iter().filter_map(|(_, id)| self.tasks.get(id))
+        page[first..end].iter().filter_map(|(_, id)| self.task(*id))
     }
 
     /// Returns all tasks assigned to a node, oldest id first.
     pub fn tasks_on_node(&self, node: NodeId) -> impl DoubleEndedIterator<Item = &Arc<Task>> {
         let ids = self.indexes.tasks_by_node.get(node);
-        ids.iter().filter_map(|id| self.tasks.get(id))
+        ids.iter().filter_map(|id| self.task(*id))
     }
 
     /// Returns all tasks of a revision, ordered by slot and then by id.
@@ -229,7 +168,7 @@ impl State {
         self.indexes
             .revisions_by_service
             .get(&service)
-            .filter_map(|(_, id)| self.revisions.get(id))
+            .filter_map(|(_, id)| self.revision(*id))
     }
 
     /// Builds the spec of a service from its settings and its desired revision.
@@ -245,20 +184,20 @@ impl State {
     /// Returns the template of a task's revision.
     #[must_use]
     pub fn template_of(&self, task: &Task) -> Option<&Arc<TaskTemplate>> {
-        self.revisions
-            .get(&task.plan.revision)
+        self.revision(task.plan.revision)
             .map(|revision| &revision.template)
     }
 
     /// Returns the stored record of a slot, if it has one.
     #[must_use]
     pub fn slot(&self, service: ServiceId, key: SlotKey) -> Option<&Arc<Slot>> {
-        self.slots.get(&(service, key))
+        self.tables.slots.get(&(service, key))
     }
 
     /// Returns a service's slot records: numbered slots first, then per-node slots.
     pub fn slots_of(&self, service: ServiceId) -> impl Iterator<Item = &Arc<Slot>> {
-        self.slots
+        self.tables
+            .slots
             .entries_from((service, SlotKey::Number(0)))
             .take_while(move |(key, _)| key.0 == service)
             .map(|(_, slot)| slot)
@@ -270,13 +209,13 @@ impl State {
         hostname: &str,
     ) -> impl Iterator<Item = &'a Arc<Node>> + use<'a> {
         let ids = self.indexes.nodes_by_hostname.get(hostname);
-        ids.filter_map(|id| self.nodes.get(id))
+        ids.filter_map(|id| self.node(*id))
     }
 
     /// Returns the nodes whose machine id has this digest.
     pub fn nodes_with_machine(&self, machine: Digest) -> impl Iterator<Item = &Arc<Node>> {
         let ids = self.indexes.nodes_by_machine.get(&machine);
-        ids.filter_map(|id| self.nodes.get(id))
+        ids.filter_map(|id| self.node(*id))
     }
 
     /// Returns the volumes with this name, ordered by node.
@@ -284,7 +223,7 @@ impl State {
         self.indexes
             .volumes_by_name
             .get(name)
-            .filter_map(|(_, id)| self.volumes.get(id))
+            .filter_map(|(_, id)| self.volume(*id))
     }
 
     /// Returns the volumes on a node.
@@ -292,7 +231,7 @@ impl State {
         self.indexes
             .volumes_by_node
             .get(&node)
-            .filter_map(|id| self.volumes.get(id))
+            .filter_map(|id| self.volume(*id))
     }
 
     /// Returns the volumes that hold a service's data.
@@ -300,7 +239,7 @@ impl State {
         self.indexes
             .volumes_by_service
             .get(&service)
-            .filter_map(|id| self.volumes.get(id))
+            .filter_map(|id| self.volume(*id))
     }
 
     /// Returns the service that publishes this port; there is at most one. Removed services are excluded.
@@ -320,10 +259,7 @@ impl State {
 
     /// Returns the revisions that refer to a secret, config or network.
     pub fn revisions_using(&self, used: &ObjectKey) -> impl Iterator<Item = &Arc<Revision>> + use<'_> {
-        self.indexes
-            .uses
-            .get(used)
-            .filter_map(|id| self.revisions.get(id))
+        self.indexes.uses.get(used).filter_map(|id| self.revision(*id))
     }
 
     /// Returns the services, networks, secrets and configs of a stack.
@@ -363,49 +299,16 @@ impl State {
     /// Returns the credentials for a registry.
     #[must_use]
     pub fn registry(&self, host: &str) -> Option<&Arc<Registry>> {
-        self.registries.get(host)
+        self.tables.registries.get(host)
     }
 
     /// Returns all registry credentials, ordered by host.
     pub fn registries(&self) -> impl DoubleEndedIterator<Item = &Arc<Registry>> {
-        self.registries.iter()
+        self.tables.registries.iter()
     }
 
     /// Returns the retained audit records, in no particular order.
     pub fn audit_records(&self) -> impl Iterator<Item = AuditRecord> {
         self.audit.iter().map(AuditRecord::from)
     }
-}
-
-/// Generates a lookup by id and an iterator for each table.
-macro_rules! tables {
-    ($($one:ident, $all:ident, $key:ident, $value:ident;)*) => {
-        impl State {
-            $(
-                #[doc = concat!("Looks up the ", stringify!($one), " with this id.")]
-                #[must_use]
-                pub fn $one(&self, id: $key) -> Option<&Arc<$value>> {
-                    self.$all.get(&id)
-                }
-
-                #[doc = concat!("Returns all ", stringify!($all), ", oldest id first.")]
-                pub fn $all(&self) -> impl DoubleEndedIterator<Item = &Arc<$value>> {
-                    self.$all.iter()
-                }
-            )*
-        }
-    };
-}
-
-tables! {
-    node, nodes, NodeId, Node;
-    service, services, ServiceId, Service;
-    revision, revisions, RevisionId, Revision;
-    task, tasks, TaskId, Task;
-    network, networks, NetworkId, Network;
-    secret, secrets, SecretId, Secret;
-    config, configs, ConfigId, Config;
-    volume, volumes, VolumeId, Volume;
-    stack, stacks, StackId, Stack;
-    operator, operators, OperatorId, Operator;
 }

@@ -49,22 +49,31 @@ impl State {
     /// # Errors
     /// Fails if the writer or the encoder fails.
     pub fn write_snapshot(&self, out: &mut dyn std::io::Write) -> Result<(), EncodeError> {
+        // No `..`, so that a new field of the state cannot be left out.
+        let Self {
+            index,
+            newest_time,
+            tables,
+            audit,
+            blobs,
+            idempotency,
+            checksum,
+            indexes: _,
+        } = self;
         let snapshot = Snapshot {
-            index: self.index,
-            newest_time: self.newest_time,
-            checksum: self.checksum,
-            objects: self.objects().collect(),
-            blobs: self
-                .blobs
+            index: *index,
+            newest_time: *newest_time,
+            checksum: *checksum,
+            objects: tables.iter().collect(),
+            blobs: blobs
                 .entries()
                 .map(|(digest, blob)| (*digest, blob.clone()))
                 .collect(),
-            idempotency_records: self
-                .idempotency
+            idempotency_records: idempotency
                 .iter()
                 .map(|(request, record)| (request, record.clone()))
                 .collect(),
-            audit: self.audit.clone(),
+            audit: audit.clone(),
         };
         encode_to(out, self.level(), &snapshot)
     }
@@ -103,24 +112,6 @@ impl State {
             state.idempotency.insert(request, record);
         }
         Ok(state)
-    }
-
-    /// Returns all objects: the cluster first, then each kind in key order.
-    pub fn objects(&self) -> impl Iterator<Item = Object> + '_ {
-        let first = self.cluster.iter().cloned().map(Object::Cluster);
-        first
-            .chain(self.nodes.iter().cloned().map(Object::Node))
-            .chain(self.services.iter().cloned().map(Object::Service))
-            .chain(self.revisions.iter().cloned().map(Object::Revision))
-            .chain(self.slots.iter().cloned().map(Object::Slot))
-            .chain(self.tasks.iter().cloned().map(Object::Task))
-            .chain(self.networks.iter().cloned().map(Object::Network))
-            .chain(self.secrets.iter().cloned().map(Object::Secret))
-            .chain(self.configs.iter().cloned().map(Object::Config))
-            .chain(self.volumes.iter().cloned().map(Object::Volume))
-            .chain(self.stacks.iter().cloned().map(Object::Stack))
-            .chain(self.registries.iter().cloned().map(Object::Registry))
-            .chain(self.operators.iter().cloned().map(Object::Operator))
     }
 }
 

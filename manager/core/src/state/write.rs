@@ -77,7 +77,7 @@ impl State {
         if let Some(before) = self.object(key) {
             self.touch_blobs(Some(&before), entry.now);
             self.indexes.remove(&before);
-            self.remove_row(key);
+            self.tables.delete(key);
             events.push(StateEvent::Delete { before });
         }
         applied(key.clone(), 0)
@@ -131,50 +131,14 @@ impl State {
             Some(before) => self.indexes.replace(before, &after),
             None => self.indexes.insert(&after),
         }
-        self.put_row(after.clone());
+        self.tables.put(after.clone());
         events.push(StateEvent::Put { before, after });
     }
 
     /// Inserts and indexes an object without changing its metadata. Used to load a snapshot.
     pub(super) fn insert_row(&mut self, object: Object) {
         self.indexes.insert(&object);
-        self.put_row(object);
-    }
-
-    fn put_row(&mut self, object: Object) {
-        match object {
-            Object::Cluster(cluster) => self.cluster = Some(cluster),
-            Object::Node(node) => drop(self.nodes.put(node.id, node)),
-            Object::Service(service) => drop(self.services.put(service.id, service)),
-            Object::Revision(revision) => drop(self.revisions.put(revision.id, revision)),
-            Object::Slot(slot) => drop(self.slots.put((slot.service, slot.key), slot)),
-            Object::Task(task) => drop(self.tasks.put(task.id, task)),
-            Object::Network(network) => drop(self.networks.put(network.id, network)),
-            Object::Secret(secret) => drop(self.secrets.put(secret.id, secret)),
-            Object::Config(config) => drop(self.configs.put(config.id, config)),
-            Object::Volume(volume) => drop(self.volumes.put(volume.id, volume)),
-            Object::Stack(stack) => drop(self.stacks.put(stack.id, stack)),
-            Object::Registry(registry) => drop(self.registries.put(registry.host.clone(), registry)),
-            Object::Operator(operator) => drop(self.operators.put(operator.id, operator)),
-        }
-    }
-
-    fn remove_row(&mut self, key: &ObjectKey) {
-        match key {
-            ObjectKey::Cluster => self.cluster = None,
-            ObjectKey::Node(id) => drop(self.nodes.delete(id)),
-            ObjectKey::Service(id) => drop(self.services.delete(id)),
-            ObjectKey::Revision(id) => drop(self.revisions.delete(id)),
-            ObjectKey::Slot(service, key) => drop(self.slots.delete(&(*service, *key))),
-            ObjectKey::Task(id) => drop(self.tasks.delete(id)),
-            ObjectKey::Network(id) => drop(self.networks.delete(id)),
-            ObjectKey::Secret(id) => drop(self.secrets.delete(id)),
-            ObjectKey::Config(id) => drop(self.configs.delete(id)),
-            ObjectKey::Volume(id) => drop(self.volumes.delete(id)),
-            ObjectKey::Stack(id) => drop(self.stacks.delete(id)),
-            ObjectKey::Registry(host) => drop(self.registries.delete(host)),
-            ObjectKey::Operator(id) => drop(self.operators.delete(id)),
-        }
+        self.tables.put(object);
     }
 
     /// Restarts the retention period of the blobs that a secret or config refers to.

@@ -10,7 +10,7 @@ use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_proto::net::view::{Endpoint, MapDiff, View, ViewChange};
 
 use super::{ViewBuilder, attaches_node, is_placed_and_active, routed_sets, standalone_networks};
-use crate::state::{Object, State, StateEvent};
+use crate::state::{AgentInput, Object, State, StateEvent};
 
 /// Applies `events` to `view` and returns the changes. The caller passes only the events that can change a
 /// view.
@@ -106,8 +106,8 @@ struct StaleViewEntries {
 impl StaleViewEntries {
     /// Marks the entries that `event` may have changed.
     fn record(&mut self, state: &State, event: &StateEvent) {
-        match event.object() {
-            Object::Task(task) => {
+        match event.object().agent_input() {
+            Some(AgentInput::Task(task)) => {
                 self.tasks.insert(task.id);
                 let has_endpoint = |object: Option<&Object>| match object {
                     Some(Object::Task(task)) => is_placed_and_active(task) && !task.plan.addresses.is_empty(),
@@ -117,7 +117,7 @@ impl StaleViewEntries {
                     self.task_set_changed.insert(task.plan.service);
                 }
             }
-            Object::Service(service) => {
+            Some(AgentInput::Service(service)) => {
                 self.services.insert(service.id);
                 if let Some(Object::Service(before)) = event.before()
                     && routed_sets(before) != routed_sets(service)
@@ -126,7 +126,7 @@ impl StaleViewEntries {
                         .extend(state.tasks_of_service(service.id).map(|task| task.id));
                 }
             }
-            Object::Network(network) => {
+            Some(AgentInput::Network(network)) => {
                 self.networks.insert(network.id);
                 if matches!(event.before(), Some(Object::Network(before)) if before.subnet != network.subnet)
                 {
@@ -134,10 +134,10 @@ impl StaleViewEntries {
                         .extend(state.tasks_on_network(network.id).map(|task| task.id));
                 }
             }
-            Object::Node(node) if event.before().is_some() => {
+            Some(AgentInput::Node(node)) if event.before().is_some() => {
                 self.nodes.insert(node.id);
             }
-            _ => {}
+            Some(AgentInput::Cluster | AgentInput::Registry | AgentInput::Node(_)) | None => {}
         }
     }
 

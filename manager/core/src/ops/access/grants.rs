@@ -282,7 +282,18 @@ fn grant_for(object: &Object, why: &str) -> Option<RequiredGrant> {
     let kind = match object {
         Object::Network(_) => GrantKind::Network,
         Object::Secret(_) => GrantKind::Secret,
-        _ => GrantKind::Config,
+        Object::Config(_) => GrantKind::Config,
+        // A template cannot refer to these by key.
+        Object::Cluster(_)
+        | Object::Node(_)
+        | Object::Service(_)
+        | Object::Revision(_)
+        | Object::Slot(_)
+        | Object::Task(_)
+        | Object::Volume(_)
+        | Object::Stack(_)
+        | Object::Registry(_)
+        | Object::Operator(_) => return None,
     };
     Some(RequiredGrant::new(
         format!("{} (it {why})", describe(object)),

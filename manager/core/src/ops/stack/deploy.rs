@@ -297,7 +297,16 @@ fn remove_unused(planner: &mut StackPlanner<'_>, spec: &StackSpec) -> Result<(),
             ObjectKey::Network(_) => "network",
             ObjectKey::Secret(_) => "secret",
             ObjectKey::Config(_) => "config",
-            _ => continue,
+            ObjectKey::Cluster
+            | ObjectKey::Node(_)
+            | ObjectKey::Service(_)
+            | ObjectKey::Revision(_)
+            | ObjectKey::Slot(..)
+            | ObjectKey::Task(_)
+            | ObjectKey::Volume(_)
+            | ObjectKey::Stack(_)
+            | ObjectKey::Registry(_)
+            | ObjectKey::Operator(_) => continue,
         };
         let Some(object) = planner.scratch.object(key) else {
             continue;
