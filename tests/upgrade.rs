@@ -236,6 +236,32 @@ fn make_leader(cluster: &Cluster, wanted: usize) -> Result<()> {
     panic!("h{wanted} never became the leader");
 }
 
+/// Checks that the leader `from` hands over to `to` in one election. The third manager is down, so `to` needs the
+/// vote that `from` casts before it exits. A vote that is refused at first would cost a second term.
+fn hand_over(cluster: &Cluster, from: usize, to: usize) -> Result<()> {
+    let [leader, successor, third] = [from, to, 6 - from - to].map(|number| cluster.bed.host(number));
+    let metrics = "curl -sf http://127.0.0.1:4601/metrics";
+    make_leader(cluster, from)?;
+    third.sh("systemctl stop shoal-manager")?;
+    leader.wait_sh(
+        "the third manager to be unreachable",
+        TIMEOUT,
+        "shoal node ls | grep unreachable",
+    )?;
+    let term = leader.sh(&format!("{metrics} | sed -n 's/^shoal_raft_term //p'"))?;
+    let run = leader.sh("systemctl show --property InvocationID --value shoal-manager")?;
+    leader.sh("systemctl restart shoal-manager")?;
+    third.sh("systemctl start shoal-manager")?;
+    let logged = format!(
+        "journalctl _SYSTEMD_INVOCATION_ID={run} | grep -E '(transferred|handed over the) leadership'"
+    );
+    leader.wait_sh("the leader to log the transfer", TIMEOUT, &logged)?;
+    wait_healthy(cluster)?;
+    assert_eq!(cluster.leader()?, to);
+    let next_term = format!("{metrics} | grep -x \"shoal_raft_term $(({term} + 1))\"");
+    successor.wait_sh("the next term", TIMEOUT, &next_term).map(drop)
+}
+
 fn assert_refused(host: &Host, command: &str, message: &str) -> Result<()> {
     let output = host.expect_failure(command)?;
     assert!(output.contains(message), "`{command}`: {output}");
@@ -272,7 +298,7 @@ fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
         "shoal service create --name mixed --no-resolve-image --update-monitor 0s --replicas 4 shoal/idle:1 &&
          shoal service update --env-add A=1 --label-add a=1 --update-parallelism 0 mixed && shoal service rm mixed",
     )?;
-    make_leader(cluster, 3)?;
+    hand_over(cluster, 1, 3)?;
     let refusal = if release.level == 1 {
         "a manager is too old"
     } else {
@@ -280,6 +306,7 @@ fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
     };
     assert_refused(first, "shoal cluster upgrade --finish", refusal)?;
     assert_refused(first, MOVE_INGRESS, "shoal cluster upgrade --finish")?;
+    hand_over(cluster, 3, 2)?;
 
     // The downgraded manager reads a log that the new build has written to.
     install(first, "old")?;

@@ -49,7 +49,6 @@ mod leadership;
 mod log;
 mod machine;
 mod membership;
-mod noop;
 mod propose;
 mod quorum;
 mod record;

@@ -105,13 +105,13 @@ impl RaftConfig {
             election_timeout_min: ELECTION_MIN_MS,
             election_timeout_max: ELECTION_MAX_MS,
             enable_pre_vote: Some(true),
-            // A restarted leader must win a new election instead of resuming its old term.
+            // A restarted leader waits for the election timeout, so that it does not disturb its successor.
             enable_leader_restore: Some(false),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot.entries),
             max_in_snapshot_log_to_keep: self.snapshot.kept,
             replication_lag_threshold: self.snapshot.entries.max(LAG_ENTRIES) * 2,
             purge_batch_size: self.snapshot.entries.clamp(1, PURGE_ENTRIES),
-            backoff: "50ms 100ms 200ms ...500ms".into(),
+            backoff: Some("50ms 100ms 200ms ...500ms".into()),
             // Bounds the memory of queued requests. openraft's internal channels keep their default sizes,
             // because small ones could deadlock two of its tasks.
             api_channel_size: Some(1024),

@@ -296,18 +296,6 @@ impl RaftHandle {
         (voters - full.len() < needed).then_some(RequestError::DisksFull { full, voters, needed })
     }
 
-    /// Returns the commit index if this leader has uncommitted entries although a quorum with disk space is
-    /// reachable.
-    pub(crate) fn stalled_commit_index(&self) -> Option<u64> {
-        let metrics = self.metrics();
-        let (reachable, voters) = self.voter_counts();
-        let can_commit = self.current_leadership().is_leader()
-            && reachable > voters / 2
-            && self.disk_full_error().is_none();
-        (can_commit && metrics.last_index > metrics.committed_index)
-            .then(|| metrics.committed_index.unwrap_or(0))
-    }
-
     /// Returns the leader that openraft's redirect names, unless it is this manager.
     pub(super) fn other_leader(&self, redirect: &ForwardToLeader<Types>) -> Option<RaftMember> {
         redirect

@@ -70,7 +70,10 @@ impl RaftHandle {
         let member_with_id = |id: u64| membership.get_node(&id).cloned();
         RaftMembers {
             voters: membership.voter_ids().filter_map(member_with_id).collect(),
-            learners: membership.learner_ids().filter_map(member_with_id).collect(),
+            learners: membership
+                .non_write_voter_ids()
+                .filter_map(member_with_id)
+                .collect(),
         }
     }
 

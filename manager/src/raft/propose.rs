@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use openraft::errors::ClientWriteError;
+use openraft::raft::WriteOption;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::config::MAX_ENTRY_BYTES;
@@ -99,7 +100,11 @@ impl RaftHandle {
         if let Some(full) = self.disk_full_error() {
             return Err(full);
         }
-        let results = self.inner.raft.client_write_many(commands.to_vec()).await;
+        let results = self
+            .inner
+            .raft
+            .client_write_many(commands.to_vec(), WriteOption::default())
+            .await;
         let mut results = results.map_err(RequestError::stopped)?;
         while let Some(result) = results.try_next().await.map_err(RequestError::stopped)? {
             let written = result.map_err(|error| match error {

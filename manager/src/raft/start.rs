@@ -20,7 +20,6 @@ use super::handle::{HandleInner, RaftHandle};
 use super::leadership::Leadership;
 use super::log::{Log, LogConfig};
 use super::machine::Machine;
-use super::noop;
 use super::propose::MAX_PROPOSALS;
 use super::quorum::step_down_when_unreachable;
 use super::seed::new_raft_id;
@@ -123,7 +122,6 @@ fn spawn_background_tasks(
     spawn(handle, compact_by_size(raft.clone(), applied, snapshot_bytes));
     spawn(handle, poll_disk(handle.inner.disk.clone()));
     spawn(handle, step_down_while_disk_full(handle.clone()));
-    spawn(handle, noop::run(handle.clone()));
     spawn(handle, send_heartbeats(handle.clone()));
     spawn(handle, greet_peers(handle.clone()));
     spawn(handle, step_down_when_unreachable(handle.clone()));

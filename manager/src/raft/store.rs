@@ -91,8 +91,8 @@ impl MachineStore {
     }
 }
 
-/// Returns the index and bytes of an entry that is meant for the machine. An empty command is not: it is the
-/// no-op that restarts stalled replication.
+/// Returns the index and bytes of an entry that is meant for the machine. An empty command is not: releases
+/// 0.1.0 and 0.2.0 write it as a no-op.
 fn command_of(entry: &Entry) -> Option<(u64, &[u8])> {
     match &entry.payload {
         Payload::Normal(command) if !command.0.is_empty() => Some((entry.log_id.index, &command.0)),

@@ -20,7 +20,6 @@ mod convert;
 mod heartbeat;
 pub(super) mod latency;
 pub(super) mod pool;
-mod revocable;
 pub(super) mod server;
 
 use std::collections::VecDeque;
@@ -35,8 +34,7 @@ use openraft::OptionalSend;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use shoal_proto::wire;
 use shoal_proto::wire::raft_client::RaftClient;
@@ -53,7 +51,6 @@ use self::convert::{
 use self::heartbeat::HeartbeatStream;
 use self::latency::MAX_ROUND_TRIP;
 use self::pool::{ChannelClass, Links};
-use self::revocable::{RevokeGuard, revocable};
 use super::snapshot::{SnapshotFile, SnapshotReader, SnapshotStore};
 use super::types::{RaftMember, Types, Vote};
 
@@ -143,12 +140,16 @@ impl Network {
             Ok(Err(status)) => Err(self.handle_error(class, &status)),
             Err(_) => {
                 self.links.record_timeout(self.target.raft_id, class);
-                Err(unreachable(format!(
-                    "manager {} did not respond within {time_limit:?}",
-                    self.target
-                )))
+                Err(self.timeout_error(time_limit))
             }
         }
+    }
+
+    fn timeout_error(&self, time_limit: Duration) -> TransportError {
+        unreachable(format!(
+            "manager {} did not respond within {time_limit:?}",
+            self.target
+        ))
     }
 
     fn handle_error(&self, class: ChannelClass, status: &Status) -> TransportError {
@@ -325,8 +326,6 @@ struct AppendResponseStream<'s> {
     in_flight: InFlight,
     // Changes when the peer reconnects after being lost, which means that this stream is dead.
     reconnects: watch::Receiver<u64>,
-    /// Ends the request stream when this value is dropped.
-    _requests: RevokeGuard<AppendEntriesRequest<Types>>,
 }
 
 impl AppendResponseStream<'_> {
@@ -372,11 +371,11 @@ impl RaftNetworkV2<Types> for Network {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, TransportError> {
+    ) -> Result<AppendResult, TransportError> {
         let requests = futures::stream::iter([request]);
         let mut results = RaftNetworkV2::stream_append(self, requests, option).await?;
         match results.next().await {
-            Some(result) => result.map(AppendEntriesResponse::from),
+            Some(result) => result,
             None => Err(unreachable("the stream ended without a response".into())),
         }
     }
@@ -384,30 +383,31 @@ impl RaftNetworkV2<Types> for Network {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> BoxFuture<'s, Result<AppendResults<'s>, TransportError>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
             if self.class == ChannelClass::Heartbeat {
-                let results = futures::stream::unfold((self, input), |(network, mut input)| async move {
-                    let result = network.heartbeat(input.next().await?).await;
-                    Some((result, (network, input)))
-                });
+                let time_limit = option.hard_ttl();
+                let results =
+                    futures::stream::unfold((self, input), move |(network, mut input)| async move {
+                        let result = network.heartbeat(input.next().await?, time_limit).await;
+                        Some((result, (network, input)))
+                    });
                 return Ok(results.boxed());
             }
             let network = &*self;
             let in_flight = InFlight::default();
             let reconnects = network.links.watch_reconnects(network.target.raft_id);
-            let (guard, requests) = revocable(delay_empty_appends(input).boxed());
+            let requests = delay_empty_appends(input);
             let responses = network.open_stream(in_flight.track(requests)).await?;
             let response_stream = AppendResponseStream {
                 network,
                 responses,
                 in_flight,
                 reconnects,
-                _requests: guard,
             };
             let results = futures::stream::unfold(Some(response_stream), |response_stream| async move {
                 let mut response_stream = response_stream?;

@@ -17,7 +17,6 @@ openraft::declare_raft_types!(
         Node = RaftMember,
         Term = u64,
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
-        AsyncRuntime = openraft_rt_tokio::TokioRuntime,
 );
 
 pub(crate) type Raft = openraft::Raft<Types, super::store::MachineStore>;

@@ -94,7 +94,7 @@ pub(crate) struct NetworkFaults {
     /// Pairs of addresses that cannot reach each other.
     partitions: HashSet<(String, String)>,
     /// Latency added to every connection, half in each direction.
-    round_trip: Duration,
+    pub(crate) round_trip: Duration,
 }
 
 /// Dials over plaintext loopback. A partitioned pair cannot open connections, and its open connections stall.
@@ -193,7 +193,7 @@ pub(crate) struct TestManager {
     pub(crate) config: RaftConfig,
     /// The number of RPCs that this manager has received.
     pub(crate) rpc_count: Arc<AtomicUsize>,
-    faults: SharedFaults,
+    pub(crate) faults: SharedFaults,
     running: Option<RunningRaft>,
 }
 

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use openraft::network::{RPCOption, RaftNetworkV2 as _};
 use openraft::raft::VoteRequest;
 
-use super::bed::{TEST_TIMEOUT, TestGroup, UNSUPPORTED_ENTRY, default_config, eventually, reachable_voters};
+use super::bed::{
+    TEST_TIMEOUT, TestGroup, TestManager, UNSUPPORTED_ENTRY, default_config, eventually, reachable_voters,
+};
 use crate::raft::handle::READ_LEASE;
 use crate::raft::transport::pool::ChannelClass;
 use crate::raft::types::Vote;
@@ -164,18 +166,28 @@ async fn catches_up_after_a_stream_reset_without_a_new_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dropping_the_responses_closes_the_request_stream() {
-    let mut group = TestGroup::start(2, default_config).await;
-    let factory = &group.hosts[0].raft().inner.factory;
-    let mut network = factory.network(&group.hosts[1].manager(), ChannelClass::Log);
-    let (requests, source) = futures::channel::mpsc::channel(1);
-    let responses = network
-        .stream_append(source, RPCOption::new(TEST_TIMEOUT))
-        .await
-        .unwrap();
-    assert!(!requests.is_closed());
-    drop(responses);
-    assert!(requests.is_closed());
+async fn commits_without_a_further_write_after_a_follower_reconnects() {
+    let mut group = TestGroup::start(3, default_config).await;
+    for _ in 0..5 {
+        let leader = group.leader().await;
+        let raft = group.hosts[leader].raft().clone();
+        let (restarted, leaving) = ((leader + 1) % 3, (leader + 2) % 3);
+        group.hosts[restarted].stop().await;
+        group.write("missed").await;
+        group.hosts[restarted].start().await.unwrap();
+        eventually("all voters are reachable", || reachable_voters(&raft) == 3).await;
+        // The removal needs the restarted follower's acknowledgement, on a stream that replaces an abandoned one.
+        raft.remove_manager(group.hosts[leaving].raft().id())
+            .await
+            .unwrap();
+        group.hosts[leaving].stop().await;
+        group.hosts[leaving] =
+            TestManager::new(&format!("host{leaving}"), &group.faults, default_config).await;
+        raft.add_manager(group.hosts[leaving].manager(), TEST_TIMEOUT)
+            .await
+            .unwrap();
+    }
+    assert_eq!(group.converged().await, ["missed"; 5]);
     group.stop().await;
 }
 

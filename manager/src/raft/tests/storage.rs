@@ -37,19 +37,13 @@ async fn lagging_follower_catches_up_by_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn starts_from_a_snapshot_ahead_of_the_log() {
-    let mut group = TestGroup::start(1, default_config).await;
+    let mut group = TestGroup::start(1, snapshot_every(10, 0)).await;
     group.write("old").await;
-    group.stop().await;
+    // The copy is from the snapshot's term, because a follower stores the leader's vote before its snapshot.
     let dir = group.hosts[0].config.dir.clone();
     let log = std::fs::read(dir.join("log.redb")).unwrap();
 
     // With the old log saved, write until there is a snapshot beyond its end.
-    group.hosts[0].config.snapshot = SnapshotThresholds {
-        entries: 10,
-        kept: 0,
-        bytes: u64::MAX,
-    };
-    group.hosts[0].start().await.unwrap();
     for n in 0..30 {
         group.write(&format!("entry {n}")).await;
     }

@@ -7,9 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest, VoteResponse};
 use shoal_proto::wire;
 use tonic::Status;
 
@@ -26,7 +24,7 @@ pub(crate) const FORMAT: u32 = 1;
 pub(crate) const MAX_MESSAGE_BYTES: usize = 4 * 1024 * 1024;
 
 /// A follower's response to an append: the last matching log id, or a conflict or a higher vote.
-pub(crate) type AppendResult = Result<Option<LogId>, StreamAppendError<Types>>;
+pub(crate) type AppendResult = Result<Option<LogId>, AppendError<Types>>;
 
 /// Rejects a message that is addressed to another manager or has a newer format.
 pub(crate) fn check_envelope(envelope: Option<&wire::RaftEnvelope>, me: u64) -> Result<(), Status> {
@@ -183,8 +181,8 @@ pub(crate) fn append_result_to_wire(result: &AppendResult) -> wire::raft_append_
         Ok(last) => Outcome::Matched(wire::RaftMatched {
             last: optional_id_to_wire(last.as_ref()),
         }),
-        Err(StreamAppendError::Conflict(id)) => Outcome::Conflict(log_id_to_wire(id)),
-        Err(StreamAppendError::HigherVote(vote)) => Outcome::Newer(vote_to_wire(vote)),
+        Err(AppendError::Conflict { log_id: id, hint: _ }) => Outcome::Conflict(log_id_to_wire(id)),
+        Err(AppendError::HigherVote(vote)) => Outcome::Newer(vote_to_wire(vote)),
     }
 }
 
@@ -194,8 +192,11 @@ pub(crate) fn append_result_from_wire(
     use wire::raft_append_response::Outcome;
     Ok(match outcome.ok_or_else(|| missing("outcome"))? {
         Outcome::Matched(matched) => Ok(optional_id_from_wire(matched.last.as_ref())),
-        Outcome::Conflict(id) => Err(StreamAppendError::Conflict(log_id_from_wire(id))),
-        Outcome::Newer(vote) => Err(StreamAppendError::HigherVote(vote_from_wire(Some(vote))?)),
+        Outcome::Conflict(id) => Err(AppendError::Conflict {
+            log_id: log_id_from_wire(id),
+            hint: None,
+        }),
+        Outcome::Newer(vote) => Err(AppendError::HigherVote(vote_from_wire(Some(vote))?)),
     })
 }
 
@@ -207,16 +208,26 @@ pub(crate) fn vote_request_to_wire(
         envelope: Some(envelope),
         candidate: Some(vote_to_wire(&request.vote)),
         last: optional_id_to_wire(request.last_log_id.as_ref()),
-        transfer: request.leadership_transfer,
+        transfer: request.leadership_transfer_from.is_some(),
     }
 }
 
-pub(crate) fn vote_request_from_wire(request: &wire::RaftVoteRequest) -> Result<VoteRequest<Types>, Status> {
-    let mut out = VoteRequest::new(
+/// Converts a vote request for a recipient whose current vote is `own_vote`.
+///
+/// openraft names the leader that authorized a transfer, while the wire has only a flag. A successor campaigns in the
+/// term after its leader's, and a term has one leader. So the recipient's leader authorized the transfer exactly if
+/// it leads the preceding term.
+pub(crate) fn vote_request_from_wire(
+    request: &wire::RaftVoteRequest,
+    own_vote: Vote,
+) -> Result<VoteRequest<Types>, Status> {
+    let mut out = VoteRequest::<Types>::new(
         vote_from_wire(request.candidate.as_ref())?,
         optional_id_from_wire(request.last.as_ref()),
     );
-    out.leadership_transfer = request.transfer;
+    let is_next_term = own_vote.leader_id.term + 1 == out.vote.leader_id.term;
+    out.leadership_transfer_from =
+        (request.transfer && own_vote.committed && is_next_term).then_some(own_vote);
     Ok(out)
 }
 
@@ -286,4 +297,33 @@ pub(crate) fn transfer_from_wire(
         optional_id_from_wire(request.last.as_ref()),
     );
     Ok(TransferLeaderRequest::new(leader, request.successor, last))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn transfer_flag_stands_for_the_leader_of_the_preceding_term() {
+        let leader = Vote::new_committed(4, 1);
+        let received = |leadership_transfer_from, own_vote| {
+            let request = VoteRequest {
+                leadership_transfer_from,
+                ..VoteRequest::new(Vote::new(5, 2), None)
+            };
+            let message = vote_request_to_wire(&request, wire::RaftEnvelope::default());
+            vote_request_from_wire(&message, own_vote)
+                .unwrap()
+                .leadership_transfer_from
+        };
+        assert_eq!(received(Some(leader), leader), Some(leader));
+        assert_eq!(received(None, leader), None);
+        for other in [
+            Vote::new_committed(3, 3),
+            Vote::new_committed(5, 3),
+            Vote::new(4, 3),
+        ] {
+            assert_eq!(received(Some(leader), other), None);
+        }
+    }
 }

@@ -6,6 +6,8 @@
 //! A stream is reused only after its last heartbeat was accepted. A timeout cancels the call and drops the
 //! stream, so a late response can never confirm a newer heartbeat.
 
+use std::time::Duration;
+
 use openraft::raft::AppendEntriesRequest;
 use shoal_proto::wire;
 use tokio::sync::mpsc;
@@ -27,8 +29,18 @@ pub(super) struct HeartbeatStream {
 }
 
 impl Network {
-    /// Sends one heartbeat and waits for its result. openraft applies the timeout.
+    /// Sends one heartbeat and waits for its result. openraft sends the next one only after that, so a dead
+    /// connection must not hold it for longer than `time_limit`.
     pub(super) async fn heartbeat(
+        &mut self,
+        request: AppendEntriesRequest<Types>,
+        time_limit: Duration,
+    ) -> Result<AppendResult, TransportError> {
+        let result = tokio::time::timeout(time_limit, self.exchange_heartbeat(request)).await;
+        result.unwrap_or_else(|_| Err(self.timeout_error(time_limit)))
+    }
+
+    async fn exchange_heartbeat(
         &mut self,
         request: AppendEntriesRequest<Types>,
     ) -> Result<AppendResult, TransportError> {

@@ -21,7 +21,7 @@ use super::pool::Links;
 use crate::raft::disk::DiskMonitor;
 use crate::raft::handle::READ_LEASE;
 use crate::raft::snapshot::{SnapshotFile, SnapshotStore, SnapshotWriter};
-use crate::raft::types::{Raft, Types};
+use crate::raft::types::{Raft, Types, Vote};
 
 /// Maximum size of a received snapshot.
 const MAX_SNAPSHOT_BYTES: u64 = 4 * 1024 * 1024 * 1024;
@@ -50,6 +50,10 @@ impl RaftRpcService {
         RaftServer::new(self)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    fn own_vote(&self) -> Vote {
+        self.raft.metrics().borrow_watched().vote
     }
 
     /// Checks and converts one request of an append stream.
@@ -193,7 +197,7 @@ impl RaftService for RaftRpcService {
         }
         let response = self
             .raft
-            .vote(vote_request_from_wire(request.get_ref())?)
+            .vote(vote_request_from_wire(request.get_ref(), self.own_vote())?)
             .await
             .map_err(stopped_error)?;
         Ok(Response::new(vote_response_to_wire(&response)))
@@ -203,7 +207,7 @@ impl RaftService for RaftRpcService {
         check_envelope(request.get_ref().envelope.as_ref(), self.me)?;
         let response = self
             .raft
-            .pre_vote(vote_request_from_wire(request.get_ref())?)
+            .pre_vote(vote_request_from_wire(request.get_ref(), self.own_vote())?)
             .await
             .map_err(stopped_error)?;
         // `Links` uses granted pre-votes to detect a rival candidate with a higher id.
