@@ -9,12 +9,8 @@
 //!                                     -> write: plan, propose to Raft, retry on conflict
 //! ```
 //!
-//! There are four services:
-//!
-//! - `Control` (`control`) serves operators.
-//! - `Dispatcher` (`dispatcher`) holds the agents' sessions.
-//! - `Ca` (`ca`) issues certificates and lets managers join and leave the Raft group.
-//! - `Audit` (`audit`) receives the audit records of followers.
+//! `control` serves operators. `ca` issues certificates, and lets managers join and leave the Raft group. Agents are
+//! served by [`crate::dispatcher`], and work that outlives a request belongs to [`crate::controllers`].
 //!
 //! Reads are linearizable unless the request allows a stale read. Each write carries a request id, which
 //! makes retries idempotent.
@@ -25,21 +21,17 @@
 //! and orchestration decisions to `shoal-core`.
 
 mod access;
-mod audit;
 mod blob;
-pub mod ca;
-mod commit_queue;
-pub(crate) mod control;
-mod dispatcher;
+pub(crate) mod ca;
+mod control;
 pub(crate) mod docker;
-mod error;
 mod exec;
 mod filters;
 mod forward;
 mod logs;
 mod managers;
-pub mod metrics;
-mod notices;
+mod metrics;
+pub(crate) mod notices;
 mod read;
 mod redact;
 mod refs;
@@ -50,60 +42,34 @@ mod write;
 mod tests;
 
 use std::ops::Deref;
-use std::str::FromStr;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::sync::Arc;
 
-use futures::stream::BoxStream;
-use shoal_core::ids::IdSource;
 use shoal_core::state::State;
-use shoal_proto::id::{ClusterId, NodeId};
 use shoal_proto::limits::CALL_BYTES_MAX;
-use shoal_proto::wire::InvalidField;
 use shoal_proto::wire::control_server::ControlServer;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
-use tonic::{Response, Status, Streaming};
 
-use crate::leader::LeaderHandle;
-use crate::raft::{Dial, RaftHandle};
-use crate::state_machine::StateMachine;
-
-pub use audit::Auditor;
-pub use commit_queue::CommitQueue;
-pub use forward::Forwarder;
-
-type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
-type RpcResult<T> = Result<Response<T>, Status>;
+pub(crate) use self::forward::Forwarder;
+use crate::commit::Store;
+use crate::commit::audit::Auditor;
+use crate::dispatcher::Dispatcher;
+use crate::rpc::ConcurrencyLimit;
 
 /// The dependencies of the API.
-#[derive(Clone)]
-pub struct ApiConfig {
-    /// The id of this manager's cluster.
-    pub cluster: ClusterId,
-    /// The id of this manager's node.
-    pub node: NodeId,
-    /// The replicated state machine.
-    pub machine: Arc<StateMachine>,
-    /// The handle for Raft proposals and read barriers.
-    pub raft: RaftHandle,
-    /// The handle to the leader loop.
-    pub leader: LeaderHandle,
-    /// Opens connections to other managers.
-    pub dial: Arc<dyn Dial>,
-    /// Commits writes in batches.
-    pub commits: CommitQueue,
-    /// Writes the audit log.
-    pub auditor: Auditor,
+pub(crate) struct ApiConfig {
+    pub(crate) store: Store,
+    pub(crate) dispatcher: Arc<Dispatcher>,
+    pub(crate) auditor: Auditor,
+    pub(crate) forwarder: Forwarder,
     /// The number of nodes at which this manager rejects joins.
-    pub max_nodes: usize,
-    /// Cancelled on shutdown, which ends open sessions and watches.
-    pub stop: CancellationToken,
+    pub(crate) max_nodes: usize,
+    /// Cancelled on shutdown, which ends open streams.
+    pub(crate) stop: CancellationToken,
 }
 
 /// The state shared by the gRPC handlers. Clones are cheap and refer to the same state.
 #[derive(Clone)]
-pub struct Api(Arc<ApiState>);
+pub(crate) struct Api(Arc<ApiState>);
 
 impl Deref for Api {
     type Target = ApiState;
@@ -114,160 +80,68 @@ impl Deref for Api {
 }
 
 /// The contents of an [`Api`].
-pub struct ApiState {
-    pub(crate) cluster: ClusterId,
-    pub(crate) node: NodeId,
-    pub(crate) machine: Arc<StateMachine>,
-    pub(crate) raft: RaftHandle,
-    pub(crate) leader: LeaderHandle,
-    pub(crate) auditor: Auditor,
+pub(crate) struct ApiState {
+    store: Store,
+    dispatcher: Arc<Dispatcher>,
+    auditor: Auditor,
+    forwarder: Forwarder,
     max_nodes: usize,
-    commits: CommitQueue,
+    stop: CancellationToken,
     uploads: access::Uploads,
     reported_volumes: access::ReportedVolumes,
-    pub(crate) ids: Mutex<IdSource>,
-    pub(crate) sessions: dispatcher::Sessions,
-    pub(crate) reports: dispatcher::ReportQueue,
-    pub(crate) bulk: dispatcher::BulkConnections,
     notices: notices::Notices,
+    limits: RequestLimits,
+}
+
+/// The limits on requests that are expensive or stay open.
+struct RequestLimits {
     watchers: ConcurrencyLimit,
     log_readers: ConcurrencyLimit,
-    /// Limits dedicated streams to agents, such as those for exec and volume data.
-    pipes: ConcurrencyLimit,
-    log_pipes: ConcurrencyLimit,
     simulations: ConcurrencyLimit,
     backups: ConcurrencyLimit,
-    pub(crate) stop: CancellationToken,
-    forwarder: Forwarder,
 }
 
 impl Api {
-    /// Creates the API. Must be called within a tokio runtime, because it spawns background tasks.
-    #[must_use]
-    pub fn new(config: ApiConfig) -> Self {
-        let forwarder = Forwarder::new(config.raft.clone(), config.machine.clone(), config.dial);
-        let reports =
-            dispatcher::ReportQueue::start(config.raft.clone(), config.leader.clone(), config.stop.clone());
-        let inner = ApiState {
-            cluster: config.cluster,
-            node: config.node,
-            machine: config.machine,
-            raft: config.raft,
-            leader: config.leader,
+    pub(crate) fn new(config: ApiConfig) -> Self {
+        metrics::describe_histograms();
+        Self(Arc::new(ApiState {
+            store: config.store,
+            dispatcher: config.dispatcher,
             auditor: config.auditor,
+            forwarder: config.forwarder,
             max_nodes: config.max_nodes,
-            commits: config.commits,
+            stop: config.stop,
             uploads: access::Uploads::default(),
             reported_volumes: access::ReportedVolumes::default(),
-            ids: Mutex::new(IdSource::from_entropy(rand::random())),
-            sessions: dispatcher::Sessions::default(),
-            reports,
-            bulk: dispatcher::BulkConnections::default(),
             notices: notices::Notices::default(),
-            watchers: ConcurrencyLimit::new(watch::WATCHERS_MAX, "watches"),
-            log_readers: ConcurrencyLimit::new(logs::READERS_MAX, "log and pull requests"),
-            pipes: ConcurrencyLimit::new(dispatcher::PIPES_MAX, "streams to nodes"),
-            log_pipes: ConcurrencyLimit::new(dispatcher::LOG_PIPES_MAX, "log streams from nodes"),
-            simulations: ConcurrencyLimit::new(control::SIMULATIONS_MAX, "simulations"),
-            backups: ConcurrencyLimit::new(control::BACKUPS_MAX, "cluster backups"),
-            stop: config.stop,
-            forwarder,
-        };
-        let api = Self(Arc::new(inner));
-        tokio::spawn(control::move_volumes(api.clone()));
-        tokio::spawn(control::prune_images(api.clone()));
-        tokio::spawn(notices::observe(api.clone()));
-        metrics::describe_histograms();
-        api
+            limits: RequestLimits {
+                watchers: ConcurrencyLimit::new(watch::WATCHERS_MAX, "watches"),
+                log_readers: ConcurrencyLimit::new(logs::READERS_MAX, "log and pull requests"),
+                simulations: ConcurrencyLimit::new(control::SIMULATIONS_MAX, "simulations"),
+                backups: ConcurrencyLimit::new(control::BACKUPS_MAX, "cluster backups"),
+            },
+        }))
     }
 
     /// Returns the `shoal.v1.Control` server.
     #[must_use]
-    pub fn control(&self) -> ControlServer<control::ControlService> {
+    pub(crate) fn control(&self) -> ControlServer<control::ControlService> {
         ControlServer::new(control::ControlService(self.clone()))
             .max_decoding_message_size(CALL_BYTES_MAX)
             .max_encoding_message_size(RESPONSE_BYTES_MAX)
     }
 
-    /// Returns the `shoal.v1.Dispatcher` server.
-    #[must_use]
-    pub(crate) fn dispatcher(&self) -> dispatcher::LayeredDispatcher {
-        dispatcher::DispatcherService(self.clone()).into_server()
-    }
-
     /// Returns the layer that forwards leader-only requests. It must wrap all services and run after the
     /// authorization layer.
     #[must_use]
-    pub fn forward_layer(&self) -> Forwarder {
+    pub(crate) fn forward_layer(&self) -> Forwarder {
         self.forwarder.clone()
     }
 
     /// Returns this manager's local state, which may be stale.
     fn state(&self) -> Arc<State> {
-        self.machine.state()
+        self.store.state()
     }
-
-    /// Calls `check` after every state change until it returns a value.
-    async fn wait_for<T>(&self, check: impl Fn(&State) -> Option<T>) -> T {
-        let mut applied = self.machine.applied();
-        loop {
-            if let Some(value) = check(&self.state()) {
-                return value;
-            }
-            applied.changed().await.expect("the API holds the state machine");
-        }
-    }
-}
-
-/// A limit on the number of concurrent operations of one kind.
-struct ConcurrencyLimit {
-    permits: Arc<Semaphore>,
-    max: usize,
-    /// The operations as a plural noun, for the error message.
-    kind: &'static str,
-}
-
-impl ConcurrencyLimit {
-    fn new(max: usize, kind: &'static str) -> Self {
-        let permits = Arc::new(Semaphore::new(max));
-        Self { permits, max, kind }
-    }
-
-    /// Acquires a permit without waiting, or fails with `ResourceExhausted`. The permit is released on drop.
-    fn try_acquire(&self) -> Result<OwnedSemaphorePermit, Status> {
-        let Self { permits, max, kind } = self;
-        permits.clone().try_acquire_owned().map_err(|_| {
-            Status::resource_exhausted(format!(
-                "this manager has reached its limit of {max} concurrent {kind}: try another manager"
-            ))
-        })
-    }
-}
-
-/// Converts a required field of a request to its domain type.
-fn required<W, T: TryFrom<W, Error = InvalidField>>(
-    field: &str,
-    value: Option<W>,
-) -> Result<T, InvalidField> {
-    let value = value.ok_or_else(|| InvalidField::new(field, "is missing"))?;
-    T::try_from(value).map_err(|error| error.within(field))
-}
-
-/// Parses a text field of a request, such as an id.
-fn parse_field<T: FromStr<Err: ToString>>(field: &str, text: &str) -> Result<T, InvalidField> {
-    T::from_str(text).map_err(|error| InvalidField::new(field, error.to_string()))
-}
-
-/// Waits for the first message of a client's stream. `expected` names that message in the timeout error.
-async fn first_message<T>(
-    stream: &mut Streaming<T>,
-    timeout: Duration,
-    expected: &str,
-) -> Result<Option<T>, Status> {
-    let first = tokio::time::timeout(timeout, stream.message()).await;
-    first.map_err(|_| {
-        Status::deadline_exceeded(format!("timed out after {timeout:?} waiting for {expected}"))
-    })?
 }
 
 /// Maximum response size. It exceeds the request limit, because a list of all objects can be larger than any

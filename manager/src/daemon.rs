@@ -19,6 +19,7 @@ pub mod config;
 pub mod gauges;
 pub mod identity;
 mod lifecycle;
+pub(crate) mod manager;
 pub(crate) mod membership;
 pub(crate) mod recovery;
 pub(crate) mod reject_log;
@@ -55,7 +56,7 @@ use self::addresses::{AddressError, advertise_address};
 use self::config::RunArgs;
 use self::identity::{IdentityError, NewCluster};
 use self::lifecycle::MembershipEnd;
-use crate::manager::{Manager, ManagerConfig, StartError};
+use self::manager::{Manager, ManagerConfig, StartError};
 use crate::raft::{Keyring, SealError};
 
 const LOCKED_MESSAGE: &str = "this manager is locked: run `shoal-manager unlock`";
@@ -512,7 +513,7 @@ impl Daemon {
     /// Returns the membership of a running manager, with the manager addresses in its state.
     fn membership(&self, manager: &Manager) -> Membership {
         let credentials = manager.live_credentials.load();
-        let managers = manager.machine.manager_addresses();
+        let managers = manager.store.machine.manager_addresses();
         self.identity_store.membership(&credentials, managers)
     }
 

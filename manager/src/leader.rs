@@ -24,7 +24,6 @@
 //! If a step panics or cannot be committed, the reconciler's caches are dropped and the next step does a full
 //! resync.
 
-pub mod housekeeping;
 pub mod watchdog;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

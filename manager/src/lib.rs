@@ -1,14 +1,17 @@
 #![doc = include_str!("../README.md")]
 
-pub mod api;
+mod api;
 pub mod ca;
 pub mod clock;
+mod commit;
+mod controllers;
 pub mod daemon;
+mod dispatcher;
 pub mod leader;
-pub mod manager;
 mod names;
 pub mod peers;
 pub mod raft;
+mod rpc;
 pub mod state_machine;
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 
 use shoal_core::state::State;
 use shoal_proto::id::{ID_LEN, NodeId};
+use shoal_proto::object::Actor;
 use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::Task;
 
@@ -72,6 +73,15 @@ fn name_of(state: &State, id: &str) -> Option<String> {
         .or_else(config)
         .or_else(stack)
         .or_else(volume)
+}
+
+/// Returns the name under which an actor is recorded as a writer.
+pub(crate) fn actor_name(actor: &Actor) -> String {
+    match actor {
+        Actor::Operator(name) => name.clone(),
+        Actor::Node(node) => format!("node {node}"),
+        Actor::Leader => "leader".to_owned(),
+    }
 }
 
 #[cfg(test)]

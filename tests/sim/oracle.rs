@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_agent::task::{StopCause, TaskAction};
-use shoal_core::dispatcher::liveness::heartbeat_timeout_ms;
+use shoal_core::dispatcher::liveness::HeartbeatPolicy;
 use shoal_core::draft::EvictionBudget;
 use shoal_core::invariants::{self, Transition};
 use shoal_core::state::{Applied, Change, Object, Proposal, State, StateEvent, TransactionResult};
@@ -139,7 +139,7 @@ impl World {
 
     /// Checks invariant 31: a new leader marks no node down before it has led for a full heartbeat timeout.
     pub(crate) fn check_grace_period(&self, base: &State, proposals: &[Proposal], led_ms: u64) {
-        if led_ms >= heartbeat_timeout_ms(base.cluster_spec()) {
+        if led_ms >= HeartbeatPolicy::of(base).timeout_ms() {
             return;
         }
         let transactions = proposals.iter().flat_map(|proposal| &proposal.transactions);

@@ -72,6 +72,17 @@ const LAYERINGS: &[Layering] = &[
         ],
     },
     Layering {
+        directory: "proto/docker-api/src",
+        module: "crate",
+        layers: &[
+            &["clock", "response", "time"],
+            &["cluster", "json", "list", "socket"],
+            &["registry_auth", "request", "spec"],
+            &["filters", "forward"],
+            &["routes"],
+        ],
+    },
+    Layering {
         directory: "manager/core/src",
         module: "crate",
         layers: &[
@@ -87,6 +98,42 @@ const LAYERINGS: &[Layering] = &[
             &["ops"],
             &["explain"],
             &["simulate", "invariants"],
+        ],
+    },
+    Layering {
+        directory: "manager/src",
+        module: "crate",
+        layers: &[
+            &["clock", "names", "raft"],
+            &["ca", "state_machine"],
+            &["leader", "peers", "rpc"],
+            &["commit"],
+            &["dispatcher"],
+            &["controllers"],
+            &["api"],
+            &["daemon"],
+        ],
+    },
+    Layering {
+        directory: "ctl/src",
+        module: "crate",
+        layers: &[
+            &[
+                "clock",
+                "content_template",
+                "context",
+                "exit",
+                "image",
+                "terminal",
+                "values",
+            ],
+            &["compose", "confirm"],
+            &["flags", "render"],
+            &["client"],
+            &["complete", "inspect", "registry_auth", "session"],
+            &["plan", "wait"],
+            &["command"],
+            &["cli"],
         ],
     },
     Layering {

@@ -79,6 +79,10 @@ const RESTRICTED_NAMES: [(&str, &[&str]); 8] = [
             "proto/src",
             "proto/identity",
             "manager/src/api",
+            "manager/src/commit",
+            "manager/src/controllers",
+            "manager/src/dispatcher",
+            "manager/src/rpc",
             "proto/docker-api",
             "manager/src/raft/transport",
             // The daemons' local sockets, which serve `init`, `join` and `leave`.

@@ -6,15 +6,17 @@
 
 pub mod access;
 pub mod content;
+pub mod housekeeping;
+pub mod image_prune;
 pub mod network;
 pub mod operator;
 pub mod rebalance;
 pub mod registry;
-pub mod relocation;
 pub mod required_grant;
 pub mod service;
 pub mod stack;
 pub mod standalone;
+pub mod volume_move;
 
 use std::fmt;
 

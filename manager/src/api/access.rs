@@ -29,10 +29,10 @@ use shoal_proto::wire;
 use tonic::Status;
 
 pub(super) use self::facts::ReportedVolumes;
-use super::audit::object_of_action;
-use super::error::from_rejection;
-use super::write::WriteContext;
 use super::{Api, refs};
+use crate::commit::audit::object_of_action;
+use crate::commit::{WriteAuthorizer, WriteContext};
+use crate::rpc::error::from_rejection;
 
 /// Number of deployers' uploads that the leader remembers.
 const UPLOADS_MAX: usize = 10_000;
@@ -149,16 +149,30 @@ impl Api {
         }
         check_policy(&state, service, grants).map_err(from_rejection)
     }
+}
 
-    /// Checks every change of a write that was planned against `state`. `facts` keeps the nodes' responses for the
-    /// write's further attempts.
-    pub(super) async fn authorize_transaction(
-        &self,
-        state: &State,
-        context: &WriteContext,
-        transaction: &Transaction,
-        facts: &mut Option<NodeFacts>,
-    ) -> Result<(), Status> {
+/// Checks every change of a write against the rights of its caller.
+pub(super) struct CallerAuthorizer<'a> {
+    api: &'a Api,
+    context: &'a WriteContext,
+    /// The nodes' responses, kept for the write's further attempts.
+    facts: Option<NodeFacts>,
+}
+
+impl<'a> CallerAuthorizer<'a> {
+    pub(super) fn new(api: &'a Api, context: &'a WriteContext) -> Self {
+        Self {
+            api,
+            context,
+            facts: None,
+        }
+    }
+}
+
+#[async_trait::async_trait]
+impl WriteAuthorizer for CallerAuthorizer<'_> {
+    async fn authorize(&mut self, state: &State, transaction: &Transaction) -> Result<(), Status> {
+        let Self { api, context, facts } = self;
         let Some(caller) = &context.caller else {
             return Ok(());
         };
@@ -167,15 +181,15 @@ impl Api {
         };
         let facts = match facts.take() {
             Some(known) => facts.insert(known),
-            None => facts.insert(self.facts_for_write(state, transaction).await),
+            None => facts.insert(api.facts_for_write(state, transaction).await),
         };
-        self.authorize(state, caller, &context.cause.action, |permissions| {
+        api.authorize(state, caller, &context.cause.action, |permissions| {
             permissions.with_facts(facts).check_transaction(transaction)
         })?;
         // Blobs are shared by digest. Without this check, knowing a digest would be enough to copy another
         // stack's secret. The error is that of an unknown digest, so it does not confirm a guess.
         let is_copy = |digest: &Digest| {
-            state.blob_holder(digest).is_some() && !self.uploads.contains(operator.id, *digest)
+            state.blob_holder(digest).is_some() && !api.uploads.contains(operator.id, *digest)
         };
         let copied = transaction.guards.iter().find_map(|guard| match guard {
             Guard::HasBlob(digest) if is_copy(digest) => Some(*digest),

@@ -11,7 +11,8 @@ use shoal_proto::object::Cause;
 use shoal_proto::wire;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Api, RpcResult};
+use super::Api;
+use crate::rpc::RpcResult;
 use crate::state_machine::new_cause;
 
 /// Receives a blob, commits it with one Raft entry per chunk, and returns its digest.
@@ -29,7 +30,7 @@ pub(super) async fn upload(
     for chunk in chunks_to_write(api, digest, &bytes) {
         let mut transaction = Transaction::new();
         transaction.change(Change::BlobChunk(chunk));
-        api.commit(cause.clone(), transaction).await?;
+        api.store.commit(cause.clone(), transaction).await?;
     }
     Ok(Response::new(wire::BlobUploaded {
         digest: digest.to_string(),
@@ -53,8 +54,8 @@ async fn evict_unused(api: &Api, digest: Digest, size: u64, cause: &Cause) -> Re
         // The guard keeps a blob that has come into use in the meantime. The upload then fails with the limit
         // error.
         let transactions = digests.iter().map(delete).collect();
-        let proposal = Proposal::new(api.leader.now(), cause.clone(), transactions);
-        api.commits.propose(None, proposal).await?;
+        let proposal = Proposal::new(api.store.leader.now(), cause.clone(), transactions);
+        api.store.queue.propose(None, proposal).await?;
     }
     Ok(())
 }

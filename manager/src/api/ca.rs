@@ -20,14 +20,14 @@ use shoal_proto::wire;
 use shoal_proto::wire::ca_server::{Ca, CaServer};
 use tonic::{Code, Request, Response, Status};
 
-use super::audit::Auditor;
 use super::read::{authority, require_cluster};
-use super::{CommitQueue, RpcResult};
 use crate::ca::RateLimiter;
 use crate::clock::system_now;
+use crate::commit::Store;
+use crate::commit::audit::Auditor;
 use crate::peers::Peers;
-use crate::raft::RaftHandle;
-use crate::state_machine::{StateMachine, new_cause};
+use crate::rpc::RpcResult;
+use crate::state_machine::new_cause;
 
 /// Maximum number of attempts for a write that conflicts with concurrent changes.
 const ATTEMPTS_MAX: usize = 5;
@@ -35,33 +35,24 @@ const ATTEMPTS_MAX: usize = 5;
 const MESSAGE_MAX_BYTES: usize = 64 * 1_024;
 
 /// The dependencies of the CA service.
-pub struct CaConfig {
+pub(crate) struct CaConfig {
     /// The identity of this manager.
-    pub identity: Identity,
-    /// The handle for Raft proposals.
-    pub raft: RaftHandle,
-    /// The replicated state machine.
-    pub machine: Arc<StateMachine>,
-    /// Opens connections to other managers.
-    pub peers: Peers,
-    /// Commits writes in batches.
-    pub commits: CommitQueue,
-    /// Writes the audit log.
-    pub auditor: Auditor,
+    pub(crate) identity: Identity,
+    pub(crate) store: Store,
+    pub(crate) peers: Peers,
+    pub(crate) auditor: Auditor,
     /// Maximum number of certificate requests per second.
-    pub join_rate: u32,
+    pub(crate) join_rate: u32,
     /// Maximum number of nodes in the cluster.
-    pub max_nodes: usize,
+    pub(crate) max_nodes: usize,
 }
 
 /// Implements the `shoal.v1.Ca` gRPC service.
 #[derive(Clone)]
-pub struct CaService {
+pub(crate) struct CaService {
     identity: Identity,
-    raft: RaftHandle,
-    machine: Arc<StateMachine>,
+    store: Store,
     peers: Peers,
-    commits: CommitQueue,
     auditor: Auditor,
     limit: Arc<RateLimiter>,
     max_nodes: usize,
@@ -71,13 +62,11 @@ pub struct CaService {
 impl CaService {
     /// Creates the service.
     #[must_use]
-    pub fn new(config: CaConfig) -> Self {
+    pub(crate) fn new(config: CaConfig) -> Self {
         Self {
             identity: config.identity,
-            raft: config.raft,
-            machine: config.machine,
+            store: config.store,
             peers: config.peers,
-            commits: config.commits,
             auditor: config.auditor,
             limit: Arc::new(RateLimiter::new(config.join_rate, Instant::now())),
             max_nodes: config.max_nodes,
@@ -87,14 +76,14 @@ impl CaService {
 
     /// Wraps the service in a tonic server that limits the request size.
     #[must_use]
-    pub fn into_server(self) -> CaServer<Self> {
+    pub(crate) fn into_server(self) -> CaServer<Self> {
         CaServer::new(self).max_decoding_message_size(MESSAGE_MAX_BYTES)
     }
 
     pub(crate) async fn propose(&self, cause: &Cause, transaction: Transaction) -> Result<(), Status> {
-        let state = self.machine.state();
+        let state = self.store.state();
         let proposal = Proposal::new(now(&state), cause.clone(), vec![transaction]);
-        self.commits.commit(None, proposal).await
+        self.store.queue.commit(None, proposal).await
     }
 
     /// Like [`Self::propose`], and records the change in the audit log.
@@ -104,9 +93,10 @@ impl CaService {
         action: &str,
         transaction: Transaction,
     ) -> Result<(), Status> {
-        let state = self.machine.state();
+        let state = self.store.state();
         let proposal = Proposal::new(now(&state), new_cause(caller.actor(), action), vec![transaction]);
-        self.commits
+        self.store
+            .queue
             .commit(Some(&Arc::new(caller.clone())), proposal)
             .await
     }
@@ -118,7 +108,7 @@ impl Ca for CaService {
         &self,
         _request: Request<wire::GetRootCaRequest>,
     ) -> RpcResult<wire::GetRootCaResponse> {
-        let state = self.machine.state();
+        let state = self.store.state();
         let cluster = require_cluster(&state)?;
         Ok(Response::new(wire::GetRootCaResponse {
             root: authority(cluster)?.root().der().to_vec(),
@@ -146,7 +136,7 @@ impl Ca for CaService {
         let caller = Caller::from_request(&request)?.clone();
         self.admit_manager(&caller, request.get_ref()).await?;
         Ok(Response::new(wire::JoinRaftResponse {
-            managers: self.machine.manager_addresses(),
+            managers: self.store.machine.manager_addresses(),
         }))
     }
 

@@ -37,11 +37,9 @@ mod why;
 
 use super::Api;
 pub(crate) use cluster::backup::BACKUPS_MAX;
-pub(super) use image::prune as prune_images;
 pub(crate) use simulate::SIMULATIONS_MAX;
 pub(crate) use task::{ServiceOrTask, TaskProgress, progress, row as task_row, service_or_task};
-pub(super) use volume::mover::run as move_volumes;
 
 /// Implements the `shoal.v1.Control` gRPC service.
 #[derive(Clone)]
-pub struct ControlService(pub(crate) Api);
+pub(crate) struct ControlService(pub(crate) Api);

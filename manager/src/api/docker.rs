@@ -5,27 +5,17 @@
 //! to the leader and audited as if the caller had made it directly.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Either, ready};
 use http::StatusCode;
-use shoal_core::ops::access::docker_socket_role;
-use shoal_core::state::State;
 use shoal_docker_api::response::{ApiError, Response};
 use shoal_docker_api::{Cluster, PATH_PREFIX};
 use shoal_identity::{Caller, ConnectionPeer, Principal};
-use shoal_proto::id::{NodeId, OperatorId};
-use shoal_proto::object::Meta;
-use shoal_proto::object::operator::{Operator, Rights};
-use shoal_proto::spec::docker_api::HOST_SOCKET_ID;
-use shoal_proto::time::Timestamp;
 use shoal_proto::wire::DOCKER_SOCKET_METADATA;
 use tonic::body::Body;
 use tower::{Layer, Service, ServiceExt as _};
-
-use crate::names::{node_name, task_name};
 
 /// A tower layer that serves the Docker API, and passes all other requests on.
 #[derive(Debug, Clone, Copy)]
@@ -85,30 +75,4 @@ where
         });
         Either::Right(shoal_docker_api::handle(cluster, request).map(Ok).boxed())
     }
-}
-
-/// Returns the operator that an agent's Docker API socket acts as, or `None` if the socket has no rights. The record
-/// is never stored. Its name identifies the socket in history and in the audit log.
-pub(crate) fn socket_operator(state: &State, node: NodeId, socket: &str) -> Option<Arc<Operator>> {
-    let task = match socket {
-        HOST_SOCKET_ID => None,
-        id => Some(state.task(id.parse().ok()?)?),
-    };
-    let role = docker_socket_role(state, node, task.map(|task| task.id))?;
-    let name = match task {
-        Some(task) => format!("task {} ({})", task_name(state, task), task.id),
-        None => format!("docker:{}", node_name(state, node)),
-    };
-    Some(Arc::new(Operator {
-        id: OperatorId::new(Timestamp::ZERO, 0),
-        meta: Meta::default(),
-        name: Some(name),
-        used_shared_token: false,
-        rights: Rights::for_role(role),
-        key: None,
-        token: None,
-        expires_at: None,
-        revoked_at: None,
-        last_use: None,
-    }))
 }

@@ -16,11 +16,12 @@ use shoal_proto::spec::command::{AttachMode, CommandSpec, TerminalSize};
 use shoal_proto::wire::{self, InvalidField, bulk_down, bulk_up, exec_down, exec_up};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::Api;
 use super::control::{ServiceOrTask, service_or_task};
-use super::dispatcher::Pipe;
-use super::write::{actor_name, split_request};
-use super::{Api, ResponseStream, RpcResult, first_message};
-use crate::names::task_name;
+use super::write::split_request;
+use crate::dispatcher::Pipe;
+use crate::names::{actor_name, task_name};
+use crate::rpc::{ResponseStream, RpcResult, first_message};
 
 /// Time limit for the client's start message.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -73,7 +74,7 @@ pub(super) async fn exec(
         command: Some((&command).into()),
         operator: actor_name(&caller.actor()),
     };
-    let pipe = Pipe::open(api, node.id, bulk_down::Message::Run(run)).await?;
+    let pipe = Pipe::open(&api.dispatcher, node.id, bulk_down::Message::Run(run)).await?;
     let started = wire::ExecStarted {
         task_id: task.id.to_string(),
         node_name: node.name().into_owned(),
@@ -187,7 +188,7 @@ fn connected_node(api: &Api, state: &State, task: &Task) -> Result<Arc<Node>, St
     let node = task.plan.node.and_then(|id| state.node(id)).cloned();
     let node = node
         .ok_or_else(|| Status::failed_precondition(format!("task {} is not assigned to a node", task.id)))?;
-    if api.sessions.is_open(node.id) {
+    if api.dispatcher.sessions.is_open(node.id) {
         return Ok(node);
     }
     Err(Status::unavailable(format!(

@@ -27,11 +27,11 @@ use tonic::body::Body;
 use tonic::transport::Channel;
 use tower::{Layer, Service, ServiceExt as _};
 
-use super::error;
 use super::metrics::REQUEST_DURATION;
 use crate::clock::system_now;
 use crate::names::with_names;
 use crate::raft::{Dial, Leadership, RaftHandle, RaftMember};
+use crate::rpc::error;
 use crate::state_machine::StateMachine;
 
 /// How long a request waits for a leader to be known. Longer than an election takes.
@@ -44,7 +44,7 @@ const MANAGERS_METADATA: &str = "shoal-managers";
 
 /// A tower layer that forwards requests to the leader. Clones share their state.
 #[derive(Clone)]
-pub struct Forwarder(Arc<ForwarderState>);
+pub(crate) struct Forwarder(Arc<ForwarderState>);
 
 struct ForwarderState {
     raft: RaftHandle,
@@ -125,7 +125,7 @@ fn allows_stale(rule: ForwardRule, frame: &[u8]) -> bool {
 
 impl Forwarder {
     /// Must be called within a tokio runtime, because it spawns a task that tracks leadership and disk space.
-    pub(super) fn new(raft: RaftHandle, machine: Arc<StateMachine>, dial: Arc<dyn Dial>) -> Self {
+    pub(crate) fn new(raft: RaftHandle, machine: Arc<StateMachine>, dial: Arc<dyn Dial>) -> Self {
         let leadership = raft.leadership();
         let started_at = Instant::now();
         let shared = Arc::new(ForwarderState {
@@ -357,7 +357,7 @@ impl<S> Layer<S> for Forwarder {
 
 /// A service that forwards leader-only requests to the leader.
 #[derive(Clone)]
-pub struct ForwardService<S> {
+pub(crate) struct ForwardService<S> {
     inner: S,
     forwarder: Forwarder,
 }

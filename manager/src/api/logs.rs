@@ -26,11 +26,12 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use super::Api;
 use super::control::{ServiceOrTask, service_or_task};
-use super::dispatcher::Pipe;
 use super::write::split_request;
-use super::{Api, ResponseStream, RpcResult};
+use crate::dispatcher::Pipe;
 use crate::names::{node_name, with_names};
+use crate::rpc::{ResponseStream, RpcResult};
 
 /// Number of lines buffered for a slow client.
 const BUFFERED_LINES_MAX: usize = 256;
@@ -52,7 +53,7 @@ pub(super) async fn read(
     api: &Api,
     request: Request<wire::ReadServiceLogsRequest>,
 ) -> RpcResult<ResponseStream<wire::LogLine>> {
-    let permit = api.log_readers.try_acquire()?;
+    let permit = api.limits.log_readers.try_acquire()?;
     let (caller, request) = split_request(request)?;
     let options = request.options.unwrap_or_default();
     let state = api.state();
@@ -149,6 +150,7 @@ impl LogSelection {
 fn has_container(api: &Api, task: &Task) -> bool {
     let is_starting = || {
         let progress = api
+            .store
             .leader
             .with_seen(|seen, _| seen.progress(task.id).map(|progress| progress.state));
         progress.flatten() == Some(TaskState::Starting)
@@ -379,7 +381,7 @@ impl ServiceLogReader {
     /// Fails if this manager has lost leadership, because agents keep sessions only with the leader. Open
     /// streams of individually named tasks continue without leadership.
     fn check_leadership(&self) -> Result<(), Status> {
-        let is_leader = self.api.leader.watch_term().borrow().is_some();
+        let is_leader = self.api.store.leader.watch_term().borrow().is_some();
         if is_leader || (self.selection.services.is_empty() && !self.streams.is_empty()) {
             return Ok(());
         }
@@ -404,7 +406,7 @@ impl ServiceLogReader {
 /// item with timestamp 0.
 fn node_log_stream(api: Api, node: NodeId, logs: wire::ReadLogs, stream_id: u64) -> TimedStream<LogItem> {
     let opening = async move {
-        match Pipe::open(&api, node, bulk_down::Message::Logs(logs)).await {
+        match Pipe::open(&api.dispatcher, node, bulk_down::Message::Logs(logs)).await {
             Ok(pipe) => stream::unfold(Some(pipe), move |pipe| next_item(pipe, stream_id)).boxed(),
             Err(status) => stream::once(ready((0, LogItem::End(stream_id, Err(status))))).boxed(),
         }
@@ -429,33 +431,14 @@ async fn next_item(pipe: Option<Pipe>, stream_id: u64) -> Option<((u64, LogItem)
 #[cfg(test)]
 mod tests {
     use shoal_proto::time::Timestamp;
-    use tokio_util::sync::CancellationToken;
 
     use super::*;
-    use crate::api::ApiConfig;
-    use crate::leader::LeaderHandle;
-    use crate::peers::Peers;
     use crate::tests::fixture::TestManager;
 
     #[tokio::test]
     async fn poll_drops_the_read_state_of_deleted_tasks() {
         let fixture = TestManager::init().await;
-        let manager = &fixture.manager;
-        let api = Api::new(ApiConfig {
-            commits: manager.commits.clone(),
-            cluster: manager.identity.cluster,
-            node: manager.identity.node().unwrap(),
-            machine: manager.machine.clone(),
-            raft: manager.raft.clone(),
-            leader: LeaderHandle::new(manager.machine.clone()),
-            dial: Arc::new(Peers::new(
-                manager.live_credentials.clone(),
-                manager.machine.clone(),
-            )),
-            auditor: manager.auditor.clone(),
-            max_nodes: 2_000,
-            stop: CancellationToken::new(),
-        });
+        let api = fixture.manager.api.clone();
         let deleted = TaskId::new(Timestamp::ZERO, 1);
         let mut reader = ServiceLogReader {
             api,

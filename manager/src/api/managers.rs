@@ -19,7 +19,7 @@ fn node_of<'s>(state: &'s State, manager: &RaftMember) -> Option<&'s Node> {
 
 /// Returns the status of each manager: voters first, then learners.
 pub(super) fn rows(api: &Api, state: &State) -> Vec<wire::ManagerStatus> {
-    let raft = &api.raft;
+    let raft = &api.store.raft;
     let (members, metrics) = (raft.members(), raft.metrics());
     // Raft keeps reporting the last leader until an election succeeds, so ignore it once quorum is lost.
     let leader = raft
@@ -59,7 +59,7 @@ pub(super) fn rows(api: &Api, state: &State) -> Vec<wire::ManagerStatus> {
 
 /// Returns a health report for each voter. A voter that cannot store log entries has the reason in `failure`.
 pub(super) fn reports(api: &Api, view: &ReadView) -> Vec<ManagerReport> {
-    let raft = &api.raft;
+    let raft = &api.store.raft;
     let report = |manager: &RaftMember| {
         let (id, node) = (manager.raft_id, node_of(&view.state, manager));
         let failure = if raft.is_reachable(id) {

@@ -31,7 +31,7 @@ pub(super) fn describe_histograms() {
 
 impl Api {
     /// Renders the labelled part of `/metrics` from this manager's local state.
-    pub async fn metrics(self) -> String {
+    pub(crate) async fn metrics(self) -> String {
         let view = self.local_view();
         let elections = self.notices.leader_changes();
         let reports = managers::reports(&self, &view);
@@ -43,7 +43,7 @@ impl Api {
 
 /// Renders the metrics of a state. `elections` counts the leader changes that this manager has seen.
 #[must_use]
-pub fn render(
+pub(crate) fn render(
     state: &State,
     status: &StatusEvaluator<'_>,
     managers: &[ManagerReport],

@@ -95,8 +95,8 @@ struct LastObservation {
 }
 
 /// Records notices until the API stops.
-pub(super) async fn observe(api: Api) {
-    let mut leadership = api.raft.leadership();
+pub(crate) async fn observe(api: Api) {
+    let mut leadership = api.store.raft.leadership();
     let mut observed = LastObservation::default();
     loop {
         let view = api.local_view();
@@ -121,7 +121,7 @@ pub(super) async fn observe(api: Api) {
 impl LastObservation {
     /// Adds a notice if quorum was lost or a leader was elected since the last call.
     fn record_leader(&mut self, api: &Api, view: &ReadView) {
-        let (raft, notices) = (&api.raft, &api.notices);
+        let (raft, notices) = (&api.store.raft, &api.notices);
         let quorum_lost = raft.is_quorum_lost();
         if quorum_lost && !self.quorum_lost {
             tracing::warn!("{}", raft.no_quorum_error());
@@ -162,7 +162,7 @@ impl LastObservation {
         for Problem { kind, name, health } in problems {
             let key = (kind.clone(), name.clone());
             if previous.remove(&key) != Some(health.state) {
-                if health.state > HealthState::Unknown && api.raft.current_leadership().is_leader() {
+                if health.state > HealthState::Unknown && api.store.raft.current_leadership().is_leader() {
                     tracing::warn!("{kind} {name} is {health}");
                 }
                 if kind == "service" {

@@ -11,9 +11,10 @@ use shoal_proto::object::cluster::Cluster;
 use shoal_proto::time::Timestamp;
 use tonic::{Response, Status};
 
-use super::{Api, ResponseStream, error};
+use super::Api;
 use crate::ca::{AdmissionError, Authority};
 use crate::raft::LeaderCheck;
+use crate::rpc::{ResponseStream, error};
 
 /// Response metadata key for the index of the state that the response was read from.
 pub(crate) const INDEX_METADATA: &str = "shoal-index";
@@ -43,7 +44,7 @@ impl Api {
         if stale {
             return Ok(self.local_view());
         }
-        self.raft.read_barrier_with(check).await?;
+        self.store.raft.read_barrier_with(check).await?;
         Ok(self.view_with_age(None))
     }
 
@@ -61,8 +62,8 @@ impl Api {
         ReadView {
             state: self.state(),
             age_ms,
-            now: self.leader.now(),
-            seen: self.leader.with_seen(|seen, _| seen.clone()),
+            now: self.store.leader.now(),
+            seen: self.store.leader.with_seen(|seen, _| seen.clone()),
         }
     }
 }

@@ -22,10 +22,10 @@ use tokio::sync::{mpsc, watch as channel};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use super::Api;
 use super::control::{TaskProgress, progress, task_row};
 use super::redact::Redactor;
-use super::write::id_of;
-use super::{Api, ResponseStream, RpcResult, parse_field};
+use crate::rpc::{ResponseStream, RpcResult, parse_field};
 
 /// Maximum interval between two `Current` messages, which serve as keep-alives.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -41,19 +41,12 @@ const SERVICES_MAX: usize = 1_000;
 /// Maximum number of concurrent watches.
 pub(super) const WATCHERS_MAX: usize = 1_000;
 
-/// The kinds of object that can be watched.
-const KINDS: &[ObjectKind] = &[
-    ObjectKind::Node,
-    ObjectKind::Service,
-    ObjectKind::Revision,
-    ObjectKind::Task,
-    ObjectKind::Network,
-    ObjectKind::Secret,
-    ObjectKind::Config,
-    ObjectKind::Volume,
-    ObjectKind::Stack,
-    ObjectKind::Cluster,
-];
+fn watchable_kinds() -> impl Iterator<Item = ObjectKind> {
+    Object::KINDS.iter().copied().filter(|kind| match kind {
+        ObjectKind::Cluster | ObjectKind::Node | ObjectKind::Service | ObjectKind::Revision | ObjectKind::Task | ObjectKind::Network | ObjectKind::Secret | ObjectKind::Config | ObjectKind::Volume | ObjectKind::Stack => true,
+        ObjectKind::Slot | ObjectKind::Registry | ObjectKind::Operator => false,
+    })
+}
 
 pub(super) async fn watch(
     api: &Api,
@@ -65,9 +58,9 @@ pub(super) async fn watch(
     let services = parse_services(&request.service_ids)?;
 
     // Wait until this manager has applied the index that the watch starts from.
-    let mut applied = api.machine.applied();
+    let mut applied = api.store.machine.applied();
     let start_index = match request.since {
-        _ if request.oldest => api.machine.events().oldest(),
+        _ if request.oldest => api.store.machine.events().oldest(),
         0 => *applied.borrow(),
         since => since,
     };
@@ -83,7 +76,7 @@ pub(super) async fn watch(
     }
 
     // Serve the watch in its own task.
-    let permit = api.watchers.try_acquire()?;
+    let permit = api.limits.watchers.try_acquire()?;
     let (out, events) = mpsc::channel(BUFFERED_EVENTS_MAX);
     let watcher = Watcher {
         api: api.clone(),
@@ -104,7 +97,7 @@ pub(super) async fn watch(
     };
     if request.oldest {
         // The first message reports how far back the history reaches.
-        let discarded_until_ms = api.machine.events().discarded_until().as_ms();
+        let discarded_until_ms = api.store.machine.events().discarded_until().as_ms();
         let first = wire::WatchEvent {
             index: start_index,
             what: Some(What::Current(true)),
@@ -124,12 +117,12 @@ pub(super) async fn watch(
 /// Parses the requested kinds. An empty list selects all kinds.
 fn parse_kinds(names: &[String]) -> Result<BTreeSet<ObjectKind>, InvalidField> {
     if names.is_empty() {
-        return Ok(KINDS.iter().copied().collect());
+        return Ok(watchable_kinds().collect());
     }
     let parse_kind = |name: &String| {
-        let found = KINDS.iter().find(|kind| kind.to_string() == *name).copied();
+        let found = watchable_kinds().find(|kind| kind.to_string() == *name);
         found.ok_or_else(|| {
-            let all: Vec<String> = KINDS.iter().map(ObjectKind::to_string).collect();
+            let all: Vec<String> = watchable_kinds().map(|kind| kind.to_string()).collect();
             InvalidField::new(
                 "kinds",
                 format!("invalid kind {name:?}: expected {}", all.join(", ")),
@@ -203,7 +196,7 @@ impl Watcher {
             kinds: self.kinds.clone(),
             ..WatchFilter::default()
         };
-        let result = self.api.machine.events().since(self.sent_index, &filter);
+        let result = self.api.store.machine.events().since(self.sent_index, &filter);
         match result {
             WatchResult::Resync { newest } => {
                 self.sent_index = newest;
@@ -266,7 +259,7 @@ impl Watcher {
             let key = event.key();
             return Some(What::Deleted(wire::Deleted {
                 kind: key.kind().to_string(),
-                id: id_of(&key),
+                id: key.id(),
             }));
         };
         self.object_message(state, object)
@@ -335,7 +328,7 @@ impl Watcher {
         what: What,
         previous_version: Option<Box<wire::WatchEvent>>,
     ) -> Result<(), WatchClosed> {
-        let at = self.api.machine.events().time_of(index);
+        let at = self.api.store.machine.events().time_of(index);
         let event = wire::WatchEvent {
             index,
             at_ms: at.unwrap_or_default().as_ms(),

@@ -7,12 +7,18 @@
 
 use std::sync::Arc;
 
+use shoal_core::ops::access::docker_socket_role;
 use shoal_core::state::State;
 use shoal_identity::{Identity, MembershipLookup, MembershipState, SignedAt, Subject};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, OperatorId};
+use shoal_proto::object::Meta;
 use shoal_proto::object::cluster::Cluster;
-use shoal_proto::object::operator::Operator;
+use shoal_proto::object::operator::{Operator, Rights};
+use shoal_proto::spec::docker_api::HOST_SOCKET_ID;
+use shoal_proto::time::Timestamp;
+
+use crate::names::{node_name, task_name, with_names};
 
 /// Returns the membership state of `identity`, which authenticated with the key that has the digest `key`.
 #[must_use]
@@ -131,10 +137,36 @@ impl<F: Fn() -> Arc<State> + Send + Sync + 'static> MembershipLookup for StateMe
     }
 
     fn with_names(&self, text: &str) -> String {
-        crate::names::with_names(&(self.0)(), text)
+        with_names(&(self.0)(), text)
     }
 
     fn docker_socket(&self, node: NodeId, socket: &str) -> Option<Arc<Operator>> {
-        crate::api::docker::socket_operator(&(self.0)(), node, socket)
+        socket_operator(&(self.0)(), node, socket)
     }
+}
+
+/// Returns the operator that an agent's Docker API socket acts as, or `None` if the socket has no rights. The record
+/// is never stored. Its name identifies the socket in history and in the audit log.
+fn socket_operator(state: &State, node: NodeId, socket: &str) -> Option<Arc<Operator>> {
+    let task = match socket {
+        HOST_SOCKET_ID => None,
+        id => Some(state.task(id.parse().ok()?)?),
+    };
+    let role = docker_socket_role(state, node, task.map(|task| task.id))?;
+    let name = match task {
+        Some(task) => format!("task {} ({})", task_name(state, task), task.id),
+        None => format!("docker:{}", node_name(state, node)),
+    };
+    Some(Arc::new(Operator {
+        id: OperatorId::new(Timestamp::ZERO, 0),
+        meta: Meta::default(),
+        name: Some(name),
+        used_shared_token: false,
+        rights: Rights::for_role(role),
+        key: None,
+        token: None,
+        expires_at: None,
+        revoked_at: None,
+        last_use: None,
+    }))
 }

@@ -13,9 +13,8 @@ use shoal_core::state::{LEVEL, Transaction};
 use shoal_daemon::command::InitCommand;
 use shoal_daemon::identity_store::{IdentityStore, IdentityStoreError};
 use shoal_identity::{
-    Credentials, CredentialsError, Identity, JoinError, KeyError, LiveCredentials, PrivateKey, Subject,
+    Credentials, CredentialsError, Identity, KeyError, LiveCredentials, PrivateKey, Subject,
 };
-use shoal_proto::digest::Digest;
 use shoal_proto::id::NodeId;
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::Meta;
@@ -24,6 +23,7 @@ use shoal_proto::object::network::Network;
 use shoal_proto::object::node::{ManagerMembership, Node, NodeDescription, NodePlan, NodeRole, NodeStatus};
 use tokio_util::sync::CancellationToken;
 
+use crate::api::ca::CaService;
 use crate::ca::{Authority, AuthorityError, CsrError, PublicKey};
 use crate::clock::system_now;
 
@@ -169,17 +169,6 @@ pub(crate) fn first_node(identity_store: &IdentityStore, id: NodeId) -> Node {
     }
 }
 
-/// A source of renewed certificates.
-#[async_trait::async_trait]
-pub trait Renewer: Send + Sync + 'static {
-    /// Requests a new certificate for `key`, authenticating with `current`.
-    async fn renew(&self, current: &Credentials, key: &PrivateKey) -> Result<Credentials, JoinError>;
-
-    /// Returns whether the cluster is waiting for a renewal that confirms this manager's roots, or its switch
-    /// to `key`.
-    fn is_renewal_needed(&self, key: Digest) -> bool;
-}
-
 /// A private key that is durably stored and will replace the current one. Hold the lock while changing the
 /// keys or the certificate on disk, so that the stored certificate always matches a stored key.
 pub type NextKey = Arc<tokio::sync::Mutex<Option<PrivateKey>>>;
@@ -195,11 +184,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 ///
 /// After a failure the old certificate stays in use. Retries back off exponentially unless the renewal is
 /// urgent: the certificate is not valid at present, a new key is pending, or the cluster is waiting for it.
-pub async fn run_renewal(
+pub(super) async fn run_renewal(
     identity_store: IdentityStore,
     live: LiveCredentials,
     next_key: NextKey,
-    renewer: Arc<dyn Renewer>,
+    ca: CaService,
     stop: CancellationToken,
 ) {
     let mut retry_delay = RETRY_DELAY_MIN;
@@ -209,14 +198,14 @@ pub async fn run_renewal(
         let now = system_now();
         let is_urgent = !current.certificate().is_valid_at(now)
             || pending_key.is_some()
-            || renewer.is_renewal_needed(current.certificate().key());
+            || ca.is_renewal_needed(current.certificate().key());
         let mut wait = POLL_INTERVAL;
         if is_urgent || now >= current.certificate().renew_at() {
             match renew(
                 &identity_store,
                 &current,
                 pending_key.as_ref().unwrap_or(current.key()),
-                &*renewer,
+                &ca,
             )
             .await
             {
@@ -246,9 +235,9 @@ async fn renew(
     identity_store: &IdentityStore,
     current: &Credentials,
     key: &PrivateKey,
-    renewer: &dyn Renewer,
+    ca: &CaService,
 ) -> Result<Credentials, IdentityStoreError> {
-    let next = renewer.renew(current, key).await?;
+    let next = ca.renew_own(current, key).await?;
     let key_or_roots_changed =
         next.roots() != current.roots() || next.certificate().key() != current.certificate().key();
     match identity_store.dir.write_certificate(&next) {

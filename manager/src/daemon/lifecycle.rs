@@ -15,13 +15,13 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::daemon::identity::NewCluster;
+use crate::daemon::manager::{Manager, StartError};
 use crate::daemon::membership::{
     Eviction, check_membership, eviction_from_status, is_member_with_leader, is_permanent, leave,
     request_join,
 };
 use crate::daemon::{Daemon, DaemonError, PendingJoin, StartMode, outcome};
 use crate::daemon::{internal, recovery};
-use crate::manager::{Manager, StartError};
 use crate::raft::RaftHandle;
 
 /// Delay between attempts to join the Raft group.
@@ -173,7 +173,7 @@ async fn resume(
         "resuming cluster membership",
     );
     let manager = daemon.start(member.credentials, unlock).await?;
-    if manager.raft.is_initialized() {
+    if manager.store.raft.is_initialized() {
         return Ok((manager, None));
     }
     let advertise = daemon.advertise(None).await?;
@@ -202,7 +202,7 @@ async fn run_member(
                 GroupJoinResult::Rejected => return Ok(MembershipEnd::JoinFailed),
                 GroupJoinResult::Evicted(eviction) => return Ok(handle_eviction(&eviction)),
             },
-            reason = manager.raft.wait_for_failure() => return Err(DaemonError::Failed(reason)),
+            reason = manager.store.raft.wait_for_failure() => return Err(DaemonError::Failed(reason)),
             () = daemon.stop.cancelled() => return Ok(MembershipEnd::Stopped),
             eviction = &mut eviction => return Ok(handle_eviction(&eviction)),
             command = commands.recv() => {
@@ -292,7 +292,7 @@ async fn join_group(daemon: &Daemon, manager: &Manager, joining: Option<JoinStat
 
 /// Waits until the local state lists this manager. Without that record it cannot check its own membership.
 async fn wait_until_recorded(manager: &Manager) {
-    let mut applied = manager.machine.applied();
+    let mut applied = manager.store.machine.applied();
     let recorded = applied.wait_for(|_| manager.recorded_address().is_some());
     if tokio::time::timeout(CATCH_UP_TIMEOUT, recorded).await.is_err() {
         tracing::warn!("joined the Raft group, but still applying its log");
@@ -301,7 +301,7 @@ async fn wait_until_recorded(manager: &Manager) {
 
 /// Waits until a leader is known, then publishes the running phase.
 async fn publish_running(daemon: &Daemon, manager: &Manager) -> Membership {
-    let mut leadership = manager.raft.leadership();
+    let mut leadership = manager.store.raft.leadership();
     // The wait fails only when Raft stops, which the caller handles.
     let has_leader = leadership
         .wait_for(|current| current.leader.is_some())
@@ -333,7 +333,7 @@ async fn watch_for_eviction(daemon: &Daemon, manager: &Manager) -> Eviction {
     let mut managers = Vec::new();
     // Ignore `Superseded` while catching up: the log replays past states in which this node had another
     // manager, or none.
-    let mut caught_up = manager.raft.is_initialized();
+    let mut caught_up = manager.store.raft.is_initialized();
     loop {
         match manager.membership_state() {
             MembershipState::Removed => return Eviction::Removed,
@@ -343,7 +343,7 @@ async fn watch_for_eviction(daemon: &Daemon, manager: &Manager) -> Eviction {
         }
 
         // Keep the stored addresses and the daemon's status up to date.
-        let newest = manager.machine.manager_addresses();
+        let newest = manager.store.machine.manager_addresses();
         if !newest.is_empty() && newest != managers {
             managers = newest;
             let membership = store_addresses(daemon, manager);
@@ -420,7 +420,7 @@ async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonComma
         }
         DaemonCommand::Recover(command, responder) => {
             match request_recovery(daemon, manager, command).await {
-                Ok(()) => Some(MembershipEnd::Recover(manager.raft.clone(), responder)),
+                Ok(()) => Some(MembershipEnd::Recover(manager.store.raft.clone(), responder)),
                 Err(message) => {
                     reject(responder, &message);
                     None
@@ -454,7 +454,7 @@ async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonComma
 
 /// Stores a recovery request for the next start. A dry run returns the plan's description as the error.
 async fn request_recovery(daemon: &Daemon, manager: &Manager, mode: RecoverMode) -> Result<(), String> {
-    let plan = recovery::plan(&manager.raft, &manager.machine.state()).await?;
+    let plan = recovery::plan(&manager.store.raft, &manager.store.state()).await?;
     if mode == RecoverMode::DryRun {
         return Err(plan.description);
     }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::daemon::Daemon;
-use crate::manager::Manager;
+use crate::daemon::manager::Manager;
 
 /// Delay between attempts to leave.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,7 +49,7 @@ pub(crate) async fn request_join(
         let presented_key = own_key();
         last_error = match dial(address, expected_peer, &manager.live_credentials).await {
             Err(error) => Status::unavailable(error.to_string()),
-            Ok(channel) => match join_raft(channel, advertise, manager.raft.id()).await {
+            Ok(channel) => match join_raft(channel, advertise, manager.store.raft.id()).await {
                 Ok(_) => return Ok(()),
                 // If the key was replaced during the request, the old key may be denied as `superseded`,
                 // which looks like a demotion. Return a retryable error instead.
@@ -68,9 +68,11 @@ pub(crate) async fn request_join(
 
 /// Returns whether this manager is in the Raft group and knows a leader.
 pub(crate) fn is_member_with_leader(manager: &Manager) -> bool {
-    let members = manager.raft.members();
-    let is_member = members.all().any(|member| member.raft_id == manager.raft.id());
-    is_member && manager.raft.leadership().borrow().leader.is_some()
+    let members = manager.store.raft.members();
+    let is_member = members
+        .all()
+        .any(|member| member.raft_id == manager.store.raft.id());
+    is_member && manager.store.raft.leadership().borrow().leader.is_some()
 }
 
 /// Checks with the other managers that this one is still a member, by repeating the join request. Returns the
@@ -80,7 +82,7 @@ pub(crate) fn is_member_with_leader(manager: &Manager) -> bool {
 /// its leader. The request succeeds for a member and otherwise returns the reason. It also updates the
 /// address of a host that has moved.
 pub(crate) async fn check_membership(daemon: &Daemon, manager: &Manager) -> Option<Eviction> {
-    if manager.raft.leadership().borrow().is_leader() {
+    if manager.store.raft.leadership().borrow().is_leader() {
         return None;
     }
     let recorded_address = manager.recorded_address()?;
@@ -137,7 +139,7 @@ pub(crate) async fn leave(manager: &Manager) -> Result<(), Status> {
 
 async fn request_leave(manager: &Manager) -> Result<(), Status> {
     let live: &LiveCredentials = &manager.live_credentials;
-    let leader = manager.raft.leadership().borrow().leader.clone();
+    let leader = manager.store.raft.leadership().borrow().leader.clone();
     let leader = leader.ok_or_else(|| Status::unavailable("the cluster currently has no leader"))?;
     let channel = dial(
         &leader.address,

@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use shoal_core::ops::housekeeping::demoted;
 use shoal_core::state::{State, Transaction};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::NodeId;
@@ -15,7 +16,6 @@ use shoal_proto::object::cluster::{Cluster, Recovery};
 use shoal_proto::object::node::Node;
 use shoal_proto::time::Timestamp;
 
-use crate::leader::housekeeping::demoted;
 use crate::raft::{self, RaftHandle};
 
 /// How long to wait for each other manager to respond, and the retry interval during that wait.

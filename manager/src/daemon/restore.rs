@@ -8,6 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail};
 use shoal_core::ids::IdSource;
+use shoal_core::ops::housekeeping::demoted;
 use shoal_core::state::{Change, LEVEL, Proposal, State, Transaction};
 use shoal_daemon::command::{RestoreCommand, RestoreOutcome};
 use shoal_daemon::data_dir::wipe_dir;
@@ -22,7 +23,6 @@ use shoal_proto::time::Timestamp;
 use crate::ca::{Authority, PublicKey, log_position, reusable_token, rotation};
 use crate::clock::system_now;
 use crate::daemon::identity::first_node;
-use crate::leader::housekeeping::demoted;
 use crate::raft::{self, RaftConfig};
 use crate::state_machine::new_cause;
 

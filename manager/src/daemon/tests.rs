@@ -304,7 +304,7 @@ async fn joins_idempotently_and_leaves() {
     let daemon = TestDaemon::start(&args(&temp_dir));
     let joined = daemon.join(&fixture, Role::Manager, NO_RESET).await.unwrap();
     assert_eq!(joined.cluster_id, fixture.cluster().id.to_string());
-    assert_eq!(fixture.manager.raft.members().voters.len(), 2);
+    assert_eq!(fixture.manager.store.raft.members().voters.len(), 2);
     assert!(
         daemon
             .join(&fixture, Role::Manager, NO_RESET)
@@ -317,7 +317,7 @@ async fn joins_idempotently_and_leaves() {
         .await;
     daemon.leave(NO_FORCE).await.unwrap();
     daemon.wait_for_state("waiting").await;
-    assert_eq!(fixture.manager.raft.members().voters.len(), 1);
+    assert_eq!(fixture.manager.store.raft.members().voters.len(), 1);
     assert!(!temp_dir.path().join("data/identity/manager.key").exists());
     daemon.stop().await;
     fixture.manager.stop().await;
@@ -380,6 +380,7 @@ async fn removed_manager_exits() {
     let node = joined.node_id.parse().unwrap();
     let raft_id = fixture
         .manager
+        .store
         .raft
         .members()
         .voters
@@ -387,7 +388,7 @@ async fn removed_manager_exits() {
         .find(|m| m.node == joined.node_id)
         .unwrap()
         .raft_id;
-    fixture.manager.raft.remove_manager(raft_id).await.unwrap();
+    fixture.manager.store.raft.remove_manager(raft_id).await.unwrap();
     fixture.remove(node).await;
     let ended = tokio::time::timeout(TIMEOUT, daemon.ended)
         .await
@@ -445,7 +446,7 @@ async fn demoted_manager_can_rejoin_immediately() {
     fixture.demote(node).await;
     let repeated = daemon.join(&fixture, Role::Manager, NO_RESET).await.unwrap();
     assert!(!repeated.already);
-    assert_eq!(fixture.manager.raft.members().voters.len(), 2);
+    assert_eq!(fixture.manager.store.raft.members().voters.len(), 2);
     daemon.stop().await;
     fixture.manager.stop().await;
 }
@@ -482,7 +483,7 @@ async fn rejects_a_request_with_an_unknown_field() {
 async fn backup_restores_paused_on_another_host_and_survives_a_restart() {
     let lost = TestManager::init().await;
     let temp_dir = tempfile::tempdir().unwrap();
-    let state = lost.manager.machine.state();
+    let state = lost.manager.store.state();
     let restore = |dry_run| wire::RestoreRequest {
         snapshot: state.to_snapshot().unwrap(),
         dry_run,

@@ -31,7 +31,7 @@ use tonic::transport::Channel;
 use crate::ca::{Authority, reusable_token};
 use crate::clock::system_now;
 use crate::daemon::identity::NewCluster;
-use crate::manager::{Manager, ManagerConfig};
+use crate::daemon::manager::{Manager, ManagerConfig};
 use crate::raft::tests::bed::eventually;
 
 /// A running manager, with its data directory and identity.
@@ -159,9 +159,9 @@ impl TestManager {
 
     /// Waits until this manager has applied every write that `leader` has acknowledged.
     pub(crate) async fn catch_up_with(&self, leader: &Self) {
-        let index = leader.manager.machine.state().index();
+        let index = leader.manager.store.state().index();
         eventually("the follower has caught up", || {
-            self.manager.machine.state().index() >= index
+            self.manager.store.state().index() >= index
         })
         .await;
     }
@@ -171,7 +171,7 @@ impl TestManager {
         let channel = self.dial(member).await;
         let request = wire::JoinRaftRequest {
             advertise: self.address.to_string(),
-            raft_id: self.manager.raft.id(),
+            raft_id: self.manager.store.raft.id(),
         };
         CaClient::new(channel).join_raft(request).await.unwrap();
     }
@@ -195,7 +195,7 @@ impl TestManager {
 
     /// Returns the cluster object in this manager's state.
     pub(crate) fn cluster(&self) -> Cluster {
-        Cluster::clone(self.manager.machine.state().cluster().unwrap())
+        Cluster::clone(self.manager.store.state().cluster().unwrap())
     }
 
     /// Returns the cluster's certificate authority, which can sign certificates.
@@ -213,6 +213,7 @@ impl TestManager {
         let mut proposal = Proposal::new(system_now(), Cause::default(), vec![transaction]);
         proposal.level = self.cluster().level;
         self.manager
+            .store
             .raft
             .propose(proposal.to_bytes().unwrap())
             .await
@@ -230,7 +231,7 @@ impl TestManager {
 
     /// Edits a node object through Raft, bypassing the API.
     pub(crate) async fn edit_node(&self, id: NodeId, change: impl FnOnce(&mut Node)) {
-        let mut node = Node::clone(self.manager.machine.state().node(id).unwrap());
+        let mut node = Node::clone(self.manager.store.state().node(id).unwrap());
         change(&mut node);
         let mut transaction = Transaction::new();
         transaction.put(node);
@@ -243,7 +244,7 @@ impl TestManager {
             node.plan.desired_role = shoal_proto::object::node::NodeRole::Worker
         })
         .await;
-        let machine = self.manager.machine.clone();
+        let machine = self.manager.store.machine.clone();
         let mut applied = machine.applied();
         let demoted = applied.wait_for(|_| machine.state().node(id).unwrap().plan.manager.is_none());
         tokio::time::timeout(Duration::from_secs(60), demoted)
@@ -255,7 +256,7 @@ impl TestManager {
     /// Deletes the node and records its id as removed, as `node rm --force` does.
     pub(crate) async fn remove(&self, id: NodeId) {
         // Retry on conflict: the leader may concurrently assign a new node its overlay number.
-        while let Some(node) = self.manager.machine.state().node(id).cloned() {
+        while let Some(node) = self.manager.store.state().node(id).cloned() {
             let mut cluster = self.cluster();
             cluster.removed_nodes.push((id, system_now()));
             let mut transaction = Transaction::new();

@@ -177,6 +177,9 @@ pub struct Restore {
 
 /// Maximum number of removed nodes on record. An older one is still rejected, because it is not in the state.
 pub const REMOVED_NODES_MAX: usize = 1_000;
+/// While the setting has this value, the period in effect grows with the number of nodes.
+pub const HEARTBEAT_PERIOD_DEFAULT_MS: u64 = 2_000;
+pub const HEARTBEAT_PERIOD_MAX_MS: u64 = 60_000;
 
 /// The cluster-wide settings that operators can change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -270,7 +273,7 @@ fn fixed_subnet(text: &str) -> Subnet {
 impl Default for ClusterSpec {
     fn default() -> Self {
         Self {
-            heartbeat_period_ms: 2_000,
+            heartbeat_period_ms: HEARTBEAT_PERIOD_DEFAULT_MS,
             heartbeat_misses: 3,
             engine_grace_ms: 30_000,
             ack_timeout_ms: 5_000,

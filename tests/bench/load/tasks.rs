@@ -6,8 +6,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::Args;
+use shoal_core::dispatcher::liveness::HeartbeatPolicy;
 use shoal_ctl::client::ClusterClient;
 use shoal_proto::id::{NodeId, TaskId};
+use shoal_proto::object::cluster::{ClusterSpec, HEARTBEAT_PERIOD_DEFAULT_MS};
 use shoal_proto::object::node::{NodeState, NodeStatus};
 use shoal_tests::loopback::Process;
 
@@ -31,9 +33,9 @@ pub(crate) struct TasksArguments {
     /// memory at 5,000 agents
     #[arg(long)]
     no_overlay: bool,
-    /// Heartbeat period in seconds. At the default, the heartbeats of 5,000 agents need more than a core
-    #[arg(long, default_value_t = 2)]
-    heartbeat: u64,
+    /// Heartbeat period in milliseconds. The default grows with the number of agents
+    #[arg(long, default_value_t = HEARTBEAT_PERIOD_DEFAULT_MS)]
+    heartbeat_ms: u64,
     /// Command to run each manager under, such as a profiler
     #[arg(long, default_value = "")]
     wrapper: String,
@@ -42,8 +44,8 @@ pub(crate) struct TasksArguments {
 pub(crate) async fn measure(arguments: &TasksArguments) -> Result<()> {
     let mut managers = Managers::form(&format!("env SHOAL_MAX_NODES=10000 {}", arguments.wrapper)).await?;
     managers.hosts[0].run(&format!(
-        "shoal cluster update --dispatcher-heartbeat {}s",
-        arguments.heartbeat
+        "shoal cluster update --dispatcher-heartbeat {}ms",
+        arguments.heartbeat_ms
     ))?;
     let identities = tempfile::tempdir_in("/dev/shm")?;
     let agents = start_agents(&managers, identities.path(), arguments).await?;
@@ -93,11 +95,15 @@ pub(crate) async fn measure(arguments: &TasksArguments) -> Result<()> {
         leader.resident_mib(),
         leader.peak_mib()
     );
-    fail_over(
-        &mut managers,
-        Duration::from_secs(GRACE_PERIODS * arguments.heartbeat),
-    )
-    .await
+    fail_over(&mut managers, grace_period(arguments)).await
+}
+
+fn grace_period(arguments: &TasksArguments) -> Duration {
+    let spec = ClusterSpec {
+        heartbeat_period_ms: arguments.heartbeat_ms,
+        ..ClusterSpec::default()
+    };
+    Duration::from_millis(GRACE_PERIODS * HeartbeatPolicy::new(&spec, arguments.agents).period_ms)
 }
 
 async fn start_agents(

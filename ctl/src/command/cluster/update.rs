@@ -6,7 +6,7 @@ use anyhow::{bail, ensure};
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 use shoal_proto::net::subnet::Subnet;
-use shoal_proto::object::cluster::{ClusterSpec, PrivilegedPolicy};
+use shoal_proto::object::cluster::{ClusterSpec, HEARTBEAT_PERIOD_DEFAULT_MS, PrivilegedPolicy};
 use shoal_proto::object::grant::Grant;
 use shoal_proto::object::network::INGRESS_NAME;
 
@@ -25,7 +25,7 @@ use crate::values::{format_duration, parse_duration_ms};
     after_help = "The defaults are those of a new cluster. An omitted flag leaves its setting unchanged."
 )]
 pub struct ClusterUpdateArgs {
-    /// Interval between agent heartbeats (default 2s)
+    /// Interval between agent heartbeats; the default grows from 600 nodes on (default 2s)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     dispatcher_heartbeat: Option<u64>,
     /// Number of missed heartbeats before a node is marked down (default 3)
@@ -273,7 +273,11 @@ pub(super) fn format_settings(spec: &ClusterSpec) -> String {
     let mut line = |label: &str, text: &str| out.push_str(&format!("{label:<17}{text}\n"));
     let period = format_duration(spec.heartbeat_period_ms);
     let misses = spec.heartbeat_misses;
-    let heartbeat = format!("every {period}; a node is down after {misses} missed");
+    let growth = match spec.heartbeat_period_ms {
+        HEARTBEAT_PERIOD_DEFAULT_MS => " (the period grows in large clusters)",
+        _ => "",
+    };
+    let heartbeat = format!("every {period}; a node is down after {misses} missed{growth}");
     line("Heartbeat:", &heartbeat);
     line("Engine grace:", &format_duration(spec.engine_grace_ms));
     let ack_timeout = format_duration(spec.ack_timeout_ms);

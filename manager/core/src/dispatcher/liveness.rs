@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 
 use shoal_proto::id::NodeId;
-use shoal_proto::object::cluster::ClusterSpec;
+use shoal_proto::object::cluster::{ClusterSpec, HEARTBEAT_PERIOD_DEFAULT_MS, HEARTBEAT_PERIOD_MAX_MS};
 use shoal_proto::object::node::{HOST_SHUTDOWN, Node, NodeDescription, NodeState, NodeStatus};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::time::Timestamp;
@@ -26,6 +26,8 @@ pub const NEW_LEADER_FACTOR: u64 = 2;
 /// The minimum heartbeat timeout of an agent that announced its exit, as for a restart or an upgrade. Its tasks keep
 /// running meanwhile.
 const RESTART_GRACE_MS: u64 = 30_000;
+/// The default heartbeat period grows by a second for this many nodes.
+const NODES_PER_PERIOD_SECOND: u64 = 200;
 
 /// The host information that an agent sends when it opens a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,14 +40,44 @@ pub struct SessionStart {
     pub addr: Option<std::net::IpAddr>,
 }
 
-/// Returns how long a node may go without a heartbeat before it is down.
-#[must_use]
-pub fn heartbeat_timeout_ms(spec: &ClusterSpec) -> u64 {
-    timeout_for_period_ms(spec, spec.heartbeat_period_ms)
+/// The heartbeat settings in effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HeartbeatPolicy {
+    pub period_ms: u64,
+    misses: u32,
+    engine_grace_ms: u64,
 }
 
-fn timeout_for_period_ms(spec: &ClusterSpec, period_ms: u64) -> u64 {
-    period_ms.saturating_mul(u64::from(spec.heartbeat_misses))
+impl HeartbeatPolicy {
+    #[must_use]
+    pub fn of(state: &State) -> Self {
+        Self::new(state.cluster_spec(), state.node_count())
+    }
+
+    /// Returns the policy of a cluster with that many nodes. The default period grows with their number.
+    ///
+    /// After a failover all agents connect at once, and a heartbeat queues behind their handshakes. An agent whose
+    /// heartbeat times out opens yet another session, so with too short a period the queue does not drain.
+    #[must_use]
+    pub fn new(spec: &ClusterSpec, nodes: usize) -> Self {
+        let scaled_ms = nodes as u64 / NODES_PER_PERIOD_SECOND * 1_000;
+        Self {
+            period_ms: match spec.heartbeat_period_ms {
+                HEARTBEAT_PERIOD_DEFAULT_MS => {
+                    scaled_ms.clamp(HEARTBEAT_PERIOD_DEFAULT_MS, HEARTBEAT_PERIOD_MAX_MS)
+                }
+                chosen_ms => chosen_ms,
+            },
+            misses: spec.heartbeat_misses,
+            engine_grace_ms: spec.engine_grace_ms,
+        }
+    }
+
+    /// Returns how long a node may go without a heartbeat before it is down.
+    #[must_use]
+    pub fn timeout_ms(self) -> u64 {
+        self.period_ms.saturating_mul(u64::from(self.misses))
+    }
 }
 
 /// Returns the epoch of a node's new session and the change to propose for it. The change marks the node
@@ -119,7 +151,9 @@ impl LivenessCache {
 impl LastCheck {
     /// Checks the nodes that changed after this check. Returns `None` if other nodes may need a check too.
     fn update(&self, state: &State, seen: &Seen, now: Timestamp) -> Option<ReconcileStep> {
-        if self.due.is_some_and(|due| due <= now) || state.cluster_spec() != self.state.cluster_spec() {
+        if self.due.is_some_and(|due| due <= now)
+            || HeartbeatPolicy::of(state) != HeartbeatPolicy::of(&self.state)
+        {
             return None;
         }
         let mut changed: BTreeSet<NodeId> = seen.nodes_since(&self.seen)?.collect();
@@ -141,9 +175,10 @@ impl LastCheck {
 }
 
 fn evaluate(node: &Node, session: Option<&SeenNode>, state: &State, seen: &Seen, now: Timestamp) -> Liveness {
+    let policy = HeartbeatPolicy::of(state);
     match session {
-        Some(session) => evaluate_with_session(node, session, seen, state.cluster_spec(), now),
-        None => evaluate_without_session(node, seen, state.cluster_spec(), now),
+        Some(session) => evaluate_with_session(node, session, seen, policy, now),
+        None => evaluate_without_session(node, seen, policy, now),
     }
 }
 
@@ -179,7 +214,7 @@ fn evaluate_with_session(
     node: &Node,
     session: &SeenNode,
     seen: &Seen,
-    spec: &ClusterSpec,
+    policy: HeartbeatPolicy,
     now: Timestamp,
 ) -> Liveness {
     if session.epoch != node.status.epoch {
@@ -194,7 +229,8 @@ fn evaluate_with_session(
         };
     }
     // Use the period that the agent was last sent, which may differ from the current setting.
-    let limit_ms = timeout_for_period_ms(spec, session.period_ms.unwrap_or(spec.heartbeat_period_ms));
+    let period_ms = session.period_ms.unwrap_or(policy.period_ms);
+    let limit_ms = HeartbeatPolicy { period_ms, ..policy }.timeout_ms();
     let limit_ms = if session.agent_stopping {
         limit_ms.max(RESTART_GRACE_MS)
     } else {
@@ -205,7 +241,7 @@ fn evaluate_with_session(
         // An agent that loses its session during a failover must queue with the agents that have none yet.
         let is_reconnecting =
             session.connection == SessionState::Closed && node.status.state != NodeState::Down;
-        let extended = reconnect_deadline(seen, spec);
+        let extended = reconnect_deadline(seen, policy);
         return if is_reconnecting && now < extended {
             unchanged(node, Some(extended))
         } else {
@@ -220,14 +256,14 @@ fn evaluate_with_session(
         };
     };
     // The agent is alive, but its Engine is not responding.
-    let engine_deadline = unresponsive_since + spec.engine_grace_ms;
+    let engine_deadline = unresponsive_since + policy.engine_grace_ms;
     if now < engine_deadline {
         return unchanged(node, Some(deadline.min(engine_deadline)));
     }
     let message = format!(
         "Docker Engine on node {} has not responded for {}",
         node.name(),
-        format_seconds(spec.engine_grace_ms)
+        format_seconds(policy.engine_grace_ms)
     );
     let reason = Some(Reason::Other(message));
     Liveness {
@@ -239,20 +275,20 @@ fn evaluate_with_session(
 
 /// Evaluates a node that has not connected to this leader. It keeps its state until the deadline, and only a
 /// node that is recorded as up can time out.
-fn evaluate_without_session(node: &Node, seen: &Seen, spec: &ClusterSpec, now: Timestamp) -> Liveness {
+fn evaluate_without_session(node: &Node, seen: &Seen, policy: HeartbeatPolicy, now: Timestamp) -> Liveness {
     if matches!(node.status.state, NodeState::Unknown | NodeState::Down) {
         return unchanged(node, None);
     }
     let leader_since = seen.leader_since();
-    let timeout_ms = heartbeat_timeout_ms(spec);
+    let timeout_ms = policy.timeout_ms();
     // If both the manager and the agent of a host are unreachable, the host most likely failed before the
     // election. Its deadline is shorter: 2.5 heartbeat periods by default. A live agent abandons a frozen
     // manager within that time, counted from the freeze.
-    let failed_host_ms = timeout_ms.saturating_sub(spec.heartbeat_period_ms / 2);
+    let failed_host_ms = timeout_ms.saturating_sub(policy.period_ms / 2);
     let limit_ms = if seen.is_manager_unreachable(node.id) {
         failed_host_ms
     } else {
-        let reconnect_ms = reconnect_deadline(seen, spec).ms_since(leader_since);
+        let reconnect_ms = reconnect_deadline(seen, policy).ms_since(leader_since);
         timeout_ms.saturating_mul(NEW_LEADER_FACTOR).max(reconnect_ms)
     };
     // A session is committed before it appears in `Seen`, so a node that has just become ready may have none yet.
@@ -274,8 +310,8 @@ fn evaluate_without_session(node: &Node, seen: &Seen, spec: &ClusterSpec, now: T
 
 /// Returns the earliest time at which a node without an open session may time out. A large cluster takes longer
 /// to reconnect, so each agent that reaches the new leader extends the deadline of the others.
-fn reconnect_deadline(seen: &Seen, spec: &ClusterSpec) -> Timestamp {
-    seen.last_reconnect_at() + spec.heartbeat_period_ms.saturating_mul(2)
+fn reconnect_deadline(seen: &Seen, policy: HeartbeatPolicy) -> Timestamp {
+    seen.last_reconnect_at() + policy.period_ms.saturating_mul(2)
 }
 
 fn unchanged(node: &Node, wake_at: Option<Timestamp>) -> Liveness {

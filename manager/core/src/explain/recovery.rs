@@ -7,7 +7,7 @@ use shoal_proto::object::task::Task;
 
 use super::remedy::SuggestedChange;
 use super::{ExplainContext, Explanation, Fix};
-use crate::ops::relocation::{suggest_destination, unpin_command};
+use crate::ops::volume_move::{suggest_destination, unpin_command};
 use crate::orchestrator::context::ServiceContext;
 use crate::scheduler::volumes;
 use crate::state::predicates::{is_drained, is_global, is_lost, lost_since};

@@ -10,7 +10,7 @@ use shoal_proto::id::{NetworkId, NodeId, RevisionId, ServiceId, StackId, TaskId,
 use shoal_proto::net::view::Peer;
 use shoal_proto::object::ObjectKind;
 use shoal_proto::object::node::Node;
-use shoal_proto::object::service::{NetworkTarget, Protocol, SlotKey, TaskTemplate};
+use shoal_proto::object::service::{NetworkTarget, Protocol, Service, SlotKey, TaskTemplate};
 use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
@@ -160,20 +160,7 @@ impl Indexes {
                     edit.apply_to_multi(&mut self.uses, used, revision.id);
                 }
             }
-            Object::Service(service) => {
-                for (network, address) in &service.addresses {
-                    edit.apply_to_multi(&mut self.addresses, (*network, *address), object.key());
-                }
-                let live = service.removed_at.is_none();
-                for port in service
-                    .settings
-                    .ingress_ports
-                    .iter()
-                    .filter(|port| live && port.published_port != 0)
-                {
-                    edit.apply_to_multi(&mut self.ports, (port.protocol, port.published_port), service.id);
-                }
-            }
+            Object::Service(service) => self.update_service(service, edit),
             Object::Volume(volume) => {
                 edit.apply_to_multi(
                     &mut self.volumes_by_name,
@@ -201,6 +188,25 @@ impl Indexes {
             | Object::Stack(_)
             | Object::Registry(_)
             | Object::Operator(_) => {}
+        }
+    }
+
+    fn update_service(&mut self, service: &Service, edit: IndexEdit) {
+        for (network, address) in &service.addresses {
+            edit.apply_to_multi(
+                &mut self.addresses,
+                (*network, *address),
+                ObjectKey::Service(service.id),
+            );
+        }
+        let live = service.removed_at.is_none();
+        for port in service
+            .settings
+            .ingress_ports
+            .iter()
+            .filter(|port| live && port.published_port != 0)
+        {
+            edit.apply_to_multi(&mut self.ports, (port.protocol, port.published_port), service.id);
         }
     }
 

@@ -33,6 +33,12 @@ impl State {
         &self.indexes.peers
     }
 
+    /// Returns the number of nodes, in constant time.
+    #[must_use]
+    pub fn node_count(&self) -> usize {
+        self.tables.nodes.len()
+    }
+
     /// Returns the index of the last applied log entry.
     #[must_use]
     pub fn index(&self) -> u64 {

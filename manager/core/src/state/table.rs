@@ -27,6 +27,10 @@ impl<K: Ord + Clone, V> Table<K, V> {
         self.0.get(key)
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     /// Iterates over the objects in key order.
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &Arc<V>> {
         self.0.iter().map(|(_, value)| value)

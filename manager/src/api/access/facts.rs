@@ -17,7 +17,7 @@ use shoal_proto::object::service::Service;
 use shoal_proto::wire;
 
 use crate::api::Api;
-use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
+use crate::dispatcher::{AgentRequest, AgentResponse};
 
 /// How an agent describes a port that a manager holds. The agents of every release send this text.
 const HELD_BY_MANAGER: &str = "process shoal-manager ";
@@ -104,7 +104,9 @@ impl Api {
 
     /// Returns the responses of the nodes that send one.
     async fn query_nodes(&self, nodes: Vec<NodeId>, query: &AgentRequest) -> Vec<(NodeId, AgentResponse)> {
-        let queries = nodes.iter().map(|node| query_agent(self, *node, query.clone()));
+        let queries = nodes
+            .iter()
+            .map(|node| self.dispatcher.query_agent(*node, query.clone()));
         let results = join_all(queries).await;
         let results = nodes.into_iter().zip(results);
         results

@@ -13,13 +13,13 @@ use shoal_proto::{level, wire};
 use tonic::{Code, Status};
 
 use super::{ATTEMPTS_MAX, CaService, is_conflict};
-use crate::api::error;
 use crate::api::read::{authority, require_cluster};
 use crate::ca::{
     Admission, AdmissionError, AdmissionRequest, Authority, HeldCredentials, NAMED_CERTIFICATE_LIFETIME_MS,
     PublicKey, Reconnection, admit, log_position, membership_state, rotation,
 };
 use crate::clock::system_now;
+use crate::rpc::error;
 
 impl CaService {
     /// Makes the admission decision and commits it, retrying on conflicts, then signs the certificate.
@@ -33,12 +33,12 @@ impl CaService {
     ) -> Result<(wire::Issued, Vec<String>), Status> {
         let mut attempt = 1;
         loop {
-            let state = self.machine.state();
+            let state = self.store.state();
             let admission = decide(&state, &authority(require_cluster(&state)?)?)?;
             if admission.transaction.is_empty() {
                 // Without a write, leadership must be confirmed: a deposed leader would hand out outdated
                 // root certificates.
-                self.raft.read_barrier().await?;
+                self.store.raft.read_barrier().await?;
             } else {
                 match self.propose_for(caller, action, admission.transaction).await {
                     Err(status) if is_conflict(&status) && attempt < ATTEMPTS_MAX => {
@@ -50,7 +50,7 @@ impl CaService {
             }
             // Sign with the state after the commit. A CA rotation does not wait for a requester that is not
             // yet in the state, so the signing CA may have changed since the decision.
-            let issued = sign(&self.machine.state(), key, &admission.identity)?;
+            let issued = sign(&self.store.state(), key, &admission.identity)?;
             return Ok((issued, admission.warnings));
         }
     }
@@ -107,7 +107,7 @@ impl CaService {
         let (Principal::Member(identity), Some(key)) = (&caller.principal, &caller.key) else {
             return Ok(None);
         };
-        let certificate_status = membership_state(&self.machine.state(), identity, key);
+        let certificate_status = membership_state(&self.store.state(), identity, key);
         match (certificate_status, caller.validity) {
             (MembershipState::Current, Validity::Valid) => Ok(Some(*identity)),
             (MembershipState::Current, Validity::Expired) => Err(Status::failed_precondition(format!(
@@ -152,7 +152,7 @@ impl CaService {
                 record_denial(status);
             }
         })?;
-        let managers = self.machine.manager_addresses();
+        let managers = self.store.machine.manager_addresses();
         Ok(wire::IssueCertificateResponse {
             issued: Some(issued),
             managers,
@@ -183,7 +183,7 @@ impl CaService {
         let (issued, warnings) = self
             .commit_and_sign(caller, "renewal of a certificate", &key, decide)
             .await?;
-        let managers = self.machine.manager_addresses();
+        let managers = self.store.machine.manager_addresses();
         Ok(wire::RenewCertificateResponse {
             issued: Some(issued),
             managers,

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_core::ops::housekeeping;
 use shoal_core::state::{State, Transaction};
 use shoal_identity::Caller;
 use shoal_proto::id::NodeId;
@@ -15,7 +16,6 @@ use tonic::Status;
 
 use super::{ATTEMPTS_MAX, CaService, is_conflict, now};
 use crate::ca::AdmissionError;
-use crate::leader::housekeeping;
 use crate::raft::{MembershipError, RaftMember};
 
 /// Time limit for a new manager to catch up with the Raft log.
@@ -37,7 +37,7 @@ impl CaService {
         request.advertise.parse::<std::net::SocketAddr>().map_err(|_| {
             Status::invalid_argument(format!("{:?} is not an address with a port", request.advertise))
         })?;
-        let state = self.machine.state();
+        let state = self.store.state();
         let plan = state
             .node(node)
             .map(|node| node.plan.clone())
@@ -66,7 +66,7 @@ impl CaService {
 
     /// Makes `manager` a Raft voter, or updates its address if it already is one.
     async fn ensure_voter(&self, manager: RaftMember) -> Result<(), MembershipError> {
-        let raft = &self.raft;
+        let raft = &self.store.raft;
         let members = raft.members();
         let is_voter = members.voter(manager.raft_id).is_some();
         match members.of_node(&manager.node) {
@@ -87,11 +87,11 @@ impl CaService {
     /// Handles `LeaveRaft`: removes the caller from Raft, then demotes or deletes its node.
     pub(super) async fn release_manager(&self, caller: &Caller) -> Result<(), Status> {
         let id = caller.node()?;
-        if self.machine.state().node(id).is_none() {
+        if self.store.state().node(id).is_none() {
             return Err(AdmissionError::NodeRemoved(id).into());
         }
-        if let Some(member) = self.raft.members().of_node(&id.to_string()) {
-            self.raft.ensure_removed(member.raft_id).await?;
+        if let Some(member) = self.store.raft.members().of_node(&id.to_string()) {
+            self.store.raft.ensure_removed(member.raft_id).await?;
         }
         self.write_node(caller, id, "manager leave", |transaction, state, node| {
             if node.plan.keys.agent.is_none() {
@@ -114,7 +114,7 @@ impl CaService {
     ) -> Result<(), Status> {
         let mut attempt = 1;
         loop {
-            let state = self.machine.state();
+            let state = self.store.state();
             let node = state.node(id).ok_or(AdmissionError::NodeRemoved(id))?;
             let mut transaction = Transaction::new();
             change(&mut transaction, &state, node);

@@ -12,16 +12,20 @@ use tonic::transport::Channel;
 
 use super::CaService;
 use crate::ca::rotation;
-use crate::daemon::identity::Renewer;
 
 /// Time limit for a leader to become known.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 
-#[async_trait::async_trait]
-impl Renewer for CaService {
+impl CaService {
+    /// Requests a new certificate for `key`.
+    ///
     /// Signs locally on the leader, and calls the leader from a follower. The connection authenticates with
     /// the certificate being renewed, which may have expired.
-    async fn renew(&self, current: &Credentials, key: &PrivateKey) -> Result<Credentials, JoinError> {
+    pub(crate) async fn renew_own(
+        &self,
+        current: &Credentials,
+        key: &PrivateKey,
+    ) -> Result<Credentials, JoinError> {
         if let Some(channel) = self.remote_leader().await? {
             let response = CaClient::new(channel)
                 .renew_certificate(renewal_request(current, key)?)
@@ -45,19 +49,19 @@ impl Renewer for CaService {
         Ok(accept_renewal(current, key, response)?.credentials)
     }
 
-    fn is_renewal_needed(&self, key: Digest) -> bool {
-        let state = self.machine.state();
+    /// Returns whether the cluster is waiting for a renewal that confirms this manager's roots, or its switch
+    /// to `key`.
+    pub(crate) fn is_renewal_needed(&self, key: Digest) -> bool {
+        let state = self.store.state();
         let node = self.identity.node().and_then(|id| state.node(id));
         state.cluster().zip(node).is_some_and(|(cluster, node)| {
             node.plan.keys.manager_next == Some(key) || rotation::needs_renewal(cluster, node, Role::Manager)
         })
     }
-}
 
-impl CaService {
     /// Returns a channel to the leader, or `None` if this manager is the leader.
     async fn remote_leader(&self) -> Result<Option<Channel>, Status> {
-        let mut leadership = self.raft.leadership();
+        let mut leadership = self.store.raft.leadership();
         let has_leader = leadership
             .wait_for(|status| status.is_ready_leader() || (!status.is_leader() && status.leader.is_some()));
         let status = match tokio::time::timeout(LEADER_TIMEOUT, has_leader).await {

@@ -5,8 +5,9 @@ use shoal_proto::object::operator::LEVEL_MIN;
 use shoal_proto::{level, wire};
 use tonic::{Request, Status};
 
+use crate::api::Api;
 use crate::api::filters::Filters;
-use crate::api::{Api, RpcResult};
+use crate::rpc::RpcResult;
 
 /// Returns the matching records, oldest first. A nonzero `tail` keeps only that many of the newest.
 pub(super) async fn list(

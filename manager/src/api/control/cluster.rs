@@ -23,19 +23,19 @@ use shoal_proto::object::node::NodeState;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use crate::api::error::from_rejection;
 use crate::api::read::{ReadView, authority, require_cluster};
 use crate::api::redact::Redactor;
-use crate::api::write::{
-    WriteContext, WriteOutcome, check_version, client_level, keep_newer_fields, split_request,
-};
-use crate::api::{Api, RpcResult, managers, parse_field};
+use crate::api::write::{check_version, client_level, keep_newer_fields, split_request};
+use crate::api::{Api, managers};
 use crate::ca::{
     AdmissionError, NODE_LIMIT_REMEDY, add_one_use_token, reusable_token, rotate_token, rotation,
     token_for_request, token_record,
 };
 use crate::clock::system_now;
+use crate::commit::{WriteContext, WriteOutcome};
 use crate::names::node_name;
+use crate::rpc::error::from_rejection;
+use crate::rpc::{RpcResult, parse_field};
 
 /// Maximum number of problems in a status response.
 const PROBLEMS_MAX: usize = 100;
@@ -92,7 +92,7 @@ pub(super) async fn status(
         problems,
         warnings: warnings(api, &view, &managers),
         managers,
-        answered_by: api.node.to_string(),
+        answered_by: api.store.node.to_string(),
         version: cluster.meta.version,
         spare,
         paused: resume::status(api, &view.state, !request.brief && !request.stale).await,
@@ -127,13 +127,13 @@ pub(super) async fn modify_cluster(
 /// Returns the warnings that `cluster status` prints.
 fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec<String> {
     let mut warnings = Vec::new();
-    if let Some(full) = api.raft.disk().borrow().as_ref() {
+    if let Some(full) = api.store.raft.disk().borrow().as_ref() {
         let (path, missing) = (full.path.display(), full.missing_bytes);
         warnings.push(format!(
             "the disk of the responding manager is full: {path} needs {missing} more bytes free"
         ));
     }
-    let last_index = api.raft.metrics().last_index.unwrap_or_default();
+    let last_index = api.store.raft.metrics().last_index.unwrap_or_default();
     for manager in managers {
         let name = if manager.hostname.is_empty() {
             &manager.node_id
@@ -166,7 +166,7 @@ fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec
     warnings.extend(node_limit_warning(view.state.nodes().count(), api.max_nodes));
     warnings.extend(warn::warnings(&view.state));
     warnings.extend(lag_warnings(api, view));
-    warnings.extend(api.sessions.warnings());
+    warnings.extend(api.dispatcher.sessions.warnings());
     warnings.extend(network_warnings(&view.state));
     warnings.extend(upgrade::reminder(&view.state, managers));
     if !view.state.is_paused() {
@@ -202,7 +202,7 @@ fn network_warnings(state: &State) -> impl Iterator<Item = String> {
 /// Returns a warning for each node that runs tasks whose records were lost in a cluster recovery.
 fn stray_task_warnings(api: &Api, state: &State) -> impl Iterator<Item = String> {
     state.nodes().filter_map(|node| {
-        let tasks: Vec<_> = api.sessions.strays(node.id).into_values().collect();
+        let tasks: Vec<_> = api.dispatcher.sessions.strays(node.id).into_values().collect();
         let remedy = "redeploy any missing services, then run `shoal cluster purge` to remove these tasks";
         let name = node.name();
         let tasks = tasks.join(", ");
@@ -229,7 +229,7 @@ pub(super) async fn purge(api: &Api, request: Request<wire::PurgeClusterRequest>
 /// acknowledgement timeout.
 fn lag_warnings(api: &Api, view: &ReadView) -> Vec<String> {
     let ack_timeout = Duration::from_millis(view.state.cluster_spec().ack_timeout_ms);
-    let nodes = api.sessions.lagging(ack_timeout).into_iter();
+    let nodes = api.dispatcher.sessions.lagging(ack_timeout).into_iter();
     nodes
         .map(|(id, since)| {
             let name = node_name(&view.state, id);
@@ -407,8 +407,10 @@ async fn one_use_token(
 /// Builds the response with a join token and the addresses of the managers, starting with this one.
 pub(super) fn token_response(api: &Api, token: &JoinToken) -> Response<wire::JoinToken> {
     // Clients print the first address, and this manager is known to be up.
-    let mut members = api.raft.members();
-    members.voters.sort_by_key(|voter| voter.raft_id != api.raft.id());
+    let mut members = api.store.raft.members();
+    members
+        .voters
+        .sort_by_key(|voter| voter.raft_id != api.store.raft.id());
     Response::new(wire::JoinToken {
         token: token.reveal().to_string(),
         managers: members.voters.into_iter().map(|voter| voter.address).collect(),

@@ -9,7 +9,8 @@ use tonic::{Request, Status};
 
 use super::content;
 use crate::api::redact::Redactor;
-use crate::api::{Api, RpcResult, refs};
+use crate::api::{Api, refs};
+use crate::rpc::RpcResult;
 
 pub(super) async fn list(
     api: &Api,

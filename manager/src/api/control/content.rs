@@ -18,13 +18,15 @@ use tonic::{Request, Response, Status};
 
 use self::users::users;
 use super::member;
-use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
 use crate::api::read::ReadView;
 use crate::api::redact::Redactor;
 use crate::api::write::check_version;
-use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, RpcResult, refs};
+use crate::api::write::split_request;
+use crate::api::{Api, refs};
+use crate::commit::WriteContext;
+use crate::rpc::RpcResult;
+use crate::rpc::error::from_rejection;
 
 /// Returns the view that was read, the secrets or configs that match the filters, and the services that use
 /// them.

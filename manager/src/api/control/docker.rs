@@ -17,11 +17,13 @@ use shoal_proto::wire;
 use tonic::{Request, Response, Status};
 
 use super::{service, task};
-use crate::api::error::from_rejection;
 use crate::api::redact::Redactor;
-use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, ResponseStream, RpcResult, refs};
+use crate::api::write::split_request;
+use crate::api::{Api, refs};
+use crate::commit::WriteContext;
 use crate::raft::LeaderCheck;
+use crate::rpc::error::from_rejection;
+use crate::rpc::{ResponseStream, RpcResult};
 
 /// Number of objects per page. Small pages stay in the CPU's cache.
 const PAGE_OBJECTS: usize = 50;

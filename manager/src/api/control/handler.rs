@@ -18,7 +18,8 @@ use super::{
     ControlService, audit, cluster, config, content, docker, image, network, node, operator, rebalance,
     registry, release, secret, service, simulate, stack, task, volume, why,
 };
-use crate::api::{ResponseStream, RpcResult, blob, exec, logs, watch};
+use crate::api::{blob, exec, logs, watch};
+use crate::rpc::{ResponseStream, RpcResult};
 
 /// Implements `Control` from rows of the form `method(Request) -> Response = handler;`.
 macro_rules! routes {

@@ -46,7 +46,7 @@ pub(super) async fn check_stopping_tasks(api: &Api, object: ObjectKey, wait: boo
         return outcome(&api.state()).unwrap_or(Ok(()));
     }
     // After the timeout, the removal itself fails and names the task.
-    tokio::time::timeout(STOP_TIMEOUT, api.wait_for(outcome))
+    tokio::time::timeout(STOP_TIMEOUT, api.store.wait_for(outcome))
         .await
         .unwrap_or(Ok(()))
 }

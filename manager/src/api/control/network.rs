@@ -15,10 +15,12 @@ use tonic::{Request, Status};
 
 use self::diagnosis::query_network;
 use super::member;
-use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
-use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, RpcResult, refs, required};
+use crate::api::write::split_request;
+use crate::api::{Api, refs};
+use crate::commit::WriteContext;
+use crate::rpc::error::from_rejection;
+use crate::rpc::{RpcResult, required};
 
 pub(super) async fn list(
     api: &Api,

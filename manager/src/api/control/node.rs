@@ -20,8 +20,10 @@ use tonic::{Request, Response, Status};
 
 use crate::api::filters::Filters;
 use crate::api::read::ReadView;
-use crate::api::write::{WriteContext, check_version, split_request};
-use crate::api::{Api, RpcResult, managers, refs};
+use crate::api::write::{check_version, split_request};
+use crate::api::{Api, managers, refs};
+use crate::commit::WriteContext;
+use crate::rpc::RpcResult;
 
 const FILTERS: &[&str] = &[
     "id",
@@ -38,7 +40,7 @@ pub(super) async fn list(
     request: Request<wire::ListRequest>,
 ) -> RpcResult<wire::ListNodesResponse> {
     let (caller, request) = split_request(request)?;
-    let contacted_node = caller.forwarded_by.unwrap_or(api.node);
+    let contacted_node = caller.forwarded_by.unwrap_or(api.store.node);
     let filters = Filters::parse(&request.filters, FILTERS)?;
     filters.validate_values("role", &["manager", "worker"])?;
     filters.validate_values("membership", &["accepted"])?;
@@ -92,6 +94,7 @@ fn node_row(
         health: Some(view.status().node(node).into()),
         unreserved: Some((&NodeView::new(state, node).free(None)).into()),
         silent_ms: api
+            .store
             .leader
             .with_seen(|seen, now| Some(now.ms_since(seen.node(node.id)?.last_heartbeat_at)))
             .flatten(),
@@ -111,7 +114,7 @@ pub(super) fn resolve(api: &Api, state: &State, reference: &str) -> Result<Arc<N
     if reference != "self" {
         return refs::node(state, reference);
     }
-    let local_node = state.node(api.node).cloned();
+    let local_node = state.node(api.store.node).cloned();
     local_node.ok_or_else(|| Status::not_found("this manager's own node was not found"))
 }
 

@@ -26,13 +26,16 @@ use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
 use super::cluster::token_response;
-use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
 use crate::api::read::{authority, require_cluster};
-use crate::api::write::{WriteContext, WriteOutcome, actor_name, split_request};
-use crate::api::{Api, RpcResult, parse_field, refs};
+use crate::api::write::split_request;
+use crate::api::{Api, refs};
 use crate::ca::token_for_request;
 use crate::clock::system_now;
+use crate::commit::{WriteContext, WriteOutcome};
+use crate::names::actor_name;
+use crate::rpc::error::from_rejection;
+use crate::rpc::{RpcResult, parse_field};
 
 const DAY_MS: u64 = 86_400_000;
 const FORMER_ADMIN_WARNING: &str = "an admin can read the join tokens, and could have kept them: replace them with \

@@ -9,8 +9,10 @@ use shoal_proto::wire;
 use tonic::{Request, Response};
 
 use super::simulate;
-use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, RpcResult};
+use crate::api::Api;
+use crate::api::write::split_request;
+use crate::commit::WriteContext;
+use crate::rpc::RpcResult;
 
 /// Plans the moves by simulating the scheduler. A dry run returns them. Otherwise commits them, and returns
 /// all moves that are in progress.
@@ -21,7 +23,7 @@ pub(super) async fn rebalance(
     let (caller, request) = split_request(request)?;
     let context = WriteContext::new(&caller, &request.request_id, "rebalance".to_owned())?;
     let view = api.linearizable_view().await?;
-    let now = api.leader.now();
+    let now = api.store.leader.now();
     let planned =
         simulate::run_blocking(api, &view.state, move |state| rebalance::rebalance(state, now)).await?;
     if request.dry_run {

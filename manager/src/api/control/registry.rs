@@ -13,11 +13,13 @@ use shoal_proto::spec::container::without_tag;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use crate::api::dispatcher::{AgentRequest, AgentResponse, credential, send_request};
+use crate::api::Api;
 use crate::api::filters::Filters;
-use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, RpcResult};
+use crate::api::write::split_request;
+use crate::commit::WriteContext;
+use crate::dispatcher::{AgentRequest, AgentResponse, credential};
 use crate::names::with_names;
+use crate::rpc::RpcResult;
 
 /// Time limit for resolving a tag through one node. At most `RESOLVE_NODES_MAX` nodes are tried.
 const RESOLVE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
@@ -152,7 +154,7 @@ pub(super) async fn resolve_image(
     let nodes = state
         .nodes()
         .map(|node| node.id)
-        .filter(|node| api.sessions.is_open(*node));
+        .filter(|node| api.dispatcher.sessions.is_open(*node));
     let mut warning = "no connected node is available to query the registry".to_owned();
     for node in nodes.take(RESOLVE_NODES_MAX) {
         let resolving = query.send(|query| resolve_on_node(api, node, query));
@@ -248,7 +250,11 @@ async fn resolve_on_node(
     node: shoal_proto::id::NodeId,
     query: wire::ResolveImageOnNode,
 ) -> Result<wire::ResolvedImage, String> {
-    match send_request(api, node, AgentRequest::Resolve(query)).await? {
+    match api
+        .dispatcher
+        .send_request(node, AgentRequest::Resolve(query))
+        .await?
+    {
         Some(AgentResponse::Image(image)) if !image.digest.is_empty() => Ok(wire::ResolvedImage {
             digest: image.digest,
             platforms: image.platforms,

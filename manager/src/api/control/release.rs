@@ -11,9 +11,11 @@ use shoal_proto::object::service::Service;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use crate::api::error::from_rejection;
-use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, RpcResult, refs};
+use crate::api::write::split_request;
+use crate::api::{Api, refs};
+use crate::commit::WriteContext;
+use crate::rpc::RpcResult;
+use crate::rpc::error::from_rejection;
 
 pub(super) async fn control_service(
     api: &Api,

@@ -30,15 +30,15 @@ use tonic::{Request, Response, Status};
 
 use super::volume::discovery::{self, DiscoveredVolumes};
 use super::{docker, member, registry};
-use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
 use crate::api::read::ReadView;
 use crate::api::redact::Redactor;
-use crate::api::write::{
-    WriteContext, WriteOutcome, check_version, client_level, keep_newer_fields, split_request,
-};
-use crate::api::{Api, RpcResult, refs, required};
+use crate::api::write::{check_version, client_level, keep_newer_fields, split_request};
+use crate::api::{Api, refs};
+use crate::commit::{WriteContext, WriteOutcome};
 use crate::raft::LeaderCheck;
+use crate::rpc::error::from_rejection;
+use crate::rpc::{RpcResult, required};
 
 /// Maximum number of services in one scale request.
 const SCALES_MAX: usize = 200;

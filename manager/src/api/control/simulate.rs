@@ -10,8 +10,9 @@ use shoal_proto::wire;
 use tonic::{Request, Status};
 
 use super::node;
-use crate::api::{Api, RpcResult, error};
+use crate::api::Api;
 use crate::names::node_name;
+use crate::rpc::{RpcResult, error};
 
 /// Maximum number of concurrent simulations per manager. Each occupies a thread until it finishes.
 pub(crate) const SIMULATIONS_MAX: usize = 2;
@@ -23,7 +24,7 @@ pub(super) async fn simulate(
     let request = request.into_inner();
     let view = api.linearizable_view().await?;
     let events = events(api, &view.state, &request)?;
-    let now = api.leader.now();
+    let now = api.store.leader.now();
     let outcome = run_blocking(api, &view.state, move |state| {
         shoal_core::simulate::simulate(state, &events, now)
     });
@@ -50,7 +51,7 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     state: &Arc<State>,
     compute: impl FnOnce(&State) -> T + Send + 'static,
 ) -> Result<T, Status> {
-    let permit = api.simulations.try_acquire()?;
+    let permit = api.limits.simulations.try_acquire()?;
     let state = Arc::clone(state);
     let result = tokio::task::spawn_blocking(move || {
         let result = compute(&state);

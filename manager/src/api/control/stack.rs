@@ -34,10 +34,12 @@ use super::registry;
 use super::service::port_conflicts;
 use super::service::rollback_scope;
 use super::volume::discovery;
-use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
-use crate::api::write::{WriteContext, WriteOutcome, split_request};
-use crate::api::{Api, RpcResult, refs, required};
+use crate::api::write::split_request;
+use crate::api::{Api, refs};
+use crate::commit::{WriteContext, WriteOutcome};
+use crate::rpc::error::from_rejection;
+use crate::rpc::{RpcResult, required};
 
 pub(super) async fn list(
     api: &Api,

@@ -20,9 +20,10 @@ use super::node;
 use crate::api::filters::Filters;
 use crate::api::read::ReadView;
 use crate::api::redact::Redactor;
-use crate::api::{Api, ResponseStream, RpcResult, refs};
+use crate::api::{Api, refs};
 use crate::names::{node_name, task_name};
 use crate::raft::LeaderCheck;
+use crate::rpc::{ResponseStream, RpcResult};
 
 const FILTERS: &[&str] = &[
     "id",
@@ -236,7 +237,7 @@ pub(crate) fn progress(api: &Api, tasks: impl IntoIterator<Item = TaskId>) -> Ta
     let mut progress = reported_progress(api, tasks.iter().copied());
     let state = api.state();
     // `None` on a follower.
-    let now = api.leader.with_seen(|_, now| now);
+    let now = api.store.leader.with_seen(|_, now| now);
     let crash_loops = tasks.into_iter().filter_map(|id| {
         let message = crash_loop(&state, state.task(id)?, now?)?;
         Some((id, message))
@@ -247,7 +248,7 @@ pub(crate) fn progress(api: &Api, tasks: impl IntoIterator<Item = TaskId>) -> Ta
 
 /// Returns the progress that the agents last reported for these tasks.
 pub(super) fn reported_progress(api: &Api, tasks: impl IntoIterator<Item = TaskId>) -> TaskProgress {
-    let reported = api.leader.with_seen(|seen, _| {
+    let reported = api.store.leader.with_seen(|seen, _| {
         let progress_of = |task: TaskId| {
             let progress = seen.progress(task)?;
             let text = match progress.message.as_str() {

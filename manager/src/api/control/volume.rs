@@ -5,7 +5,6 @@
 //! it is unused.
 
 pub(super) mod discovery;
-pub(super) mod mover;
 pub(super) mod relocate;
 pub(super) mod rows;
 mod sharing;
@@ -13,26 +12,21 @@ pub(super) mod transfer;
 
 use std::time::Duration;
 
-use futures::future::join_all;
 use shoal_core::state::{Guard, ObjectKey, State, Transaction};
 use shoal_proto::id::NodeId;
-use shoal_proto::object::node::Node;
 use shoal_proto::object::task::DesiredState;
 use shoal_proto::wire;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Request, Response, Status};
 
-use self::rows::NodeVolumes;
-use crate::api::dispatcher::{AgentRequest, AgentResponse, request_with_timeout};
+use crate::api::Api;
 use crate::api::filters::Filters;
 use crate::api::redact::Redactor;
-use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, RpcResult};
+use crate::api::write::split_request;
+use crate::commit::WriteContext;
+use crate::dispatcher::volumes::{LIST_TIMEOUT, NodeVolumes};
+use crate::rpc::RpcResult;
 
-/// Time limit for an agent to list its volumes. The agent may spend 4 s of it on a plugin, and 3 s on sizes.
-const LIST_TIMEOUT: Duration = Duration::from_secs(8);
-/// Time limit for an agent to delete a volume, which can be slow on a large file system.
-const REMOVE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time that a removal waits for the agents to delete the containers of removed tasks.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -49,7 +43,7 @@ pub(super) async fn list(
     let node_volumes = if request.stale {
         NodeVolumes::new()
     } else {
-        list_on_all_nodes(api, &view.state, request.sizes).await
+        api.dispatcher.list_all_volumes(&view.state, request.sizes).await
     };
     let unresponsive_nodes = unresponsive_nodes(&view.state, &node_volumes);
     let mut volumes = rows::rows(&view.state, node_volumes);
@@ -60,46 +54,6 @@ pub(super) async fn list(
         silent: unresponsive_nodes,
         index: view.index(),
     }))
-}
-
-/// Queries every node that has an agent for its volumes. With `sizes`, the agents also measure them.
-pub(super) async fn list_on_all_nodes(api: &Api, state: &State, sizes: bool) -> NodeVolumes {
-    let query = wire::LookAtVolumes { sizes };
-    list_on_nodes(api, state, |_| true, query, LIST_TIMEOUT).await
-}
-
-/// Queries the selected nodes that have an agent.
-async fn list_on_nodes(
-    api: &Api,
-    state: &State,
-    is_selected: impl Fn(&Node) -> bool,
-    query: wire::LookAtVolumes,
-    timeout: Duration,
-) -> NodeVolumes {
-    let nodes = state.nodes().filter(|node| has_agent(node) && is_selected(node));
-    let queries: Vec<_> = nodes
-        .map(|node| list_on_node(api, node.id, query, timeout))
-        .collect();
-    join_all(queries).await.into_iter().collect()
-}
-
-/// Returns whether the node has an agent. A manager-only host holds no cluster volumes.
-pub(super) fn has_agent(node: &Node) -> bool {
-    node.plan.keys.agent.is_some()
-}
-
-async fn list_on_node(
-    api: &Api,
-    node: NodeId,
-    query: wire::LookAtVolumes,
-    timeout: Duration,
-) -> (NodeId, Result<wire::VolumeReport, String>) {
-    let result = match request_with_timeout(api, node, AgentRequest::LookAtVolumes(query), timeout).await {
-        Ok(Some(AgentResponse::Volumes(report))) => Ok(report),
-        Ok(_) => Err("its agent sent an empty response".to_owned()),
-        Err(error) => Err(error),
-    };
-    (node, result)
 }
 
 fn unresponsive_nodes(state: &State, node_volumes: &NodeVolumes) -> Vec<wire::SilentNode> {
@@ -180,26 +134,17 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
     }
     // `seen` is set if the node reported the volume, so there is data to delete.
     if row.seen.is_some() {
-        remove_on_node(api, node, &row.name).await.map_err(|reason| {
-            Status::failed_precondition(format!(
-                "node {} failed to remove volume {}: {reason}",
-                row.hostname, row.name
-            ))
-        })?;
+        api.dispatcher
+            .remove_volume(node, &row.name)
+            .await
+            .map_err(|reason| {
+                Status::failed_precondition(format!(
+                    "node {} failed to remove volume {}: {reason}",
+                    row.hostname, row.name
+                ))
+            })?;
     }
     Ok(Response::new(outcome.to_done()))
-}
-
-/// Deletes a volume and its data on one node.
-pub(super) async fn remove_on_node(api: &Api, node: NodeId, name: &str) -> Result<(), String> {
-    let query = AgentRequest::RemoveVolume(wire::RemoveVolumeOnNode {
-        name: name.to_owned(),
-    });
-    // Dropping a request cancels it on the agent, so it runs in a task that outlives a client's disconnect.
-    let api = api.clone();
-    let removal = tokio::spawn(async move { request_with_timeout(&api, node, query, REMOVE_TIMEOUT).await });
-    removal.await.map_err(|error| error.to_string())??;
-    Ok(())
 }
 
 /// The volumes that a name may resolve to.
@@ -214,7 +159,7 @@ enum VolumeCandidates {
 /// Queries the nodes for the volume to back up or restore. An empty `node` matches any node.
 async fn resolve(api: &Api, name: &str, node: &str) -> Result<wire::VolumeRow, Status> {
     let state = api.linearizable_view().await?.state;
-    let node_volumes = list_on_all_nodes(api, &state, false).await;
+    let node_volumes = api.dispatcher.list_all_volumes(&state, false).await;
     select(&state, node_volumes, name, node, VolumeCandidates::PreferMembers)
 }
 
@@ -271,11 +216,14 @@ async fn list_once_released(api: &Api, state: &State, name: &str) -> NodeVolumes
             .flat_map(|volume| &volume.users)
             .any(|user| is_being_deleted(state, user))
     };
-    let mut node_volumes = list_on_all_nodes(api, state, false).await;
+    let mut node_volumes = api.dispatcher.list_all_volumes(state, false).await;
     for (&node, result) in &mut node_volumes {
         while is_held(result) && Instant::now() < deadline {
             sleep(RELEASE_POLL_INTERVAL).await;
-            (_, *result) = list_on_node(api, node, wire::LookAtVolumes::default(), LIST_TIMEOUT).await;
+            (_, *result) = api
+                .dispatcher
+                .list_node_volumes(node, wire::LookAtVolumes::default(), LIST_TIMEOUT)
+                .await;
         }
     }
     node_volumes

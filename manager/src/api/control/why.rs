@@ -16,8 +16,9 @@ use tonic::{Code, Request, Status};
 
 use super::{node, task};
 use crate::api::read::ReadView;
-use crate::api::{Api, RpcResult, error, refs};
+use crate::api::{Api, refs};
 use crate::names::with_names;
+use crate::rpc::{RpcResult, error};
 
 /// The object to explain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +35,7 @@ pub(super) async fn explain(
     let request = request.into_inner();
     let view = api.view(request.stale).await?;
     let target = ExplainTarget::resolve(api, &view.state, &request)?;
-    let (state, now) = (Arc::clone(&view.state), api.leader.now());
+    let (state, now) = (Arc::clone(&view.state), api.store.leader.now());
     // The explanation scans all nodes and tasks, which is too slow for an async worker thread.
     let explanation = tokio::task::spawn_blocking(move || {
         let context = ExplainContext::new(&state, now);
@@ -179,7 +180,7 @@ fn unreplicated_facts(api: &Api, view: &ReadView, target: ExplainTarget) -> Vec<
         }
         ExplainTarget::Node(id) => {
             let ack_timeout = std::time::Duration::from_millis(view.state.cluster_spec().ack_timeout_ms);
-            let lagging = api.sessions.lagging(ack_timeout).into_iter();
+            let lagging = api.dispatcher.sessions.lagging(ack_timeout).into_iter();
             lagging
                 .filter(|(node, _)| *node == id)
                 .map(|(_, since)| {

@@ -63,12 +63,12 @@ mod tests {
         let first = TestManager::init().await;
         let second = first.add_manager("second").await;
         second.manager.stop().await;
-        let raft = &first.manager.raft;
+        let raft = &first.manager.store.raft;
         while raft.voter_counts().0 > 1 {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
         let message_after_boot = |boot_id: &str| {
-            let mut state = State::clone(&first.manager.machine.state());
+            let mut state = State::clone(&first.manager.store.state());
             let mut transaction = Transaction::new();
             for node in state.nodes() {
                 let mut status = Box::new(node.status.clone());

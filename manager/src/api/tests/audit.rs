@@ -43,6 +43,7 @@ async fn changes_disclosures_and_rejections_are_recorded_once() {
     }
     let id = fixture
         .manager
+        .store
         .machine
         .state()
         .service_named("shop_web")
@@ -210,7 +211,7 @@ async fn records_denials_and_local_callers_on_a_follower() {
     let follower = leader.add_manager("second").await;
     let mut vic = named_operator(&follower, "vic", "viewer", &[]).await;
     vic.remove_stack(remove_request("shop")).await.unwrap_err();
-    let machine = follower.manager.machine.clone();
+    let machine = follower.manager.store.machine.clone();
     let records = || machine.state().audit_records().collect::<Vec<_>>();
     eventually("the denial is replicated", || {
         records().iter().any(|record| record.operator == "vic")
@@ -294,7 +295,7 @@ async fn concurrent_writes_each_get_their_own_result_and_record() {
         )
     };
     let logins = futures::future::join_all((0..40).map(login)).await;
-    let state = fixture.manager.machine.state();
+    let state = fixture.manager.store.state();
     let lines = audit_lines(&mut ann.clone(), "operator=ann").await;
     for (host, index) in logins {
         assert_eq!(state.registry(&host).unwrap().meta.changed_at, index);
@@ -313,7 +314,7 @@ async fn denial_shows_an_objects_name_only_to_a_current_operator() {
     let mut admin = local_admin(&fixture).await;
     deploy_shop_and_billing(&mut admin).await;
     let mut viewer = named_operator(&fixture, "vera", "viewer", &[]).await;
-    let state = fixture.manager.machine.state();
+    let state = fixture.manager.store.state();
     let id = state.service_named("shop_web").unwrap().id.to_string();
 
     let denial = viewer.remove_service(remove_request(&id)).await.unwrap_err();

@@ -16,11 +16,12 @@ async fn cluster_ahead() -> TestManager {
     let mut proposal = Proposal::new(system_now() + 30 * DAY_MS, Cause::default(), Vec::new());
     let entry = fixture
         .manager
+        .store
         .machine
         .state()
         .encode_entry(&mut proposal)
         .unwrap();
-    fixture.manager.raft.propose(entry).await.unwrap();
+    fixture.manager.store.raft.propose(entry).await.unwrap();
     fixture
 }
 
@@ -76,6 +77,7 @@ async fn events_have_the_time_of_the_clock() {
         .unwrap();
     let time = fixture
         .manager
+        .store
         .machine
         .events()
         .time_of(written.into_inner().index);

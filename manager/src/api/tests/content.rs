@@ -228,7 +228,7 @@ async fn deploys_lists_and_removes_a_stack() {
         wait_for_tasks: false,
     };
     control.remove_stack(remove).await.unwrap();
-    let machine = fixture.manager.machine.clone();
+    let machine = fixture.manager.store.machine.clone();
     let mut applied = machine.applied();
     let empty = applied.wait_for(|_| {
         let state = machine.state();

@@ -16,7 +16,7 @@ async fn wait_for_leader(fixtures: &[TestManager]) -> usize {
     loop {
         let leader_index = fixtures
             .iter()
-            .position(|fixture| fixture.manager.raft.leadership().borrow().is_ready_leader());
+            .position(|fixture| fixture.manager.store.raft.leadership().borrow().is_ready_leader());
         if let Some(index) = leader_index {
             return index;
         }
@@ -163,10 +163,10 @@ async fn new_agent_session_shows_that_the_leader_is_reachable() {
         .join(&leader.token(Role::Worker), Role::Worker)
         .await
         .unwrap();
-    assert!(!leader.manager.raft.accepts_connections());
+    assert!(!leader.manager.store.raft.accepts_connections());
     FakeAgent::session(&leader, &worker, "host1", "boot")
         .await
         .unwrap();
-    assert!(leader.manager.raft.accepts_connections());
+    assert!(leader.manager.store.raft.accepts_connections());
     leader.manager.stop().await;
 }

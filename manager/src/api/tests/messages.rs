@@ -110,7 +110,7 @@ async fn ambiguous_node_name_shows_which_node_is_down() {
         FakeAgent::join(&fixture, "h1").await,
         FakeAgent::join(&fixture, "h1").await,
     );
-    let mut state = State::clone(&fixture.manager.machine.state());
+    let mut state = State::clone(&fixture.manager.store.state());
     let node = lost.node.parse().unwrap();
     let mut status = Box::new(state.node(node).unwrap().status.clone());
     status.state = NodeState::Down;

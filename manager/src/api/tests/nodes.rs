@@ -46,7 +46,7 @@ async fn follower_forwards_requests_with_the_original_caller() {
         .await
         .unwrap()
         .into_inner();
-    let state = first.manager.machine.state();
+    let state = first.manager.store.state();
     let service = state.service_named("web").unwrap();
     assert_eq!(service.id.to_string(), written.id);
     let operator = credentials.identity().subject.id().to_string();
@@ -143,10 +143,10 @@ async fn demotes_any_manager_but_the_last() {
         .unwrap()
         .into_inner();
     assert!(response.warnings.is_empty(), "{:?}", response.warnings);
-    let state = first.manager.machine.state();
+    let state = first.manager.store.state();
     let plan = &state.node(second_id).unwrap().plan;
     assert!(plan.manager.is_none() && plan.keys.manager.is_none());
-    assert_eq!(first.manager.raft.members().voters.len(), 1);
+    assert_eq!(first.manager.store.raft.members().voters.len(), 1);
 
     let error = control
         .update_node(update_role(2, &first_id.text(), "worker"))
@@ -351,6 +351,7 @@ async fn force_removes_a_dead_node_immediately() {
     assert!(
         fixture
             .manager
+            .store
             .machine
             .state()
             .nodes()
@@ -447,7 +448,7 @@ async fn transient_progress_is_listed_without_a_log_entry() {
         .unwrap();
     let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
     // `Preparing` is kept only in the leader's memory. The stored state stays `Assigned`.
-    let before = fixture.manager.machine.state().index();
+    let before = fixture.manager.store.state().index();
     agent.report(&task, wire::TaskState::Preparing).await;
     let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
     loop {
@@ -469,7 +470,7 @@ async fn transient_progress_is_listed_without_a_log_entry() {
             "timed out waiting for the task's progress"
         );
     }
-    assert_eq!(fixture.manager.machine.state().index(), before);
+    assert_eq!(fixture.manager.store.state().index(), before);
     fixture.manager.stop().await;
 }
 

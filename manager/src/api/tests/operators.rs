@@ -69,7 +69,7 @@ pub(super) async fn named_operator(
 ) -> Control {
     let credentials = operator_credentials(fixture, name, role, stacks).await;
     let id = credentials.identity().subject.operator().unwrap();
-    let machine = &fixture.manager.machine;
+    let machine = &fixture.manager.store.machine;
     let has_key = |_: &u64| {
         machine
             .state()
@@ -118,7 +118,7 @@ pub(super) fn assert_fails<T>(result: Result<T, Status>, code: Code, parts: &[&s
 
 /// Changes the newest operator's record directly in the state, bypassing the API.
 async fn edit_record(fixture: &TestManager, edit: impl FnOnce(&mut Transaction, Operator)) {
-    let record = Operator::clone(fixture.manager.machine.state().operators().last().unwrap());
+    let record = Operator::clone(fixture.manager.store.state().operators().last().unwrap());
     let mut transaction = Transaction::new();
     edit(&mut transaction, record);
     fixture.write(transaction).await;
@@ -202,7 +202,7 @@ async fn invalid_operators_are_rejected() {
             &[expected],
         );
     }
-    assert_eq!(fixture.manager.machine.state().operators().count(), 0);
+    assert_eq!(fixture.manager.store.state().operators().count(), 0);
     fixture.manager.stop().await;
 }
 
@@ -395,7 +395,7 @@ async fn ca_rotation_revokes_all_operators_but_the_caller() {
         .join(&token.parse().unwrap(), Role::Operator)
         .await
         .unwrap();
-    let (state, key) = (fixture.manager.machine.state(), credentials.certificate().key());
+    let (state, key) = (fixture.manager.store.state(), credentials.certificate().key());
     let membership = crate::ca::membership_state(&state, &credentials.identity(), &key);
     assert_eq!(membership, shoal_identity::MembershipState::Current);
     fixture.manager.stop().await;

@@ -37,7 +37,7 @@ async fn deploy(control: &mut ControlClient<Channel>, number: u128, name: &str) 
 /// Waits until the task of `service` is assigned with the credentials of these users.
 async fn assert_users(fixture: &TestManager, agent: &FakeAgent, service: &str, expected: &[&str]) {
     eventually(&format!("{service} pulls as {expected:?}"), || {
-        let assigned = assignments_for(&fixture.manager.machine.state(), agent.node.parse().unwrap());
+        let assigned = assignments_for(&fixture.manager.store.state(), agent.node.parse().unwrap());
         let mut configs = assigned.tasks.values().map(|assignment| &assignment.config);
         configs.any(|config| {
             let users = config.credentials.iter().map(|credential| &*credential.username);
@@ -80,7 +80,7 @@ async fn query_without_a_credential_also_tries_that_of_the_repositorys_service()
 
     named_operator(&fixture, "ci", "deployer", &["shop"]).await;
 
-    let state = fixture.manager.machine.state();
+    let state = fixture.manager.store.state();
     let users = |deployer: Option<&Operator>, image: &str, given| -> Vec<String> {
         let credentials = ImageQuery::new(&state, deployer, image.to_owned(), given).credentials;
         credentials.into_iter().map(|tried| tried.username).collect()

@@ -156,7 +156,7 @@ async fn sensitive_responses(control: &mut Control, stack: &str) -> Vec<String> 
 
 /// Waits until the leader has created the tasks of `shop_web` and `billing_web`.
 async fn wait_for_both_tasks(fixture: &TestManager) {
-    let machine = &fixture.manager.machine;
+    let machine = &fixture.manager.store.machine;
     machine
         .applied()
         .wait_for(|_| machine.state().tasks().count() == 2)
@@ -169,7 +169,7 @@ async fn confidential_values_are_visible_only_within_a_deployers_stacks() {
     let fixture = TestManager::init().await;
     deploy_shop_and_billing(&mut local_admin(&fixture).await).await;
     wait_for_both_tasks(&fixture).await;
-    let state = fixture.manager.machine.state();
+    let state = fixture.manager.store.state();
 
     // Digests are confidential too, because they allow offline guessing of a weak password.
     let template_digest = state.revisions().next().unwrap().digest;
@@ -337,7 +337,7 @@ async fn deployer_can_modify_only_its_own_stacks() {
     });
     admin.update_operator(allow_all_stacks).await.unwrap();
     deployer.create_service(create).await.unwrap();
-    let state = fixture.manager.machine.state();
+    let state = fixture.manager.store.state();
     assert_eq!(
         state.service_named("web").unwrap().setting_writers["replicas"],
         "ann"
@@ -473,6 +473,7 @@ async fn deployer_cannot_use_stored_credentials_or_overwrite_shared_image_tags()
     deployer.deploy_stack(with_own_credential).await.unwrap();
     let stored = fixture
         .manager
+        .store
         .machine
         .state()
         .registry("private.example")

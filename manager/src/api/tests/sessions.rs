@@ -121,7 +121,7 @@ async fn full_report_writes_only_changed_statuses() {
 
 /// Waits until a task is stored as running, and returns its status.
 async fn running_status(fixture: &TestManager, task: &str) -> TaskStatus {
-    let machine = &fixture.manager.machine;
+    let machine = &fixture.manager.store.machine;
     let status = || {
         machine
             .state()
@@ -173,7 +173,7 @@ async fn slow_commit_is_not_reported_as_clock_skew() {
         .join(&fixture.token(Role::Worker), Role::Worker)
         .await
         .unwrap();
-    let machine = fixture.manager.machine.clone();
+    let machine = fixture.manager.store.machine.clone();
     let (locked, is_locked) = tokio::sync::oneshot::channel();
     // The lock stalls commits for longer than the tolerated skew.
     std::thread::spawn(move || {

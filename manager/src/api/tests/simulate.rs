@@ -100,7 +100,7 @@ async fn simulates_a_node_failure_without_writing() {
     assert!(drained.tasks.is_empty());
 
     // The simulations left the real task in place.
-    let state = fixture.manager.machine.state();
+    let state = fixture.manager.store.state();
     let plans: Vec<_> = state
         .tasks()
         .map(|task| (task.plan.node, task.plan.desired.wants_to_run()))
@@ -155,6 +155,7 @@ async fn rebalance_moves_tasks_to_a_new_node() {
     assert_eq!(destinations, [("web.3", "host2"), ("web.4", "host2")]);
     let none_moves = fixture
         .manager
+        .store
         .machine
         .state()
         .tasks()

@@ -15,7 +15,6 @@ use shoal_proto::unlock_key::UnlockKey;
 use super::{decode_keys, encode_keys, private_keys};
 use crate::ca::membership_state;
 use crate::clock::system_now;
-use crate::daemon::identity::Renewer as _;
 use crate::daemon::membership::is_superseded;
 use crate::daemon::recovery;
 use crate::raft::tests::bed::eventually;
@@ -39,7 +38,7 @@ fn current_key(fixture: &TestManager) -> Digest {
 
 /// Returns the keys that the cluster state records for the manager's node.
 fn recorded_keys(fixture: &TestManager) -> NodeKeys {
-    let state = fixture.manager.machine.state();
+    let state = fixture.manager.store.state();
     let node = fixture.manager.identity.node().unwrap();
     state
         .node(node)
@@ -113,12 +112,13 @@ async fn restart_during_renewal_keeps_the_pending_key() {
     let (old, next) = (credentials_of(&fixture), PrivateKey::generate().unwrap());
     fixture
         .manager
+        .store
         .raft
         .rekey(&autolock(1), &encode_keys([old.key(), &next]))
         .await
         .unwrap();
     // The CA records the next key, but the manager restarts before it stores the certificate.
-    let _lost = fixture.manager.ca.renew(&old, &next).await.unwrap();
+    let _lost = fixture.manager.ca.renew_own(&old, &next).await.unwrap();
     assert_eq!(fixture.manager.membership_state(), MembershipState::Current);
     let fixture = restart(fixture, autolock(1).key.unwrap()).await;
     wait_for_new_key(&fixture, &old).await;
@@ -160,7 +160,7 @@ async fn recovery_keeps_a_key_that_only_the_lost_managers_recorded() {
     let fixture = TestManager::init().await;
     let identity = fixture.manager.identity;
     let unrecorded_key = Digest::of(b"next");
-    let state = || fixture.manager.machine.state();
+    let state = || fixture.manager.store.state();
     // Wait for the leader's own write to the node, which would conflict with the recovery.
     eventually("the node has an overlay number", || {
         state().nodes().all(|node| node.plan.overlay.is_some())

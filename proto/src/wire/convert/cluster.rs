@@ -11,7 +11,9 @@ use std::collections::BTreeSet;
 use super::InvalidField;
 use super::checks::{Checked, duration, in_range, max_entries};
 use super::field::Convert;
-use crate::object::cluster::{ADDRESS_POOLS_MAX, ClusterSpec, default_content_history_limit};
+use crate::object::cluster::{
+    ADDRESS_POOLS_MAX, ClusterSpec, HEARTBEAT_PERIOD_MAX_MS, default_content_history_limit,
+};
 use crate::object::grant::{GRANTS_MAX, Grant};
 use crate::wire;
 
@@ -24,7 +26,7 @@ messages! {
         // From 32,767 task addresses per network down to 31.
         address_pool_prefix or(Self::default().address_pool_prefix) where in_range(16..=26),
         overlay_subnet or(Self::default().overlay_subnet),
-        heartbeat_period_ms where in_range(100..=60_000),
+        heartbeat_period_ms where in_range(100..=HEARTBEAT_PERIOD_MAX_MS),
         heartbeat_misses where in_range(1..=100),
         engine_grace_ms where duration,
         ack_timeout_ms where duration,

@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use shoal_proto::id::{NodeId, SessionId};
+use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::object::node::{NodeDescription, NodeState};
 use shoal_proto::time::Timestamp;
 
-use super::{LivenessCache, SessionStart, decide, heartbeat_timeout_ms, start_session};
+use super::{HeartbeatPolicy, LivenessCache, SessionStart, decide, start_session};
 use crate::fixture::Fixture;
 use crate::seen::{EngineHealth, Seen};
 use crate::state::Change;
@@ -114,13 +115,42 @@ fn new_leader_restarts_and_doubles_heartbeat_deadlines() {
     let (mut fixture, node, _) = one_node();
     fixture.now = fixture.now + 1_000_000;
     let seen = Seen::new(fixture.now);
-    let deadline = fixture.now + 2 * heartbeat_timeout_ms(fixture.state.cluster_spec());
+    let deadline = fixture.now + 2 * HeartbeatPolicy::of(&fixture.state).timeout_ms();
     assert_eq!(
         check(&mut fixture, &seen, node),
         (NodeState::Ready, Some(deadline))
     );
     fixture.now = deadline;
     assert_eq!(check(&mut fixture, &seen, node), (NodeState::Down, None));
+}
+
+#[test]
+fn only_the_default_period_grows_with_the_cluster() {
+    let periods = |heartbeat_period_ms| {
+        let spec = ClusterSpec {
+            heartbeat_period_ms,
+            ..ClusterSpec::default()
+        };
+        [1, 599, 600, 2_000, 65_535].map(|nodes| HeartbeatPolicy::new(&spec, nodes).period_ms)
+    };
+    assert_eq!(periods(2_000), [2_000, 2_000, 3_000, 10_000, 60_000]);
+    assert_eq!(periods(1_000), [1_000; 5]);
+    assert_eq!(periods(5_000), [5_000; 5]);
+}
+
+#[test]
+fn new_leader_of_a_large_cluster_waits_longer() {
+    let (mut fixture, node, _) = one_node();
+    for _ in 1..600 {
+        fixture.node();
+    }
+    let seen = Seen::new(fixture.now);
+    let deadline = fixture.now + 18_000;
+    fixture.now = fixture.now + 12_000;
+    assert_eq!(
+        check(&mut fixture, &seen, node),
+        (NodeState::Ready, Some(deadline))
+    );
 }
 
 #[test]

@@ -11,14 +11,12 @@ macro_rules! kinds {
         /// The key of an object in the state.
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         pub enum ObjectKey {$(
-            #[doc = concat!("Identifies one [`", stringify!($Kind), "`].")]
             $Kind $(($($Field),+))?,
         )*}
 
         /// A stored object of any kind. It is cheap to clone.
         #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
         pub enum Object {$(
-            #[doc = concat!("Holds one [`", stringify!($Kind), "`].")]
             $Kind(Arc<$Kind>),
         )*}
 
@@ -48,6 +46,8 @@ macro_rules! kinds {
         }
 
         impl Object {
+            pub const KINDS: &[ObjectKind] = &[$(ObjectKind::$Kind),*];
+
             /// Returns the object's key.
             #[must_use]
             pub fn key(&self) -> ObjectKey {
@@ -105,7 +105,6 @@ macro_rules! kinds {
 
         impl State {$(
             $(
-                #[doc = concat!("Looks up the ", stringify!($by_id), " with this id.")]
                 #[must_use]
                 pub fn $by_id(&self, id: $Id) -> Option<&Arc<$Kind>> {
                     self.tables.$table.get(&id)

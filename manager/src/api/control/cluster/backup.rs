@@ -9,10 +9,12 @@ use shoal_proto::time::Timestamp;
 use shoal_proto::{level, wire};
 use tonic::{Request, Response, Status};
 
+use crate::api::Api;
 use crate::api::control::cluster;
 use crate::api::read::require_cluster;
-use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, ResponseStream, RpcResult, error};
+use crate::api::write::split_request;
+use crate::commit::WriteContext;
+use crate::rpc::{ResponseStream, RpcResult, error};
 
 /// Maximum number of concurrent backups. Each holds an encoded copy of the state in memory.
 pub(crate) const BACKUPS_MAX: usize = 3;
@@ -23,9 +25,9 @@ pub(crate) async fn stream(
     request: Request<wire::BackupClusterRequest>,
 ) -> RpcResult<ResponseStream<wire::BackupChunk>> {
     let (caller, _) = split_request(request)?;
-    let permit = api.backups.try_acquire()?;
+    let permit = api.limits.backups.try_acquire()?;
     // Take the timestamp before reading the state, so that the backup contains every write up to that time.
-    let created_at = api.leader.now().min(crate::clock::system_now());
+    let created_at = api.store.leader.now().min(crate::clock::system_now());
     let state = api.linearizable_view().await?.state;
     api.auditor
         .record_access(&caller, "cluster backup", "cluster")
@@ -58,7 +60,7 @@ async fn record_backup_time(api: Api, created_at: Timestamp) {
     if api.state().level() < 2 {
         return;
     }
-    let context = WriteContext::for_leader(&api, "cluster backup".to_owned());
+    let context = WriteContext::for_leader(&api.store, "cluster backup".to_owned());
     let written = cluster::modify_cluster(&api, &context, |cluster| {
         cluster.last_backup_at = Some(created_at);
         Ok(())

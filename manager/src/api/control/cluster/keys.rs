@@ -11,20 +11,22 @@ use tonic::{Request, Response, Status};
 
 use super::modify_cluster;
 use crate::api::read::require_cluster;
-use crate::api::write::{WriteContext, WriteOutcome, split_request};
-use crate::api::{Api, RpcResult, error, managers};
+use crate::api::write::split_request;
+use crate::api::{Api, managers};
 use crate::ca::{Authority, rotation};
 use crate::clock::system_now;
+use crate::commit::{WriteContext, WriteOutcome};
+use crate::rpc::{RpcResult, error};
 
 /// Generates a new root CA and starts the rotation to it, unless a rotation is in progress.
 pub(crate) async fn rotate_ca(api: &Api, request: Request<wire::RotateCaRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
     let context = WriteContext::new(&caller, &request.request_id, "cluster ca --rotate".to_owned())?;
-    let next = Authority::create(api.cluster, system_now());
+    let next = Authority::create(api.store.cluster, system_now());
     let next = next.map_err(error::internal)?.to_state();
     // The rotation revokes all existing operator certificates except the caller's.
     let revocation = OperatorRevocation {
-        before: system_now().max(api.leader.now()),
+        before: system_now().max(api.store.leader.now()),
         except: caller.key,
     };
     let outcome = modify_cluster(api, &context, |cluster| {

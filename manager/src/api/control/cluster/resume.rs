@@ -12,11 +12,12 @@ use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use super::modify_cluster;
-use crate::api::control::volume;
-use crate::api::control::volume::rows::NodeVolumes;
-use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, RpcResult};
+use crate::api::Api;
+use crate::api::write::split_request;
+use crate::commit::WriteContext;
+use crate::dispatcher::volumes::{NodeVolumes, has_agent};
 use crate::names::task_name;
+use crate::rpc::RpcResult;
 
 /// Time that a resume waits for the sessions of agents that have just joined or reconnected.
 const SESSION_GRACE: Duration = Duration::from_secs(3);
@@ -26,8 +27,8 @@ pub(crate) async fn status(api: &Api, state: &State, with_differences: bool) -> 
     let restore = state.cluster()?.restore.filter(|restore| restore.paused)?;
     let mut differences = Vec::new();
     if with_differences {
-        let volumes = volume::list_on_all_nodes(api, state, false).await;
-        for node in state.nodes().filter(|node| volume::has_agent(node)) {
+        let volumes = api.dispatcher.list_all_volumes(state, false).await;
+        for node in state.nodes().filter(|node| has_agent(node)) {
             let descriptions = compare_node(api, state, restore, node)
                 .into_iter()
                 .chain(missing_volumes(state, node, &volumes));
@@ -46,7 +47,7 @@ pub(crate) async fn status(api: &Api, state: &State, with_differences: bool) -> 
 
 /// Returns whether the node has an agent that has not reconnected.
 fn is_absent(node: &Node) -> bool {
-    volume::has_agent(node) && matches!(node.status.state, NodeState::Down | NodeState::Unknown)
+    has_agent(node) && matches!(node.status.state, NodeState::Down | NodeState::Unknown)
 }
 
 /// Describes how a node and its tasks differ from the backup.
@@ -70,7 +71,7 @@ fn compare_node(api: &Api, state: &State, restore: Restore, node: &Node) -> Vec<
         )
     }));
     // Strays are tasks that have a container on the node but no record in the restored state.
-    let strays = api.sessions.strays(node.id).into_values();
+    let strays = api.dispatcher.sessions.strays(node.id).into_values();
     descriptions.extend(strays.map(|name| {
         format!("container {name} is not in the backup; it is kept until `shoal cluster purge`")
     }));
@@ -127,7 +128,7 @@ pub(crate) async fn resume(
         restore.paused = false;
         // The gap is the period in which the lost managers may have created tasks. The restore left it open.
         if let Some(Recovery::Gap { until, .. }) = &mut cluster.recovery {
-            *until = api.leader.now();
+            *until = api.store.leader.now();
         }
         Ok(())
     });

@@ -7,11 +7,12 @@ use shoal_core::simulate::spare::{SpareCapacity, check_spare_capacity};
 use shoal_proto::wire;
 use tonic::Status;
 
+use crate::api::Api;
 use crate::api::read::ReadView;
-use crate::api::{Api, error};
+use crate::rpc::error;
 
 pub(super) async fn check(api: &Api, view: &ReadView) -> Result<wire::Spare, Status> {
-    let (state, now) = (Arc::clone(&view.state), api.leader.now());
+    let (state, now) = (Arc::clone(&view.state), api.store.leader.now());
     let result = tokio::task::spawn_blocking(move || check_spare_capacity(&state, now)).await;
     let result = result.map_err(error::internal)?;
     Ok(to_wire(view, result))

@@ -6,8 +6,10 @@ use shoal_proto::{level, wire};
 use tonic::{Request, Response, Status};
 
 use super::modify_cluster;
-use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, RpcResult, managers};
+use crate::api::write::split_request;
+use crate::api::{Api, managers};
+use crate::commit::WriteContext;
+use crate::rpc::RpcResult;
 
 pub(crate) async fn finish(api: &Api, request: Request<wire::FinishUpgradeRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
@@ -15,7 +17,7 @@ pub(crate) async fn finish(api: &Api, request: Request<wire::FinishUpgradeReques
     let context = WriteContext::new(&caller, &request.request_id, action)?;
     // A manager still counts as reachable just after it has stopped, for example to be downgraded.
     let unresponsive = match api.state().level() < level::CURRENT {
-        true => api.raft.unresponsive_nodes().await,
+        true => api.store.raft.unresponsive_nodes().await,
         false => Vec::new(),
     };
     let outcome = modify_cluster(api, &context, |cluster| {

@@ -10,7 +10,7 @@ use shoal_proto::limits::CHUNK_BYTES_MAX;
 use tar::{EntryType, Header};
 use tonic::Status;
 
-use crate::api::ResponseStream;
+use crate::rpc::ResponseStream;
 
 /// Size of a tar header. File contents are padded to a multiple of it.
 const BLOCK_BYTES: usize = 512;

@@ -5,9 +5,11 @@ use shoal_proto::wire::{self, bulk_down, send_image_up as up};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::archive::with_only_tag;
-use crate::api::dispatcher::Pipe;
-use crate::api::write::{actor_name, split_request};
-use crate::api::{Api, RpcResult, refs};
+use crate::api::write::split_request;
+use crate::api::{Api, refs};
+use crate::dispatcher::Pipe;
+use crate::names::actor_name;
+use crate::rpc::RpcResult;
 
 pub(crate) async fn send(api: &Api, request: Request<Streaming<wire::SendImageUp>>) -> RpcResult<wire::Done> {
     let (caller, mut requests) = split_request(request)?;
@@ -29,7 +31,7 @@ pub(crate) async fn send(api: &Api, request: Request<Streaming<wire::SendImageUp
         image: start.image.clone(),
         operator: actor_name(&caller.actor()),
     };
-    let pipe = Pipe::open(api, node, bulk_down::Message::LoadImage(load)).await?;
+    let pipe = Pipe::open(&api.dispatcher, node, bulk_down::Message::LoadImage(load)).await?;
     let chunks = requests.map(|request| match request?.message {
         Some(up::Message::Piece(bytes)) => Ok(bytes),
         _ => Err(Status::invalid_argument(

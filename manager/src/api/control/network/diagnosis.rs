@@ -14,8 +14,9 @@ use shoal_proto::wire;
 use tonic::{Request, Response, Status};
 
 use super::findings::{NodeNetworkReport, findings};
-use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
-use crate::api::{Api, RpcResult};
+use crate::api::Api;
+use crate::dispatcher::{AgentRequest, AgentResponse};
+use crate::rpc::RpcResult;
 
 /// Time that a node has to apply the changes committed before the request. After that it is reported as late.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -103,6 +104,7 @@ async fn lagging_nodes(api: &Api, state: &State) -> BTreeSet<NodeId> {
         let index = state.index();
         // `seen` is the leader's in-memory record of the index that each agent has acknowledged.
         let late = api
+            .store
             .leader
             .with_seen(|seen, _| {
                 seen.lagging(ready.iter().copied(), index)
@@ -118,7 +120,11 @@ async fn lagging_nodes(api: &Api, state: &State) -> BTreeSet<NodeId> {
 
 /// Requests a node's network report. The error is a message for the operator.
 pub(crate) async fn query_network(api: &Api, node: &Node) -> Result<wire::NetworkReport, String> {
-    match query_agent(api, node.id, AgentRequest::LookAtNetwork(true)).await? {
+    match api
+        .dispatcher
+        .query_agent(node.id, AgentRequest::LookAtNetwork(true))
+        .await?
+    {
         AgentResponse::Network(report) => Ok(report),
         _ => Err("unexpected response from the agent".to_owned()),
     }

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_core::ops::relocation;
+use shoal_core::ops::{housekeeping, volume_move};
 use shoal_core::scheduler::volumes::needed_volumes_on;
 use shoal_core::state::predicates::is_lost;
 use shoal_core::state::{State, Transaction};
@@ -16,10 +16,11 @@ use shoal_proto::object::node::Node;
 use shoal_proto::wire;
 use tonic::{Request, Response, Status};
 
-use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, RpcResult, refs};
-use crate::leader::housekeeping;
+use crate::api::write::split_request;
+use crate::api::{Api, refs};
+use crate::commit::WriteContext;
 use crate::names::node_name;
+use crate::rpc::RpcResult;
 
 /// Time that a request without `detach` waits for the drain.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -36,7 +37,7 @@ pub(crate) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
             check_volumes(&state, &node)?;
         }
         if let Some(manager) = &node.plan.manager {
-            api.raft.check_removal(manager.raft_id).await?;
+            api.store.raft.check_removal(manager.raft_id).await?;
         }
         if request.force || is_lost(&node) {
             let mut done = force_remove(api, &context, &node).await?;
@@ -88,7 +89,7 @@ fn check_volumes(state: &State, node: &Node) -> Result<(), Status> {
         .into_iter()
         .filter_map(|name| Some(&**state.service_named(name)?))
         .collect();
-    let (target, mut commands) = relocation::suggest_destination(state, node.id, &users);
+    let (target, mut commands) = volume_move::suggest_destination(state, node.id, &users);
     commands.push(format!(
         "shoal volume move --from {name} --to {target} {}",
         needed.into_keys().collect::<Vec<_>>().join(" ")
@@ -108,9 +109,9 @@ fn check_volumes(state: &State, node: &Node) -> Result<(), Status> {
 /// finishes the removal.
 async fn wait_for_removal(api: &Api, id: NodeId) -> Result<Option<String>, Status> {
     let name = node_name(&api.state(), id);
-    let mut leader_term = api.leader.watch_term();
+    let mut leader_term = api.store.leader.watch_term();
     let is_removing = |state: &State| state.node(id).and_then(|node| node.plan.removing_since).is_some();
-    let removal_ended = api.wait_for(|state| (!is_removing(state)).then_some(()));
+    let removal_ended = api.store.wait_for(|state| (!is_removing(state)).then_some(()));
     tokio::select! {
         _ = tokio::time::timeout(DRAIN_TIMEOUT, removal_ended) => {}
         // A leader that removes its own node transfers leadership first, and never sees the removal complete.
@@ -132,7 +133,7 @@ async fn wait_for_removal(api: &Api, id: NodeId) -> Result<Option<String>, Statu
 /// Removes the node from Raft if it is a manager, and deletes it without a drain.
 async fn force_remove(api: &Api, context: &WriteContext, node: &Node) -> Result<wire::Done, Status> {
     if let Some(manager) = &node.plan.manager {
-        api.raft.ensure_removed(manager.raft_id).await?;
+        api.store.raft.ensure_removed(manager.raft_id).await?;
     }
     let id = node.id;
     let outcome = api

@@ -47,14 +47,15 @@ pub(super) async fn check(api: &Api, node: &Node, role: NodeRole) -> Result<(), 
         };
         let is_lasting = match role {
             NodeRole::Manager => is_lost(node),
-            NodeRole::Worker => api.raft.members().voters.len() == 1,
+            NodeRole::Worker => api.store.raft.members().voters.len() == 1,
         };
         // After a change of leader, the client must repeat the request there.
         if api
+            .store
             .raft
             .current_leadership()
             .leader
-            .is_some_and(|leader| leader.raft_id != api.raft.id())
+            .is_some_and(|leader| leader.raft_id != api.store.raft.id())
         {
             return Err(Status::unavailable("the leader has changed: try again"));
         }
@@ -70,7 +71,7 @@ async fn check_now(api: &Api, node: &Node, role: NodeRole) -> Result<(), Status>
         return Ok(());
     }
     match (role, &node.plan.manager) {
-        (NodeRole::Worker, Some(manager)) => Ok(api.raft.check_removal(manager.raft_id).await?),
+        (NodeRole::Worker, Some(manager)) => Ok(api.store.raft.check_removal(manager.raft_id).await?),
         (NodeRole::Worker, None) => Ok(()),
         (NodeRole::Manager, _) => check_promotion(api, node),
     }
@@ -78,7 +79,7 @@ async fn check_now(api: &Api, node: &Node, role: NodeRole) -> Result<(), Status>
 
 fn check_promotion(api: &Api, node: &Node) -> Result<(), Status> {
     let name = node.name();
-    if !api.sessions.is_open(node.id) {
+    if !api.dispatcher.sessions.is_open(node.id) {
         return Err(Status::failed_precondition(format!(
             "cannot promote node {name}: its agent is not connected and cannot deliver the token; run \
              `shoal-manager join` on that host with a manager token instead"
@@ -131,9 +132,9 @@ pub(super) async fn wait_for_role(
         send_token(api, node, token)?;
     }
     let name = node_name(&api.state(), node);
-    let mut leader_term = api.leader.watch_term();
+    let mut leader_term = api.store.leader.watch_term();
     let has_role = |state: &State| state.node(node).is_none_or(|node| node.plan.role == role);
-    let reached = api.wait_for(|state| has_role(state).then_some(()));
+    let reached = api.store.wait_for(|state| has_role(state).then_some(()));
     let reached = tokio::select! {
         reached = tokio::time::timeout(ROLE_CHANGE_TIMEOUT, reached) => reached,
         never = resend_token(api, node, promotion.as_deref()) => match never {},
@@ -153,8 +154,9 @@ pub(super) async fn wait_for_role(
 }
 
 fn send_token(api: &Api, node: NodeId, token: &str) -> Result<(), Status> {
-    let (token, managers) = (token.to_owned(), api.raft.voter_addresses());
-    api.sessions
+    let (token, managers) = (token.to_owned(), api.store.raft.voter_addresses());
+    api.dispatcher
+        .sessions
         .send_command(node, Message::Promote(wire::Promote { token, managers }))
 }
 

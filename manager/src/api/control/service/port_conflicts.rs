@@ -11,7 +11,7 @@ use shoal_proto::object::service::{IngressPort, Protocol, ServiceSpec};
 use shoal_proto::wire;
 
 use crate::api::Api;
-use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
+use crate::dispatcher::{AgentRequest, AgentResponse};
 
 /// Returns one warning per conflicting port and node. `state` must be from before the services are written.
 pub(crate) async fn warnings(api: &Api, state: &State, services: &[ServiceSpec]) -> Vec<String> {
@@ -30,13 +30,15 @@ pub(crate) async fn warnings(api: &Api, state: &State, services: &[ServiceSpec])
     if new_ports.is_empty() {
         return Vec::new();
     }
-    let nodes = state.nodes().filter(|node| api.sessions.is_open(node.id));
+    let nodes = state
+        .nodes()
+        .filter(|node| api.dispatcher.sessions.is_open(node.id));
     let nodes: Vec<(NodeId, String)> = nodes.map(|node| (node.id, node.name().into_owned())).collect();
     let queries = nodes.into_iter().map(async |(node, name)| {
         let query = AgentRequest::LookForPorts(wire::LookForPorts {
             ports: new_ports.clone(),
         });
-        let conflicts = match query_agent(api, node, query).await {
+        let conflicts = match api.dispatcher.query_agent(node, query).await {
             Ok(AgentResponse::Ports(report)) => report.taken,
             _ => Vec::new(),
         };

@@ -14,7 +14,7 @@ use shoal_proto::spec::container::MountKind;
 use shoal_proto::wire;
 
 use crate::api::Api;
-use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
+use crate::dispatcher::{AgentRequest, AgentResponse};
 
 /// Returns the active, connected nodes that are suitable for the template, regardless of the tasks that
 /// already run on them.
@@ -22,7 +22,7 @@ pub(super) fn eligible_nodes(api: &Api, state: &State, template: &TaskTemplate) 
     let placement = PlacementRequest::for_template(template);
     let nodes = state.nodes().filter(|node| {
         node.plan.availability == Availability::Active
-            && api.sessions.is_open(node.id)
+            && api.dispatcher.sessions.is_open(node.id)
             && placement.suitability_obstacle(node).is_none()
     });
     nodes.map(|node| node.id).collect()
@@ -96,7 +96,7 @@ async fn query_missing_paths(api: &Api, checks: &[PathCheck<'_>]) -> BTreeMap<No
     let queries = paths_by_node.into_iter().map(async |(node, paths)| {
         let paths = paths.into_iter().map(str::to_owned).collect();
         let query = AgentRequest::LookForPaths(wire::LookForPaths { paths });
-        match query_agent(api, node, query).await {
+        match api.dispatcher.query_agent(node, query).await {
             Ok(AgentResponse::Paths(report)) => (node, report.missing),
             _ => (node, Vec::new()),
         }

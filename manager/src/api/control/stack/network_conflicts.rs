@@ -12,7 +12,7 @@ use shoal_proto::object::service::{NetworkTarget, ServiceSpec};
 
 use super::host_paths::eligible_nodes;
 use crate::api::Api;
-use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
+use crate::dispatcher::{AgentRequest, AgentResponse};
 use crate::names::node_name;
 
 /// The first level whose agents list foreign networks.
@@ -76,7 +76,11 @@ async fn foreign_networks(api: &Api, state: &State, node: NodeId) -> BTreeSet<St
     if description.is_none_or(|agent| agent.level < AGENT_LEVEL) {
         return BTreeSet::new();
     }
-    match query_agent(api, node, AgentRequest::ListForeignNetworks(true)).await {
+    match api
+        .dispatcher
+        .query_agent(node, AgentRequest::ListForeignNetworks(true))
+        .await
+    {
         Ok(AgentResponse::ForeignNetworks(report)) => report.names.into_iter().collect(),
         _ => BTreeSet::new(),
     }

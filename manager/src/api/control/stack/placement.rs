@@ -29,7 +29,7 @@ pub(super) async fn add_predictions(
         return Ok(());
     }
     let state = Arc::new(state);
-    let now = api.leader.now();
+    let now = api.store.leader.now();
     let preview = move |state: &State| preview_placement(state, transaction, &services, now);
     let placements = match run_blocking(api, &state, preview).await {
         Err(busy) if busy.code() == Code::ResourceExhausted => {

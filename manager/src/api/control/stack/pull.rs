@@ -16,10 +16,11 @@ use tonic::{Request, Response, Status};
 
 use super::host_paths::eligible_nodes;
 use crate::api::control::registry::{ImageQuery, check_pull};
-use crate::api::dispatcher::{AgentRequest, send_request};
 use crate::api::write::split_request;
-use crate::api::{Api, ResponseStream, RpcResult, refs};
+use crate::api::{Api, refs};
+use crate::dispatcher::AgentRequest;
 use crate::names::node_name;
+use crate::rpc::{ResponseStream, RpcResult};
 
 /// Number of results buffered for a slow client.
 const RESULT_BUFFER: usize = 64;
@@ -30,7 +31,7 @@ pub(crate) async fn pull(
     request: Request<wire::PullStackRequest>,
 ) -> RpcResult<ResponseStream<wire::ImagePulled>> {
     // Pulls share the concurrency limit of log requests.
-    let permit = api.log_readers.try_acquire()?;
+    let permit = api.limits.log_readers.try_acquire()?;
     let (caller, mut request) = split_request(request)?;
     let state = api.linearizable_view().await?.state;
     let (name, templates) = stack_templates(&state, request.spec.take(), &request.r#ref)?;
@@ -68,7 +69,8 @@ pub(crate) async fn pull(
         let (api, results_tx, permit) = (api.clone(), results_tx.clone(), permit.clone());
         tokio::spawn(async move {
             for query in queries {
-                let pulling = query.send(|query| send_request(&api, node, AgentRequest::Pull(query)));
+                let pulling =
+                    query.send(|query| api.dispatcher.send_request(node, AgentRequest::Pull(query)));
                 let error = tokio::select! {
                     pulled = pulling => pulled.err().unwrap_or_default(),
                     () = results_tx.closed() => return,

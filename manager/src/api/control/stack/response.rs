@@ -4,7 +4,6 @@
 use shoal_core::ops::stack::response::{SpecNames, StackChange, StackResponse};
 use shoal_proto::wire;
 
-use crate::api::write::id_of;
 
 /// Converts the result of a stack operation that was committed at log index `index`.
 pub(super) fn deployed(result: StackResponse, index: u64) -> wire::StackDeployed {
@@ -41,7 +40,7 @@ fn change_to_wire(change: StackChange) -> wire::StackChange {
     wire::StackChange {
         kind: change.key.kind().to_string(),
         name: change.name,
-        id: id_of(&change.key),
+        id: change.key.id(),
         what: change.kind.to_string(),
         before: change.before.as_ref().map(Into::into),
         after: change.after.as_ref().map(Into::into),

@@ -9,9 +9,10 @@ use shoal_proto::wire;
 use tonic::Request;
 
 use super::response;
-use crate::api::error::from_rejection;
 use crate::api::redact::Redactor;
-use crate::api::{Api, RpcResult, refs};
+use crate::api::{Api, refs};
+use crate::rpc::RpcResult;
+use crate::rpc::error::from_rejection;
 
 pub(crate) async fn get(
     api: &Api,

@@ -12,9 +12,10 @@ use shoal_proto::wire;
 use tonic::{Request, Response, Status};
 
 use crate::api::control::{node, task};
-use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
-use crate::api::{Api, RpcResult, refs};
+use crate::api::{Api, refs};
+use crate::dispatcher::{AgentRequest, AgentResponse};
 use crate::names::{node_name, task_name};
+use crate::rpc::RpcResult;
 
 /// Maximum number of services, nodes and tasks in one request.
 const REFS_MAX: usize = 1_000;
@@ -44,7 +45,7 @@ pub(crate) async fn measure(
     let responses = join_all(
         by_node
             .keys()
-            .map(|node| query_agent(api, *node, AgentRequest::Measure(true))),
+            .map(|node| api.dispatcher.query_agent(*node, AgentRequest::Measure(true))),
     )
     .await;
     // An agent reports on all of its tasks. A node that fails adds a message instead of failing the request.

@@ -27,11 +27,12 @@ use shoal_proto::spec::container::MountKind;
 use shoal_proto::wire;
 use tonic::Status;
 
-use super::rows::{NodeVolumes, gap, reported};
-use super::{LIST_TIMEOUT, list_on_nodes, sharing};
+use super::rows::{gap, reported};
+use super::{LIST_TIMEOUT, sharing};
 use crate::api::Api;
 use crate::api::access::limits_host_access;
-use crate::api::write::WriteContext;
+use crate::commit::WriteContext;
+use crate::dispatcher::volumes::NodeVolumes;
 
 /// Time that a write waits for an unresponsive node. Longer than it takes to declare a node down.
 const UNRESPONSIVE_NODE_TIMEOUT: Duration = Duration::from_secs(14);
@@ -203,7 +204,10 @@ async fn query_with_retries(api: &Api, services: &[&ServiceSpec], scope: QuerySc
     loop {
         let is_selected = |node: &Node| scope == QueryScope::All || matters(node);
         let query = wire::LookAtVolumes::default();
-        let inventory = list_on_nodes(api, &api.state(), is_selected, query, LIST_TIMEOUT).await;
+        let inventory = api
+            .dispatcher
+            .list_volumes(&api.state(), is_selected, query, LIST_TIMEOUT)
+            .await;
         let state = api.state();
         let is_pending = |(id, result): (&NodeId, &Result<_, _>)| {
             result.is_err()

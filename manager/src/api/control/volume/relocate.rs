@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_core::ops::relocation;
+use shoal_core::ops::volume_move;
 use shoal_core::state::{State, Transaction};
 use shoal_proto::id::{NodeId, VolumeId};
 use shoal_proto::level;
@@ -13,11 +13,13 @@ use shoal_proto::object::volume::{RelocationState, Volume};
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use super::rows::{self, NodeVolumes};
-use crate::api::control::volume;
-use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, RpcResult, error, refs};
+use super::rows::{self};
+use crate::api::write::split_request;
+use crate::api::{Api, refs};
+use crate::commit::WriteContext;
+use crate::dispatcher::volumes::{NodeVolumes, losing_attributes};
 use crate::names::node_name;
+use crate::rpc::{RpcResult, error};
 
 /// Minimum cluster level for volume moves. The write would be rejected below this level anyway, but only
 /// after the nodes have been queried.
@@ -47,7 +49,7 @@ pub(crate) async fn handle(
         .then(|| refs::node(&state, &request.from))
         .transpose()?
         .map(|node| node.id);
-    let node_volumes = volume::list_on_all_nodes(api, &state, false).await;
+    let node_volumes = api.dispatcher.list_all_volumes(&state, false).await;
     let volumes = names.iter().map(|name| find(&state, &node_volumes, name, from));
     let volumes = volumes.collect::<Result<Vec<_>, _>>()?;
 
@@ -74,13 +76,13 @@ pub(crate) async fn handle(
         let begin = |state: &State| {
             let mut volumes = reload(state, &volumes)?;
             volumes.retain(|volume| needs_copy(volume, to.id));
-            relocation::begin(state, &volumes, &to, request.remove_source).map_err(error::from_rejection)
+            volume_move::begin(state, &volumes, &to, request.remove_source).map_err(error::from_rejection)
         };
         api.write(&context, |plan| begin(plan.state)).await?
     };
     let services = volumes
         .iter()
-        .flat_map(|volume| relocation::services(&state, volume));
+        .flat_map(|volume| volume_move::services(&state, volume));
     let services: BTreeSet<_> = services.map(|(service, _)| service.id.to_string()).collect();
     Ok(Response::new(wire::MoveVolumesResponse {
         index: outcome.index,
@@ -218,7 +220,7 @@ fn check_attributes(
     to: NodeId,
     remove_source: bool,
 ) -> Result<Option<String>, Status> {
-    let Some(node) = rows::losing_attributes(node_volumes, [volume.node, to]) else {
+    let Some(node) = losing_attributes(node_volumes, [volume.node, to]) else {
         return Ok(None);
     };
     let loss = format!(
@@ -246,7 +248,7 @@ fn cancel(volumes: &[Arc<Volume>]) -> Result<Transaction, Status> {
                 volume.name
             )));
         }
-        transaction.put(relocation::fail(volume, "it was cancelled".to_owned()));
+        transaction.put(volume_move::fail(volume, "it was cancelled".to_owned()));
     }
     Ok(transaction)
 }

@@ -16,10 +16,8 @@ use tonic::Status;
 
 use crate::api::filters::Filters;
 use crate::api::refs;
+use crate::dispatcher::volumes::NodeVolumes;
 use crate::names::task_name;
-
-/// The volumes that each queried node reported, or the error if it did not respond.
-pub(crate) type NodeVolumes = BTreeMap<NodeId, Result<wire::VolumeReport, String>>;
 
 /// Returns the volumes that a node reported, which are none if it did not respond.
 pub(crate) fn reported(result: &Result<wire::VolumeReport, String>) -> &[wire::VolumeSeen] {
@@ -39,12 +37,6 @@ pub(crate) fn gap(result: &Result<wire::VolumeReport, String>) -> Option<String>
         )),
         Err(error) => Some(error.clone()),
     }
-}
-
-/// Returns the first of `nodes` that did not report that its copies keep the files' attributes.
-pub(crate) fn losing_attributes(node_volumes: &NodeVolumes, nodes: [NodeId; 2]) -> Option<NodeId> {
-    let keeps = |node: &NodeId| matches!(node_volumes.get(node), Some(Ok(report)) if report.keeps_attributes);
-    nodes.into_iter().find(|node| !keeps(node))
 }
 
 /// Returns all volumes, sorted by name and then by hostname.

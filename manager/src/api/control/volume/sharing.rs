@@ -8,9 +8,9 @@ use shoal_core::state::State;
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::wire;
 
-use super::list_on_nodes;
-use super::rows::{NodeVolumes, reported};
+use super::rows::reported;
 use crate::api::Api;
+use crate::dispatcher::volumes::NodeVolumes;
 use crate::names::node_name;
 
 /// A node that is slower than this causes no warning.
@@ -41,7 +41,10 @@ pub(super) async fn warnings(
         .filter(|node| !known.contains_key(node))
         .collect();
     let query = wire::LookAtVolumes::default();
-    let others = list_on_nodes(api, state, |node| nodes.contains(&node.id), query, QUERY_TIMEOUT).await;
+    let others = api
+        .dispatcher
+        .list_volumes(state, |node| nodes.contains(&node.id), query, QUERY_TIMEOUT)
+        .await;
     let mut warnings = Vec::new();
     for (node, result) in known.iter().chain(&others) {
         for volume in reported(result)

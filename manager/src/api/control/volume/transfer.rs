@@ -10,11 +10,13 @@ use shoal_proto::wire::{self, bulk_down, restore_volume_up as up};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{node_of, resolve};
-use crate::api::control::volume;
-use crate::api::dispatcher::Pipe;
-use crate::api::write::{WriteContext, actor_name, split_request};
-use crate::api::{Api, ResponseStream, RpcResult, refs};
-use crate::names::node_name;
+use crate::api::write::split_request;
+use crate::api::{Api, refs};
+use crate::commit::WriteContext;
+use crate::dispatcher::Pipe;
+use crate::dispatcher::volumes::has_agent;
+use crate::names::{actor_name, node_name};
+use crate::rpc::{ResponseStream, RpcResult};
 
 /// Streams an archive of the volume from its node to the client.
 pub(crate) async fn backup(
@@ -41,7 +43,12 @@ pub(crate) async fn backup(
         after: request.after,
         operator: actor_name(&caller.actor()),
     };
-    let pipe = Pipe::open(api, node_of(&row)?, bulk_down::Message::SaveVolume(save)).await?;
+    let pipe = Pipe::open(
+        &api.dispatcher,
+        node_of(&row)?,
+        bulk_down::Message::SaveVolume(save),
+    )
+    .await?;
     Ok(Response::new(pipe.download()))
 }
 
@@ -73,7 +80,7 @@ pub(crate) async fn restore(
         exact: false,
         operator: actor_name(&caller.actor()),
     };
-    let pipe = Pipe::open(api, node, bulk_down::Message::FillVolume(fill)).await?;
+    let pipe = Pipe::open(&api.dispatcher, node, bulk_down::Message::FillVolume(fill)).await?;
     let chunks = requests.map(|request| match request?.message {
         Some(up::Message::Piece(bytes)) => Ok(bytes),
         _ => Err(Status::invalid_argument(
@@ -135,7 +142,7 @@ async fn target_node(api: &Api, start: &wire::RestoreVolumeStart) -> Result<Node
     if !start.node.is_empty() {
         return Ok(refs::node(&state, &start.node)?.id);
     }
-    let mut nodes = state.nodes().filter(|node| volume::has_agent(node));
+    let mut nodes = state.nodes().filter(|node| has_agent(node));
     match (nodes.next(), nodes.next()) {
         (Some(only), None) => Ok(only.id),
         _ => Err(Status::invalid_argument(format!(

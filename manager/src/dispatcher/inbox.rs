@@ -21,14 +21,15 @@ use shoal_proto::object::task::TaskStatus;
 use shoal_proto::wire::{self, InvalidField, session_up::Message};
 use tonic::{Code, Status};
 
+use super::Dispatcher;
 use super::handshake::parse_reports;
 use super::reports::QueuedReport;
-use crate::api::{Api, parse_field};
+use crate::rpc::parse_field;
 use crate::state_machine::new_cause;
 
 /// The receiving side of one session.
 pub(super) struct Inbox {
-    pub(super) api: Api,
+    pub(super) dispatcher: Arc<Dispatcher>,
     pub(super) node: NodeId,
     pub(super) session: SessionId,
     /// The node's session epoch, which counts its sessions. It is stored with every status that this session
@@ -50,7 +51,7 @@ impl Inbox {
             Some(Message::Reports(list)) => {
                 for (task, status) in parse_reports(list).map_err(|error| error.within("reports"))? {
                     if let Some(report) = self.record_progress(task, status) {
-                        self.api.reports.push(report).await?;
+                        self.dispatcher.reports.push(report).await?;
                     }
                 }
                 Ok(None)
@@ -86,16 +87,16 @@ impl Inbox {
     ) -> Result<Option<wire::Verdicts>, Status> {
         let ids: Vec<TaskId> = report.iter().map(|(task, _)| *task).collect();
         let is_change = |report: &QueuedReport| {
-            let state = self.api.state();
+            let state = self.dispatcher.store.state();
             let stored = state.task(report.task);
             stored.is_some_and(|stored| is_status_change(stored, &report.status))
         };
         for (task, status) in report {
             if let Some(report) = self.record_progress(task, status).filter(is_change) {
-                self.api.reports.push(report).await?;
+                self.dispatcher.reports.push(report).await?;
             }
         }
-        let state = self.api.state();
+        let state = self.dispatcher.store.state();
         let decisions = decide(&state, self.node, self.applied_version, &ids);
         let removed: Vec<_> = decisions
             .into_iter()
@@ -108,10 +109,10 @@ impl Inbox {
     fn record_progress(&self, task: TaskId, status: TaskStatus) -> Option<QueuedReport> {
         // A node may report only on its own tasks. Other reports are ignored here, though the task may still
         // get a verdict.
-        if self.api.state().task(task)?.plan.node != Some(self.node) {
+        if self.dispatcher.store.state().task(task)?.plan.node != Some(self.node) {
             return None;
         }
-        let recorded = self.api.leader.with_seen(|seen, now| {
+        let recorded = self.dispatcher.store.leader.with_seen(|seen, now| {
             let progress = TaskProgress {
                 node: self.node,
                 state: status.state,
@@ -158,7 +159,7 @@ impl Inbox {
         };
         let unknown_tasks: Result<BTreeMap<TaskId, String>, InvalidField> =
             ids.iter().map(with_container_name).collect();
-        let state = self.api.state();
+        let state = self.dispatcher.store.state();
         Ok(self.decide_unknown_tasks(&state, &unknown_tasks?))
     }
 
@@ -171,21 +172,23 @@ impl Inbox {
     ) -> wire::Verdicts {
         // An agent reports each unknown task only once per session, so add to the strays that are already
         // known.
-        let mut strays = self.api.sessions.strays(self.node);
+        let mut strays = self.dispatcher.sessions.strays(self.node);
         strays.extend(unknown_tasks.clone());
         let strays = strays
             .into_iter()
             .filter(|(id, _)| is_stray(state, *id))
             .take(LIST_ENTRIES_MAX)
             .collect();
-        self.api.sessions.set_strays(self.node, self.session, strays);
+        self.dispatcher
+            .sessions
+            .set_strays(self.node, self.session, strays);
         let ids: Vec<TaskId> = unknown_tasks.keys().copied().collect();
         verdicts(&decide(state, self.node, self.applied_version, &ids))
     }
 
     /// Returns new verdicts for the node's stray tasks after an operator has purged them.
     pub(super) fn verdicts_after_purge(&self, state: &State) -> Option<wire::Verdicts> {
-        let strays = self.api.sessions.strays(self.node);
+        let strays = self.dispatcher.sessions.strays(self.node);
         strays
             .keys()
             .any(|id| !is_stray(state, *id))
@@ -199,7 +202,7 @@ impl Inbox {
         } else {
             EngineHealth::Unresponsive
         };
-        let leader = &self.api.leader;
+        let leader = &self.dispatcher.store.leader;
         let recorded = if engine_report.host_shutdown {
             tracing::info!(node = self.description.hostname, "{HOST_SHUTDOWN}");
             leader.with_seen(|seen, _| seen.host_shutdown(self.node, self.session))
@@ -216,14 +219,14 @@ impl Inbox {
             leader.with_seen(|seen, now| seen.set_engine_health(self.node, self.session, engine_state, now))
         };
         if let Some(Ok(())) = recorded {
-            self.api.leader.wake();
+            self.dispatcher.store.leader.wake();
         }
     }
 
     /// Stores the agent's description if it has changed, or if a raised cluster level can represent more of
     /// it.
     pub(super) async fn store_description(&self) -> Result<(), Status> {
-        let state = self.api.state();
+        let state = self.dispatcher.store.state();
         let description = Some(self.description.clone().for_level(state.level()));
         let is_outdated =
             |node: &&Arc<Node>| node.status.epoch == self.epoch && node.status.description != description;
@@ -232,7 +235,13 @@ impl Inbox {
         };
         let cause = new_cause(Actor::Node(self.node), "description");
         // The future is large and rarely needed, so it is kept out of the session's own.
-        match Box::pin(self.api.commit(cause, set_description(node, description))).await {
+        match Box::pin(
+            self.dispatcher
+                .store
+                .commit(cause, set_description(node, description)),
+        )
+        .await
+        {
             // The node has changed or is gone. The session receives that change, and calls this again.
             Err(status) if matches!(status.code(), Code::Aborted | Code::NotFound) => Ok(()),
             result => result,
@@ -272,7 +281,7 @@ mod tests {
     use shoal_proto::time::Timestamp;
 
     use super::*;
-    use crate::api::error::from_rejection;
+    use crate::rpc::error::from_rejection;
 
     fn apply(state: &mut State, transaction: Transaction) -> Result<(), Code> {
         let proposal = Proposal::new(Timestamp::from_ms(1), Cause::default(), vec![transaction]);

@@ -17,7 +17,7 @@ use tonic::body::Body;
 use tonic::codec::{Codec as _, EncodeBody, SingleMessageCompressionOverride};
 use tonic::{Response, Status};
 
-use crate::api::ResponseStream;
+use crate::rpc::ResponseStream;
 
 /// A response extension. Extensions must be `Clone` and `Sync`, and a body is neither.
 #[derive(Clone)]

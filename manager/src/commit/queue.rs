@@ -1,4 +1,4 @@
-//! Group commit for the API's writes.
+//! Group commit for writes.
 //!
 //! A lone write is proposed immediately. Writes that arrive meanwhile form the next batch, which shares one append and
 //! one fsync on each manager, and one write to the journal.
@@ -20,8 +20,9 @@ use shoal_proto::object::audit::AuditRecord;
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
 
-use super::{audit, error};
+use super::audit;
 use crate::raft::RaftHandle;
+use crate::rpc::error;
 use crate::state_machine::{ApplyReply, StateMachine};
 
 /// Maximum number of writes in the queue, and in one batch.
@@ -31,7 +32,7 @@ const WAIT_MAX: Duration = Duration::from_millis(20);
 
 /// The sending side of the queue. The queue stops when the last clone is dropped.
 #[derive(Debug, Clone)]
-pub struct CommitQueue(mpsc::Sender<QueuedWrite>);
+pub(crate) struct CommitQueue(mpsc::Sender<QueuedWrite>);
 
 struct QueuedWrite {
     proposal: Proposal,
@@ -43,7 +44,7 @@ struct QueuedWrite {
 impl CommitQueue {
     /// Starts the queue of the manager on `node`.
     #[must_use]
-    pub fn start(node: NodeId, raft: RaftHandle, machine: Arc<StateMachine>) -> Self {
+    pub(crate) fn start(node: NodeId, raft: RaftHandle, machine: Arc<StateMachine>) -> Self {
         let (sender, receiver) = mpsc::channel(BATCH_MAX);
         tokio::spawn(run_batches(receiver, move |writes| {
             commit(node, raft.clone(), machine.state(), writes)
@@ -52,7 +53,7 @@ impl CommitQueue {
     }
 
     /// Proposes one log entry and returns the state machine's reply. The change of a `caller` is audited.
-    pub(super) async fn propose(
+    pub(crate) async fn propose(
         &self,
         caller: Option<&Arc<Caller>>,
         proposal: Proposal,
@@ -74,7 +75,7 @@ impl CommitQueue {
     }
 
     /// Like [`Self::propose`], but fails if the state machine rejects a transaction.
-    pub(super) async fn commit(
+    pub(crate) async fn commit(
         &self,
         caller: Option<&Arc<Caller>>,
         proposal: Proposal,

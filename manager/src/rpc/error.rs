@@ -90,7 +90,7 @@ impl From<MembershipError> for Status {
 }
 
 /// Marks the error of a request that may have reached the leader's log.
-pub(super) fn with_unknown_outcome(mut status: Status) -> Status {
+pub(crate) fn with_unknown_outcome(mut status: Status) -> Status {
     status.metadata_mut().insert(OUTCOME_UNKNOWN_METADATA, 1.into());
     status
 }

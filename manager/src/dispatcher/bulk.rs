@@ -13,7 +13,7 @@
 //! The same call also opens pipes, which are dedicated connections for one streaming request each.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use shoal_proto::id::NodeId;
@@ -24,9 +24,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
+use super::Dispatcher;
 use super::pipe::PendingPipe;
-use crate::api::{Api, ResponseStream, first_message};
 use crate::names::with_names;
+use crate::rpc::{ResponseStream, first_message};
 
 /// Time limit for an agent to open the connection.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -104,84 +105,87 @@ impl Drop for CancelOnDrop<'_> {
     }
 }
 
-/// Sends a request to a node's agent and waits, without a time limit, until the agent ends it. Dropping the
-/// future cancels the request.
-pub(crate) async fn send_request(api: &Api, node: NodeId, request: AgentRequest) -> RequestResult {
-    let mut open =
-        ensure_connection(api, node).map_err(|status| with_names(&api.state(), status.message()))?;
-    let opened = tokio::time::timeout(OPEN_TIMEOUT, open.wait_for(|open| *open));
-    if !opened.await.is_ok_and(|open| open.is_ok()) {
-        api.bulk.remove_unopened(node);
-        return Err(format!(
-            "its agent did not open a connection within {OPEN_TIMEOUT:?}"
-        ));
-    }
-    api.bulk.exchange(node, request).await
-}
-
-/// Like [`send_request`], but fails after `timeout`.
-pub(crate) async fn request_with_timeout(
-    api: &Api,
-    node: NodeId,
-    request: AgentRequest,
-    timeout: Duration,
-) -> RequestResult {
-    if !api.sessions.is_open(node) {
-        return Err("its agent is not connected to the managers".to_owned());
-    }
-    let result = tokio::time::timeout(timeout, send_request(api, node, request)).await;
-    result.unwrap_or_else(|_| Err(format!("its agent did not respond within {timeout:?}")))
-}
-
-/// Sends a request that has a single response, and waits for it. The error is a message for the operator.
-pub(crate) async fn query_agent(
-    api: &Api,
-    node: NodeId,
-    request: AgentRequest,
-) -> Result<AgentResponse, String> {
-    let response = request_with_timeout(api, node, request, RESPONSE_TIMEOUT).await?;
-    response.ok_or_else(|| "its agent sent an empty response".to_owned())
-}
-
-/// Returns a watch that turns true once the node's connection is open. Requests a connection from the agent
-/// if there is none.
-fn ensure_connection(api: &Api, node: NodeId) -> Result<watch::Receiver<bool>, Status> {
-    let (bulk_id, receiver) = {
-        let mut state = api.bulk.lock();
-        if let Some(connection) = state
-            .connections
-            .get(&node)
-            .filter(|connection| connection.is_usable())
-        {
-            return Ok(connection.open.subscribe());
+impl Dispatcher {
+    /// Sends a request to a node's agent and waits, without a time limit, until the agent ends it. Dropping the
+    /// future cancels the request.
+    pub(crate) async fn send_request(&self, node: NodeId, request: AgentRequest) -> RequestResult {
+        let mut open = self
+            .ensure_connection(node)
+            .map_err(|status| with_names(&self.store.state(), status.message()))?;
+        let opened = tokio::time::timeout(OPEN_TIMEOUT, open.wait_for(|open| *open));
+        if !opened.await.is_ok_and(|open| open.is_ok()) {
+            self.bulk.remove_unopened(node);
+            return Err(format!(
+                "its agent did not open a connection within {OPEN_TIMEOUT:?}"
+            ));
         }
-        let bulk_id = state.next_id();
-        let open = watch::Sender::new(false);
-        let receiver = open.subscribe();
-        state.connections.insert(
-            node,
-            BulkConnection {
-                bulk_id,
-                open,
-                down: None,
-                requests: BTreeMap::new(),
-            },
-        );
-        (bulk_id, receiver)
-    };
-    let sent = api
-        .sessions
-        .send_command(node, session_down::Message::OpenBulk(wire::OpenBulk { bulk_id }));
-    if let Err(status) = sent {
-        api.bulk.remove_unopened(node);
-        return Err(status);
+        self.bulk.exchange(node, request).await
     }
-    Ok(receiver)
+
+    /// Like [`Self::send_request`], but fails after `timeout`.
+    pub(crate) async fn request_with_timeout(
+        &self,
+        node: NodeId,
+        request: AgentRequest,
+        timeout: Duration,
+    ) -> RequestResult {
+        if !self.sessions.is_open(node) {
+            return Err("its agent is not connected to the managers".to_owned());
+        }
+        let result = tokio::time::timeout(timeout, self.send_request(node, request)).await;
+        result.unwrap_or_else(|_| Err(format!("its agent did not respond within {timeout:?}")))
+    }
+
+    /// Sends a request that has a single response, and waits for it. The error is a message for the operator.
+    pub(crate) async fn query_agent(
+        &self,
+        node: NodeId,
+        request: AgentRequest,
+    ) -> Result<AgentResponse, String> {
+        let response = self.request_with_timeout(node, request, RESPONSE_TIMEOUT).await?;
+        response.ok_or_else(|| "its agent sent an empty response".to_owned())
+    }
+
+    /// Returns a watch that turns true once the node's connection is open. Requests a connection from the agent
+    /// if there is none.
+    fn ensure_connection(&self, node: NodeId) -> Result<watch::Receiver<bool>, Status> {
+        let (bulk_id, receiver) = {
+            let mut state = self.bulk.lock();
+            if let Some(connection) = state
+                .connections
+                .get(&node)
+                .filter(|connection| connection.is_usable())
+            {
+                return Ok(connection.open.subscribe());
+            }
+            let bulk_id = state.next_id();
+            let open = watch::Sender::new(false);
+            let receiver = open.subscribe();
+            state.connections.insert(
+                node,
+                BulkConnection {
+                    bulk_id,
+                    open,
+                    down: None,
+                    requests: BTreeMap::new(),
+                },
+            );
+            (bulk_id, receiver)
+        };
+        let sent = self
+            .sessions
+            .send_command(node, session_down::Message::OpenBulk(wire::OpenBulk { bulk_id }));
+        if let Err(status) = sent {
+            self.bulk.remove_unopened(node);
+            return Err(status);
+        }
+        Ok(receiver)
+    }
 }
 
 /// Handles the `Bulk` call with which an agent opens a requested shared connection or pipe.
 pub(super) async fn attach(
-    api: &Api,
+    dispatcher: &Arc<Dispatcher>,
     node: NodeId,
     mut inbound: Streaming<wire::BulkUp>,
 ) -> Result<ResponseStream<wire::BulkDown>, Status> {
@@ -191,30 +195,30 @@ pub(super) async fn attach(
             "the first message of a bulk connection must be an attach message",
         ));
     };
-    if let Some(pipe) = api.bulk.take_pending_pipe(node, bulk_id) {
+    if let Some(pipe) = dispatcher.bulk.take_pending_pipe(node, bulk_id) {
         return pipe.open(inbound);
     }
     let (down, outbound) = mpsc::channel(REQUEST_BUFFER);
-    if !api.bulk.mark_open(node, bulk_id, down.clone()) {
+    if !dispatcher.bulk.mark_open(node, bulk_id, down.clone()) {
         let text = format!(
             "bulk connection {bulk_id} from node {node} was not requested, or the request has expired"
         );
         return Err(Status::failed_precondition(text));
     }
-    let (api, stop) = (api.clone(), api.stop.clone());
+    let (dispatcher, stop) = (dispatcher.clone(), dispatcher.stop.clone());
     tokio::spawn(async move {
         tokio::select! {
-            () = route_responses(&api, node, &mut inbound) => {}
+            () = route_responses(&dispatcher, node, &mut inbound) => {}
             () = down.closed() => {}
             () = stop.cancelled() => {}
         }
-        api.bulk.remove_connection(node, bulk_id);
+        dispatcher.bulk.remove_connection(node, bulk_id);
     });
     Ok(Box::pin(ReceiverStream::new(outbound)))
 }
 
 /// Delivers each response to its pending request, until the stream ends or has an invalid message.
-async fn route_responses(api: &Api, node: NodeId, inbound: &mut Streaming<wire::BulkUp>) {
+async fn route_responses(dispatcher: &Dispatcher, node: NodeId, inbound: &mut Streaming<wire::BulkUp>) {
     while let Ok(Some(wire::BulkUp {
         message: Some(response),
     })) = inbound.message().await
@@ -236,7 +240,7 @@ async fn route_responses(api: &Api, node: NodeId, inbound: &mut Streaming<wire::
             | AgentResponse::Log(_)
             | AgentResponse::CommandEnd(_) => return,
         };
-        api.bulk.deliver(node, request_id, response);
+        dispatcher.bulk.deliver(node, request_id, response);
     }
 }
 

@@ -18,7 +18,6 @@ use std::time::Duration;
 use shoal_core::ops::operator::{is_use_due, record_use};
 use shoal_core::state::{Proposal, Transaction};
 use shoal_identity::{AccessObserver, Caller, DeniedCall, Subject};
-use shoal_proto::id::NodeId;
 use shoal_proto::object::Actor;
 use shoal_proto::object::audit::{AuditRecord, AuditResult};
 use shoal_proto::object::operator::{LEVEL_MIN, LastUse};
@@ -32,10 +31,11 @@ use tonic::{Request, Response, Status};
 
 pub(crate) use self::record::object_of_action;
 pub(super) use self::record::{attach_record, journal};
-use super::{CommitQueue, RpcResult, parse_field};
+use super::Store;
 use crate::clock::system_now;
-use crate::raft::{Dial, RaftHandle};
-use crate::state_machine::{StateMachine, new_cause};
+use crate::raft::Dial;
+use crate::rpc::{RpcResult, parse_field};
+use crate::state_machine::new_cause;
 
 /// Minimum interval between writes of queued records.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,14 +50,11 @@ const BATCH_MAX: usize = 200;
 
 /// Writes audit records. Clones share their queue.
 #[derive(Clone)]
-pub struct Auditor(Arc<AuditorState>);
+pub(crate) struct Auditor(Arc<AuditorState>);
 
 struct AuditorState {
-    node: NodeId,
-    raft: RaftHandle,
-    machine: Arc<StateMachine>,
+    store: Store,
     dial: Arc<dyn Dial>,
-    commits: CommitQueue,
     queue: Mutex<RecordQueue>,
     queued: Notify,
     /// Held during a flush, so that a reader of the log can wait for one that is in progress.
@@ -105,21 +102,12 @@ impl RecordQueue {
 }
 
 impl Auditor {
-    /// Creates the auditor of the manager on `node`. Its queue is written only while [`Self::run`] runs.
+    /// Creates the auditor. Its queue is written only while [`Self::run`] runs.
     #[must_use]
-    pub fn new(
-        node: NodeId,
-        raft: RaftHandle,
-        machine: Arc<StateMachine>,
-        dial: Arc<dyn Dial>,
-        commits: CommitQueue,
-    ) -> Self {
+    pub(crate) fn new(store: Store, dial: Arc<dyn Dial>) -> Self {
         Self(Arc::new(AuditorState {
-            node,
-            raft,
-            machine,
+            store,
             dial,
-            commits,
             queue: Mutex::default(),
             queued: Notify::new(),
             flushing: tokio::sync::Mutex::default(),
@@ -128,12 +116,12 @@ impl Auditor {
 
     /// Returns the `shoal.v1.Audit` server.
     #[must_use]
-    pub fn server(&self) -> AuditServer<Self> {
+    pub(crate) fn server(&self) -> AuditServer<Self> {
         AuditServer::new(self.clone())
     }
 
     /// Writes queued records until `stop` is cancelled.
-    pub async fn run(self, stop: CancellationToken) {
+    pub(crate) async fn run(self, stop: CancellationToken) {
         let flush_loop = async {
             loop {
                 self.0.queued.notified().await;
@@ -146,7 +134,7 @@ impl Auditor {
 
     /// Returns the record of a successful `action`, without writing it.
     pub(crate) fn record(&self, caller: &Caller, action: &str, object: &str) -> AuditRecord {
-        record::new(&self.0.machine.state(), self.0.node, caller, action, object)
+        record::new(&self.0.store.state(), self.0.store.node, caller, action, object)
     }
 
     /// Records an action that writes no change, and waits briefly for the record to be replicated.
@@ -188,7 +176,7 @@ impl Auditor {
     }
 
     fn is_replicated(&self) -> bool {
-        self.0.machine.state().level() >= LEVEL_MIN
+        self.0.store.state().level() >= LEVEL_MIN
     }
 
     /// Sends records to the leader, and queues them if that fails. A lost use is noted again at the next call.
@@ -211,12 +199,12 @@ impl Auditor {
     }
 
     async fn send(&self, report: wire::AuditReport) -> Result<(), Status> {
-        let leadership = self.0.raft.leadership().borrow().clone();
+        let leadership = self.0.store.raft.leadership().borrow().clone();
         // A proposal without quorum could be committed later, and its retry would then be a duplicate.
         let leader = leadership
             .leader
             .as_ref()
-            .filter(|_| !self.0.raft.is_quorum_lost());
+            .filter(|_| !self.0.store.raft.is_quorum_lost());
         let leader = leader.ok_or_else(|| Status::unavailable("the cluster has no leader"))?;
         if leadership.is_leader() {
             return self.commit(report).await;
@@ -228,7 +216,7 @@ impl Auditor {
 
     /// Proposes the records and the uses separately, because a conflict of a use would discard the records.
     async fn commit(&self, report: wire::AuditReport) -> Result<(), Status> {
-        let state = self.0.machine.state();
+        let state = self.0.store.state();
         let proposal = |transactions| {
             Proposal::new(
                 state.newest_time(),
@@ -247,7 +235,7 @@ impl Auditor {
         }
         transactions.retain(|transaction| !transaction.is_empty());
         if !transactions.is_empty() {
-            self.0.commits.propose(None, proposal(transactions)).await?;
+            self.0.store.queue.propose(None, proposal(transactions)).await?;
         }
         if !report.records.is_empty() {
             let records = report
@@ -259,7 +247,7 @@ impl Auditor {
                 audit,
                 ..proposal(Vec::new())
             };
-            self.0.commits.propose(None, proposal).await?;
+            self.0.store.queue.propose(None, proposal).await?;
         }
         Ok(())
     }
@@ -285,7 +273,7 @@ impl AccessObserver for Auditor {
                 operator_id: identity.subject.id().to_string(),
                 key: key.to_string(),
                 at_ms: now.as_ms(),
-                source: record::source(&self.0.machine.state(), self.0.node, caller),
+                source: record::source(&self.0.store.state(), self.0.store.node, caller),
             };
             self.queue().uses.insert(used.operator_id.clone(), used);
             self.0.queued.notify_one();

@@ -1,7 +1,7 @@
 //! A running manager, for the duration of one cluster membership.
 //!
 //! Wires the components together. Given an identity, it opens the Raft log and then starts the API on the TLS
-//! port and the local socket, the leader loop, housekeeping, autolock and certificate renewal. Shutdown stops
+//! port and the local socket, the leader loop, controllers, autolock and certificate renewal. Shutdown stops
 //! these before it stops Raft.
 
 use std::net::SocketAddr;
@@ -17,7 +17,6 @@ use shoal_daemon::socket::LocalSocket;
 use shoal_identity::{
     AcceptLimits, AuthorizationLayer, Credentials, Identity, LiveCredentials, MembershipState, accept,
 };
-use shoal_proto::id::NodeId;
 use shoal_proto::object::Actor;
 use shoal_proto::unlock_key::UnlockKey;
 use tokio::net::TcpListener;
@@ -29,19 +28,22 @@ use tower::layer::util::{Identity as NoLayer, Stack};
 
 use crate::api::ca::{CaConfig, CaService};
 use crate::api::docker::DockerApiLayer;
-use crate::api::{Api, ApiConfig, Auditor, CommitQueue, Forwarder};
+use crate::api::{Api, ApiConfig, Forwarder, notices};
 use crate::ca::{StateMembership, local_membership_state};
+use crate::commit::Store;
+use crate::commit::audit::Auditor;
+use crate::controllers::{self, ControllerContext};
 use crate::daemon::autolock;
 use crate::daemon::gauges;
 use crate::daemon::identity::{NewCluster, NextKey, run_renewal};
 use crate::daemon::recovery;
 use crate::daemon::reject_log::reject_logger;
-use crate::leader::housekeeping;
+use crate::dispatcher::Dispatcher;
+use crate::leader;
 use crate::leader::watchdog::StepRunner;
-use crate::leader::{self, LeaderHandle};
 use crate::names::with_names;
 use crate::peers::Peers;
-use crate::raft::{self, OpenError, RaftConfig, RaftHandle, RaftRuntime, RequestError};
+use crate::raft::{self, OpenError, RaftConfig, RaftRuntime, RequestError};
 use crate::state_machine::{StateMachine, new_cause};
 
 /// How long shutdown waits for each server or background task before it aborts it.
@@ -55,23 +57,23 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 /// The host-specific configuration of a manager.
 #[derive(Debug, Clone)]
-pub struct ManagerConfig {
+pub(crate) struct ManagerConfig {
     /// The listen address of the TLS server.
-    pub listen: SocketAddr,
+    pub(crate) listen: SocketAddr,
     /// Limits on incoming connections.
-    pub limits: AcceptLimits,
+    pub(crate) limits: AcceptLimits,
     /// Maximum number of certificate requests per second.
-    pub join_rate: u32,
+    pub(crate) join_rate: u32,
     /// Maximum number of nodes in the cluster.
-    pub max_nodes: usize,
+    pub(crate) max_nodes: usize,
     /// The directory of the Raft log and snapshots.
-    pub state_dir: PathBuf,
+    pub(crate) state_dir: PathBuf,
     /// The store of this manager's key and certificate.
-    pub identity_store: IdentityStore,
+    pub(crate) identity_store: IdentityStore,
     /// The daemon's control socket.
-    pub socket: LocalSocket,
+    pub(crate) socket: LocalSocket,
     /// The unlock key, required if autolock is enabled.
-    pub unlock: Option<UnlockKey>,
+    pub(crate) unlock: Option<UnlockKey>,
 }
 
 /// An error in starting a manager or initializing a cluster.
@@ -106,21 +108,17 @@ pub enum StartError {
 }
 
 /// A running manager: its Raft instance, gRPC servers and background tasks.
-pub struct Manager {
+pub(crate) struct Manager {
     /// The cluster and node that its certificate names.
-    pub identity: Identity,
+    pub(crate) identity: Identity,
     /// The current credentials, which are replaced on renewal.
-    pub live_credentials: LiveCredentials,
-    /// The handle to its Raft instance.
-    pub raft: RaftHandle,
-    /// Its replica of the cluster state.
-    pub machine: Arc<StateMachine>,
+    pub(crate) live_credentials: LiveCredentials,
+    pub(crate) store: Store,
+    pub(crate) api: Api,
     /// The CA service, which signs only while this manager is the leader.
-    pub ca: CaService,
-    /// Writes the audit log.
-    pub auditor: Auditor,
-    /// Commits writes in batches.
-    pub commits: CommitQueue,
+    pub(crate) ca: CaService,
+    auditor: Auditor,
+    dispatcher: Arc<Dispatcher>,
     config: ManagerConfig,
     tasks: BackgroundTasks,
     _raft_runtime: RaftRuntime,
@@ -137,7 +135,7 @@ impl Manager {
     ///
     /// # Errors
     /// Fails if the port is in use, the log cannot be opened, or the recovery fails.
-    pub async fn start(
+    pub(crate) async fn start(
         config: ManagerConfig,
         credentials: Credentials,
         local: LocalService,
@@ -158,47 +156,50 @@ impl Manager {
         let (raft_runtime, raft) =
             RaftRuntime::start(raft_config, machine.clone(), Arc::new(peers.clone())).await?;
         let node = identity.node().expect("a manager's certificate names its node");
-        let commits = CommitQueue::start(node, raft.clone(), machine.clone());
-        let auditor = Auditor::new(
-            node,
-            raft.clone(),
-            machine.clone(),
-            Arc::new(peers.clone()),
-            commits.clone(),
-        );
+        let store = Store::start(identity.cluster, node, raft, machine);
+        let tasks = BackgroundTasks::default();
+        let auditor = Auditor::new(store.clone(), Arc::new(peers.clone()));
+        let dispatcher = Dispatcher::start(store.clone(), tasks.stop.clone());
+        let api = Api::new(ApiConfig {
+            store: store.clone(),
+            dispatcher: dispatcher.clone(),
+            auditor: auditor.clone(),
+            forwarder: Forwarder::new(store.raft.clone(), store.machine.clone(), Arc::new(peers.clone())),
+            max_nodes: config.max_nodes,
+            stop: tasks.stop.clone(),
+        });
         let ca = CaService::new(CaConfig {
             identity,
-            raft: raft.clone(),
-            machine: machine.clone(),
-            peers: peers.clone(),
+            store: store.clone(),
+            peers,
             auditor: auditor.clone(),
-            commits: commits.clone(),
             join_rate: config.join_rate,
             max_nodes: config.max_nodes,
         });
         let mut manager = Self {
             identity,
             live_credentials,
-            raft,
-            machine,
+            store,
+            api,
             ca,
             auditor,
-            commits,
+            dispatcher,
             config,
-            tasks: BackgroundTasks::default(),
+            tasks,
             _raft_runtime: raft_runtime,
         };
         if is_recovering {
             manager.recover().await.map_err(StartError::Recovery)?;
         }
-        manager.start_servers(listener, local, peers);
+        manager.start_background_tasks();
+        manager.start_servers(listener, local);
         Ok(manager)
     }
 
     /// Completes a recovery from quorum loss. Waits until the whole log is applied, then records in the state
     /// that this is the only manager.
     async fn recover(&self) -> std::io::Result<()> {
-        let mut leadership = self.raft.leadership();
+        let mut leadership = self.store.raft.leadership();
         let result = leadership
             .wait_for(raft::Leadership::is_ready_leader)
             .await
@@ -206,8 +207,8 @@ impl Manager {
         result.map_err(std::io::Error::other)?;
         let key = self.live_credentials.load().certificate().key();
         let transaction = recovery::recovery_changes(
-            &self.machine.state(),
-            self.node(),
+            &self.store.state(),
+            self.store.node,
             key,
             crate::clock::system_now(),
         );
@@ -220,19 +221,13 @@ impl Manager {
         recovery::clear_request(&self.config.state_dir)
     }
 
-    fn node(&self) -> NodeId {
-        self.identity
-            .node()
-            .expect("a manager's certificate names its node")
-    }
-
-    /// Starts the gRPC servers on the TLS port and the local socket, and all background tasks.
-    fn start_servers(&mut self, listener: TcpListener, local: LocalService, peers: Peers) {
+    /// Starts the gRPC servers on the TLS port and the local socket.
+    fn start_servers(&mut self, listener: TcpListener, local: LocalService) {
         let stop = self.tasks.stop.clone();
-        let machine = self.machine.clone();
+        let machine = self.store.machine.clone();
         let authorization = AuthorizationLayer::new(Arc::new(StateMembership(move || machine.state())))
             .with_observer(Arc::new(self.auditor.clone()));
-        let api = self.start_api(peers);
+        let api = self.api.clone();
         let forward = api.forward_layer();
         let metrics_api = api.clone();
         self.spawn(health::collect_until(
@@ -248,9 +243,9 @@ impl Manager {
         // Only the TLS port serves agent sessions and Raft.
         let remote_routes = routes
             .clone()
-            .add_service(api.dispatcher())
+            .add_service(self.dispatcher.clone().into_server())
             .add_service(self.auditor.server())
-            .add_service(self.raft.service().into_server());
+            .add_service(self.store.raft.service().into_server());
         let remote = server_builder(&authorization, limits, forward.clone()).add_routes(remote_routes);
         self.spawn(async move { log_server_exit("tls", remote.serve_with_incoming(incoming).await) });
 
@@ -263,12 +258,25 @@ impl Manager {
         let local_server = server_builder(&authorization, limits, forward)
             .add_routes(routes.add_service(local.into_server()));
         self.spawn(async move { log_server_exit("local", local_server.serve_with_incoming(incoming).await) });
+    }
 
-        // The background tasks.
+    fn start_background_tasks(&mut self) {
+        let (store, stop) = (self.store.clone(), self.tasks.stop.clone());
+        self.spawn(leader::run(
+            store.leader.clone(),
+            store.raft.clone(),
+            StepRunner::for_core(),
+            stop.clone(),
+        ));
+        let dispatcher = self.dispatcher.clone();
+        let controllers = controllers::run(ControllerContext { store, dispatcher });
+        self.spawn(stop.clone().run_until_cancelled_owned(controllers).map(drop));
+        self.spawn(self.auditor.clone().run(stop.clone()));
+        self.spawn(notices::observe(self.api.clone()));
         let identity_store = self.config.identity_store.clone();
         self.spawn(gauges::run(
-            self.raft.clone(),
-            self.machine.clone(),
+            self.store.raft.clone(),
+            self.store.machine.clone(),
             self.live_credentials.clone(),
             self.config.max_nodes,
             stop.clone(),
@@ -277,45 +285,17 @@ impl Manager {
         self.spawn(autolock::run(
             identity_store.clone(),
             (self.live_credentials.clone(), next_key.clone()),
-            self.raft.clone(),
-            self.machine.clone(),
+            self.store.raft.clone(),
+            self.store.machine.clone(),
             stop.clone(),
         ));
         self.spawn(run_renewal(
             identity_store,
             self.live_credentials.clone(),
             next_key,
-            Arc::new(self.ca.clone()),
+            self.ca.clone(),
             stop,
         ));
-    }
-
-    /// Creates the API for operators and agents, and spawns the leader, audit and housekeeping loops.
-    fn start_api(&mut self, peers: Peers) -> Api {
-        let stop = self.tasks.stop.clone();
-        let (raft, machine) = (self.raft.clone(), self.machine.clone());
-        let leader = LeaderHandle::new(machine.clone());
-        let config = ApiConfig {
-            cluster: self.identity.cluster,
-            node: self.node(),
-            machine: machine.clone(),
-            raft: raft.clone(),
-            leader: leader.clone(),
-            dial: Arc::new(peers),
-            auditor: self.auditor.clone(),
-            max_nodes: self.config.max_nodes,
-            commits: self.commits.clone(),
-            stop: stop.clone(),
-        };
-        self.spawn(leader::run(
-            leader.clone(),
-            raft.clone(),
-            StepRunner::for_core(),
-            stop.clone(),
-        ));
-        self.spawn(self.auditor.clone().run(stop.clone()));
-        self.spawn(housekeeping::run(leader, raft, machine, stop));
-        Api::new(config)
     }
 
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
@@ -327,22 +307,26 @@ impl Manager {
     ///
     /// # Errors
     /// Fails if the first entry cannot be committed.
-    pub async fn init_cluster(&self, new_cluster: &NewCluster, advertise: &str) -> Result<(), StartError> {
+    pub(crate) async fn init_cluster(
+        &self,
+        new_cluster: &NewCluster,
+        advertise: &str,
+    ) -> Result<(), StartError> {
         let node = self.identity.subject.id();
-        self.raft.initialize(&node, advertise).await?;
+        self.store.raft.initialize(&node, advertise).await?;
 
         let cause = new_cause(Actor::Leader, "init");
-        let transaction = new_cluster.first_transaction(self.raft.id(), advertise);
+        let transaction = new_cluster.first_transaction(self.store.raft.id(), advertise);
         let committed = self.ca.propose(&cause, transaction).await;
         committed.map_err(|status| StartError::FirstEntry(status.message().to_owned()))
     }
 
     /// Returns this manager's membership state according to its local state.
     #[must_use]
-    pub fn membership_state(&self) -> MembershipState {
+    pub(crate) fn membership_state(&self) -> MembershipState {
         // Load the state before the credentials. A key goes out of use before the state drops it, so this
         // order cannot pair an old key with a newer state.
-        let state = self.machine.state();
+        let state = self.store.state();
         let credentials = self.live_credentials.load();
         let certificate = credentials.certificate();
         local_membership_state(
@@ -355,12 +339,14 @@ impl Manager {
 
     /// Returns the reasons why this manager cannot take part in consensus. `/healthz` fails if there are any.
     #[must_use]
-    pub fn problems(&self) -> Vec<String> {
+    pub(crate) fn problems(&self) -> Vec<String> {
         let no_quorum = self
+            .store
             .raft
             .is_quorum_lost()
-            .then(|| self.raft.no_quorum_error().to_string());
+            .then(|| self.store.raft.no_quorum_error().to_string());
         let disk_full = self
+            .store
             .raft
             .disk()
             .borrow()
@@ -371,19 +357,19 @@ impl Manager {
 
     /// Returns this manager's advertised `host:port`, as recorded in the state.
     #[must_use]
-    pub fn recorded_address(&self) -> Option<String> {
-        let state = self.machine.state();
+    pub(crate) fn recorded_address(&self) -> Option<String> {
+        let state = self.store.state();
         let node = state.node(self.identity.node()?)?;
         node.plan.manager.as_ref().map(|manager| manager.addr.clone())
     }
 
     /// Shuts down gracefully: transfers leadership, stops the servers and background tasks, and then stops
     /// Raft.
-    pub async fn stop(self) {
-        if self.raft.leadership().borrow().is_leader()
-            && let Some(next) = self.raft.step_down().await
+    pub(crate) async fn stop(self) {
+        if self.store.raft.leadership().borrow().is_leader()
+            && let Some(next) = self.store.raft.step_down().await
         {
-            let next = with_names(&self.machine.state(), &next.to_string());
+            let next = with_names(&self.store.state(), &next.to_string());
             tracing::info!(next, "transferred leadership");
         }
         self.tasks.stop.cancel();
@@ -393,7 +379,7 @@ impl Manager {
                 abort.abort();
             }
         }
-        self.raft.shutdown().await;
+        self.store.raft.shutdown().await;
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use shoal_core::dispatcher::assignment::{AssignmentSet, assignments_for};
 use shoal_core::dispatcher::change_set::ChangeSet;
-use shoal_core::dispatcher::liveness::heartbeat_timeout_ms;
+use shoal_core::dispatcher::liveness::HeartbeatPolicy;
 use shoal_core::seen::Seen;
 use shoal_core::state::{EventBatch, Object, State, StateEvent};
 use shoal_identity::{Caller, Role};
@@ -25,12 +25,14 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
+use super::Dispatcher;
 use super::assignments::{complete, incremental};
 use super::handshake::{self, Hello};
 use super::inbox::Inbox;
 use super::sessions::{AgentInstance, AssignmentUpdate};
-use crate::api::{Api, ResponseStream};
 use crate::ca::rotation;
+use crate::commit::Store;
+use crate::rpc::ResponseStream;
 
 /// Number of outgoing messages buffered for a slow agent.
 const SEND_BUFFER: usize = 16;
@@ -48,55 +50,58 @@ type SessionSender = mpsc::Sender<Result<Box<Message>, Status>>;
 
 /// Starts a session, or redirects the agent if this manager is not the leader.
 pub(super) async fn open(
-    api: &Api,
+    dispatcher: &Arc<Dispatcher>,
     caller: &Caller,
     node: NodeId,
     mut inbound: Streaming<wire::SessionUp>,
 ) -> Result<ResponseStream<wire::SessionDown>, Status> {
-    let leader_term = api.leader.watch_term();
+    let leader_term = dispatcher.store.leader.watch_term();
     if leader_term.borrow().is_none() {
-        return Ok(redirect_stream(api).await);
+        return Ok(redirect_stream(dispatcher).await);
     }
     let hello = handshake::receive_hello(caller, &mut inbound).await?;
     // The commit below can take seconds on a busy leader, which must not count as clock skew.
-    let received_at = api.leader.now();
+    let received_at = dispatcher.store.leader.now();
 
     // Register the session. This fails if another agent has a live session for the node.
-    let state = api.state();
-    let session = api.with_ids(|ids| ids.session(received_at));
+    let state = dispatcher.store.state();
+    let session = dispatcher.store.with_ids(|ids| ids.session(received_at));
     let instance = AgentInstance {
         address: caller.address,
         machine: hello.description.machine,
         boot_id: hello.boot_id.clone(),
     };
-    let liveness_timeout = Duration::from_millis(heartbeat_timeout_ms(state.cluster_spec()));
-    let commands = api.sessions.register(node, session, instance, liveness_timeout)?;
+    let liveness_timeout = Duration::from_millis(HeartbeatPolicy::of(&state).timeout_ms());
+    let commands = dispatcher
+        .sessions
+        .register(node, session, instance, liveness_timeout)?;
     let registration = SessionRegistration {
-        api: api.clone(),
+        dispatcher: dispatcher.clone(),
         node,
         session,
     };
 
     // Record the session in the Raft log and in the leader's memory.
-    let epoch = handshake::record_arrival(api, node, &hello).await?;
-    let opened = api
+    let epoch = handshake::record_arrival(dispatcher, node, &hello).await?;
+    let opened = dispatcher
+        .store
         .leader
         .with_seen(|seen, now| seen.session_opened(node, session, epoch, now));
     if opened.is_none() {
-        return Ok(redirect_stream(api).await);
+        return Ok(redirect_stream(dispatcher).await);
     }
-    api.leader.wake();
-    api.raft.record_new_session();
+    dispatcher.store.leader.wake();
+    dispatcher.store.raft.record_new_session();
     let warnings = handshake::warnings(&state, node, &hello, received_at);
     for warning in &warnings {
         tracing::warn!("{warning}");
     }
-    api.sessions.set_warnings(node, session, warnings.clone());
+    dispatcher.sessions.set_warnings(node, session, warnings.clone());
 
     // Serve the session in its own task.
     let (out, down) = mpsc::channel(SEND_BUFFER);
     let inbox = Inbox {
-        api: api.clone(),
+        dispatcher: dispatcher.clone(),
         node,
         session,
         epoch,
@@ -136,29 +141,34 @@ async fn changed_after(
 
 /// A session's registration in `Sessions`. Dropping it unregisters the session and notifies the leader.
 struct SessionRegistration {
-    api: Api,
+    dispatcher: Arc<Dispatcher>,
     node: NodeId,
     session: SessionId,
 }
 
 impl Drop for SessionRegistration {
     fn drop(&mut self) {
-        let Self { api, node, session } = &*self;
-        api.sessions.unregister(*node, *session);
-        let closed = api
+        let Self {
+            dispatcher,
+            node,
+            session,
+        } = &*self;
+        dispatcher.sessions.unregister(*node, *session);
+        let closed = dispatcher
+            .store
             .leader
             .with_seen(|seen, _| seen.session_closed(*node, *session));
         if closed.is_some() {
-            api.leader.wake();
+            dispatcher.store.leader.wake();
         }
     }
 }
 
 /// Builds a redirect to the leader. Waits briefly for a new leader, so that the agent does not have to search
 /// for it.
-async fn redirect(api: &Api) -> Message {
-    let mut leadership = api.raft.leadership();
-    let own_id = api.raft.id();
+async fn redirect(dispatcher: &Dispatcher) -> Message {
+    let mut leadership = dispatcher.store.raft.leadership();
+    let own_id = dispatcher.store.raft.id();
     let other_leader = leadership.wait_for(|current| {
         current
             .leader
@@ -175,8 +185,8 @@ async fn redirect(api: &Api) -> Message {
     })
 }
 
-async fn redirect_stream(api: &Api) -> ResponseStream<wire::SessionDown> {
-    futures::stream::iter([Ok(wrap(redirect(api).await))]).boxed()
+async fn redirect_stream(dispatcher: &Dispatcher) -> ResponseStream<wire::SessionDown> {
+    futures::stream::iter([Ok(wrap(redirect(dispatcher).await))]).boxed()
 }
 
 fn wrap(message: Message) -> wire::SessionDown {
@@ -229,7 +239,7 @@ impl AgentSession {
         registration: SessionRegistration,
         leader_term: watch::Receiver<Option<u64>>,
     ) -> Self {
-        let state = inbox.api.state();
+        let state = inbox.dispatcher.store.state();
         let set = assignments_for(&state, inbox.node);
         let term = *leader_term.borrow();
         let processed_index = state.index();
@@ -270,7 +280,7 @@ impl AgentSession {
             SessionEnd::Disconnected => ("the agent disconnected", None),
             SessionEnd::Redirect => (
                 "redirected to another manager",
-                Some(Ok(redirect(self.api()).await)),
+                Some(Ok(redirect(&self.inbox.dispatcher).await)),
             ),
             SessionEnd::NodeRemoved => {
                 let message = format!("node {node} was removed from the cluster");
@@ -296,16 +306,16 @@ impl AgentSession {
     /// verdicts on the tasks in `hello`.
     async fn begin(&mut self, hello: Hello, warnings: Vec<String>) -> Result<(), SessionEnd> {
         let (node, session) = (self.inbox.node, self.inbox.session);
-        let state = self.api().state();
-        let heartbeat_period_ms = state.cluster_spec().heartbeat_period_ms;
+        let state = self.store().state();
+        let heartbeat_period_ms = HeartbeatPolicy::of(&state).period_ms;
         let set_period = |seen: &mut Seen, _| seen.set_heartbeat_period(node, session, heartbeat_period_ms);
         // A superseded session finds out at its first heartbeat, so the error can be ignored.
-        let _superseded = self.api().leader.with_seen(set_period);
+        let _superseded = self.store().leader.with_seen(set_period);
         let welcome = wire::Welcome {
             session_id: session.to_string(),
             epoch: self.inbox.epoch,
             heartbeat_period_ms,
-            cluster_id: self.api().cluster.to_string(),
+            cluster_id: self.store().cluster.to_string(),
             node_id: node.to_string(),
             warnings,
         };
@@ -332,8 +342,8 @@ impl AgentSession {
         inbound: &mut Streaming<wire::SessionUp>,
         commands: &mut mpsc::Receiver<Box<Message>>,
     ) -> SessionEnd {
-        let mut applied = self.api().machine.applied();
-        let stop = self.api().stop.clone();
+        let mut applied = self.store().machine.applied();
+        let stop = self.inbox.dispatcher.stop.clone();
         let mut leader_term = self.leader_term.clone();
         // All sessions share these two signals, so subscribing in every iteration would contend for their locks.
         let mut ended = pin!(stop.run_until_cancelled(term_ended(&mut leader_term, self.term)));
@@ -345,7 +355,7 @@ impl AgentSession {
                 up = inbound.message() => self.handle_message(up).boxed(),
                 changed = changed_after(not_before, &mut applied) => match changed {
                     Ok(()) => {
-                        not_before = Instant::now() + update_interval(self.api().sessions.count());
+                        not_before = Instant::now() + update_interval(self.inbox.dispatcher.sessions.count());
                         self.send_updates().boxed()
                     }
                     Err(_) => return SessionEnd::Disconnected,
@@ -394,8 +404,8 @@ impl AgentSession {
     async fn send_updates(&mut self) -> Result<(), SessionEnd> {
         // Read the state before the events. The events then cover the whole state, unless an entry is being
         // applied at this moment.
-        let state = self.api().state();
-        let new_events = self.api().machine.events().all_since(self.processed_index);
+        let state = self.store().state();
+        let new_events = self.store().machine.events().all_since(self.processed_index);
         if new_events
             .as_ref()
             .is_some_and(|(last_index, _)| *last_index < state.index())
@@ -446,22 +456,26 @@ impl AgentSession {
     /// Records an assignment update, and passes the node's resulting acknowledged index to the leader.
     fn record_update(&self, update: AssignmentUpdate) {
         let (node, session) = (self.inbox.node, self.inbox.session);
-        let acknowledged = self.api().sessions.record_update(node, session, update);
+        let acknowledged = self
+            .inbox
+            .dispatcher
+            .sessions
+            .record_update(node, session, update);
         // `seen` is the leader's in-memory record of each node's heartbeats and acknowledged index.
-        let advanced = self.api().leader.with_seen(|seen, _| {
+        let advanced = self.store().leader.with_seen(|seen, _| {
             let old_index = seen.node(node).map(|entry| entry.applied_index);
             // This is not a real heartbeat. The zero timestamp leaves the node's last-seen time unchanged.
             let recorded = seen.heartbeat(node, session, acknowledged, shoal_proto::time::Timestamp::ZERO);
             recorded.is_ok() && old_index.is_some_and(|old_index| old_index < acknowledged)
         });
         if advanced == Some(true) {
-            self.api().leader.notify_ack();
+            self.store().leader.notify_ack();
         }
     }
 
     /// Sends the manager addresses if they have changed.
     async fn send_managers(&mut self) -> Result<(), SessionEnd> {
-        let managers = self.api().raft.voter_addresses();
+        let managers = self.store().raft.voter_addresses();
         if managers == self.sent_managers {
             return Ok(());
         }
@@ -499,7 +513,7 @@ impl AgentSession {
         shoal_proto::level::of_peer(self.inbox.description.level)
     }
 
-    fn api(&self) -> &Api {
-        &self.inbox.api
+    fn store(&self) -> &Store {
+        &self.inbox.dispatcher.store
     }
 }

@@ -21,7 +21,7 @@ use shoal_proto::spec::constraint;
 use crate::ops::{ErrorKind, PlanError};
 use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
 use crate::scheduler::volumes::node_bound;
-use crate::state::predicates::is_global;
+use crate::state::predicates::{is_global, is_lost};
 use crate::state::{State, Transaction};
 use crate::text;
 
@@ -184,6 +184,47 @@ pub fn complete(state: &State, volume: &Volume, relocation: &Relocation) -> Tran
     transaction.put(Volume {
         node: relocation.to,
         ..with_relocation(volume, cleanup)
+    });
+    transaction
+}
+
+/// Returns the moves that have a step left to execute.
+pub fn in_progress(state: &State) -> impl Iterator<Item = (&Arc<Volume>, &Relocation)> {
+    let moves = state
+        .volumes()
+        .filter_map(|volume| Some((volume, volume.relocation.as_ref()?)));
+    moves.filter(|(_, relocation)| !matches!(relocation.state, RelocationState::Failed(_)))
+}
+
+/// Returns the nodes that the current step needs: the source and, during the copy, the destination.
+pub fn needed_nodes(relocation: &Relocation) -> impl Iterator<Item = NodeId> {
+    let destination = (relocation.state == RelocationState::Copying).then_some(relocation.to);
+    std::iter::once(relocation.from).chain(destination)
+}
+
+/// Returns the error of a move whose current step needs a node that is down or removed.
+#[must_use]
+pub fn lost_node_error(state: &State, relocation: &Relocation) -> Option<String> {
+    needed_nodes(relocation).find_map(|id| match state.node(id) {
+        Some(node) => is_lost(node).then(|| format!("node {} is down", node.name())),
+        None => Some(format!("node {id} was removed")),
+    })
+}
+
+/// Records the result of a move's current step.
+#[must_use]
+pub fn finish_step(
+    state: &State,
+    volume: &Volume,
+    relocation: &Relocation,
+    result: Result<(), String>,
+) -> Transaction {
+    let mut transaction = Transaction::new();
+    transaction.put(match (result, &relocation.state) {
+        (Ok(()), RelocationState::Copying) => return complete(state, volume, relocation),
+        // The source was deleted, which is the last step.
+        (Ok(()), _) => with_relocation(volume, None),
+        (Err(error), _) => fail(volume, error),
     });
     transaction
 }

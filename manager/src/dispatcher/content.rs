@@ -7,18 +7,19 @@ use shoal_proto::id::{NodeId, VersionId};
 use shoal_proto::wire;
 use tonic::Status;
 
-use crate::api::{Api, ResponseStream, parse_field};
+use super::Dispatcher;
+use crate::rpc::{ResponseStream, parse_field};
 
 /// Maximum payload of one message.
 const CHUNK_BYTES: usize = 256 * 1024;
 
 pub(super) fn fetch(
-    api: &Api,
+    dispatcher: &Dispatcher,
     node: NodeId,
     version: &str,
 ) -> Result<ResponseStream<wire::ContentChunk>, Status> {
     let version: VersionId = parse_field("version_id", version)?;
-    let state = api.state();
+    let state = dispatcher.store.state();
     // `with_names` replaces unquoted ids in errors with names. The node must not learn this name.
     let denied = || Status::permission_denied(format!("no task on node {node} uses version \"{version}\""));
     let digest = may_fetch(&state, node, version).ok_or_else(denied)?;

@@ -17,7 +17,8 @@ use shoal_proto::time::Timestamp;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Status, Streaming};
 
-use crate::api::{Api, first_message, parse_field, required};
+use super::Dispatcher;
+use crate::rpc::{first_message, parse_field, required};
 use crate::state_machine::new_cause;
 
 /// Clock skew above this limit produces a warning.
@@ -107,8 +108,12 @@ pub(super) fn parse_reports(reports: wire::TaskReports) -> Result<Vec<(TaskId, T
 }
 
 /// Commits the node's arrival and returns the epoch of its new session, which counts the node's sessions.
-pub(super) async fn record_arrival(api: &Api, node: NodeId, hello: &Hello) -> Result<u64, Status> {
-    let state = api.state();
+pub(super) async fn record_arrival(
+    dispatcher: &Dispatcher,
+    node: NodeId,
+    hello: &Hello,
+) -> Result<u64, Status> {
+    let state = dispatcher.store.state();
     let stored = state
         .node(node)
         .ok_or_else(|| Status::permission_denied(format!("node {node} is not a member")))?;
@@ -118,12 +123,14 @@ pub(super) async fn record_arrival(api: &Api, node: NodeId, hello: &Hello) -> Re
         addr: hello.address.or(stored.status.addr),
     };
 
-    let (epoch, change) = liveness::start_session(stored, arrival, api.leader.now());
+    let (epoch, change) = liveness::start_session(stored, arrival, dispatcher.store.leader.now());
     let mut transaction = Transaction::new();
     transaction
         .guard(Guard::Exists(ObjectKey::Node(node)))
         .change(change);
-    api.commit(new_cause(Actor::Node(node), "session"), transaction)
+    dispatcher
+        .store
+        .commit(new_cause(Actor::Node(node), "session"), transaction)
         .await?;
     Ok(epoch)
 }

@@ -10,9 +10,8 @@ use shoal_proto::object::ObjectKind;
 use shoal_proto::object::audit::{AuditRecord, AuditResult};
 use shoal_proto::object::operator::LEVEL_MIN;
 
-use crate::api::write::actor_name;
 use crate::clock::system_now;
-use crate::names::{node_name, with_names};
+use crate::names::{actor_name, node_name, with_names};
 
 /// Maximum length of a record's action, object or reason, in bytes.
 const TEXT_BYTES_MAX: usize = 512;
@@ -33,7 +32,7 @@ pub(super) fn new(state: &State, local: NodeId, caller: &Caller, action: &str, o
 }
 
 /// Returns the record of a caller's change, and adds it to the proposal if the cluster's level has an audit log.
-pub(in crate::api) fn attach_record(
+pub(crate) fn attach_record(
     state: &State,
     local: NodeId,
     caller: &Caller,
@@ -86,7 +85,7 @@ pub(super) fn is_repeat(one: &AuditRecord, other: &AuditRecord) -> bool {
 }
 
 /// Writes a record to the journal. The fields are quoted and escaped, so a name cannot forge a line.
-pub(in crate::api) fn journal(record: &AuditRecord) {
+pub(crate) fn journal(record: &AuditRecord) {
     let AuditRecord {
         operator,
         source,

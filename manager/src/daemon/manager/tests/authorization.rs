@@ -132,7 +132,7 @@ async fn every_method_admits_its_callers_and_denies_all_others() {
             .unwrap(),
         "removed"
     );
-    assert!(fixture.manager.machine.state().node(manager_node).is_none());
+    assert!(fixture.manager.store.state().node(manager_node).is_none());
     fixture.manager.stop().await;
 }
 
@@ -207,15 +207,22 @@ async fn rejects_certificates_of_a_foreign_ca() {
     for row in ACCESS_RULES {
         // The rejection can surface during the handshake or on the first request.
         let Ok(pinned) = &pinned else { break };
-        let request = http::Request::post(format!("http://shoal{}", row.method))
-            .header("content-type", "application/grpc")
-            .body(Body::new(EMPTY_FRAME.to_owned()))
-            .unwrap();
-        assert!(
-            pinned.channel.clone().oneshot(request).await.is_err(),
-            "{}",
-            row.method
-        );
+        let call = || {
+            let request = http::Request::post(format!("http://shoal{}", row.method))
+                .header("content-type", "application/grpc")
+                .body(Body::new(EMPTY_FRAME.to_owned()))
+                .unwrap();
+            tokio::time::timeout(
+                2 * shoal_identity::CONNECT_TIMEOUT,
+                pinned.channel.clone().oneshot(request),
+            )
+        };
+        // A request that is queued just as its connection closes may never complete.
+        let result = match call().await {
+            Ok(result) => result,
+            Err(_) => call().await.unwrap(),
+        };
+        assert!(result.is_err(), "{}", row.method);
     }
     // A join with this cluster's token works, so the failures above were caused by the foreign CA.
     let worker = fixture

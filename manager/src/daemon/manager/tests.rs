@@ -21,7 +21,6 @@ use shoal_proto::wire::ca_client::CaClient;
 
 use crate::ca::{Authority, PublicKey, membership_state, one_use_token, rotation};
 use crate::clock::system_now;
-use crate::daemon::identity::Renewer as _;
 use crate::daemon::recovery;
 use crate::raft::tests::bed::eventually;
 use crate::tests::fixture::{TestManager, clone_credentials, error_message};
@@ -35,7 +34,7 @@ async fn join_records_the_node_and_its_key() {
         .join(&fixture.token(Role::Worker), Role::Worker)
         .await
         .unwrap();
-    let state = fixture.manager.machine.state();
+    let state = fixture.manager.store.state();
     let node = state.node(worker.identity().node().unwrap()).unwrap();
     assert_eq!(node.plan.keys.agent, Some(worker.certificate().key()));
     assert_eq!(node.name(), "worker");
@@ -169,16 +168,16 @@ async fn removed_node_is_rejected_on_its_next_request() {
 async fn second_manager_joins_and_leaves_the_raft_group() {
     let first = TestManager::init().await;
     let second = first.add_manager("second").await;
-    assert_eq!(first.manager.raft.members().voters.len(), 2);
+    assert_eq!(first.manager.store.raft.members().voters.len(), 2);
     let node = second.manager.identity.node().unwrap();
-    let plan = first.manager.machine.state().node(node).unwrap().plan.clone();
+    let plan = first.manager.store.state().node(node).unwrap().plan.clone();
     assert_eq!(plan.manager.unwrap().addr, second.address.to_string());
     assert_eq!(plan.role, shoal_proto::object::node::NodeRole::Manager);
     let mut client = CaClient::new(second.dial(&first).await);
     client.leave_raft(wire::LeaveRaftRequest {}).await.unwrap();
-    assert_eq!(first.manager.raft.members().voters.len(), 1);
+    assert_eq!(first.manager.store.raft.members().voters.len(), 1);
     let key = second.manager.live_credentials.load().certificate().key();
-    let state = first.manager.machine.state();
+    let state = first.manager.store.state();
     // The host has no agent, so its node is removed along with its manager.
     assert_eq!(
         membership_state(&state, &second.manager.identity, &key),
@@ -195,14 +194,14 @@ async fn rejoin_with_a_new_log_replaces_the_old_raft_member() {
     let first = TestManager::init().await;
     let second = first.add_manager("second").await;
     let third = first.add_manager("third").await;
-    let old_id = third.manager.raft.id();
+    let old_id = third.manager.store.raft.id();
     let node = third.manager.identity.node().unwrap();
     // Simulate a join that lost its response and then its log. The new log has a new Raft id.
     let third = third.restart_without_log().await;
-    let new_id = third.manager.raft.id();
+    let new_id = third.manager.store.raft.id();
     assert_ne!(new_id, old_id);
     let voter_ids = |fixture: &TestManager| -> Vec<u64> {
-        let voters = fixture.manager.raft.members().voters;
+        let voters = fixture.manager.store.raft.members().voters;
         voters.iter().map(|voter| voter.raft_id).collect()
     };
     third.join_raft(&first).await;
@@ -233,7 +232,7 @@ async fn leaders_and_followers_get_fresh_certificates() {
     let second = first.add_manager("second").await;
     for fixture in [&first, &second] {
         let old = fixture.manager.live_credentials.load();
-        let fresh = fixture.manager.ca.renew(&old, old.key()).await.unwrap();
+        let fresh = fixture.manager.ca.renew_own(&old, old.key()).await.unwrap();
         assert_eq!(fresh.identity(), old.identity());
         assert_ne!(fresh.certificate().der(), old.certificate().der());
     }
@@ -263,7 +262,7 @@ async fn restart_keeps_identity_and_state() {
     } = store.load().unwrap().unwrap();
     assert_eq!(membership.cluster, cluster);
     let restarted = TestManager::start(temp_dir, store, address, credentials).await;
-    let mut leadership = restarted.manager.raft.leadership();
+    let mut leadership = restarted.manager.store.raft.leadership();
     let leads = leadership.wait_for(|current| current.is_ready_leader());
     tokio::time::timeout(Duration::from_secs(10), leads)
         .await
@@ -272,6 +271,7 @@ async fn restart_keeps_identity_and_state() {
     assert!(
         restarted
             .manager
+            .store
             .machine
             .state()
             .node(worker.identity().node().unwrap())
@@ -366,7 +366,7 @@ async fn cluster_restarts_with_expired_certificates() {
 async fn pending_recovery_runs_at_startup_with_an_expired_certificate() {
     let first = TestManager::init().await;
     let second = first.add_manager("second").await;
-    let with_quorum = recovery::plan(&second.manager.raft, &second.manager.machine.state()).await;
+    let with_quorum = recovery::plan(&second.manager.store.raft, &second.manager.store.state()).await;
     assert!(
         with_quorum.is_err(),
         "recovery must be rejected while there is a quorum"
@@ -374,13 +374,13 @@ async fn pending_recovery_runs_at_startup_with_an_expired_certificate() {
     let first_credentials = clone_credentials(&first.manager.live_credentials.load());
     let expired = expired_credentials(&first.authority(), &second.manager.live_credentials.load());
     eventually("the second manager has both manager addresses", || {
-        second.manager.machine.manager_addresses().len() == 2
+        second.manager.store.machine.manager_addresses().len() == 2
     })
     .await;
 
     // The first manager is lost. The second requests a recovery and restarts with an expired certificate.
     first.manager.stop().await;
-    let plan = recovery::plan(&second.manager.raft, &second.manager.machine.state())
+    let plan = recovery::plan(&second.manager.store.raft, &second.manager.store.state())
         .await
         .unwrap();
     assert!(
@@ -396,7 +396,7 @@ async fn pending_recovery_runs_at_startup_with_an_expired_certificate() {
     assert_eq!(
         (
             second.cluster().incarnation,
-            second.manager.machine.manager_addresses().len()
+            second.manager.store.machine.manager_addresses().len()
         ),
         (2, 1)
     );
@@ -414,7 +414,7 @@ async fn pending_recovery_runs_at_startup_with_an_expired_certificate() {
         .await;
     assert!(crate::daemon::membership::is_superseded(&rejoin.unwrap_err()));
     let third = second.add_manager("third").await;
-    assert_eq!(second.manager.raft.members().voters.len(), 2);
+    assert_eq!(second.manager.store.raft.members().voters.len(), 2);
     third.manager.stop().await;
     second.manager.stop().await;
 }
@@ -449,7 +449,7 @@ async fn root_rotation_waits_for_every_node_then_drops_the_old_root() {
     // In step 1 every node adds the new root to its trusted roots, and in step 2 it gets a certificate from
     // that root. The manager does both on its own, so each step waits for the worker.
     let is_at_step = |step: &str| {
-        let progress = rotation::progress(&fixture.manager.machine.state()).unwrap_or_default();
+        let progress = rotation::progress(&fixture.manager.store.state()).unwrap_or_default();
         progress.starts_with(step) && progress.ends_with("waiting for worker")
     };
     for step in ["step 1", "step 2"] {
@@ -495,7 +495,7 @@ async fn demotion_revokes_the_key_of_a_manager_that_never_joined_raft() {
         .await
         .unwrap();
     let id = unjoined.identity().node().unwrap();
-    let plan = || fixture.manager.machine.state().node(id).unwrap().plan.clone();
+    let plan = || fixture.manager.store.state().node(id).unwrap().plan.clone();
     // Wait for the leader's own write to the new node, which would conflict with the demotion.
     eventually("the node has an overlay number", || plan().overlay.is_some()).await;
     fixture.demote(id).await;

@@ -18,9 +18,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
+use super::Dispatcher;
 use super::bulk::{BulkConnections, OPEN_TIMEOUT, RequestSender, envelope};
-use crate::api::{Api, ResponseStream};
 use crate::names::node_name;
+use crate::rpc::ResponseStream;
 
 /// Maximum number of open pipes per manager, excluding log pipes.
 pub(crate) const PIPES_MAX: usize = 200;
@@ -102,17 +103,21 @@ impl Pipe {
     /// Returns `Aborted` if the agent does not open the connection or the connection is lost. Returns
     /// `FailedPrecondition` if the node has no session, or with the agent's message if the agent cannot
     /// execute the request.
-    pub(crate) async fn open(api: &Api, node: NodeId, message: bulk_down::Message) -> Result<Self, Status> {
+    pub(crate) async fn open(
+        dispatcher: &Dispatcher,
+        node: NodeId,
+        message: bulk_down::Message,
+    ) -> Result<Self, Status> {
         let permit = match message {
-            bulk_down::Message::Logs(_) => api.log_pipes.try_acquire()?,
-            _ => api.pipes.try_acquire()?,
+            bulk_down::Message::Logs(_) => dispatcher.log_pipes.try_acquire()?,
+            _ => dispatcher.pipes.try_acquire()?,
         };
-        let streams = connect(api, node).await?;
+        let streams = connect(dispatcher, node).await?;
         let mut pipe = Self {
-            node_name: node_name(&api.state(), node),
+            node_name: node_name(&dispatcher.store.state(), node),
             down: streams.down,
             up: streams.up,
-            stop: api.stop.clone(),
+            stop: dispatcher.stop.clone(),
             _permit: permit,
         };
         let sent = pipe.down.send(Ok(envelope(REQUEST_ID, message))).await;
@@ -232,9 +237,9 @@ async fn forward_input(input: ResponseStream<bulk_down::Message>, down: RequestS
 }
 
 /// Requests a dedicated connection from the node's agent and waits for it to open.
-async fn connect(api: &Api, node: NodeId) -> Result<PipeStreams, Status> {
+async fn connect(dispatcher: &Dispatcher, node: NodeId) -> Result<PipeStreams, Status> {
     let (opened, streams) = oneshot::channel();
-    let bulk = &api.bulk;
+    let bulk = &dispatcher.bulk;
     let id = {
         let mut state = bulk.lock();
         let id = state.next_id();
@@ -243,7 +248,8 @@ async fn connect(api: &Api, node: NodeId) -> Result<PipeStreams, Status> {
     };
     let _guard = PendingPipeGuard { bulk, id };
     let open = wire::OpenBulk { bulk_id: id };
-    api.sessions
+    dispatcher
+        .sessions
         .send_command(node, session_down::Message::OpenBulk(open))?;
     match tokio::time::timeout(OPEN_TIMEOUT, streams).await {
         Ok(Ok(streams)) => Ok(streams),

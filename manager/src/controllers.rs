@@ -1,0 +1,75 @@
+//! The leader's background work, apart from scheduling.
+//!
+//! A controller is an async function that starts with each term of leadership, and is dropped when the term ends. It
+//! must therefore be safe to cancel at every `await`, and derive its work from the state, so that the next leader
+//! continues it. A pure function in `shoal_core::ops` decides what is due. The controller performs that, and commits
+//! the result.
+
+mod housekeeping;
+mod image_prune;
+mod volume_move;
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::commit::Store;
+use crate::dispatcher::Dispatcher;
+
+/// The argument of every controller.
+#[derive(Clone)]
+pub(crate) struct ControllerContext {
+    pub(crate) store: Store,
+    pub(crate) dispatcher: Arc<Dispatcher>,
+}
+
+/// Runs all controllers whenever this manager is the leader, until the future is dropped.
+pub(crate) async fn run(context: ControllerContext) {
+    in_each_term(context.store.leader.watch_term(), |tasks| {
+        tasks.spawn(housekeeping::run(context.clone()));
+        tasks.spawn(image_prune::run(context.clone()));
+        tasks.spawn(volume_move::run(context.clone()));
+    })
+    .await;
+}
+
+/// Calls `start` when a term begins, and cancels the tasks that it spawned when the term ends.
+async fn in_each_term(mut terms: watch::Receiver<Option<u64>>, start: impl Fn(&mut JoinSet<()>)) {
+    while let Ok(term) = terms.wait_for(Option::is_some).await.map(|term| *term) {
+        let mut tasks = JoinSet::new();
+        start(&mut tasks);
+        if terms.wait_for(|current| *current != term).await.is_err() {
+            return;
+        }
+        tasks.shutdown().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn controllers_start_and_end_with_each_term() {
+        let (term, terms) = watch::channel(None);
+        let (started, mut starts) = mpsc::unbounded_channel();
+        tokio::spawn(in_each_term(terms, move |tasks| {
+            started.send(tasks.spawn(std::future::pending())).unwrap();
+        }));
+        let mut enter = async |next| {
+            term.send_replace(next);
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            starts.try_recv().ok()
+        };
+        assert!(enter(None).await.is_none());
+        let first = enter(Some(1)).await.unwrap();
+        let second = enter(Some(2)).await.unwrap();
+        assert!(first.is_finished() && !second.is_finished());
+        assert!(enter(None).await.is_none() && second.is_finished());
+    }
+}

@@ -1,0 +1,120 @@
+//! The housekeeping controller. It demotes managers, removes drained nodes, drives stack deployments and removals,
+//! advances root CA rotation, and garbage-collects unused blobs and expired tokens.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use shoal_core::ids::IdSource;
+use shoal_core::ops::housekeeping::{DepartureStep, collect_garbage, demoted, departure_step};
+use shoal_core::ops::stack::outcome::reconcile_stack;
+use shoal_core::state::{Proposal, State, Transaction};
+use shoal_proto::id::NodeId;
+use shoal_proto::object::Actor;
+use shoal_proto::object::node::Node;
+
+use super::ControllerContext;
+use crate::ca::rotation;
+use crate::clock::system_now;
+use crate::commit::Store;
+use crate::names::with_names;
+use crate::state_machine::new_cause;
+
+/// Interval between passes while the state does not change. Blobs and tokens expire with time alone.
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+/// Minimum interval between passes. A pass visits every node and stack, so a burst of writes is handled in
+/// one.
+const MIN_INTERVAL: Duration = Duration::from_millis(20);
+/// Retry delay after a failed pass.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+pub(super) async fn run(ControllerContext { store, .. }: ControllerContext) {
+    let mut applied = store.machine.applied();
+    let mut last_error = String::new();
+    loop {
+        applied.mark_unchanged();
+        if let Err(error) = run_pass(&store, &store.state()).await {
+            // Log a persistent error only once.
+            if error != last_error {
+                tracing::warn!(error, "housekeeping failed; retrying");
+                last_error = error;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+            continue;
+        }
+        last_error.clear();
+        tokio::time::sleep(MIN_INTERVAL).await;
+        tokio::time::timeout(IDLE_INTERVAL, applied.changed()).await.ok();
+    }
+}
+
+/// Runs one pass. A failed job, such as a demotion that would lose quorum, does not block the others.
+async fn run_pass(store: &Store, state: &State) -> Result<(), String> {
+    let mut results = Vec::new();
+    let (members, now) = (store.raft.members(), store.leader.now());
+    let raft_ids: BTreeMap<NodeId, u64> = members
+        .all()
+        .filter_map(|member| Some((member.node.parse().ok()?, member.raft_id)))
+        .collect();
+    for node in state.nodes() {
+        results.push(
+            match departure_step(state, node, raft_ids.get(&node.id).copied(), now) {
+                Some(DepartureStep::Demote { raft_id }) => demote(store, node, raft_id).await,
+                Some(DepartureStep::Delete(transaction)) => {
+                    propose(store, transaction, &format!("node rm {}", node.name())).await
+                }
+                None => continue,
+            },
+        );
+    }
+    if !state.is_paused() {
+        results.push(reconcile_stacks(store, state).await);
+    }
+    if let Some(cluster) = rotation::advance(state) {
+        let mut transaction = Transaction::new();
+        transaction.put(cluster);
+        results.push(propose(store, transaction, "cluster ca --rotate").await);
+    }
+    let garbage = collect_garbage(state, now, system_now());
+    if !garbage.is_empty() {
+        results.push(propose(store, garbage, "garbage collection").await);
+    }
+    let errors: Vec<String> = results.into_iter().filter_map(Result::err).collect();
+    if errors.is_empty() {
+        return Ok(());
+    }
+    Err(with_names(state, &errors.join("; ")))
+}
+
+/// Drives each stack deployment and removal to completion, even if the client that started it has
+/// disconnected.
+async fn reconcile_stacks(store: &Store, state: &State) -> Result<(), String> {
+    let mut ids = IdSource::from_entropy(rand::random());
+    for stack in state.stacks() {
+        if let Some((transaction, action)) = reconcile_stack(state, &mut ids, store.leader.now(), stack) {
+            propose(store, transaction, &action).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn demote(store: &Store, node: &Node, raft_id: Option<u64>) -> Result<(), String> {
+    if let Some(raft_id) = raft_id {
+        // This fails if leadership was transferred, or the removal would lose quorum. The next pass retries.
+        let removed = store.raft.ensure_removed(raft_id).await;
+        removed.map_err(|error| format!("cannot demote node {}: {error}", node.id))?;
+    }
+    let mut transaction = Transaction::new();
+    transaction.put(demoted(node));
+    propose(store, transaction, &format!("node demote {}", node.name())).await
+}
+
+/// Proposes a transaction. A conflict is not an error, because the next pass sees the new state.
+async fn propose(store: &Store, transaction: Transaction, action: &str) -> Result<(), String> {
+    let proposal = Proposal::new(
+        store.leader.now(),
+        new_cause(Actor::Leader, action),
+        vec![transaction],
+    );
+    let reply = store.queue.propose(None, proposal).await;
+    reply.map(drop).map_err(|status| status.message().to_owned())
+}

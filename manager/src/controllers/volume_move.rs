@@ -1,0 +1,184 @@
+//! The controller that executes `shoal volume move`. A move is stored in its volume's
+//! `relocation` field, and has up to two steps: copy the files to the destination once the volume's tasks
+//! have stopped, then delete the source if that was requested. [`shoal_core::ops::volume_move`] plans the
+//! state changes.
+//!
+//! A move always terminates. It fails if one of its nodes is lost or the copy fails repeatedly, and the
+//! volume then stays on its source node. A new leader restarts the copy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use shoal_core::ops::{PlanContext, volume_move};
+use shoal_proto::id::{TaskId, VolumeId};
+use shoal_proto::object::volume::{Relocation, RelocationState, Volume};
+use shoal_proto::wire::{self, bulk_down};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+
+use super::ControllerContext;
+use crate::commit::WriteContext;
+use crate::dispatcher::Pipe;
+use crate::dispatcher::volumes::{LIST_TIMEOUT, losing_attributes};
+use crate::names::with_names;
+
+const ATTEMPTS_MAX: u32 = 4;
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+const SESSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The operator name that the agents log for the copy.
+const OPERATOR: &str = "volume move";
+
+/// Runs one job for each volume that is being moved. Any change to the volume restarts its job.
+pub(super) async fn run(context: ControllerContext) {
+    let mut applied = context.store.machine.applied();
+    // Keyed by volume id and version.
+    let mut jobs: BTreeMap<(VolumeId, u64), AbortOnDropHandle<()>> = BTreeMap::new();
+    applied.mark_changed();
+    while applied.changed().await.is_ok() {
+        // The jobs that remain in here are outdated, and dropping them aborts them.
+        let mut previous = std::mem::take(&mut jobs);
+        for (volume, relocation) in volume_move::in_progress(&context.store.state()) {
+            let key = (volume.id, volume.meta.version);
+            let job = previous.remove(&key).unwrap_or_else(|| {
+                let step = run_step(context.clone(), volume.clone(), relocation.clone());
+                AbortOnDropHandle::new(tokio::spawn(step))
+            });
+            jobs.insert(key, job);
+        }
+    }
+}
+
+/// Executes the current step of a move and records its result.
+async fn run_step(context: ControllerContext, volume: Arc<Volume>, relocation: Relocation) {
+    let store = &context.store;
+    let result = tokio::select! {
+        result = with_retries(&context, &volume, &relocation) => result,
+        error = store.wait_for(|state| volume_move::lost_node_error(state, &relocation)) => Err(error),
+    };
+    let write = WriteContext::for_leader(store, format!("volume move {}", volume.name));
+    let mut plan = |plan: &mut PlanContext<'_>| {
+        Ok(volume_move::finish_step(
+            plan.state,
+            &volume,
+            &relocation,
+            result.clone(),
+        ))
+    };
+    while let Err(status) = store.write(&write, None, &mut plan).await {
+        tracing::warn!(
+            volume = volume.name,
+            error = status.message(),
+            "cannot record the step of a volume move; retrying"
+        );
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Copies the volume or deletes its source, depending on the step. Makes up to `ATTEMPTS_MAX` attempts.
+async fn with_retries(
+    context: &ControllerContext,
+    volume: &Volume,
+    relocation: &Relocation,
+) -> Result<(), String> {
+    let mut attempt = 1;
+    loop {
+        // After a leader change, the agents need a moment to reopen their sessions.
+        while !volume_move::needed_nodes(relocation).all(|node| context.dispatcher.sessions.is_open(node)) {
+            tokio::time::sleep(SESSION_POLL_INTERVAL).await;
+        }
+        let result = match relocation.state {
+            RelocationState::Copying => copy(context, volume, relocation)
+                .await
+                .map_err(|status| with_names(&context.store.state(), status.message())),
+            _ => {
+                context
+                    .dispatcher
+                    .remove_volume(relocation.from, &volume.name)
+                    .await
+            }
+        };
+        match result {
+            Err(error) if attempt < ATTEMPTS_MAX => {
+                tracing::warn!(volume = volume.name, error, "a volume move failed; retrying")
+            }
+            result => return result,
+        }
+        attempt += 1;
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Returns whether the copy must keep all attributes. That is the case unless the command warned of their loss.
+async fn is_exact(context: &ControllerContext, relocation: &Relocation) -> Result<bool, Status> {
+    let (ends, query) = ([relocation.from, relocation.to], wire::LookAtVolumes::default());
+    let reports = context
+        .dispatcher
+        .list_volumes(
+            &context.store.state(),
+            |node| ends.contains(&node.id),
+            query,
+            LIST_TIMEOUT,
+        )
+        .await;
+    if let Some(error) = reports.values().find_map(|result| result.as_ref().err()) {
+        return Err(Status::aborted(format!("cannot query a node: {error}")));
+    }
+    match losing_attributes(&reports, ends) {
+        Some(node) if relocation.remove_source => Err(Status::failed_precondition(format!(
+            "node {node} would lose ACLs and extended attributes: move the volume without --remove-source"
+        ))),
+        losing => Ok(losing.is_none()),
+    }
+}
+
+/// Waits until no task uses the volume, then pipes it from the source agent to the destination agent. The
+/// destination verifies the checksum, and creates the volume only after all data has arrived.
+async fn copy(context: &ControllerContext, volume: &Volume, relocation: &Relocation) -> Result<(), Status> {
+    // Collecting into an `Option` yields `None` until all users have ended.
+    let ended_tasks: BTreeSet<TaskId> = context
+        .store
+        .wait_for(|state| {
+            let users = volume_move::users(state, volume);
+            users
+                .map(|task| task.status.state.is_terminal().then_some(task.id))
+                .collect()
+        })
+        .await;
+    let (name, operator) = (volume.name.clone(), OPERATOR.to_owned());
+    let save = wire::SaveVolumeOnNode {
+        name: name.clone(),
+        operator: operator.clone(),
+        ..Default::default()
+    };
+    // The destination had no such volume when the move began, so an existing one is left over from an earlier
+    // attempt.
+    let fill = wire::FillVolumeOnNode {
+        name,
+        replace: true,
+        operator,
+        exact: is_exact(context, relocation).await?,
+    };
+    let source = Pipe::open(
+        &context.dispatcher,
+        relocation.from,
+        bulk_down::Message::SaveVolume(save),
+    )
+    .await?;
+    let destination = Pipe::open(
+        &context.dispatcher,
+        relocation.to,
+        bulk_down::Message::FillVolume(fill),
+    )
+    .await?;
+    // The first chunk is empty and only signals the start of the transfer.
+    let chunks = source.download().skip(1).map_ok(|chunk| chunk.bytes);
+    destination.upload(chunks.boxed()).await?;
+
+    // A scheduling step that began before the move may have placed one more task on the source.
+    if volume_move::users(&context.store.state(), volume).any(|task| !ended_tasks.contains(&task.id)) {
+        return Err(Status::aborted("a task used the volume during the copy"));
+    }
+    Ok(())
+}
