@@ -103,7 +103,6 @@ enum LoopInput {
 
 impl Agent {
     /// Creates the loop and its handle from the persisted state.
-    #[must_use]
     pub fn new(deps: AgentDeps, saved: PersistedState) -> (Self, AgentHandle) {
         let (commands_tx, commands) = mpsc::unbounded_channel();
         let network = NodeNetwork::start(

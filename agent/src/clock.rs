@@ -7,7 +7,6 @@ use shoal_proto::time::Timestamp;
 
 /// Returns a monotonic timestamp: the wall-clock time at the first call plus the time elapsed since. Setting
 /// the system clock therefore does not shorten or extend a wait.
-#[must_use]
 pub fn now() -> Timestamp {
     static START: OnceLock<(Timestamp, Instant)> = OnceLock::new();
     let (start_time, start_instant) = START.get_or_init(|| (wall(), Instant::now()));
@@ -16,7 +15,6 @@ pub fn now() -> Timestamp {
 
 /// Returns the wall-clock time. Use it for display and for the managers' clock-skew check, never for
 /// timeouts.
-#[must_use]
 #[expect(clippy::disallowed_methods, reason = "only this module reads the clock")]
 pub fn wall() -> Timestamp {
     let since_epoch = SystemTime::now()
@@ -27,7 +25,6 @@ pub fn wall() -> Timestamp {
 
 /// Parses an RFC 3339 time, in UTC or with an offset, into nanoseconds since the Unix epoch. Returns `None`
 /// for invalid text and for times before the epoch, such as the Engine's zero time in year 1.
-#[must_use]
 pub fn parse_rfc3339_ns(text: &str) -> Option<u64> {
     let time: jiff::Timestamp = text.parse().ok()?;
     u64::try_from(time.as_nanosecond()).ok()

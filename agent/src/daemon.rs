@@ -128,7 +128,6 @@ enum MembershipEnd {
 
 /// Runs the daemon until `stop` is cancelled or the node is removed from its cluster.
 ///
-/// # Errors
 /// Fails if startup fails, the stored identity or state is unusable, or the Engine is unsupported.
 pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonError> {
     let engine = DockerEngine::new(&args.engine);

@@ -67,7 +67,6 @@ struct Shared {
 impl DockerSockets {
     /// Serves `docker.sock` in `run_dir`, and finds the task sockets of the previous agent process.
     ///
-    /// # Errors
     /// Fails if the socket cannot be bound.
     pub fn start(run_dir: &Path, engine_socket: PathBuf, managers: Managers) -> io::Result<Self> {
         let path = run_dir.join("docker.sock");

@@ -55,15 +55,12 @@ pub use shoal_proto::usage::Usage;
 
 /// Label with the cluster's id. The agent never modifies a container or network without it.
 pub const LABEL_CLUSTER: &str = "io.shoal.cluster";
-/// Label with the node's id.
 pub const LABEL_NODE: &str = "io.shoal.node";
-/// Label with the task's id.
 pub const LABEL_TASK: &str = "io.shoal.task";
 /// Label with the node's session epoch when the container was created.
 pub const LABEL_EPOCH: &str = "io.shoal.epoch";
 /// Label with the host's boot id when the container was created.
 pub const LABEL_BOOT: &str = "io.shoal.boot";
-/// Label with the revision's id.
 pub const LABEL_REVISION: &str = "io.shoal.revision";
 /// Label with the id of a cluster network.
 pub const LABEL_NETWORK: &str = "io.shoal.network";
@@ -98,7 +95,6 @@ pub enum EngineError {
          shoal-agent", API_MIN.0, API_MIN.1
     )]
     UnsupportedVersion {
-        /// The Engine's version.
         version: String,
         /// The Engine's API version.
         api: String,
@@ -112,7 +108,6 @@ pub enum EngineError {
     /// The Engine is too old for a feature that the task uses.
     #[error("{feature} requires Docker Engine API {required_api}, but this node has API {api}")]
     UnsupportedFeature {
-        /// The name of the feature.
         feature: String,
         /// The Engine's API version.
         api: String,
@@ -124,13 +119,11 @@ pub enum EngineError {
 impl EngineError {
     /// Returns whether the Engine did not respond, in which case a later retry may succeed without
     /// intervention.
-    #[must_use]
     pub fn is_unreachable(&self) -> bool {
         matches!(self, Self::Unreachable(_))
     }
 
     /// Returns whether the agent cannot work with this Engine at all.
-    #[must_use]
     pub fn is_unsupported(&self) -> bool {
         matches!(self, Self::UnsupportedVersion { .. } | Self::Rootless)
     }
@@ -217,7 +210,6 @@ pub enum Health {
 /// The result of inspecting a task's container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObservedContainer {
-    /// The container id.
     pub id: String,
     /// The container name, without the leading slash.
     pub name: String,
@@ -225,7 +217,6 @@ pub struct ObservedContainer {
     pub task: TaskId,
     /// The host's boot id when the container was created.
     pub boot: String,
-    /// The lifecycle state.
     pub state: ContainerState,
     /// The health status. `None` without a health check, or after the container has exited.
     pub health: Option<Health>,
@@ -252,13 +243,11 @@ pub struct ObservedContainer {
 /// An entry of the container list, with enough detail to decide whether the container needs an inspection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedContainer {
-    /// The container id.
     pub id: String,
     /// The container name, without the leading slash.
     pub name: String,
     /// The task that the container belongs to.
     pub task: TaskId,
-    /// The lifecycle state.
     pub state: ContainerState,
     /// The health status, without the check's output. `None` without a health check.
     pub health: Option<Health>,
@@ -281,7 +270,6 @@ impl From<&ObservedContainer> for ListedContainer {
 
 impl ListedContainer {
     /// Returns whether the state or health differs from the last inspection, or there has been none.
-    #[must_use]
     pub fn differs(&self, known: Option<&ObservedContainer>) -> bool {
         let status = |health: &Option<Health>| health.as_ref().map(std::mem::discriminant);
         known.is_none_or(|known| known.state != self.state || status(&known.health) != status(&self.health))
@@ -330,7 +318,6 @@ pub struct VolumePlan {
     pub name: String,
     /// The volume driver. Empty means `local`.
     pub driver: String,
-    /// Options for the driver.
     pub options: BTreeMap<String, String>,
     /// Labels to set when the volume is created.
     pub labels: BTreeMap<String, String>,
@@ -361,7 +348,6 @@ pub struct LogQuery {
 /// A chunk of a container's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogChunk {
-    /// Whether the chunk is from stderr.
     pub stderr: bool,
     /// The Engine's RFC 3339 timestamp, or empty if it sent none.
     pub time: String,
@@ -500,7 +486,6 @@ pub trait Engine: Send + Sync + 'static {
     async fn exchange_volumes(&self, cluster: ClusterId, target: &str, replacement: &str)
     -> EngineResult<()>;
 
-    /// Streams a container's log.
     async fn logs(&self, container: &str, query: LogQuery) -> EngineResult<EngineStream<LogChunk>>;
 
     /// Returns a container's current resource usage.
@@ -509,7 +494,6 @@ pub trait Engine: Send + Sync + 'static {
     /// Starts a command in a running container.
     async fn exec(&self, container: &str, command: &CommandSpec) -> EngineResult<Execution>;
 
-    /// Resizes a command's terminal.
     async fn resize(&self, execution: &str, size: TerminalSize) -> EngineResult<()>;
 
     /// Returns a command's exit code, or `None` while it runs.

@@ -147,7 +147,6 @@ impl AgentHandle {
     }
 
     /// Returns a task's name for a message, or its id if the task is not assigned to this node.
-    #[must_use]
     pub fn task_name(&self, task: TaskId) -> String {
         self.state.borrow().assignments.task_name(task)
     }

@@ -95,7 +95,6 @@ impl Reporter {
     }
 
     /// Returns how long the unsent reports may wait, or `None` if there are none.
-    #[must_use]
     pub fn max_delay(&self) -> Option<Duration> {
         if self.engine_changed || self.unknown_changed {
             return Some(Duration::ZERO);

@@ -32,7 +32,6 @@ pub enum SecretsError {
     Io {
         /// The affected file or directory.
         path: PathBuf,
-        /// The underlying error.
         source: io::Error,
     },
     /// The secrets directory is not in memory, and mounting a tmpfs on it failed.
@@ -40,7 +39,6 @@ pub enum SecretsError {
     TmpfsMount {
         /// The secrets directory.
         path: PathBuf,
-        /// The mount error.
         source: io::Error,
     },
 }
@@ -81,7 +79,6 @@ pub struct SecretFiles {
 
 impl SecretFiles {
     /// Uses the given root directories without creating them.
-    #[must_use]
     pub fn new(secrets: impl Into<PathBuf>, configs: impl Into<PathBuf>) -> Self {
         Self {
             secrets: secrets.into(),
@@ -92,7 +89,6 @@ impl SecretFiles {
     /// Creates both directories and mounts a tmpfs on the secrets directory, unless it is already in memory,
     /// as when a systemd unit has mounted one.
     ///
-    /// # Errors
     /// Fails if a directory cannot be created or the tmpfs cannot be mounted.
     pub fn prepare(&self) -> Result<(), SecretsError> {
         make_dir(&self.configs)?;
@@ -123,7 +119,6 @@ impl SecretFiles {
     /// Only numeric owners are applied here. An owner given by name is set with [`SecretFiles::set_owner`]
     /// once the container's `/etc/passwd` and `/etc/group` can be read.
     ///
-    /// # Errors
     /// Fails on a file system error.
     pub fn write(&self, task: TaskId, files: &[NewFile<'_>]) -> Result<Vec<PathBuf>, SecretsError> {
         let mut paths = Vec::new();
@@ -139,7 +134,6 @@ impl SecretFiles {
 
     /// Sets the owner and group of a file.
     ///
-    /// # Errors
     /// Fails if `chown` fails.
     pub fn set_owner(path: &Path, uid: u32, gid: u32) -> Result<(), SecretsError> {
         chown(path, Some(uid), Some(gid)).map_err(io_error(path))
@@ -147,7 +141,6 @@ impl SecretFiles {
 
     /// Removes the files of all tasks that are not in `wanted`. Returns the tasks that had files removed.
     ///
-    /// # Errors
     /// Fails on a file system error. A directory that cannot be removed does not prevent the removal of the
     /// others.
     pub fn sweep(&self, wanted: &BTreeSet<TaskId>) -> Result<BTreeSet<TaskId>, SecretsError> {
@@ -224,7 +217,6 @@ fn task_dirs(root: &Path) -> Result<Vec<(TaskId, PathBuf)>, SecretsError> {
 }
 
 /// Looks up a user or group name in the content of `/etc/passwd` or `/etc/group` and returns its numeric id.
-#[must_use]
 pub fn lookup_id(database: &str, wanted: &str) -> Option<u32> {
     database.lines().find_map(|line| {
         // A line starts with `NAME:PASSWORD:ID`.

@@ -68,7 +68,6 @@ const START_TRIES_MAX: u32 = 3;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Record")]
 pub struct TaskRecord {
-    /// The task id.
     pub task: TaskId,
     /// The latest status. Its version counts the changes made on this node.
     pub status: TaskStatus,
@@ -179,7 +178,6 @@ pub enum DesiredTask<'a> {
 
 impl TaskRecord {
     /// Creates the record of a new task, in the `Accepted` state.
-    #[must_use]
     pub fn new(task: TaskId, now: Timestamp) -> Self {
         let mut record = Self {
             task,
@@ -201,7 +199,6 @@ impl TaskRecord {
 
     /// Creates a record from the status that the managers hold. A task that is past `Ready` keeps that status
     /// and counts as started, so it is never run again.
-    #[must_use]
     pub fn resume(task: TaskId, reported: &TaskStatus, env: &NodeEnv) -> Self {
         let mut record = Self::new(task, env.now);
         if reported.state > TaskState::Ready {

@@ -151,7 +151,6 @@ impl SimulatedNode {
         panic!("does not settle: {:?}", self.engine.calls);
     }
 
-    /// Returns the status of task `n`.
     pub(crate) fn status(&self, n: u64) -> &TaskStatus {
         &self.local.records[&task_id(n)].status
     }

@@ -130,7 +130,6 @@ pub struct VolumeListing {
 
 /// Lists all volumes except staging volumes.
 ///
-/// # Errors
 /// Fails if the Engine cannot list its local volumes.
 pub async fn list(
     engine: &dyn Engine,
@@ -183,7 +182,6 @@ fn in_use_error(volume: &ObservedVolume, user: &VolumeUser, remedy: &str) -> Vol
 /// Removes a volume and its data, along with the cluster's exited containers that mount it. Succeeds if the
 /// volume does not exist.
 ///
-/// # Errors
 /// Fails if a container that has not exited, or any container from outside the cluster, uses the volume.
 pub async fn remove(engine: &dyn Engine, cluster: ClusterId, name: &str) -> Result<(), VolumeError> {
     let Some(volume) = find(engine, cluster, name).await? else {
@@ -202,7 +200,6 @@ pub async fn remove(engine: &dyn Engine, cluster: ClusterId, name: &str) -> Resu
 
 /// Streams a backup of a volume to `out`, ending with its checksum.
 ///
-/// # Errors
 /// Fails if the volume does not exist, has a writer that `live` does not allow, or cannot be read completely.
 /// The data sent until then lacks the trailer that marks a valid backup.
 pub async fn backup(
@@ -236,7 +233,6 @@ pub async fn backup(
 /// this future to completion even if the receiver of `out` is dropped. In that case a running `before` hook
 /// is terminated immediately.
 ///
-/// # Errors
 /// Fails like [`backup`], or if a hook fails.
 pub async fn backup_with_hooks(
     engine: &Arc<dyn Engine>,

@@ -118,7 +118,6 @@ pub enum TopLevelCommand {
 
 impl Cli {
     /// Adds a tip to the error for a subcommand that lacks its group, such as `scale` for `service scale`.
-    #[must_use]
     pub fn suggest_group(mut error: clap::Error) -> clap::Error {
         let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else {
             return error;
@@ -137,7 +136,6 @@ impl Cli {
     }
 
     /// Returns whether the command handles interrupts itself, because it must clean up before it exits.
-    #[must_use]
     pub const fn handles_interrupts(&self) -> bool {
         matches!(
             self.command,
@@ -147,7 +145,6 @@ impl Cli {
 
     /// Runs the command.
     ///
-    /// # Errors
     /// Returns the command's error. [`crate::exit::from_error`] maps it to an exit code.
     pub async fn run(self) -> anyhow::Result<Exit> {
         if self.stale && !self.command.is_read_only() {

@@ -149,7 +149,6 @@ impl From<RegistryCredential> for wire::RegistryCredential {
 impl ClusterClient {
     /// Connects to a manager of the target cluster.
     ///
-    /// # Errors
     /// Fails if no manager responds.
     pub async fn connect(target: ConnectTarget, freshness: Freshness) -> anyhow::Result<Self> {
         let mode = if freshness == Freshness::BestEffort {
@@ -174,7 +173,6 @@ impl ClusterClient {
     }
 
     /// Returns whether the last response reported that scheduling is paused after a restore.
-    #[must_use]
     pub const fn is_paused(&self) -> bool {
         self.paused
     }
@@ -211,7 +209,6 @@ impl ClusterClient {
 
     /// Returns the Raft index of the latest change.
     ///
-    /// # Errors
     /// Fails if there is no leader.
     pub async fn latest_index(&mut self) -> anyhow::Result<u64> {
         Ok(self.brief_status().await?.index)

@@ -3,7 +3,6 @@
 use shoal_proto::time::Timestamp;
 
 /// Returns the current wall-clock time.
-#[must_use]
 #[expect(clippy::disallowed_methods, reason = "the one place that reads the time")]
 pub(crate) fn now() -> Timestamp {
     let since_epoch = std::time::SystemTime::now()
@@ -13,7 +12,6 @@ pub(crate) fn now() -> Timestamp {
 }
 
 /// Generates a request ID from the time and random bits, so it is unique without coordination.
-#[must_use]
 pub(crate) fn request_id() -> String {
     shoal_proto::id::RequestId::new(now(), rand::random()).to_string()
 }

@@ -32,7 +32,6 @@ use crate::render::table::natural_cmp;
 /// Timeouts for fetching names from a manager.
 #[derive(Debug, Clone, Copy)]
 pub struct CompletionTimeouts {
-    /// Timeout for connecting.
     pub connect: Duration,
     /// Timeout for the whole lookup, including the connection.
     pub total: Duration,

@@ -17,8 +17,7 @@ pub struct ConfirmArgs {
 impl ConfirmArgs {
     /// Prompts the user to confirm the action described by `description`, unless `--force` is set.
     ///
-    /// # Errors
-    /// If the user declines or presses Ctrl-C, or standard input is not a terminal.
+    /// Fails if the user declines or presses Ctrl-C, or standard input is not a terminal.
     pub async fn confirm(self, description: &str) -> anyhow::Result<()> {
         if self.force {
             return Ok(());

@@ -13,8 +13,7 @@ pub(crate) const TEMPLATE_DRIVER: &str = "golang";
 
 /// Returns whether the content is plain or a template, and validates it if a driver is given.
 ///
-/// # Errors
-/// If the driver is unknown or the template is invalid. Syntax errors include the line and column.
+/// Fails if the driver is unknown or the template is invalid. Syntax errors include the line and column.
 pub(crate) fn validate(driver: Option<&str>, bytes: &[u8]) -> anyhow::Result<ContentForm> {
     let Some(driver) = driver else {
         return Ok(ContentForm::Plain);

@@ -24,8 +24,7 @@ pub struct ContextStore {
 impl ContextStore {
     /// Locates the current user's context store.
     ///
-    /// # Errors
-    /// If neither `SHOAL_CONFIG` nor a home directory is set.
+    /// Fails if neither `SHOAL_CONFIG` nor a home directory is set.
     pub fn for_current_user() -> anyhow::Result<Self> {
         let env_path = |name: &str| env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from);
         let dir = env_path("SHOAL_CONFIG")
@@ -40,7 +39,6 @@ impl ContextStore {
     }
 
     /// Uses `dir` as the context store.
-    #[must_use]
     pub fn in_dir(dir: &Path) -> Self {
         Self {
             dir: dir.to_owned(),
@@ -50,8 +48,7 @@ impl ContextStore {
 
     /// Returns the identity directory of a context, which may not exist yet.
     ///
-    /// # Errors
-    /// If the name is invalid. The check prevents path traversal.
+    /// Fails if the name is invalid. The check prevents path traversal.
     pub fn folder(&self, name: &str) -> anyhow::Result<IdentityDir> {
         let valid = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if name.is_empty() || name.len() > 64 || name.starts_with('.') || !name.chars().all(valid) {
@@ -64,8 +61,7 @@ impl ContextStore {
 
     /// Returns the sorted names of all contexts.
     ///
-    /// # Errors
-    /// If the directory cannot be read.
+    /// Fails if the directory cannot be read.
     pub fn names(&self) -> anyhow::Result<Vec<String>> {
         let dir = self.dir.join("contexts");
         if !dir.exists() {
@@ -80,7 +76,6 @@ impl ContextStore {
     }
 
     /// Returns the default context: `SHOAL_CONTEXT` if set, or else the one selected by `context use`.
-    #[must_use]
     pub fn current(&self) -> Option<String> {
         let selected = self.from_env.clone().or_else(|| self.saved_default());
         selected.map(|n| n.trim().to_owned()).filter(|n| !n.is_empty())
@@ -101,8 +96,7 @@ impl ContextStore {
 
     /// Sets the default context.
     ///
-    /// # Errors
-    /// If the context does not exist or the selection cannot be saved.
+    /// Fails if the context does not exist or the selection cannot be saved.
     pub fn set_current(&self, name: &str) -> anyhow::Result<()> {
         self.existing(name)?;
         let path = self.dir.join(CURRENT_FILE);
@@ -111,8 +105,7 @@ impl ContextStore {
 
     /// Deletes a context, including its private key.
     ///
-    /// # Errors
-    /// If the context does not exist or cannot be deleted.
+    /// Fails if the context does not exist or cannot be deleted.
     pub fn remove(&self, name: &str) -> anyhow::Result<()> {
         let folder = self.existing(name)?;
         fs::remove_dir_all(folder.path())

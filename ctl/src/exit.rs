@@ -38,7 +38,6 @@ pub enum Exit {
 
 impl Exit {
     /// Returns the numeric exit code.
-    #[must_use]
     pub const fn code(self) -> u8 {
         match self {
             Self::Success | Self::AwaitingPromotion => 0,
@@ -67,14 +66,11 @@ impl From<Exit> for ExitCode {
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct ExitError {
-    /// Status to exit with.
     pub exit: Exit,
-    /// Message for the user.
     pub message: String,
 }
 
 impl ExitError {
-    /// Creates an `anyhow` error that exits with `exit`.
     pub fn with(exit: Exit, message: impl Into<String>) -> anyhow::Error {
         let message = message.into();
         Self { exit, message }.into()
@@ -87,7 +83,6 @@ pub(crate) fn usage_error(message: impl fmt::Display) -> anyhow::Error {
 }
 
 /// Returns the generic Ctrl-C error, for commands that have no more specific message.
-#[must_use]
 pub fn interrupted() -> anyhow::Error {
     let message = "interrupted; changes already submitted continue in the background";
     ExitError::with(Exit::Interrupted, message)
@@ -95,7 +90,6 @@ pub fn interrupted() -> anyhow::Error {
 
 /// Maps an error to exit code 125, as Docker does. Commands that forward a remote command's exit code use
 /// this to distinguish their own failures. Usage errors, denials and interruptions keep their codes.
-#[must_use]
 pub fn into_exec_failure(error: anyhow::Error) -> anyhow::Error {
     match from_error(&error) {
         Exit::Usage | Exit::Denied | Exit::Interrupted => error,
@@ -104,7 +98,6 @@ pub fn into_exec_failure(error: anyhow::Error) -> anyhow::Error {
 }
 
 /// Returns the exit status found in an error's chain, or the general failure status if there is none.
-#[must_use]
 pub fn from_error(error: &anyhow::Error) -> Exit {
     error
         .chain()

@@ -174,7 +174,6 @@ fn applies_to(flag: &Flag, scope: FlagScope) -> bool {
 }
 
 /// Adds the flags for `service create` or `service update` to a clap command.
-#[must_use]
 pub fn add_to(mut command: Command, scope: FlagScope) -> Command {
     for flag in all_flags().filter(|f| applies_to(f, scope)) {
         let arg = Arg::new(flag.name)
@@ -199,8 +198,7 @@ pub fn add_to(mut command: Command, scope: FlagScope) -> Command {
 
 /// Applies the parsed flags to `spec`, in table order.
 ///
-/// # Errors
-/// If a value is invalid or a flag is unsupported. The error names the flag.
+/// Fails if a value is invalid or a flag is unsupported. The error names the flag.
 pub fn apply(spec: &mut ServiceSpec, matches: &ArgMatches, scope: FlagScope) -> anyhow::Result<()> {
     for flag in all_flags().filter(|f| applies_to(f, scope)) {
         let values = matches.get_many::<String>(flag.name);
@@ -217,13 +215,11 @@ pub fn apply(spec: &mut ServiceSpec, matches: &ArgMatches, scope: FlagScope) -> 
 }
 
 /// Returns true if any flag that edits the spec is present.
-#[must_use]
 pub fn any_present(matches: &ArgMatches, scope: FlagScope) -> bool {
     all_flags().any(|f| applies_to(&f, scope) && matches.contains_id(f.name))
 }
 
 /// Returns true if any of the named flags is present.
-#[must_use]
 pub fn any_of(matches: &ArgMatches, names: &[&str]) -> bool {
     names.iter().any(|name| matches.contains_id(name))
 }

@@ -36,14 +36,12 @@ pub(crate) const REASONS: &[&str] = &[
 ];
 
 /// Formats objects as a pretty-printed JSON array, as Docker does.
-#[must_use]
 pub fn to_pretty_json(objects: Vec<Value>) -> String {
     let text = serde_json::to_string_pretty(&Value::Array(objects)).expect("a JSON value serializes");
     format!("{text}\n")
 }
 
 /// Returns the display name of an actor.
-#[must_use]
 pub fn actor(actor: &Actor) -> String {
     match actor {
         Actor::Leader => "shoal".to_owned(),
@@ -53,7 +51,6 @@ pub fn actor(actor: &Actor) -> String {
 }
 
 /// Formats a timestamp as RFC 3339.
-#[must_use]
 pub fn time(at: shoal_proto::time::Timestamp) -> String {
     let ms = i64::try_from(at.as_ms()).unwrap_or(i64::MAX);
     jiff::Timestamp::from_millisecond(ms)
@@ -62,7 +59,6 @@ pub fn time(at: shoal_proto::time::Timestamp) -> String {
 }
 
 /// Converts an object's health to JSON.
-#[must_use]
 pub fn health(health: &Health) -> Value {
     json!({"State": health.state.as_str(), "Reason": health.reason, "Since": time(health.since)})
 }
@@ -95,7 +91,6 @@ fn dependency(dependency: &Dependency) -> Value {
 }
 
 /// Converts a service to JSON, including its settings, task template and update status.
-#[must_use]
 pub fn service(detail: &ServiceDetail) -> Value {
     let service = &detail.row.service;
     let settings = &service.settings;
@@ -131,7 +126,6 @@ pub fn service(detail: &ServiceDetail) -> Value {
 
 /// Converts a stack revision to JSON, with the spec of each service. Secrets and configs appear by version,
 /// never by content.
-#[must_use]
 pub fn stack(detail: &StackRevisionDetail) -> Value {
     let spec = |service: &ServiceSpec| service_spec(&service.name, &service.template, &service.settings);
     let revision = &detail.revision;
@@ -204,7 +198,6 @@ fn rollout(rollout: &Rollout) -> Value {
 }
 
 /// Converts a node to JSON.
-#[must_use]
 pub fn node(row: &NodeRow) -> Value {
     let node = &row.node;
     let state = match node.status.state {
@@ -270,7 +263,6 @@ fn version(row: &ContentRow, version: &ContentVersion) -> Value {
 
 /// Converts a secret or config to JSON. As in Docker, a config includes its latest data in base64, and a
 /// secret has no data.
-#[must_use]
 pub fn content(row: &ContentRow) -> Value {
     let mut spec = json!({"Name": row.name, "Labels": row.labels});
     let newest = row.versions.last();
@@ -287,7 +279,6 @@ pub fn content(row: &ContentRow) -> Value {
 }
 
 /// Converts a network to JSON.
-#[must_use]
 pub fn network(row: &NetworkRow) -> Value {
     let network = &row.network;
     let spec = &network.spec;

@@ -41,7 +41,6 @@ pub struct PlannedChange {
 /// The overall outcome for an object in a plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeKind {
-    /// The object is created.
     Created,
     /// The object changes without affecting any task.
     InPlace,
@@ -53,7 +52,6 @@ pub enum ChangeKind {
     Reverted,
     /// The secret or config gets a new version.
     NewVersion,
-    /// The object is removed.
     Removed,
     /// The object stays as it is.
     Unchanged,
@@ -74,7 +72,6 @@ pub struct FieldChange {
 
 impl ChangeKind {
     /// Returns the label used in plan output.
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Created => "created",
@@ -93,7 +90,6 @@ impl ChangeKind {
 const RELABELLED: &str = "relabelled";
 
 /// Builds a plan from the managers' response to a deployment or dry run.
-#[must_use]
 pub fn from_deployment(deployed: &DeployResult) -> Vec<PlannedChange> {
     let change = |change: &StackChange| {
         let (before, after) = (change.before.as_ref(), change.after.as_ref());
@@ -194,7 +190,6 @@ fn notes(change: &StackChange) -> Vec<String> {
 }
 
 /// Builds the plan that turns one stack revision into another.
-#[must_use]
 pub fn between_revisions(from: &StackRevisionDetail, to: &StackRevisionDetail) -> Vec<PlannedChange> {
     let by_name = |detail: &StackRevisionDetail| -> BTreeMap<String, ServiceSpec> {
         let services = detail.services.iter();

@@ -53,8 +53,7 @@ struct HelperResponse {
 
 /// Returns the credentials for the registry of an image.
 ///
-/// # Errors
-/// When there are none, the configuration is invalid, or the credential helper fails.
+/// Fails when there are none, the configuration is invalid, or the credential helper fails.
 pub(crate) fn for_image(image: &str) -> anyhow::Result<RegistryCredential> {
     let host = registry_of(image);
     let from_env = std::env::var("DOCKER_AUTH_CONFIG").unwrap_or_default();

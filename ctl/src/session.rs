@@ -17,8 +17,7 @@ pub struct Session {
 impl Session {
     /// Connects to the cluster.
     ///
-    /// # Errors
-    /// If no cluster is configured or no manager responds.
+    /// Fails if no cluster is configured or no manager responds.
     pub async fn cluster(&self) -> anyhow::Result<ClusterClient> {
         let target = ConnectTarget::find(self.host.as_deref(), self.context.as_deref())?;
         ClusterClient::connect(target, self.freshness).await

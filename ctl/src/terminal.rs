@@ -13,7 +13,6 @@ const DEFAULT_SIZE: TerminalSize = TerminalSize {
 };
 
 /// Returns the size of the terminal on standard output.
-#[must_use]
 pub(crate) fn size() -> TerminalSize {
     let size = console::Term::stdout().size_checked();
     let size = size.filter(|(rows, columns)| *rows > 0 && *columns > 0);

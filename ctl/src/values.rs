@@ -20,7 +20,6 @@ pub(crate) const GPU: &str = "gpu";
 /// An error from parsing a value. Each variant holds the input text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseValueError {
-    /// Invalid duration.
     #[error("{0:?} is not a duration: expected numbers with units, such as 90s, 1m30s or 500ms")]
     Duration(String),
     /// Invalid size.
@@ -33,8 +32,7 @@ pub enum ParseValueError {
 
 /// Parses a Go-style duration (`1m30s`, `500ms`, `1.5h`, `0`) into milliseconds, rounding up.
 ///
-/// # Errors
-/// If the text is malformed or negative.
+/// Fails if the text is malformed or negative.
 pub fn parse_duration_ms(text: &str) -> Result<u64, ParseValueError> {
     let invalid = || ParseValueError::Duration(text.to_owned());
     if text == "0" {
@@ -62,7 +60,6 @@ pub fn parse_duration_ms(text: &str) -> Result<u64, ParseValueError> {
 
 /// Like [`parse_duration_ms`], and also accepts a whole number of days, such as `90d`. Docker has no such unit.
 ///
-/// # Errors
 /// Fails if the text is neither.
 pub fn parse_days_or_duration_ms(text: &str) -> Result<u64, ParseValueError> {
     match text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok()) {
@@ -84,7 +81,6 @@ fn unit_ns(unit: &str) -> Option<f64> {
 }
 
 /// Formats milliseconds as a compact Go-style duration: 90,000 becomes `1m30s`.
-#[must_use]
 pub fn format_duration(ms: u64) -> String {
     let hours = ms / 3_600_000;
     let minutes = ms / 60_000 % 60;
@@ -101,8 +97,7 @@ pub fn format_duration(ms: u64) -> String {
 
 /// Parses a size (`1024`, `64m`, `1.5g`, `10MiB`) into bytes. As in Docker, units are powers of 1024.
 ///
-/// # Errors
-/// If the text is malformed or negative.
+/// Fails if the text is malformed or negative.
 pub fn parse_bytes(text: &str) -> Result<u64, ParseValueError> {
     let invalid = || ParseValueError::Bytes(text.to_owned());
     let text = text.trim();
@@ -129,7 +124,6 @@ pub fn parse_bytes(text: &str) -> Result<u64, ParseValueError> {
 }
 
 /// Formats a size with a binary unit: 1,536 becomes `1.5KiB`.
-#[must_use]
 pub fn format_bytes(size: u64) -> String {
     let mut size = size as f64;
     for unit in ["B", "KiB", "MiB", "GiB", "TiB", "PiB"] {
@@ -144,8 +138,7 @@ pub fn format_bytes(size: u64) -> String {
 
 /// Parses a CPU count into billionths of a CPU, without rounding: `0.5` becomes 500,000,000.
 ///
-/// # Errors
-/// If the text is malformed, negative or has more than nine decimals.
+/// Fails if the text is malformed, negative or has more than nine decimals.
 pub fn parse_nano_cpus(text: &str) -> Result<u64, ParseValueError> {
     let invalid = || ParseValueError::Cpus(text.to_owned());
     let (whole, decimals) = text.split_once('.').unwrap_or((text, ""));
@@ -344,7 +337,6 @@ pub(crate) fn split_command(text: &str) -> Result<Vec<String>, String> {
 
 /// Parses an update strategy. `rolling` gives `None`.
 ///
-/// # Errors
 /// Fails for an unknown name.
 pub fn parse_strategy(text: &str) -> Result<Option<Strategy>, String> {
     (text != "rolling").then(|| text.parse()).transpose()
@@ -352,7 +344,6 @@ pub fn parse_strategy(text: &str) -> Result<Option<Strategy>, String> {
 
 /// Parses the pause of a release step, in milliseconds. `manual` gives `None`.
 ///
-/// # Errors
 /// Fails if the text is neither `manual` nor a duration.
 pub fn parse_pause_ms(text: &str) -> Result<Option<u64>, String> {
     let duration = (text != "manual").then(|| parse_duration_ms(text)).transpose();
@@ -361,7 +352,6 @@ pub fn parse_pause_ms(text: &str) -> Result<Option<u64>, String> {
 
 /// Parses the weight of a canary step, such as `5` or `5%`. It must exceed `previous`.
 ///
-/// # Errors
 /// Fails if the weight is not a whole percentage above `previous`.
 pub fn parse_weight(text: &str, previous: u32) -> Result<u32, String> {
     let weight = text.strip_suffix('%').unwrap_or(text).parse();
@@ -371,7 +361,6 @@ pub fn parse_weight(text: &str, previous: u32) -> Result<u32, String> {
 }
 
 /// Returns the arguments that run `command` in the container's shell.
-#[must_use]
 pub fn shell_command(command: &str) -> Vec<String> {
     ["/bin/sh", "-c", command].map(str::to_owned).to_vec()
 }

@@ -59,8 +59,7 @@ pub enum Goal {
 
 /// Waits until all services in `ids` reach the same goal.
 ///
-/// # Errors
-/// Same as [`all`].
+/// Fails like [`all`].
 pub async fn services(
     cluster: &mut ClusterClient,
     ids: Vec<String>,
@@ -72,8 +71,7 @@ pub async fn services(
 
 /// Waits until the services have undone an aborted update or release, then prints that outcome.
 ///
-/// # Errors
-/// Same as [`all`].
+/// Fails like [`all`].
 pub async fn aborted(cluster: &mut ClusterClient, ids: Vec<String>, args: WaitArgs) -> anyhow::Result<Exit> {
     let exit = until_complete(cluster, same_goal(ids, Goal::Settled), args, async |_| false).await?;
     args.print_done((exit == Exit::Success).then_some("aborted: the previous version has all traffic"));
@@ -87,8 +85,7 @@ pub fn same_goal(ids: Vec<String>, goal: Goal) -> BTreeMap<String, Goal> {
 
 /// Waits until every id reaches its goal, then prints the final status.
 ///
-/// # Errors
-/// If a goal is not reached, or no manager responds for longer than an election takes.
+/// Fails if a goal is not reached, or no manager responds for longer than an election takes.
 pub async fn all(
     cluster: &mut ClusterClient,
     goals: BTreeMap<String, Goal>,
@@ -101,7 +98,6 @@ pub async fn all(
 }
 
 /// Returns the status to print once these goals are reached, or `None` if there are no goals.
-#[must_use]
 pub fn success_label(goals: &BTreeMap<String, Goal>) -> Option<&'static str> {
     let all = |expected: Goal| goals.values().all(|goal| *goal == expected);
     if goals.is_empty() {
@@ -118,8 +114,7 @@ pub fn success_label(goals: &BTreeMap<String, Goal>) -> Option<&'static str> {
 /// Like [`all`], but does not print the final status. `is_complete` queries the managers for whether the
 /// request is complete, which [`Goal::Unchanged`] depends on.
 ///
-/// # Errors
-/// Same as [`all`].
+/// Fails like [`all`].
 pub async fn until_complete<F>(
     cluster: &mut ClusterClient,
     goals: BTreeMap<String, Goal>,
@@ -202,7 +197,6 @@ fn disconnected(error: anyhow::Error) -> anyhow::Result<Option<WaitOutcome>> {
 }
 
 /// Adds `shoal stack wait` to an error that ended only the wait, and not the change to the stack.
-#[must_use]
 pub fn suggest_stack_wait(error: anyhow::Error, stack: &str) -> anyhow::Error {
     match exit::from_error(&error) {
         exit @ (Exit::Interrupted | Exit::TimedOut | Exit::NoManager) => ExitError::with(
@@ -213,7 +207,6 @@ pub fn suggest_stack_wait(error: anyhow::Error, stack: &str) -> anyhow::Error {
     }
 }
 
-/// The outcome of a wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum WaitOutcome {
     /// Every goal was reached.

@@ -124,7 +124,6 @@ impl Api {
     }
 
     /// Returns the `shoal.v1.Control` server.
-    #[must_use]
     pub(crate) fn control(&self) -> ControlServer<control::ControlService> {
         ControlServer::new(control::ControlService(self.clone()))
             .max_decoding_message_size(CALL_BYTES_MAX)
@@ -133,7 +132,6 @@ impl Api {
 
     /// Returns the layer that forwards leader-only requests. It must wrap all services and run after the
     /// authorization layer.
-    #[must_use]
     pub(crate) fn forward_layer(&self) -> Forwarder {
         self.forwarder.clone()
     }

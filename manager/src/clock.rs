@@ -43,7 +43,6 @@ pub struct ClusterClock {
 
 impl ClusterClock {
     /// Starts the clock at the system time, or at `newest_stored` if that is later.
-    #[must_use]
     pub fn start(newest_stored: Timestamp) -> Self {
         Self {
             start_timestamp: system_now().max(newest_stored),
@@ -52,7 +51,6 @@ impl ClusterClock {
     }
 
     /// Returns the current cluster time.
-    #[must_use]
     pub fn now(&self) -> Timestamp {
         self.start_timestamp + u64::try_from(self.start_instant.elapsed().as_millis()).unwrap_or(u64::MAX)
     }

@@ -141,7 +141,6 @@ pub(crate) struct PendingJoin {
 
 /// Runs the daemon until `stop` is cancelled or the manager is removed from its cluster.
 ///
-/// # Errors
 /// Returns the fatal error that ended the daemon.
 pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonError> {
     let state_dir = args.state_dir();

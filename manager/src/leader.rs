@@ -89,7 +89,6 @@ struct LeaderState {
 
 impl LeaderHandle {
     /// Creates the handle of a manager that is not the leader yet.
-    #[must_use]
     pub fn new(machine: Arc<StateMachine>) -> Self {
         let active_term = watch::Sender::new(None);
         Self(Arc::new(LeaderState {
@@ -103,7 +102,6 @@ impl LeaderHandle {
 
     /// Returns the cluster time. On a follower, this is the later of the host's clock and the newest
     /// timestamp in the state.
-    #[must_use]
     pub fn now(&self) -> Timestamp {
         match self.lock().as_ref() {
             Some(term) => term.clock.now(),
@@ -118,7 +116,6 @@ impl LeaderHandle {
 
     /// Subscribes to the term in which this manager is the active leader. The value is `None` while it is
     /// not.
-    #[must_use]
     pub fn watch_term(&self) -> watch::Receiver<Option<u64>> {
         self.0.active_term.subscribe()
     }

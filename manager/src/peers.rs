@@ -21,14 +21,12 @@ pub struct Peers {
 
 impl Peers {
     /// Creates a dialer that presents the `live` credentials and looks up peer keys in `machine`.
-    #[must_use]
     pub fn new(live: LiveCredentials, machine: Arc<StateMachine>) -> Self {
         Self { live, machine }
     }
 
     /// Returns a new channel, which connects on the first request.
     ///
-    /// # Errors
     /// Fails if the manager's node id cannot be parsed.
     pub fn open(&self, manager: &RaftMember) -> Result<Channel, DialError> {
         let node = manager.node.parse().map_err(|error| DialError {

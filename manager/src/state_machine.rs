@@ -55,7 +55,6 @@ impl Default for StateMachine {
 
 impl StateMachine {
     /// Creates an empty state at index 0.
-    #[must_use]
     pub fn new() -> Self {
         Self {
             state: ArcSwap::from_pointee(State::default()),
@@ -65,19 +64,16 @@ impl StateMachine {
     }
 
     /// Returns a snapshot of the current state.
-    #[must_use]
     pub fn state(&self) -> Arc<State> {
         self.state.load_full()
     }
 
     /// Subscribes to the index of the last applied entry.
-    #[must_use]
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
     }
 
     /// Returns the `host:port` of every manager in the state.
-    #[must_use]
     pub fn manager_addresses(&self) -> Vec<String> {
         let state = self.state();
         let managers = state.nodes().filter_map(|node| node.plan.manager.as_ref());

@@ -18,7 +18,6 @@ const TRAILER_SUFFIX: [u8; 10] = [3, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 pub const EXACT_MARKER: [u8; 4] = [b'S', b'X', 0, 0];
 
 /// Returns whether the backup that starts with these bytes has the [`EXACT_MARKER`].
-#[must_use]
 pub fn is_exact(start: &[u8]) -> bool {
     // Byte 3 of a gzip header has the flag for an extra field, whose content starts at byte 12.
     start.get(12..16) == Some(&EXACT_MARKER[..]) && start[3] & 4 != 0
@@ -35,7 +34,6 @@ impl Checksum {
     }
 
     /// Returns the trailer to append to the backup.
-    #[must_use]
     pub fn finish(self) -> [u8; TRAILER_LEN] {
         let mut trailer = [0; TRAILER_LEN];
         let sum = self.0.finalize();
@@ -79,7 +77,6 @@ impl BackupVerifier {
 
     /// Verifies the trailer at the end of the input.
     ///
-    /// # Errors
     /// Fails if the trailer is missing or the checksum does not match.
     pub fn finish(self) -> Result<(), TrailerError> {
         if !self.tail.starts_with(&TRAILER_PREFIX) || !self.tail.ends_with(&TRAILER_SUFFIX) {

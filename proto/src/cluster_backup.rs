@@ -39,7 +39,6 @@ pub struct Manifest {
     pub version: String,
     /// The cluster's compatibility level, which determines the format of the snapshot.
     pub level: u32,
-    /// The cluster's id.
     pub cluster: ClusterId,
     /// When the backup was taken.
     pub created_at: Timestamp,
@@ -53,7 +52,6 @@ pub struct Manifest {
 
 impl Manifest {
     /// Returns the manifest as the first line of a backup's plaintext.
-    #[must_use]
     pub fn to_line(&self) -> Vec<u8> {
         let mut line = serde_json::to_vec(self).expect("a manifest is plain data");
         line.push(b'\n');
@@ -102,7 +100,6 @@ pub enum BackupError {
         /// The underlying I/O error.
         error: io::Error,
     },
-    /// The passphrase is empty.
     #[error(
         "the passphrase is empty: a backup contains every secret of the cluster, and is always encrypted"
     )]
@@ -110,7 +107,6 @@ pub enum BackupError {
     /// No passphrase was given, and prompting for one failed.
     #[error("cannot prompt for the passphrase ({0}); pass --passphrase-file")]
     Prompt(io::Error),
-    /// A recipient is not a public key.
     #[error("a recipient is not an age public key: `age-keygen` prints one, and it starts with age1")]
     Recipient,
     /// The public keys cannot be used together.
@@ -151,7 +147,6 @@ pub enum BackupError {
     Newer {
         /// The release that took the backup.
         version: String,
-        /// The backup's level.
         level: u32,
     },
 }
@@ -170,7 +165,6 @@ pub struct Passphrase(SecretString);
 impl Passphrase {
     /// Uses the first line of `text`.
     ///
-    /// # Errors
     /// Fails if that line is empty.
     pub fn new(text: String) -> Result<Self, BackupError> {
         let text = SecretString::from(text);
@@ -184,7 +178,6 @@ impl Passphrase {
 
     /// Uses the first line of a file.
     ///
-    /// # Errors
     /// Fails if the file cannot be read or that line is empty.
     pub fn from_file(path: &Path) -> Result<Self, BackupError> {
         let text = File::open(path).and_then(|file| io::read_to_string(file.take(KEY_FILE_BYTES_MAX)));
@@ -197,7 +190,6 @@ pub struct Encryption(Encryptor);
 
 impl Encryption {
     /// Encrypts with a key that is derived from `passphrase`.
-    #[must_use]
     pub fn with_passphrase(passphrase: Passphrase) -> Self {
         let mut recipient = scrypt::Recipient::new(passphrase.0);
         recipient.set_work_factor(WORK_FACTOR);
@@ -207,7 +199,6 @@ impl Encryption {
 
     /// Encrypts to age public keys. Each of their private keys opens the backup.
     ///
-    /// # Errors
     /// Fails if there is no key, a key is malformed, or post-quantum and other keys are mixed.
     pub fn to_recipients(keys: &[String]) -> Result<Self, BackupError> {
         let keys: Option<Vec<_>> = keys.iter().map(|key| parse_recipient(key)).collect();
@@ -218,7 +209,6 @@ impl Encryption {
 
     /// Returns a writer for the plaintext. The output is a valid backup only after [`StreamWriter::finish`].
     ///
-    /// # Errors
     /// Fails if the header cannot be written.
     pub fn start<W: Write>(self, output: W) -> io::Result<StreamWriter<W>> {
         self.0.wrap_output(output)
@@ -248,7 +238,6 @@ pub struct KeyFiles<'a> {
 /// Decrypts and verifies the backup at `path`, and writes its snapshot to `snapshot`. Calls `prompt` if the
 /// backup needs a passphrase and `keys` has none.
 ///
-/// # Errors
 /// Fails if the key is wrong, or the file is damaged, not a backup or too new. `snapshot` may then hold
 /// partial data.
 pub fn read(

@@ -185,19 +185,16 @@ macro_rules! ids {
 
         impl $name {
             /// Creates an id with the creation time `now`. `random` must differ between any two calls.
-            #[must_use]
             pub fn new(now: Timestamp, random: u128) -> Self {
                 Self(compose(now, random))
             }
 
             /// Returns the creation time encoded in the first nine characters.
-            #[must_use]
             pub fn created_at(&self) -> Timestamp {
                 creation_time(self.0)
             }
 
             /// Returns the 25-character text form.
-            #[must_use]
             pub fn text(&self) -> IdText {
                 to_text(self.0)
             }
@@ -252,13 +249,10 @@ ids! {
     ClusterId;
     /// Identifies a node, which is one membership of a host.
     NodeId;
-    /// Identifies a service.
     ServiceId;
     /// Identifies an immutable revision of a service's template.
     RevisionId;
-    /// Identifies a task.
     TaskId;
-    /// Identifies a network.
     NetworkId;
     /// Identifies a secret across all of its versions.
     SecretId;
@@ -266,7 +260,6 @@ ids! {
     ConfigId;
     /// Identifies a volume on one node.
     VolumeId;
-    /// Identifies a stack.
     StackId;
     /// Identifies one version of a secret or config.
     VersionId;

@@ -136,13 +136,11 @@ pub const ADDITIONS: &[Addition] = &[
 ];
 
 /// Returns a peer's level from the value that it `announced`, which is zero if it announced none.
-#[must_use]
 pub fn of_peer(announced: u32) -> u32 {
     announced.max(FIRST)
 }
 
 /// Returns an addition that `value` uses and that `level` lacks, if there is one.
-#[must_use]
 pub fn missing_at(level: u32, value: &impl Serialize) -> Option<&'static Addition> {
     if level >= CURRENT {
         return None;
@@ -154,7 +152,6 @@ pub fn missing_at(level: u32, value: &impl Serialize) -> Option<&'static Additio
 }
 
 /// Returns the lowest level that can represent `value`.
-#[must_use]
 pub fn required(value: &impl Serialize) -> u32 {
     (FIRST..CURRENT)
         .find(|level| missing_at(*level, value).is_none())
@@ -162,7 +159,6 @@ pub fn required(value: &impl Serialize) -> u32 {
 }
 
 /// Returns the error message for a `feature` that needs a higher level than the cluster has.
-#[must_use]
 pub fn upgrade_needed(feature: &str, level: u32) -> String {
     format!(
         "{feature} needs cluster level {level}: upgrade every manager, then run `shoal cluster upgrade --finish`"

@@ -83,29 +83,20 @@ pub enum Actor {
 pub enum ObjectKind {
     /// The cluster singleton.
     Cluster,
-    /// A node.
     Node,
-    /// A service.
     Service,
     /// A revision of a service.
     Revision,
     /// One replica position of a service, which successive tasks fill.
     Slot,
-    /// A task.
     Task,
-    /// A network.
     Network,
-    /// A secret.
     Secret,
-    /// A config.
     Config,
     /// A named local volume and its node.
     Volume,
-    /// A stack.
     Stack,
-    /// Credentials for a registry.
     Registry,
-    /// An operator.
     Operator,
 }
 

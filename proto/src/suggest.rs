@@ -16,7 +16,6 @@ pub fn nearest<'a>(key: &str, known: impl Iterator<Item = &'a str>) -> Option<&'
 }
 
 /// Returns the suffix `; did you mean NAME?` for an error message, or an empty string if no name is close.
-#[must_use]
 pub fn did_you_mean<'a>(input: &str, known: impl Iterator<Item = &'a str>) -> String {
     nearest(input, known).map_or_else(String::new, |near| format!("; did you mean {near}?"))
 }

@@ -132,7 +132,6 @@ impl BoundedTemplate {
 
     /// Parses and runs `text`, and blocks until it ends. The outer result is that of parsing.
     ///
-    /// # Errors
     /// Fails if the template is invalid or exceeds a limit. Output over [`CONFIG_BYTES_MAX`] is a
     /// [`TemplateError::Write`].
     pub fn run(self, text: &str, data: &Value) -> TemplateResult<TemplateResult<String>> {

@@ -16,19 +16,16 @@ impl Timestamp {
     pub const ZERO: Self = Self(0);
 
     /// Creates a timestamp from milliseconds since the Unix epoch.
-    #[must_use]
     pub const fn from_ms(ms: u64) -> Self {
         Self(ms)
     }
 
     /// Returns the milliseconds since the Unix epoch.
-    #[must_use]
     pub const fn as_ms(self) -> u64 {
         self.0
     }
 
     /// Returns the milliseconds elapsed since `earlier`, or zero if `earlier` is later.
-    #[must_use]
     pub const fn ms_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }

@@ -19,7 +19,6 @@ pub struct InvalidUnlockKey;
 
 impl UnlockKey {
     /// Returns the full key as text, for the operator to store.
-    #[must_use]
     pub fn reveal(&self) -> String {
         format!("{PREFIX}{}", HEXLOWER.encode(&self.0))
     }

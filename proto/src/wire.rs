@@ -38,7 +38,6 @@ pub const STREAMING_METHODS: &[&str] = &include!(concat!(env!("OUT_DIR"), "/stre
 
 mod generated {
     #![allow(
-        missing_docs,
         unreachable_pub,
         clippy::all,
         clippy::allow_attributes_without_reason,

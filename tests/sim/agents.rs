@@ -592,7 +592,6 @@ impl World {
         self.send_to_leader(agent, AgentMessage::Hello(Box::new(hello)));
     }
 
-    /// Handles a message from the leader.
     pub(crate) fn handle_leader_message(&mut self, agent: usize, connection: u64, message: LeaderMessage) {
         let now = self.now;
         let host = &mut self.agents[agent];

@@ -67,13 +67,11 @@ pub(crate) fn run(seed: u64, trace_mode: TraceMode) -> RunResult {
 
 impl World {
     /// Returns the number of tasks created so far.
-    #[must_use]
     pub fn tasks_created(&self) -> usize {
         self.oracle.created.len()
     }
 
     /// Creates a cluster with three managers and `hosts` hosts, with random faults disabled.
-    #[must_use]
     pub fn without_faults(seed: u64, hosts: usize) -> Self {
         let mut world = Self::new(seed, MANAGERS, TraceMode::Buffered);
         world.faults = Faults::Off;

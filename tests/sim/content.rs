@@ -161,7 +161,6 @@ impl World {
     }
 }
 
-/// Returns an attachment to the network `name`.
 pub(crate) fn network_attachment(name: &str) -> TaskNetwork {
     TaskNetwork {
         network: NetworkTarget::Named(name.to_owned()),

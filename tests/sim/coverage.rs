@@ -179,7 +179,6 @@ impl Coverage {
     }
 
     /// Returns the descriptions of the points that were never hit.
-    #[must_use]
     pub fn missing(&self) -> Vec<&'static str> {
         let all = CoveragePoint::ALL.iter().zip(&self.counts);
         let never = all.filter(|(_, times)| **times == 0);
@@ -187,7 +186,6 @@ impl Coverage {
     }
 
     /// Formats the counts as a table with one line per point.
-    #[must_use]
     pub fn table(&self) -> String {
         let lines = self.lines().map(|(point, times)| format!("{times:>9}  {point}"));
         lines.collect::<Vec<_>>().join("\n")

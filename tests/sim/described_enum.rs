@@ -13,7 +13,6 @@ macro_rules! described_enum {
             /// All variants, in declaration order.
             pub(crate) const ALL: &'static [Self] = &[$(Self::$variant,)*];
 
-            /// Returns the variant's description.
             pub(crate) const fn description(self) -> &'static str {
                 match self {
                     $(Self::$variant => $description,)*

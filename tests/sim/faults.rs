@@ -67,7 +67,6 @@ impl World {
         }
     }
 
-    /// Injects one fault.
     pub(crate) fn inject_fault(&mut self, fault: Fault) {
         self.trace_line(|| format!("fault: {}", fault.description()));
         let agent = self.random_member();

@@ -49,7 +49,6 @@ pub(crate) enum LeaderMessage {
     Update(Box<AssignmentUpdate>),
     /// Whether to keep or remove each unknown container.
     ContainerDecisions(Vec<(TaskId, ContainerDecision)>),
-    /// Acknowledges a heartbeat.
     HeartbeatAck,
     /// The leader does not know the session.
     UnknownSession(SessionId),

@@ -37,7 +37,6 @@ const BASELINE_SEEDS: u64 = 20;
 /// Runs up to `seeds` seeds against each mutant and prints the results. Returns the number of undetected
 /// mutants.
 ///
-/// # Errors
 /// Fails if the copy cannot be created or built, or if it fails with no mutant active.
 pub(crate) fn run(seeds: u64) -> io::Result<usize> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"))

@@ -250,7 +250,6 @@ impl World {
     }
 
     /// Returns all running containers, by host and task.
-    #[must_use]
     pub fn all_running(&self) -> BTreeMap<(usize, TaskId), Vec<String>> {
         let per_agent = self.agents.iter().enumerate();
         per_agent

@@ -16,13 +16,11 @@ use crate::trace::TraceMode;
 pub struct Failure {
     /// The seed that reproduces the failure.
     pub seed: u64,
-    /// The failure message.
     pub message: String,
 }
 
 /// Runs one seed to completion.
 ///
-/// # Errors
 /// Returns the failure if a check fails or the code under test panics.
 pub fn run(seed: u64, trace_mode: TraceMode) -> Result<RunResult, Failure> {
     let result = catch_unwind(AssertUnwindSafe(|| chaos::run(seed, trace_mode)));
@@ -34,7 +32,6 @@ pub fn run(seed: u64, trace_mode: TraceMode) -> Result<RunResult, Failure> {
 
 /// Runs a range of seeds and returns their combined coverage.
 ///
-/// # Errors
 /// Returns a failure as soon as a seed fails. The remaining seeds are skipped.
 pub fn run_all(seeds: &Range<u64>) -> Result<Coverage, Failure> {
     let next = AtomicU64::new(seeds.start);

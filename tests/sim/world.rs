@@ -49,7 +49,6 @@ pub(crate) enum Event {
     ToAgent(usize, u64, LeaderMessage),
     /// An event on a host, scheduled for this generation of its agent.
     Agent(usize, u64, AgentEvent),
-    /// A fault is injected.
     Fault(Fault),
     /// An operator performs a random action.
     Operator,
@@ -162,7 +161,6 @@ impl World {
         from.get(usize::try_from(index).expect("an index fits")).copied()
     }
 
-    /// Schedules `event` after a delay.
     pub(crate) fn schedule_after(&mut self, delay_ms: u64, event: Event) {
         self.schedule_at(self.now + delay_ms, event);
     }
@@ -185,7 +183,6 @@ impl World {
     }
 
     /// Returns the state after the last committed entry.
-    #[must_use]
     pub fn committed_state(&self) -> &State {
         &self.log.state
     }

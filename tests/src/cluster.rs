@@ -234,7 +234,6 @@ impl Cluster {
     }
 }
 
-/// Returns the running containers of a service on one host.
 fn running_on(host: &Host, service: &str) -> Result<Vec<RunningContainer>> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let containers = host.engine_get("/containers/json")?;

@@ -23,7 +23,6 @@ pub struct Block {
 ///
 /// # Panics
 /// Panics if the page does not exist.
-#[must_use]
 pub fn page(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../deploy/guide")
@@ -35,7 +34,6 @@ pub fn page(name: &str) -> String {
 ///
 /// # Panics
 /// Panics if a block is unterminated or does not list its hosts.
-#[must_use]
 pub fn blocks(page: &str) -> Vec<Block> {
     let mut parsed = Vec::new();
     for part in page.split("```sh\n").skip(1) {

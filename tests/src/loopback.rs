@@ -45,13 +45,11 @@ impl Process {
     }
 
     /// Returns the resident memory, or zero once the process has exited.
-    #[must_use]
     pub fn resident_mib(&self) -> f64 {
         self.memory_mib("VmRSS:").unwrap_or_default()
     }
 
     /// Returns the peak resident memory, or zero once the process has exited.
-    #[must_use]
     pub fn peak_mib(&self) -> f64 {
         self.memory_mib("VmHWM:").unwrap_or_default()
     }
@@ -63,7 +61,6 @@ impl Process {
     }
 
     /// Returns the user and system time of all threads, in seconds.
-    #[must_use]
     pub fn cpu_s(&self) -> f64 {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.0.id())).unwrap_or_default();
         // Fields 14 and 15 are utime and stime, in ticks of 10 ms.
@@ -124,7 +121,6 @@ impl Loopback {
     }
 
     /// Returns the path of the manager's local socket.
-    #[must_use]
     pub fn socket(&self) -> PathBuf {
         self.directory.join("manager.sock")
     }
@@ -155,7 +151,6 @@ impl Loopback {
         )
     }
 
-    /// Starts the manager.
     pub fn start_manager(&self) -> Result<Process> {
         self.start_manager_under("")
     }

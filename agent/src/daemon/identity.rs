@@ -25,7 +25,6 @@ pub enum IdentityError {
         /// The id of the token's cluster, or its CA digest if the manager is unreachable.
         requested: String,
     },
-    /// The certificate contains no node id.
     #[error("the certificate in the identity directory has no node id; join again with --reset")]
     NoNode,
 }
@@ -43,7 +42,6 @@ pub enum JoinResult {
 
 /// Obtains and stores the identity for a join request, unless the host already has one.
 ///
-/// # Errors
 /// Fails if the host belongs to another cluster, the manager cannot be verified, or the manager rejects the
 /// request.
 pub async fn join(store: &IdentityStore, request: &JoinCommand) -> Result<JoinResult, IdentityError> {
@@ -76,7 +74,6 @@ pub async fn join(store: &IdentityStore, request: &JoinCommand) -> Result<JoinRe
 
 /// Requests a certificate for this node from the manager that `request` names. Does not store it.
 ///
-/// # Errors
 /// Fails if the manager belongs to another cluster or rejects the request.
 pub async fn reconnect(
     store: &IdentityStore,

@@ -72,7 +72,6 @@ impl LeaveTimeouts {
 }
 
 /// Returns a message that describes the leftovers and gives the `docker` commands that remove them.
-#[must_use]
 pub fn leftovers_message(progress: &AgentProgress, cluster: ClusterId) -> String {
     let summary = match (progress.engine_reachable, progress.containers) {
         (false, _) => {

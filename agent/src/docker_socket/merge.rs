@@ -33,7 +33,6 @@ const SHORT_ID_LEN: usize = 12;
 
 /// The two sources of a combined response.
 pub(super) struct Merger<'a> {
-    /// The Engine's socket.
     pub(super) engine: &'a Path,
     pub(super) bridges: &'a Bridges,
     pub(super) managers: &'a Managers,

@@ -14,7 +14,6 @@ const DENIALS: [&str; 6] = [
 
 /// Calls `request` with each credential, and then with none, until the registry does not deny it.
 ///
-/// # Errors
 /// Returns the first denial if every attempt is denied, and any other error at once.
 pub async fn with_each_credential<'a, T, F: Future<Output = EngineResult<T>>>(
     credentials: &'a [RegistryCredentials],

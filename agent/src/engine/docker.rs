@@ -77,7 +77,6 @@ pub struct DockerEngine {
 
 impl DockerEngine {
     /// Creates a client for the socket at `unix:///path` or `/path`. The socket need not exist yet.
-    #[must_use]
     pub fn new(address: &str) -> Self {
         let path = address.strip_prefix("unix://").unwrap_or(address);
         Self {

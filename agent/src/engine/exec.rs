@@ -34,7 +34,6 @@ pub struct Execution {
 pub struct ExecOutput {
     /// Whether the chunk is from stderr. With a terminal, all output is on stdout.
     pub stderr: bool,
-    /// The raw bytes.
     pub bytes: Bytes,
 }
 
@@ -49,7 +48,6 @@ impl fmt::Debug for Execution {
 /// The result of a command that ran to completion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExecResult {
-    /// The exit code.
     pub code: i64,
     /// The tail of the output, with stdout and stderr combined.
     pub output: String,
@@ -57,7 +55,6 @@ pub struct ExecResult {
 
 /// Runs a command in a container and waits for it to exit. Dropping the future terminates the command.
 ///
-/// # Errors
 /// Fails if the Engine cannot start the command, loses track of it, or is unreachable.
 pub async fn run(
     engine: &Arc<dyn Engine>,
@@ -86,7 +83,6 @@ pub struct ExecGuard {
 
 impl ExecGuard {
     /// Creates a guard for a started command.
-    #[must_use]
     pub fn new(engine: &Arc<dyn Engine>, execution: &Execution) -> Self {
         Self {
             engine: Arc::clone(engine),
@@ -98,7 +94,6 @@ impl ExecGuard {
     /// Waits for the command to exit and returns its exit code. A command may keep running after it closes
     /// its output.
     ///
-    /// # Errors
     /// Fails if the Engine no longer knows the command, or is unreachable.
     pub async fn wait(mut self) -> EngineResult<i64> {
         let mut interval = POLL_INTERVAL_MIN;

@@ -30,13 +30,10 @@ const REBOOT_EXIT_CODE: i64 = 255;
 pub enum FakeCall {
     /// Read-only calls, such as info, instance, list, inspect and events.
     Read,
-    /// Pulling an image.
     Pull,
-    /// Creating a container.
     Create,
     /// The response to a create call: the container is created, but the call fails.
     CreateResponse,
-    /// Starting a container.
     Start,
     /// Running the post-start hooks.
     Hook,
@@ -88,7 +85,6 @@ struct FakeContainer {
 
 impl FakeCore {
     /// Creates an Engine with these images and no containers.
-    #[must_use]
     pub fn new(images: &[&str]) -> Self {
         let images = images.iter().map(|name| (*name).to_owned()).collect();
         Self {
@@ -165,7 +161,6 @@ impl FakeCore {
     }
 
     /// Returns a copy of all containers, by id.
-    #[must_use]
     pub fn containers(&self) -> BTreeMap<String, ObservedContainer> {
         self.all()
             .map(|observed| (observed.id.clone(), observed.clone()))
@@ -177,26 +172,21 @@ impl FakeCore {
         self.containers.values().map(|entry| &entry.observed)
     }
 
-    /// Returns the container with this id.
-    #[must_use]
     pub fn container(&self, id: &str) -> Option<&ObservedContainer> {
         self.containers.get(id).map(|entry| &entry.observed)
     }
 
     /// Returns the plan from which a container was created.
-    #[must_use]
     pub fn plan_of(&self, container: &str) -> Option<&ContainerPlan> {
         self.containers.get(container).map(|entry| &*entry.plan)
     }
 
     /// Returns whether the Engine is reachable.
-    #[must_use]
     pub fn is_reachable(&self) -> bool {
         !self.unreachable
     }
 
     /// Returns the Engine's instance id, or `None` while it is unreachable.
-    #[must_use]
     pub fn instance(&self) -> Option<String> {
         (!self.unreachable).then(|| format!("life-{}", self.generation))
     }
@@ -343,7 +333,6 @@ impl FakeCore {
 
     /// Removes a container even if it is running, like `docker rm -f`.
     ///
-    /// # Errors
     /// Fails if a failure was injected or the Engine is unreachable.
     pub fn remove(&mut self, container: &str) -> EngineResult<()> {
         self.check_failure(FakeCall::Remove)?;

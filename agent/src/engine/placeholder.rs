@@ -17,7 +17,6 @@ impl PlaceholderValues {
     /// Expands every placeholder in `text`. A label that the service does not have expands to an empty
     /// string.
     ///
-    /// # Errors
     /// Fails if a placeholder is unknown.
     pub fn expand(&self, text: &str) -> Result<String, UnknownPlaceholder> {
         let value = |segment| match segment {

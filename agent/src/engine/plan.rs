@@ -17,7 +17,6 @@ use crate::network::reconciler::desired::MIN_IPV6_MTU;
 pub struct DeviceRequest {
     /// The driver's name.
     pub driver: String,
-    /// The device ids.
     pub ids: Vec<String>,
     /// The driver capabilities that the container needs.
     pub capabilities: Vec<String>,
@@ -64,7 +63,6 @@ pub enum NetworkMode {
 /// A fully resolved description of the container to create for a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerPlan {
-    /// The task's id.
     pub task: TaskId,
     /// The container name. It is deterministic, so a retry finds the container of an earlier attempt.
     pub name: String,

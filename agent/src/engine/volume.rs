@@ -18,7 +18,6 @@ pub const LOCAL_DRIVER: &str = "local";
 /// A running container that does not belong to this cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ForeignContainer {
-    /// The container name.
     pub name: String,
     /// Whether it is a task of Swarm, or of another Shoal cluster.
     pub is_task: bool,
@@ -52,7 +51,6 @@ pub struct VolumeUser {
     pub name: String,
     /// The creator of the container.
     pub owner: ContainerOwner,
-    /// The container's lifecycle state.
     pub state: ContainerState,
     /// Whether the mount is writable.
     pub writable: bool,
@@ -71,14 +69,12 @@ pub enum ContainerOwner {
 
 impl ObservedVolume {
     /// Returns the first container that mounts the volume and has not exited.
-    #[must_use]
     pub fn active_user(&self) -> Option<&VolumeUser> {
         let mut users = self.users.iter();
         users.find(|user| user.state != ContainerState::Exited)
     }
 
     /// Returns the first running container with a writable mount of the volume.
-    #[must_use]
     pub fn writer(&self) -> Option<&VolumeUser> {
         let mut users = self.users.iter();
         users.find(|user| user.writable && user.state == ContainerState::Running)
@@ -86,7 +82,6 @@ impl ObservedVolume {
 
     /// Returns whether the volume is a plain host directory, as opposed to a file system that is mounted only
     /// while in use.
-    #[must_use]
     pub fn is_host_dir(&self) -> bool {
         let driver = self.plan.driver.as_str();
         // With any of these options, the `local` driver mounts a file system, such as NFS.

@@ -19,7 +19,6 @@ const POLL_TIMEOUT_MS: u64 = 5_000;
 /// Minimum interval between subscriptions, and the delay before reconnecting to an unresponsive Engine.
 pub(super) const RETRY_MS: u64 = 500;
 
-/// An observation of the Engine.
 #[derive(Debug)]
 pub enum EngineObservation {
     /// All containers with the cluster's label, and the current Engine instance id.

@@ -63,7 +63,6 @@ pub enum KernelError {
     /// The sysctl at this path below `/proc/sys` cannot be read or written.
     #[error("cannot access sysctl {0}")]
     Sysctl(String, #[source] std::io::Error),
-    /// A conntrack request failed.
     #[error("conntrack request failed")]
     Conntrack(#[source] std::io::Error),
     /// `nft` cannot be run.
@@ -90,9 +89,7 @@ pub enum KernelEvent {
     Links,
     /// A container's veth device changed. Like `Links`, but the read is not urgent.
     ContainerLink,
-    /// An object was added.
     Added(KernelObject),
-    /// An object was removed.
     Removed(KernelObject),
     /// Another program changed a managed nftables table.
     Ruleset,
@@ -105,19 +102,16 @@ pub enum KernelEvent {
 pub enum KernelObject {
     /// A route through a tunnel.
     Route(TunnelRoute),
-    /// A policy routing rule.
     Rule(RoutingRule),
     /// A permanent neighbour on a tunnel. Removal events carry no MAC address.
     Neighbour(TunnelKind, IpAddr, Option<Mac>),
     /// A forwarding database entry of a tunnel.
     Forwarding(TunnelKind, Mac, Ipv4Addr),
-    /// An address of a tunnel.
     Address(TunnelKind, IpNet),
 }
 
 impl KernelEvent {
     /// Returns whether the event agrees with `state`, as the notifications of the agent's own changes do.
-    #[must_use]
     pub fn is_consistent_with(&self, state: &ObservedNetworkState) -> bool {
         match self {
             Self::Added(object) => object.exists_in(state),
@@ -168,13 +162,11 @@ pub trait Kernel: Send + Sync {
     /// Reads all managed state and the relevant host state. `host` is the address at which other nodes reach
     /// this one.
     ///
-    /// # Errors
     /// Fails if any part cannot be read.
     async fn inspect(&self, host: Option<Ipv4Addr>) -> Result<ObservedNetworkState, KernelError>;
 
     /// Updates only the devices and sysctls in `observed`, which is much cheaper than a full read.
     ///
-    /// # Errors
     /// Fails if any part cannot be read.
     async fn inspect_links(
         &self,
@@ -205,39 +197,33 @@ pub trait Kernel: Send + Sync {
 
     /// Applies one operation.
     ///
-    /// # Errors
     /// Fails if the kernel rejects the operation, in which case the state is unchanged.
     async fn apply(&self, op: &NetworkOp) -> Result<(), KernelError>;
 
     /// Applies several `NetworkOp::Ruleset` operations in one transaction, which saves an `nft` process for
     /// each.
     ///
-    /// # Errors
     /// Fails if the kernel rejects any of them.
     async fn apply_rulesets(&self, ops: &[NetworkOp]) -> Result<(), KernelError>;
 
     /// Deletes the matching conntrack entries and returns their number.
     ///
-    /// # Errors
     /// Fails if the connections cannot be listed.
     async fn delete_connections(&self, stale: &StaleFlows) -> Result<usize, KernelError>;
 
     /// Converts the marks that release 0.1.0 left on connections to these subnets. Returns how many there
     /// were.
     ///
-    /// # Errors
     /// Fails if the connections cannot be listed.
     async fn upgrade_marks(&self, subnets: &BTreeSet<IpNet>) -> Result<usize, KernelError>;
 
     /// Counts the TCP connections that reach tasks through published ports.
     ///
-    /// # Errors
     /// Fails if the connections cannot be listed.
     async fn count_connections(&self, flows: &DnatFlows) -> Result<usize, KernelError>;
 
     /// Subscribes to kernel events until the receiver is dropped.
     ///
-    /// # Errors
     /// Fails if the subscription cannot be opened.
     fn watch(&self) -> Result<mpsc::UnboundedReceiver<KernelEvent>, KernelError>;
 }

@@ -36,8 +36,6 @@ impl TunnelKind {
     /// Both tunnels.
     pub const ALL: [Self; 2] = [Self::Plain, Self::Encrypted];
 
-    /// Returns the name of the tunnel's device.
-    #[must_use]
     pub const fn device(self) -> &'static str {
         match self {
             Self::Plain => naming::VXLAN_DEVICE,
@@ -82,7 +80,6 @@ pub type ObservedNetworkState = NetworkState<HostNetwork, ObservedDevice, Observ
 pub struct NetworkState<Host, Device, Table> {
     /// Host state that the agent reads but does not control. Only the observed state has it.
     pub local: Host,
-    /// The plain tunnel.
     pub plain: TunnelState<Device>,
     /// The encrypted tunnel. It has no device if no network is encrypted or WireGuard is unavailable.
     pub encrypted: TunnelState<Device>,
@@ -121,8 +118,6 @@ impl<Host: Default, Device, Table> Default for NetworkState<Host, Device, Table>
 }
 
 impl<Host, Device, Table> NetworkState<Host, Device, Table> {
-    /// Returns the state of a tunnel.
-    #[must_use]
     pub const fn tunnel(&self, tunnel_kind: TunnelKind) -> &TunnelState<Device> {
         match tunnel_kind {
             TunnelKind::Plain => &self.plain,
@@ -248,8 +243,6 @@ pub struct ObservedDevice {
     pub up: bool,
 }
 
-/// Returns the port mode that a bridging mode requires.
-#[must_use]
 pub fn required_port_mode(bridging: Bridging) -> PortMode {
     match bridging {
         Bridging::Plain => PortMode::Isolated,
@@ -260,13 +253,9 @@ pub fn required_port_mode(bridging: Bridging) -> PortMode {
 /// A route through a tunnel device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TunnelRoute {
-    /// The outgoing tunnel.
     pub tunnel_kind: TunnelKind,
-    /// Routing table id.
     pub table: u32,
-    /// Destination prefix.
     pub destination: IpNet,
-    /// Next hop.
     pub next_hop: NextHop,
 }
 
@@ -295,7 +284,6 @@ pub struct NdpProxy {
 /// A policy routing rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RoutingRule {
-    /// IP family of the rule.
     pub family: IpFamily,
     /// Priority. Lower values are evaluated first.
     pub preference: u32,
@@ -309,7 +297,6 @@ pub struct RoutingRule {
 
 impl RoutingRule {
     /// Returns all fields but the action. The kernel rejects a second rule with the same selector.
-    #[must_use]
     pub fn selector(&self) -> (IpFamily, u32, Option<&String>, Option<MarkMatch>) {
         (
             self.family,
@@ -347,13 +334,9 @@ pub enum NetworkOp {
     RemoveDevice(TunnelKind),
     /// Creates a tunnel device in the down state.
     CreateDevice(TunnelKind, VxlanDevice),
-    /// Sets the MTU of a tunnel.
     SetMtu(TunnelKind, u32),
-    /// Brings a tunnel up.
     SetDeviceUp(TunnelKind),
-    /// Adds an address to a tunnel.
     AddAddress(TunnelKind, IpNet),
-    /// Removes an address from a tunnel.
     RemoveAddress(TunnelKind, IpNet),
     /// Adds or replaces a permanent neighbour.
     SetNeighbour(TunnelKind, IpAddr, Mac),
@@ -365,7 +348,6 @@ pub enum NetworkOp {
     RemoveForwarding(TunnelKind, Mac, Ipv4Addr),
     /// Adds a route. Fails if another program has a route to the same destination.
     AddRoute(TunnelRoute),
-    /// Removes a route.
     RemoveRoute(TunnelRoute),
     /// Adds a policy routing rule.
     AddRule(RoutingRule),
@@ -375,11 +357,9 @@ pub enum NetworkOp {
     SetSysctl(String, String),
     /// Sets the mode of a bridge port.
     SetPort(String, PortMode),
-    /// Deletes a bridge.
     RemoveBridge(String),
     /// Takes a bridge down, which deletes the routes to its subnets.
     SetBridgeDown(String),
-    /// Brings a bridge up.
     SetBridgeUp(String),
     /// Adds the link-local address for neighbour solicitations to a bridge.
     AddLinkLocal(String),

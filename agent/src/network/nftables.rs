@@ -15,7 +15,6 @@ use crate::network::model::nft::NftChange;
 const CT_TIMEOUT_POLICY: &str = "policy = { time_wait : 1, close : 1 };";
 
 /// Renders the changes as an `nft -f` script, which runs as one transaction.
-#[must_use]
 pub fn script(family: IpFamily, changes: &[NftChange]) -> String {
     let table = format!("{} {TABLE}", family.nft_keyword());
     let mut text = String::new();

@@ -59,7 +59,6 @@ pub struct ProbeTargets {
 pub struct PeerAddresses {
     /// Host address.
     pub host: Ipv4Addr,
-    /// Overlay address.
     pub overlay: Ipv4Addr,
     /// Address inside WireGuard. `None` unless both nodes have a key.
     pub encrypted: Option<Ipv4Addr>,
@@ -90,7 +89,6 @@ impl Default for Probes {
 
 impl ProbeTargets {
     /// Collects the other nodes in a view.
-    #[must_use]
     pub fn from_view(view: &View, tunnel_mtu: u32) -> Self {
         let local_key = view.local_peer().and_then(|local| local.key);
         let addresses = |(id, peer, overlay): (NodeId, &Peer, Ipv4Addr)| {
@@ -135,13 +133,11 @@ impl PeerAddresses {
 
 impl Probes {
     /// Returns the current reachability of every peer.
-    #[must_use]
     pub fn reachability(&self) -> Vec<Reachability> {
         self.history().reachability(self.now_us())
     }
 
     /// Returns the host addresses of the peers with a connectivity problem.
-    #[must_use]
     pub fn unhealthy_hosts(&self) -> BTreeSet<Ipv4Addr> {
         let reachability = self.reachability();
         let peers = self.0.peers.borrow();
@@ -151,13 +147,11 @@ impl Probes {
     }
 
     /// Returns the reason why probing is not running, if it is not.
-    #[must_use]
     pub fn problem(&self) -> Option<String> {
         lock(&self.0.problem).clone()
     }
 
     /// Returns the MTU of this node's plain tunnel, or 0 if it does not exist yet.
-    #[must_use]
     pub fn tunnel_mtu(&self) -> u32 {
         self.0.peers.borrow().tunnel_mtu
     }
@@ -170,7 +164,6 @@ impl Probes {
         u64::try_from(self.0.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Sets the peers to probe.
     pub fn set_peers(&self, peers: ProbeTargets) {
         send_if_changed(&self.0.peers, peers);
     }
@@ -265,7 +258,6 @@ fn payload_len(mtu: u32) -> usize {
         .saturating_sub(IP_UDP_HEADERS_LEN)
 }
 
-/// Returns the peers to probe in a round.
 fn peers_for_round(peers: &ProbeTargets, round: u64) -> impl Iterator<Item = (&NodeId, &PeerAddresses)> {
     let rounds = peers.nodes.len().div_ceil(PEERS_PER_ROUND_MAX).max(1);
     let first = usize::try_from(round).unwrap_or(0) % rounds * PEERS_PER_ROUND_MAX;

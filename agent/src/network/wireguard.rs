@@ -73,7 +73,6 @@ pub enum WireguardBackend {
 
 impl WireguardBackend {
     /// Returns the value that node reports and JSON output use for the backend.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Kernel => "kernel",
@@ -109,7 +108,6 @@ pub struct WireguardStatus {
 }
 
 /// Returns the path of the userspace process's control socket.
-#[must_use]
 pub fn socket_path() -> PathBuf {
     // The `wg` tool looks for userspace implementations in this directory.
     PathBuf::from(format!("/run/wireguard/{WIREGUARD_DEVICE}.sock"))

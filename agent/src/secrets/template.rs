@@ -49,7 +49,6 @@ struct RenderState {
 /// Renders the file at `index` of `task_files`, which holds all secrets and configs of one task. The work is done
 /// outside the threads that serve the other tasks.
 ///
-/// # Errors
 /// Returns a message with the file's name and, if known, the line and column.
 pub(crate) async fn render(
     index: usize,

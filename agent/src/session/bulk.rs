@@ -68,9 +68,7 @@ impl Responder {
 /// Input from the client to a running request.
 #[derive(Debug)]
 pub(super) enum BulkInput {
-    /// A chunk of data.
     Chunk(Vec<u8>),
-    /// End of input.
     End,
     /// The client's terminal was resized.
     Resize(wire::TerminalSize),

@@ -10,13 +10,11 @@ use crate::engine::EngineError;
 pub enum TaskJob {
     /// Pull the image and create the networks, volumes, files and container.
     Prepare,
-    /// Start the container.
     Start,
     /// Run the `post_start` hooks.
     PostStart,
     /// Drain the container's connections and stop it.
     Stop,
-    /// Remove the container.
     Remove,
 }
 
@@ -27,9 +25,7 @@ pub enum JobOutcome {
     Prepared(String),
     /// The job succeeded. The next observation of the container determines the task's state.
     Done,
-    /// The job was cancelled.
     Cancelled,
-    /// The job failed.
     Failed(EngineError),
     /// A progress message from a job that is still running.
     Progress(String),
@@ -50,19 +46,16 @@ pub enum TaskAction {
     Prepare(TaskId),
     /// Cancel the task's preparation or its `post_start` hooks.
     Cancel(TaskId),
-    /// Start the container.
     Start(TaskId, String),
     /// Run the `post_start` hooks in the container.
     PostStart(TaskId, String),
     /// Drain and stop the container.
     Stop(TaskId, String),
-    /// Remove the container.
     Remove(TaskId, String),
 }
 
 impl TaskAction {
     /// Returns the job that this action starts, or `None` for a cancellation.
-    #[must_use]
     pub fn job(&self) -> Option<TaskJob> {
         match self {
             Self::Prepare(_) => Some(TaskJob::Prepare),
@@ -75,7 +68,6 @@ impl TaskAction {
     }
 
     /// Returns the task that this action applies to.
-    #[must_use]
     pub fn task(&self) -> TaskId {
         match self {
             Self::Prepare(task) | Self::Cancel(task) => *task,

@@ -32,11 +32,8 @@ use crate::engine::RegistryCredentials;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Assigned")]
 pub struct AssignedTask {
-    /// The task's id.
     pub task: TaskId,
-    /// The id of the task's service.
     pub service: ServiceId,
-    /// The service's name.
     pub service_name: String,
     /// The service's labels, for templates.
     pub service_labels: BTreeMap<String, String>,
@@ -116,11 +113,9 @@ pub struct AssignmentUpdate {
     pub index: AssignmentVersion,
     /// Tasks that are new or changed, or all tasks in a complete update.
     pub tasks: Vec<AssignedTask>,
-    /// Tasks to remove.
     pub removed: Vec<TaskId>,
     /// Networks that are new or changed, or all networks in a complete update.
     pub networks: Vec<Network>,
-    /// Networks to remove.
     pub removed_networks: Vec<NetworkId>,
     /// Changes to the cluster's network view, or the whole view in a complete update.
     pub view: Option<ViewChange>,
@@ -129,7 +124,6 @@ pub struct AssignmentUpdate {
 /// The result of applying an update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ApplyResult {
-    /// The update was applied.
     Applied,
     /// The update was ignored because it is older than the current set.
     Stale,
@@ -206,7 +200,6 @@ impl Assignments {
     }
 
     /// Returns a task's name for a message, or its id if the task is not assigned to this node.
-    #[must_use]
     pub fn task_name(&self, task: TaskId) -> String {
         self.tasks
             .get(&task)
@@ -237,7 +230,6 @@ impl Assignments {
 impl AssignedTask {
     /// Returns a placeholder for an assignment that cannot be decoded. The agent reports the task as
     /// rejected, and stops its container if it has one.
-    #[must_use]
     pub fn undecodable(task: TaskId, error: &str) -> Self {
         let message =
             format!("agent {VERSION} cannot decode this task ({error}): upgrade Shoal on this node");
@@ -283,7 +275,6 @@ impl AssignedTask {
     }
 
     /// Returns `service.slot.task`, the name that `ps` shows.
-    #[must_use]
     pub fn task_name(&self) -> String {
         format!("{}.{}.{}", self.service_name, self.slot, self.task)
     }

@@ -133,7 +133,6 @@ pub struct Executor {
 
 impl Executor {
     /// Creates an executor and the receiver of its events.
-    #[must_use]
     pub fn new(
         engine: Arc<dyn Engine>,
         network_reconciler: NetworkReconciler,

@@ -65,7 +65,6 @@ pub enum ResourceSourceError {
     Unreadable {
         /// The resources file.
         path: PathBuf,
-        /// The underlying error.
         source: io::Error,
     },
     /// A line of the resources file is invalid.
@@ -81,7 +80,6 @@ pub enum ResourceSourceError {
     /// A resource that was allocated to the task no longer exists on this host.
     #[error("{kind} {name} no longer exists on this host: see {path}")]
     Missing {
-        /// The resource's kind.
         kind: String,
         /// The resource's name.
         name: String,
@@ -92,7 +90,6 @@ pub enum ResourceSourceError {
 
 impl ResourceSources {
     /// Uses `file` and the standard directory of the NVIDIA driver.
-    #[must_use]
     pub fn with_file(file: PathBuf) -> Self {
         Self {
             file,
@@ -102,7 +99,6 @@ impl ResourceSources {
 
     /// Reads the current inventory. NVIDIA GPUs are discovered only if the file declares no GPUs.
     ///
-    /// # Errors
     /// Fails if the file cannot be read or parsed.
     pub fn read(&self) -> Result<ResourceInventory, ResourceSourceError> {
         let path = &self.file;
@@ -132,7 +128,6 @@ impl ResourceSources {
 
     /// Adds the devices and device requests of the task's allocated resources to `plan`.
     ///
-    /// # Errors
     /// Fails if an allocated resource no longer exists, or if the inventory cannot be read.
     pub fn attach(
         &self,

@@ -17,7 +17,6 @@ const MIN_REMAINING_GRACE_MS: u64 = 1_000;
 /// Runs the `post_start` hooks in order and stops at the first failure. A failure is ignored if the container
 /// itself has exited.
 ///
-/// # Errors
 /// Fails if the Engine is unreachable or a hook fails. The error has the hook's program and the tail of its
 /// output.
 pub(crate) async fn post_start(

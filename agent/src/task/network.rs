@@ -73,7 +73,6 @@ pub struct NetworkStatus {
 
 impl NetworkStatus {
     /// Returns a note for the operator that needs no action, or an empty string.
-    #[must_use]
     pub fn note(&self) -> &'static str {
         match self.wireguard_backend {
             Some(WireguardBackend::Userspace) => {
@@ -113,7 +112,6 @@ struct NetworkInputs {
 impl NodeNetwork {
     /// Starts all components without a view. `keys` is the path of the WireGuard key file. Requires a tokio
     /// runtime.
-    #[must_use]
     pub fn start(kernel: Arc<dyn Kernel>, keys: PathBuf, ipv6: Ipv6State) -> Self {
         let features = FeatureMonitor::start(Arc::clone(&kernel));
         if let Some(message) = ipv6.limitation() {
@@ -145,19 +143,16 @@ impl NodeNetwork {
     }
 
     /// Returns a handle to the network reconciler.
-    #[must_use]
     pub fn reconciler(&self) -> NetworkReconciler {
         self.reconciler.clone()
     }
 
     /// Returns a handle to the peer probes.
-    #[must_use]
     pub fn probes(&self) -> Probes {
         self.probes.clone()
     }
 
     /// Subscribes to the WireGuard status, which includes the public key to advertise.
-    #[must_use]
     pub fn wireguard_status(&self) -> watch::Receiver<WireguardStatus> {
         self.wireguard_status.clone()
     }
@@ -263,7 +258,6 @@ impl NodeNetwork {
 
     /// Returns the index of the latest assignment set that is applied. `received` is the index of the latest
     /// one received.
-    #[must_use]
     pub fn applied(&self, received: u64) -> u64 {
         match self.published {
             // Without a view there is no work to wait for.
@@ -273,7 +267,6 @@ impl NodeNetwork {
     }
 
     /// Returns whether all cluster state has been removed from the kernel.
-    #[must_use]
     pub fn is_cleared(&self) -> bool {
         self.published == PublishedView::Clear
             && self.reconcile_status.borrow().cleared
@@ -281,8 +274,6 @@ impl NodeNetwork {
             && self.wireguard_status.borrow().cleared
     }
 
-    /// Returns the current status.
-    #[must_use]
     pub fn status(&self) -> NetworkStatus {
         // Do not borrow inside the struct expression: that borrow lasts to its end, and a second borrow of
         // the same channel deadlocks when the sender writes between the two.

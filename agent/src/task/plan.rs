@@ -32,15 +32,12 @@ pub type Networks = BTreeMap<NetworkId, Network>;
 /// The node's identity and the host properties that a plan depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeInfo {
-    /// The cluster's id.
     pub cluster: ClusterId,
-    /// The node's id.
     pub node: NodeId,
     /// The session epoch, which increases with each of the node's sessions.
     pub epoch: u64,
     /// The host's boot id.
     pub boot: String,
-    /// The hostname.
     pub hostname: String,
     /// Operating system, such as `linux`.
     pub os: String,
@@ -87,7 +84,6 @@ fn network_name(spec: &NetworkSpec) -> String {
 
 /// Builds the container plan for a task.
 ///
-/// # Errors
 /// Fails if a placeholder is unknown, a network is missing from the assignment, or the network settings are
 /// invalid.
 pub fn plan(

@@ -66,7 +66,6 @@ pub struct ReconcilePlan {
 pub struct UnknownContainer {
     /// The task that the container was created for.
     pub task: TaskId,
-    /// The container name.
     pub name: String,
 }
 
@@ -99,7 +98,6 @@ pub fn apply_outcome(local: &mut LocalState, task: TaskId, job_outcome: JobOutco
 
 /// Returns the tasks that still need their secret and config files: those that are not terminal, have a job
 /// in progress, or have no record but a container that has not exited.
-#[must_use]
 pub fn tasks_needing_files(local: &LocalState) -> BTreeSet<TaskId> {
     let live = local
         .records
@@ -147,7 +145,6 @@ impl<'c> ContainersByTask<'c> {
         Self(sorted)
     }
 
-    /// Returns the containers of `task`.
     fn get(&self, task: TaskId) -> &[&'c ObservedContainer] {
         let first = self.0.partition_point(|observed| observed.task < task);
         let end = self.0.partition_point(|observed| observed.task <= task);
@@ -365,7 +362,6 @@ fn prune_records(local: &mut LocalState, by_task: &ContainersByTask<'_>) {
 }
 
 /// Returns whether connections may be routed to the task's container.
-#[must_use]
 pub fn accepts_connections(record: &TaskRecord) -> bool {
     record.status.state == TaskState::Running
         && record.stop_cause.is_none()

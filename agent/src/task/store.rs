@@ -28,7 +28,6 @@ pub enum StoreError {
     Io {
         /// The state file.
         path: PathBuf,
-        /// The underlying error.
         source: io::Error,
     },
     /// The file was written in a newer format than this version supports.
@@ -84,7 +83,6 @@ pub struct StateStore {
 
 impl StateStore {
     /// Creates a store for the state file in `data_dir`.
-    #[must_use]
     pub fn new(data_dir: &Path) -> Self {
         Self {
             path: data_dir.join(FILE),
@@ -93,7 +91,6 @@ impl StateStore {
     }
 
     /// Creates a store that the agent never saves to, for benchmarks with thousands of agents on one disk.
-    #[must_use]
     pub fn in_memory(data_dir: &Path) -> Self {
         Self {
             is_persistent: false,
@@ -102,13 +99,11 @@ impl StateStore {
     }
 
     /// Returns whether the agent should save its state here.
-    #[must_use]
     pub fn is_persistent(&self) -> bool {
         self.is_persistent
     }
 
     /// Returns the path of another file in the state file's directory.
-    #[must_use]
     pub fn sibling_path(&self, file: &str) -> PathBuf {
         self.path.with_file_name(file)
     }
@@ -118,7 +113,6 @@ impl StateStore {
     /// A corrupt file is renamed and treated as missing. No task runs twice as a result, because containers
     /// are found by their labels and the managers know which tasks have ended.
     ///
-    /// # Errors
     /// Fails if the file cannot be read or has a newer format.
     pub fn load(&self) -> Result<PersistedState, StoreError> {
         let bytes = match fs::read(&self.path) {
@@ -152,7 +146,6 @@ impl StateStore {
 
     /// Replaces the state file atomically and durably.
     ///
-    /// # Errors
     /// Fails on a file system error, which leaves the previous content in place.
     pub fn save(&self, saved: &PersistedState) -> Result<(), StoreError> {
         let encode = |format| {
@@ -170,7 +163,6 @@ impl StateStore {
 
     /// Deletes the state file, if it exists, after the node has left or been removed.
     ///
-    /// # Errors
     /// Fails on a file system error.
     pub fn delete(&self) -> Result<(), StoreError> {
         match fs::remove_file(&self.path) {

@@ -33,7 +33,6 @@ pub struct Sweeper {
 
 impl Sweeper {
     /// Creates a sweeper for the resources of `cluster`.
-    #[must_use]
     pub fn new(engine: Arc<dyn Engine>, files: SecretFiles, cluster: ClusterId) -> Self {
         let unused_since = Arc::default();
         Self {
@@ -55,7 +54,6 @@ impl Sweeper {
     }
 
     /// Returns whether all files and networks have been removed.
-    #[must_use]
     pub fn is_done(&self) -> bool {
         self.tasks_with_files.as_ref().is_some_and(BTreeSet::is_empty)
             && self.no_networks.load(Ordering::Relaxed)

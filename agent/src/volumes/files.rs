@@ -37,7 +37,6 @@ const BUFFER_BYTES: usize = 64 * 1_024;
 /// Returns whether this node's plain local volumes are copied with their attributes. An Engine that remaps user
 /// ids must copy the files itself, because only it can translate their owners.
 ///
-/// # Errors
 /// Fails if the Engine does not respond.
 pub async fn keeps_attributes(engine: &dyn Engine) -> EngineResult<bool> {
     Ok(!engine.info().await?.remaps_users)

@@ -48,7 +48,6 @@ pub type BackupChunks = mpsc::Receiver<Bytes>;
 /// Restores a backup into a volume, creating the volume if it does not exist. Returns a warning if attributes
 /// in the backup were lost.
 ///
-/// # Errors
 /// Fails if the volume is in use or holds data that may not be replaced, if the backup is incomplete or
 /// corrupt, or if `fidelity` forbids a loss. The volume is then unchanged.
 pub async fn restore(

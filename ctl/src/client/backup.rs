@@ -9,7 +9,6 @@ use crate::clock::request_id;
 impl ClusterClient {
     /// Raises the cluster to the newest compatibility level.
     ///
-    /// # Errors
     /// Fails if a manager runs an older version or is unreachable.
     pub async fn finish_upgrade(&mut self) -> anyhow::Result<()> {
         let request = wire::FinishUpgradeRequest {
@@ -21,7 +20,6 @@ impl ClusterClient {
 
     /// Streams an unencrypted backup. Each item is a chunk and the backup's total size in bytes.
     ///
-    /// # Errors
     /// Fails if there is no leader.
     pub async fn backup(
         &mut self,
@@ -36,7 +34,6 @@ impl ClusterClient {
 
     /// Resumes scheduling after a restore.
     ///
-    /// # Errors
     /// Fails if a node has not reconnected and `force` is not set.
     pub async fn resume(&mut self, force: bool) -> anyhow::Result<()> {
         let request = wire::ResumeSchedulingRequest {

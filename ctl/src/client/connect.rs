@@ -66,7 +66,6 @@ impl ConnectTarget {
     /// context, [`CREDENTIAL_VARIABLE`], the current context, the local socket. An address in `host` replaces the
     /// managers of a context or credential.
     ///
-    /// # Errors
     /// Fails if the named context does not exist, the credential is invalid, or there is no target at all.
     pub fn find(host: Option<&str>, context: Option<&str>) -> anyhow::Result<Self> {
         let credential = std::env::var_os(CREDENTIAL_VARIABLE).filter(|_| context.is_none());
@@ -116,8 +115,7 @@ impl ConnectTarget {
 
     /// Like [`ConnectTarget::find`], but uses the given contexts.
     ///
-    /// # Errors
-    /// Same as [`ConnectTarget::find`].
+    /// Fails like [`ConnectTarget::find`].
     pub fn find_in(
         contexts: &ContextStore,
         host: Option<&str>,
@@ -160,7 +158,6 @@ impl ConnectTarget {
     /// Connects to a manager, trying `failed_address` last. Renews the context's certificate if it is past
     /// half its lifetime.
     ///
-    /// # Errors
     /// Fails with [`Exit::NoManager`] if no manager responds. The message has the error for each address.
     pub(super) async fn connect(
         &self,

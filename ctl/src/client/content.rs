@@ -18,7 +18,6 @@ const CHUNK_BYTES: usize = 64 << 10;
 impl ClusterClient {
     /// Uploads the data of a secret or config. Returns the digest by which later requests refer to it.
     ///
-    /// # Errors
     /// Fails if the data is too large or no manager responds.
     pub async fn upload(&mut self, bytes: &[u8]) -> anyhow::Result<Digest> {
         let chunks: Vec<_> = bytes
@@ -37,7 +36,6 @@ impl ClusterClient {
 
     /// Lists secrets or configs, without their data.
     ///
-    /// # Errors
     /// Fails if a filter is unknown or no manager responds.
     pub async fn contents(
         &mut self,
@@ -70,7 +68,6 @@ impl ClusterClient {
     /// Returns a secret or config and the services that use it. A config includes the data of its latest
     /// version.
     ///
-    /// # Errors
     /// Fails if `name_or_id` matches no object or is ambiguous.
     pub async fn content(&mut self, kind: ContentKind, name_or_id: &str) -> anyhow::Result<ContentRow> {
         let content = self.content_without_users(kind, name_or_id).await?;
@@ -108,7 +105,6 @@ impl ClusterClient {
 
     /// Creates a secret or config from previously uploaded data.
     ///
-    /// # Errors
     /// Fails if the name is taken.
     pub async fn create_content(
         &mut self,
@@ -128,7 +124,6 @@ impl ClusterClient {
 
     /// Removes a secret or config.
     ///
-    /// # Errors
     /// Fails if it is in use.
     pub async fn remove_content(
         &mut self,
@@ -144,7 +139,6 @@ impl ClusterClient {
 
     /// Lists networks.
     ///
-    /// # Errors
     /// Fails if a filter is unknown or no manager responds.
     pub async fn networks(&mut self, filters: Vec<String>) -> anyhow::Result<Vec<NetworkRow>> {
         let request = self.list_request(filters);
@@ -154,7 +148,6 @@ impl ClusterClient {
 
     /// Looks up a network.
     ///
-    /// # Errors
     /// Fails if `name_or_id` matches no network or is ambiguous.
     pub async fn network(&mut self, name_or_id: &str) -> anyhow::Result<NetworkRow> {
         let request = self.get_request(name_or_id);
@@ -163,7 +156,6 @@ impl ClusterClient {
 
     /// Creates a network.
     ///
-    /// # Errors
     /// Fails if the name is taken or the subnet is invalid.
     pub async fn create_network(&mut self, spec: &NetworkSpec) -> anyhow::Result<wire::Created> {
         let request = wire::CreateNetworkRequest {
@@ -176,7 +168,6 @@ impl ClusterClient {
 
     /// Removes a network.
     ///
-    /// # Errors
     /// Fails if it is in use.
     pub async fn remove_network(&mut self, name_or_id: &str) -> anyhow::Result<wire::Done> {
         let request = super::remove_request(name_or_id);
@@ -185,7 +176,6 @@ impl ClusterClient {
 
     /// Lists the registries for which the cluster stores credentials.
     ///
-    /// # Errors
     /// Fails if no manager responds.
     pub async fn registries(&mut self) -> anyhow::Result<Vec<wire::RegistryRow>> {
         let request = wire::ListRequest::default();
@@ -195,7 +185,6 @@ impl ClusterClient {
 
     /// Stores registry credentials in the cluster.
     ///
-    /// # Errors
     /// Fails if no manager responds.
     pub async fn login_registry(&mut self, credential: RegistryCredential) -> anyhow::Result<wire::Done> {
         let request = wire::LoginRegistryRequest {
@@ -207,7 +196,6 @@ impl ClusterClient {
 
     /// Deletes the stored credentials for a registry.
     ///
-    /// # Errors
     /// Fails if there are none.
     pub async fn logout_registry(&mut self, host: &str) -> anyhow::Result<wire::Done> {
         let request = super::remove_request(host);

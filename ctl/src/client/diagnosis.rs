@@ -22,7 +22,6 @@ pub struct NetworkDiagnosis {
 /// The network status that one node reported.
 #[derive(Debug, Clone)]
 pub struct NodeNetworkStatus {
-    /// The node's ID.
     pub id: NodeId,
     /// The node's hostname.
     pub name: String,
@@ -62,7 +61,6 @@ pub struct Repair {
 impl ClusterClient {
     /// Collects connectivity between all nodes. Waits for the slowest agent, for a few seconds at most.
     ///
-    /// # Errors
     /// Fails if no manager responds.
     pub async fn diagnose_network(&mut self) -> anyhow::Result<NetworkDiagnosis> {
         let request = wire::DiagnoseNetworkRequest {};

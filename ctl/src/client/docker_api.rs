@@ -9,7 +9,6 @@ use super::connect::ConnectMode;
 impl ClusterClient {
     /// Returns a forwarder to the managers of this client's cluster.
     ///
-    /// # Errors
     /// Fails if the cluster has no leader, or denies the caller.
     pub async fn into_docker_forwarder(mut self) -> anyhow::Result<Forwarder> {
         self.wait_for_leader().await?;

@@ -23,21 +23,15 @@ const KINDS: [&str; 9] = [
 /// An object's state before or after a change.
 #[derive(Debug, Clone)]
 pub enum WatchedObject {
-    /// A node.
     Node(Box<Node>),
-    /// A service.
     Service(Box<Service>),
-    /// A task.
     Task(Box<TaskRow>),
-    /// A network.
     Network(Box<Network>),
     /// A secret or a config.
     Content(ContentKind, Box<ContentRow>),
     /// A named volume.
     Volume(Box<Volume>),
-    /// A stack.
     Stack(Box<Stack>),
-    /// The cluster settings.
     ClusterSpec(Box<ClusterSpec>),
 }
 
@@ -78,7 +72,6 @@ pub struct EventStream(Streaming<wire::WatchEvent>);
 impl ClusterClient {
     /// Opens a watch stream.
     ///
-    /// # Errors
     /// Fails if no manager responds.
     pub async fn events(&mut self, from: WatchStart) -> anyhow::Result<EventStream> {
         let request = wire::WatchRequest {
@@ -103,7 +96,6 @@ impl EventStream {
     /// Returns the next event as its Raft index, its time if known, and its item. Returns `None` if the
     /// connection was lost; the caller should then reopen the watch after the last index.
     ///
-    /// # Errors
     /// Fails if the event cannot be decoded.
     pub async fn next(&mut self) -> anyhow::Result<Option<(u64, Option<Timestamp>, WatchItem)>> {
         let Ok(Some(event)) = self.0.message().await else {

@@ -17,14 +17,12 @@ const REQUEST_BUFFER: usize = 4;
 pub enum ExecRequest {
     /// A chunk of standard input, at most 64 KiB.
     Stdin(Vec<u8>),
-    /// The terminal was resized.
     Resize(TerminalSize),
 }
 
 /// A message from a running command.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ExecResponse {
-    /// The command started.
     Started,
     /// A chunk of standard output or terminal output.
     Stdout(Vec<u8>),
@@ -46,7 +44,6 @@ impl ClusterClient {
     /// Runs a command in a task's container. Dropping the response stream terminates the command, unless it
     /// is detached.
     ///
-    /// # Errors
     /// Fails if the task does not exist or its node cannot run the command.
     pub async fn exec(
         &mut self,

@@ -8,7 +8,6 @@ use super::{ClusterClient, RegistryCredential, status_to_error};
 impl ClusterClient {
     /// Returns the IDs of the ready nodes that have an image or could not be queried.
     ///
-    /// # Errors
     /// Fails if no manager responds or the managers are too old for this RPC.
     pub async fn possible_image_nodes(&mut self, image: &str) -> anyhow::Result<Vec<String>> {
         let request = wire::InspectImageRequest {
@@ -22,7 +21,6 @@ impl ClusterClient {
     /// Returns the paths that an image declares with `VOLUME`. With `pull`, one node pulls the image if none
     /// has it.
     ///
-    /// # Errors
     /// Fails if no manager responds or the managers are too old for this RPC.
     pub async fn image_volumes(
         &mut self,
@@ -43,7 +41,6 @@ impl ClusterClient {
     /// Uploads a `docker save` archive to one node, in chunks of at most 64 KiB. Returns early if the node
     /// already has the image.
     ///
-    /// # Errors
     /// Fails if the node is unavailable or its Engine rejects the image.
     pub async fn send_image(
         &mut self,

@@ -25,7 +25,6 @@ pub(super) fn ca_status(status: Option<wire::CaStatus>) -> CaStatus {
 impl ClusterClient {
     /// Applies an autolock change. Returns the resulting unlock key, if any, and warnings.
     ///
-    /// # Errors
     /// Fails if there is no key to rotate or no manager responds.
     pub async fn autolock(
         &mut self,
@@ -42,7 +41,6 @@ impl ClusterClient {
 
     /// Starts a root CA rotation, unless one is in progress.
     ///
-    /// # Errors
     /// Fails if no manager responds.
     pub async fn rotate_ca(&mut self) -> anyhow::Result<()> {
         let request = wire::RotateCaRequest {
@@ -55,7 +53,6 @@ impl ClusterClient {
     /// Returns the CA status. Also renews the context's certificate if the roots changed, so that the context
     /// survives the rotation.
     ///
-    /// # Errors
     /// Fails if no manager responds or the context is corrupt.
     pub async fn ca(&mut self) -> anyhow::Result<CaStatus> {
         let status = ca_status(self.brief_status().await?.ca);

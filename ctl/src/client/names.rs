@@ -11,21 +11,15 @@ const SHORT_ID_OFFSET: usize = 13;
 /// Selects the objects to list names for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NameQuery {
-    /// All services.
     Services,
     /// The services of one stack, without the stack prefix.
     ServicesOf(String),
     /// Tasks with the desired state `running`.
     Tasks,
-    /// All nodes.
     Nodes,
-    /// All stacks.
     Stacks,
-    /// All networks.
     Networks,
-    /// All secrets.
     Secrets,
-    /// All configs.
     Configs,
     /// The volumes recorded in the cluster state.
     Volumes,
@@ -59,7 +53,6 @@ impl ObjectName {
 impl ClusterClient {
     /// Lists object names in the order of the response.
     ///
-    /// # Errors
     /// Fails if no manager responds.
     pub async fn names(&mut self, query: &NameQuery) -> anyhow::Result<Vec<ObjectName>> {
         let request = self.list_request(Vec::new());

@@ -28,7 +28,6 @@ pub enum TokenKind {
 impl ClusterClient {
     /// Returns the status of the cluster and its managers.
     ///
-    /// # Errors
     /// Fails if no manager responds.
     pub async fn status(&mut self) -> anyhow::Result<ClusterStatus> {
         let request = wire::GetClusterStatusRequest {
@@ -63,7 +62,6 @@ impl ClusterClient {
 
     /// Returns the cluster settings.
     ///
-    /// # Errors
     /// Fails if no manager responds.
     pub async fn spec(&mut self) -> anyhow::Result<ClusterSpec> {
         decode_required(self.brief_status().await?.spec, "cluster spec")
@@ -71,7 +69,6 @@ impl ClusterClient {
 
     /// Replaces the cluster settings if the cluster object is still at `version`.
     ///
-    /// # Errors
     /// Fails if a setting is out of range or the cluster object has changed.
     pub async fn update_spec(
         &mut self,
@@ -93,7 +90,6 @@ impl ClusterClient {
 
     /// Makes the nodes remove the containers of tasks that were lost from the cluster state in a recovery.
     ///
-    /// # Errors
     /// Fails if the cluster was never recovered or no manager responds.
     pub async fn purge(&mut self) -> anyhow::Result<()> {
         let request = wire::PurgeClusterRequest {
@@ -105,7 +101,6 @@ impl ClusterClient {
 
     /// Returns a join token for `role`.
     ///
-    /// # Errors
     /// Fails if the role is invalid, the lifetime is out of range, or no manager responds.
     pub async fn join_token(&mut self, role: &str, kind: TokenKind) -> anyhow::Result<wire::JoinToken> {
         let request = wire::GetJoinTokenRequest {
@@ -122,7 +117,6 @@ impl ClusterClient {
 
     /// Lists nodes.
     ///
-    /// # Errors
     /// Fails if a filter is unknown or no manager responds.
     pub async fn nodes(&mut self, filters: Vec<String>) -> anyhow::Result<Vec<NodeRow>> {
         let request = self.list_request(filters);
@@ -158,7 +152,6 @@ impl ClusterClient {
 
     /// Looks up a node by name, ID or unique prefix.
     ///
-    /// # Errors
     /// Fails if `name_or_id` matches no node or is ambiguous.
     pub async fn node(&mut self, name_or_id: &str) -> anyhow::Result<shoal_proto::object::node::Node> {
         let request = self.get_request(name_or_id);
@@ -167,7 +160,6 @@ impl ClusterClient {
 
     /// Updates a node. Empty fields of `update` leave the current value unchanged.
     ///
-    /// # Errors
     /// Fails if the cluster rejects the update.
     pub async fn update_node(&mut self, node: &str, update: NodeUpdate) -> anyhow::Result<wire::Done> {
         let request = wire::UpdateNodeRequest {
@@ -180,7 +172,6 @@ impl ClusterClient {
 
     /// Removes a node from the cluster.
     ///
-    /// # Errors
     /// Fails if the cluster rejects the removal.
     pub async fn remove_node(&mut self, node: &str, force: bool, detach: bool) -> anyhow::Result<wire::Done> {
         let request = wire::RemoveNodeRequest {

@@ -13,7 +13,6 @@ use crate::clock::request_id;
 impl ClusterClient {
     /// Lists operators.
     ///
-    /// # Errors
     /// Fails if a filter is unknown or the caller is not an admin.
     pub async fn operators(&mut self, filters: Vec<String>) -> anyhow::Result<Vec<OperatorRow>> {
         let request = self.list_request(filters);
@@ -23,7 +22,6 @@ impl ClusterClient {
 
     /// Returns the caller's own name and rights.
     ///
-    /// # Errors
     /// Fails if the caller has no access.
     pub async fn who_am_i(&mut self) -> anyhow::Result<OperatorRow> {
         self.call(wire::WhoAmIRequest {}, async |c, r| c.who_am_i(r).await)
@@ -32,7 +30,6 @@ impl ClusterClient {
 
     /// Adds an operator, and returns its one-use token.
     ///
-    /// # Errors
     /// Fails if the name is taken or the rights are inconsistent.
     pub async fn add_operator(&mut self, operator: NewOperator) -> anyhow::Result<IssuedToken> {
         let request = NewOperator {
@@ -44,7 +41,6 @@ impl ClusterClient {
 
     /// Changes an operator.
     ///
-    /// # Errors
     /// Fails if the operator does not exist, or is the last admin and would lose that role.
     pub async fn update_operator(&mut self, update: OperatorUpdate) -> anyhow::Result<Done> {
         let request = OperatorUpdate {
@@ -56,7 +52,6 @@ impl ClusterClient {
 
     /// Returns a new one-use token for an operator, whose current certificate stops working.
     ///
-    /// # Errors
     /// Fails if the operator does not exist, is revoked or is the last admin.
     pub async fn replace_operator_token(&mut self, name_or_id: &str) -> anyhow::Result<IssuedToken> {
         let request = wire::ReplaceOperatorTokenRequest {
@@ -69,7 +64,6 @@ impl ClusterClient {
 
     /// Revokes an operator.
     ///
-    /// # Errors
     /// Fails if the operator does not exist or is the last admin.
     pub async fn revoke_operator(&mut self, name_or_id: &str) -> anyhow::Result<Done> {
         let request = super::remove_request(name_or_id);
@@ -78,7 +72,6 @@ impl ClusterClient {
 
     /// Revokes the shared operator token and all unnamed contexts.
     ///
-    /// # Errors
     /// Fails if no named admin would remain.
     pub async fn revoke_shared_access(&mut self) -> anyhow::Result<Done> {
         let request = wire::RevokeSharedAccessRequest {
@@ -90,7 +83,6 @@ impl ClusterClient {
 
     /// Exchanges an operator's token for a new key and certificate, which are not stored.
     ///
-    /// # Errors
     /// Fails if the connected manager rejects the token or does not respond.
     pub async fn redeem(&self, token: &str) -> anyhow::Result<PortableCredential> {
         let token: JoinToken = token.parse()?;
@@ -114,7 +106,6 @@ impl ClusterClient {
 
     /// Returns the matching audit records, oldest first.
     ///
-    /// # Errors
     /// Fails if a filter is unknown or the caller is not an admin.
     pub async fn audit_records(&mut self, query: AuditQuery) -> anyhow::Result<Vec<AuditRecord>> {
         let request = AuditQuery {

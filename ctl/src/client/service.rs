@@ -70,7 +70,6 @@ pub enum ReleaseTarget<'a> {
 impl ClusterClient {
     /// Lists services.
     ///
-    /// # Errors
     /// Fails if a filter is unknown or no manager responds.
     pub async fn services(&mut self, filters: Vec<String>) -> anyhow::Result<Vec<ServiceRow>> {
         let request = self.list_request(filters);
@@ -80,7 +79,6 @@ impl ClusterClient {
 
     /// Looks up a service by name, ID or unique prefix.
     ///
-    /// # Errors
     /// Fails if `name_or_id` matches no service or is ambiguous.
     pub async fn service(&mut self, name_or_id: &str) -> anyhow::Result<ServiceDetail> {
         let request = self.get_request(name_or_id);
@@ -94,7 +92,6 @@ impl ClusterClient {
 
     /// Resolves an image tag in its registry. A failed lookup is reported in the result, not as an error.
     ///
-    /// # Errors
     /// Fails if no manager responds.
     pub async fn resolve_image(
         &mut self,
@@ -117,7 +114,6 @@ impl ClusterClient {
     /// Validates a spec with a dry run: of an update if `existing` holds the service's ID and version,
     /// otherwise of a create.
     ///
-    /// # Errors
     /// Fails if the cluster would reject the spec.
     pub async fn validate_service(
         &mut self,
@@ -154,7 +150,6 @@ impl ClusterClient {
 
     /// Creates a service.
     ///
-    /// # Errors
     /// Fails if the cluster rejects the spec.
     pub async fn create_service(
         &mut self,
@@ -174,7 +169,6 @@ impl ClusterClient {
 
     /// Updates a service if it is still at `version`.
     ///
-    /// # Errors
     /// Fails if the cluster rejects the spec or the service was modified concurrently.
     pub async fn update_service(
         &mut self,
@@ -197,7 +191,6 @@ impl ClusterClient {
 
     /// Sets the replica counts of several services atomically.
     ///
-    /// # Errors
     /// Fails if the cluster rejects any of the changes.
     pub async fn scale(&mut self, scales: &[(String, u64)]) -> anyhow::Result<wire::Done> {
         let scale = |(service, replicas): &(String, u64)| wire::Scale {
@@ -213,7 +206,6 @@ impl ClusterClient {
 
     /// Rolls a service back to an earlier revision.
     ///
-    /// # Errors
     /// Fails if the revision does not exist.
     pub async fn rollback_service(
         &mut self,
@@ -233,7 +225,6 @@ impl ClusterClient {
 
     /// Pauses, resumes, continues or aborts a service's rollout.
     ///
-    /// # Errors
     /// Fails if the service has no rollout that the action applies to.
     pub async fn control_rollout(
         &mut self,
@@ -250,7 +241,6 @@ impl ClusterClient {
 
     /// Promotes or aborts the releases of a service or a stack. Returns the ids of the services that changed.
     ///
-    /// # Errors
     /// Fails if no release allows the action.
     pub async fn control_release(
         &mut self,
@@ -278,7 +268,6 @@ impl ClusterClient {
 
     /// Removes a service.
     ///
-    /// # Errors
     /// Fails if the service does not exist.
     pub async fn remove_service(&mut self, service: &str) -> anyhow::Result<wire::Done> {
         let request = super::remove_request(service);
@@ -287,7 +276,6 @@ impl ClusterClient {
 
     /// Lists the retained revisions of a service, oldest first.
     ///
-    /// # Errors
     /// Fails if the service does not exist.
     pub async fn revisions(&mut self, service: &str) -> anyhow::Result<Vec<Revision>> {
         let request = self.get_request(service);
@@ -297,7 +285,6 @@ impl ClusterClient {
 
     /// Lists tasks.
     ///
-    /// # Errors
     /// Fails if a filter is unknown or no manager responds.
     pub async fn tasks(&mut self, filters: Vec<String>) -> anyhow::Result<Vec<TaskRow>> {
         let request = wire::ListTasksRequest {
@@ -311,7 +298,6 @@ impl ClusterClient {
     /// Lists tasks page by page and stores only the result of `map` for each row. Uses far less memory than
     /// [`Self::tasks`].
     ///
-    /// # Errors
     /// Fails if a filter is unknown or no manager responds.
     pub async fn map_tasks<T>(
         &mut self,
@@ -344,7 +330,6 @@ impl ClusterClient {
 
     /// Streams the logs of services or individual tasks in time order.
     ///
-    /// # Errors
     /// Fails if a service or task does not exist. Within the stream, an error with `Exit::Failure`
     /// describes output that is unavailable. Any other error means that the connection to the manager was
     /// lost.

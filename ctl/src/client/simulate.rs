@@ -56,7 +56,6 @@ pub struct SpareCapacity {
 pub struct NodeLoss {
     /// The node ID.
     pub node: String,
-    /// The node's name.
     pub node_name: String,
     /// The task's name.
     pub task: String,
@@ -87,7 +86,6 @@ pub(super) fn spare(spare: wire::Spare) -> SpareCapacity {
 impl ClusterClient {
     /// Simulates the failure of the nodes in `kill` and a drain of those in `drain`.
     ///
-    /// # Errors
     /// Fails if a node is unknown or listed twice.
     pub async fn simulate(&mut self, kill: &[String], drain: &[String]) -> anyhow::Result<Simulation> {
         let request = wire::SimulateRequest {
@@ -107,7 +105,6 @@ impl ClusterClient {
     /// Moves tasks to the nodes that the scheduler would choose now. With `dry_run`, only computes the moves.
     /// Returns the moves and whether another call may find more.
     ///
-    /// # Errors
     /// Fails if there is no leader.
     pub async fn rebalance(&mut self, dry_run: bool) -> anyhow::Result<(Vec<TaskOutcome>, bool)> {
         let request = wire::RebalanceRequest {

@@ -40,7 +40,6 @@ pub enum StackRunState {
 impl ClusterClient {
     /// Deploys a stack atomically.
     ///
-    /// # Errors
     /// Fails if the cluster rejects the deploy. The cluster is then unchanged.
     pub async fn deploy_stack(
         &mut self,
@@ -61,7 +60,6 @@ impl ClusterClient {
 
     /// Rolls a stack back to an earlier revision.
     ///
-    /// # Errors
     /// Fails if the revision does not exist or cannot be restored. The cluster is then unchanged.
     pub async fn rollback_stack(
         &mut self,
@@ -82,7 +80,6 @@ impl ClusterClient {
     /// Replaces the tasks of a stack's services without changing their specs. An empty `services` selects
     /// all.
     ///
-    /// # Errors
     /// Fails if the stack or a service does not exist.
     pub async fn restart_stack(
         &mut self,
@@ -99,7 +96,6 @@ impl ClusterClient {
 
     /// Stops or starts a stack's services. An empty `services` selects all.
     ///
-    /// # Errors
     /// Fails if the stack or a service does not exist.
     pub async fn set_stack_run_state(
         &mut self,
@@ -119,7 +115,6 @@ impl ClusterClient {
     /// Pulls the images of `spec`, or of the deployed stack without one, onto the nodes. Streams one result
     /// per node and image.
     ///
-    /// # Errors
     /// Fails if the stack does not exist or no node can run it.
     pub async fn pull_stack(
         &mut self,
@@ -139,7 +134,6 @@ impl ClusterClient {
 
     /// Returns a stack revision with its service specs. Zero selects the latest.
     ///
-    /// # Errors
     /// Fails if the stack or revision does not exist.
     pub async fn stack_revision(
         &mut self,
@@ -157,7 +151,6 @@ impl ClusterClient {
 
     /// Lists stacks.
     ///
-    /// # Errors
     /// Fails if a filter is unknown or no manager responds.
     pub async fn stacks(&mut self, filters: Vec<String>) -> anyhow::Result<Vec<StackRow>> {
         let request = self.list_request(filters);
@@ -174,7 +167,6 @@ impl ClusterClient {
 
     /// Looks up a stack.
     ///
-    /// # Errors
     /// Fails if the stack does not exist.
     pub async fn stack(&mut self, name_or_id: &str) -> anyhow::Result<Stack> {
         let request = self.get_request(name_or_id);
@@ -183,7 +175,6 @@ impl ClusterClient {
 
     /// Removes a stack with its services, networks, secrets and configs. Volumes are kept.
     ///
-    /// # Errors
     /// Fails if the stack does not exist.
     pub async fn remove_stack(&mut self, name_or_id: &str) -> anyhow::Result<wire::Done> {
         let request = super::remove_request(name_or_id);

@@ -22,9 +22,7 @@ use shoal_proto::wire;
 /// The status of the cluster and its managers.
 #[derive(Debug, Clone)]
 pub struct ClusterStatus {
-    /// The cluster ID.
     pub id: String,
-    /// The cluster settings.
     pub spec: ClusterSpec,
     /// The version of the cluster object, which holds the settings.
     pub version: u64,
@@ -36,7 +34,6 @@ pub struct ClusterStatus {
     pub age_ms: u64,
     /// The number of ready nodes and the total.
     pub nodes: (u64, u64),
-    /// The number of services.
     pub services: u64,
     /// The number of running tasks.
     pub tasks_running: u64,
@@ -67,7 +64,6 @@ pub struct ClusterStatus {
 pub struct ManagerRow {
     /// The node ID.
     pub node: String,
-    /// The node's hostname.
     pub hostname: String,
     /// The address as `host:port`.
     pub addr: String,
@@ -86,7 +82,6 @@ pub struct ManagerRow {
 /// A row of `node ls`.
 #[derive(Debug, Clone)]
 pub struct NodeRow {
-    /// The node object.
     pub node: Node,
     /// Its manager status, or `None` for a worker.
     pub manager: Option<ManagerRow>,
@@ -94,7 +89,6 @@ pub struct NodeRow {
     pub is_self: bool,
     /// The number of running tasks on the node.
     pub tasks_running: u64,
-    /// The node's health.
     pub health: Health,
     /// The CPU and memory that no task has reserved. `None` if the manager is too old to report it.
     pub unreserved: Option<Resources>,
@@ -105,7 +99,6 @@ pub struct NodeRow {
 /// A row of `service ls`.
 #[derive(Debug, Clone)]
 pub struct ServiceRow {
-    /// The service object.
     pub service: Service,
     /// The number of running tasks.
     pub running: u64,
@@ -139,13 +132,11 @@ pub struct ServiceDetail {
 /// A row of `service ps`.
 #[derive(Debug, Clone)]
 pub struct TaskRow {
-    /// The task object.
     pub task: Task,
     /// The service's name.
     pub service: String,
     /// The node's name, or empty while the task is unassigned.
     pub node: String,
-    /// The task's image.
     pub image: String,
     /// The number of the task's revision.
     pub revision: u64,
@@ -167,7 +158,6 @@ pub struct TaskRow {
 
 impl ServiceRow {
     /// Describes the service's release with its step, weight and time left, if it has one.
-    #[must_use]
     pub fn release_status(&self) -> Option<String> {
         let status = self.service.release.as_ref()?.describe(self.release_left_ms);
         Some(match self.service.rollout.as_ref() {
@@ -182,7 +172,6 @@ impl ServiceRow {
 
 impl TaskRow {
     /// Returns the task's state. The steps of a start are not stored, so they come from the agent's progress.
-    #[must_use]
     pub fn current_state(&self) -> TaskState {
         let steps = [
             TaskState::Accepted,
@@ -196,7 +185,6 @@ impl TaskRow {
     }
 
     /// Returns the display name: `web.1`, or `web.HOST` for a task of a global service.
-    #[must_use]
     pub fn name(&self) -> String {
         match self.task.plan.slot {
             slot @ SlotKey::Number(_) => format!("{}.{slot}", self.service),
@@ -208,9 +196,7 @@ impl TaskRow {
 /// A row of `stack ls`.
 #[derive(Debug, Clone)]
 pub struct StackRow {
-    /// The stack object.
     pub stack: Stack,
-    /// The number of services.
     pub services: u64,
     /// The health of the stack's least healthy service.
     pub health: Health,
@@ -227,7 +213,6 @@ pub enum ContentKind {
 
 impl ContentKind {
     /// Returns `secret` or `config`.
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Secret => "secret",
@@ -269,7 +254,6 @@ pub struct ContentUser {
 /// A row of `network ls`.
 #[derive(Debug, Clone)]
 pub struct NetworkRow {
-    /// The network object.
     pub network: Network,
     /// The used and total number of addresses for tasks and virtual IPs.
     pub usage: Option<(u64, u64)>,
@@ -292,7 +276,6 @@ impl NetworkRow {
     }
 
     /// Returns the network's IPv6 subnet in CIDR notation.
-    #[must_use]
     pub fn ipv6_subnet(&self) -> Option<String> {
         let (first, length) = self.prefix?.range(self.network.subnet?);
         Some(format!("{first}/{length}"))

@@ -10,7 +10,6 @@ impl ClusterClient {
     /// Fetches the managers' hostnames, unless they are known, so that a later error can name a manager that
     /// has died. A context holds only addresses.
     ///
-    /// # Errors
     /// Fails if there is no leader.
     pub async fn learn_manager_names(&mut self) -> anyhow::Result<()> {
         if self.address.is_some() && self.manager_names.is_empty() && !self.freshness.is_stale() {

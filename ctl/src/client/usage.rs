@@ -30,7 +30,6 @@ pub struct TaskUsage {
 impl ClusterClient {
     /// Measures the tasks selected by the given services, nodes and tasks. An empty list selects all tasks.
     ///
-    /// # Errors
     /// Fails if a name is unknown or no manager responds. An unresponsive node is not an error, and is listed
     /// in the result.
     pub async fn measure(&mut self, targets: &[String]) -> anyhow::Result<UsageSnapshot> {

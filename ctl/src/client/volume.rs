@@ -24,9 +24,7 @@ pub struct VolumeList {
 /// One volume on one node.
 #[derive(Debug, Clone, Default)]
 pub struct VolumeRow {
-    /// The volume's name.
     pub name: String,
-    /// The node ID.
     pub node_id: String,
     /// The node's name, or empty if it has left the cluster.
     pub node: String,
@@ -47,9 +45,7 @@ pub struct VolumeRow {
 pub struct EngineVolume {
     /// `local`, or the name of a plugin.
     pub driver: String,
-    /// The driver options.
     pub options: BTreeMap<String, String>,
-    /// The volume's labels.
     pub labels: BTreeMap<String, String>,
     /// The path of its data on the host.
     pub mountpoint: String,
@@ -86,7 +82,6 @@ pub struct StartedMove {
 impl ClusterClient {
     /// Starts or cancels a volume move.
     ///
-    /// # Errors
     /// Fails if the cluster rejects the request.
     pub async fn move_volumes(&mut self, mut request: MoveVolumesRequest) -> anyhow::Result<StartedMove> {
         request.request_id = request_id();
@@ -102,7 +97,6 @@ impl ClusterClient {
     /// Returns the volumes of a move, each with the name of its node, or `None` if this manager has not
     /// applied the move yet.
     ///
-    /// # Errors
     /// Fails if no manager responds.
     pub async fn moved_volumes(
         &mut self,
@@ -128,7 +122,6 @@ impl ClusterClient {
 
     /// Lists the volumes on all nodes.
     ///
-    /// # Errors
     /// Fails if a filter is unknown or no manager responds.
     pub async fn volumes(&mut self, filters: Vec<String>, sizes: VolumeSizes) -> anyhow::Result<VolumeList> {
         let request = wire::ListVolumesRequest {
@@ -147,7 +140,6 @@ impl ClusterClient {
 
     /// Removes a volume and its data. `node` may be empty if only one node has the volume.
     ///
-    /// # Errors
     /// Fails if the volume is in use or its node does not respond.
     pub async fn remove_volume(&mut self, name: &str, node: &str) -> anyhow::Result<wire::Done> {
         let request = wire::RemoveVolumeRequest {
@@ -161,7 +153,6 @@ impl ClusterClient {
     /// Streams an archive of a volume's files. The archive is complete only if it ends with the checksum
     /// trailer that `shoal_proto::backup` specifies.
     ///
-    /// # Errors
     /// Fails if the volume does not exist or is in use.
     pub async fn backup_volume(
         &mut self,
@@ -176,7 +167,6 @@ impl ClusterClient {
 
     /// Restores a volume atomically from an archive, sent in chunks of at most 64 KiB.
     ///
-    /// # Errors
     /// Fails if the volume is in use, if it holds data and `replace` is not set, or if the archive is
     /// incomplete.
     pub async fn restore_volume(

@@ -22,7 +22,6 @@ pub struct ChangeWatcher {
 
 impl ChangeWatcher {
     /// Creates a watcher for the services with these IDs, or for all services if the list is empty.
-    #[must_use]
     pub const fn new(services: Vec<String>) -> Self {
         Self {
             services,

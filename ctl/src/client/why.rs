@@ -64,7 +64,6 @@ pub struct Shortfall {
 /// A suggested fix.
 #[derive(Debug, Clone, Default)]
 pub struct Fix {
-    /// A description of the fix.
     pub description: String,
     /// The commands that apply it.
     pub commands: Vec<String>,
@@ -97,7 +96,6 @@ pub struct CausalLink {
 impl ClusterClient {
     /// Explains the state of a task, service or node. An empty `kind` matches any of the three.
     ///
-    /// # Errors
     /// Fails if `name_or_id` matches no object or is ambiguous.
     pub async fn why(&mut self, name_or_id: &str, kind: &str) -> anyhow::Result<Explanation> {
         let request = wire::GetExplanationRequest {

@@ -8,7 +8,6 @@ use crate::exit::{Exit, ExitError};
 use crate::values::{format_duration, parse_duration_ms};
 
 // A doc comment here would become the help text of every command that uses it.
-#[expect(missing_docs, reason = "clap would print it")]
 #[derive(Debug, Args)]
 pub struct WithTimeout<A: Args> {
     #[command(flatten)]

@@ -12,7 +12,6 @@ use super::value_source::{self, ValueSource};
 enum CursorContext<'a> {
     /// A subcommand, an option or a positional argument.
     Argument,
-    /// The value of an option.
     OptionValue(&'a Arg),
 }
 
@@ -216,7 +215,6 @@ impl<'a> PartialCommandLine<'a> {
         self.host.as_deref()
     }
 
-    /// Returns the value of `--context`.
     pub(super) fn context(&self) -> Option<&str> {
         self.context.as_deref()
     }

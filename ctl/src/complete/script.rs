@@ -16,7 +16,6 @@ pub enum Shell {
 
 impl Shell {
     /// Returns the completion script for this shell.
-    #[must_use]
     pub const fn script(self) -> &'static str {
         match self {
             Self::Bash => include_str!("shoal.bash"),

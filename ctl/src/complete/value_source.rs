@@ -10,9 +10,7 @@ use crate::client::NameQuery;
 pub(super) enum ValueSource {
     /// No further candidates.
     None,
-    /// File paths.
     Files,
-    /// Directory paths.
     Directories,
     /// Names of cluster objects or contexts.
     Names(NameSet),
@@ -27,7 +25,6 @@ pub(super) enum NameSet {
     Objects(NameQuery),
     /// Services in the form `NAME=REPLICAS`.
     ScaleSpecs(NameQuery),
-    /// Services and tasks.
     ServicesAndTasks,
     /// Services, nodes and tasks.
     All,

@@ -111,7 +111,6 @@ fn reject_cycles(builds: &BTreeMap<String, ImageBuild>, findings: &mut Findings)
 /// Returns the services to build for `name` in dependency order, ending with `name` itself. Skips the
 /// services in `done` and adds the returned ones to it.
 ///
-/// # Errors
 /// Fails if the base images form a cycle.
 pub fn build_order<'b>(
     builds: &'b BTreeMap<String, ImageBuild>,

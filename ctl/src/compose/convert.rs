@@ -75,7 +75,6 @@ pub struct WritableDirectory {
 
 impl WritableDirectory {
     /// Returns the error message for an image that declares a volume at the target path.
-    #[must_use]
     pub fn error_message(&self) -> String {
         let Self {
             service,
@@ -90,7 +89,6 @@ impl WritableDirectory {
 }
 
 /// Converts a model into the specs of the stack named `stack`.
-#[must_use]
 pub fn convert(model: &ComposeModel, stack: &str) -> ConvertedStack {
     let converter = Converter { model, stack };
     let mut out = ConvertedStack::default();

@@ -20,7 +20,6 @@ pub enum Severity {
 
 impl Severity {
     /// Returns `warning` or `error`, for machine-readable output.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Warning => "warning",
@@ -32,7 +31,6 @@ impl Severity {
 /// An error or warning about a Compose file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// The severity.
     pub level: Severity,
     /// Key path, such as `services.web.ports[0]`. Empty if the finding concerns the whole file.
     pub key: String,
@@ -108,7 +106,6 @@ impl Findings {
     }
 
     /// Returns whether the error limit is reached, so that further errors are only counted.
-    #[must_use]
     pub fn is_full(&self) -> bool {
         self.errors >= MAX_FINDINGS
     }
@@ -149,13 +146,11 @@ impl Findings {
     }
 
     /// Returns whether there are no errors.
-    #[must_use]
     pub fn can_deploy(&self) -> bool {
         self.errors == 0
     }
 
     /// Returns the findings sorted by file, line and column. Those without a location come first.
-    #[must_use]
     pub fn sorted(&self) -> Vec<&Finding> {
         let mut list: Vec<&Finding> = self.list.iter().collect();
         list.sort_by(|a, b| (a.span, &a.key, &a.message).cmp(&(b.span, &b.key, &b.message)));
@@ -163,7 +158,6 @@ impl Findings {
     }
 
     /// Returns the number of stored findings of a severity.
-    #[must_use]
     pub fn count(&self, level: Severity) -> usize {
         match level {
             Severity::Error => self.errors,
@@ -172,7 +166,6 @@ impl Findings {
     }
 
     /// Returns the number of findings discarded because of [`MAX_FINDINGS`].
-    #[must_use]
     pub fn dropped(&self) -> usize {
         self.dropped
     }

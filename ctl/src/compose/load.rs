@@ -109,7 +109,6 @@ pub struct LoadedStack {
 impl LoadedStack {
     /// Returns the merged tree as a standalone Compose file, with `name:` set to the stack name and paths
     /// relative to the current directory.
-    #[must_use]
     pub fn to_standalone_tree(&self) -> Node {
         let mut tree = self.tree.clone();
         relocate(&mut tree, &self.project_dir, FilePath::new(""));
@@ -149,7 +148,6 @@ fn add_default_condition(dependency: &mut Node) {
 
 /// Loads and validates a Compose project.
 ///
-/// # Errors
 /// Returns the report if it contains at least one error.
 pub fn load(options: &LoadOptions) -> Result<LoadedStack, Box<LoadReport>> {
     let mut report = LoadReport::default();

@@ -134,7 +134,6 @@ impl Service {
 pub struct Mount {
     /// Absolute path in the container.
     pub target: String,
-    /// Whether the mount is read-only.
     pub read_only: bool,
     /// The mount's type and source.
     pub source: MountSource,
@@ -260,7 +259,6 @@ pub struct Volume {
     pub driver: String,
     /// Options from `driver_opts:`.
     pub driver_options: BTreeMap<String, String>,
-    /// Volume labels.
     pub labels: BTreeMap<String, String>,
 }
 

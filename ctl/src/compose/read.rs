@@ -191,7 +191,6 @@ impl<'t> Section<'t, '_> {
 impl ModelReader<'_> {
     /// Looks up a variable in the scope of the file that contains `span`. An included file may have
     /// additional variables.
-    #[must_use]
     pub fn variable(&self, span: SourceSpan, name: &str) -> Option<String> {
         match self.scopes.get(&span.file) {
             Some(scope) => scope.get(name).cloned(),
@@ -201,7 +200,6 @@ impl ModelReader<'_> {
 
     /// Resolves a path from a Compose file: expands `~` to the caller's home directory, and joins relative
     /// paths to the project directory.
-    #[must_use]
     fn resolve_path(&self, path: &str) -> PathBuf {
         if let Some(rest) = path.strip_prefix('~')
             && let Some(home) = (self.lookup)("HOME")
@@ -220,7 +218,6 @@ impl ModelReader<'_> {
         self.error(node.span, path, message);
     }
 
-    /// Reports an error.
     fn error(&mut self, span: SourceSpan, path: KeyPath<'_>, message: impl Into<String>) {
         self.findings.error(span, path, message);
     }
@@ -231,7 +228,6 @@ impl ModelReader<'_> {
         None
     }
 
-    /// Reports a warning.
     fn warning(&mut self, span: SourceSpan, path: KeyPath<'_>, message: impl Into<String>) {
         self.findings.warning(span, path, message);
     }

@@ -16,7 +16,6 @@ pub struct ShortPort {
 }
 
 /// Splits a port in the short syntax.
-#[must_use]
 pub fn port(text: &str) -> ShortPort {
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let (rest, target) = ports.rsplit_once(':').unwrap_or(("", ports));
@@ -45,7 +44,6 @@ pub struct ShortMount {
 }
 
 /// Splits a mount in the short syntax. Returns `None` if it has more than three parts.
-#[must_use]
 pub fn mount(text: &str) -> Option<ShortMount> {
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, options) = match parts.as_slice() {
@@ -67,7 +65,6 @@ pub fn mount(text: &str) -> Option<ShortMount> {
 
 /// Splits `name:address` or `name=address` and strips the brackets from an IPv6 address. Returns `None` if
 /// the separator or a part is missing.
-#[must_use]
 pub fn host(text: &str) -> Option<(&str, &str)> {
     let (name, address) = text.split_once('=').or_else(|| text.split_once(':'))?;
     let address = address.trim().trim_start_matches('[').trim_end_matches(']');
@@ -76,7 +73,6 @@ pub fn host(text: &str) -> Option<(&str, &str)> {
 
 /// Splits a device into `(host, container, permissions)`, of which the last two are optional in the text.
 /// Returns `None` if there are more than three parts or one is empty.
-#[must_use]
 pub fn device(text: &str) -> Option<(&str, &str, &str)> {
     let parts: Vec<&str> = text.split(':').collect();
     let device = match parts.as_slice() {
@@ -92,14 +88,12 @@ pub fn device(text: &str) -> Option<(&str, &str, &str)> {
 
 /// Splits a security option, either `name=value` or the legacy `name:value`. A missing value is returned as
 /// empty.
-#[must_use]
 pub fn security(text: &str) -> (&str, &str) {
     let parts = text.split_once('=').or_else(|| text.split_once(':'));
     parts.unwrap_or((text, ""))
 }
 
 /// Returns the profile path in an option such as `seccomp=./profile.json`.
-#[must_use]
 pub fn seccomp_profile(text: &str) -> Option<&str> {
     let (name, value) = security(text);
     (name == "seccomp" && !matches!(value, "" | "unconfined" | "builtin")).then_some(value)

@@ -14,7 +14,6 @@ pub struct FileId(usize);
 /// A range of characters on one line of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SourceSpan {
-    /// File that contains the span.
     pub file: FileId,
     /// Line number, starting at 1.
     pub line: usize,
@@ -71,7 +70,6 @@ impl Sources {
     }
 
     /// Returns the file with the given id.
-    #[must_use]
     pub fn get(&self, file: FileId) -> &Source {
         &self.files[file.0]
     }
@@ -82,7 +80,6 @@ impl Sources {
     }
 
     /// Returns the line that contains a span, without its line break and redacted if necessary.
-    #[must_use]
     pub fn line(&self, span: SourceSpan) -> Cow<'_, str> {
         let source = self.get(span.file);
         let line = source.text.lines().nth(span.line.saturating_sub(1));
@@ -94,7 +91,6 @@ impl Sources {
     }
 
     /// Formats a span as `file:line:column`.
-    #[must_use]
     pub fn location(&self, span: SourceSpan) -> String {
         format!("{}:{}:{}", self.get(span.file).name, span.line, span.column)
     }

@@ -28,7 +28,6 @@ pub(super) fn policy(policy: &ReleasePolicy) -> Value {
 
 /// Converts the state of a release in progress. `Step` counts from 1, and is null after the last step.
 /// `left_ms` is the time left in a timed pause, or until the old tasks stop after promotion.
-#[must_use]
 pub fn status(release: &Release, left_ms: Option<u64>) -> Value {
     json!({
         "Strategy": release.policy.strategy.to_string(),

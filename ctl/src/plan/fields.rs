@@ -28,7 +28,6 @@ pub enum TaskImpact {
     InPlace,
     /// Only tasks that violate the new placement rules are replaced.
     ReplacesMisplaced,
-    /// All tasks are replaced.
     ReplacesAll,
 }
 

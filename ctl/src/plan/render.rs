@@ -12,7 +12,6 @@ use crate::render::table::truncate;
 const MAX_VALUE_CHARS: usize = 200;
 
 /// Renders one line per changed object with its fields below it, followed by a summary.
-#[must_use]
 pub fn text(changes: &[PlannedChange]) -> String {
     let mut out = String::new();
     for change in changes {
@@ -102,7 +101,6 @@ fn summary(changes: &[PlannedChange]) -> String {
 }
 
 /// Converts a plan to JSON, one object per change.
-#[must_use]
 pub fn json(changes: &[PlannedChange]) -> Vec<Value> {
     let field = |field: &FieldChange| {
         let object = json!({
@@ -129,7 +127,6 @@ pub fn json(changes: &[PlannedChange]) -> Vec<Value> {
 
 /// Converts a completed deployment to JSON: one object per change, with its notes from `changes`, and a last
 /// object with the stack's revision.
-#[must_use]
 pub fn deployment_json(stack: &str, deployed: &DeployResult, changes: &[PlannedChange]) -> Vec<Value> {
     let line = |(applied, change): (&StackChange, &PlannedChange)| {
         let object = json!({

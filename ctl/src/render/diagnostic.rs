@@ -28,7 +28,6 @@ pub enum ColorMode {
 
 /// Renders all findings in order, followed by the totals. In a group of similar warnings, only the first
 /// shows its source line.
-#[must_use]
 pub fn text(sources: &Sources, findings: &Findings, style: ColorMode) -> String {
     let mut out = String::new();
     for group in groups(findings) {
@@ -96,7 +95,6 @@ fn render_group_rest(sources: &Sources, group: &[&Finding]) -> String {
 }
 
 /// Renders one finding with its source lines.
-#[must_use]
 pub fn render_finding(sources: &Sources, finding: &Finding, style: ColorMode) -> String {
     let heading = match finding.level {
         Severity::Error => Heading::ERROR,
@@ -179,7 +177,6 @@ pub struct JsonFinding<'a> {
 }
 
 /// Converts all findings to their JSON form, in the same order as the text output.
-#[must_use]
 pub fn json<'a>(sources: &'a Sources, findings: &'a Findings) -> Vec<JsonFinding<'a>> {
     let convert = |finding: &'a Finding| JsonFinding {
         level: finding.level.as_str(),

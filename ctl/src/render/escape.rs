@@ -3,7 +3,6 @@
 
 /// Returns the text as one line. Line breaks and tabs become spaces, and other control characters are
 /// escaped.
-#[must_use]
 pub fn line(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {
@@ -20,7 +19,6 @@ pub fn line(text: &str) -> String {
 
 /// Like [`line()`], but keeps line breaks. Continuation lines are indented so that they cannot be mistaken
 /// for separate messages.
-#[must_use]
 pub fn paragraph(text: &str) -> String {
     text.lines().map(line).collect::<Vec<_>>().join("\n  ")
 }

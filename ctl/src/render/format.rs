@@ -70,7 +70,6 @@ fn parse_list_format(text: &str) -> Result<ListFormat, String> {
     }
 }
 
-/// Parses an [`InspectFormat`].
 pub fn parse_inspect_format(text: &str) -> Result<InspectFormat, String> {
     match text {
         "json" => Ok(InspectFormat::Json),
@@ -92,8 +91,7 @@ fn parse_template(text: &str) -> Result<FormatTemplate, String> {
 impl InspectFormat {
     /// Formats one object, with a trailing newline.
     ///
-    /// # Errors
-    /// If the template refers to a field that the object lacks.
+    /// Fails if the template refers to a field that the object lacks.
     pub fn line(&self, data: &Value) -> anyhow::Result<String> {
         let text = match self {
             Self::Json => data.to_string(),

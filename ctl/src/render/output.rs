@@ -76,8 +76,7 @@ pub struct ListItem {
 
 /// Prints a listing to standard output.
 ///
-/// # Errors
-/// If a template refers to an unknown field.
+/// Fails if a template refers to an unknown field.
 pub fn print_list(print: &PrintArgs, header: &[&str], items: Vec<ListItem>) -> anyhow::Result<Exit> {
     write_stdout(&format_list(print, header, items)?);
     Ok(Exit::Success)
@@ -129,23 +128,20 @@ pub fn print_line(line: impl std::fmt::Display) -> PipeState {
 }
 
 /// Returns the first write error on standard output, ignoring broken pipes.
-#[must_use]
 pub fn stdout_error() -> Option<&'static str> {
     STDOUT_ERROR.get().map(String::as_str)
 }
 
 /// Writes raw bytes and flushes them.
 ///
-/// # Errors
-/// If the write fails for any reason other than a broken pipe.
+/// Fails if the write fails for any reason other than a broken pipe.
 pub fn write_raw(mut writer: impl Write, bytes: &[u8]) -> io::Result<PipeState> {
     pipe_state(writer.write_all(bytes).and_then(|()| writer.flush()))
 }
 
 /// Converts the result of a write, treating a broken pipe as a closed stream.
 ///
-/// # Errors
-/// If the write failed for any other reason.
+/// Fails if the write failed for any other reason.
 pub fn pipe_state(written: io::Result<()>) -> io::Result<PipeState> {
     match written {
         Ok(()) => Ok(PipeState::Open),

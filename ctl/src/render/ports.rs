@@ -14,7 +14,6 @@ fn address(host_ip: Option<IpAddr>) -> String {
 }
 
 /// Formats ingress ports, which are published on every node.
-#[must_use]
 pub fn ingress(ports: &[IngressPort]) -> String {
     let show = |p: &IngressPort| {
         let bind_address = address(p.host_ip);
@@ -29,7 +28,6 @@ pub fn ingress(ports: &[IngressPort]) -> String {
 
 /// Formats a task's host-mode ports. `assigned` lists the ports that the Engine assigned, as `(container port,
 /// node port)`.
-#[must_use]
 pub fn host(ports: &[HostPort], assigned: &[(u16, u16)]) -> String {
     let show = |p: &HostPort| {
         let published = match p.published_port {

@@ -5,7 +5,6 @@ use serde_json::Value;
 use super::escape;
 
 /// Renders one field per line, omitting empty fields.
-#[must_use]
 pub fn text(object: &Value) -> String {
     let mut out = String::new();
     write_children(object, 0, &mut out);

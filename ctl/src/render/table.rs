@@ -6,7 +6,6 @@ use shoal_proto::time::Timestamp;
 
 /// Renders a table with a header row. Each row must have one cell per column. Cells are escaped, padded to the
 /// widest of their column and separated by three spaces.
-#[must_use]
 pub fn render<R: AsRef<[C]>, C: AsRef<str>>(header: &[&str], rows: impl IntoIterator<Item = R>) -> String {
     let mut table: Vec<Vec<String>> = vec![header.iter().map(|name| (*name).to_owned()).collect()];
     let escape = |cell: &C| super::escape::line(cell.as_ref());
@@ -30,19 +29,16 @@ pub fn render<R: AsRef<[C]>, C: AsRef<str>>(header: &[&str], rows: impl IntoIter
 }
 
 /// Returns `-` for an empty cell.
-#[must_use]
 pub const fn or_dash(cell: &str) -> &str {
     if cell.is_empty() { "-" } else { cell }
 }
 
 /// Formats the time elapsed since `at`, such as `3 minutes ago`.
-#[must_use]
 pub fn time_ago(at: Timestamp) -> String {
     format!("{} ago", format_age(crate::clock::now().ms_since(at)))
 }
 
 /// Formats a timestamp in the local time zone with a `strftime` format.
-#[must_use]
 pub fn local_time(at: Timestamp, format: &str) -> String {
     let at =
         jiff::Timestamp::from_millisecond(i64::try_from(at.as_ms()).unwrap_or(i64::MAX)).unwrap_or_default();
@@ -52,7 +48,6 @@ pub fn local_time(at: Timestamp, format: &str) -> String {
 }
 
 /// Formats a duration in its largest whole unit, such as `3 minutes`.
-#[must_use]
 pub fn format_age(ms: u64) -> String {
     const UNITS: [(u64, &str); 5] = [
         (86_400_000 * 7, "week"),
@@ -68,7 +63,6 @@ pub fn format_age(ms: u64) -> String {
 }
 
 /// Compares names in natural order, so that `web2` sorts before `web10`.
-#[must_use]
 pub fn natural_cmp(a: &str, b: &str) -> Ordering {
     sort_keys(a).cmp(sort_keys(b)).then_with(|| a.cmp(b))
 }
@@ -93,7 +87,6 @@ fn sort_keys(name: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 /// Truncates text to `max_chars` characters, including a trailing `…` if it was shortened.
-#[must_use]
 pub fn truncate(text: &str, max_chars: usize) -> String {
     if text.chars().count() <= max_chars {
         return text.to_owned();

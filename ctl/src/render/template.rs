@@ -31,8 +31,7 @@ impl FormatTemplate {
     /// Parses a template. The escapes `\t` and `\n`, which shells pass through literally, become a tab and a
     /// newline.
     ///
-    /// # Errors
-    /// If the syntax is invalid. The message includes the line and column.
+    /// Fails if the syntax is invalid. The message includes the line and column.
     pub fn parse(text: &str) -> Result<Self, String> {
         let text = text.replace("\\t", "\t").replace("\\n", "\n");
         let empty = gotmpl::Template::new("").missing_key(MissingKey::Error);
@@ -49,8 +48,7 @@ impl FormatTemplate {
 
     /// Renders the template for one object.
     ///
-    /// # Errors
-    /// If a field does not exist or a template function fails.
+    /// Fails if a field does not exist or a template function fails.
     pub fn render(&self, data: &Json) -> anyhow::Result<String> {
         let with_zero_values = |_| {
             let mut filled = data.clone();

@@ -38,13 +38,11 @@ pub struct WaitArgs {
 
 impl WaitArgs {
     /// Returns how long to wait without progress, in milliseconds.
-    #[must_use]
     pub fn timeout_ms(&self) -> u64 {
         self.timeout.unwrap_or(DEFAULT_TIMEOUT_MS)
     }
 
     /// Like [`Self::timeout_ms`], but returns `None` if `--timeout` was not given.
-    #[must_use]
     pub const fn explicit_timeout_ms(&self) -> Option<u64> {
         self.timeout
     }
@@ -84,8 +82,7 @@ impl WaitArgs {
     /// Runs a command that may wait. With `--format json`, the last line printed is the outcome, even after a
     /// failure.
     ///
-    /// # Errors
-    /// If the command fails or is interrupted.
+    /// Fails if the command fails or is interrupted.
     pub async fn run(self, command: impl Future<Output = anyhow::Result<Exit>>) -> anyhow::Result<Exit> {
         let result = tokio::select! {
             // Poll the command first, so that its own Ctrl-C message takes precedence.

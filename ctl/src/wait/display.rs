@@ -36,7 +36,6 @@ pub enum ProgressMode {
 
 impl ProgressMode {
     /// Returns the live mode if standard error is a terminal, and the line mode otherwise.
-    #[must_use]
     pub fn detect() -> Self {
         use std::io::IsTerminal as _;
         if std::io::stderr().is_terminal() {
@@ -87,7 +86,6 @@ fn without_countdown(mut summary: String) -> String {
 
 impl ProgressDisplay {
     /// Creates an empty display.
-    #[must_use]
     pub fn new(mode: ProgressMode) -> Self {
         let target = match mode {
             ProgressMode::Live => ProgressDrawTarget::stderr(),
@@ -166,7 +164,6 @@ impl ProgressDisplay {
     }
 
     /// Returns true if progress is shown as text.
-    #[must_use]
     pub const fn is_text(&self) -> bool {
         matches!(self.mode, ProgressMode::Lines | ProgressMode::Live)
     }

@@ -9,8 +9,7 @@ use crate::wait::progress::{self, Progress, ProgressState};
 
 /// Fetches the current progress towards each goal, sorted by name.
 ///
-/// # Errors
-/// If no manager responds.
+/// Fails if no manager responds.
 pub(super) async fn poll(
     cluster: &mut ClusterClient,
     goals: &BTreeMap<String, Goal>,

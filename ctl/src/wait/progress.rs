@@ -43,7 +43,6 @@ pub struct Progress {
     pub phase: Phase,
     /// Status of each slot, in slot order.
     pub slots: Vec<SlotStatus>,
-    /// Overall state.
     pub state: ProgressState,
     /// Milliseconds left in the monitor period, during which all slots are up to date but may still fail.
     /// `None` outside that period.
@@ -81,7 +80,6 @@ pub enum Phase {
 
 impl Phase {
     /// Returns the label that follows the slot count.
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Running => "running",
@@ -109,7 +107,6 @@ pub struct TaskFailure {
     pub is_recovered: bool,
 }
 
-/// The status of one slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlotStatus {
     /// `web.1`, or `web on h1` for a global service.
@@ -159,14 +156,12 @@ impl ProgressState {
     }
 
     /// Returns true if the service can still make progress without the operator.
-    #[must_use]
     pub const fn is_pending(&self) -> bool {
         matches!(self, Self::InProgress | Self::Blocked(_))
     }
 }
 
 /// Computes the progress of a service from all of its tasks.
-#[must_use]
 pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
     if let Some(job) = &row.service.job {
         return job::for_job(row, job, tasks);
@@ -337,7 +332,6 @@ pub(crate) fn last_failed<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> Optio
 }
 
 /// Computes the progress of a service removal. Returns `None` once no task records remain.
-#[must_use]
 pub fn for_removal(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
     // In each slot, prefer a task that may still have a container, and then the newest.
     let task_by_slot = per_slot(tasks.iter().filter(|row| is_status_known(row)), |row| {
@@ -521,7 +515,6 @@ pub(crate) fn slot_status(row: &TaskRow) -> SlotStatus {
 
 /// Returns the most relevant detail about a task: why it is pending, its current activity, or why it
 /// terminated.
-#[must_use]
 pub fn note(row: &TaskRow) -> String {
     let task = &row.task;
     let is_terminal = task.status.state.is_terminal();

@@ -58,7 +58,6 @@ impl NetworkFull {
     }
 
     /// Returns the pending reason for a task that got no address.
-    #[must_use]
     pub fn reason(&self) -> Reason {
         Reason::NetworkFull {
             network: self.network.clone(),

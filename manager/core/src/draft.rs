@@ -34,7 +34,6 @@ pub const STEP_OBJECTS_MAX: usize = 500;
 /// Returns the number of objects that one step may change in a service with this many `tasks`.
 ///
 /// Every step reads all tasks of the service, so a fixed budget would make scaling quadratic.
-#[must_use]
 pub fn step_budget(tasks: usize) -> usize {
     STEP_OBJECTS_MAX.max(tasks / 2)
 }
@@ -90,7 +89,6 @@ pub struct Draft<'a> {
 pub enum EvictionBudget {
     /// No limit applies, or no node is lost.
     Unlimited,
-    /// A limit applies.
     Limited {
         /// Number of evictions still allowed.
         left: u32,
@@ -102,8 +100,7 @@ pub enum EvictionBudget {
 impl EvictionBudget {
     /// Consumes one eviction from the budget.
     ///
-    /// # Errors
-    /// If the budget is exhausted, returns the time at which the next eviction is allowed.
+    /// Fails if the budget is exhausted, returns the time at which the next eviction is allowed.
     pub fn take(&mut self) -> Result<(), Timestamp> {
         match self {
             Self::Unlimited => Ok(()),
@@ -129,7 +126,6 @@ pub struct NewTask {
     pub revision: RevisionId,
     /// The initial desired state.
     pub desired: DesiredState,
-    /// The task to replace, and the reason.
     pub replaces: Option<(TaskId, Reason)>,
     /// The restart delay, as its start time and its length in milliseconds.
     pub start_after: Option<(Timestamp, u64)>,
@@ -137,7 +133,6 @@ pub struct NewTask {
 
 impl<'a> Draft<'a> {
     /// Creates an empty draft on top of `state`.
-    #[must_use]
     pub fn new(state: &'a State, ids: &'a mut IdSource, now: Timestamp) -> Self {
         Self {
             state,
@@ -166,7 +161,6 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns whether the step has used up its object budget.
-    #[must_use]
     pub fn is_full(&self) -> bool {
         self.tasks.len() + self.slots.len() + self.deleted.len() >= self.budget
     }
@@ -195,7 +189,6 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns a task, including this step's changes.
-    #[must_use]
     pub fn task(&self, id: TaskId) -> Option<&Task> {
         self.shared_task(id).map(Arc::as_ref)
     }
@@ -244,7 +237,6 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns a slot record, including this step's changes.
-    #[must_use]
     pub fn slot(&self, service: ServiceId, key: SlotKey) -> Option<&Slot> {
         self.slots
             .get(&(service, key))
@@ -263,7 +255,6 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns a copy of a service, including this step's changes.
-    #[must_use]
     pub fn service(&self, id: ServiceId) -> Option<Service> {
         self.services
             .get(&id)
@@ -277,7 +268,6 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns a revision from the draft or the state.
-    #[must_use]
     pub fn revision(&self, id: RevisionId) -> Option<Arc<Revision>> {
         self.revisions
             .get(&id)
@@ -371,7 +361,6 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the services affected by any change in this step.
-    #[must_use]
     pub fn touched_services(&self) -> BTreeSet<ServiceId> {
         let tasks = self.tasks.values().map(|task| task.plan.service);
         let slots = self.slots.keys().map(|(service, _)| *service);
@@ -387,7 +376,6 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the tasks created in this step, in id order.
-    #[must_use]
     pub fn created(&self) -> Vec<TaskId> {
         // Only an object that was never stored has version 0.
         self.tasks
@@ -399,7 +387,6 @@ impl<'a> Draft<'a> {
 
     /// Returns the node and the owning service of each volume with this name, including volumes created in
     /// this step.
-    #[must_use]
     pub fn volumes_named(&self, name: &str) -> Vec<(NodeId, ServiceId)> {
         let stored = self
             .state
@@ -412,7 +399,6 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the nodes to which volumes pin any slot of the service.
-    #[must_use]
     pub fn volume_nodes(&self, service: ServiceId) -> BTreeSet<NodeId> {
         let stored = self
             .state

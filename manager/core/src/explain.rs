@@ -100,7 +100,6 @@ impl Explanation {
 
 impl<'a> ExplainContext<'a> {
     /// Creates a context for `state` at cluster time `now`.
-    #[must_use]
     pub fn new(state: &'a State, now: Timestamp) -> Self {
         Self {
             state,
@@ -114,7 +113,6 @@ impl<'a> ExplainContext<'a> {
     }
 
     /// Returns a task's display name: `web.2`, or `log.h3` for a global service.
-    #[must_use]
     pub fn task_name(&self, task: &Task) -> String {
         text::task_name(self.state, task)
     }

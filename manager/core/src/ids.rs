@@ -24,7 +24,6 @@ const RANDOM_RANGE: u64 = 36_u64.pow(12);
 #[derive(Debug)]
 pub struct IdSource {
     random: StdRng,
-    /// Timestamp of the last id.
     last: Timestamp,
     /// Number of ids generated at that timestamp.
     counter: u64,
@@ -32,13 +31,11 @@ pub struct IdSource {
 
 impl IdSource {
     /// Creates a source for tests and simulation.
-    #[must_use]
     pub fn from_seed(seed: u64) -> Self {
         Self::from_random(StdRng::seed_from_u64(seed))
     }
 
     /// Creates a source for a manager, which fills `seed` from the system's entropy.
-    #[must_use]
     pub fn from_entropy(seed: [u8; 32]) -> Self {
         Self::from_random(StdRng::from_seed(seed))
     }

@@ -144,14 +144,12 @@ const DECISION_CHECKS: [(u8, &str, TransitionCheck); 10] = [
 ];
 
 /// Returns the invariants that one log entry violates.
-#[must_use]
 pub fn check(transition: &Transition<'_>) -> Vec<Violation> {
     run_checks(&ENTRY_CHECKS, transition)
 }
 
 /// Returns the decision rules that a leader step violates. `transition` must lead from the state that the
 /// leader read to that state with all of the step's transactions applied and no other change.
-#[must_use]
 pub fn check_decisions(transition: &Transition<'_>) -> Vec<Violation> {
     run_checks(&DECISION_CHECKS, transition)
 }
@@ -180,7 +178,6 @@ fn violations(number: u8, property: &'static str, messages: Vec<String>) -> Vec<
 }
 
 /// Returns the convergence invariants that a settled cluster violates.
-#[must_use]
 pub fn check_settled(state: &State) -> Vec<Violation> {
     run_checks(&SETTLED_CHECKS, state)
 }

@@ -111,7 +111,6 @@ fn is_same_for_scheduling(old: Option<&Arc<Node>>, new: Option<&Arc<Node>>) -> b
 
 impl Leader {
     /// Creates a leader with empty caches. Its first step treats every object as dirty.
-    #[must_use]
     pub fn new(ids: IdSource) -> Self {
         Self {
             ids,

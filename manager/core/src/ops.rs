@@ -45,7 +45,6 @@ pub struct PlanContext<'a> {
 pub enum ChangeKind {
     /// The object already matched the request.
     Unchanged,
-    /// The object was created.
     Created,
     /// The object's settings, template or data changed.
     Updated,
@@ -59,7 +58,6 @@ pub enum ChangeKind {
     Stopped,
     /// The service was scaled back to its previous replica count.
     Started,
-    /// The object was removed.
     Removed,
 }
 
@@ -76,7 +74,6 @@ pub struct PlanError {
 /// The category of a rejected request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// The request is invalid.
     Invalid,
     /// The request refers to an object that does not exist.
     NotFound,

@@ -28,7 +28,6 @@ pub struct Seen {
 pub struct SeenNode {
     /// The node's newest session.
     pub session: SessionId,
-    /// The session's epoch.
     pub epoch: u64,
     /// Whether the session is open.
     pub connection: SessionState,
@@ -49,7 +48,6 @@ pub struct SeenNode {
 /// Whether a session is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionState {
-    /// The session is open.
     Open,
     /// The session has ended. The node may still reconnect.
     Closed,
@@ -94,7 +92,6 @@ pub enum SeenError {
 
 impl Seen {
     /// Creates an empty record for a leader elected at `now`.
-    #[must_use]
     pub fn new(now: Timestamp) -> Self {
         Self {
             leader_since: now,
@@ -123,27 +120,23 @@ impl Seen {
     }
 
     /// Returns whether the manager on `node` does not respond to Raft.
-    #[must_use]
     pub fn is_manager_unreachable(&self, node: NodeId) -> bool {
         self.unreachable_managers.contains(&node)
     }
 
     /// Returns the time when this leader was elected.
-    #[must_use]
     pub fn leader_since(&self) -> Timestamp {
         self.leader_since
     }
 
     /// Returns the last time that a node moved from an earlier leader to this one. Each node counts once, and
     /// new nodes do not count.
-    #[must_use]
     pub fn last_reconnect_at(&self) -> Timestamp {
         self.last_reconnect_at
     }
 
     /// Returns a node's session state. `None` means that the node has not connected yet, and the caller must
     /// wait.
-    #[must_use]
     pub fn node(&self, node: NodeId) -> Option<&SeenNode> {
         self.nodes.get(&node)
     }
@@ -154,7 +147,6 @@ impl Seen {
     }
 
     /// Returns a task's unreplicated progress. `None` means that the stored status applies.
-    #[must_use]
     pub fn progress(&self, task_id: TaskId) -> Option<&TaskProgress> {
         self.tasks.get(&task_id)
     }
@@ -190,7 +182,6 @@ impl Seen {
 
     /// Records a heartbeat.
     ///
-    /// # Errors
     /// Fails if `session` is not the node's newest session.
     pub fn heartbeat(
         &mut self,
@@ -208,7 +199,6 @@ impl Seen {
     /// Records the heartbeat period sent to a node. The node's timeout is based on this value, so that a
     /// shorter period that the node has not yet received cannot make it time out.
     ///
-    /// # Errors
     /// Fails if `session` is not the node's newest session.
     pub fn set_heartbeat_period(
         &mut self,
@@ -222,7 +212,6 @@ impl Seen {
 
     /// Records the health of a node's Engine.
     ///
-    /// # Errors
     /// Fails if `session` is not the node's newest session.
     pub fn set_engine_health(
         &mut self,
@@ -241,7 +230,6 @@ impl Seen {
 
     /// Records that a node's host is shutting down. Only a new session clears this.
     ///
-    /// # Errors
     /// Fails if `session` is not the node's newest session.
     pub fn host_shutdown(&mut self, node: NodeId, session: SessionId) -> Result<(), SeenError> {
         self.current_session_mut(node, session)?.shutting_down = true;
@@ -250,7 +238,6 @@ impl Seen {
 
     /// Records that a node's agent exits while its tasks keep running. Only a new session clears this.
     ///
-    /// # Errors
     /// Fails if `session` is not the node's newest session.
     pub fn agent_stopping(&mut self, node: NodeId, session: SessionId) -> Result<(), SeenError> {
         self.current_session_mut(node, session)?.agent_stopping = true;
@@ -259,7 +246,6 @@ impl Seen {
 
     /// Records a task's progress. A report of a replicated state clears the entry.
     ///
-    /// # Errors
     /// Fails if `session` is not the node's newest session.
     pub fn set_progress(
         &mut self,
@@ -341,7 +327,6 @@ fn retain<K: Ord + Copy, V: Clone>(map: &mut OrdMap<K, V>, mut keep: impl FnMut(
 }
 
 /// Returns whether `state` is reported to the leader but not replicated.
-#[must_use]
 pub fn is_transient(state: TaskState) -> bool {
     matches!(
         state,

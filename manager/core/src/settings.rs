@@ -32,7 +32,6 @@ pub fn replace(
 }
 
 /// Returns whether an automatic rollback wrote the setting last.
-#[must_use]
 pub fn was_rolled_back(service: &Service, name: &str) -> bool {
     service
         .setting_writers
@@ -42,7 +41,6 @@ pub fn was_rolled_back(service: &Service, name: &str) -> bool {
 
 /// Three-way merge. Takes `theirs` where `ours` equals `base`, and `ours` otherwise. Each label and each
 /// published port is merged on its own.
-#[must_use]
 pub fn merge(base: &ServiceSettings, ours: &ServiceSettings, theirs: &ServiceSettings) -> ServiceSettings {
     macro_rules! merge_fields {
         ($($field:ident),+) => {
@@ -99,7 +97,6 @@ fn merge_ports(base: &[IngressPort], ours: &[IngressPort], theirs: &[IngressPort
 }
 
 /// Returns the names of the settings that differ between `old` and `new`.
-#[must_use]
 pub fn differences(old: &ServiceSettings, new: &ServiceSettings) -> Vec<&'static str> {
     if old == new {
         return Vec::new();

@@ -41,7 +41,6 @@ pub enum SimulatedEvent {
     Drain(NodeId),
 }
 
-/// The result of a simulation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SimulationResult {
     /// The outcome of each affected task, sorted by name.
@@ -57,11 +56,9 @@ pub struct SimulationResult {
 pub struct TaskOutcome {
     /// The task's name, such as `web.1`.
     pub name: String,
-    /// The affected task.
     pub task: TaskId,
     /// The task's current node.
     pub from: Option<NodeId>,
-    /// The result for the task's slot.
     pub result: SlotResult,
 }
 
@@ -80,7 +77,6 @@ pub enum SlotResult {
 
 impl SlotResult {
     /// Returns whether the slot needs a replacement task and does not get one.
-    #[must_use]
     pub const fn is_loss(&self) -> bool {
         matches!(self, Self::Pending(_) | Self::Stuck(_))
     }
@@ -88,14 +84,12 @@ impl SlotResult {
 
 impl SimulationResult {
     /// Returns the number of tasks that need a replacement and do not get one.
-    #[must_use]
     pub fn losses(&self) -> usize {
         self.tasks.iter().filter(|task| task.result.is_loss()).count()
     }
 }
 
 /// Simulates all `events` occurring together at `now`.
-#[must_use]
 pub fn simulate(state: &State, events: &BTreeSet<SimulatedEvent>, now: Timestamp) -> SimulationResult {
     let mut cluster = DryRunCluster::new(state, now, IdSource::from_seed(state.index()));
     // Finish work that is already in progress, so that it is not attributed to the events.

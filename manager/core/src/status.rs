@@ -41,7 +41,6 @@ pub struct StatusEvaluator<'a> {
 
 impl<'a> StatusEvaluator<'a> {
     /// Creates an evaluator for a state that is known to be current.
-    #[must_use]
     pub const fn new(state: &'a State, now: Timestamp) -> Self {
         Self {
             state,
@@ -76,14 +75,12 @@ impl<'a> StatusEvaluator<'a> {
     }
 
     /// Returns whether a node is ready, and has connected to this leader if its sessions are known.
-    #[must_use]
     pub fn is_ready(&self, node: &Node) -> bool {
         node.status.state == NodeState::Ready && self.seen.is_none_or(|seen| seen.node(node.id).is_some())
     }
 
     /// Returns the health of a node. Drained and paused nodes are healthy, because an operator chose that
     /// availability.
-    #[must_use]
     pub fn node(&self, node: &Node) -> Health {
         let (status, since) = (&node.status, node.status.since);
         if let Some(seen) = self.seen
@@ -129,7 +126,6 @@ impl<'a> StatusEvaluator<'a> {
 
     /// Returns the health of a stack. This is the health of its worst service, but `down` only if all
     /// services are down.
-    #[must_use]
     pub fn stack(&self, stack: &Stack) -> Health {
         let services = self.state.live_services(stack.id);
         let service_health: Vec<_> = services

@@ -22,9 +22,7 @@ pub struct ReconcileStep {
 /// A diagnostic about an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepNote {
-    /// The affected object.
     pub object: ObjectKey,
-    /// The reason to report.
     pub reason: Reason,
 }
 

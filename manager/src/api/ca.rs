@@ -60,8 +60,6 @@ pub(crate) struct CaService {
 }
 
 impl CaService {
-    /// Creates the service.
-    #[must_use]
     pub(crate) fn new(config: CaConfig) -> Self {
         Self {
             identity: config.identity,
@@ -75,7 +73,6 @@ impl CaService {
     }
 
     /// Wraps the service in a tonic server that limits the request size.
-    #[must_use]
     pub(crate) fn into_server(self) -> CaServer<Self> {
         CaServer::new(self).max_decoding_message_size(MESSAGE_MAX_BYTES)
     }

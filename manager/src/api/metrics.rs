@@ -42,7 +42,6 @@ impl Api {
 }
 
 /// Renders the metrics of a state. `elections` counts the leader changes that this manager has seen.
-#[must_use]
 pub(crate) fn render(
     state: &State,
     status: &StatusEvaluator<'_>,

@@ -43,7 +43,16 @@ pub(super) const WATCHERS_MAX: usize = 1_000;
 
 fn watchable_kinds() -> impl Iterator<Item = ObjectKind> {
     Object::KINDS.iter().copied().filter(|kind| match kind {
-        ObjectKind::Cluster | ObjectKind::Node | ObjectKind::Service | ObjectKind::Revision | ObjectKind::Task | ObjectKind::Network | ObjectKind::Secret | ObjectKind::Config | ObjectKind::Volume | ObjectKind::Stack => true,
+        ObjectKind::Cluster
+        | ObjectKind::Node
+        | ObjectKind::Service
+        | ObjectKind::Revision
+        | ObjectKind::Task
+        | ObjectKind::Network
+        | ObjectKind::Secret
+        | ObjectKind::Config
+        | ObjectKind::Volume
+        | ObjectKind::Stack => true,
         ObjectKind::Slot | ObjectKind::Registry | ObjectKind::Operator => false,
     })
 }

@@ -108,7 +108,6 @@ pub enum AdmissionError {
         "the token of operator {name} {problem}: ask an admin for a new one (`shoal operator token {name}`)"
     )]
     OperatorToken {
-        /// The operator's name.
         name: String,
         /// What happened to the token.
         problem: &'static str,
@@ -116,7 +115,6 @@ pub enum AdmissionError {
     /// A named operator tried to renew its certificate for another key.
     #[error("a named operator cannot change its key by a renewal: ask an admin for a new token")]
     OperatorKey,
-    /// The shared operator token was revoked.
     #[error(
         "this cluster admits only named operators: an admin can create a token with `shoal operator add`"
     )]
@@ -180,7 +178,6 @@ pub enum AdmissionError {
     LimitExceeded {
         /// The quantity that is limited.
         what: &'static str,
-        /// The limit.
         max: usize,
     },
 }
@@ -188,7 +185,6 @@ pub enum AdmissionError {
 /// Validates a request for a first certificate, and plans the changes that record the requester. `now` is
 /// the wall-clock time.
 ///
-/// # Errors
 /// Returns the reason for rejecting the request.
 pub fn admit(
     state: &State,
@@ -274,7 +270,6 @@ pub struct HeldCredentials {
 
 /// Validates a certificate renewal by `caller`, and plans the changes that record its key and roots.
 ///
-/// # Errors
 /// Fails if the node was removed, its key has been replaced, or its clock is too far behind.
 pub fn renew(
     state: &State,

@@ -32,7 +32,6 @@ pub enum AuthorityError {
     /// A certificate is malformed.
     #[error("certificate authority: {0}")]
     Certificate(#[from] MalformedCertificate),
-    /// Signing failed.
     #[error("certificate authority cannot sign")]
     Sign(#[from] rcgen::Error),
 }
@@ -48,7 +47,6 @@ pub struct Authority {
 impl Authority {
     /// Generates a new root CA for a cluster.
     ///
-    /// # Errors
     /// Fails if the system's random number generator fails.
     pub fn create(cluster: ClusterId, now: Timestamp) -> Result<Self, AuthorityError> {
         let key = PrivateKey::generate()?;
@@ -71,7 +69,6 @@ impl Authority {
 
     /// Loads the root CA from its stored form.
     ///
-    /// # Errors
     /// Fails if the stored certificate or key cannot be parsed.
     pub fn from_state(stored: &RootCa) -> Result<Self, AuthorityError> {
         Ok(Self {
@@ -89,7 +86,6 @@ impl Authority {
     }
 
     /// Returns the form that is stored in the cluster state.
-    #[must_use]
     pub fn to_state(&self) -> RootCa {
         RootCa {
             certificate_pem: self.root.to_pem(),
@@ -97,8 +93,6 @@ impl Authority {
         }
     }
 
-    /// Returns the root certificate.
-    #[must_use]
     pub const fn root(&self) -> &RootCertificate {
         &self.root
     }
@@ -110,7 +104,6 @@ impl Authority {
     /// Issues a certificate that binds `key` to `identity`. It is valid from one hour before `now` until
     /// `lifetime_ms` after it.
     ///
-    /// # Errors
     /// Fails if signing fails.
     pub fn sign(
         &self,

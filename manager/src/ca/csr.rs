@@ -17,10 +17,8 @@ pub enum CsrError {
     /// The CSR exceeds the size limit.
     #[error("the certificate request is too large ({0} bytes): the limit is {CSR_MAX_BYTES} bytes")]
     TooLong(usize),
-    /// The CSR is not DER-encoded PKCS#10.
     #[error("the certificate request is not PKCS#10 in DER")]
     Encoding,
-    /// The key is not an ECDSA P-256 key.
     #[error("the certificate request's key is not ECDSA P-256, the only kind accepted")]
     KeyType,
     /// The signature does not match the CSR's own key.
@@ -38,7 +36,6 @@ pub struct PublicKey {
 impl PublicKey {
     /// Parses and verifies a DER-encoded CSR.
     ///
-    /// # Errors
     /// Fails unless the CSR is for a P-256 key and is signed by that key.
     pub fn from_csr(der: &[u8]) -> Result<Self, CsrError> {
         if der.len() > CSR_MAX_BYTES {
@@ -63,7 +60,6 @@ impl PublicKey {
     }
 
     /// Returns the SHA-256 of the DER-encoded `SubjectPublicKeyInfo`.
-    #[must_use]
     pub const fn digest(&self) -> Digest {
         self.digest
     }

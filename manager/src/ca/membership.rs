@@ -21,7 +21,6 @@ use shoal_proto::time::Timestamp;
 use crate::names::{node_name, task_name, with_names};
 
 /// Returns the membership state of `identity`, which authenticated with the key that has the digest `key`.
-#[must_use]
 pub fn membership_state(state: &State, identity: &Identity, key: &Digest) -> MembershipState {
     let Some(cluster) = state.cluster() else {
         return MembershipState::Unknown;
@@ -101,7 +100,6 @@ fn unnamed_operator_state(state: &State, cluster: &Cluster, id: OperatorId, key:
 /// Like `membership_state`, for a state that may lag behind the leader's. An unrecorded key is `Unknown`
 /// rather than `Superseded` if its certificate is newer than the state. Otherwise a follower would reject a
 /// leader that has a new key, and would never receive the entry that records the key.
-#[must_use]
 pub fn local_membership_state(
     state: &State,
     identity: &Identity,
@@ -115,7 +113,6 @@ pub fn local_membership_state(
 }
 
 /// Returns the log position of a state: the cluster's incarnation and the applied index.
-#[must_use]
 pub fn log_position(state: &State) -> SignedAt {
     SignedAt {
         incarnation: state.cluster().map_or(0, |cluster| cluster.incarnation),

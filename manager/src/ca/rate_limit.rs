@@ -51,7 +51,6 @@ impl TokenBucket {
 
 impl RateLimiter {
     /// Creates a limiter that allows `per_s` requests per second in total. The buckets start full.
-    #[must_use]
     pub fn new(per_s: u32, now: Instant) -> Self {
         let per_s = f64::from(per_s);
         let global = TokenBucket {
@@ -69,7 +68,6 @@ impl RateLimiter {
 
     /// Takes one token for a request from `source`.
     ///
-    /// # Errors
     /// Fails if either limit is exceeded. A rejected request consumes no token.
     pub fn try_acquire(&self, source: Option<IpAddr>, now: Instant) -> Result<(), RateLimited> {
         let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);

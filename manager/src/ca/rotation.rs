@@ -33,13 +33,11 @@ pub fn begin(cluster: &mut Cluster, next: RootCa, revocation: OperatorRevocation
 }
 
 /// Returns the digest of the root bundle that every daemon must have.
-#[must_use]
 pub fn roots_digest(cluster: &Cluster) -> Digest {
     Digest::of(cluster.roots_pem().as_bytes())
 }
 
 /// Returns whether the node's daemon for `role` must renew its certificate to get the current roots.
-#[must_use]
 pub fn needs_renewal(cluster: &Cluster, node: &Node, role: Role) -> bool {
     has_outdated_roots(cluster, roots_digest(cluster), node, role)
 }
@@ -57,7 +55,6 @@ fn has_outdated_roots(cluster: &Cluster, expected: Digest, node: &Node, role: Ro
 
 /// Returns the root that signs certificates for `role`. A rotation does not wait for operators, so they get
 /// certificates of the new root from the first stage on.
-#[must_use]
 pub const fn signer(cluster: &Cluster, role: Role) -> &RootCa {
     match (&cluster.rotation, role) {
         (Some(RootRotation::Announced(next)), Role::Operator) => next,
@@ -67,7 +64,6 @@ pub const fn signer(cluster: &Cluster, role: Role) -> &RootCa {
 
 /// Returns the cluster object in the next stage. Returns `None` if no rotation is in progress or a node is
 /// still pending.
-#[must_use]
 pub fn advance(state: &State) -> Option<Cluster> {
     let cluster = state.cluster()?;
     let stage = cluster.rotation.as_ref()?;
@@ -86,7 +82,6 @@ pub fn advance(state: &State) -> Option<Cluster> {
 }
 
 /// Describes the rotation's progress for display. Returns `None` if no rotation is in progress.
-#[must_use]
 pub fn progress(state: &State) -> Option<String> {
     let cluster = state.cluster()?;
     let (step, goal) = match cluster.rotation.as_ref()? {

@@ -52,17 +52,14 @@ pub enum TokenError {
          join-token {role} --one-use`"
     )]
     Used {
-        /// The token's role.
         role: Role,
         /// Seconds since the token was used.
         ago_s: u64,
     },
-    /// The one-use token has expired.
     #[error(
         "the one-use join token expired {ago_s} s ago: make another with `shoal cluster join-token {role} --one-use`"
     )]
     Expired {
-        /// The token's role.
         role: Role,
         /// Seconds since the token expired.
         ago_s: u64,
@@ -77,7 +74,6 @@ pub enum TokenError {
 pub struct TooManyTokens;
 
 /// Returns the role's reusable token, which stays valid until it is rotated.
-#[must_use]
 pub fn reusable_token(authority: &Authority, cluster: &Cluster, role: Role) -> JoinToken {
     let generation = match role {
         Role::Worker => cluster.tokens.worker,
@@ -92,7 +88,6 @@ pub fn reusable_token(authority: &Authority, cluster: &Cluster, role: Role) -> J
 }
 
 /// Generates a random one-use token. Returns it with the record to store in the state.
-#[must_use]
 pub fn one_use_token(
     authority: &Authority,
     role: Role,
@@ -105,14 +100,12 @@ pub fn one_use_token(
 }
 
 /// Derives a one-use token from an operator's request id, so that a retry returns the same token.
-#[must_use]
 pub fn token_for_request(authority: &Authority, role: Role, request: RequestId) -> JoinToken {
     let secret = derive_secret(authority, &format!("shoal one-use token 1 {role} {request}"));
     JoinToken::new(authority.root().digest(), role, secret)
 }
 
 /// Returns the record that the state stores for a one-use token.
-#[must_use]
 pub fn token_record(token: &JoinToken, node: Option<NodeId>, expires_at: Timestamp) -> OneUseToken {
     OneUseToken {
         secret: Digest::of(token.secret()),
@@ -125,7 +118,6 @@ pub fn token_record(token: &JoinToken, node: Option<NodeId>, expires_at: Timesta
 
 /// Adds a one-use token to the cluster. It replaces any earlier token that is bound to the same node.
 ///
-/// # Errors
 /// Fails if too many tokens are outstanding.
 pub fn add_one_use_token(
     cluster: &mut Cluster,
@@ -174,7 +166,6 @@ pub(super) fn mark_used(cluster: &mut Cluster, secret: &Digest, key: Digest, now
 
 /// Validates a token that the holder of `key` presents. Secrets are compared in constant time.
 ///
-/// # Errors
 /// Returns the reason for rejecting the token.
 pub fn validate_token(
     authority: &Authority,

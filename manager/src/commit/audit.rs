@@ -103,7 +103,6 @@ impl RecordQueue {
 
 impl Auditor {
     /// Creates the auditor. Its queue is written only while [`Self::run`] runs.
-    #[must_use]
     pub(crate) fn new(store: Store, dial: Arc<dyn Dial>) -> Self {
         Self(Arc::new(AuditorState {
             store,
@@ -115,7 +114,6 @@ impl Auditor {
     }
 
     /// Returns the `shoal.v1.Audit` server.
-    #[must_use]
     pub(crate) fn server(&self) -> AuditServer<Self> {
         AuditServer::new(self.clone())
     }

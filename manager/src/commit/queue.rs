@@ -43,7 +43,6 @@ struct QueuedWrite {
 
 impl CommitQueue {
     /// Starts the queue of the manager on `node`.
-    #[must_use]
     pub(crate) fn start(node: NodeId, raft: RaftHandle, machine: Arc<StateMachine>) -> Self {
         let (sender, receiver) = mpsc::channel(BATCH_MAX);
         tokio::spawn(run_batches(receiver, move |writes| {

@@ -62,7 +62,6 @@ impl AddressRange {
 
 /// Returns the ranges that this host uses: its routes except default ones, and a /32 for each address and resolver.
 ///
-/// # Errors
 /// Fails if the host's addresses cannot be read.
 pub async fn on_host() -> io::Result<Vec<Subnet>> {
     let texts = RESOLV_CONF.map(|path| fs::read_to_string(path).unwrap_or_default());

@@ -51,7 +51,6 @@ pub enum AddressError {
 /// In order of preference, this is `given` (an IP address, an address with a port, or an interface name), the
 /// listen address unless it is a wildcard, or the host's only usable address.
 ///
-/// # Errors
 /// Fails if the host's addresses cannot be read, or if not exactly one address qualifies.
 pub async fn advertise_address(given: Option<&str>, listen: SocketAddr) -> Result<SocketAddr, AddressError> {
     choose(given, listen, &host_addresses().await?)
@@ -123,7 +122,6 @@ fn is_usable(address: &HostAddress) -> bool {
 
 /// Returns the addresses of all of this host's interfaces.
 ///
-/// # Errors
 /// Fails if the netlink request fails or its response is malformed.
 pub async fn host_addresses() -> io::Result<Vec<HostAddress>> {
     let (connection, handle, _notifications) = rtnetlink::new_connection()?;

@@ -29,7 +29,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Reads the private keys from a locked state directory. The manager's certificate matches one of them.
 ///
-/// # Errors
 /// Fails if the unlock key is wrong or the keyring is corrupt.
 pub fn private_keys(state_dir: &Path, unlock: &UnlockKey) -> Result<Vec<PrivateKey>, SealError> {
     let keyring = Keyring::open(state_dir, Some(unlock.clone()))?;

@@ -145,7 +145,6 @@ pub struct ClusterSpecArgs {
 impl ClusterSpecArgs {
     /// Returns the spec of a new cluster: the given flags, or else defaults that avoid the address ranges `on_host`.
     /// Also returns a note for each default that overlaps them.
-    #[must_use]
     pub fn into_spec(self, on_host: &[Subnet]) -> (ClusterSpec, Vec<String>) {
         let mut spec = ClusterSpec {
             always_resolve_images: true,
@@ -240,7 +239,6 @@ pub struct RestoreArgs {
 
 impl RunArgs {
     /// Returns the directory of the manager's Raft state.
-    #[must_use]
     pub fn state_dir(&self) -> PathBuf {
         self.host.data_dir.join("manager")
     }

@@ -51,7 +51,6 @@ pub enum IdentityError {
          pass another --overlay-subnet"
     )]
     OverlayOnHost {
-        /// The overlay subnet.
         overlay: Subnet,
         /// The address inside it.
         address: Ipv4Addr,
@@ -67,7 +66,6 @@ pub struct NewCluster {
     pub cluster: Cluster,
     /// The first node, still without its Raft membership.
     pub node: Node,
-    /// The ingress network.
     pub ingress: Network,
 }
 
@@ -75,7 +73,6 @@ impl NewCluster {
     /// Creates a cluster with this host as its first node and manager. `on_host` are the address ranges that the
     /// host uses.
     ///
-    /// # Errors
     /// Fails if the random number generator fails, or if the requested ranges would cut the host off.
     pub fn new(
         identity_store: &IdentityStore,
@@ -131,7 +128,6 @@ impl NewCluster {
     }
 
     /// Returns the changes of the cluster's first log entry.
-    #[must_use]
     pub fn first_transaction(&self, raft_id: u64, addr: &str) -> Transaction {
         let mut node = self.node.clone();
         node.plan.manager = Some(ManagerMembership {

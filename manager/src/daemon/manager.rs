@@ -85,7 +85,6 @@ pub enum StartError {
     /// The listen address cannot be bound.
     #[error("cannot listen on {address}: {source}")]
     Listen {
-        /// The listen address.
         address: SocketAddr,
         /// The error from `bind`.
         source: std::io::Error,
@@ -133,7 +132,6 @@ struct BackgroundTasks {
 impl Manager {
     /// Opens the Raft log, completes a pending recovery, and starts the servers and background tasks.
     ///
-    /// # Errors
     /// Fails if the port is in use, the log cannot be opened, or the recovery fails.
     pub(crate) async fn start(
         config: ManagerConfig,
@@ -305,7 +303,6 @@ impl Manager {
     /// Initializes a new cluster with this manager as its only Raft member. The cluster exists once the first
     /// entry is committed.
     ///
-    /// # Errors
     /// Fails if the first entry cannot be committed.
     pub(crate) async fn init_cluster(
         &self,
@@ -322,7 +319,6 @@ impl Manager {
     }
 
     /// Returns this manager's membership state according to its local state.
-    #[must_use]
     pub(crate) fn membership_state(&self) -> MembershipState {
         // Load the state before the credentials. A key goes out of use before the state drops it, so this
         // order cannot pair an old key with a newer state.
@@ -338,7 +334,6 @@ impl Manager {
     }
 
     /// Returns the reasons why this manager cannot take part in consensus. `/healthz` fails if there are any.
-    #[must_use]
     pub(crate) fn problems(&self) -> Vec<String> {
         let no_quorum = self
             .store
@@ -356,7 +351,6 @@ impl Manager {
     }
 
     /// Returns this manager's advertised `host:port`, as recorded in the state.
-    #[must_use]
     pub(crate) fn recorded_address(&self) -> Option<String> {
         let state = self.store.state();
         let node = state.node(self.identity.node()?)?;

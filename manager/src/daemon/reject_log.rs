@@ -78,7 +78,6 @@ impl LogWindow {
 }
 
 /// Returns the callback that logs a rejected connection and counts it for `/metrics`.
-#[must_use]
 pub(crate) fn reject_logger() -> RejectCallback {
     let window = Mutex::new(LogWindow::new(Instant::now()));
     Arc::new(move |rejected: RejectedConnection| {

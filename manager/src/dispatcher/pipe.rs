@@ -99,7 +99,6 @@ impl PendingPipe {
 impl Pipe {
     /// Opens a pipe to a node, sends the request, and waits until the node has started to execute it.
     ///
-    /// # Errors
     /// Returns `Aborted` if the agent does not open the connection or the connection is lost. Returns
     /// `FailedPrecondition` if the node has no session, or with the agent's message if the agent cannot
     /// execute the request.

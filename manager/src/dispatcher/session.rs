@@ -197,7 +197,6 @@ fn wrap(message: Message) -> wire::SessionDown {
 
 /// The reason that a session ends.
 enum SessionEnd {
-    /// The agent disconnected.
     Disconnected,
     /// This manager lost leadership or is shutting down. The agent receives a redirect.
     Redirect,

@@ -35,7 +35,6 @@ pub struct StepRunner {
 
 impl StepRunner {
     /// Creates a runner for the core's reconciler. Each new reconciler gets a new id source.
-    #[must_use]
     pub fn for_core() -> Self {
         Self::new(STEP_DEADLINE, || {
             let mut leader = Leader::new(IdSource::from_entropy(rand::random()));
@@ -59,7 +58,6 @@ impl StepRunner {
 
     /// Runs one step. While the step is overdue, repeatedly tries to transfer leadership to another manager.
     ///
-    /// # Errors
     /// Fails if the step panics. The next step then does a full resync.
     pub(crate) async fn step(
         &mut self,

@@ -220,7 +220,6 @@ impl Sealer {
     }
 }
 
-/// Derives a session's key from a root key.
 fn derive(root: &Prk, session: &[u8; SESSION_LEN]) -> LessSafeKey {
     let mut key = Zeroizing::new([0u8; KEY_LEN]);
     root.expand(&[session], AesKeyLength)

@@ -42,7 +42,6 @@ pub struct RaftMembers {
 
 impl RaftMembers {
     /// Returns the voter or learner that runs on `node`.
-    #[must_use]
     pub fn of_node(&self, node: &str) -> Option<&RaftMember> {
         self.all().find(|member| member.node == node)
     }
@@ -52,8 +51,6 @@ impl RaftMembers {
         self.voters.iter().chain(&self.learners)
     }
 
-    /// Returns the voter with this Raft id.
-    #[must_use]
     pub fn voter(&self, raft_id: u64) -> Option<&RaftMember> {
         self.voters.iter().find(|member| member.raft_id == raft_id)
     }
@@ -226,7 +223,6 @@ impl RaftHandle {
         member.raft_id == self.inner.me || self.greet(member).await || self.greet(member).await
     }
 
-    /// Updates a member's address.
     pub async fn update_address(&self, manager: RaftMember) -> Result<(), MembershipError> {
         let _guard = self.inner.membership_lock.lock().await;
         self.require_leader()?;

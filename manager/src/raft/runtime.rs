@@ -19,7 +19,6 @@ pub struct RaftRuntime(Option<Runtime>);
 impl RaftRuntime {
     /// Runs [`super::start()`] on a new runtime.
     ///
-    /// # Errors
     /// Fails if the threads cannot be created or the log cannot be opened.
     pub async fn start(
         config: RaftConfig,

@@ -11,7 +11,6 @@ use shoal_identity::MACHINE_ID_FILE;
 use crate::kind::DaemonKind;
 
 /// Parses the command line, or exits. If an invalid value is from the environment, the error names the variable.
-#[must_use]
 pub fn parse_or_exit<P: Parser>() -> P {
     P::try_parse().unwrap_or_else(|error| {
         let Some(variable) = invalid_variable(&P::command(), &error) else {
@@ -57,7 +56,6 @@ pub struct HostArgs {
 
 impl HostArgs {
     /// Returns the identity directory, which the agent and the manager of a host share.
-    #[must_use]
     pub fn identity_dir(&self) -> PathBuf {
         self.data_dir.join("identity")
     }
@@ -85,7 +83,6 @@ pub enum TokenError {
     /// The token file cannot be read.
     #[error("token file {}", .path.display())]
     File {
-        /// The token file.
         path: PathBuf,
         /// The underlying I/O error.
         source: io::Error,
@@ -105,7 +102,6 @@ impl TokenArgs {
     /// Reads the token from a file, standard input (`-`), `--token` or the environment, and trims it. `kind`
     /// selects the role in the error message.
     ///
-    /// # Errors
     /// Fails if no token was given or its source cannot be read.
     pub fn read(&self, kind: DaemonKind) -> Result<String, TokenError> {
         let text = match (&self.token, &self.token_file) {
@@ -129,7 +125,6 @@ impl TokenArgs {
 
 /// Parses a `KEY=VALUE` label.
 ///
-/// # Errors
 /// Fails if the `=` is missing or the key is empty.
 pub fn parse_label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
@@ -139,7 +134,6 @@ pub fn parse_label(text: &str) -> Result<(String, String), String> {
 }
 
 /// Collects labels into a map. For a repeated key, the last value wins.
-#[must_use]
 pub fn label_map(labels: &[(String, String)]) -> BTreeMap<String, String> {
     labels.iter().cloned().collect()
 }

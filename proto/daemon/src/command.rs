@@ -14,7 +14,6 @@ use tonic::Status;
 /// The daemon's current state, as reported by `status` and `/healthz`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DaemonState {
-    /// The lifecycle phase.
     pub phase: DaemonPhase,
     /// The cluster and node. `None` in the waiting phase.
     pub membership: Option<Membership>,
@@ -43,7 +42,6 @@ pub enum DaemonPhase {
 
 impl DaemonPhase {
     /// Returns the name that `status` prints.
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Waiting => "waiting",
@@ -123,7 +121,6 @@ pub struct RestoreOutcome {
     pub address: String,
     /// The worker token, with which agents reconnect.
     pub token: JoinToken,
-    /// Warnings for the operator.
     pub warnings: Vec<String>,
 }
 
@@ -144,7 +141,6 @@ pub type Responder<T> = oneshot::Sender<Result<T, Status>>;
 pub struct InitCommand {
     /// Addresses of managers that may already have a cluster. Init fails if one of them responds.
     pub peers: Vec<String>,
-    /// Labels for this node.
     pub labels: BTreeMap<String, String>,
     /// The address or interface to advertise.
     pub advertise: Option<String>,
@@ -159,9 +155,7 @@ pub struct InitCommand {
 pub struct JoinCommand {
     /// Address (host:port) of a manager.
     pub address: String,
-    /// The join token.
     pub token: JoinToken,
-    /// Labels for this node.
     pub labels: BTreeMap<String, String>,
     /// The address or interface to advertise.
     pub advertise: Option<String>,
@@ -194,7 +188,6 @@ pub struct MembershipOutcome {
     pub membership: Membership,
     /// Whether the membership already existed.
     pub change: MembershipChange,
-    /// Warnings for the operator.
     pub warnings: Vec<String>,
 }
 

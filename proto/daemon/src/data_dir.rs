@@ -25,7 +25,6 @@ pub enum DataDirError {
     InUse {
         /// The lock file.
         path: PathBuf,
-        /// The kind of daemon.
         kind: DaemonKind,
     },
 }
@@ -52,7 +51,6 @@ impl DataDirError {
 
 /// Creates a directory and its missing parents with mode 0700.
 ///
-/// # Errors
 /// Fails if a directory cannot be created.
 pub fn make_dir(path: &Path) -> Result<(), DataDirError> {
     let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
@@ -65,7 +63,6 @@ pub fn make_dir(path: &Path) -> Result<(), DataDirError> {
 /// The directory itself stays, because it may be a mount point or a symbolic link to another disk. Mount
 /// points below it are emptied too, and `lost+found` is left to `fsck`. An interrupted call can be repeated.
 ///
-/// # Errors
 /// Fails if an entry cannot be deleted.
 pub fn wipe_dir(path: &Path) -> Result<(), DataDirError> {
     make_dir(path)?;
@@ -100,7 +97,6 @@ fn delete_contents(dir: &Path) -> Result<(), DataDirError> {
 
 /// Makes the creation and deletion of a directory's entries durable. A missing directory is not an error.
 ///
-/// # Errors
 /// Fails if the directory cannot be opened or synced.
 pub fn sync_dir(path: &Path) -> Result<(), DataDirError> {
     match File::open(path).and_then(|dir| dir.sync_all()) {
@@ -112,7 +108,6 @@ pub fn sync_dir(path: &Path) -> Result<(), DataDirError> {
 /// Takes an exclusive lock, so that only one daemon of this kind uses the data directory. Dropping the
 /// returned file releases the lock.
 ///
-/// # Errors
 /// Fails if another daemon holds the lock or the lock file cannot be opened.
 pub fn lock(data_dir: &Path, kind: DaemonKind) -> Result<File, DataDirError> {
     let path = data_dir.join(format!("{}.lock", kind.name()));

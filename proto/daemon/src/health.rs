@@ -46,7 +46,6 @@ pub async fn collect_until(
 /// An error from starting the health and metrics server.
 #[derive(Debug, thiserror::Error)]
 pub enum HealthError {
-    /// The health address is not a loopback address.
     #[error(
         "health and metrics are served on loopback only, not on {0}; --metrics-listen serves metrics on any address"
     )]
@@ -54,7 +53,6 @@ pub enum HealthError {
     /// The address cannot be bound, usually because it is in use.
     #[error("health and metrics cannot be served on {address}: {source}")]
     Bind {
-        /// The listen address.
         address: SocketAddr,
         /// The underlying I/O error.
         source: io::Error,
@@ -70,7 +68,6 @@ struct HandlerState {
 
 /// Serves health and metrics on `address`, and only metrics on `public`, until `stop` is cancelled.
 ///
-/// # Errors
 /// Fails if `address` is not a loopback address or an address cannot be bound.
 pub async fn serve(
     kind: DaemonKind,

@@ -60,7 +60,6 @@ pub struct Member {
 impl IdentityStore {
     /// Creates the store for this host. Reads the machine-id, and the system hostname unless `host` overrides
     /// it.
-    #[must_use]
     pub fn new(kind: DaemonKind, host: &HostArgs) -> Self {
         let hostname = host.hostname.clone().unwrap_or_else(|| {
             rustix::system::uname()
@@ -80,7 +79,6 @@ impl IdentityStore {
 
     /// Loads the daemon's membership and credentials. Returns `None` if it has not joined a cluster.
     ///
-    /// # Errors
     /// Fails if the files exist but cannot be used.
     pub fn load(&self) -> Result<Option<Member>, IdentityStoreError> {
         self.load_with_keys(Vec::new())
@@ -89,8 +87,7 @@ impl IdentityStore {
     /// Like `load`, but first looks for the private key in `keys`. Used with autolock, which stores the key
     /// elsewhere.
     ///
-    /// # Errors
-    /// Same as [`IdentityStore::load`].
+    /// Fails like [`IdentityStore::load`].
     pub fn load_with_keys(&self, keys: Vec<PrivateKey>) -> Result<Option<Member>, IdentityStoreError> {
         let Some(membership) = self.dir.membership(self.machine)? else {
             return Ok(None);
@@ -108,7 +105,6 @@ impl IdentityStore {
     /// If the host's other daemon is already a member, its credentials authenticate the request, and both
     /// daemons share one node id.
     ///
-    /// # Errors
     /// Fails if the manager cannot be verified or rejects the request, or the identity cannot be written.
     pub async fn join(
         &self,
@@ -172,7 +168,6 @@ impl IdentityStore {
 
     /// Saves the daemon's credentials and the manager addresses.
     ///
-    /// # Errors
     /// Fails if a file cannot be written.
     pub fn save(&self, credentials: &Credentials, managers: &[String]) -> Result<(), IdentityStoreError> {
         Ok(self.dir.write_identity(credentials, self.machine, managers)?)
@@ -180,14 +175,12 @@ impl IdentityStore {
 
     /// Deletes the daemon's credentials. Those of the host's other daemon are kept.
     ///
-    /// # Errors
     /// Fails if a file cannot be deleted or written.
     pub fn remove(&self) -> Result<(), IdentityStoreError> {
         Ok(self.dir.remove_role(self.kind.role())?)
     }
 
     /// Builds the membership record for `credentials`.
-    #[must_use]
     pub fn membership(&self, credentials: &Credentials, managers: Vec<String>) -> Membership {
         let identity = credentials.identity();
         Membership {

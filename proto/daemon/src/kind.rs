@@ -14,7 +14,6 @@ pub enum DaemonKind {
 
 impl DaemonKind {
     /// Returns the short name that `status` prints.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Agent => "agent",
@@ -23,7 +22,6 @@ impl DaemonKind {
     }
 
     /// Returns the name of the executable.
-    #[must_use]
     pub const fn program(self) -> &'static str {
         match self {
             Self::Agent => "shoal-agent",
@@ -32,7 +30,6 @@ impl DaemonKind {
     }
 
     /// Returns the role of the daemon's certificate and join token.
-    #[must_use]
     pub const fn role(self) -> Role {
         match self {
             Self::Agent => Role::Worker,

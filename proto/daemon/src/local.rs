@@ -32,8 +32,6 @@ pub struct LocalService {
 pub type CommandReceiver = mpsc::Receiver<DaemonCommand>;
 
 impl LocalService {
-    /// Creates the service and the receiver for its commands.
-    #[must_use]
     pub fn new(kind: DaemonKind, state: watch::Receiver<DaemonState>) -> (Self, CommandReceiver) {
         let (commands, receiver) = mpsc::channel(COMMAND_QUEUE_LEN);
         (
@@ -47,7 +45,6 @@ impl LocalService {
     }
 
     /// Wraps the service in a tonic server.
-    #[must_use]
     pub fn into_server(self) -> LocalServer<Self> {
         // A restore sends a whole snapshot in one message. Only root and its group can reach this socket.
         LocalServer::new(self).max_decoding_message_size(usize::MAX)

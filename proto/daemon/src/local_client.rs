@@ -39,7 +39,6 @@ pub enum DaemonCallError {
         kind: DaemonKind,
         /// The socket path.
         path: PathBuf,
-        /// The connection error.
         source: DialError,
     },
     /// The daemon closed the connection without a response.
@@ -93,7 +92,6 @@ pub struct MembershipSummary {
     pub node: String,
     /// Whether the daemon was already a member of this cluster.
     pub already_member: bool,
-    /// Warnings for the operator.
     pub warnings: Vec<String>,
 }
 
@@ -104,7 +102,6 @@ pub struct JoinOptions {
     pub address: String,
     /// The complete join token.
     pub token: String,
-    /// Labels for this node.
     pub labels: BTreeMap<String, String>,
     /// The address or interface to advertise. Detected if empty.
     pub advertise: String,
@@ -117,7 +114,6 @@ pub struct JoinOptions {
 pub struct InitOptions {
     /// Addresses of managers that may already have a cluster. Init fails if one of them responds.
     pub peers: Vec<String>,
-    /// Labels for this node.
     pub labels: BTreeMap<String, String>,
     /// The address or interface to advertise. Detected if empty.
     pub advertise: String,
@@ -169,7 +165,6 @@ impl fmt::Display for DaemonStatus {
 impl DaemonClient {
     /// Connects to the daemon on `socket`.
     ///
-    /// # Errors
     /// Fails if no daemon is listening.
     pub async fn connect(kind: DaemonKind, socket: &Path) -> Result<Self, DaemonCallError> {
         let channel = dial_local(socket)
@@ -184,7 +179,6 @@ impl DaemonClient {
 
     /// Creates a new cluster.
     ///
-    /// # Errors
     /// Fails if the daemon rejects the request or exits.
     pub async fn init(&mut self, options: InitOptions) -> Result<MembershipSummary, DaemonCallError> {
         let request = wire::InitRequest {
@@ -205,7 +199,6 @@ impl DaemonClient {
 
     /// Joins a cluster.
     ///
-    /// # Errors
     /// Fails if the daemon rejects the request or exits.
     pub async fn join(&mut self, options: JoinOptions) -> Result<MembershipSummary, DaemonCallError> {
         let request = wire::JoinRequest {
@@ -220,7 +213,6 @@ impl DaemonClient {
 
     /// Points the agent at another manager of its cluster.
     ///
-    /// # Errors
     /// Fails if the agent or the manager rejects the request.
     pub async fn reconnect(
         &mut self,
@@ -233,7 +225,6 @@ impl DaemonClient {
 
     /// Sends a backup to the manager, which writes it to disk and then starts.
     ///
-    /// # Errors
     /// Fails if the manager rejects the backup or cannot write it.
     pub async fn restore(
         &mut self,
@@ -273,7 +264,6 @@ impl DaemonClient {
 
     /// Leaves the cluster. Returns descriptions of the cluster resources that remain on this host.
     ///
-    /// # Errors
     /// Fails if the daemon rejects the request or exits.
     pub async fn leave(&mut self, mode: LeaveMode) -> Result<Vec<String>, DaemonCallError> {
         let force = mode == LeaveMode::Forced;
@@ -283,7 +273,6 @@ impl DaemonClient {
 
     /// Unlocks a locked manager so that it can start.
     ///
-    /// # Errors
     /// Fails if the daemon rejects the request or exits.
     pub async fn unlock(&mut self, key: String) -> Result<(), DaemonCallError> {
         self.0.unlock(wire::UnlockRequest { key }).await?;
@@ -292,7 +281,6 @@ impl DaemonClient {
 
     /// Recovers from a loss of quorum by making this manager the only one.
     ///
-    /// # Errors
     /// Fails if the daemon rejects the request or exits.
     pub async fn recover(&mut self, mode: RecoverMode) -> Result<(), DaemonCallError> {
         let force = mode == RecoverMode::Forced;
@@ -302,7 +290,6 @@ impl DaemonClient {
 
     /// Returns the daemon's status.
     ///
-    /// # Errors
     /// Fails if the daemon exits during the request.
     pub async fn status(&mut self) -> Result<DaemonStatus, DaemonCallError> {
         let response = self.0.status(wire::LocalStatusRequest {}).await?.into_inner();

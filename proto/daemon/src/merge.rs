@@ -58,7 +58,6 @@ impl<T> Merge<T> {
     ///
     /// With a timeout, a stream that is idle for longer is considered to have finished its backlog. With
     /// `None`, the merge waits for every stream until it ends.
-    #[must_use]
     pub fn new(backlog_timeout: Option<Duration>) -> Self {
         Self {
             backlog: PendingStreams::new(),
@@ -71,7 +70,6 @@ impl<T> Merge<T> {
         }
     }
 
-    /// Adds a stream.
     pub fn add(&mut self, stream: TimedStream<T>) {
         self.wait_for(stream, Stage::Backlog);
     }

@@ -6,7 +6,6 @@ use std::io::{self, Write};
 
 /// Prints a line to standard output.
 ///
-/// # Errors
 /// Fails on any write error other than a closed pipe.
 pub fn print_line(text: impl Display) -> io::Result<()> {
     write_line(io::stdout(), text)

@@ -49,7 +49,6 @@ pub fn log_to_stderr(default_filter: &str) {
 }
 
 /// Returns a token that is cancelled on SIGTERM or SIGINT, after logging the given message.
-#[must_use]
 pub fn stopped_by_signal(message: &'static str) -> CancellationToken {
     let stop = CancellationToken::new();
     tokio::spawn(stop_on_signal(stop.clone(), message));

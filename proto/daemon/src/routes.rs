@@ -15,7 +15,6 @@ const ROUTE_TABLE_PATH: &str = "/proc/net/route";
 ///
 /// Omits the default route and the routes of Shoal's own devices. The result is sorted widest first, and
 /// omits subnets that an earlier one covers.
-#[must_use]
 pub fn host_subnets(resolvers: &[Ipv4Addr]) -> Vec<Subnet> {
     match std::fs::read_to_string(ROUTE_TABLE_PATH) {
         Ok(text) => parse(&text, resolvers),
@@ -27,7 +26,6 @@ pub fn host_subnets(resolvers: &[Ipv4Addr]) -> Vec<Subnet> {
 }
 
 /// Returns the distinct non-local IPv4 name servers in the text of a `resolv.conf`.
-#[must_use]
 pub fn resolvers(text: &str) -> Vec<Ipv4Addr> {
     // As in libc, a malformed line does not affect the others.
     let (config, _errors) = Config::parse_with_errors(text.as_bytes());

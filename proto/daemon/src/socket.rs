@@ -26,7 +26,6 @@ impl LocalSocket {
     /// Binds the socket, replacing a stale socket file. The caller must ensure that no other daemon is using
     /// `path`.
     ///
-    /// # Errors
     /// Fails if the socket or its directory cannot be created.
     pub fn bind(path: &Path) -> io::Result<Self> {
         if let Some(dir) = path.parent() {
@@ -45,7 +44,6 @@ impl LocalSocket {
     }
 
     /// Returns the stream of incoming connections for tonic.
-    #[must_use]
     pub fn incoming(&self) -> LocalIncoming {
         LocalIncoming(self.listener.clone())
     }

@@ -18,7 +18,6 @@ pub struct LoopPulse(Arc<Mutex<Instant>>);
 
 impl LoopPulse {
     /// Starts to watch a loop, which must then call [`LoopPulse::beat`] every few seconds.
-    #[must_use]
     pub fn start() -> Self {
         let latest = Arc::new(Mutex::new(Instant::now()));
         lock(&PULSES).push(Arc::downgrade(&latest));

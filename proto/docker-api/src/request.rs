@@ -85,7 +85,6 @@ impl ApiRequest {
 
 /// Reads a whole request body, up to the size limit.
 ///
-/// # Errors
 /// Fails if the body is too large, or the client disconnects.
 pub async fn read_body(body: Body) -> ApiResult<Bytes> {
     match Limited::new(body, BODY_BYTES_MAX).collect().await {
@@ -104,7 +103,6 @@ pub async fn read_body(body: Body) -> ApiResult<Bytes> {
 }
 
 /// Splits a path such as `/v1.41/services` into `1.41` and `/services`.
-#[must_use]
 pub fn split_version(path: &str) -> (Option<&str>, &str) {
     let split = || {
         let rest = path.strip_prefix("/v")?;
@@ -141,13 +139,11 @@ pub struct Query(BTreeMap<String, String>);
 
 impl Query {
     /// Decodes a query string.
-    #[must_use]
     pub fn parse(query: &str) -> Self {
         Self(form_urlencoded::parse(query.as_bytes()).into_owned().collect())
     }
 
     /// Returns a parameter, unless it is absent or empty.
-    #[must_use]
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0
             .get(name)
@@ -160,8 +156,6 @@ impl Query {
         self.0.insert(name.to_owned(), value);
     }
 
-    /// Returns the query string.
-    #[must_use]
     pub fn encode(&self) -> String {
         form_urlencoded::Serializer::new(String::new())
             .extend_pairs(&self.0)

@@ -14,7 +14,6 @@ use tonic::{Code, Status};
 /// The media type of JSON bodies.
 pub const JSON: &str = "application/json";
 
-/// An HTTP response.
 pub type Response = http::Response<Body>;
 
 /// The result of a step of a route.
@@ -23,7 +22,6 @@ pub type ApiResult<T> = Result<T, ApiError>;
 /// An error that is sent as `{"message": "..."}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiError {
-    /// The HTTP status code.
     pub status: StatusCode,
     /// The message, which clients print.
     pub message: String,
@@ -57,7 +55,6 @@ impl ApiError {
     }
 
     /// Returns the response that carries this error.
-    #[must_use]
     pub fn into_response(self) -> Response {
         json_with_status(self.status, &serde_json::json!({"message": self.message}))
     }

@@ -35,7 +35,6 @@ const PIPE_BYTES: usize = 64 << 10;
 
 /// Binds a socket with the file mode `mode`. Replaces a socket file that no process listens on.
 ///
-/// # Errors
 /// Fails if the path is in use, or its directory is missing or not writable.
 pub fn bind(path: &Path, mode: u32) -> io::Result<UnixListener> {
     let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());

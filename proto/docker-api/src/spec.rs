@@ -40,7 +40,6 @@ pub struct RequestedSpec {
 }
 
 /// Returns a spec in Docker's JSON.
-#[must_use]
 pub fn to_json(spec: &ServiceSpec) -> Vec<u8> {
     let json = write::service_spec(&spec.name, &spec.settings, &spec.template);
     serde_json::to_vec(&json).expect("the model has only string keys")
@@ -48,7 +47,6 @@ pub fn to_json(spec: &ServiceSpec) -> Vec<u8> {
 
 /// Parses a spec in Docker's JSON. For an update, `stored` supplies the settings that Docker's form cannot express.
 ///
-/// # Errors
 /// Fails if the JSON is malformed, or a field has a value that Shoal does not support.
 pub fn from_json(body: &[u8], stored: Option<&ServiceSpec>) -> ApiResult<RequestedSpec> {
     let (mut json, mut ignored) = json::parse::<model::ServiceSpec>(body)?;

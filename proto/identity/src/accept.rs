@@ -62,7 +62,6 @@ pub enum RejectedConnection {
         /// A description of the failure.
         cause: String,
     },
-    /// The handshake timed out.
     #[error("connection from {peer} failed: handshake timed out after {} s", .limit.as_secs())]
     Timeout {
         /// The client's address.
@@ -87,7 +86,6 @@ pub enum RejectedConnection {
 
 impl RejectedConnection {
     /// Returns the client's address, if known.
-    #[must_use]
     pub const fn peer(&self) -> Option<SocketAddr> {
         match self {
             Self::Handshake { peer, .. } | Self::Timeout { peer, .. } | Self::TooMany { peer, .. } => {
@@ -110,7 +108,6 @@ const READY_QUEUE: usize = 64;
 /// `on_reject`.
 ///
 /// The stream ends when `stop` completes. Established connections stay open.
-#[must_use]
 pub fn accept(
     listener: TcpListener,
     live: &LiveCredentials,

@@ -6,7 +6,6 @@ use std::net::{IpAddr, SocketAddr};
 pub const DEFAULT_PORT: u16 = 4600;
 
 /// Appends the default port to an address that has none.
-#[must_use]
 pub fn with_default_port(address: &str) -> String {
     if address.parse::<SocketAddr>().is_ok() {
         return address.to_owned();

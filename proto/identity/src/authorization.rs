@@ -143,7 +143,6 @@ where
 
 impl AuthorizationLayer {
     /// Creates a layer that looks up callers in `members`.
-    #[must_use]
     pub fn new(members: Arc<dyn MembershipLookup>) -> Self {
         Self {
             members,

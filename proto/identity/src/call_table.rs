@@ -19,7 +19,6 @@ use super::subject::{Role, Subject};
 pub struct AccessRule {
     /// The method path, `/package.Service/Method`.
     pub method: &'static str,
-    /// The allowed callers.
     pub allow: AllowedCallers,
     /// The weakest role with which an operator may call the method.
     pub role: OperatorRole,
@@ -64,7 +63,6 @@ impl AllowedCallers {
     }
 
     /// Returns whether this set includes all of `other`.
-    #[must_use]
     pub const fn contains(self, other: Self) -> bool {
         self.0 & other.0 == other.0
     }
@@ -244,7 +242,6 @@ pub enum AccessDenied {
     /// The certificate's holder is not in this manager's state.
     #[error("the certificate's holder is not yet known to this manager; retry, or use another manager")]
     Unknown,
-    /// The certificate's holder was removed from the cluster.
     #[error("the certificate's holder is no longer a cluster member; join again with a token")]
     Removed,
     /// The certificate's key is not the one on record, because the role was revoked or the key was replaced.
@@ -256,7 +253,6 @@ pub enum AccessDenied {
     /// The operator's role is too weak for the method.
     #[error("it needs the {0} role")]
     NeedsRole(OperatorRole),
-    /// The operator's access has expired.
     #[error("its access has expired; an admin can extend it with `shoal operator update NAME --expires 90d`")]
     AccessExpired,
     /// The operator lost some of its rights while the call was running.
@@ -284,7 +280,6 @@ pub enum MembershipState {
 }
 
 /// Returns the rule for a method path.
-#[must_use]
 pub fn find_rule(method: &str) -> Option<&'static AccessRule> {
     ACCESS_RULES
         .binary_search_by(|rule| rule.method.cmp(method))
@@ -294,7 +289,6 @@ pub fn find_rule(method: &str) -> Option<&'static AccessRule> {
 
 /// Checks whether `caller` may call `method`. Evaluates `membership` only for callers with a certificate.
 ///
-/// # Errors
 /// Returns the reason for the denial.
 pub fn authorize(
     method: &str,

@@ -19,7 +19,6 @@ use shoal_proto::object::operator::{Operator, OperatorRole};
 /// The authenticated remote end of a connection. tonic adds it to the extensions of every request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConnectionPeer {
-    /// A TLS connection.
     Tls {
         /// The client's address.
         address: SocketAddr,
@@ -115,7 +114,6 @@ pub struct Caller {
 
 impl Caller {
     /// Returns the direct caller on a connection.
-    #[must_use]
     pub fn from_peer(peer: &ConnectionPeer) -> Self {
         let mut caller = Self {
             principal: Principal::Anonymous,
@@ -148,7 +146,6 @@ impl Caller {
 
     /// Returns the caller that the authorization layer attached to `request`.
     ///
-    /// # Errors
     /// Returns `Internal` if the service was mounted without the layer.
     pub fn from_request<T>(request: &tonic::Request<T>) -> Result<&Arc<Self>, Status> {
         request
@@ -158,7 +155,6 @@ impl Caller {
     }
 
     /// Returns the identity in the caller's certificate, if it has one.
-    #[must_use]
     pub const fn identity(&self) -> Option<&Identity> {
         match &self.principal {
             Principal::Member(identity) => Some(identity),
@@ -167,20 +163,17 @@ impl Caller {
     }
 
     /// Returns the role in the caller's certificate, if it has one.
-    #[must_use]
     pub fn role(&self) -> Option<Role> {
         self.identity().map(Identity::role)
     }
 
     /// Returns whether the caller is an operator, or an agent that acts for a Docker API socket.
-    #[must_use]
     pub fn acts_as_operator(&self) -> bool {
         self.role() == Some(Role::Operator) || self.docker_socket.is_some()
     }
 
     /// Returns the caller's record if it is a viewer or a deployer. Every other caller of the `Control` service
     /// is an admin.
-    #[must_use]
     pub fn restricted(&self) -> Option<&Arc<Operator>> {
         self.operator
             .as_ref()
@@ -189,7 +182,6 @@ impl Caller {
 
     /// Returns the caller's node ID. An agent may act only on behalf of this node.
     ///
-    /// # Errors
     /// Returns `PermissionDenied` if the caller is not a node.
     pub fn node(&self) -> Result<NodeId, Status> {
         self.identity()
@@ -199,7 +191,6 @@ impl Caller {
 
     /// Verifies that the caller is `node`.
     ///
-    /// # Errors
     /// Returns `PermissionDenied` otherwise. The message names both nodes.
     pub fn require_node(&self, node: NodeId) -> Result<(), Status> {
         let caller = self.node()?;
@@ -212,7 +203,6 @@ impl Caller {
     }
 
     /// Returns the actor to record in the `cause` of objects that this request changes.
-    #[must_use]
     pub fn actor(&self) -> Actor {
         let operator_name = self.operator.as_ref().and_then(|operator| operator.name.clone());
         match &self.principal {
@@ -243,7 +233,6 @@ pub struct LocalConn(tokio::net::UnixStream);
 #[cfg(unix)]
 impl LocalConn {
     /// Wraps an accepted connection.
-    #[must_use]
     pub const fn new(stream: tokio::net::UnixStream) -> Self {
         Self(stream)
     }

@@ -58,7 +58,6 @@ impl std::fmt::Debug for Certificate {
 impl Certificate {
     /// Parses a DER-encoded certificate.
     ///
-    /// # Errors
     /// Fails if the input is not a certificate, or its subject lacks a valid cluster, id or role.
     pub fn from_der(der: &[u8]) -> Result<Self, MalformedCertificate> {
         let (rest, parsed) =
@@ -78,63 +77,50 @@ impl Certificate {
 
     /// Parses the first certificate in a PEM document.
     ///
-    /// # Errors
-    /// Same as [`Certificate::from_der`].
+    /// Fails like [`Certificate::from_der`].
     pub fn from_pem(pem: &str) -> Result<Self, MalformedCertificate> {
         Self::from_der(&first_in_pem(pem)?)
     }
 
-    /// Returns the DER encoding.
-    #[must_use]
     pub const fn der(&self) -> &CertificateDer<'static> {
         &self.der
     }
 
-    /// Returns the PEM encoding.
-    #[must_use]
     pub fn to_pem(&self) -> String {
         to_pem(&self.der)
     }
 
-    /// Returns the holder's identity.
-    #[must_use]
     pub const fn identity(&self) -> Identity {
         self.identity
     }
 
     /// Returns the SHA-256 of the public key (DER-encoded SubjectPublicKeyInfo).
-    #[must_use]
     pub const fn key(&self) -> Digest {
         self.key
     }
 
     /// Returns the signer's position in the Raft log at the time of signing.
-    #[must_use]
     pub const fn signed_at(&self) -> SignedAt {
         self.signed_at
     }
 
     /// Returns the start of the validity period.
-    #[must_use]
     pub const fn not_before(&self) -> Timestamp {
         self.not_before
     }
 
     /// Returns the end of the validity period.
-    #[must_use]
     pub const fn not_after(&self) -> Timestamp {
         self.not_after
     }
 
     /// Returns the time to renew: halfway between issuance and expiry, disregarding the backdating.
-    #[must_use]
     pub fn renew_at(&self) -> Timestamp {
         let issued = self.not_before + BACK_DATED_MS;
         issued + self.not_after.ms_since(issued) / 2
     }
 
     /// Returns whether `now` is within the validity period.
-    #[must_use]
     pub fn is_valid_at(&self, now: Timestamp) -> bool {
         (self.not_before..=self.not_after).contains(&now)
     }
@@ -156,7 +142,6 @@ impl std::fmt::Debug for RootCertificate {
 impl RootCertificate {
     /// Parses a DER-encoded root certificate.
     ///
-    /// # Errors
     /// Fails if the input is not a certificate.
     pub fn from_der(der: &[u8]) -> Result<Self, MalformedCertificate> {
         X509Certificate::from_der(der).map_err(|_| MalformedCertificate::Encoding("DER"))?;
@@ -165,26 +150,20 @@ impl RootCertificate {
 
     /// Parses the first certificate in a PEM document.
     ///
-    /// # Errors
     /// Fails if the input is not a certificate.
     pub fn from_pem(pem: &str) -> Result<Self, MalformedCertificate> {
         Self::from_der(&first_in_pem(pem)?)
     }
 
-    /// Returns the DER encoding.
-    #[must_use]
     pub const fn der(&self) -> &CertificateDer<'static> {
         &self.0
     }
 
-    /// Returns the PEM encoding.
-    #[must_use]
     pub fn to_pem(&self) -> String {
         to_pem(&self.0)
     }
 
     /// Returns the SHA-256 of the certificate, which join tokens contain.
-    #[must_use]
     pub fn digest(&self) -> Digest {
         Digest::of(&self.0)
     }
@@ -203,7 +182,6 @@ impl From<RootCertificate> for TrustedRoots {
 impl TrustedRoots {
     /// Parses all certificates in a PEM document. Returns `None` if there are none.
     ///
-    /// # Errors
     /// Fails if a certificate is malformed.
     pub fn from_pem(pem: &str) -> Result<Option<Self>, MalformedCertificate> {
         let roots = CertificateDer::pem_slice_iter(pem.as_bytes())
@@ -213,19 +191,16 @@ impl TrustedRoots {
     }
 
     /// Returns the concatenated PEM encodings, in order.
-    #[must_use]
     pub fn to_pem(&self) -> String {
         self.0.iter().map(RootCertificate::to_pem).collect()
     }
 
     /// Returns the SHA-256 of the PEM encoding.
-    #[must_use]
     pub fn digest(&self) -> Digest {
         Digest::of(self.to_pem().as_bytes())
     }
 
     /// Returns whether one of the roots has this digest, as taken from a join token.
-    #[must_use]
     pub fn contains(&self, digest: Digest) -> bool {
         self.0.iter().any(|root| root.digest() == digest)
     }

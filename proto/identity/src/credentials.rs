@@ -44,7 +44,6 @@ impl std::fmt::Debug for Credentials {
 impl Credentials {
     /// Validates and combines the three parts.
     ///
-    /// # Errors
     /// Fails if none of the roots signed the certificate, or the key does not match it.
     pub fn new(
         roots: impl Into<TrustedRoots>,
@@ -74,31 +73,23 @@ impl Credentials {
     }
 
     /// Returns the identity in the certificate.
-    #[must_use]
     pub const fn identity(&self) -> Identity {
         self.certificate.identity()
     }
 
     /// Returns the cluster id in the certificate.
-    #[must_use]
     pub const fn cluster(&self) -> ClusterId {
         self.certificate.identity().cluster
     }
 
-    /// Returns the trusted roots.
-    #[must_use]
     pub const fn roots(&self) -> &TrustedRoots {
         &self.roots
     }
 
-    /// Returns the certificate.
-    #[must_use]
     pub const fn certificate(&self) -> &Certificate {
         &self.certificate
     }
 
-    /// Returns the private key.
-    #[must_use]
     pub const fn key(&self) -> &PrivateKey {
         &self.key
     }
@@ -116,13 +107,10 @@ impl std::fmt::Debug for LiveCredentials {
 
 impl LiveCredentials {
     /// Creates a handle with the initial credentials.
-    #[must_use]
     pub fn new(initial: Credentials) -> Self {
         Self(Arc::new(ArcSwap::from_pointee(initial)))
     }
 
-    /// Returns the current credentials.
-    #[must_use]
     pub fn load(&self) -> Arc<Credentials> {
         self.0.load_full()
     }

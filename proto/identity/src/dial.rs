@@ -41,7 +41,6 @@ pub enum DialError {
     Untrusted {
         /// The server's address (host:port).
         address: String,
-        /// The verification error.
         source: VerifyError,
     },
     /// The connection failed or the server closed it.
@@ -51,7 +50,6 @@ pub enum DialError {
         address: String,
         /// The message of the root cause.
         cause: String,
-        /// The full transport error.
         #[source]
         source: tonic::transport::Error,
     },
@@ -59,7 +57,6 @@ pub enum DialError {
 
 /// Connects to `address` (host:port) with the credentials in `live`.
 ///
-/// # Errors
 /// Fails if there is no response within [`CONNECT_TIMEOUT`], or the server does not match `expect`.
 pub async fn dial(address: &str, expect: ExpectedPeer, live: &LiveCredentials) -> Result<Channel, DialError> {
     connect(address, live.dial_config(expect), CONNECT_TIMEOUT).await
@@ -68,8 +65,7 @@ pub async fn dial(address: &str, expect: ExpectedPeer, live: &LiveCredentials) -
 /// Like [`dial`], for a caller that has other addresses to try. It fails sooner if the host is down. A busy server
 /// still has the whole timeout for the TLS handshake, because its kernel accepts the TCP connection.
 ///
-/// # Errors
-/// Same as [`dial`].
+/// Fails like [`dial`].
 pub async fn dial_candidate(
     address: &str,
     expect: ExpectedPeer,
@@ -79,7 +75,6 @@ pub async fn dial_candidate(
 }
 
 /// Like [`dial`], but connects on the first call, which also returns any connection error.
-#[must_use]
 pub fn dial_lazy(address: &str, expect: ExpectedPeer, live: &LiveCredentials) -> Channel {
     let tls = TlsConnector::from(live.dial_config(expect));
     let address = address.to_owned();
@@ -116,8 +111,7 @@ pub struct PinnedChannel {
 /// `sibling` holds the credentials of the host's other daemon, if any, which are presented as the client
 /// certificate.
 ///
-/// # Errors
-/// Same as [`dial`].
+/// Fails like [`dial`].
 pub async fn dial_pinned(
     address: &str,
     digest: Digest,
@@ -143,7 +137,6 @@ pub async fn dial_pinned(
 
 /// Connects to a daemon's Unix socket.
 ///
-/// # Errors
 /// Fails if no process is listening on it.
 #[cfg(unix)]
 pub async fn dial_local(socket: &Path) -> Result<Channel, DialError> {
@@ -225,7 +218,6 @@ fn to_dial_error(address: &str, error: tonic::transport::Error) -> DialError {
 }
 
 /// Returns the certificate verification error in an error's source chain, if any.
-#[must_use]
 pub fn find_verify_error(error: &(dyn std::error::Error + 'static)) -> Option<VerifyError> {
     let mut next = Some(error);
     while let Some(error) = next {

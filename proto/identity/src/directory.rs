@@ -51,7 +51,6 @@ pub enum IdentityDirError {
     Damaged {
         /// The damaged file.
         path: PathBuf,
-        /// The parse error.
         source: serde_json::Error,
     },
     /// A newer release wrote the file.
@@ -89,7 +88,6 @@ pub enum IdentityDirError {
     Key {
         /// The key file.
         path: PathBuf,
-        /// The parse error.
         source: KeyError,
     },
     /// The roots, certificate and key do not match.
@@ -97,7 +95,6 @@ pub enum IdentityDirError {
     Mismatch {
         /// The identity directory.
         path: PathBuf,
-        /// The validation error.
         source: CredentialsError,
     },
 }
@@ -107,7 +104,6 @@ pub enum IdentityDirError {
 pub struct Membership {
     /// The directory's format version.
     pub format: u32,
-    /// The cluster id.
     pub cluster: ClusterId,
     /// The node id. `None` for an operator.
     pub node: Option<NodeId>,
@@ -123,9 +119,7 @@ pub struct Membership {
 pub struct PreviousMembership {
     /// The directory's format version.
     pub format: u32,
-    /// The previous cluster id.
     pub cluster: ClusterId,
-    /// The previous node id.
     pub node: Option<NodeId>,
 }
 
@@ -137,13 +131,10 @@ pub struct IdentityDir {
 
 impl IdentityDir {
     /// Creates the handle without accessing the file system.
-    #[must_use]
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into() }
     }
 
-    /// Returns the directory's path.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -151,7 +142,6 @@ impl IdentityDir {
     /// Reads the membership, if there is one. `machine` is the digest of this host's machine-id, or `None`
     /// for an operator or a host without a machine-id.
     ///
-    /// # Errors
     /// Fails if the file is unreadable, damaged, too new or from another machine.
     pub fn membership(&self, machine: Option<Digest>) -> Result<Option<Membership>, IdentityDirError> {
         let Some(membership) = self.read_json::<Membership>(CLUSTER_FILE)? else {
@@ -168,7 +158,6 @@ impl IdentityDir {
 
     /// Writes the membership, keeping at most `MANAGERS_MAX` manager addresses.
     ///
-    /// # Errors
     /// Fails if the file cannot be written.
     pub fn write_membership(&self, membership: &Membership) -> Result<(), IdentityDirError> {
         let mut membership = membership.clone();
@@ -178,7 +167,6 @@ impl IdentityDir {
 
     /// Reads the previous membership, if there is one.
     ///
-    /// # Errors
     /// Fails if the file is unreadable, damaged or too new.
     pub fn previous_membership(&self) -> Result<Option<PreviousMembership>, IdentityDirError> {
         let Some(previous_membership) = self.read_json::<PreviousMembership>(FORMER_FILE)? else {
@@ -190,7 +178,6 @@ impl IdentityDir {
 
     /// Reads the credentials for `role`. Returns `None` if it has no certificate.
     ///
-    /// # Errors
     /// Fails if another required file is missing, a file is damaged, or the files do not match.
     pub fn credentials(&self, role: Role) -> Result<Option<Credentials>, IdentityDirError> {
         self.credentials_with_keys(role, Vec::new())
@@ -199,8 +186,7 @@ impl IdentityDir {
     /// Like `credentials`, but first looks for the private key in `keys`. Used with autolock, which stores
     /// the key elsewhere.
     ///
-    /// # Errors
-    /// Same as [`IdentityDir::credentials`].
+    /// Fails like [`IdentityDir::credentials`].
     pub fn credentials_with_keys(
         &self,
         role: Role,
@@ -236,7 +222,6 @@ impl IdentityDir {
 
     /// Reads the most recently saved root certificates, if any.
     ///
-    /// # Errors
     /// Fails if the file is unreadable or malformed.
     pub fn roots(&self) -> Result<Option<TrustedRoots>, IdentityDirError> {
         let path = self.path.join(ROOT_FILE);
@@ -245,20 +230,17 @@ impl IdentityDir {
     }
 
     /// Returns whether `role` has a certificate file.
-    #[must_use]
     pub fn has_certificate(&self, role: Role) -> bool {
         self.certificate_file(role).exists()
     }
 
     /// Returns whether `role` has a certificate file but no key file, as with autolock.
-    #[must_use]
     pub fn lacks_key(&self, role: Role) -> bool {
         self.has_certificate(role) && !self.key_file(role).exists()
     }
 
     /// Deletes the key files of `role`, after its key has been stored elsewhere.
     ///
-    /// # Errors
     /// Fails if a file cannot be deleted.
     pub fn remove_key(&self, role: Role) -> Result<(), IdentityDirError> {
         remove(&self.key_file(role))?;
@@ -267,7 +249,6 @@ impl IdentityDir {
 
     /// Writes the key file, reversing `remove_key`.
     ///
-    /// # Errors
     /// Fails if the file cannot be written.
     pub fn write_key(&self, credentials: &Credentials) -> Result<(), IdentityDirError> {
         let path = self.key_file(credentials.identity().role());
@@ -277,7 +258,6 @@ impl IdentityDir {
     /// Writes a certificate for the existing key. The roots are also appended to the certificate file,
     /// because the daemons of a host learn of a new root at different times.
     ///
-    /// # Errors
     /// Fails if a file cannot be written.
     pub fn write_certificate(&self, credentials: &Credentials) -> Result<(), IdentityDirError> {
         let roots = credentials.roots().to_pem();
@@ -291,7 +271,6 @@ impl IdentityDir {
 
     /// Writes a certificate and its key. After a crash, a reader finds either the old pair or the new pair.
     ///
-    /// # Errors
     /// Fails if a file cannot be written.
     pub fn write_credentials(&self, credentials: &Credentials) -> Result<(), IdentityDirError> {
         let role = credentials.identity().role();
@@ -304,7 +283,6 @@ impl IdentityDir {
     /// Deletes the certificate and key of `role`. If no daemon has a certificate left, also deletes the
     /// membership and records it as the previous one.
     ///
-    /// # Errors
     /// Fails if a file cannot be read, written or deleted.
     pub fn remove_role(&self, role: Role) -> Result<(), IdentityDirError> {
         remove(&self.certificate_file(role))?;
@@ -329,7 +307,6 @@ impl IdentityDir {
 
     /// Deletes the record of the previous membership, as `--reset` does.
     ///
-    /// # Errors
     /// Fails if the file cannot be deleted.
     pub fn clear_previous_membership(&self) -> Result<(), IdentityDirError> {
         remove(&self.path.join(FORMER_FILE))
@@ -337,7 +314,6 @@ impl IdentityDir {
 
     /// Writes the credentials and the membership, and deletes the record of a previous membership.
     ///
-    /// # Errors
     /// Fails if a file cannot be written or deleted.
     pub fn write_identity(
         &self,

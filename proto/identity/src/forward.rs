@@ -25,7 +25,6 @@ pub const FORWARDED_USER: &str = "shoal-forwarded-user";
 impl Caller {
     /// Encodes this caller as a [`FORWARDED_FOR`] value. Fields are separated by spaces, and absent fields
     /// are `-`.
-    #[must_use]
     pub fn to_forwarded(&self) -> MetadataValue<Ascii> {
         let mut text = String::new();
         let written = match &self.principal {

@@ -77,11 +77,9 @@ pub struct Applicant {
 /// The result of a join or renewal.
 #[derive(Debug)]
 pub struct JoinOutcome {
-    /// The new credentials.
     pub credentials: Credentials,
     /// Addresses (host:port) of all managers.
     pub managers: Vec<String>,
-    /// Warnings for the operator.
     pub warnings: Vec<String>,
 }
 
@@ -90,7 +88,6 @@ pub struct JoinOutcome {
 /// If the host's other daemon is already a member, pass its credentials as `sibling`, so that both get the
 /// same node id.
 ///
-/// # Errors
 /// Fails if the token is for another role, the manager's CA does not match the token, or the manager rejects
 /// the request. The token is sent only if the CA matches.
 pub async fn join(
@@ -113,7 +110,6 @@ pub async fn join(
 /// Like [`join`], but over a channel to a manager that is already trusted. On its Unix socket, a manager
 /// treats the caller as its own node.
 ///
-/// # Errors
 /// Fails if the token is for another role or the manager rejects the request.
 pub async fn join_over_channel(
     channel: Channel,
@@ -131,7 +127,6 @@ pub async fn join_over_channel(
 /// current certificate. A restored cluster does not know the nodes that joined, or a CA that was created,
 /// after the backup. `has_manager` is whether the host also has a manager's certificate.
 ///
-/// # Errors
 /// Fails if the manager belongs to another cluster or rejects the request.
 pub async fn reconnect(
     address: &str,
@@ -207,7 +202,6 @@ async fn request_certificate(
 /// Renews a certificate over `channel`, which must be authenticated with `current`. The key is reused, so
 /// that it still matches the one on record if the response is lost.
 ///
-/// # Errors
 /// Fails if the manager rejects the request.
 pub async fn renew(channel: Channel, current: &Credentials) -> Result<JoinOutcome, JoinError> {
     let mut client = wire::ca_client::CaClient::new(channel);
@@ -220,7 +214,6 @@ pub async fn renew(channel: Channel, current: &Credentials) -> Result<JoinOutcom
 /// Builds the request for [`renew`], for the current key or a new one. The request confirms the roots of
 /// `current`, so they must already be saved to disk.
 ///
-/// # Errors
 /// Fails if the key cannot sign the request.
 pub fn renewal_request(
     current: &Credentials,
@@ -235,7 +228,6 @@ pub fn renewal_request(
 
 /// Validates a renewal response and returns the new credentials.
 ///
-/// # Errors
 /// Fails if the certificate does not match `key` or the cluster of `current`.
 pub fn accept_renewal(
     current: &Credentials,

@@ -38,7 +38,6 @@ impl PrivateKey {
 
     /// Generates a key from the system's random number generator.
     ///
-    /// # Errors
     /// Fails if the random number generator is unavailable.
     pub fn generate() -> Result<Self, KeyError> {
         let pair =
@@ -51,7 +50,6 @@ impl PrivateKey {
 
     /// Parses a key from PKCS#8 PEM.
     ///
-    /// # Errors
     /// Fails if the input is not a P-256 key.
     pub fn from_pem(pem: &str) -> Result<Self, KeyError> {
         let pair = rcgen::KeyPair::from_pkcs8_pem_and_sign_algo(pem, &rcgen::PKCS_ECDSA_P256_SHA256)
@@ -64,7 +62,6 @@ impl PrivateKey {
 
     /// Parses a key from PKCS#8 DER.
     ///
-    /// # Errors
     /// Fails if the input is not a P-256 key.
     pub fn from_der(der: &[u8]) -> Result<Self, KeyError> {
         let der = PrivatePkcs8KeyDer::from(der);
@@ -77,27 +74,23 @@ impl PrivateKey {
     }
 
     /// Encodes the key as PKCS#8 PEM.
-    #[must_use]
     pub fn to_pem(&self) -> Zeroizing<String> {
         Zeroizing::new(self.pair.serialize_pem())
     }
 
     /// Encodes the key as PKCS#8 DER.
-    #[must_use]
     pub fn to_der(&self) -> Zeroizing<Vec<u8>> {
         Zeroizing::new(self.pair.serialize_der())
     }
 
     /// Returns the SHA-256 digest of the public key (DER SubjectPublicKeyInfo). The cluster state identifies
     /// keys by this digest.
-    #[must_use]
     pub fn public_digest(&self) -> Digest {
         Digest::of(&self.pair.subject_public_key_info())
     }
 
     /// Creates a DER-encoded PKCS#10 CSR with an empty subject.
     ///
-    /// # Errors
     /// Fails if the CSR cannot be signed.
     pub fn signing_request(&self) -> Result<Vec<u8>, KeyError> {
         let mut params = CertificateParams::default();
@@ -112,7 +105,6 @@ impl PrivateKey {
     }
 
     /// Returns the key pair, which the CA needs to sign certificates.
-    #[must_use]
     pub fn signer(&self) -> &rcgen::KeyPair {
         &self.pair
     }

@@ -9,7 +9,6 @@ pub const MACHINE_ID_FILE: &str = "/etc/machine-id";
 
 /// Returns the digest of the machine ID in `file`. Returns `None` if the file is unreadable, empty or
 /// uninitialized, as in a machine image before its first boot.
-#[must_use]
 pub fn machine_digest(file: &Path) -> Option<Digest> {
     let text = std::fs::read_to_string(file).ok()?;
     let id = text.trim();

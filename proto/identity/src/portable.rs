@@ -48,7 +48,6 @@ struct Parts {
 
 impl PortableCredential {
     /// Returns the text form, which contains the private key.
-    #[must_use]
     pub fn reveal(&self) -> Zeroizing<String> {
         let credentials = self.credentials.load();
         let parts = Zeroizing::new(Parts {

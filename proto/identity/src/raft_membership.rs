@@ -13,7 +13,6 @@ use shoal_proto::wire::{JoinRaftRequest, LeaveRaftRequest};
 /// `host:port` at which peers reach this manager. The request is idempotent. Returns the `host:port` of every
 /// manager.
 ///
-/// # Errors
 /// Returns the managers' error status; see [`super::is_removed`] and [`super::DENIED_METADATA`].
 pub async fn join_raft(channel: Channel, advertise: &str, raft_id: u64) -> Result<Vec<String>, Status> {
     let request = JoinRaftRequest {
@@ -29,7 +28,6 @@ pub async fn join_raft(channel: Channel, advertise: &str, raft_id: u64) -> Resul
 
 /// Requests removal from the Raft group. This succeeds only if the remaining managers keep a quorum.
 ///
-/// # Errors
 /// Returns the managers' error status.
 pub async fn leave_raft(channel: Channel) -> Result<(), Status> {
     CaClient::new(channel).leave_raft(LeaveRaftRequest {}).await?;

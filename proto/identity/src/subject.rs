@@ -22,7 +22,6 @@ pub enum Role {
     Operator,
 }
 
-/// A string that is not a role name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a role: expected worker, manager or operator")]
 pub struct InvalidRole(pub String);
@@ -32,7 +31,6 @@ impl Role {
     pub const ALL: [Self; 3] = [Self::Worker, Self::Manager, Self::Operator];
 
     /// Returns the name used in certificates and join tokens.
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Worker => "worker",
@@ -63,7 +61,6 @@ impl FromStr for Role {
 pub enum Subject {
     /// The agent of a node.
     Worker(NodeId),
-    /// The manager of a node.
     Manager(NodeId),
     /// An operator that joined with the shared token. It is an admin unless the state records otherwise.
     Operator(OperatorId),
@@ -78,7 +75,6 @@ const NAMED_OPERATOR: &str = "named-operator";
 impl Subject {
     /// Builds a subject from the role and the ID in a certificate.
     ///
-    /// # Errors
     /// Fails if `id` is not a valid ID.
     pub fn new(role: Role, id: &str) -> Result<Self, shoal_proto::id::InvalidId> {
         Ok(match role {
@@ -89,7 +85,6 @@ impl Subject {
     }
 
     /// Returns the role as it is written in a certificate.
-    #[must_use]
     pub const fn certified_role(&self) -> &'static str {
         match self {
             Self::NamedOperator(_) => NAMED_OPERATOR,
@@ -108,7 +103,6 @@ impl Subject {
     }
 
     /// Returns the operator ID, or `None` for a node.
-    #[must_use]
     pub const fn operator(&self) -> Option<OperatorId> {
         match self {
             Self::Operator(id) | Self::NamedOperator(id) => Some(*id),
@@ -116,8 +110,6 @@ impl Subject {
         }
     }
 
-    /// Returns the subject's role.
-    #[must_use]
     pub const fn role(&self) -> Role {
         match self {
             Self::Worker(_) => Role::Worker,
@@ -127,7 +119,6 @@ impl Subject {
     }
 
     /// Returns the node ID, or `None` for an operator.
-    #[must_use]
     pub const fn node(&self) -> Option<NodeId> {
         match self {
             Self::Worker(node) | Self::Manager(node) => Some(*node),
@@ -136,7 +127,6 @@ impl Subject {
     }
 
     /// Returns the ID in its 25-character text form.
-    #[must_use]
     pub fn id(&self) -> IdText {
         match self {
             Self::Worker(node) | Self::Manager(node) => node.text(),
@@ -161,14 +151,11 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Returns the holder's role.
-    #[must_use]
     pub const fn role(&self) -> Role {
         self.subject.role()
     }
 
     /// Returns the holder's node ID, or `None` for an operator.
-    #[must_use]
     pub const fn node(&self) -> Option<NodeId> {
         self.subject.node()
     }
@@ -200,13 +187,11 @@ pub(super) enum ExpiryPolicy {
 
 impl ExpectedPeer {
     /// Expects any manager of `cluster`.
-    #[must_use]
     pub const fn manager(cluster: ClusterId) -> Self {
         Self::role(cluster, Role::Manager)
     }
 
     /// Expects any member of `cluster` with `role`.
-    #[must_use]
     pub const fn role(cluster: ClusterId, role: Role) -> Self {
         Self {
             cluster,

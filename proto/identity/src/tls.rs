@@ -30,7 +30,6 @@ const ALPN: &[u8] = b"h2";
 
 impl LiveCredentials {
     /// Returns the TLS server configuration.
-    #[must_use]
     pub(super) fn accept_config(&self) -> Arc<ServerConfig> {
         let verifier = Arc::new(CallerVerifier { live: self.clone() });
         let mut config = ServerConfig::builder_with_provider(provider())
@@ -46,7 +45,6 @@ impl LiveCredentials {
     }
 
     /// Returns a TLS client configuration that accepts only a server that matches `expect`.
-    #[must_use]
     pub(super) fn dial_config(&self, expect: ExpectedPeer) -> Arc<ClientConfig> {
         let verifier = Arc::new(MemberVerifier {
             live: self.clone(),
@@ -57,7 +55,6 @@ impl LiveCredentials {
 
     /// Returns a TLS client configuration that presents these credentials, and verifies the server against a
     /// join token's root digest.
-    #[must_use]
     pub(super) fn pinned_config(&self, verifier: Arc<PinnedVerifier>) -> Arc<ClientConfig> {
         client_config(verifier, Arc::new(CertResolver(self.clone())))
     }

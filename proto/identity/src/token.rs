@@ -52,7 +52,6 @@ impl fmt::Debug for JoinToken {
 
 impl JoinToken {
     /// Builds a token from its parts.
-    #[must_use]
     pub fn new(root: Digest, role: Role, secret: [u8; SECRET_LEN]) -> Self {
         Self {
             root,
@@ -62,26 +61,22 @@ impl JoinToken {
     }
 
     /// Returns the digest of the expected root certificate.
-    #[must_use]
     pub const fn root(&self) -> Digest {
         self.root
     }
 
     /// Returns the role that the token grants.
-    #[must_use]
     pub const fn role(&self) -> Role {
         self.role
     }
 
     /// Returns the secret. Compare it only in constant time.
-    #[must_use]
     pub fn secret(&self) -> &[u8; SECRET_LEN] {
         &self.secret
     }
 
     /// Returns the full token, including the secret. Show it to the operator, or send it only after the root
     /// digest has been verified.
-    #[must_use]
     pub fn reveal(&self) -> Zeroizing<String> {
         let root = base32().encode(self.root.as_bytes());
         let secret = base32().encode(&*self.secret);

@@ -25,13 +25,11 @@ pub enum VerifyError {
     /// The certificate is not a well-formed Shoal certificate.
     #[error(transparent)]
     Malformed(#[from] MalformedCertificate),
-    /// The certificate was signed by an untrusted CA.
     #[error(
         "the certificate of {0} was not signed by this cluster's certificate authority: it belongs to \
          another cluster, or a host missed a root rotation and must join again"
     )]
     UntrustedCa(String),
-    /// The manager's CA does not match the digest in the join token.
     #[error(
         "the manager's certificate authority does not match the join token (expected {0}): the token is \
          for another cluster, or the connection is being intercepted; the token was not sent"
@@ -40,7 +38,6 @@ pub enum VerifyError {
     /// The certificate was signed by a trusted CA, but for another cluster.
     #[error("the certificate is for cluster {found}, expected cluster {expected}")]
     WrongCluster {
-        /// The expected cluster.
         expected: ClusterId,
         /// The cluster in the certificate.
         found: ClusterId,
@@ -48,7 +45,6 @@ pub enum VerifyError {
     /// The server has an unexpected role.
     #[error("the certificate has role {found}, expected {expected}")]
     WrongRole {
-        /// The expected role.
         expected: Role,
         /// The role in the certificate.
         found: Role,
@@ -59,7 +55,6 @@ pub enum VerifyError {
          share it"
     )]
     WrongNode {
-        /// The expected node.
         expected: NodeId,
         /// The ID in the certificate.
         found: String,
@@ -69,7 +64,6 @@ pub enum VerifyError {
         "the certificate is not valid for another {0} s: this host's clock is behind, or the managers' was ahead"
     )]
     NotYetValid(u64),
-    /// The certificate has expired.
     #[error("the certificate of {identity} expired {ago_s} s ago: renew it, or check this host's clock")]
     Expired {
         /// The identity in the certificate.

@@ -39,7 +39,6 @@ pub enum EncodeError {
 
 /// Appends `value` to `out`, exactly as a release of `level` would encode it. Structs become arrays of field values.
 ///
-/// # Errors
 /// Fails if the value uses a field or variant of a higher level.
 pub fn encode(out: &mut dyn Write, level: u32, value: &impl Serialize) -> Result<(), EncodeError> {
     if level >= CURRENT {
@@ -50,7 +49,6 @@ pub fn encode(out: &mut dyn Write, level: u32, value: &impl Serialize) -> Result
 
 /// Like [`encode`], but structs become maps keyed by field name.
 ///
-/// # Errors
 /// Fails if the value uses a field or variant of a higher level.
 pub fn encode_named(out: &mut dyn Write, level: u32, value: &impl Serialize) -> Result<(), EncodeError> {
     encode_with(out, level, |out, limit| write_named(out, &limit.wrap(value)))

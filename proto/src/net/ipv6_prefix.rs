@@ -25,7 +25,6 @@ const GLOBAL_ID_BYTES: usize = 5;
 #[serde(try_from = "String", into = "String")]
 pub struct Ipv6Prefix(Ipv6Addr);
 
-/// A string that is not an IPv6 /96 prefix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a valid cluster IPv6 prefix: expected one such as fd12:3456:789a::/96")]
 pub struct InvalidPrefix(String);
@@ -33,7 +32,6 @@ pub struct InvalidPrefix(String);
 impl Ipv6Prefix {
     /// Returns a cluster's prefix: a unique local prefix (RFC 4193) with a 40-bit global ID derived from the
     /// cluster ID.
-    #[must_use]
     pub fn of_cluster(cluster: ClusterId) -> Self {
         let digest = Sha256::digest(format!("shoal ipv6 {cluster}"));
         let mut bytes = [0; 16];
@@ -43,13 +41,11 @@ impl Ipv6Prefix {
     }
 
     /// Returns the IPv6 address that embeds an IPv4 address.
-    #[must_use]
     pub fn address(self, ipv4: Ipv4Addr) -> Ipv6Addr {
         self.0 | ipv4.to_ipv6_compatible()
     }
 
     /// Returns the IPv4 address embedded in `address`, or `None` if `address` is outside the prefix.
-    #[must_use]
     pub fn embedded_ipv4(self, address: Ipv6Addr) -> Option<Ipv4Addr> {
         let [.., a, b, c, d] = address.octets();
         let ipv4 = Ipv4Addr::new(a, b, c, d);
@@ -57,7 +53,6 @@ impl Ipv6Prefix {
     }
 
     /// Returns the IPv6 range that corresponds to an IPv4 subnet, as its first address and prefix length.
-    #[must_use]
     pub fn range(self, ipv4: Subnet) -> (Ipv6Addr, u8) {
         (self.address(ipv4.first()), PREFIX_BITS + ipv4.prefix())
     }

@@ -50,7 +50,6 @@ pub struct InvalidOverlayNumber(pub u32);
 impl OverlayNumber {
     /// Validates an overlay number.
     ///
-    /// # Errors
     /// Fails if the number is out of range.
     pub fn new(number: u16) -> Result<Self, InvalidOverlayNumber> {
         match number {
@@ -60,14 +59,12 @@ impl OverlayNumber {
     }
 
     /// Returns the number as an integer.
-    #[must_use]
     pub const fn get(self) -> u16 {
         self.0
     }
 
     /// Returns the node's address in the overlay subnet, or `None` if the subnet is too small for this
     /// number.
-    #[must_use]
     pub fn address_in(self, subnet: Subnet) -> Option<Ipv4Addr> {
         let address = subnet.nth(self.0.into())?;
         (address != subnet.last()).then_some(address)
@@ -78,7 +75,6 @@ impl OverlayNumber {
     ///
     /// Returns `None` if the prefix is longer than [`ENCRYPTED_PREFIX_MAX`], because the addresses of two
     /// nodes could then collide, and for the subnet's broadcast address.
-    #[must_use]
     pub fn wireguard_address_in(self, subnet: Subnet) -> Option<Ipv4Addr> {
         if subnet.prefix() > ENCRYPTED_PREFIX_MAX {
             return None;
@@ -89,7 +85,6 @@ impl OverlayNumber {
 
     /// Returns the locally administered MAC address of the node's VXLAN device. Every node derives the same
     /// value.
-    #[must_use]
     pub const fn mac(self) -> [u8; 6] {
         let [high, low] = self.0.to_be_bytes();
         [0x02, 0x5e, 0x00, 0x00, high, low]

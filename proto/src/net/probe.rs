@@ -69,7 +69,6 @@ const LOSS_PERCENT: u32 = 10;
 
 impl Reachability {
     /// Returns empty results for a peer that has not been probed yet.
-    #[must_use]
     pub fn unknown(node: NodeId) -> Self {
         Self {
             node,
@@ -91,7 +90,6 @@ impl Reachability {
     }
 
     /// Returns the most severe problem, or `None` if there is none or there are too few probes to decide.
-    #[must_use]
     pub fn problem(&self) -> Option<ConnectivityProblem> {
         if self.overlay.is_broken() {
             return Some(if self.host.is_broken() {
@@ -112,7 +110,6 @@ impl Reachability {
 
 impl ProbeStats {
     /// Returns the packet loss, in percent.
-    #[must_use]
     pub fn loss_percent(&self) -> u32 {
         let lost = u64::from(self.sent.saturating_sub(self.received));
         (lost * 100).checked_div(self.sent.into()).unwrap_or(0) as u32

@@ -21,12 +21,10 @@ pub enum InvalidSubnet {
     /// The prefix length exceeds 32.
     #[error("invalid IPv4 prefix length /{0}: expected 0 to 32")]
     Prefix(u8),
-    /// The address has host bits set.
     #[error("{given} has host bits set: use {subnet_of_address}")]
     HostBitsSet {
         /// The input.
         given: String,
-        /// The subnet that contains the address.
         subnet_of_address: Subnet,
     },
 }
@@ -34,7 +32,6 @@ pub enum InvalidSubnet {
 impl Subnet {
     /// Creates the subnet with network address `first`.
     ///
-    /// # Errors
     /// Fails if `prefix` exceeds 32 or `first` has host bits set.
     pub fn new(first: Ipv4Addr, prefix: u8) -> Result<Self, InvalidSubnet> {
         let containing = Self::containing(first, prefix)?;
@@ -49,7 +46,6 @@ impl Subnet {
 
     /// Returns the subnet with prefix length `prefix` that contains `address`.
     ///
-    /// # Errors
     /// Fails if `prefix` exceeds 32.
     pub fn containing(address: Ipv4Addr, prefix: u8) -> Result<Self, InvalidSubnet> {
         let net = Ipv4Net::new(address, prefix).map_err(|_| InvalidSubnet::Prefix(prefix))?;
@@ -57,32 +53,26 @@ impl Subnet {
     }
 
     /// Returns the network address.
-    #[must_use]
     pub const fn first(self) -> Ipv4Addr {
         self.0.addr()
     }
 
     /// Returns the last (broadcast) address.
-    #[must_use]
     pub fn last(self) -> Ipv4Addr {
         self.0.broadcast()
     }
 
-    /// Returns the prefix length.
-    #[must_use]
     pub const fn prefix(self) -> u8 {
         self.0.prefix_len()
     }
 
     /// Returns the number of addresses, including the network and broadcast addresses.
-    #[must_use]
     pub const fn size(self) -> u64 {
         1 << (32 - self.prefix())
     }
 
     /// Returns the address at the given offset from the network address, or `None` if it is outside the
     /// subnet.
-    #[must_use]
     pub fn nth(self, index: u64) -> Option<Ipv4Addr> {
         if index >= self.size() {
             return None;
@@ -92,27 +82,22 @@ impl Subnet {
     }
 
     /// Returns the offset of `address` from the network address, or `None` if it is outside the subnet.
-    #[must_use]
     pub fn offset_of(self, address: Ipv4Addr) -> Option<u64> {
         self.contains(address)
             .then(|| u64::from(address.to_bits() - self.first().to_bits()))
     }
 
-    /// Returns whether `address` is in the subnet.
-    #[must_use]
     pub fn contains(self, address: Ipv4Addr) -> bool {
         self.0.contains(&address)
     }
 
     /// Returns whether the two subnets share any address.
-    #[must_use]
     pub fn overlaps(self, other: Self) -> bool {
         self.contains(other.first()) || other.contains(self.first())
     }
 
     /// Returns the number of subnets with prefix length `prefix` that fit in this one. It is zero if this
     /// subnet is smaller.
-    #[must_use]
     pub fn subnet_count(self, prefix: u8) -> u64 {
         match prefix.checked_sub(self.prefix()) {
             Some(bits) if prefix <= 32 => 1 << bits,
@@ -122,7 +107,6 @@ impl Subnet {
 
     /// Splits this subnet into subnets with prefix length `prefix` and returns the one at the given index, or
     /// `None` if the index is out of range.
-    #[must_use]
     pub fn nth_subnet(self, prefix: u8, index: u64) -> Option<Self> {
         if index >= self.subnet_count(prefix) {
             return None;

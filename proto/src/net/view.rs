@@ -26,7 +26,6 @@ use crate::object::service::{EndpointMode, IngressPort};
 pub struct View {
     /// The cluster-wide overlay settings.
     pub overlay: Overlay,
-    /// The node that this view is for.
     pub node: NodeId,
     /// All nodes, including this one. The leader has a view per node, and they share this map.
     pub peers: OrdMap<NodeId, Peer>,
@@ -142,7 +141,6 @@ pub enum Isolation {
 /// A service in a network view.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ViewService {
-    /// The service's name.
     pub name: String,
     /// The DNS resolution mode of the name.
     pub mode: EndpointMode,
@@ -218,15 +216,12 @@ pub enum EndpointState {
 /// The difference between two views. Removals are explicit; an entry that is not mentioned stays unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct ViewChange {
-    /// The node that the view is for.
     pub node: NodeId,
     /// The overlay settings, if they changed.
     pub overlay: Option<Overlay>,
     /// The changes to nodes.
     pub peers: MapDiff<NodeId, Peer>,
-    /// The changes to networks.
     pub networks: MapDiff<NetworkId, ViewNetwork>,
-    /// The changes to services.
     pub services: MapDiff<ServiceId, ViewService>,
     /// The changes to tasks.
     pub endpoints: MapDiff<TaskId, Endpoint>,
@@ -244,7 +239,6 @@ pub struct MapDiff<K, V> {
 
 impl View {
     /// Creates an empty view.
-    #[must_use]
     pub fn new(node: NodeId, overlay: Overlay) -> Self {
         Self {
             overlay,
@@ -257,7 +251,6 @@ impl View {
     }
 
     /// Returns this node's entry, or `None` if the managers have not sent its overlay number yet.
-    #[must_use]
     pub fn local_peer(&self) -> Option<&Peer> {
         self.peers.get(&self.node)
     }
@@ -269,7 +262,6 @@ impl View {
     }
 
     /// Returns the changes that turn this view into `later`.
-    #[must_use]
     pub fn diff(&self, later: &Self) -> ViewChange {
         ViewChange {
             node: later.node,
@@ -282,7 +274,6 @@ impl View {
     }
 
     /// Returns the changes that turn this view's peers into `later`.
-    #[must_use]
     pub fn diff_peers(&self, later: &OrdMap<NodeId, Peer>) -> MapDiff<NodeId, Peer> {
         let mut changes = MapDiff::default();
         for item in self.peers.diff(later) {
@@ -296,7 +287,6 @@ impl View {
         changes
     }
 
-    /// Applies a change to the view.
     pub fn apply(&mut self, change: ViewChange) {
         self.overlay = change.overlay.unwrap_or(self.overlay);
         for id in &change.peers.removed {
@@ -310,8 +300,6 @@ impl View {
 }
 
 impl ViewChange {
-    /// Creates an empty change.
-    #[must_use]
     pub fn empty(node: NodeId) -> Self {
         Self {
             node,
@@ -324,7 +312,6 @@ impl ViewChange {
     }
 
     /// Creates a change that contains all of `view`, for a node that has no view yet.
-    #[must_use]
     pub fn full(view: &View) -> Self {
         Self {
             node: view.node,
@@ -341,7 +328,6 @@ impl ViewChange {
 
     /// Builds a view by applying the change to an empty one. Returns `None` if the change lacks the overlay
     /// settings.
-    #[must_use]
     pub fn into_view(self) -> Option<View> {
         let mut view = View::new(self.node, self.overlay?);
         view.apply(self);
@@ -349,7 +335,6 @@ impl ViewChange {
     }
 
     /// Returns whether the change has no effect.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.overlay.is_none()
             && self.peers.is_empty()
@@ -361,7 +346,6 @@ impl ViewChange {
 
 impl<K: Ord + Copy, V: Clone + PartialEq> MapDiff<K, V> {
     /// Returns the changes that turn `old` into `new`.
-    #[must_use]
     pub fn between(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Self {
         let changed = new.iter().filter(|(key, value)| old.get(key) != Some(value));
         let removed = old.keys().filter(|key| !new.contains_key(key));
@@ -380,7 +364,6 @@ impl<K: Ord + Copy, V: Clone + PartialEq> MapDiff<K, V> {
     }
 
     /// Returns whether there are no changes.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.changed.is_empty() && self.removed.is_empty()
     }

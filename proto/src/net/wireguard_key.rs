@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 #[serde(rename = "TunnelKey")]
 pub struct WireGuardKey([u8; 32]);
 
-/// A string that is not a WireGuard public key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} is not a WireGuard public key: expected 32 bytes in base64, not all zero, as printed by `wg \
@@ -21,13 +20,11 @@ pub struct InvalidWireGuardKey(String);
 
 impl WireGuardKey {
     /// Creates a key from its bytes. Returns `None` for the all-zero key, which is invalid.
-    #[must_use]
     pub fn from_bytes(bytes: [u8; 32]) -> Option<Self> {
         (bytes != [0; 32]).then_some(Self(bytes))
     }
 
     /// Returns the raw key.
-    #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }

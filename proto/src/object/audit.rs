@@ -38,7 +38,6 @@ pub enum AuditResult {
 
 impl AuditResult {
     /// Returns the name that the CLI and the journal use.
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Ok => "ok",

@@ -70,7 +70,6 @@ pub struct Cluster {
 
 impl Cluster {
     /// Creates a new cluster object with the default settings.
-    #[must_use]
     pub fn new(id: ClusterId, level: u32, ca: RootCa) -> Self {
         Self {
             id,
@@ -95,7 +94,6 @@ impl Cluster {
     }
 
     /// Returns whether a CA rotation revoked an operator that was admitted at `admitted_at` and holds `key`.
-    #[must_use]
     pub fn is_revoked_by_rotation(&self, admitted_at: Timestamp, key: Option<Digest>) -> bool {
         self.revoked_operators.is_some_and(|revocation| {
             let is_exempt = key.is_some() && revocation.except == key;
@@ -104,7 +102,6 @@ impl Cluster {
     }
 
     /// Returns the trusted root certificates in PEM. The root that signs node certificates comes first.
-    #[must_use]
     pub fn roots_pem(&self) -> String {
         let second_root = match &self.rotation {
             Some(RootRotation::Announced(next)) => &next.certificate_pem,
@@ -169,7 +166,6 @@ pub enum Recovery {
 pub struct Restore {
     /// When the backup was taken.
     pub backup_at: Timestamp,
-    /// When it was restored.
     pub restored_at: Timestamp,
     /// Whether scheduling still waits for `shoal cluster resume`.
     pub paused: bool,
@@ -324,7 +320,6 @@ pub struct OneUseToken {
     pub role: TokenRole,
     /// The only node that may use the token. Set for a promotion.
     pub node: Option<NodeId>,
-    /// When the token expires.
     pub expires_at: Timestamp,
     /// Set once the token has been used. Only the same key may then present it again.
     pub used: Option<TokenUse>,
@@ -344,7 +339,6 @@ pub struct TokenUse {
 pub enum TokenRole {
     /// An agent.
     Worker,
-    /// A manager.
     Manager,
     /// An operator's workstation.
     Operator,

@@ -6,7 +6,6 @@ use std::fmt;
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A Docker container id.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ContainerId(Repr);
 

@@ -40,9 +40,7 @@ pub struct ContentVersion {
     pub id: VersionId,
     /// The version number. Starts at 1.
     pub number: u64,
-    /// Digest of the content.
     pub digest: Digest,
-    /// Size of the content.
     pub size_bytes: u64,
     /// When the version was created.
     pub created_at: Timestamp,
@@ -63,7 +61,6 @@ pub enum ContentForm {
 
 impl ContentForm {
     /// Returns whether the node must render the content.
-    #[must_use]
     pub const fn is_template(self) -> bool {
         matches!(self, Self::Template)
     }

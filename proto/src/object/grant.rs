@@ -38,7 +38,6 @@ pub const OPTIONS: [&str; 16] = [
 /// A permission to use a resource or an option.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Grant {
-    /// The kind of resource.
     pub kind: GrantKind,
     /// The resource's name, in normalized form.
     pub name: String,
@@ -100,8 +99,6 @@ pub struct InvalidGrant {
 }
 
 impl GrantKind {
-    /// Returns the grant of this kind for `name`.
-    #[must_use]
     pub fn grant(self, name: &str) -> Grant {
         let name = match self {
             Self::Path | Self::ReadOnlyPath | Self::Device => normalize_path(name),
@@ -112,7 +109,6 @@ impl GrantKind {
     }
 
     /// Returns whether the kind gives access to the host, which `--privileged refuse` restricts.
-    #[must_use]
     pub const fn is_host_access(self) -> bool {
         matches!(
             self,
@@ -133,7 +129,6 @@ impl Grant {
     ///
     /// A path does not cover the paths below it. A task that can write to a directory could create a symbolic
     /// link there, and a second mount would follow that link to any place on the host.
-    #[must_use]
     pub fn covers(&self, needed: &Self) -> bool {
         if self.kind.takes_patterns() {
             return self.kind == needed.kind && matches_pattern(&self.name, &needed.name);
@@ -143,7 +138,6 @@ impl Grant {
     }
 
     /// Returns `--allow GRANT` for a shell command line.
-    #[must_use]
     pub fn to_flag(&self) -> String {
         let text = self.to_string();
         if text
@@ -157,7 +151,6 @@ impl Grant {
 }
 
 /// Returns whether `name` matches `pattern`, in which `*` stands for any text. Ignores ASCII case.
-#[must_use]
 pub fn matches_pattern(pattern: &str, name: &str) -> bool {
     let (pattern, name) = (pattern.to_ascii_lowercase(), name.to_ascii_lowercase());
     // The text between the stars must occur in order: the first part as a prefix, and the last as a suffix.

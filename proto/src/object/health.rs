@@ -35,7 +35,6 @@ impl HealthState {
     ];
 
     /// Returns the name used in tables, JSON and metrics.
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Healthy => "healthy",
@@ -48,13 +47,11 @@ impl HealthState {
     }
 
     /// Returns whether an operator should investigate.
-    #[must_use]
     pub fn is_problem(self) -> bool {
         self > Self::Updating
     }
 
     /// Combines this state with its reason and start time.
-    #[must_use]
     pub fn with_reason(self, reason: impl Into<String>, since: Timestamp) -> Health {
         Health {
             state: self,
@@ -74,7 +71,6 @@ impl fmt::Display for HealthState {
 /// reports no health.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Health {
-    /// The state.
     pub state: HealthState,
     /// The cause of the state. Empty if it needs no explanation.
     pub reason: String,
@@ -106,7 +102,6 @@ pub struct ServiceHealth {
 
 impl ServiceHealth {
     /// Returns the number of updated slots, or `None` if the manager reports no health, as 0.1.0 does.
-    #[must_use]
     pub fn reported_updated(&self) -> Option<u64> {
         (self.health != Health::default()).then_some(self.updated)
     }

@@ -16,7 +16,6 @@ use crate::time::Timestamp;
 pub struct JobStatus {
     /// The revision that this iteration runs.
     pub iteration: RevisionId,
-    /// The iteration's state.
     pub state: JobState,
     /// The time at which the iteration entered this state.
     pub since: Timestamp,
@@ -37,7 +36,6 @@ pub enum JobState {
 
 impl JobStatus {
     /// Returns the status of an iteration that starts at `now`.
-    #[must_use]
     pub const fn started(iteration: RevisionId, now: Timestamp) -> Self {
         Self {
             iteration,

@@ -23,7 +23,6 @@ pub const INGRESS_ENGINE_NAME: &str = "shoal_ingress";
 pub const OPTION_INTERFACE: &str = "com.docker.network.endpoint.ifname";
 
 /// Returns the ID of the ingress network, which is the same in every cluster.
-#[must_use]
 pub fn ingress_network() -> NetworkId {
     NetworkId::new(Timestamp::ZERO, 1)
 }
@@ -58,7 +57,6 @@ pub const ENCRYPTED_OPTION: &str = "encrypted";
 impl NetworkSpec {
     /// Returns whether traffic between nodes must be encrypted: the `encrypted` option is present and not
     /// explicitly false.
-    #[must_use]
     pub fn is_encrypted(&self) -> bool {
         let option = self.driver_options.get(ENCRYPTED_OPTION);
         option.is_some_and(|value| is_truthy(value))
@@ -66,7 +64,6 @@ impl NetworkSpec {
 }
 
 /// Returns whether an option's value enables it. Any value does, except `false`, `0`, `no` and `off`.
-#[must_use]
 pub fn is_truthy(value: &str) -> bool {
     !matches!(value.to_ascii_lowercase().as_str(), "false" | "0" | "no" | "off")
 }
@@ -113,7 +110,6 @@ pub struct AddressBlock {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Resting")]
 pub struct QuarantinedAddress {
-    /// The quarantined address.
     pub address: Ipv4Addr,
     /// The time at which the quarantine ends.
     pub until: Timestamp,
@@ -121,7 +117,6 @@ pub struct QuarantinedAddress {
 
 /// Returns the maximum number of quarantined addresses in a subnet. This is a quarter of the task addresses,
 /// so that quarantine cannot exhaust a network.
-#[must_use]
 pub const fn quarantine_max(subnet: Subnet) -> usize {
     // Tasks use half of the subnet.
     (subnet.size() / 8) as usize
@@ -139,14 +134,12 @@ pub fn default_route_network<'a>(networks: impl IntoIterator<Item = &'a Network>
 
 impl Network {
     /// Returns the subnet to which the ingress network is moving. Its spec names a subnet only during a move.
-    #[must_use]
     pub fn moving_to(&self) -> Option<Subnet> {
         let is_moving = self.id == ingress_network() && !self.spec.subnet.is_empty();
         is_moving.then(|| self.spec.subnet.parse().ok())?
     }
 
     /// Creates a network with no subnet or allocations.
-    #[must_use]
     pub fn new(id: NetworkId, stack: Option<StackId>, spec: NetworkSpec) -> Self {
         Self {
             id,
@@ -160,7 +153,6 @@ impl Network {
     }
 
     /// Returns the gateway address for containers on `node`, or `None` if the node has no block.
-    #[must_use]
     pub fn gateway_of(&self, node: NodeId) -> Option<Ipv4Addr> {
         self.blocks.get(&node).map(|block| block.subnet.first())
     }
@@ -184,7 +176,6 @@ impl Network {
 
     /// Returns whether both networks require the same configuration on a node. Ignores metadata and
     /// quarantined addresses.
-    #[must_use]
     pub fn has_same_config(&self, other: &Self) -> bool {
         (self.id, self.stack, self.subnet) == (other.id, other.stack, other.subnet)
             && self.spec == other.spec

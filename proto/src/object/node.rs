@@ -66,9 +66,7 @@ pub struct NodePlan {
 /// The recorded public key digests of a node's daemons.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeKeys {
-    /// The agent's key.
     pub agent: Option<Digest>,
-    /// The manager's key.
     pub manager: Option<Digest>,
     /// The digest of the root certificates that the agent holds, or `None` if it never reported them. Not
     /// exposed by the API.
@@ -92,7 +90,6 @@ pub struct ManagerMembership {
     pub addr: String,
 }
 
-/// The role of a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename = "Role")]
 pub enum NodeRole {
@@ -178,7 +175,6 @@ pub struct NodeDescription {
     pub engine_labels: BTreeMap<String, String>,
     /// Log drivers, volume drivers and network drivers as `kind/name`.
     pub plugins: Vec<String>,
-    /// Version of the agent.
     pub agent_version: String,
     /// Whether the Engine keeps containers running while it restarts.
     pub live_restore: bool,
@@ -235,13 +231,11 @@ impl NodeDescription {
 
 impl Node {
     /// Returns the directory that the agent reports as being on a full file system, if any.
-    #[must_use]
     pub fn full_disk(&self) -> Option<&str> {
         self.status.description.as_ref()?.full_disk.as_deref()
     }
 
     /// Returns the hostname, or the node ID if the agent has not reported yet.
-    #[must_use]
     pub fn name(&self) -> Cow<'_, str> {
         match &self.status.description {
             Some(description) => Cow::Borrowed(description.hostname.as_str()),

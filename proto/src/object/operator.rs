@@ -77,7 +77,6 @@ pub struct LastUse {
 /// An operator's role, and the limits and exceptions of a deployer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rights {
-    /// The role.
     pub role: OperatorRole,
     /// Patterns of the stacks that a deployer may manage. Empty means all stacks, and objects outside any stack.
     pub stacks: BTreeSet<String>,
@@ -107,13 +106,11 @@ pub enum OperatorStatus {
     NeedsToken,
     /// The operator's access has expired.
     Expired,
-    /// The operator was revoked.
     Revoked,
 }
 
 impl Operator {
     /// Creates an operator without a name, a key or a token.
-    #[must_use]
     pub fn new(id: OperatorId, rights: Rights) -> Self {
         Self {
             id,
@@ -130,25 +127,21 @@ impl Operator {
     }
 
     /// Returns the name, or the id if the operator has none.
-    #[must_use]
     pub fn display_name(&self) -> String {
         self.name.clone().unwrap_or_else(|| self.id.to_string())
     }
 
     /// Returns whether an admin revoked this operator, alone or with all unnamed contexts.
-    #[must_use]
     pub fn is_revoked(&self, cluster: &Cluster) -> bool {
         self.revoked_at.is_some() || (self.name.is_none() && cluster.shared_access_revoked)
     }
 
     /// Returns whether a CA rotation revoked the operator's token or certificate.
-    #[must_use]
     pub fn is_revoked_by_rotation(&self, cluster: &Cluster) -> bool {
         cluster.is_revoked_by_rotation(self.admitted_at(), self.key)
     }
 
     /// Returns the operator's status in `cluster` at the time `now`.
-    #[must_use]
     pub fn status(&self, cluster: &Cluster, now: Timestamp) -> OperatorStatus {
         let is_token_expired = self.key.is_none() && now.ms_since(self.admitted_at()) > TOKEN_LIFETIME_MS;
         if self.is_revoked(cluster) {
@@ -172,7 +165,6 @@ impl Operator {
 
 impl Rights {
     /// Returns the rights of `role`, without stack patterns or grants.
-    #[must_use]
     pub const fn for_role(role: OperatorRole) -> Self {
         Self {
             role,
@@ -182,20 +174,17 @@ impl Rights {
     }
 
     /// Returns whether the operator may manage `stack`. `None` stands for the objects outside any stack.
-    #[must_use]
     pub fn manages(&self, stack: Option<&str>) -> bool {
         let is_match = |stack| self.stacks.iter().any(|pattern| matches_pattern(pattern, stack));
         self.role > OperatorRole::Viewer && (self.stacks.is_empty() || stack.is_some_and(is_match))
     }
 
     /// Returns whether one of the grants covers `needed`.
-    #[must_use]
     pub fn is_granted(&self, needed: &Grant) -> bool {
         self.grants.iter().any(|grant| grant.covers(needed))
     }
 
     /// Returns whether these rights are certain to allow everything that `other` allows.
-    #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
         let covers_stacks =
             self.stacks.is_empty() || (!other.stacks.is_empty() && self.stacks.is_superset(&other.stacks));
@@ -209,7 +198,6 @@ impl OperatorRole {
     pub const ALL: [Self; 3] = [Self::Viewer, Self::Deployer, Self::Admin];
 
     /// Returns the name that the CLI and the API use.
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Viewer => "viewer",
@@ -248,7 +236,6 @@ impl fmt::Display for OperatorStatus {
 
 /// Validates an operator's name.
 ///
-/// # Errors
 /// Returns a message with the expected form.
 pub fn validate_name(name: &str) -> Result<String, String> {
     if !is_valid_text(name, "-_.@") || !name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
@@ -266,7 +253,6 @@ pub fn validate_name(name: &str) -> Result<String, String> {
 
 /// Validates a pattern of stack names.
 ///
-/// # Errors
 /// Returns a message with the expected form.
 pub fn validate_pattern(pattern: &str) -> Result<String, String> {
     if !is_valid_text(pattern, "-_.*") {

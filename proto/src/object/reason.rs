@@ -25,7 +25,6 @@ pub enum Reason {
     AttemptsExhausted {
         /// Attempts made.
         attempts: u64,
-        /// Attempts allowed.
         max_attempts: u64,
     },
     /// The restart policy's condition does not call for a restart.
@@ -58,7 +57,6 @@ pub enum Reason {
     Updated,
     /// The service was scaled down.
     ScaledDown,
-    /// The service was removed.
     ServiceRemoved,
     /// Another task fills the slot.
     Superseded(TaskId),
@@ -125,7 +123,6 @@ pub enum Obstacle {
     NotReady,
     /// The node is paused and accepts no new tasks.
     Paused,
-    /// The node is drained.
     Drained,
     /// The node does not satisfy this placement constraint.
     Constraint(String),
@@ -148,7 +145,6 @@ pub enum Obstacle {
     },
     /// A host port is already in use.
     HostPort {
-        /// The port number.
         port: u16,
         /// The task that uses the port, if known.
         holder: Option<TaskId>,
@@ -172,7 +168,6 @@ pub enum Obstacle {
     /// The node has too few free generic resources of one kind.
     #[serde(rename = "Things")]
     GenericResources {
-        /// The resource kind.
         kind: String,
         /// The shortfall.
         missing: u64,
@@ -180,9 +175,7 @@ pub enum Obstacle {
     /// A generic resource requested by name is unavailable.
     #[serde(rename = "Thing")]
     NamedResource {
-        /// The resource kind.
         kind: String,
-        /// The resource name.
         name: String,
         /// The task that holds the resource, or `None` if the node does not have it.
         holder: Option<TaskId>,
@@ -207,7 +200,6 @@ pub enum Obstacle {
 }
 
 /// Returns the last 12 characters of a task id, which are random. Tables display this form.
-#[must_use]
 pub fn short_id(task: TaskId) -> String {
     task.text()[13..].to_owned()
 }
@@ -299,7 +291,6 @@ const fn condition_phrase(condition: Condition) -> &'static str {
 
 impl Reason {
     /// Returns whether failures paused or rolled back a rollout, as opposed to an operator.
-    #[must_use]
     pub const fn is_rollout_failure(&self) -> bool {
         matches!(self, Self::TooManyFailures { .. } | Self::ReleaseFailed(_))
     }

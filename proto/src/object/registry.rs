@@ -28,7 +28,6 @@ pub struct Registry {
 
 impl Registry {
     /// Returns whether both have the same account and password.
-    #[must_use]
     pub fn is_same_login(&self, other: &Self) -> bool {
         (&self.username, &self.password) == (&other.username, &other.password)
     }
@@ -45,7 +44,6 @@ pub struct ServiceCredential {
 
 /// Returns the registry of an image reference: the first path component if it is a host, and otherwise Docker
 /// Hub.
-#[must_use]
 pub fn registry_of(image: &str) -> &str {
     const HUB: &str = "docker.io";
     match image.split_once('/') {

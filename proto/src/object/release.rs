@@ -58,7 +58,6 @@ pub enum Strategy {
     BlueGreen,
 }
 
-/// One step of a release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReleaseStep {
     /// The percentage of new connections that the new set gets.
@@ -101,7 +100,6 @@ pub struct Release {
     pub check_passed_at: Option<Timestamp>,
 }
 
-/// The phase of a release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReleasePhase {
     /// The step's tasks are starting. The weight is still that of the previous step.
@@ -143,7 +141,6 @@ pub enum ReleaseAction {
 
 impl ReleasePolicy {
     /// Returns the default policy of a strategy. A canary has no default steps.
-    #[must_use]
     pub fn new(strategy: Strategy) -> Self {
         let preview = ReleaseStep {
             weight: 0,
@@ -162,7 +159,6 @@ impl ReleasePolicy {
     }
 
     /// Returns the size of the new set in step number `step`, counted from zero.
-    #[must_use]
     pub fn replicas_at(&self, step: u32, replicas: u64) -> u64 {
         match (self.strategy, self.steps.get(step as usize)) {
             (Strategy::Canary, Some(step)) => (replicas * u64::from(step.weight)).div_ceil(100),
@@ -173,7 +169,6 @@ impl ReleasePolicy {
 
 impl ReleaseCheck {
     /// Creates a check that runs every 30 seconds, for at most a minute.
-    #[must_use]
     pub const fn new(command: Vec<String>) -> Self {
         Self {
             command,
@@ -186,19 +181,16 @@ impl ReleaseCheck {
 
 impl Release {
     /// Returns whether the new set is live.
-    #[must_use]
     pub fn is_promoted(&self) -> bool {
         self.phase == ReleasePhase::Promoted
     }
 
     /// Returns the current step, or `None` after the last one.
-    #[must_use]
     pub fn current_step(&self) -> Option<&ReleaseStep> {
         self.policy.steps.get(self.step as usize)
     }
 
     /// Describes the progress with the time left, such as `canary step 1/2, 5% of connections, 1m30s left`.
-    #[must_use]
     pub fn describe(&self, left_ms: Option<u64>) -> String {
         match left_ms.map(|ms| ms.div_ceil(1_000)) {
             None | Some(0) => self.to_string(),
@@ -210,7 +202,6 @@ impl Release {
 
     /// Returns the end of a timed pause, or of the old set's standby. `monitor_ms` is the monitor period of
     /// the update policy, which is the shortest standby.
-    #[must_use]
     pub fn deadline(&self, monitor_ms: u64) -> Option<Timestamp> {
         match self.phase {
             ReleasePhase::Observing => Some(self.since + self.current_step()?.pause_ms?),
@@ -222,20 +213,16 @@ impl Release {
 
 impl Service {
     /// Returns the service's release if it is not promoted yet.
-    #[must_use]
     pub fn unpromoted_release(&self) -> Option<&Release> {
         self.release.as_deref().filter(|release| !release.is_promoted())
     }
 
     /// Returns whether a release is at a manual pause.
-    #[must_use]
     pub fn awaits_promotion(&self) -> bool {
         let approval = self.rollout.as_ref().map(|rollout| rollout.approval);
         self.release.is_some() && approval == Some(Approval::Pending)
     }
 
-    /// Returns the role of one of the service's tasks.
-    #[must_use]
     pub fn role_of(&self, task: &TaskPlan) -> TaskRole {
         let release = self.release.as_deref();
         let release = release.filter(|release| release.other_set == task.replica_set);

@@ -46,11 +46,8 @@ pub struct ServiceSpec {
 pub struct ServiceSettings {
     /// The mode and the replica count. The kind of mode is immutable.
     pub mode: SchedulingMode,
-    /// Service labels.
     pub labels: BTreeMap<String, String>,
-    /// The policy for updates.
     pub update: UpdatePolicy,
-    /// The policy for rollbacks.
     pub rollback: UpdatePolicy,
     /// The policy for replacing tasks that exit.
     pub restart: RestartPolicy,
@@ -109,14 +106,12 @@ impl Default for SchedulingMode {
 
 impl SchedulingMode {
     /// Returns whether the tasks run to completion.
-    #[must_use]
     pub const fn is_job(&self) -> bool {
         matches!(self, Self::ReplicatedJob { .. } | Self::GlobalJob)
     }
 
     /// Returns the count that `scale` sets: the replicas, or a job's total completions. Returns `None` for
     /// global modes.
-    #[must_use]
     pub const fn scale(&self) -> Option<u64> {
         match *self {
             Self::Replicated { replicas } => Some(replicas),
@@ -128,7 +123,6 @@ impl SchedulingMode {
     }
 
     /// Returns this mode scaled to `count`, or `None` for global modes.
-    #[must_use]
     pub const fn scaled(&self, count: u64) -> Option<Self> {
         match *self {
             Self::Replicated { .. } => Some(Self::Replicated { replicas: count }),
@@ -200,7 +194,6 @@ pub enum RoutingPreference {
 pub struct IngressPort {
     /// A user-defined name for the port.
     pub name: String,
-    /// The transport protocol.
     pub protocol: Protocol,
     /// The target port in the container.
     pub container_port: u16,
@@ -221,19 +214,15 @@ pub struct IngressPort {
 /// The transport protocol of a published port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Protocol {
-    /// TCP.
     #[default]
     Tcp,
-    /// UDP.
     Udp,
-    /// SCTP.
     Sctp,
 }
 
 /// The template from which a service's tasks are created.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskTemplate {
-    /// The container configuration.
     pub container: ContainerSpec,
     /// The resource reservations and limits.
     pub resources: ResourceSpec,
@@ -287,7 +276,6 @@ pub struct Platform {
 
 impl Platform {
     /// Returns whether this platform matches a host with the given operating system and architecture.
-    #[must_use]
     pub fn runs_on(&self, os: &str, arch: &str) -> bool {
         let same_os = self.os.is_empty() || self.os.eq_ignore_ascii_case(os);
         same_os && (self.arch.is_empty() || normalize_arch(&self.arch) == normalize_arch(arch))
@@ -295,7 +283,6 @@ impl Platform {
 }
 
 /// Normalizes an architecture name to the form that images use, for example `x86_64` to `amd64`.
-#[must_use]
 pub fn normalize_arch(arch: &str) -> Cow<'_, str> {
     if arch.bytes().any(|byte| byte.is_ascii_uppercase()) {
         return normalize_arch(&arch.to_ascii_lowercase()).into_owned().into();
@@ -328,7 +315,6 @@ pub struct TaskNetwork {
 pub enum NetworkTarget {
     /// A cluster network by name, as in a request. A revision stores the ID instead.
     Named(String),
-    /// A cluster network by ID.
     Cluster(NetworkId),
     /// The host's network namespace.
     Host,
@@ -339,7 +325,6 @@ pub enum NetworkTarget {
 /// A port that the Engine publishes on the task's node only.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HostPort {
-    /// The transport protocol.
     pub protocol: Protocol,
     /// The target port in the container.
     pub container_port: u16,
@@ -352,7 +337,6 @@ pub struct HostPort {
 
 /// Returns whether two listen addresses overlap, so that publishing the same port on both would conflict.
 /// `None` stands for all addresses of both IP families.
-#[must_use]
 pub fn addresses_overlap(one: Option<IpAddr>, other: Option<IpAddr>) -> bool {
     let (Some(one), Some(other)) = (one, other) else {
         return true;
@@ -432,7 +416,6 @@ pub struct Service {
 
 impl Service {
     /// Returns the service's own credential for the registry of `image`.
-    #[must_use]
     pub fn credential_for(&self, image: &str) -> Option<&ServiceCredential> {
         let mut credentials = self.registry_credentials.iter();
         credentials.find(|credential| credential.registry.host == registry_of(image))

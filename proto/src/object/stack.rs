@@ -23,7 +23,6 @@ pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
 /// to IDs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StackSpec {
-    /// The stack's name.
     pub name: String,
     /// Services with their full names.
     pub services: Vec<ServiceSpec>,
@@ -54,7 +53,6 @@ pub enum StackFailureAction {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Outcome")]
 pub struct DeployOutcome {
-    /// The deployment's state.
     pub state: DeployState,
     /// The time at which the deployment entered this state.
     pub since: Timestamp,

@@ -41,7 +41,6 @@ pub struct TaskPlan {
     pub revision: RevisionId,
     /// The assigned node. Immutable once set.
     pub node: Option<NodeId>,
-    /// The desired state.
     pub desired: DesiredState,
     /// The predecessor on the same node from which this task takes over the reservation. The scheduler counts
     /// the pair once, and this task starts only after the predecessor's container is gone.
@@ -98,7 +97,6 @@ pub struct ConnectionDrain {
 
 impl TaskPlan {
     /// Creates the plan of an unscheduled task for a slot.
-    #[must_use]
     pub const fn new(service: ServiceId, slot: SlotKey, revision: RevisionId, desired: DesiredState) -> Self {
         Self {
             service,
@@ -121,13 +119,11 @@ impl TaskPlan {
     }
 
     /// Returns the task that this one replaces, and the reason for the replacement.
-    #[must_use]
     pub fn replaces(&self) -> Option<(TaskId, &Reason)> {
         self.replaces.as_deref().map(|(task, reason)| (*task, reason))
     }
 
     /// Returns the restart delay, as its start time and its duration in milliseconds.
-    #[must_use]
     pub fn start_after(&self) -> Option<(Timestamp, u64)> {
         self.start_after.as_deref().copied()
     }
@@ -138,7 +134,6 @@ impl TaskPlan {
 pub struct TaskStatus {
     /// The status version, incremented on every status change.
     pub version: u64,
-    /// The lifecycle state.
     pub state: TaskState,
     /// The time at which the task entered this state, in the manager's cluster time.
     pub since: Timestamp,
@@ -181,7 +176,6 @@ pub enum TaskState {
     New,
     /// Waiting for the scheduler to assign a node.
     Pending,
-    /// Assigned to a node.
     Assigned,
     /// Received by the agent.
     Accepted,
@@ -223,13 +217,11 @@ pub enum DesiredState {
 
 impl TaskState {
     /// Returns whether the task has ended.
-    #[must_use]
     pub fn is_terminal(self) -> bool {
         self >= Self::Complete
     }
 
     /// Returns whether an agent's report of this state is written to the Raft log. Other reports only show progress.
-    #[must_use]
     pub fn is_replicated(self) -> bool {
         self == Self::Ready || self >= Self::Running
     }
@@ -237,7 +229,6 @@ impl TaskState {
 
 impl DesiredState {
     /// Returns whether the task should be running or ready to run.
-    #[must_use]
     pub fn wants_to_run(self) -> bool {
         self <= Self::Complete
     }

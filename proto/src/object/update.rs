@@ -62,7 +62,6 @@ pub enum FailureAction {
     /// Pause and wait for an operator.
     #[default]
     Pause,
-    /// Continue the update.
     Continue,
     /// Roll back to the previous revision. Not valid in a rollback policy.
     Rollback,
@@ -72,18 +71,15 @@ pub enum FailureAction {
 /// last batch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PauseAfter {
-    /// Never pause.
     #[default]
     Never,
     /// Pause once, after the first batch, which serves as a canary.
     FirstBatch,
-    /// Pause after every batch.
     EachBatch,
 }
 
 impl PauseAfter {
     /// Returns the name used in stack files and command-line flags.
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Never => "never",
@@ -121,7 +117,6 @@ pub enum UpdateOrder {
 pub struct Rollout {
     /// Whether this is an update or a rollback.
     pub direction: RolloutDirection,
-    /// The rollout's state.
     pub state: RolloutState,
     /// The source revision.
     pub from: RevisionId,
@@ -178,7 +173,6 @@ pub enum RolloutDirection {
     Rollback,
 }
 
-/// The state of a rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RolloutState {
     /// Slots are being replaced.

@@ -54,7 +54,6 @@ pub enum RelocationState {
 
 impl Volume {
     /// Creates a record for a volume that has not been restored or moved.
-    #[must_use]
     pub fn new(id: VolumeId, name: &str, node: NodeId, service: ServiceId) -> Self {
         Self {
             id,
@@ -69,7 +68,6 @@ impl Volume {
 
     /// Returns the move that is currently copying this volume, if any. No task may use the volume during the
     /// copy.
-    #[must_use]
     pub fn copying(&self) -> Option<&Relocation> {
         self.relocation
             .as_ref()

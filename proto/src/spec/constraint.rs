@@ -45,7 +45,6 @@ pub struct SpreadError(pub String);
 /// Parses one constraint, such as `node.labels.zone == a` or `node.role == worker && !(node.labels.disk ==
 /// hdd)`.
 ///
-/// # Errors
 /// Fails on invalid syntax, an unknown key or an invalid value.
 pub fn parse(text: &str) -> Result<Constraint, ConstraintError> {
     parse_nested(text, DEPTH_MAX)
@@ -53,7 +52,6 @@ pub fn parse(text: &str) -> Result<Constraint, ConstraintError> {
 
 /// Parses a list of constraints, preserving their order.
 ///
-/// # Errors
 /// Returns the error for the first invalid constraint.
 pub fn parse_all(texts: &[String]) -> Result<Vec<Constraint>, ConstraintError> {
     texts.iter().map(|text| parse(text)).collect()
@@ -61,7 +59,6 @@ pub fn parse_all(texts: &[String]) -> Result<Vec<Constraint>, ConstraintError> {
 
 /// Parses a spread preference, such as `node.labels.zone`.
 ///
-/// # Errors
 /// Fails unless the text names a node label or Engine label.
 pub fn parse_spread(text: &str) -> Result<NodeAttribute, SpreadError> {
     let text = text.trim();
@@ -118,7 +115,6 @@ fn split_top_level<'t>(text: &'t str, operator: &str) -> Option<Vec<&'t str>> {
 impl Constraint {
     /// Returns whether `node` satisfies the constraint. A missing label compares as the empty string, as in
     /// Swarm.
-    #[must_use]
     pub fn matches(&self, node: &Node) -> bool {
         match self {
             Self::Comparison(comparison) => comparison.matches(node),
@@ -130,7 +126,6 @@ impl Constraint {
 
     /// Returns whether any comparison uses an attribute that is unique to a node: its id, hostname or
     /// address.
-    #[must_use]
     pub fn uses_node_identity(&self) -> bool {
         match self {
             Self::Comparison(comparison) => comparison.uses_node_identity(),
@@ -140,7 +135,6 @@ impl Constraint {
     }
 
     /// Returns the label name, operator and value if the constraint is a single comparison of a node label.
-    #[must_use]
     pub fn node_label(&self) -> Option<(&str, ComparisonOperator, &str)> {
         match self {
             Self::Comparison(comparison) => comparison.node_label(),

@@ -23,7 +23,6 @@ pub struct ContainerSpec {
     pub command: Option<Vec<String>>,
     /// Environment variables as `NAME=value`, or only `NAME` to unset a variable of the image.
     pub env: Vec<String>,
-    /// Container labels.
     pub labels: BTreeMap<String, String>,
     /// The hostname, which may contain template placeholders.
     pub hostname: Option<String>,
@@ -41,7 +40,6 @@ pub struct ContainerSpec {
     pub read_only: bool,
     /// Whether to run an init process as PID 1. `None` selects the Engine's default.
     pub init: Option<bool>,
-    /// The signal that stops the container.
     pub stop_signal: Option<String>,
     /// Time between the stop signal and SIGKILL. `None` means ten seconds.
     pub stop_grace_ms: Option<u64>,
@@ -88,7 +86,6 @@ pub struct ContainerSpec {
 
 impl ContainerSpec {
     /// Returns the reference to pull and run, pinned to the digest if there is one.
-    #[must_use]
     pub fn image_reference(&self) -> String {
         match &self.image_digest {
             Some(digest) if !self.image.contains('@') => format!("{}@{digest}", without_tag(&self.image)),
@@ -98,7 +95,6 @@ impl ContainerSpec {
 }
 
 /// Strips the tag. Older Docker versions reject `name:tag@digest`, and all versions ignore the tag in it.
-#[must_use]
 pub fn without_tag(image: &str) -> &str {
     match image.rfind(':') {
         Some(colon) if !image[colon..].contains('/') => &image[..colon],
@@ -140,7 +136,6 @@ pub struct HealthCheck {
 pub struct Mount {
     /// Absolute path in the container.
     pub destination: String,
-    /// Whether the mount is read-only.
     pub read_only: bool,
     /// The mount type and source.
     pub kind: MountKind,
@@ -160,7 +155,6 @@ const REMOTE_FS_TYPES: [&str; 8] = [
 
 impl Mount {
     /// Returns the volume's name if this is a named volume that stores its data on the task's node.
-    #[must_use]
     pub fn local_volume(&self) -> Option<&str> {
         let MountKind::Volume {
             name,
@@ -180,7 +174,6 @@ impl Mount {
 
 impl Mount {
     /// Returns the volume name if this mounts a named volume.
-    #[must_use]
     pub fn volume(&self) -> Option<&str> {
         match &self.kind {
             MountKind::Volume { name, .. } if !name.is_empty() => Some(name),
@@ -210,9 +203,7 @@ pub enum MountKind {
         name: String,
         /// The volume driver. Empty selects `local`.
         driver: String,
-        /// Options for the volume driver.
         driver_options: BTreeMap<String, String>,
-        /// Labels for the volume.
         labels: BTreeMap<String, String>,
         /// Whether to skip populating the volume from the image's files at the destination.
         no_copy: bool,
@@ -330,13 +321,11 @@ pub struct Device {
 pub struct LogDriver {
     /// The driver name, such as `json-file`, `local` or `journald`. Empty selects the Engine's default.
     pub name: String,
-    /// Options for the log driver.
     pub options: BTreeMap<String, String>,
 }
 
 impl LogDriver {
     /// Returns `json-file` with three files of 10 MB, which keeps recent output without filling the disk.
-    #[must_use]
     pub fn bounded_default() -> Self {
         let options = [("max-size", "10m"), ("max-file", "3")];
         Self {

@@ -44,7 +44,6 @@ impl fmt::Display for Condition {
 
 impl Dependency {
     /// Creates a required dependency without `restart`.
-    #[must_use]
     pub fn on(service: impl Into<String>, condition: Condition) -> Self {
         Self {
             service: service.into(),

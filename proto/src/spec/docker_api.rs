@@ -54,7 +54,6 @@ pub struct DockerWrite {
 }
 
 /// Returns whether `mount` is a bind mount of the Engine's socket.
-#[must_use]
 pub fn is_engine_socket(mount: &Mount) -> bool {
     matches!(&mount.kind, MountKind::Bind { source, .. } if [ENGINE_SOCKET, "/run/docker.sock"].contains(&source.as_str()))
 }

@@ -10,15 +10,11 @@ use serde::{Deserialize, Serialize};
 /// A container's namespaces, runtime, and resource controls other than the CPU, memory and PID limits.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineOptions {
-    /// The IPC namespace.
     pub ipc: IpcMode,
-    /// The PID namespace.
     pub pid: NamespaceMode,
     /// The UTS (hostname) namespace.
     pub uts: NamespaceMode,
-    /// The user namespace.
     pub users: NamespaceMode,
-    /// The cgroup namespace.
     pub cgroup: NamespaceMode,
     /// The parent cgroup. Empty selects the Engine's default.
     pub cgroup_parent: String,
@@ -68,11 +64,9 @@ pub enum IpcMode {
     Engine,
     /// A private namespace without `/dev/shm`.
     None,
-    /// A private namespace.
     Private,
     /// A private namespace that standalone containers may join.
     Shareable,
-    /// The host's namespace.
     Host,
 }
 
@@ -104,7 +98,6 @@ pub struct DeviceRate {
 
 impl NamespaceMode {
     /// Returns the value used by the Engine API and Compose files, or `None` for the Engine's default.
-    #[must_use]
     pub const fn as_str(self) -> Option<&'static str> {
         match self {
             Self::Engine => None,
@@ -116,7 +109,6 @@ impl NamespaceMode {
 
 impl IpcMode {
     /// Returns the value used by the Engine API and Compose files, or `None` for the Engine's default.
-    #[must_use]
     pub const fn as_str(self) -> Option<&'static str> {
         match self {
             Self::Engine => None,
@@ -131,7 +123,6 @@ impl IpcMode {
 impl EngineOptions {
     /// Returns the first option that conflicts with the container's hostname or memory limit, as its Compose
     /// key and an error message.
-    #[must_use]
     pub fn conflict(&self, hostname: Option<&str>, memory_bytes: u64) -> Option<(&'static str, String)> {
         if self.uts == NamespaceMode::Host && hostname.is_some() {
             let message = "cannot change the hostname in the host's UTS namespace: remove either uts: host or \
@@ -161,7 +152,6 @@ impl EngineOptions {
 
 /// Validates a CPU list, such as `0-3,5`.
 ///
-/// # Errors
 /// Returns a message with the expected format.
 pub fn validate_cpuset(text: &str) -> Result<String, String> {
     let parse_core = |text: &str| text.parse::<u16>().ok();
@@ -182,7 +172,6 @@ pub fn validate_cpuset(text: &str) -> Result<String, String> {
 
 /// Validates a device cgroup rule, such as `c 13:* rmw`.
 ///
-/// # Errors
 /// Returns a message with the expected format.
 pub fn validate_device_rule(text: &str) -> Result<String, String> {
     let is_number = |number: &str| number == "*" || number.parse::<u32>().is_ok();
@@ -207,7 +196,6 @@ pub fn validate_device_rule(text: &str) -> Result<String, String> {
 
 /// Validates a swappiness value.
 ///
-/// # Errors
 /// Fails if it is greater than 100.
 pub fn validate_swappiness(value: u32) -> Result<u32, String> {
     validate_range(value, 0..=100)
@@ -215,7 +203,6 @@ pub fn validate_swappiness(value: u32) -> Result<u32, String> {
 
 /// Validates a block I/O weight. Zero selects the Engine's default.
 ///
-/// # Errors
 /// Fails unless it is zero or from 10 to 1000.
 pub fn validate_weight(value: u32) -> Result<u32, String> {
     if value == 0 {
@@ -238,7 +225,6 @@ fn validate_range(value: u32, range: std::ops::RangeInclusive<u32>) -> Result<u3
 
 /// Validates the name of an OCI runtime.
 ///
-/// # Errors
 /// Fails if it has characters other than letters, digits, `-`, `_`, `.` and `/`.
 pub fn validate_runtime(text: &str) -> Result<String, String> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/');

@@ -46,7 +46,6 @@ pub struct ResourceRequest {
     pub driver: String,
     /// Driver capabilities, such as `compute`.
     pub capabilities: Vec<String>,
-    /// Driver options.
     pub options: BTreeMap<String, String>,
 }
 
@@ -80,7 +79,6 @@ pub enum GenericResourceError {
          commas"
     )]
     Name {
-        /// The resource kind.
         kind: String,
         /// The invalid name.
         name: String,
@@ -88,25 +86,16 @@ pub enum GenericResourceError {
     /// The count is out of range.
     #[error("{kind}={count}: expected a count from 1 to {COUNT_MAX}")]
     Count {
-        /// The resource kind.
         kind: String,
         /// The invalid count.
         count: String,
     },
     /// A list of names contains a number.
     #[error("{kind} mixes a number with other values: use a single count, or non-numeric names")]
-    Mixed {
-        /// The resource kind.
-        kind: String,
-    },
+    Mixed { kind: String },
     /// A name occurs twice.
     #[error("{kind} {name} is listed twice")]
-    Duplicate {
-        /// The resource kind.
-        kind: String,
-        /// The duplicate name.
-        name: String,
-    },
+    Duplicate { kind: String, name: String },
     /// There are too many kinds, or too many names of one kind.
     #[error("{what}: {found} entries exceed the limit of {limit}")]
     TooMany {
@@ -121,7 +110,6 @@ pub enum GenericResourceError {
 
 impl ResourceAmount {
     /// Returns the number of units.
-    #[must_use]
     pub fn size(&self) -> u64 {
         match self {
             Self::Count(count) => *count,
@@ -131,7 +119,6 @@ impl ResourceAmount {
 
     /// Validates the amount as a node's inventory of `kind`.
     ///
-    /// # Errors
     /// Fails if the amount is zero or too large, or a name is invalid, numeric or repeated.
     pub fn validate(&self, kind: &str) -> Result<(), GenericResourceError> {
         let names = match self {
@@ -150,7 +137,6 @@ impl ResourceAmount {
 
 impl ResourceRequest {
     /// Creates a request without a driver, capabilities or options.
-    #[must_use]
     pub const fn new(quantity: Quantity) -> Self {
         Self {
             quantity,
@@ -164,7 +150,6 @@ impl ResourceRequest {
 impl Quantity {
     /// Validates the quantity as a request for `kind`.
     ///
-    /// # Errors
     /// Fails if the quantity is zero or too large, or a name is invalid or repeated.
     pub fn validate(&self, kind: &str) -> Result<(), GenericResourceError> {
         match self {
@@ -178,7 +163,6 @@ impl Quantity {
 /// Validates a kind and converts it to lower case. Kinds are case-insensitive, as in the container's
 /// environment variable.
 ///
-/// # Errors
 /// Fails if the kind is empty, too long or has an invalid character.
 pub fn parse_kind(text: &str) -> Result<String, GenericResourceError> {
     let text = text.trim();
@@ -193,7 +177,6 @@ pub fn parse_kind(text: &str) -> Result<String, GenericResourceError> {
 /// `gpu=GPU-1,gpu=GPU-2`, or the short form `gpu=GPU-1,GPU-2`. A single number is a count, and all other
 /// values are names.
 ///
-/// # Errors
 /// Fails on a missing or invalid kind, count or name.
 pub fn parse(text: &str) -> Result<GenericResources, GenericResourceError> {
     let mut values = BTreeMap::<String, Vec<&str>>::new();
@@ -226,7 +209,6 @@ pub fn parse(text: &str) -> Result<GenericResources, GenericResourceError> {
 
 /// Parses a task's request for one kind: `gpu=2`, `gpu=all` or `gpu=GPU-1,GPU-2`.
 ///
-/// # Errors
 /// Fails on a missing or invalid kind, count or name.
 pub fn parse_request(text: &str) -> Result<(String, Quantity), GenericResourceError> {
     let (name, value) = text
@@ -244,7 +226,6 @@ pub fn parse_request(text: &str) -> Result<(String, Quantity), GenericResourceEr
 }
 
 /// Formats resources for display, for example `gpu=GPU-1,GPU-2 ssd=4`.
-#[must_use]
 pub fn format_resources(resources: &GenericResources) -> String {
     let parts: Vec<String> = resources
         .iter()

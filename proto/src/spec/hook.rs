@@ -31,7 +31,6 @@ pub struct Hook {
 
 impl Hook {
     /// Converts the hook to a command spec.
-    #[must_use]
     pub fn command(&self) -> CommandSpec {
         CommandSpec {
             argv: self.argv.clone(),

@@ -118,7 +118,6 @@ enum OptionValue<'a> {
 
 impl PlainOption {
     /// Returns the option's value in `spec`, or `None` if it is unset.
-    #[must_use]
     pub fn get(&self, spec: &ContainerSpec) -> Option<impl fmt::Display + Serialize> {
         match &self.kind {
             OptionKind::Switch(field) => (field.get)(spec).then_some(OptionValue::Switch(true)),

@@ -25,7 +25,6 @@ const LABELS: &str = ".Service.Labels";
 /// A segment of a parsed string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Segment<'a> {
-    /// Literal text.
     Text(&'a str),
     /// One of [`PLACEHOLDERS`].
     Value(&'a str),
@@ -65,7 +64,6 @@ impl UnknownPlaceholder {
 
 /// Splits a string into literal text and placeholders, in order.
 ///
-/// # Errors
 /// Fails on an unsupported placeholder under `.Service`, `.Node` or `.Task`.
 pub fn parse_segments(text: &str) -> Result<Vec<Segment<'_>>, UnknownPlaceholder> {
     let mut out = Vec::new();

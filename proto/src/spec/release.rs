@@ -18,7 +18,6 @@ pub enum ReleaseError {
     /// The service is global or a job.
     #[error("the {0} strategy is only for replicated services, not for global services or jobs: remove it")]
     NotReplicated(Strategy),
-    /// A canary has no steps.
     #[error("the canary strategy needs at least one step, such as a weight of 10 with a pause of 5m")]
     NoSteps,
     /// A weight is zero or above 100.
@@ -77,7 +76,6 @@ pub enum ReleaseError {
 
 /// Validates the release policy and the preview ports of `spec`.
 ///
-/// # Errors
 /// Returns the first problem found.
 pub fn validate(spec: &ServiceSpec) -> Result<(), ReleaseError> {
     let (settings, template) = (&spec.settings, &spec.template);
@@ -126,7 +124,6 @@ fn validate_steps(policy: &ReleasePolicy) -> Result<(), ReleaseError> {
 
 /// Validates the weight of a canary step, and returns it. `previous` is zero for the first step.
 ///
-/// # Errors
 /// Fails if the weight is not a percentage, or does not exceed `previous`.
 pub const fn validate_weight(previous: u32, weight: u32) -> Result<u32, ReleaseError> {
     match weight {

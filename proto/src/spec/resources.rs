@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 pub struct Resources {
     /// CPU in billionths of a core: 500,000,000 is half a core.
     pub nano_cpus: u64,
-    /// Memory in bytes.
     pub memory_bytes: u64,
     /// Number of processes.
     pub pids: u64,

@@ -45,7 +45,6 @@ pub enum SpecError {
     /// The spec uses an unsupported placeholder.
     #[error(transparent)]
     Placeholder(#[from] UnknownPlaceholder),
-    /// The image is empty.
     #[error("service {0:?} has no image")]
     NoImage(String),
     /// A job has an update or rollback policy, but jobs have no rolling updates.
@@ -68,11 +67,9 @@ pub enum SpecError {
     /// A value exceeds its maximum.
     #[error("{field_name} is {found}: the maximum is {limit}")]
     AboveMaximum {
-        /// The name of the value.
         field_name: &'static str,
         /// The requested value.
         found: u64,
-        /// The maximum.
         limit: u64,
     },
     /// With a restart window, `max_attempts` must be below the number of timestamps that a slot stores. A
@@ -103,14 +100,11 @@ pub enum SpecError {
     /// A global service sets `max_skew`.
     #[error("max_skew is only for replicated services")]
     SkewInGlobalMode,
-    /// A reservation exceeds its limit.
     #[error("{field_name}: the reservation of {reserved} exceeds the limit of {limit}")]
     ReservationAboveLimit {
         /// The resource and its unit.
         field_name: &'static str,
-        /// The reservation.
         reserved: u64,
-        /// The limit.
         limit: u64,
     },
     /// The memory limit is below the Engine's minimum.
@@ -121,7 +115,6 @@ pub enum SpecError {
         "{field_name} of {found} billionths of a core is too small: at least {NANO_CPUS_MIN}, a thousandth of a core"
     )]
     CpuTooSmall {
-        /// The name of the value.
         field_name: &'static str,
         /// The requested amount, in billionths of a core.
         found: u64,
@@ -143,7 +136,6 @@ pub enum SpecError {
          cluster"
     )]
     IngressWithoutAddress(&'static str),
-    /// A mount destination is not an absolute path.
     #[error("mount destination {0:?} is not an absolute path")]
     RelativeDestination(String),
     /// A bind mount source is not an absolute path.
@@ -167,7 +159,6 @@ pub enum SpecError {
 
 /// Validates a spec without reference to the cluster state.
 ///
-/// # Errors
 /// Returns the first problem found.
 pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     check_name(&spec.name)?;
@@ -193,7 +184,6 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
 /// Runs every stateless check that a manager applies to a spec: the wire conversion at the API boundary, then
 /// [`validate`].
 ///
-/// # Errors
 /// Returns the first problem as a message.
 #[cfg(feature = "wire")]
 pub fn validate_request(spec: &ServiceSpec) -> Result<(), String> {
@@ -210,7 +200,6 @@ pub fn validate_request(spec: &ServiceSpec) -> Result<(), String> {
 
 /// Validates an update of an existing service.
 ///
-/// # Errors
 /// Fails if the update changes the name or the kind of mode.
 pub fn validate_change(before: &Service, spec: &ServiceSpec) -> Result<(), SpecError> {
     if before.name != spec.name {
@@ -230,7 +219,6 @@ pub fn validate_change(before: &Service, spec: &ServiceSpec) -> Result<(), SpecE
 
 /// Validates a replica count.
 ///
-/// # Errors
 /// Fails if the count exceeds [`REPLICAS_MAX`].
 pub fn check_replicas(replicas: u64) -> Result<(), SpecError> {
     at_most("replicas", replicas, REPLICAS_MAX)

@@ -39,7 +39,6 @@ use crate::id::InvalidId;
 
 /// Validates the `labels` field of a request.
 ///
-/// # Errors
 /// Fails if a key is empty, or a size limit is exceeded.
 pub fn labels(labels: BTreeMap<String, String>) -> Result<BTreeMap<String, String>, InvalidField> {
     field::Convert::from_wire(labels, "labels")
@@ -65,7 +64,6 @@ fn path_prefix(path: &str) -> String {
 
 impl InvalidField {
     /// Creates an error for the field at `path`.
-    #[must_use]
     pub fn new(path: impl Into<String>, problem: impl Into<String>) -> Self {
         Self {
             path: path.into(),

@@ -168,13 +168,11 @@ impl NewerField {
 }
 
 /// Returns a field set in `message` that a peer at `level` would ignore, if there is one.
-#[must_use]
 pub fn newer_field<M: Name>(message: &M, level: u32) -> Option<NewerField> {
     MessageSchema::for_type::<M>().newer_field(&message.encode_to_vec(), level)
 }
 
 /// Returns whether a request changes the cluster: it has a request id, and is not a dry run.
-#[must_use]
 pub fn is_write<M: Name>(request: &M) -> bool {
     let bytes = request.encode_to_vec();
     let is_set = |name| {
@@ -187,7 +185,6 @@ pub fn is_write<M: Name>(request: &M) -> bool {
 /// Restores the fields that an older client dropped in a read-modify-write. The client, at `level`, read
 /// `stored` and sent `request` without the fields that it does not know.
 ///
-/// # Errors
 /// Fails if such a field is inside a list, where it cannot be restored reliably.
 pub fn keep_newer_fields<M: Name>(stored: &M, mut request: M, level: u32) -> Result<M, NewerField> {
     if level < level::CURRENT {
@@ -205,7 +202,6 @@ pub fn keep_newer_fields<M: Name>(stored: &M, mut request: M, level: u32) -> Res
 
 /// Returns the name of the object that an encoded request to `method` refers to. Lets middleware describe a
 /// request without knowing its type.
-#[must_use]
 pub fn object_name(method: &str, request: &[u8]) -> Option<String> {
     const NAME_FIELDS: [&str; 7] = ["ref", "refs", "name", "names", "role", "host", "image"];
     let decode_name = |record: Record<'_>| {

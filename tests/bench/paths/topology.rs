@@ -293,7 +293,6 @@ fn inspect(bed: &Bed, host: usize, service: &str) -> Result<Value> {
     Ok(json[0].clone())
 }
 
-/// Returns the PID of the service's container on a host.
 pub(crate) fn container_pid(bed: &Bed, host: usize, service: &str) -> Result<String> {
     Ok(inspect(bed, host, service)?["State"]["Pid"].to_string())
 }

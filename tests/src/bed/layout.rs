@@ -94,7 +94,6 @@ pub struct HostLayout {
     pub name: String,
     /// The IPv4 address.
     pub address: String,
-    /// The IPv6 address.
     pub ipv6_address: String,
     /// The MAC address, which is stable across boots.
     pub mac: String,

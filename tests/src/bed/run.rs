@@ -18,7 +18,6 @@ pub enum BedError {
     NotStarted {
         /// The full command line.
         command: String,
-        /// The underlying error.
         source: std::io::Error,
     },
     /// A command exited with a non-zero code.
@@ -27,7 +26,6 @@ pub enum BedError {
     /// Waiting for a condition timed out.
     #[error("waited {timeout:?} for {description}; last seen: {last_error}")]
     Timeout {
-        /// Description of the condition.
         description: String,
         /// The timeout that expired.
         timeout: Duration,
@@ -36,12 +34,7 @@ pub enum BedError {
     },
     /// A file could not be read or written.
     #[error("{path}: {source}")]
-    File {
-        /// The path of the file.
-        path: PathBuf,
-        /// The underlying error.
-        source: std::io::Error,
-    },
+    File { path: PathBuf, source: std::io::Error },
     /// Any other failure, such as an invalid request or unexpected output.
     #[error("{0}")]
     Other(String),

@@ -6,7 +6,6 @@ use shoal_proto::spec::engine::{BlockIo, DeviceRate, EngineOptions, NamespaceMod
 
 use super::create::{non_empty, non_empty_map, non_empty_text, nonzero, signed};
 
-/// Adds the options to `config`.
 pub(super) fn add(config: HostConfig, options: &EngineOptions) -> HostConfig {
     // These namespaces are private by default, and the API has no explicit value for that.
     let host_mode = |mode: NamespaceMode| (mode == NamespaceMode::Host).then(|| "host".to_owned());

@@ -37,7 +37,6 @@ pub struct FakeEngine {
 
 impl FakeEngine {
     /// Wraps `core`.
-    #[must_use]
     pub fn new(core: FakeCore) -> Self {
         Self {
             core: Arc::new(Mutex::new(core)),

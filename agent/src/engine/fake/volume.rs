@@ -38,7 +38,6 @@ impl FakeCore {
     }
 
     /// Returns a volume's content, or `None` if the volume does not exist.
-    #[must_use]
     pub fn files(&self, volume: &str) -> Option<&[u8]> {
         self.volumes.get(volume).map(|found| found.files.as_slice())
     }

@@ -50,7 +50,6 @@ pub(super) fn store() -> MutexGuard<'static, SocketStore> {
 }
 
 /// Returns whether this process has inherited DNS sockets, in which queries may be waiting.
-#[must_use]
 pub fn has_inherited_sockets() -> bool {
     !store().sockets.is_empty()
 }

@@ -71,7 +71,6 @@ impl Forwarder {
 
     /// Acquires a permit for one more in-flight query from a container.
     ///
-    /// # Errors
     /// Returns `Busy` if a limit is reached.
     pub(super) fn acquire(&self, client: Ipv4Addr) -> Result<ClientPermit, ForwardError> {
         self.limiter.try_acquire(client).ok_or(ForwardError::Busy)
@@ -83,7 +82,6 @@ impl Forwarder {
     /// accepts. It goes to the container's `custom` resolvers, or to the host's if there are none. Addresses
     /// in `gateways` are skipped.
     ///
-    /// # Errors
     /// Fails if no resolver is usable or none responds in time.
     pub(super) async fn forward(
         &self,

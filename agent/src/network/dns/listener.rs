@@ -48,7 +48,6 @@ impl DnsListener {
     /// Starts listening on a gateway address. The address need not exist yet: it appears when the Engine
     /// creates the bridge.
     ///
-    /// # Errors
     /// Returns a message for the operator if a socket cannot be created or bound.
     pub(super) fn open(
         gateway: Ipv4Addr,

@@ -36,9 +36,7 @@ const POINTERS_MAX: usize = 100;
 /// Transport of a query and its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DnsTransport {
-    /// UDP.
     Udp,
-    /// TCP.
     Tcp,
 }
 

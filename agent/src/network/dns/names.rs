@@ -45,9 +45,7 @@ pub struct Question {
 pub enum QueryType {
     /// `A` or `ANY`, both answered with IPv4 addresses.
     A,
-    /// `AAAA`.
     Aaaa,
-    /// `PTR`.
     Ptr,
     /// Any other type. The cluster has no such records.
     Other,
@@ -113,13 +111,11 @@ struct ServiceMatch<'a> {
 
 impl ClusterNames {
     /// Builds the lookup tables for a view.
-    #[must_use]
     pub fn from_view(view: &View) -> Self {
         Self(NameTable::from_view(view))
     }
 
     /// Resolves a query from the container with this address. Addresses are ordered by task id.
-    #[must_use]
     pub fn resolve(&self, client: Ipv4Addr, question: &Question) -> Answer {
         let Some(client) = self.client(client) else {
             return Answer::Refused;

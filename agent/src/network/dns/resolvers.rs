@@ -58,7 +58,6 @@ impl HostResolvers {
     /// Returns up to `RESOLVERS_MAX` resolvers in file order. Addresses in `excluded` are skipped, so that a
     /// query cannot loop back to the agent.
     ///
-    /// # Errors
     /// Fails if the file cannot be read. A missing file counts as empty.
     pub(super) fn list(&self, now: Instant, excluded: &BTreeSet<Ipv4Addr>) -> io::Result<Vec<SocketAddr>> {
         let mut cached = lock(&self.cached);
@@ -97,7 +96,6 @@ fn usable(resolvers: impl Iterator<Item = SocketAddr>, excluded: &BTreeSet<Ipv4A
 /// The agent comes first, because it resolves cluster names. Up to two fallbacks follow: the task's own
 /// resolvers, or else the host's resolvers that a container can reach. If the task's list includes a loopback
 /// address, it is returned unchanged, because a resolver inside the container must not be bypassed.
-#[must_use]
 pub fn container_resolvers(gateway: Ipv4Addr, custom: &[String], resolv_conf: &Path) -> Vec<String> {
     let parse = |text: &String| text.parse::<IpAddr>().ok();
     if custom.iter().filter_map(parse).any(|ip| ip.is_loopback()) {
@@ -118,7 +116,6 @@ pub fn container_resolvers(gateway: Ipv4Addr, custom: &[String], resolv_conf: &P
 }
 
 /// Returns every resolver that the host or its Engine uses, except loopback addresses.
-#[must_use]
 pub fn all_resolvers(resolv_conf: &Path) -> BTreeSet<IpAddr> {
     let files = [
         resolv_conf.to_owned(),
@@ -134,7 +131,6 @@ pub fn all_resolvers(resolv_conf: &Path) -> BTreeSet<IpAddr> {
 }
 
 /// Returns the IPv4 addresses among [`all_resolvers`].
-#[must_use]
 pub fn reachable_resolvers(resolv_conf: &Path) -> Vec<Ipv4Addr> {
     all_resolvers(resolv_conf)
         .into_iter()
@@ -143,7 +139,6 @@ pub fn reachable_resolvers(resolv_conf: &Path) -> Vec<Ipv4Addr> {
 }
 
 /// Returns the first resolver that the Engine gives to a container started without DNS options.
-#[must_use]
 pub fn engine_resolver(resolv_conf: &Path) -> Ipv4Addr {
     let first = default_resolvers(resolv_conf).first().copied();
     first.unwrap_or(ENGINE_DEFAULT)

@@ -60,7 +60,6 @@ pub struct DnsServer {
 
 impl DnsServer {
     /// Spawns the server on the current tokio runtime. It has no listeners until the first view arrives.
-    #[must_use]
     pub fn start(config: DnsServerConfig) -> Self {
         let (views, views_rx) = watch::channel(None);
         let (errors_tx, errors) = watch::channel(ListenerErrors::new());
@@ -99,7 +98,6 @@ impl DnsServer {
     }
 
     /// Subscribes to the listener errors.
-    #[must_use]
     pub fn problems(&self) -> watch::Receiver<ListenerErrors> {
         self.errors.clone()
     }

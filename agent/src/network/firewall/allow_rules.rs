@@ -57,7 +57,6 @@ pub(super) struct LocalNetwork {
     pub(super) tunnel: &'static str,
 }
 
-/// One accept rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct AcceptRule {
     /// The rule's matches in `iptables` or `nft` syntax.
@@ -106,7 +105,6 @@ const PUBLISHED: &str = "published ports";
 
 impl AllowRules {
     /// Derives the allow rules from a node's network view.
-    #[must_use]
     pub fn from_view(view: &View) -> Self {
         let networks = view::local_networks(view).flat_map(|(id, network)| {
             let local = LocalNetwork {

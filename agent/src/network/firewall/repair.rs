@@ -123,7 +123,6 @@ async fn repair_isolation(listing: &Value, allow_rules: Option<&AllowRules>, bri
     }
 }
 
-/// The result of repairing one firewall.
 type RepairResult = Result<FirewallStatus, FirewallCommandError>;
 
 impl FirewallStatus {

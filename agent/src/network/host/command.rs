@@ -27,7 +27,6 @@ pub enum CommandError {
 
 /// Runs a program with `input` on its stdin, and returns its stdout. `on_spawn` receives the process id.
 ///
-/// # Errors
 /// Fails if the program cannot be run, exits with an error or times out.
 pub async fn run(
     program: &str,

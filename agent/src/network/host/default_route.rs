@@ -20,7 +20,6 @@ pub enum DefaultRoute {
 
 impl DefaultRoute {
     /// Reads the default route from the network namespace of a process.
-    #[must_use]
     pub fn from_process(pid: u32) -> Self {
         let routes = fs::read_to_string(format!("/proc/{pid}/net/route"));
         routes.map_or(Self::Unknown, |routes| Self::parse(&routes))

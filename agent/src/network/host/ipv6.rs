@@ -22,7 +22,6 @@ const GLOBAL_SCOPE: &str = "00";
 /// IPv6 availability on this host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Ipv6State {
-    /// IPv6 is enabled.
     #[default]
     Enabled,
     /// IPv6 is disabled by sysctl.
@@ -33,7 +32,6 @@ pub enum Ipv6State {
 
 impl Ipv6State {
     /// Reads the current state from the host.
-    #[must_use]
     pub fn detect() -> Self {
         Self::parse(fs::read_to_string(DISABLE_SYSCTL).ok().as_deref())
     }
@@ -48,14 +46,12 @@ impl Ipv6State {
 
     /// Returns the host's global addresses, which its processes use as source addresses, or `None` without
     /// IPv6.
-    #[must_use]
     pub fn addresses(self) -> Option<BTreeSet<Ipv6Addr>> {
         let read = || addresses(&fs::read_to_string(ADDRESSES).unwrap_or_default());
         (self == Self::Enabled).then(read)
     }
 
     /// Removes the IPv6 prefixes from a view if the host has no IPv6.
-    #[must_use]
     pub fn restrict(self, mut view: View) -> View {
         if self != Self::Enabled {
             view.overlay.prefix = None;
@@ -67,7 +63,6 @@ impl Ipv6State {
     }
 
     /// Returns a message that describes the limitation, or `None` if the host has IPv6.
-    #[must_use]
     pub fn limitation(self) -> Option<String> {
         (self != Self::Enabled)
             .then(|| format!("{self}: dual-stack networks are IPv4-only on this node; everything else works"))
@@ -75,7 +70,6 @@ impl Ipv6State {
 
     /// Returns a message if the host has no IPv6 but is part of a network that was created with it. The
     /// ingress network is exempt, because it uses IPv6 only where available.
-    #[must_use]
     pub fn problem(self, view: &View) -> Option<String> {
         let dual_stack = view.networks.values().filter(|network| {
             let is_local = network.blocks.contains_key(&view.node);

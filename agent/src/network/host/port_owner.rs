@@ -11,7 +11,6 @@ const ENGINE_PROXY: &str = "docker-proxy";
 
 /// Describes the process that holds a port, such as `process nginx (pid 123)`, or returns a placeholder if it
 /// is unknown.
-#[must_use]
 pub fn port_owner(protocol: Protocol, port: u16) -> String {
     let Some(pid) = owner_pid(protocol, port) else {
         return "an unknown process".to_owned();
@@ -25,7 +24,6 @@ pub fn port_owner(protocol: Protocol, port: u16) -> String {
 }
 
 /// Returns the id of the process that holds a port.
-#[must_use]
 pub fn owner_pid(protocol: Protocol, port: u16) -> Option<u32> {
     inodes(protocol, port)
         .iter()

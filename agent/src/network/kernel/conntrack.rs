@@ -185,7 +185,6 @@ fn reply_source_filter(address: IpAddr) -> Vec<u8> {
     attributes
 }
 
-/// A conntrack entry.
 struct ConntrackEntry<'a> {
     attributes: &'a [u8],
     /// Source and destination of the original direction.

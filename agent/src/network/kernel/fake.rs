@@ -33,7 +33,6 @@ pub struct FakeKernel {
 
 impl FakeKernel {
     /// Creates a kernel with this initial state.
-    #[must_use]
     pub fn new(state: ObservedNetworkState) -> Self {
         Self {
             state: Mutex::new(state),

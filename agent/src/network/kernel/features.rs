@@ -45,7 +45,6 @@ pub enum KernelFeature {
 impl KernelFeature {
     /// Returns whether every node needs this feature. The others are reported in more detail where they are
     /// used.
-    #[must_use]
     pub const fn is_required(self) -> bool {
         !matches!(self, Self::BridgeFiltering | Self::Wireguard)
     }
@@ -106,7 +105,6 @@ pub struct FeatureMonitor {
 
 impl FeatureMonitor {
     /// Starts the checks in the background. Requires a tokio runtime.
-    #[must_use]
     pub fn start(kernel: Arc<dyn Kernel>) -> Self {
         Self::start_with_interval(kernel, RECHECK_INTERVAL)
     }
@@ -120,13 +118,11 @@ impl FeatureMonitor {
     }
 
     /// Returns a message for each missing required feature.
-    #[must_use]
     pub fn problems(&self) -> Vec<String> {
         self.messages(KernelFeature::is_required)
     }
 
     /// Returns a message for each missing optional feature.
-    #[must_use]
     pub fn limitations(&self) -> Vec<String> {
         self.messages(|feature| !feature.is_required())
     }

@@ -147,7 +147,6 @@ impl Links {
     }
 }
 
-/// Returns the tunnel that has the link's name.
 pub(super) fn tunnel_kind(message: &LinkMessage) -> Option<TunnelKind> {
     let mut kinds = TunnelKind::ALL.into_iter();
     kinds.find(|kind| name(message) == Some(kind.device()))

@@ -71,7 +71,6 @@ pub struct LinuxKernel {
 impl LinuxKernel {
     /// Opens a netlink socket. Requires a tokio runtime.
     ///
-    /// # Errors
     /// Fails if the socket cannot be opened.
     pub fn open() -> Result<Self, KernelError> {
         Self::open_with(UserspaceProcess::default())
@@ -79,7 +78,6 @@ impl LinuxKernel {
 
     /// Like `open`, but with a custom userspace WireGuard executable and socket.
     ///
-    /// # Errors
     /// Fails if the netlink socket cannot be opened.
     pub fn open_with(userspace: UserspaceProcess) -> Result<Self, KernelError> {
         let (connection, handle, _messages) = rtnetlink::new_connection().map_err(KernelError::Open)?;

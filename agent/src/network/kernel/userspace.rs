@@ -25,7 +25,6 @@ pub(super) const TUN: &str = "/dev/net/tun";
 /// Paths of the userspace WireGuard process.
 #[derive(Debug, Clone)]
 pub struct UserspaceProcess {
-    /// The executable.
     pub executable: PathBuf,
     /// The control socket.
     pub socket: PathBuf,

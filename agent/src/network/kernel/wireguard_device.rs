@@ -33,13 +33,11 @@ enum WireguardError {
     /// The device cannot be created or configured.
     #[error(transparent)]
     Kernel(#[from] KernelError),
-    /// A request to kernel WireGuard failed.
     #[error("kernel WireGuard request failed")]
     Netlink(#[source] io::Error),
     /// The userspace process cannot be started, configured or stopped.
     #[error(transparent)]
     Userspace(#[from] UserspaceProcessError),
-    /// Another process holds the UDP port.
     #[error("WireGuard's UDP port {port} is in use by {owner}; stop that process or move it to another port")]
     PortInUse {
         port: u16,

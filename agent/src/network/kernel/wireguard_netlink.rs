@@ -36,7 +36,6 @@ pub(super) struct WireguardNetlink {
 impl WireguardNetlink {
     /// Opens a socket and resolves the `wireguard` family.
     ///
-    /// # Errors
     /// Fails if the kernel has no WireGuard or the request fails.
     pub(super) fn open() -> io::Result<Self> {
         let mut socket = Socket::new(NETLINK_GENERIC)?;
@@ -59,7 +58,6 @@ impl WireguardNetlink {
 
     /// Reads the configuration of the managed device.
     ///
-    /// # Errors
     /// Fails if the device does not exist.
     pub(super) fn get(&self) -> io::Result<ObservedWireguard> {
         let responses = self.send_request(self.message(WireguardCmd::GetDevice, Vec::new()), NLM_F_DUMP)?;
@@ -73,7 +71,6 @@ impl WireguardNetlink {
 
     /// Applies a change to the managed device.
     ///
-    /// # Errors
     /// Fails if the kernel rejects a message.
     pub(super) fn set(&self, change: &WireguardChange) -> io::Result<()> {
         for attributes in batches(change) {

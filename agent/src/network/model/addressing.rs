@@ -22,8 +22,6 @@ impl IpFamily {
     /// Both families.
     pub const ALL: [Self; 2] = [Self::V4, Self::V6];
 
-    /// Returns the family of an address.
-    #[must_use]
     pub const fn from_address(address: IpAddr) -> Self {
         match address {
             IpAddr::V4(_) => Self::V4,
@@ -32,7 +30,6 @@ impl IpFamily {
     }
 
     /// Returns the `nft` keyword for the family's tables and packet header.
-    #[must_use]
     pub const fn nft_keyword(self) -> &'static str {
         match self {
             Self::V4 => "ip",
@@ -41,7 +38,6 @@ impl IpFamily {
     }
 
     /// Returns the `nft` type of the family's addresses.
-    #[must_use]
     pub const fn address_type(self) -> &'static str {
         match self {
             Self::V4 => "ipv4_addr",
@@ -50,7 +46,6 @@ impl IpFamily {
     }
 
     /// Returns the loopback range in `nft` syntax.
-    #[must_use]
     pub const fn loopback(self) -> &'static str {
         match self {
             Self::V4 => "127.0.0.0/8",
@@ -59,7 +54,6 @@ impl IpFamily {
     }
 
     /// Returns the prefix that contains all addresses, as used by a default route.
-    #[must_use]
     pub fn default_prefix(self) -> IpNet {
         match self {
             Self::V4 => Ipv4Net::default().into(),
@@ -83,8 +77,6 @@ impl FamilyAddressing {
         [Self::V4].into_iter().chain(prefix.map(Self::V6))
     }
 
-    /// Returns the target family.
-    #[must_use]
     pub const fn family(self) -> IpFamily {
         match self {
             Self::V4 => IpFamily::V4,
@@ -93,7 +85,6 @@ impl FamilyAddressing {
     }
 
     /// Maps an address into this family.
-    #[must_use]
     pub fn address(self, ipv4: Ipv4Addr) -> IpAddr {
         match self {
             Self::V4 => ipv4.into(),
@@ -102,7 +93,6 @@ impl FamilyAddressing {
     }
 
     /// Maps a subnet into this family.
-    #[must_use]
     pub fn block(self, subnet: Subnet) -> IpNet {
         self.with_prefix(subnet.first(), subnet.prefix())
     }
@@ -111,14 +101,12 @@ impl FamilyAddressing {
     ///
     /// # Panics
     /// Panics if `prefix_len` exceeds 32.
-    #[must_use]
     pub fn with_prefix(self, ipv4: Ipv4Addr, prefix_len: u8) -> IpNet {
         let host = self.host_prefix(ipv4);
         IpNet::new_assert(host.addr(), host.max_prefix_len() - 32 + prefix_len)
     }
 
     /// Maps an address to a host prefix (`/32` or `/128`) in this family.
-    #[must_use]
     pub fn host_prefix(self, ipv4: Ipv4Addr) -> IpNet {
         self.address(ipv4).into()
     }

@@ -43,7 +43,6 @@ pub struct Conflicts {
 
 impl Conflicts {
     /// Checks the overlay subnet and every network of a view.
-    #[must_use]
     pub fn find(view: &View, protected: &ProtectedAddresses) -> Self {
         let subnet = view.overlay.subnet;
         let overlay = FamilyAddressing::all(view.overlay.prefix)
@@ -68,7 +67,6 @@ impl Conflicts {
     }
 
     /// Returns one message for each conflict.
-    #[must_use]
     pub fn messages(&self) -> Vec<String> {
         match &self.overlay {
             Some(message) => vec![message.clone()],
@@ -114,7 +112,6 @@ fn network_conflict(view: &View, protected: &ProtectedAddresses, network: &ViewN
 
 /// Returns a node's address or a protected one that lies in the subnet of `interface`. A resolver at the
 /// interface's own address does not count, because that is the agent's DNS server.
-#[must_use]
 pub fn covered_address(
     view: &View,
     protected: &ProtectedAddresses,

@@ -12,7 +12,6 @@ const MIN_IPV4_MTU: u32 = 576;
 pub const MIN_IPV6_MTU: u32 = 1_280;
 
 /// Returns the MTU of the plain tunnel. An `underlay_mtu` of zero means unknown.
-#[must_use]
 pub fn tunnel_mtu(underlay_mtu: u32) -> u32 {
     let underlay = if underlay_mtu == 0 {
         DEFAULT_UNDERLAY_MTU
@@ -23,7 +22,6 @@ pub fn tunnel_mtu(underlay_mtu: u32) -> u32 {
 }
 
 /// Returns the MTU of the WireGuard device.
-#[must_use]
 pub fn wireguard_mtu(underlay_mtu: u32) -> u32 {
     let unpadded = tunnel_mtu(underlay_mtu) + naming::VXLAN_OVERHEAD - naming::WIREGUARD_OVERHEAD;
     // Round down, because WireGuard pads packets before it encrypts them.
@@ -31,7 +29,6 @@ pub fn wireguard_mtu(underlay_mtu: u32) -> u32 {
 }
 
 /// Returns the MTU of the encrypted tunnel, given that of the plain tunnel.
-#[must_use]
 pub fn encrypted_mtu(plain_mtu: u32) -> u32 {
     wireguard_mtu(plain_mtu + naming::VXLAN_OVERHEAD) - naming::VXLAN_OVERHEAD
 }

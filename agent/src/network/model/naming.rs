@@ -69,7 +69,6 @@ pub const VXLAN_OVERHEAD: u32 = 50;
 pub const WIREGUARD_OVERHEAD: u32 = 60;
 
 /// Returns the mark for connections that entered through the node with this overlay number.
-#[must_use]
 pub fn mark(number: OverlayNumber) -> u32 {
     let number = u32::from(number.get());
     let bits = MARK_NUMBER_BITS.iter().enumerate();
@@ -79,7 +78,6 @@ pub fn mark(number: OverlayNumber) -> u32 {
 }
 
 /// Converts a mark written by release 0.1.0. Returns `None` for any other mark.
-#[must_use]
 pub fn upgraded_mark(legacy: u32) -> Option<u32> {
     let number = u16::try_from(legacy >> 16)
         .ok()
@@ -88,7 +86,6 @@ pub fn upgraded_mark(legacy: u32) -> Option<u32> {
 }
 
 /// Returns the id of the routing table that leads to a peer through the given tunnel.
-#[must_use]
 pub fn routing_table(tunnel_kind: TunnelKind, number: OverlayNumber) -> u32 {
     let first = match tunnel_kind {
         TunnelKind::Plain => ROUTING_TABLES,
@@ -99,7 +96,6 @@ pub fn routing_table(tunnel_kind: TunnelKind, number: OverlayNumber) -> u32 {
 
 /// Returns the bridge name of a network, which is the same on every node and fits the kernel's limit of 15
 /// characters.
-#[must_use]
 pub fn bridge(network: NetworkId) -> String {
     const DIGITS: &[u8; 32] = b"0123456789abcdefghijklmnopqrstuv";
     let digest = fnv(&network.to_string());
@@ -109,7 +105,6 @@ pub fn bridge(network: NetworkId) -> String {
 }
 
 /// Formats a MAC address as `nft` prints it.
-#[must_use]
 pub fn mac_text(mac: [u8; 6]) -> String {
     // Each reconcile pass calls this for every peer, so it avoids `format!`.
     let digit = |nibble: u8| char::from(b"0123456789abcdef"[usize::from(nibble)]);
@@ -122,7 +117,6 @@ pub fn mac_text(mac: [u8; 6]) -> String {
 }
 
 /// Computes the 64-bit FNV-1a hash, used to derive short names. It is not cryptographic.
-#[must_use]
 pub fn fnv(text: &str) -> u64 {
     text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)

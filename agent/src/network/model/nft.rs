@@ -95,7 +95,6 @@ pub struct NftSet {
     pub elements: Elements,
 }
 
-/// The map type of a pool.
 pub const POOL: SetType = SetType::map("integer", ADDRESS);
 
 /// Placeholder in a set type for the address type of the table's family.
@@ -104,7 +103,6 @@ const ADDRESS: &str = "address";
 /// A single change to a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NftChange {
-    /// Creates the table.
     AddTable,
     /// Deletes the table and its contents.
     RemoveTable,
@@ -148,14 +146,12 @@ impl Ruleset {
 
 impl NftChain {
     /// Creates a base chain, or for `None` a regular chain that other chains jump to.
-    #[must_use]
     pub fn new(base: Option<ChainHook>, rules: Vec<String>) -> Self {
         let rules = rules.into_iter().map(NftRule).collect();
         Self { base, rules }
     }
 
     /// Returns the observed state that this chain has once it is applied.
-    #[must_use]
     pub fn to_observed(&self) -> ObservedChain {
         ObservedChain {
             base: self.base.map(|base| base.text()),
@@ -166,7 +162,6 @@ impl NftChain {
 
 impl ChainHook {
     /// Returns a canonical text for comparison with the output of `nft`.
-    #[must_use]
     pub fn text(&self) -> String {
         format!("{} {} {}", self.kind, self.hook, self.priority)
     }
@@ -175,7 +170,6 @@ impl ChainHook {
 impl NftRule {
     /// Returns a hash of the rule's text. It is stored as the rule's comment, because `nft` lists rules in a
     /// different form than it was given.
-    #[must_use]
     pub fn fingerprint(&self) -> String {
         format!("{:016x}", fnv(&self.0))
     }
@@ -183,7 +177,6 @@ impl NftRule {
 
 impl SetType {
     /// Returns the type of a plain set.
-    #[must_use]
     pub const fn set(key: &'static str) -> Self {
         Self {
             key,
@@ -194,7 +187,6 @@ impl SetType {
     }
 
     /// Returns the type of an interval set, in which keys may be prefixes.
-    #[must_use]
     pub const fn ranges(key: &'static str) -> Self {
         Self {
             ranges: true,
@@ -203,7 +195,6 @@ impl SetType {
     }
 
     /// Returns the type of a set that rules fill. Its elements last as long as conntrack keeps an idle TCP connection.
-    #[must_use]
     pub const fn cache(key: &'static str) -> Self {
         Self {
             is_cache: true,
@@ -211,8 +202,6 @@ impl SetType {
         }
     }
 
-    /// Returns the type of a map.
-    #[must_use]
     pub const fn map(key: &'static str, value: &'static str) -> Self {
         Self {
             value: Some(value),
@@ -221,14 +210,12 @@ impl SetType {
     }
 
     /// Returns a canonical text for comparison with the output of `nft`.
-    #[must_use]
     pub fn text(&self, family: IpFamily) -> String {
         let text = format_set_type(self.key, self.value, self.ranges);
         text.replace(ADDRESS, family.address_type())
     }
 
     /// Returns the body of the `add set` or `add map` command.
-    #[must_use]
     pub fn declaration(&self, family: IpFamily) -> String {
         let mut text = match self.value {
             // A plain `integer` key has no size, so use the type of `numgen`.

@@ -32,7 +32,6 @@ pub struct Repair {
 
 impl Repair {
     /// Returns a message if another program keeps removing these objects.
-    #[must_use]
     pub fn problem(&self) -> Option<String> {
         let is_recurring = self.count >= REPEAT_THRESHOLD && self.last.elapsed() < RECENT;
         is_recurring.then(|| {

@@ -10,7 +10,6 @@ pub const IPV4_FORWARDING: &str = "net/ipv4/ip_forward";
 pub const IPV6_FORWARDING: &str = "net/ipv6/conf/all/forwarding";
 
 /// Returns the required IPv4 sysctls for these tunnels and the node's bridges.
-#[must_use]
 pub fn sysctls(local: &HostNetwork, tunnel_kinds: &[TunnelKind]) -> BTreeMap<String, String> {
     let mut wanted = vec![(IPV4_FORWARDING.to_owned(), "1")];
     // The kernel forwards a packet only if the device on which it arrived has forwarding on.
@@ -46,7 +45,6 @@ pub fn sysctls(local: &HostNetwork, tunnel_kinds: &[TunnelKind]) -> BTreeMap<Str
 }
 
 /// Returns the required IPv6 sysctls for these tunnels and dual-stack bridges.
-#[must_use]
 pub fn sysctls6<'a>(
     local: &HostNetwork,
     tunnel_kinds: &[TunnelKind],
@@ -74,7 +72,6 @@ pub fn sysctls6<'a>(
 
 /// Returns the path of a device's `accept_ra` sysctl. The value 1 accepts router advertisements only while
 /// forwarding is off.
-#[must_use]
 pub fn accept_ra(device: &str) -> String {
     format!("net/ipv6/conf/{device}/accept_ra")
 }

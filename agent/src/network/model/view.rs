@@ -42,8 +42,6 @@ pub fn balanced_addresses(view: &View, endpoint: &Endpoint) -> impl Iterator<Ite
     })
 }
 
-/// Returns whether the view contains an encrypted network.
-#[must_use]
 pub fn has_encrypted_network(view: &View) -> bool {
     let mut networks = view.networks.values();
     networks.any(|network| network.encryption == TrafficEncryption::Encrypted)
@@ -51,7 +49,6 @@ pub fn has_encrypted_network(view: &View) -> bool {
 
 /// Returns the tunnel for a network's packets. An unknown network uses the encrypted tunnel, so that its
 /// traffic cannot leak.
-#[must_use]
 pub fn tunnel_for(view: &View, network: NetworkId) -> TunnelKind {
     match view.networks.get(&network).map(|network| network.encryption) {
         Some(TrafficEncryption::Plaintext) => TunnelKind::Plain,
@@ -69,7 +66,6 @@ pub fn encrypted_peers(view: &View) -> impl Iterator<Item = (NodeId, &Peer, Ipv4
 }
 
 /// Returns the IPv6 addressing and the dual-stack subset of a view, or `None` if no network has IPv6.
-#[must_use]
 pub fn dual_stack(view: &View) -> Option<(FamilyAddressing, View)> {
     let prefix = view.overlay.prefix?;
     let mut dual_stack = view.clone();
@@ -100,7 +96,6 @@ pub fn dual_stack(view: &View) -> Option<(FamilyAddressing, View)> {
 
 /// Returns whether each service's ports are published on IPv6. That depends on the network with its tasks'
 /// default route, so services without tasks are omitted.
-#[must_use]
 pub fn published_on_ipv6(view: &View) -> BTreeMap<ServiceId, bool> {
     let mut published = BTreeMap::new();
     for endpoint in view.endpoints.values() {
@@ -114,7 +109,6 @@ pub fn published_on_ipv6(view: &View) -> BTreeMap<ServiceId, bool> {
 }
 
 /// Returns whether a node's host has IPv6.
-#[must_use]
 pub fn has_ipv6(view: &View, node: NodeId) -> bool {
     let peer = view.peers.get(&node);
     peer.is_some_and(|peer| peer.ipv6.is_some())
@@ -128,7 +122,6 @@ pub fn local_endpoints(view: &View) -> impl Iterator<Item = (TaskId, &Endpoint)>
 
 /// Returns the stack whose new tasks this endpoint reaches instead of the live ones. That is its own stack,
 /// if the endpoint is a new task of a blue-green release or a one-shot task that tests the new ones.
-#[must_use]
 pub fn preview_stack(view: &View, endpoint: &Endpoint) -> Option<StackId> {
     let service = view
         .services
@@ -139,7 +132,6 @@ pub fn preview_stack(view: &View, endpoint: &Endpoint) -> Option<StackId> {
 
 /// Returns the stack whose standby tasks this endpoint reaches instead of the live ones. That is its own stack, if
 /// the endpoint is on standby itself.
-#[must_use]
 pub fn standby_stack(view: &View, endpoint: &Endpoint) -> Option<StackId> {
     endpoint.standby?;
     view.services.get(&endpoint.service)?.stack
@@ -157,7 +149,6 @@ pub enum ReplicaRole {
 }
 
 /// Returns the replica set of an endpoint.
-#[must_use]
 pub fn role(endpoint: &Endpoint) -> ReplicaRole {
     match (endpoint.is_preview, endpoint.standby) {
         (true, _) => ReplicaRole::Preview,
@@ -167,14 +158,12 @@ pub fn role(endpoint: &Endpoint) -> ReplicaRole {
 }
 
 /// Returns whether an endpoint receives new connections from the clients of its replica set.
-#[must_use]
 pub fn is_ready(endpoint: &Endpoint) -> bool {
     endpoint.standby.unwrap_or(endpoint.state) == EndpointState::Ready
 }
 
 /// Returns a copy of the view in which local tasks that accept no connections are marked not ready. This
 /// takes effect without a round trip to the manager.
-#[must_use]
 pub fn with_local_readiness(view: &View, accepts_connections: impl Fn(TaskId) -> bool) -> View {
     let mut view = view.clone();
 

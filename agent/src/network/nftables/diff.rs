@@ -10,7 +10,6 @@ use crate::network::model::nft::{Elements, NftChange, ObservedRuleset, POOL, Rul
 
 /// Returns at most two transactions. The first adds and updates objects, and the second deletes unused ones.
 /// Old kernels cannot delete a chain in the transaction that removes its last reference.
-#[must_use]
 pub(crate) fn difference(
     desired: Option<&Ruleset>,
     observed: Option<&ObservedRuleset>,

@@ -63,7 +63,6 @@ const INITIALLY_EMPTY: [(&str, SetType); 5] = [
 ];
 
 /// Builds the desired table for one IP family.
-#[must_use]
 pub fn build(view: &View, addressing: FamilyAddressing) -> Ruleset {
     let family = addressing.family();
     let mut ruleset = Ruleset {

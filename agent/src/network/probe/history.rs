@@ -71,7 +71,6 @@ impl ProbeHistory {
 
     /// Returns the statistics of each peer, ordered by node id. Probes that are still pending are not
     /// counted.
-    #[must_use]
     pub(super) fn reachability(&self, now_us: u64) -> Vec<Reachability> {
         let mut by_peer: BTreeMap<NodeId, Reachability> = BTreeMap::new();
         for ((peer, path), probes) in &self.probes {

@@ -18,7 +18,6 @@ pub(super) enum ProbePacket {
 
 impl ProbePacket {
     /// Encodes the packet and pads it to `len` bytes. The header is never truncated.
-    #[must_use]
     pub(super) fn encode(self, len: usize) -> Vec<u8> {
         let (kind, number) = match self {
             Self::Request(number) => (b'?', number),
@@ -33,7 +32,6 @@ impl ProbePacket {
     }
 
     /// Parses a packet. Returns `None` if the bytes are not a probe.
-    #[must_use]
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         let (kind, rest) = bytes.strip_prefix(&MAGIC)?.split_first()?;
         let number = u64::from_be_bytes(rest.get(..8)?.try_into().ok()?);

@@ -34,7 +34,6 @@ const PROXIED_BLOCK_ADDRESSES_MAX: u64 = 64;
 
 /// Returns the desired state of all kernel objects that Shoal manages on this node. It is empty until the
 /// manager has given the node an overlay number, from which its tunnel addresses derive.
-#[must_use]
 pub fn desired(view: &View, local: &HostNetwork) -> DesiredNetworkState {
     let overlay = view.overlay.subnet;
     let Some(this_node) = view.local_peer() else {

@@ -19,7 +19,6 @@ use crate::network::nftables::diff;
 type TunnelStates<'a> = (&'a TunnelState<VxlanDevice>, &'a TunnelState<ObservedDevice>);
 
 /// Returns the operations that turn `observed` into `desired`. The list is empty if they already match.
-#[must_use]
 pub fn diff(desired: &DesiredNetworkState, observed: &ObservedNetworkState) -> Vec<NetworkOp> {
     let mut ops = Vec::new();
 

@@ -40,7 +40,6 @@ pub struct FirewallReconciler {
 impl FirewallReconciler {
     /// Spawns the background task on the current tokio runtime. The task changes no rules until `set_view` or
     /// `clear` is called. While probes to other nodes fail, it also searches for rules that block them.
-    #[must_use]
     pub fn start(kernel: Arc<dyn Kernel>, probes: Probes) -> Self {
         let (desired_tx, desired_rx) = watch::channel(DesiredFirewall::default());
         let (status_tx, status) = watch::channel(FirewallStatus::default());
@@ -63,8 +62,6 @@ impl FirewallReconciler {
         send_if_changed(&self.desired_tx, DesiredFirewall::Clear);
     }
 
-    /// Subscribes to the status.
-    #[must_use]
     pub fn status(&self) -> watch::Receiver<FirewallStatus> {
         self.status.clone()
     }

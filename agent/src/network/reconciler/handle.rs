@@ -38,7 +38,6 @@ pub struct NetworkReconciler {
 
 impl NetworkReconciler {
     /// Spawns the reconciler.
-    #[must_use]
     pub fn start(kernel: Arc<dyn Kernel>, timing: ReconcileTiming) -> (Self, JoinHandle<()>) {
         let (targets, targets_rx) = watch::channel(NetworkTarget::default());
         let (status, status_rx) = watch::channel(ReconcileStatus::default());
@@ -65,13 +64,11 @@ impl NetworkReconciler {
         (reconciler, tokio::spawn(reconcile_loop.run()))
     }
 
-    /// Sets the target state.
     pub fn set_target(&self, target: NetworkTarget) {
         self.targets.send_replace(target);
     }
 
     /// Subscribes to the reconciler's status.
-    #[must_use]
     pub fn status(&self) -> watch::Receiver<ReconcileStatus> {
         self.status.clone()
     }
@@ -114,7 +111,6 @@ impl NetworkReconciler {
     }
 
     /// Returns whether the kernel has this bridge now.
-    #[must_use]
     pub fn has_bridge(&self, name: &str) -> bool {
         self.kernel.has_bridge(name)
     }

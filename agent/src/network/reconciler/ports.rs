@@ -130,7 +130,6 @@ impl PortReservations {
 }
 
 /// Checks whether a port is available for a new service. Returns the reason if it is not.
-#[must_use]
 pub fn check_conflict(port: &IngressPort) -> Option<String> {
     conflict_ignoring(port, std::process::id())
 }

@@ -51,7 +51,6 @@ pub struct WireguardReconciler {
 
 impl WireguardReconciler {
     /// Spawns the reconciler without a view. `keys` is the path of the key file. Requires a tokio runtime.
-    #[must_use]
     pub fn start(kernel: Arc<dyn Kernel>, keys: PathBuf) -> Self {
         let (target, target_rx) = watch::channel(WireguardTarget::default());
         // A restarted agent must advertise its previous key immediately. Otherwise the other nodes would
@@ -86,7 +85,6 @@ impl WireguardReconciler {
     }
 
     /// Subscribes to the reconciler's status.
-    #[must_use]
     pub fn status(&self) -> watch::Receiver<WireguardStatus> {
         self.status.clone()
     }

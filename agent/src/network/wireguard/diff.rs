@@ -25,7 +25,6 @@ pub struct ObservedWireguard {
 pub struct ObservedPeer {
     /// The configured endpoint, or the source of the peer's latest packet.
     pub endpoint: Option<SocketAddr>,
-    /// Allowed IPs.
     pub allowed: Vec<IpNet>,
 }
 
@@ -36,7 +35,6 @@ pub struct WireguardChange {
     pub key: Option<PrivateKey>,
     /// A new listen port.
     pub port: Option<u16>,
-    /// Peers to remove.
     pub removed: Vec<WireGuardKey>,
     /// Peers to add or reconfigure.
     pub put: BTreeMap<WireGuardKey, PeerConfig>,
@@ -44,7 +42,6 @@ pub struct WireguardChange {
 
 /// Returns the change that turns `observed` into the desired configuration, or `None` if they match. `before`
 /// is the last configuration that was applied.
-#[must_use]
 pub fn change(
     config: &WireguardConfig,
     observed: &ObservedWireguard,

@@ -31,7 +31,6 @@ pub(super) struct GsoSocketFactory {
 
 impl GsoSocketFactory {
     /// Creates a factory that forces this buffer size, regardless of the host's `rmem_max` and `wmem_max`.
-    #[must_use]
     pub(super) const fn with_buffers(bytes: usize) -> Self {
         Self { buffer_size: bytes }
     }

@@ -54,14 +54,11 @@ pub struct Keyring {
 }
 
 impl PrivateKey {
-    /// Generates a random key.
-    #[must_use]
     pub fn random() -> Self {
         Self::from_bytes(rand::random())
     }
 
     /// Creates a key from raw bytes, clamped as in RFC 7748, section 5.
-    #[must_use]
     pub fn from_bytes(mut bytes: [u8; 32]) -> Self {
         bytes[0] &= 0b1111_1000;
         bytes[31] = bytes[31] & 0b0111_1111 | 0b0100_0000;
@@ -69,7 +66,6 @@ impl PrivateKey {
     }
 
     /// Returns the secret bytes, for configuring WireGuard and writing the key file.
-    #[must_use]
     pub const fn secret_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -91,7 +87,6 @@ impl fmt::Debug for PrivateKey {
 impl Keyring {
     /// Loads the key file, or creates it with a new key if it does not exist.
     ///
-    /// # Errors
     /// Fails if the file cannot be read, parsed or written.
     pub fn open(path: PathBuf, now: Timestamp) -> Result<Self, KeyError> {
         let keys = match fs::read_to_string(&path).map(Zeroizing::new) {
@@ -132,7 +127,6 @@ impl Keyring {
     /// Generates a key if the file was deleted, or if the newest key is known to the cluster and has expired.
     /// Drops the old key once the cluster knows the new one.
     ///
-    /// # Errors
     /// Fails if the file cannot be written, in which case the keyring is unchanged.
     pub fn rotate(&mut self, advertised: Option<WireGuardKey>, now: Timestamp) -> Result<(), KeyError> {
         let is_advertised = advertised == Some(self.newest());
@@ -151,7 +145,6 @@ impl Keyring {
 
     /// Deletes the key file, if it exists.
     ///
-    /// # Errors
     /// Fails if the file cannot be deleted.
     pub fn delete(path: &Path) -> Result<(), KeyError> {
         match fs::remove_file(path) {

@@ -43,7 +43,6 @@ pub enum UapiError {
 
 /// Applies `change`, if given, and returns the current configuration of the WireGuard process at `socket`.
 ///
-/// # Errors
 /// Fails if the process does not respond, rejects the request or sends a malformed response.
 pub async fn apply_and_get(
     socket: &Path,

@@ -34,16 +34,13 @@ pub enum UserspaceError {
     /// The TUN device cannot be created.
     #[error("cannot create device {name} (requires root, /dev/net/tun and the `tun` kernel module)")]
     Device {
-        /// Name of the device.
         name: String,
-        /// The error from gotatun.
         #[source]
         source: gotatun::device::Error,
     },
     /// The control socket cannot be created.
     #[error("cannot create control socket {path}")]
     Socket {
-        /// Path of the socket.
         path: PathBuf,
         /// The I/O error.
         #[source]
@@ -53,7 +50,6 @@ pub enum UserspaceError {
 
 /// Runs WireGuard until the device is deleted.
 ///
-/// # Errors
 /// Fails if the device or the control socket cannot be created.
 pub async fn run(name: &str, path: &Path) -> Result<(), UserspaceError> {
     let device_error = |source| UserspaceError::Device {

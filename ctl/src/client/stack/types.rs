@@ -33,7 +33,6 @@ pub struct DeployResult {
 
 impl DeployResult {
     /// Creates a result with no list of changes, for waiting on a revision that this process did not deploy.
-    #[must_use]
     pub fn from_revision(stack: &Stack, revision: u64) -> Self {
         Self {
             id: stack.id.to_string(),
@@ -86,7 +85,6 @@ pub struct StackChange {
 
 impl StackChange {
     /// Returns a summary such as `created service shop_web`.
-    #[must_use]
     pub fn summary(&self) -> String {
         format!("{} {} {}", self.action, self.kind, self.name)
     }
@@ -95,11 +93,9 @@ impl StackChange {
 /// A stack revision with its service specs.
 #[derive(Debug, Clone)]
 pub struct StackRevisionDetail {
-    /// The stack's name.
     pub name: String,
     /// The stack ID.
     pub id: String,
-    /// The revision's record.
     pub revision: StackRevision,
     /// The service specs, sorted by name.
     pub services: Vec<ServiceSpec>,

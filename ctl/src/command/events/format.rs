@@ -59,7 +59,6 @@ impl EventRow {
     }
 
     /// Converts the event to JSON. `index` is the Raft index of the change.
-    #[must_use]
     pub(super) fn to_json(&self, index: u64) -> Value {
         let object = json!({
             "Index": index,
@@ -76,7 +75,6 @@ impl EventRow {
 }
 
 /// Returns the events for one object change. Irrelevant changes yield none.
-#[must_use]
 pub(super) fn events_for_change(
     before: Option<&WatchedObject>,
     after: Option<&WatchedObject>,

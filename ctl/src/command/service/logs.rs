@@ -76,7 +76,6 @@ pub(crate) async fn run(session: &Session, args: ServiceLogsArgs) -> anyhow::Res
 
 /// Prints the logs of all or some services of a stack.
 ///
-/// # Errors
 /// Fails if the stack or a service does not exist, or if no manager responds.
 pub(crate) async fn stack(session: &Session, args: StackLogsArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;

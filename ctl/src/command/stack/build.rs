@@ -45,7 +45,6 @@ pub(super) enum BuildMode {
     Ship,
 }
 
-/// A built image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct BuiltImage {
     /// The registry digest, or `None` if the image was not pushed.
@@ -72,7 +71,6 @@ impl DockerCli {
     /// Builds the images of all services with `build:` and updates their specs to reference the results.
     /// Returns the full names of those services.
     ///
-    /// # Errors
     /// Fails if a build or push fails. The cluster is then unchanged.
     pub(super) async fn build_all(
         &self,

@@ -29,7 +29,6 @@ pub struct StackConfigArgs {
 /// Prints the merged and interpolated files. Used from the current directory, the output is equivalent to the
 /// input files, wherever those are.
 ///
-/// # Errors
 /// Fails with [`Exit::Usage`] if the files are invalid. Also fails if a requested digest cannot be resolved.
 pub(crate) async fn run(session: &Session, args: StackConfigArgs) -> anyhow::Result<Exit> {
     let loaded = args.files.load(None)?;

@@ -128,7 +128,6 @@ impl PreparedStack {
 
 /// Loads and validates the files, builds images if requested, and resolves tags to digests.
 ///
-/// # Errors
 /// Fails if the files are invalid or no manager responds.
 pub(super) async fn prepare(
     session: &Session,
@@ -210,7 +209,6 @@ async fn warn_about_duplicate_stack(cluster: &mut ClusterClient, loaded: &Loaded
 
 /// Deploys a stack and waits for the outcome.
 ///
-/// # Errors
 /// Returns an error with the exit code that matches the outcome.
 pub(crate) async fn run(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit> {
     let wait = args.wait.with_dry_run(args.dry_run);

@@ -67,7 +67,6 @@ pub struct StackCheckArgs {
 impl ComposeFileArgs {
     /// Loads the files and prints their diagnostics to standard error.
     ///
-    /// # Errors
     /// Fails if the files are invalid or standard input cannot be read.
     pub(crate) fn load(&self, stack: Option<String>) -> anyhow::Result<LoadedStack> {
         let result = self.try_load(stack)?;
@@ -122,7 +121,6 @@ impl ComposeFileArgs {
     /// Rejects the flags that only apply to Compose files. For commands that can run without a file and would
     /// otherwise ignore them.
     ///
-    /// # Errors
     /// Returns a usage error that names the first such flag.
     pub(crate) fn reject_file_flags(&self) -> anyhow::Result<()> {
         let flags = [
@@ -207,7 +205,6 @@ fn color_mode() -> ColorMode {
 
 /// Runs `stack check`: validates the files and prints the diagnostics.
 ///
-/// # Errors
 /// Fails with [`Exit::Usage`] if the files are invalid.
 pub(crate) fn check(args: &StackCheckArgs) -> anyhow::Result<Exit> {
     if args.output.format == Format::Table {

@@ -27,7 +27,6 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits for each service of a deploy to reach its goal, and reports the outcome.
 ///
-/// # Errors
 /// Returns the failure, with the exit code that matches the outcome.
 pub(crate) async fn wait_and_report(
     cluster: &mut ClusterClient,

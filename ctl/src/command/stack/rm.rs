@@ -38,7 +38,6 @@ pub struct StackRmArgs {
 
 /// Removes stacks.
 ///
-/// # Errors
 /// Fails if a stack does not exist or some of its objects remain.
 pub(crate) async fn run(session: &Session, args: StackRmArgs) -> anyhow::Result<Exit> {
     args.wait.run(remove(session, args)).await
@@ -87,7 +86,6 @@ async fn remove(session: &Session, args: StackRmArgs) -> anyhow::Result<Exit> {
     result
 }
 
-/// A stack to remove.
 struct StackToRemove {
     name: String,
     /// `None` if the stack was already removed and some of its objects remain.

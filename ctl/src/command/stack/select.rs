@@ -33,7 +33,6 @@ impl SelectArgs {
 
     /// Applies the flags to a converted stack.
     ///
-    /// # Errors
     /// Fails if a service is not in the file, or if a scaled service is not replicated.
     pub(super) fn apply(&self, converted: &mut ConvertedStack) -> anyhow::Result<()> {
         for scale in &self.scale {
@@ -47,7 +46,6 @@ impl SelectArgs {
 
     /// Applies `--only` to a diff between two revisions.
     ///
-    /// # Errors
     /// Fails if neither revision has a selected service, or if `--scale` was given.
     pub(super) fn filter_diff(
         &self,
@@ -72,7 +70,6 @@ impl SelectArgs {
 
     /// Rejects both flags, for a command that operates on the deployed stack without a file.
     ///
-    /// # Errors
     /// Returns a usage error that names the first flag given.
     pub(super) fn reject_flags(&self) -> anyhow::Result<()> {
         match (self.only.is_empty(), self.scale.is_empty()) {

@@ -18,7 +18,6 @@ use crate::command::warn;
 
 /// Uploads the image of each service in `built` to the ready nodes that could run it.
 ///
-/// # Errors
 /// Fails if no ready node is eligible or an upload fails. The cluster's services are then unchanged.
 pub(super) async fn ship(
     cluster: &mut ClusterClient,

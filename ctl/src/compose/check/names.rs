@@ -7,7 +7,6 @@ use crate::compose::model::{CONTENT_NAME_MAX, ComposeModel, Service, full_name};
 use crate::compose::source::SourceSpan;
 use crate::image;
 
-/// The error for an invalid stack name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "invalid stack name {0:?}: expected letters, digits, _ and -, beginning and ending with a letter or \
@@ -17,7 +16,6 @@ pub struct InvalidStackName(String);
 
 /// Validates a stack name.
 ///
-/// # Errors
 /// Fails if the name is too long or is not a valid DNS name. The message lists the allowed characters.
 pub fn check_stack_name(name: &str) -> Result<(), InvalidStackName> {
     if is_dns_name(name) && name.len() <= SERVICE_NAME_MAX {

@@ -3,7 +3,6 @@
 use super::{KeySupport, all};
 
 /// Renders the key table as a Markdown page.
-#[must_use]
 pub fn markdown() -> String {
     let mut out = String::from(
         "# Compose keys\n\

@@ -35,7 +35,6 @@ pub struct FileCache(HashMap<PathBuf, Arc<[u8]>>);
 impl FileCache {
     /// Returns the contents of a file, from the cache if possible.
     ///
-    /// # Errors
     /// Fails in the same cases as [`read`].
     pub(crate) fn read(&mut self, path: &Path, limit_bytes: usize) -> Result<Arc<[u8]>, FileReadError> {
         if let Some(cached) = self.0.get(path).filter(|cached| cached.len() <= limit_bytes) {
@@ -49,7 +48,6 @@ impl FileCache {
 
 /// Reads a whole file.
 ///
-/// # Errors
 /// Fails on an I/O error, if the path is not a regular file or an inherited descriptor, or if the file
 /// exceeds `limit_bytes`.
 fn read(path: &Path, limit_bytes: usize) -> Result<Vec<u8>, FileReadError> {
@@ -76,7 +74,6 @@ fn read(path: &Path, limit_bytes: usize) -> Result<Vec<u8>, FileReadError> {
 
 /// Reads a whole file as UTF-8.
 ///
-/// # Errors
 /// Fails in the same cases as [`read`], and on invalid UTF-8. The message includes the path.
 pub(crate) fn read_to_string(path: &Path, limit_bytes: usize) -> Result<String, String> {
     let display_path = path.display();

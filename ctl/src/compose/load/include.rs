@@ -190,7 +190,6 @@ fn check_includable(
 
 /// Checks that a path is local.
 ///
-/// # Errors
 /// Fails for URLs and for Git and OCI references, which are never fetched.
 pub(super) fn require_local(path: &str) -> Result<(), String> {
     let is_remote = path.contains("://") || path.starts_with("git@") || path.starts_with("oci:");

@@ -27,7 +27,6 @@ pub enum UnsetPolicy {
     /// Substitute an empty string and emit a warning.
     #[default]
     Warn,
-    /// Emit an error.
     Error,
 }
 
@@ -40,7 +39,6 @@ pub struct Expanded {
     pub unset: Vec<String>,
 }
 
-/// An interpolation error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InterpolationError {
     /// The variable in `${NAME:?message}` or `${NAME?message}` has no value.
@@ -68,7 +66,6 @@ impl fmt::Display for InterpolationError {
 
 /// Interpolates one string.
 ///
-/// # Errors
 /// Fails if a required variable is missing or the template is malformed.
 pub fn expand(template: &str, lookup: Lookup<'_>) -> Result<Expanded, InterpolationError> {
     let mut expander = Expander {

@@ -41,7 +41,6 @@ const USER_NAMED: &[&str] = &[
 
 /// Returns the pattern of `key` under the pattern `parent`. A pattern is a key path with `*` for each
 /// user-defined name and `[]` for each list index, such as `services.*.ports[]`.
-#[must_use]
 pub fn child_pattern(parent: &str, key: &str) -> String {
     let name = if USER_NAMED.contains(&parent) { "*" } else { key };
     if parent.is_empty() {
@@ -52,7 +51,6 @@ pub fn child_pattern(parent: &str, key: &str) -> String {
 }
 
 /// Returns the conversion for a key pattern, if it has one.
-#[must_use]
 pub fn long_form_of(pattern: &str) -> Option<LongForm> {
     let form = match pattern {
         "services.*.environment"

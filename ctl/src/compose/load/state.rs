@@ -66,8 +66,7 @@ impl<'a> LoadState<'a> {
 
     /// Reads a Compose file specified by the caller.
     ///
-    /// # Errors
-    /// If the file cannot be read. The message includes its path.
+    /// Fails if the file cannot be read. The message includes its path.
     pub(super) fn open(&mut self, path: &FilePath) -> Result<FileId, String> {
         let text = file::read_to_string(path, MAX_FILE_BYTES)?;
         Ok(self.sources.add(path.display().to_string(), text))
@@ -75,8 +74,7 @@ impl<'a> LoadState<'a> {
 
     /// Reads an environment file of the caller or of a project.
     ///
-    /// # Errors
-    /// Same as [`LoadState::open`].
+    /// Fails like [`LoadState::open`].
     pub(super) fn open_env_file(&mut self, path: &FilePath) -> Result<FileId, String> {
         let text = file::read_to_string(path, MAX_FILE_BYTES)?;
         Ok(self.sources.add_env_file(path.display().to_string(), text))
@@ -84,8 +82,7 @@ impl<'a> LoadState<'a> {
 
     /// Reads a file that another file references, and counts it towards `MAX_FILES`.
     ///
-    /// # Errors
-    /// Same as [`LoadState::open`], or if the limit is exceeded.
+    /// Fails like [`LoadState::open`], or if the limit is exceeded.
     pub(super) fn open_referenced(&mut self, path: &FilePath) -> Result<FileId, String> {
         self.count_file()?;
         self.open(path)
@@ -93,8 +90,7 @@ impl<'a> LoadState<'a> {
 
     /// Counts one referenced file.
     ///
-    /// # Errors
-    /// If the count exceeds [`MAX_FILES`].
+    /// Fails if the count exceeds [`MAX_FILES`].
     pub(super) fn count_file(&mut self) -> Result<(), String> {
         self.files += 1;
         if self.files > MAX_FILES {

@@ -7,7 +7,6 @@ use std::fmt::Write as _;
 use super::tree::{Map, Node, QuoteStyle, Scalar, Value};
 
 /// Serialises a tree to YAML.
-#[must_use]
 pub fn to_yaml(tree: &Node) -> String {
     let mut out = String::new();
     match &tree.value {
@@ -23,7 +22,6 @@ pub fn to_yaml(tree: &Node) -> String {
 
 /// Returns a Compose override file that sets only the image of each service. Merging it over the original
 /// files pins those images.
-#[must_use]
 pub fn images(images: &BTreeMap<String, String>) -> String {
     let mut out = String::from("services:\n");
     for (service, image) in images {
@@ -34,7 +32,6 @@ pub fn images(images: &BTreeMap<String, String>) -> String {
 }
 
 /// Serialises a tree to YAML, replacing the `image:` of each service in `images`.
-#[must_use]
 pub fn to_yaml_with_images(mut tree: Node, images: &BTreeMap<String, String>) -> String {
     let Value::Map(map) = &mut tree.value else {
         return to_yaml(&tree);

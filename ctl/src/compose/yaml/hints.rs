@@ -7,7 +7,6 @@ use crate::compose::finding::Finding;
 use crate::compose::source::{FileId, MAX_FILE_BYTES, SourceSpan};
 
 /// Returns an error if the input is empty, too large or not text. Call this before parsing.
-#[must_use]
 pub fn check_input(text: &str, file: FileId) -> Option<Finding> {
     let start = SourceSpan {
         file,
@@ -45,7 +44,6 @@ pub fn check_input(text: &str, file: FileId) -> Option<Finding> {
 }
 
 /// Returns the error for a file that is empty or contains only comments.
-#[must_use]
 pub fn empty_file_error(file: FileId) -> Finding {
     let start = SourceSpan {
         file,
@@ -61,7 +59,6 @@ pub fn empty_file_error(file: FileId) -> Finding {
 ///
 /// `multiline` has the first and last line of each multi-line scalar, in order. The keys of `in_brackets` are
 /// the lines that continue a bracket or quote.
-#[must_use]
 pub fn check_tab_indentation(
     text: &str,
     file: FileId,
@@ -96,7 +93,6 @@ pub fn check_tab_indentation(
 }
 
 /// Adds the likely cause to a parser error.
-#[must_use]
 pub fn add_hint(mut finding: Finding, text: &str) -> Finding {
     let Some(span) = finding.span else {
         return finding;

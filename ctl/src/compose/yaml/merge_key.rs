@@ -11,7 +11,6 @@ pub const MERGE_KEY: &str = "<<";
 
 /// Returns the mappings that a merge key refers to, in order.
 ///
-/// # Errors
 /// Fails if the value is neither a mapping nor a list of mappings.
 pub fn merge_values(node: Node) -> Result<Vec<Node>, Finding> {
     let span = node.span;
@@ -24,7 +23,6 @@ pub fn merge_values(node: Node) -> Result<Vec<Node>, Finding> {
 }
 
 /// Adds the entries of `merged` to `map`, skipping keys that are already present.
-#[must_use]
 pub fn with_merge_keys(mut map: Map, merged: Vec<Node>) -> Map {
     if merged.is_empty() {
         return map;

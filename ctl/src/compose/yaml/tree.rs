@@ -80,14 +80,11 @@ pub struct Entry {
 }
 
 impl Map {
-    /// Returns the value of `key`.
-    #[must_use]
     pub fn get(&self, key: &str) -> Option<&Node> {
         self.entry(key).map(|entry| &entry.value)
     }
 
     /// Returns the entry for `key`, which includes the key's span.
-    #[must_use]
     pub fn entry(&self, key: &str) -> Option<&Entry> {
         self.entries.iter().find(|entry| entry.key == key)
     }
@@ -114,7 +111,6 @@ impl Map {
 
 impl Scalar {
     /// Returns true for an unquoted `null`, `~` or empty value.
-    #[must_use]
     pub fn is_null(&self) -> bool {
         self.style == QuoteStyle::Plain && matches!(self.text.as_str(), "" | "~" | "null" | "Null" | "NULL")
     }
@@ -122,19 +118,16 @@ impl Scalar {
 
 impl Node {
     /// Creates a string node with the given span.
-    #[must_use]
     pub fn text_at(span: SourceSpan, text: impl Into<String>) -> Self {
         Self::scalar_at(span, text.into(), QuoteStyle::Text)
     }
 
     /// Creates a null node with the given span.
-    #[must_use]
     pub fn null_at(span: SourceSpan) -> Self {
         Self::scalar_at(span, String::new(), QuoteStyle::Plain)
     }
 
     /// Creates a list node with the given span.
-    #[must_use]
     pub fn list_at(span: SourceSpan, items: Vec<Self>) -> Self {
         Self {
             span,
@@ -144,7 +137,6 @@ impl Node {
     }
 
     /// Creates a mapping node with the given span.
-    #[must_use]
     pub fn map_at(span: SourceSpan, entries: Vec<Entry>) -> Self {
         Self {
             span,
@@ -166,7 +158,6 @@ impl Node {
     }
 
     /// Returns the mapping, if the node is one.
-    #[must_use]
     pub fn as_map(&self) -> Option<&Map> {
         match &self.value {
             Value::Map(map) => Some(map),
@@ -175,7 +166,6 @@ impl Node {
     }
 
     /// Returns the items, if the node is a list.
-    #[must_use]
     pub fn as_list(&self) -> Option<&[Self]> {
         match &self.value {
             Value::List(items) => Some(items),
@@ -184,7 +174,6 @@ impl Node {
     }
 
     /// Returns the scalar, if the node is a non-null scalar.
-    #[must_use]
     pub fn as_scalar(&self) -> Option<&Scalar> {
         match &self.value {
             Value::Scalar(scalar) if !scalar.is_null() => Some(scalar),
@@ -193,7 +182,6 @@ impl Node {
     }
 
     /// Returns the number of nodes in this subtree, including the root.
-    #[must_use]
     pub fn node_count(&self) -> usize {
         let descendants: usize = match &self.value {
             Value::Scalar(_) => 0,
@@ -204,7 +192,6 @@ impl Node {
     }
 
     /// Returns the total length of all keys and scalars in this subtree.
-    #[must_use]
     pub fn text_bytes(&self) -> usize {
         match &self.value {
             Value::Scalar(scalar) => scalar.text.len(),
@@ -218,7 +205,6 @@ impl Node {
     }
 
     /// Compares two nodes by content, ignoring spans, tags and key order.
-    #[must_use]
     pub fn is_equivalent(&self, other: &Self) -> bool {
         match (&self.value, &other.value) {
             (Value::Scalar(a), Value::Scalar(b)) => a.text == b.text && a.is_null() == b.is_null(),
@@ -243,13 +229,11 @@ impl Node {
     }
 
     /// Returns true if the node is a null scalar.
-    #[must_use]
     pub fn is_null(&self) -> bool {
         matches!(&self.value, Value::Scalar(scalar) if scalar.is_null())
     }
 
     /// Describes the node's type for error messages.
-    #[must_use]
     pub fn type_name(&self) -> &'static str {
         match &self.value {
             Value::Scalar(scalar) if scalar.is_null() => "nothing",

@@ -25,7 +25,6 @@ pub(super) struct Screen {
 impl Screen {
     /// Returns the current size of the terminal on standard error. Not cached, because the window can be
     /// resized.
-    #[must_use]
     pub(super) fn current() -> Self {
         console::Term::stderr()
             .size_checked()
@@ -50,7 +49,6 @@ enum DetailLevel {
 }
 
 /// Returns the display lines. They fit the screen and leave one row free for the cursor.
-#[must_use]
 pub(super) fn lines(services: &[Progress], screen: Screen) -> Vec<String> {
     // Also leave the last column free, because some terminals wrap a line that reaches it.
     let columns = screen.columns.saturating_sub(1).max(20);

@@ -7,7 +7,6 @@ use crate::client::TaskRow;
 
 /// Computes the progress of a node drain. `tasks` must contain every task of the affected services, because
 /// the status of a task's replacement explains why it is still on the node.
-#[must_use]
 pub fn for_drain(id: &str, node: &str, tasks: &[TaskRow]) -> Progress {
     let is_on_node = |row: &&TaskRow| row.task.plan.node.is_some_and(|node| node.text() == *id);
     let remaining: Vec<&TaskRow> = tasks

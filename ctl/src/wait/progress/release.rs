@@ -34,7 +34,6 @@ pub struct ReleaseStatus {
 
 impl ReleaseStatus {
     /// Returns whether a timed pause is running, in which no other progress is expected.
-    #[must_use]
     pub fn is_timed(&self) -> bool {
         self.left_ms.is_some_and(|ms| ms > 0)
     }

@@ -7,7 +7,6 @@ use crate::render::escape;
 
 impl SlotStatus {
     /// Formats the state and the note as one line.
-    #[must_use]
     pub fn describe(&self) -> String {
         let note = escape::line(&self.note);
         let state = if self.is_stopping {
@@ -29,7 +28,6 @@ impl SlotStatus {
 
 impl Progress {
     /// Returns `service`, or `node` for a drain.
-    #[must_use]
     pub const fn kind(&self) -> &'static str {
         if matches!(self.phase, Phase::Moved) {
             "node"
@@ -39,13 +37,11 @@ impl Progress {
     }
 
     /// Returns the subject for messages, such as `service web` or `node h3`.
-    #[must_use]
     pub fn subject(&self) -> String {
         format!("{} {}", self.kind(), self.name)
     }
 
     /// Returns the heading of a progress line, such as `web` or `node h3`.
-    #[must_use]
     pub fn title(&self) -> String {
         if self.phase == Phase::Moved {
             self.subject()
@@ -55,7 +51,6 @@ impl Progress {
     }
 
     /// Formats the slot count, such as `2/3 running`.
-    #[must_use]
     pub fn count_text(&self) -> String {
         format!("{}/{} {}", self.done, self.total, self.phase.as_str())
     }
@@ -73,7 +68,6 @@ impl Progress {
     }
 
     /// Names the first unsettled task with its state, or else the service or node.
-    #[must_use]
     pub fn awaited(&self) -> String {
         let slot = self.unsettled().next();
         slot.map_or_else(
@@ -102,7 +96,6 @@ impl Progress {
     }
 
     /// Formats the step of a release or the remaining monitor period, if there is either.
-    #[must_use]
     pub fn stage(&self) -> Option<String> {
         if let Some(release) = &self.release {
             return Some(release.text.clone());
@@ -112,7 +105,6 @@ impl Progress {
     }
 
     /// Formats one line with the slot count, the stage and up to three unsettled slots.
-    #[must_use]
     pub fn summary(&self) -> String {
         let mut parts = vec![self.count_text()];
         parts.extend(self.stage());

@@ -141,7 +141,6 @@ impl Bench {
         planned.service
     }
 
-    /// Creates a service from `template`.
     pub(crate) fn service(&mut self, name: String, mode: SchedulingMode, template: TaskTemplate) -> Service {
         let mut spec = ServiceSpec {
             name,

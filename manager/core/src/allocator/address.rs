@@ -32,14 +32,12 @@ pub struct Usage {
 
 impl Usage {
     /// Returns whether the utilisation has reached the warning threshold.
-    #[must_use]
     pub const fn is_nearly_full(self) -> bool {
         self.used * 100 >= self.size * WARN_PERCENT
     }
 }
 
 /// Returns a network's address utilisation, or `None` if it has no subnet.
-#[must_use]
 pub fn usage(state: &State, network: &Network) -> Option<Usage> {
     let subnet = network.subnet?;
     Some(Usage {
@@ -50,13 +48,11 @@ pub fn usage(state: &State, network: &Network) -> Option<Usage> {
 
 /// Returns the number of addresses for tasks and virtual IPs: the lower half of `subnet`, minus the network
 /// address.
-#[must_use]
 pub const fn size(subnet: Subnet) -> u64 {
     subnet.size() / 2 - 1
 }
 
 /// Returns the cluster networks that `template` attaches to, sorted and deduplicated.
-#[must_use]
 pub fn networks_of(template: &TaskTemplate) -> BTreeSet<NetworkId> {
     attached_networks(template).collect()
 }
@@ -72,7 +68,6 @@ pub fn attached_networks(template: &TaskTemplate) -> impl Iterator<Item = Networ
 
 /// Returns the address of the newest task on the network. The search for a free address starts after it, so a
 /// released address is reused last.
-#[must_use]
 pub fn cursor(state: &State, network: NetworkId) -> Option<Ipv4Addr> {
     let newest = state.tasks_on_network(network).next_back()?;
     let mut addresses = newest.plan.addresses.iter();
@@ -83,7 +78,6 @@ pub fn cursor(state: &State, network: NetworkId) -> Option<Ipv4Addr> {
 
 /// Returns the addresses released less than [`QUARANTINE_MS`] ago, and the time when the first of them leaves
 /// quarantine.
-#[must_use]
 pub fn quarantined(
     state: &State,
     network: &Network,
@@ -114,7 +108,6 @@ pub fn quarantined(
 /// Returns the first free address after `after` that is not in `excluded`, wrapping around. Returns `None` if the
 /// network has no subnet.
 ///
-/// # Errors
 /// Fails if every address is in use or in quarantine.
 pub fn next_free(
     state: &State,
@@ -144,7 +137,6 @@ pub fn next_free(
 /// Returns the service's virtual IPs: the existing ones, plus a new one on each network of `template` that
 /// lacks one. A service in DNS round-robin mode keeps its existing virtual IPs and gets no new ones.
 ///
-/// # Errors
 /// Fails if a network has no free address.
 pub fn virtual_ips(
     state: &State,

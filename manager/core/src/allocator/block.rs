@@ -18,7 +18,6 @@ const ATTACHABLE_BITS: std::ops::RangeInclusive<u8> = 2..=4;
 
 /// Returns the prefix length of the network's blocks. If the network is not attachable, a node needs only its
 /// gateway address.
-#[must_use]
 pub fn prefix(network: &Network, subnet: Subnet) -> u8 {
     if !network.spec.attachable {
         return 32;
@@ -29,7 +28,6 @@ pub fn prefix(network: &Network, subnet: Subnet) -> u8 {
 }
 
 /// Returns the number of blocks in `subnet`. The broadcast address is never a block on its own.
-#[must_use]
 pub fn size(network: &Network, subnet: Subnet) -> u64 {
     let prefix = prefix(network, subnet);
     let half = subnet.subnet_count(prefix) / 2;
@@ -39,7 +37,6 @@ pub fn size(network: &Network, subnet: Subnet) -> u64 {
 /// Returns the first free block after the highest allocated one, wrapping around. Returns `None` if the
 /// network has no subnet.
 ///
-/// # Errors
 /// Fails if every block is allocated.
 pub fn next_free(network: &Network) -> Result<Option<Subnet>, NetworkFull> {
     let Some(subnet) = network.subnet else {
@@ -71,7 +68,6 @@ fn contains_gateway(network: &Network, block: Subnet) -> bool {
 
 /// Returns whether exactly the nodes with tasks on the network have a block and no block is marked idle. If
 /// so, there are no blocks to allocate or release.
-#[must_use]
 pub fn is_reconciled(state: &State, network: &Network) -> bool {
     let active_nodes = state
         .nodes_on_network(network.id)
@@ -86,7 +82,6 @@ pub fn is_reconciled(state: &State, network: &Network) -> bool {
 /// On an attachable network a node keeps its block until the node is removed, because standalone containers
 /// may use it.
 ///
-/// # Errors
 /// Fails if no block is left for a node. The changes made up to that point remain in `network`.
 pub fn reconcile(
     state: &State,
@@ -122,7 +117,6 @@ pub fn reconcile(
 /// Ensures that `node` has a block and clears the block's idle mark. Has no effect if the network has no
 /// subnet.
 ///
-/// # Errors
 /// Fails if every block is allocated.
 pub fn allocate(network: &mut Network, node: NodeId) -> Result<(), NetworkFull> {
     if let Some(block) = network.blocks.get_mut(&node) {

@@ -14,13 +14,11 @@ use crate::state::State;
 use crate::state::predicates::{is_unfinished, lost_since};
 
 /// Returns the subnet to which the ingress network is moving, if it is.
-#[must_use]
 pub fn target(state: &State) -> Option<Subnet> {
     state.network(ingress_network())?.moving_to()
 }
 
 /// Returns the reason why tasks on the ingress network stop or wait, if it is moving.
-#[must_use]
 pub fn reason(state: &State) -> Option<Reason> {
     target(state).map(|subnet| Reason::Other(format!("the ingress network moves to {subnet}")))
 }

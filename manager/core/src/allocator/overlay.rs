@@ -32,7 +32,6 @@ pub struct OverlayFull {
 /// Returns a transaction that assigns a number to each of `nodes` that lacks one. The transaction is empty if there
 /// is no such node.
 ///
-/// # Errors
 /// Fails if the numbers run out.
 pub fn allocate(state: &State, nodes: &BTreeSet<NodeId>) -> Result<Transaction, OverlayFull> {
     let mut transaction = Transaction::new();
@@ -75,12 +74,10 @@ pub fn allocate(state: &State, nodes: &BTreeSet<NodeId>) -> Result<Transaction, 
 /// The reason that a subnet cannot be the overlay subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OverlayError {
-    /// The subnet overlaps a network.
     #[error("overlay subnet {subnet} overlaps {network_subnet} of network {network}: choose another")]
     Overlap {
         /// The requested overlay subnet.
         subnet: Subnet,
-        /// The network's subnet.
         network_subnet: Subnet,
         /// The network's name.
         network: String,
@@ -114,7 +111,6 @@ pub enum OverlayError {
          so it must be a /{ENCRYPTED_PREFIX_MAX} or larger"
     )]
     TooSmallForEncryption {
-        /// The overlay subnet.
         subnet: Subnet,
         /// The encrypted network's name.
         network: String,
@@ -124,7 +120,6 @@ pub enum OverlayError {
 /// Validates that `subnet` is large enough for the nodes' WireGuard addresses, which the encrypted `network`
 /// needs.
 ///
-/// # Errors
 /// Fails if the subnet is too small.
 pub fn validate_encrypted(subnet: Subnet, network: &str) -> Result<(), OverlayError> {
     if subnet.prefix() <= ENCRYPTED_PREFIX_MAX {
@@ -138,7 +133,6 @@ pub fn validate_encrypted(subnet: Subnet, network: &str) -> Result<(), OverlayEr
 
 /// Validates `subnet` as the cluster's overlay subnet.
 ///
-/// # Errors
 /// Fails if it overlaps a network or a host, or is too small for a node's number or for an encrypted network.
 pub fn validate_subnet(state: &State, subnet: Subnet) -> Result<(), OverlayError> {
     for network in state.networks() {
@@ -174,7 +168,6 @@ pub fn validate_subnet(state: &State, subnet: Subnet) -> Result<(), OverlayError
 }
 
 /// Returns how many overlay numbers fit in `subnet`.
-#[must_use]
 pub fn size(subnet: Subnet) -> u16 {
     let usable = subnet.size().saturating_sub(2);
     // In a /16, the highest number would have the broadcast address inside WireGuard.

@@ -57,7 +57,6 @@ impl AddressPools {
     /// Allocates an address on each of `networks` for a task on `node`, and a block wherever the node has
     /// none. Allocates on all the networks or on none.
     ///
-    /// # Errors
     /// Fails with the first network that has no free address or block.
     pub fn allocate(
         &mut self,
@@ -137,7 +136,6 @@ impl AddressPools {
 
     /// Returns the earliest time at which an address leaves quarantine on a network where an allocation
     /// failed in this step.
-    #[must_use]
     pub fn frees_at(&self) -> Option<Timestamp> {
         self.frees_at
     }
@@ -151,7 +149,6 @@ impl AddressPools {
     }
 
     /// Returns one transaction per changed network. They must be applied before the transactions that depend on them.
-    #[must_use]
     pub fn transactions(&self) -> Vec<Transaction> {
         let changed = self.loaded.values().filter(|pool| pool.is_changed());
         changed

@@ -20,12 +20,10 @@ pub const AUTOMATIC_LAST: u16 = 32_767;
 /// The reason that a service cannot publish its ports.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PortError {
-    /// Another service already publishes the port.
     #[error("port {port}/{protocol} is already published by service {name}: choose another port")]
     InUse {
         /// The published port.
         port: u16,
-        /// The port's protocol.
         protocol: Protocol,
         /// The name of the service that publishes the port.
         name: String,
@@ -35,7 +33,6 @@ pub enum PortError {
     Duplicate {
         /// The published port.
         port: u16,
-        /// The port's protocol.
         protocol: Protocol,
     },
     /// One service publishes the port in ingress mode and the other in host mode.
@@ -46,7 +43,6 @@ pub enum PortError {
     ModeConflict {
         /// The published port.
         port: u16,
-        /// The port's protocol.
         protocol: Protocol,
         /// The other service's publish mode, as a phrase for the message.
         mode: &'static str,
@@ -68,7 +64,6 @@ pub enum PortError {
 /// automatic number that `before` has for the same protocol and container port, or else gets the lowest free
 /// one.
 ///
-/// # Errors
 /// Fails if a port is in use or listed twice, or if the automatic range is exhausted.
 pub fn allocate(
     state: &State,
@@ -122,7 +117,6 @@ pub fn allocate(
 /// Validates that no port is published in ingress mode by one service and in host mode by another. The
 /// scheduler handles conflicts between two host-mode ports.
 ///
-/// # Errors
 /// Fails with the name of the conflicting service.
 pub fn validate_host_mode(
     state: &State,
@@ -167,7 +161,6 @@ pub fn validate_host_mode(
 
 /// Returns whether any two services need the same port. Scans the services and does not rely on the port
 /// index.
-#[must_use]
 pub fn has_conflict(state: &State) -> bool {
     let mut published = BTreeSet::new();
     state

@@ -53,7 +53,6 @@ pub enum SubnetError {
         /// The requested subnet.
         subnet: Subnet,
     },
-    /// The gateway is not an address of the subnet.
     #[error(
         "gateway {gateway:?} of network {network} is not an address in its subnet {subnet}: omit the \
          gateway"
@@ -84,7 +83,6 @@ pub enum SubnetError {
         network: String,
         /// The requested subnet.
         subnet: Subnet,
-        /// The range that it overlaps.
         range: UsedRange,
     },
     /// The first host or the overlay uses a part of every range that the ingress network could get.
@@ -93,7 +91,6 @@ pub enum SubnetError {
          and resolvers, and of the overlay subnet: pass another --address-pool"
     )]
     NoIngressSubnet,
-    /// The address pools have no free subnet.
     #[error(
         "no /{prefix} is free in the address pools ({pools}) for network {network}: {networks} of {size} \
          are used by networks{routes}; pass --subnet, or add a pool with `shoal cluster update \
@@ -121,12 +118,10 @@ pub enum SubnetError {
 pub enum UsedRange {
     /// The subnet of another network.
     Network {
-        /// The network's name.
         name: String,
         /// The network's subnet.
         subnet: Subnet,
     },
-    /// The cluster's overlay subnet.
     Overlay(Subnet),
     /// A route on a host.
     Route {
@@ -137,9 +132,7 @@ pub enum UsedRange {
     },
     /// The address of a node.
     Node {
-        /// The node's hostname.
         hostname: String,
-        /// Its address.
         address: Ipv4Addr,
     },
 }
@@ -160,7 +153,6 @@ impl std::fmt::Display for UsedRange {
 ///
 /// If a route covers all the pools, as one to 10.0.0.0/8 may, the subnet only avoids the host's single addresses.
 ///
-/// # Errors
 /// Fails if there is no such subnet.
 pub fn ingress(cluster_spec: &ClusterSpec, on_host: &[Subnet]) -> Result<Network, SubnetError> {
     let first_clear_of = |prefix_min: u8| {
@@ -187,7 +179,6 @@ pub fn ingress(cluster_spec: &ClusterSpec, on_host: &[Subnet]) -> Result<Network
 /// Returns the subnet for a new network: the requested one, or else the next free subnet in the address
 /// pools. The search starts after the newest network's subnet, so a recently released subnet is reused last.
 ///
-/// # Errors
 /// Fails if the requested subnet or gateway is invalid, the subnet is out of range or in use, or the pools
 /// are exhausted.
 pub fn allocate(state: &State, spec: &NetworkSpec) -> Result<Subnet, SubnetError> {
@@ -266,7 +257,6 @@ fn candidates(cluster_spec: &ClusterSpec) -> impl Iterator<Item = Subnet> + '_ {
 }
 
 /// Returns how many subnets of the address pools are unavailable, or `None` if there are no pools.
-#[must_use]
 pub fn usage(state: &State) -> Option<Usage> {
     let cluster_spec = state.cluster_spec();
     let ranges_in_use = used_ranges(state);
@@ -344,7 +334,6 @@ fn used_ranges(state: &State) -> BTreeMap<Subnet, UsedRange> {
 }
 
 /// Returns the address or the route of a host that overlaps `subnet`, if any.
-#[must_use]
 pub fn used_by_a_host(state: &State, subnet: Subnet) -> Option<UsedRange> {
     let mut ranges = used_ranges(state);
     ranges.retain(|range, user| match user {
@@ -358,7 +347,6 @@ pub fn used_by_a_host(state: &State, subnet: Subnet) -> Option<UsedRange> {
 
 /// Describes the network or the overlay subnet that contains a host's `address`, and how to move it. Returns `None`
 /// if there is none.
-#[must_use]
 pub fn covering(state: &State, address: Ipv4Addr) -> Option<String> {
     let overlay = state.cluster_spec().overlay_subnet;
     if overlay.contains(address) {

@@ -13,7 +13,6 @@ use crate::state::State;
 const PER_KIND_MAX: usize = 20;
 
 /// Returns all address warnings.
-#[must_use]
 pub fn warnings(state: &State) -> Vec<String> {
     let mut warnings: Vec<String> = pool_warning(state).into_iter().collect();
     extend_bounded(

@@ -59,9 +59,7 @@ pub struct AssignmentConfig {
     /// The service's name, used in container names, labels and placeholders. Empty once the service is
     /// deleted.
     pub service_name: String,
-    /// The service's labels.
     pub service_labels: BTreeMap<String, String>,
-    /// The stack's name.
     pub stack_name: Option<String>,
     /// The number of the task's revision.
     pub revision_number: u64,
@@ -80,7 +78,6 @@ pub struct AssignmentConfig {
 
 impl Assignment {
     /// Returns whether an agent of this level knows all of the task's options, or only has to stop the task.
-    #[must_use]
     pub fn is_supported_at(&self, agent_level: u32) -> bool {
         !self.task.plan.desired.wants_to_run()
             || level::missing_at(agent_level, &self.config.template).is_none()
@@ -88,7 +85,6 @@ impl Assignment {
 }
 
 /// Computes the complete assignment set of `node`.
-#[must_use]
 pub fn assignments_for(state: &State, node: NodeId) -> AssignmentSet {
     let mut configs = ConfigCache::new();
     let tasks = state.tasks_on_node(node);
@@ -131,7 +127,6 @@ pub(super) fn networks_used(tasks: &BTreeMap<TaskId, Assignment>) -> BTreeSet<Ne
 impl Assignment {
     /// Returns whether both assignments have the same desired state. Ignores the task status, so an agent's
     /// own reports are not echoed back to it.
-    #[must_use]
     pub fn has_same_config(&self, other: &Self) -> bool {
         self.task.id == other.task.id && self.task.plan == other.task.plan && self.config == other.config
     }

@@ -23,7 +23,6 @@ pub struct ChangeSet<'e> {
     pub(super) plan_changes: Vec<(NodeId, TaskId)>,
     /// Services with a changed name, stack, labels or credentials.
     pub(super) metadata_changes: BTreeSet<ServiceId>,
-    /// Network events.
     pub(super) networks: Vec<&'e StateEvent>,
     /// Events that may change a network view.
     pub(super) views: Vec<&'e StateEvent>,
@@ -32,7 +31,6 @@ pub struct ChangeSet<'e> {
 impl<'e> ChangeSet<'e> {
     /// Classifies the events that concern the node with this view. Returns `None` if its whole set must be
     /// recomputed.
-    #[must_use]
     pub fn from_batches(batches: &'e [Arc<EventBatch>], view: &View) -> Option<Self> {
         let mut changes = Self::default();
         for event in batches.iter().flat_map(|batch| batch.relevant_to(view)) {

@@ -11,11 +11,8 @@ use crate::state::State;
 /// One version of a secret or config that a task uses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ContentRef {
-    /// The version's id.
     pub version: VersionId,
-    /// Digest of the data.
     pub digest: Digest,
-    /// Size of the data.
     pub size_bytes: u64,
     /// Whether the data is a template that the agent renders.
     pub form: ContentForm,
@@ -23,7 +20,6 @@ pub struct ContentRef {
 
 /// Returns the secret and config versions that `container` uses, sorted and deduplicated. Skips versions that
 /// are missing from the state.
-#[must_use]
 pub fn contents_of(state: &State, container: &ContainerSpec) -> Vec<ContentRef> {
     let secrets = container.secrets.iter().filter_map(|reference| {
         let secret = state.secret(reference.secret?)?;
@@ -41,7 +37,6 @@ pub fn contents_of(state: &State, container: &ContainerSpec) -> Vec<ContentRef> 
 
 /// Returns the digest of `version` if `node` may fetch it: a non-terminal task on the node uses it and should
 /// run.
-#[must_use]
 pub fn may_fetch(state: &State, node: NodeId, version: VersionId) -> Option<Digest> {
     state
         .tasks_on_node(node)

@@ -21,7 +21,6 @@ use crate::state::{Object, State, StateEvent};
 /// The changes between a node's assignment sets at two log indexes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AssignmentDiff {
-    /// The cluster id.
     pub cluster: Option<ClusterId>,
     /// The cluster's incarnation in the newer set.
     pub incarnation: u64,
@@ -43,7 +42,6 @@ pub struct AssignmentDiff {
 
 impl AssignmentDiff {
     /// Computes the diff from `old` to `new`.
-    #[must_use]
     pub fn between(old: &AssignmentSet, new: &AssignmentSet) -> Self {
         let is_changed = |task: &&Assignment| {
             old.tasks
@@ -65,7 +63,6 @@ impl AssignmentDiff {
 
     /// Returns whether the diff has no changes. An empty diff need not be sent; its index only has to be
     /// acknowledged on the node's behalf.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.tasks.is_empty()
             && self.removed_tasks.is_empty()

@@ -49,7 +49,6 @@ pub struct HeartbeatPolicy {
 }
 
 impl HeartbeatPolicy {
-    #[must_use]
     pub fn of(state: &State) -> Self {
         Self::new(state.cluster_spec(), state.node_count())
     }
@@ -58,7 +57,6 @@ impl HeartbeatPolicy {
     ///
     /// After a failover all agents connect at once, and a heartbeat queues behind their handshakes. An agent whose
     /// heartbeat times out opens yet another session, so with too short a period the queue does not drain.
-    #[must_use]
     pub fn new(spec: &ClusterSpec, nodes: usize) -> Self {
         let scaled_ms = nodes as u64 / NODES_PER_PERIOD_SECOND * 1_000;
         Self {
@@ -74,7 +72,6 @@ impl HeartbeatPolicy {
     }
 
     /// Returns how long a node may go without a heartbeat before it is down.
-    #[must_use]
     pub fn timeout_ms(self) -> u64 {
         self.period_ms.saturating_mul(u64::from(self.misses))
     }
@@ -82,7 +79,6 @@ impl HeartbeatPolicy {
 
 /// Returns the epoch of a node's new session and the change to propose for it. The change marks the node
 /// ready and invalidates reports from earlier sessions.
-#[must_use]
 pub fn start_session(node: &Node, start: SessionStart, now: Timestamp) -> (u64, Change) {
     let epoch = node.status.epoch + 1;
     let status = NodeStatus {
@@ -103,7 +99,6 @@ pub fn start_session(node: &Node, start: SessionStart, now: Timestamp) -> (u64, 
 }
 
 /// Checks every node. Returns the node state changes and the earliest deadline.
-#[must_use]
 pub fn decide(state: &State, seen: &Seen, now: Timestamp) -> ReconcileStep {
     let mut step = ReconcileStep::default();
     // Both are sorted by id, and a merge is faster than a lookup for each node.

@@ -37,7 +37,6 @@ pub enum ContainerDecision {
 ///   task's id. The task was then either deleted or never existed.
 /// - If the incarnations differ because of a restore or recovery, or the task is a stray (see [`is_stray`]),
 ///   it is kept until an operator requests a purge.
-#[must_use]
 pub fn decide(
     state: &State,
     node: NodeId,
@@ -51,7 +50,6 @@ pub fn decide(
 }
 
 /// Returns whether an unknown task was created in the period for which a recovery lost the log.
-#[must_use]
 pub fn is_stray(state: &State, id: TaskId) -> bool {
     let recovery = state.cluster().and_then(|cluster| cluster.recovery);
     let in_gap = matches!(recovery, Some(Recovery::Gap { since, until }) if (since..=until).contains(&id.created_at()));

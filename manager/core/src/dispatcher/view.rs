@@ -42,7 +42,6 @@ const SHORT_ID_CHARS: usize = 12;
 const DETAILS_LEVEL: u32 = level::THIRD;
 
 /// Computes the complete network view of `node`.
-#[must_use]
 pub fn view_for(state: &State, node: NodeId) -> View {
     let builder = ViewBuilder::new(state, node);
     let mut view = View::new(node, overlay(state));
@@ -64,21 +63,18 @@ pub fn view_for(state: &State, node: NodeId) -> View {
 }
 
 /// Returns the network over which the routing mesh forwards published ports to the tasks of `template`.
-#[must_use]
 pub fn mesh_network(state: &State, template: &TaskTemplate) -> Option<NetworkId> {
     let networks = attached_networks(template).filter_map(|id| state.network(id));
     default_route_network(networks.map(AsRef::as_ref)).map(|network| network.id)
 }
 
 /// Returns whether a node with this view may send new connections to `task`.
-#[must_use]
 pub fn routes_to(view: &View, task: TaskId) -> bool {
     view.endpoints.get(&task).is_some_and(is_routable)
 }
 
 /// Returns whether any node may send new connections to `task`. Checking the task's own node is enough,
 /// because its view has all of the task's addresses.
-#[must_use]
 pub fn receives_traffic(state: &State, task: &Task) -> bool {
     let (Some(node), Some(service)) = (task.plan.node, state.service(task.plan.service)) else {
         return false;

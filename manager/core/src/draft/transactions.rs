@@ -26,7 +26,6 @@ impl Draft<'_> {
     ///
     /// Networks come first, because tasks depend on the address blocks allocated there. Services come last,
     /// because the slot transactions are guarded by the old service version.
-    #[must_use]
     pub fn into_transactions(mut self) -> Vec<Transaction> {
         self.release_addresses();
         // Build one transaction per slot from its tasks, its record and its new volumes.

@@ -15,7 +15,6 @@ use crate::text;
 
 impl ExplainContext<'_> {
     /// Explains a node. Returns `None` if it does not exist.
-    #[must_use]
     pub fn explain_node(&self, id: NodeId) -> Option<Explanation> {
         let node = self.state.node(id)?;
         let mut explanation = Explanation {

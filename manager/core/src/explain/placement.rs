@@ -26,9 +26,7 @@ const NODE_RESULTS_MAX: usize = 200;
 /// The result of running the scheduler's filters for one task on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeFilterResult {
-    /// The node's id.
     pub node: NodeId,
-    /// The node's name.
     pub name: String,
     /// All obstacles. Empty if the node can accept the task.
     pub obstacles: Vec<Obstacle>,

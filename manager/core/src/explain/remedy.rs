@@ -54,9 +54,7 @@ pub enum SuggestedChange {
 pub struct NodeEdit {
     /// Whether to set the availability to active.
     pub activate: bool,
-    /// Labels to set.
     pub labels_add: BTreeMap<String, String>,
-    /// Labels to remove.
     pub labels_rm: BTreeSet<String>,
 }
 
@@ -232,7 +230,6 @@ impl NodeEdit {
 }
 
 impl ServiceEdit {
-    /// Applies the edit to `template`.
     pub fn apply(&self, template: &mut TaskTemplate) {
         let placement = &mut template.placement;
         placement

@@ -21,7 +21,6 @@ pub const RESOURCE_KINDS: [ResourceKind; 3] = [ResourceKind::Cpus, ResourceKind:
 /// A resource of which a node has too little for a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shortfall {
-    /// The resource kind.
     pub kind: ResourceKind,
     /// The amount that the task needs.
     pub needed: u64,
@@ -35,7 +34,6 @@ pub struct Shortfall {
 
 impl ResourceKind {
     /// Returns the amount of this kind in `resources`.
-    #[must_use]
     pub const fn get(self, resources: &Resources) -> u64 {
         match self {
             Self::Cpus => resources.nano_cpus,
@@ -54,7 +52,6 @@ impl ResourceKind {
     }
 
     /// Formats an amount with its unit but without the resource name, such as `512 MiB`.
-    #[must_use]
     pub fn format(self, amount: u64) -> String {
         match self {
             Self::Cpus => format_decimal(amount, 1_000_000_000),
@@ -64,7 +61,6 @@ impl ResourceKind {
     }
 
     /// Rounds down to a value that an operator would type: whole MiB, or hundredths of a core.
-    #[must_use]
     pub const fn round_down(self, amount: u64) -> u64 {
         let step = match self {
             Self::Cpus => 10_000_000,

@@ -12,7 +12,6 @@ use crate::status::StatusEvaluator;
 use crate::text;
 
 /// Describes what a restore of the state in `backup` starts, and which later changes it undoes.
-#[must_use]
 pub fn restore_effects(backup: &State) -> String {
     let services = backup.services().filter(|service| service.removed_at.is_none());
     let mut starting: Vec<String> = services

@@ -26,7 +26,6 @@ use crate::text;
 
 impl ExplainContext<'_> {
     /// Explains a service. Returns `None` if it does not exist.
-    #[must_use]
     pub fn explain_service(&self, id: ServiceId) -> Option<Explanation> {
         let service = self.state.service(id)?;
         let status = self.status().service(service);

@@ -17,7 +17,6 @@ use crate::text;
 
 impl ExplainContext<'_> {
     /// Explains a task. Returns `None` if it does not exist.
-    #[must_use]
     pub fn explain_task(&self, id: TaskId) -> Option<Explanation> {
         let task = self.state.task(id)?;
         let mut explanation = Explanation {
@@ -124,7 +123,6 @@ fn hold_reason(ctx: &ExplainContext<'_>, task: &Task) -> Option<String> {
 
 /// Describes the crash loop that delays a task: the number of crashes and the time until the next start.
 /// Returns `None` if there is none.
-#[must_use]
 pub fn crash_loop(state: &State, task: &Task, now: Timestamp) -> Option<String> {
     let until = restart::delayed_until(task, now).filter(|_| task.plan.desired == DesiredState::Ready)?;
     let slot = state.slot(task.plan.service, task.plan.slot)?;

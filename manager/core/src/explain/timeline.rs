@@ -23,7 +23,6 @@ const ENTRIES_MAX: usize = 20;
 /// Maximum number of revisions in a service's timeline.
 const REVISIONS_MAX: usize = 3;
 
-/// One entry in the timeline.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TimelineEntry {
     /// The cluster time of the event.

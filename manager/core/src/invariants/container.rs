@@ -12,7 +12,6 @@ use super::{Violation, violations};
 use crate::state::State;
 
 /// Checks the containers running on `node`. `running` maps each task to its containers.
-#[must_use]
 pub fn check_containers(
     state: &State,
     node: NodeId,

@@ -11,7 +11,6 @@ use super::version::status_version;
 use crate::state::{Applied, Guard, Object, ObjectKey, Proposal, State};
 
 /// Returns a violation for each guard that failed although its transaction was applied.
-#[must_use]
 pub fn check_guards(before: &State, proposal: &Proposal, applied: &Applied) -> Vec<Violation> {
     if applied.repeated {
         return Vec::new();

@@ -9,7 +9,6 @@ use super::{Violation, violations};
 use crate::state::State;
 
 /// Returns a violation for each task that differs between two states that should have the same tasks.
-#[must_use]
 pub fn check_untouched(before: &State, after: &State) -> Vec<Violation> {
     let mut messages = Vec::new();
     for (old_task, new_task) in after.tasks_since(before) {

@@ -63,7 +63,6 @@ pub type Permitted = Result<(), Denial>;
 
 impl<'a> Permissions<'a> {
     /// Creates a checker for the operator's rights in `state`.
-    #[must_use]
     pub const fn new(state: &'a State, operator: &'a Operator) -> Self {
         Self {
             state,
@@ -84,7 +83,6 @@ impl<'a> Permissions<'a> {
 
     /// Checks every change of a planned write.
     ///
-    /// # Errors
     /// Returns the first change that the operator may not make.
     pub fn check_transaction(self, transaction: &'a Transaction) -> Permitted {
         let planned = &transaction.changes;
@@ -100,7 +98,6 @@ impl<'a> Permissions<'a> {
 
     /// Checks that the operator may manage the stack with this name, which need not exist.
     ///
-    /// # Errors
     /// Fails if the name matches none of its patterns.
     pub fn check_stack(&self, name: &str) -> Permitted {
         self.check_owner(&format!("stack {name}"), Some(name))
@@ -109,7 +106,6 @@ impl<'a> Permissions<'a> {
     /// Checks that an object belongs to the operator's stacks, so that it may see the object's logs and
     /// confidential values.
     ///
-    /// # Errors
     /// Fails if the object has another owner, does not exist, or is a secret or config of a service with host
     /// access that the operator lacks.
     pub fn check_managed(&self, key: &ObjectKey) -> Permitted {
@@ -124,7 +120,6 @@ impl<'a> Permissions<'a> {
 
     /// Checks that the operator may change a service, with any of the templates that its tasks may run.
     ///
-    /// # Errors
     /// Fails if the service has another owner, or uses something for which the operator has no grant.
     pub fn check_service(&self, service: &Service) -> Permitted {
         let unfinished = service
@@ -155,7 +150,6 @@ impl<'a> Permissions<'a> {
 
     /// Checks that the operator may run a command in a task of `service` that was created from `template`.
     ///
-    /// # Errors
     /// Fails like [`Self::check_service`], and for a privileged command without a grant.
     pub fn check_exec(&self, service: &Service, template: &TaskTemplate, is_privileged: bool) -> Permitted {
         self.check_service(service)?;
@@ -168,7 +162,6 @@ impl<'a> Permissions<'a> {
 
     /// Checks that the operator may delete a volume: the volume is its own, and it could mount it.
     ///
-    /// # Errors
     /// Fails if the volume has another owner, binds a host directory, or is used by a service with host access.
     pub fn check_volume(&self, name: &str) -> Permitted {
         let (object, owner) = (format!("volume {name}"), self.owner_of_name(name));
@@ -180,7 +173,6 @@ impl<'a> Permissions<'a> {
 
     /// Checks that the operator may use the cluster's credentials for the registry of `image`, if it has any.
     ///
-    /// # Errors
     /// Fails if the operator has no grant for that registry.
     pub fn check_image(&self, image: &str) -> Permitted {
         self.check_grants(
@@ -190,7 +182,6 @@ impl<'a> Permissions<'a> {
     }
 
     /// Returns whether the operator may use and replace the cluster's credentials for the registry `host`.
-    #[must_use]
     pub fn has_registry(&self, host: &str) -> bool {
         let requirement = RequiredGrant::new("the cluster's credentials", GrantKind::Registry, host);
         self.check_grants(host, vec![requirement]).is_ok()
@@ -213,7 +204,6 @@ impl<'a> Permissions<'a> {
 
     /// Checks that the operator may upload an image to nodes under this reference (`stack deploy --ship`).
     ///
-    /// # Errors
     /// Fails unless the tag ends with an image id and only the operator's own services use it. Any other tag
     /// could be one that another stack runs now or later.
     pub fn check_shipped_image(&self, image: &str) -> Permitted {
@@ -342,7 +332,6 @@ impl<'a> Permissions<'a> {
 
     /// Checks that the operator has every grant that `object` needs.
     ///
-    /// # Errors
     /// Fails with the command that gives the missing grants.
     pub fn check_grants(&self, object: &str, mut required: Vec<RequiredGrant>) -> Permitted {
         required.retain(|requirement| !self.operator.rights.is_granted(&requirement.grant));
@@ -371,7 +360,6 @@ fn admin_only(object: String) -> Denial {
 }
 
 /// Returns an object's kind and name, such as `secret shop_key`.
-#[must_use]
 pub fn describe(object: &Object) -> String {
     let kind = object.key().kind();
     match object {

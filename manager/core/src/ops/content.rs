@@ -19,7 +19,6 @@ pub use versions::{BlobCheck, not_uploaded};
 
 /// Adds a new secret or config with its first version to `transaction`.
 ///
-/// # Errors
 /// Fails if the data was not uploaded or is too large.
 pub fn put_new<I: ContentId>(
     transaction: &mut Transaction,

@@ -29,7 +29,6 @@ pub enum DepartureStep {
 
 /// Returns the step that is due for a node. A manager's removal takes both steps. `member_id` is the node's id in the
 /// Raft membership, which the node itself lacks after an interrupted join.
-#[must_use]
 pub fn departure_step(
     state: &State,
     node: &Arc<Node>,
@@ -65,7 +64,6 @@ fn is_ready_for_deletion(state: &State, node: &Node) -> bool {
 
 /// Returns the node as it is after its manager has left the Raft group: a worker, with its manager keys
 /// revoked.
-#[must_use]
 pub fn demoted(node: &Node) -> Node {
     let mut next = node.clone();
     next.plan.role = NodeRole::Worker;
@@ -91,7 +89,6 @@ pub fn delete_node(transaction: &mut Transaction, state: &State, node: &Arc<Node
 
 /// Deletes blobs that have been unused for an hour, and tokens that expired more than `TOKEN_GRACE_MS` ago.
 /// Blobs expire in cluster time, and tokens by the leader's system clock.
-#[must_use]
 pub fn collect_garbage(state: &State, now: Timestamp, system_now: Timestamp) -> Transaction {
     let (due, _) = state.expired_blobs(now);
     let mut transaction = Transaction::new();

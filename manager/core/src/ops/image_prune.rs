@@ -39,7 +39,6 @@ impl PruneSchedule {
 }
 
 /// Returns whether the node's agent supports the image requests. Level 1 agents do not.
-#[must_use]
 pub fn supports_image_requests(node: &Node) -> bool {
     node.status
         .description

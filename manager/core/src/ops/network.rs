@@ -18,7 +18,6 @@ use crate::state::{State, Transaction, fold_name};
 
 /// Validates `spec` and builds a new network with its subnet.
 ///
-/// # Errors
 /// Fails if the name is reserved, if no suitable subnet is available, or if the network is encrypted and the
 /// overlay subnet is too small.
 pub fn create(
@@ -51,7 +50,6 @@ pub fn create(
 /// Plans the start of the ingress network's move to `to`. The transaction is empty if the network is already
 /// there, or on its way.
 ///
-/// # Errors
 /// Fails if the subnet is in use or too small, or if the restart of the tasks would bypass a paused update or a
 /// release.
 pub fn move_ingress(state: &State, to: Subnet) -> Result<Transaction, PlanError> {

@@ -29,13 +29,10 @@ const LAST_USE_INTERVAL_MS: u64 = 60_000;
 pub struct OperatorUpdate {
     /// The new name.
     pub name: Option<String>,
-    /// The new role.
     pub role: Option<OperatorRole>,
     /// The new stack patterns.
     pub stacks: Option<BTreeSet<String>>,
-    /// Grants to give.
     pub grants_add: BTreeSet<Grant>,
-    /// Grants to withdraw.
     pub grants_rm: BTreeSet<Grant>,
     /// The time until access ends, or zero for never.
     pub expires_in_ms: Option<u64>,
@@ -43,7 +40,6 @@ pub struct OperatorUpdate {
 
 /// Plans a new operator, whose one-use token has the digest `secret`.
 ///
-/// # Errors
 /// Fails if the name is in use, the rights are inconsistent, or the cluster has too many operators.
 pub fn add(
     plan: &mut PlanContext<'_>,
@@ -66,7 +62,6 @@ pub fn add(
 
 /// Plans an update. The transaction is empty if the operator already has these settings.
 ///
-/// # Errors
 /// Fails if the operator is revoked, the name is in use, or the rights are inconsistent.
 pub fn update(
     plan: &PlanContext<'_>,
@@ -84,7 +79,6 @@ pub fn update(
 
 /// Plans a new one-use token, which ends the operator's current certificate.
 ///
-/// # Errors
 /// Fails if the operator is revoked, has expired or has no name.
 pub fn replace_token(
     plan: &PlanContext<'_>,
@@ -104,7 +98,6 @@ pub fn replace_token(
 }
 
 /// Plans a revocation. The transaction is empty if the operator is already revoked.
-#[must_use]
 pub fn revoke(plan: &PlanContext<'_>, stored: &Operator) -> Transaction {
     let mut transaction = Transaction::new();
     if stored.revoked_at.is_none() {
@@ -119,7 +112,6 @@ pub fn revoke(plan: &PlanContext<'_>, stored: &Operator) -> Transaction {
 /// Makes `transaction` depend on an admin who can still connect afterwards, so that two admins cannot remove each other
 /// at the same time.
 ///
-/// # Errors
 /// Fails if the transaction changes an operator or the shared access, and no such admin would remain.
 pub fn keep_an_admin(plan: &PlanContext<'_>, transaction: &mut Transaction) -> Result<(), PlanError> {
     // Looks up the version of an object that the transaction writes.
@@ -171,7 +163,6 @@ pub fn keep_an_admin(plan: &PlanContext<'_>, transaction: &mut Transaction) -> R
 }
 
 /// Returns whether a call at `now` should be recorded as the operator's last use.
-#[must_use]
 pub fn is_use_due(operator: &Operator, now: Timestamp) -> bool {
     let last = operator.last_use.as_ref();
     last.is_none_or(|last| now.ms_since(last.at) >= LAST_USE_INTERVAL_MS)
@@ -179,7 +170,6 @@ pub fn is_use_due(operator: &Operator, now: Timestamp) -> bool {
 
 /// Plans the record of a call by the holder of `key`. An unknown operator is a context that was created with the
 /// shared token, and is added to the list. The transaction is empty if there is nothing to write.
-#[must_use]
 pub fn record_use(state: &State, id: OperatorId, key: Digest, last_use: LastUse) -> Transaction {
     let (mut transaction, mut operator) = match (state.operator(id), insertion_transaction(state)) {
         (Some(stored), _) if is_use_due(stored, last_use.at) => (Transaction::new(), Operator::clone(stored)),

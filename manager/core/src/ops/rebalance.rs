@@ -47,7 +47,6 @@ pub struct RebalancePlan {
 /// The move of one task to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TaskMove {
-    /// The task to move.
     pub task: TaskId,
     /// The task's current node.
     pub from: NodeId,
@@ -68,7 +67,6 @@ enum BalanceGoal {
 ///
 /// No task moves twice. Tasks are left in place if they have persistent data, are being updated, or are not
 /// running.
-#[must_use]
 pub fn rebalance(state: &State, now: Timestamp) -> RebalancePlan {
     let mut search = RebalanceSearch {
         nodes: NodeCache::new(state),
@@ -110,7 +108,6 @@ pub fn rebalance(state: &State, now: Timestamp) -> RebalancePlan {
 }
 
 /// Returns the moves that were requested and have not finished.
-#[must_use]
 pub fn moves_in_progress(state: &State) -> Vec<TaskMove> {
     let active = state.tasks().filter(|task| task.plan.desired.wants_to_run());
     let moves = active.filter_map(|task| {
@@ -125,7 +122,6 @@ pub fn moves_in_progress(state: &State) -> Vec<TaskMove> {
 
 /// Returns the transaction that requests `moves`. Each task keeps running until its replacement runs on the
 /// destination. Tasks that were stopped in the meantime are skipped.
-#[must_use]
 pub fn request_moves(state: &State, moves: &[TaskMove]) -> Transaction {
     let mut transaction = Transaction::new();
     for task_move in moves {

@@ -12,7 +12,6 @@ use crate::state::{State, Transaction};
 
 /// Plans the attachment of `node` to `network`. The transaction is empty if the node is already attached.
 ///
-/// # Errors
 /// Fails if the network is not attachable, or has no block left.
 pub fn attach(state: &State, node: &Node, network: &Network) -> Result<Transaction, PlanError> {
     if !network.spec.attachable {

@@ -51,7 +51,6 @@ pub fn users<'s>(state: &'s State, volume: &'s Volume) -> impl Iterator<Item = &
 
 /// Starts to move `volumes` to the node `to`. Skips a volume that is already being moved there.
 ///
-/// # Errors
 /// Fails if scheduling is paused, the destination is unavailable, a volume is being moved elsewhere, or a
 /// service that mounts one of the volumes could not run on the destination.
 pub fn begin(
@@ -99,7 +98,6 @@ pub fn begin(
 ///
 /// Returns the node's name for use in a command line, and the commands that remove those constraints. The
 /// name is the placeholder `NODE` if no other node is available.
-#[must_use]
 pub fn suggest_destination(state: &State, from: NodeId, services: &[&Service]) -> (String, Vec<String>) {
     let candidates = state
         .nodes()
@@ -167,7 +165,6 @@ fn validate_service(
 }
 
 /// Records that the copy is complete, and moves the slots that were bound to the source.
-#[must_use]
 pub fn complete(state: &State, volume: &Volume, relocation: &Relocation) -> Transaction {
     let mut transaction = Transaction::new();
     let slots = services(state, volume).flat_map(|(service, _)| state.slots_of(service.id));
@@ -203,7 +200,6 @@ pub fn needed_nodes(relocation: &Relocation) -> impl Iterator<Item = NodeId> {
 }
 
 /// Returns the error of a move whose current step needs a node that is down or removed.
-#[must_use]
 pub fn lost_node_error(state: &State, relocation: &Relocation) -> Option<String> {
     needed_nodes(relocation).find_map(|id| match state.node(id) {
         Some(node) => is_lost(node).then(|| format!("node {} is down", node.name())),
@@ -212,7 +208,6 @@ pub fn lost_node_error(state: &State, relocation: &Relocation) -> Option<String>
 }
 
 /// Records the result of a move's current step.
-#[must_use]
 pub fn finish_step(
     state: &State,
     volume: &Volume,
@@ -230,7 +225,6 @@ pub fn finish_step(
 }
 
 /// Returns the volume with its move marked as failed with `error`.
-#[must_use]
 pub fn fail(volume: &Volume, error: String) -> Volume {
     let failed = volume.relocation.clone().map(|relocation| Relocation {
         state: RelocationState::Failed(error),

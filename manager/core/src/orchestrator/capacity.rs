@@ -23,7 +23,6 @@ pub struct TentativeCapacity {
 
 impl TentativeCapacity {
     /// Takes over the node cache until [`Self::into_nodes`] is called.
-    #[must_use]
     pub fn new(nodes: NodeCache) -> Self {
         Self {
             nodes,
@@ -32,7 +31,6 @@ impl TentativeCapacity {
     }
 
     /// Returns the node cache, with all tentative reservations undone.
-    #[must_use]
     pub fn into_nodes(mut self, state: &State) -> NodeCache {
         self.nodes.refresh(state, &self.claimed.into_iter().collect());
         self.nodes

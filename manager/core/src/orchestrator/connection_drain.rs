@@ -31,7 +31,6 @@ use crate::state::predicates::{accepts_connections, is_reachable, would_accept_c
 pub const UNACKED_MAX: usize = 100;
 
 /// Returns whether every node that could send traffic to a draining task has acknowledged the drain.
-#[must_use]
 pub fn is_drain_acked(state: &State, seen: &Seen, task: &Task) -> bool {
     unacked(state, Some(seen), task).is_empty()
 }
@@ -40,7 +39,6 @@ pub fn is_drain_acked(state: &State, seen: &Seen, task: &Task) -> bool {
 ///
 /// If the service publishes ingress ports, these are all ready nodes. Otherwise they are the nodes with a
 /// task on one of the task's networks, plus the nodes with an address block of an attachable network.
-#[must_use]
 pub fn senders(state: &State, task: &Task) -> BTreeSet<NodeId> {
     let publishes =
         |service: &Service| service.removed_at.is_none() && !service.settings.ingress_ports.is_empty();

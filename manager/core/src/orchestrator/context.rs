@@ -50,7 +50,6 @@ pub enum TaskNodeState {
 
 impl TaskNodeState {
     /// Returns whether the task can remain on its node.
-    #[must_use]
     pub fn is_valid(&self) -> bool {
         *self == Self::Valid
     }
@@ -58,7 +57,6 @@ impl TaskNodeState {
 
 impl<'a> ServiceContext<'a> {
     /// Creates the context for a service. Returns `None` if its desired revision is missing from the state.
-    #[must_use]
     pub fn new(state: &'a State, service: &'a Arc<Service>) -> Option<Self> {
         let desired = state.revision(service.revision)?;
         Some(Self {
@@ -73,7 +71,6 @@ impl<'a> ServiceContext<'a> {
     /// Creates the context for the service's live replica set, which is the set of tasks that serves its
     /// traffic. Until a canary or blue-green release is promoted, that set keeps the revision from which the
     /// release started.
-    #[must_use]
     pub fn for_live_set(state: &'a State, service: &'a Arc<Service>) -> Option<Self> {
         let mut scope = Self::new(state, service)?;
         if let Some(rollout) = service.unpromoted_release().and(service.rollout.as_ref()) {
@@ -84,7 +81,6 @@ impl<'a> ServiceContext<'a> {
 
     /// Returns whether a task is up to date. It must have the desired template, under any revision number, or
     /// an equivalent template for its node.
-    #[must_use]
     pub fn is_up_to_date(&self, task: &Task) -> bool {
         self.has_desired_template(task.plan.revision) || self.is_equivalent_on_node(task)
     }
@@ -111,7 +107,6 @@ impl<'a> ServiceContext<'a> {
     }
 
     /// Returns whether a revision has the same template as the desired revision.
-    #[must_use]
     pub fn has_desired_template(&self, revision: RevisionId) -> bool {
         revision == self.desired.id
             || self
@@ -121,20 +116,17 @@ impl<'a> ServiceContext<'a> {
     }
 
     /// Returns the stored record of a slot if it must stay empty under the restart policy.
-    #[must_use]
     pub fn exhausted_slot(&self, key: SlotKey) -> Option<&'a Arc<Slot>> {
         let slot = self.state.slot(self.service.id, key);
         slot.filter(|slot| restart::is_exhausted(&self.service.settings.restart, slot))
     }
 
     /// Returns whether the service has one task per node.
-    #[must_use]
     pub fn is_global(&self) -> bool {
         is_global(self.service)
     }
 
     /// Returns the service's rollout if it is running.
-    #[must_use]
     pub fn running_rollout(&self) -> Option<&'a Rollout> {
         self.service
             .rollout
@@ -143,19 +135,16 @@ impl<'a> ServiceContext<'a> {
     }
 
     /// Returns whether the service's rollout is paused.
-    #[must_use]
     pub fn is_paused(&self) -> bool {
         rollout_state(self.service) == RolloutState::Paused
     }
 
     /// Returns the update or rollback policy, according to the direction of the latest rollout.
-    #[must_use]
     pub fn policy(&self) -> &'a UpdatePolicy {
         policy_of(self.service)
     }
 
     /// Returns the placement requirements of a revision, or `None` if the revision does not exist.
-    #[must_use]
     pub fn request(&self, revision: RevisionId) -> Option<Arc<PlacementRequest<'a>>> {
         let state = self.state;
         let mut requests = self.requests.borrow_mut();
@@ -172,7 +161,6 @@ impl<'a> ServiceContext<'a> {
 
     /// Returns the first local volume that pins a task to its node. The pin holds until an operator abandons
     /// the data.
-    #[must_use]
     pub fn pinning_volume(&self, task: &Task) -> Option<&'a str> {
         let slot = self.state.slot(task.plan.service, task.plan.slot)?;
         let revision = self.state.revision(task.plan.revision)?;
@@ -184,7 +172,6 @@ impl<'a> ServiceContext<'a> {
 
     /// Checks whether a task can remain on its node. A global task remains on a lost node, because no other
     /// node could replace it.
-    #[must_use]
     pub fn task_node_state(&self, task: &Task) -> TaskNodeState {
         let Some(id) = task.plan.node else {
             return TaskNodeState::Valid;
@@ -218,7 +205,6 @@ impl<'a> ServiceContext<'a> {
 
     /// Returns the node to which a rebalance moves the task. Returns `None` if there is no move, or if the
     /// target is no longer available or suitable.
-    #[must_use]
     pub fn move_target(&self, task: &Task) -> Option<NodeId> {
         let target = task.plan.moves_to.as_deref().copied();
         let target = target.filter(|target| task.plan.node != Some(*target))?;
@@ -234,7 +220,6 @@ impl<'a> ServiceContext<'a> {
     }
 
     /// Returns the reason why a task that should leave its node cannot, given that `volume` pins it there.
-    #[must_use]
     pub fn pinned_reason(&self, task: &Task, volume: &str) -> Option<Reason> {
         let id = task.plan.node?;
         let current_node_obstacle = match self.task_node_state(task) {

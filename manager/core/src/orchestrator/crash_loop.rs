@@ -38,7 +38,6 @@ pub fn record(slot: &mut Slot, ended: &Task, at: Timestamp) {
 }
 
 /// Returns the slot's failure streak if it is long enough to be a crash loop.
-#[must_use]
 pub fn detect(slot: &Slot) -> Option<CrashStreak> {
     slot.crashes
         .filter(|crashes| crashes.count >= CRASH_LOOP_THRESHOLD)
@@ -46,7 +45,6 @@ pub fn detect(slot: &Slot) -> Option<CrashStreak> {
 
 /// Returns the restart delay after a task of the slot ended by its own fault. There is no backoff if the
 /// policy limits the attempts, because that limit ends the loop.
-#[must_use]
 pub fn delay_ms(policy: &RestartPolicy, slot: &Slot) -> u64 {
     let Some(crashes) = detect(slot).filter(|_| policy.max_attempts == 0) else {
         return policy.delay_ms;
@@ -57,7 +55,6 @@ pub fn delay_ms(policy: &RestartPolicy, slot: &Slot) -> u64 {
 }
 
 /// Returns whether the slot is in a crash loop, and its next task waits for the end of a delay.
-#[must_use]
 pub fn is_backing_off(state: &State, slot: &Slot, now: Timestamp) -> bool {
     let mut tasks = state.tasks_of_slot(slot.service, slot.key);
     detect(slot).is_some() && tasks.any(|task| is_held(task, now))

@@ -36,7 +36,6 @@ enum DependencyState {
 }
 
 /// Returns a copy of `service` without the dependencies that are now met, or `None` if none of them is met.
-#[must_use]
 pub fn remove_met(state: &State, service: &Service, now: Timestamp) -> Option<Service> {
     let is_unmet = |dependency: &&Dependency| evaluate(state, service, dependency) != DependencyState::Met;
     let waits_for: Vec<Dependency> = service.waits_for.iter().filter(is_unmet).cloned().collect();
@@ -60,7 +59,6 @@ pub fn remove_met(state: &State, service: &Service, now: Timestamp) -> Option<Se
 ///
 /// Only the newly deployed template is blocked, so tasks of the previous one keep running and restarting. If
 /// the service has never run, all of its revisions are blocked.
-#[must_use]
 pub fn blocks_revision(state: &State, service: ServiceId, revision: RevisionId) -> bool {
     let waiting = state
         .service(service)
@@ -124,7 +122,6 @@ pub(super) fn blocks_rollout(draft: &mut Draft<'_>, scope: &ServiceContext<'_>) 
 }
 
 /// Returns whether any stored task of the service has ever run.
-#[must_use]
 pub fn has_run(state: &State, service: ServiceId) -> bool {
     let mut tasks = state.tasks_of_service(service);
     tasks.any(|task| task.status.running_since.is_some())
@@ -132,7 +129,6 @@ pub fn has_run(state: &State, service: ServiceId) -> bool {
 
 /// Returns the reason that the service is waiting. A dependency that needs an operator takes priority over
 /// one that is still pending.
-#[must_use]
 pub fn reason(state: &State, service: &Service) -> Option<Reason> {
     let is_stuck =
         |dependency: &&Dependency| matches!(evaluate(state, service, dependency), DependencyState::Stuck(_));
@@ -259,7 +255,6 @@ pub(crate) fn last_exhausted_task<'a>(scope: &ServiceContext<'a>) -> Option<&'a 
 }
 
 /// Returns a dependency path from the service `name` back to itself, if one exists.
-#[must_use]
 pub fn find_cycle_through(state: &State, name: &str, dependencies: &[Dependency]) -> Option<Vec<String>> {
     let extend_path = |path: &[String], edges: &[Dependency]| -> Vec<Vec<String>> {
         let longer = edges

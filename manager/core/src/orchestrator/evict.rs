@@ -38,7 +38,6 @@ fn limit(state: &State) -> Option<u32> {
 
 impl EvictionBudget {
     /// Computes the remaining budget from the evictions in the current window.
-    #[must_use]
     pub fn compute(state: &State, now: Timestamp) -> Self {
         let Some(limit) = limit(state) else {
             return Self::Unlimited;

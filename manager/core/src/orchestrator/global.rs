@@ -16,7 +16,6 @@ use crate::state::predicates::is_drained;
 ///
 /// An existing slot is kept while its node is down or paused. A new slot is created only on an available
 /// node.
-#[must_use]
 pub(super) fn desired_slots(scope: &ServiceContext<'_>, slots: &SlotMap<'_>) -> DesiredSlots {
     let mut desired = DesiredSlots::default();
     for node in scope.state.nodes() {

@@ -54,7 +54,6 @@ struct JobPlan {
 }
 
 /// Returns the desired state for a started task of this service: `Complete` for a job, otherwise `Running`.
-#[must_use]
 pub fn started_state(state: &State, service: ServiceId) -> DesiredState {
     match state.service(service) {
         Some(service) if service.settings.mode.is_job() => DesiredState::Complete,
@@ -64,7 +63,6 @@ pub fn started_state(state: &State, service: ServiceId) -> DesiredState {
 
 /// Returns whether a task records the completion of a job slot. Deleting such a task would make the slot run
 /// again.
-#[must_use]
 pub fn is_completion_record(state: &State, task: &Task) -> bool {
     let job_service = || {
         state
@@ -76,7 +74,6 @@ pub fn is_completion_record(state: &State, task: &Task) -> bool {
 }
 
 /// Returns the progress of a slot in the current iteration.
-#[must_use]
 pub fn stage(scope: &ServiceContext<'_>, slot_tasks: &SlotTasks<'_>, now: Timestamp) -> JobSlotStage {
     let iteration = scope.desired.id;
     if slot_tasks.all.iter().any(|task| is_done(task, iteration)) {

@@ -141,7 +141,6 @@ fn reap_check_revisions(draft: &mut Draft<'_>, service: &Service) {
 }
 
 /// Returns whether all of these tasks are terminal.
-#[must_use]
 pub fn all_terminal<'t>(mut tasks: impl Iterator<Item = &'t Arc<Task>>) -> bool {
     !tasks.any(|task| is_unfinished(task))
 }

@@ -91,7 +91,6 @@ pub(super) fn reconcile(
 }
 
 /// Returns whether a release controls the service's rollout, so that no rolling update may run.
-#[must_use]
 pub fn is_in_progress(service: &Service) -> bool {
     service.release.is_some() && rollout_state(service) != RolloutState::Completed
 }

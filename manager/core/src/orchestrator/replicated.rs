@@ -28,7 +28,6 @@ enum RemovalPriority {
 }
 
 /// Returns the desired slots of a service with this many replicas.
-#[must_use]
 pub(super) fn desired_slots(
     draft: &Draft<'_>,
     scope: &ServiceContext<'_>,

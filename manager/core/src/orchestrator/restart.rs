@@ -21,7 +21,6 @@ pub enum RestartDecision {
 
 /// Decides whether to replace an ended task. If the exit counts as an attempt, the caller must first record
 /// it in `slot`.
-#[must_use]
 pub fn decide(policy: &RestartPolicy, slot: Option<&Slot>, ended: &Task, now: Timestamp) -> RestartDecision {
     // The policy covers only exits that the task caused. A task ended by its host, the Engine or an operator
     // is always replaced, like a task on a lost node.
@@ -84,7 +83,6 @@ pub fn reset_attempts(slot: &mut Slot, revision: RevisionId) {
 }
 
 /// Returns whether the slot must stay empty under the current policy.
-#[must_use]
 pub fn is_exhausted(policy: &RestartPolicy, slot: &Slot) -> bool {
     match &slot.exhausted {
         None => false,
@@ -99,7 +97,6 @@ pub fn is_exhausted(policy: &RestartPolicy, slot: &Slot) -> bool {
 
 /// Returns the restart delay for the slot's next task, as its start time and its length in milliseconds.
 /// Returns `None` if the delay has passed.
-#[must_use]
 pub fn restart_delay(
     policy: &RestartPolicy,
     slot: Option<&Slot>,
@@ -111,14 +108,12 @@ pub fn restart_delay(
 }
 
 /// Returns the end of the task's restart delay, if it is still in the future.
-#[must_use]
 pub fn delayed_until(task: &Task, now: Timestamp) -> Option<Timestamp> {
     let (since, delay_ms) = task.plan.start_after()?;
     Some(since + delay_ms).filter(|until| *until > now)
 }
 
 /// Returns the task's reported reason for ending, or one built from its exit code and message.
-#[must_use]
 pub fn end_reason(task: &Task) -> Reason {
     let reported = task.status.reason.as_deref().cloned();
     reported.unwrap_or_else(|| Reason::TaskEnded {

@@ -85,14 +85,12 @@ impl<'a> SlotMap<'a> {
 }
 
 /// Returns all tasks of a service, sorted by slot and then oldest first.
-#[must_use]
 pub fn tasks_by_slot(state: &State, service: ServiceId) -> Vec<&Arc<Task>> {
     state.tasks_of_service(service).collect()
 }
 
 /// Returns the tasks of the service's live replica set, in the same order. This excludes the extra tasks of a
 /// canary or blue-green release.
-#[must_use]
 pub fn live_tasks<'a>(service: &Service, tasks: &[&'a Arc<Task>]) -> Vec<&'a Arc<Task>> {
     let is_live = |task: &&Arc<Task>| service.role_of(&task.plan) == TaskRole::Live;
     let mut live = tasks.to_vec();
@@ -101,7 +99,6 @@ pub fn live_tasks<'a>(service: &Service, tasks: &[&'a Arc<Task>]) -> Vec<&'a Arc
 }
 
 /// Returns the tasks of one slot. `tasks` must be sorted by slot.
-#[must_use]
 pub fn tasks_in<'t, 'a>(tasks: &'t [&'a Arc<Task>], slot: SlotKey) -> &'t [&'a Arc<Task>] {
     let first = tasks.partition_point(|task| task.plan.slot < slot);
     let end = tasks.partition_point(|task| task.plan.slot <= slot);
@@ -110,7 +107,6 @@ pub fn tasks_in<'t, 'a>(tasks: &'t [&'a Arc<Task>], slot: SlotKey) -> &'t [&'a A
 
 /// Classifies `tasks`, which must be sorted by slot. The result also includes exhausted slots that have no
 /// tasks.
-#[must_use]
 pub fn classify_slots<'a>(scope: &ServiceContext<'a>, tasks: &[&'a Arc<Task>]) -> SlotMap<'a> {
     let mut slots = SlotMap(Vec::with_capacity(tasks.len()));
     for slot_tasks in tasks.chunk_by(|task, next| task.plan.slot == next.plan.slot) {
@@ -163,7 +159,6 @@ impl<'a> SlotTasks<'a> {
     }
 
     /// Creates a slot without tasks.
-    #[must_use]
     pub fn empty(key: SlotKey) -> Self {
         Self {
             key,
@@ -187,14 +182,12 @@ impl<'a> SlotTasks<'a> {
     }
 
     /// Returns whether the main task is running.
-    #[must_use]
     pub fn is_running(&self) -> bool {
         self.main
             .is_some_and(|task| task.status.state == TaskState::Running)
     }
 
     /// Returns the newest task that should stop but is not terminal yet.
-    #[must_use]
     pub fn stopping_task(&self) -> Option<&'a Arc<Task>> {
         let stopping = |task: &&&Arc<Task>| !task.plan.desired.wants_to_run() && is_unfinished(task);
         self.all.iter().rev().find(stopping).copied()
@@ -202,7 +195,6 @@ impl<'a> SlotTasks<'a> {
 }
 
 /// Returns the predecessor that must stop before `task` may start.
-#[must_use]
 pub fn blocking_predecessor<'d>(draft: &'d Draft<'_>, task: &Task) -> Option<&'d Task> {
     let (replaced, _) = task.plan.replaces()?;
     unfinished_predecessor(draft, replaced, task.plan.inherits_from)
@@ -212,7 +204,6 @@ pub fn blocking_predecessor<'d>(draft: &'d Draft<'_>, task: &Task) -> Option<&'d
 ///
 /// The search continues only past tasks that never ran. It skips tasks on lost nodes, and the task
 /// `inherits`, because the agent itself waits for a task with an inherited reservation.
-#[must_use]
 pub fn unfinished_predecessor<'d>(
     draft: &'d Draft<'_>,
     replaced: TaskId,
@@ -235,7 +226,6 @@ pub fn unfinished_predecessor<'d>(
 }
 
 /// Returns how long a replacement waits for `task` to stop before it starts anyway.
-#[must_use]
 pub fn stop_timeout_ms(state: &State, task: &Task) -> u64 {
     let grace = state
         .template_of(task)

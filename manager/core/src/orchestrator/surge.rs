@@ -12,7 +12,6 @@ use crate::state::predicates::update_order;
 
 /// Returns whether `next` may start before its predecessor has stopped. `reason` is the reason for the
 /// replacement.
-#[must_use]
 pub fn may_start_first(state: &State, service: &Service, next: &Task, reason: &Reason) -> bool {
     // A task that reuses its predecessor's reservation cannot overlap with it, regardless of the update
     // order. Job tasks never overlap, because duplicate work is worse than late work.
@@ -28,14 +27,12 @@ pub fn may_start_first(state: &State, service: &Service, next: &Task, reason: &R
 
 /// Returns whether two tasks of this template may run at once during a move. A stop-first update order also
 /// forbids overlap in a move if both tasks could write to the same data.
-#[must_use]
 pub fn may_overlap(service: &Service, template: &TaskTemplate) -> bool {
     update_order(service) == UpdateOrder::StartFirst || !writes_data(template)
 }
 
 /// Returns whether the template has a writable mount that outlives the task: a named volume or a bind mount.
 /// A bind-mounted directory may be shared between nodes.
-#[must_use]
 pub fn writes_data(template: &TaskTemplate) -> bool {
     let mut mounts = template.container.mounts.iter();
     mounts.any(|mount| {

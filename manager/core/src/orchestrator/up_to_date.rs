@@ -11,7 +11,6 @@ use crate::state::State;
 
 /// Returns whether `task` has its service's desired template, or differs only in placement rules that its
 /// node satisfies.
-#[must_use]
 pub fn is_up_to_date(state: &State, task: &Task) -> bool {
     let service = state.service(task.plan.service);
     let scope = service.and_then(|service| ServiceContext::new(state, service));
@@ -20,7 +19,6 @@ pub fn is_up_to_date(state: &State, task: &Task) -> bool {
 
 /// Returns whether two templates differ only in constraints, platforms, spread preferences or a raised
 /// per-node replica limit. A lowered limit is a real change, because the excess tasks must move.
-#[must_use]
 pub fn differs_only_in_placement(old: &TaskTemplate, new: &TaskTemplate) -> bool {
     // Destructure exhaustively, so that a new template field causes a compile error here.
     let TaskTemplate {

@@ -70,7 +70,6 @@ pub struct RolloutPlan {
 ///
 /// The task must belong to the rollout, be up to date, and have failed through its own fault before it ran or
 /// during the monitoring period.
-#[must_use]
 pub fn counts_as_failure(scope: &ServiceContext<'_>, task: &Task) -> bool {
     let Some(rollout) = scope
         .running_rollout()

@@ -15,7 +15,6 @@ pub const OBSTACLES_MAX: usize = 16;
 
 /// Returns the pending reason for a task, built from the first obstacle on each node in `views`. The
 /// reservation of the task `inherits`, which this task replaces, counts as free.
-#[must_use]
 pub fn no_suitable_node<'v>(
     request: &PlacementRequest<'_>,
     binding: &VolumeBinding,
@@ -28,7 +27,6 @@ pub fn no_suitable_node<'v>(
 
 /// Counts the obstacles of each kind, most frequent first. For a resource shortage, reports the smallest
 /// missing amount.
-#[must_use]
 pub fn tally(obstacles: impl Iterator<Item = Obstacle>) -> Vec<(Obstacle, u32)> {
     tally_counted(obstacles.map(|obstacle| (obstacle, 1)))
 }

@@ -37,7 +37,6 @@ pub struct PlacementRequest<'a> {
     pub service: ServiceId,
     /// Digest of the template.
     pub digest: Digest,
-    /// The tasks' template.
     pub template: &'a TaskTemplate,
     /// The resources and host ports that each task reserves.
     pub demand: TaskDemand,
@@ -79,7 +78,6 @@ pub struct VolumeLocation {
 
 impl<'a> PlacementRequest<'a> {
     /// Creates the requirements for a template.
-    #[must_use]
     pub fn new(service: ServiceId, digest: Digest, template: &'a TaskTemplate) -> Self {
         let mut request = Self::without_constraints(service, digest, template);
         request.parse_constraints(parse_constraint);
@@ -127,7 +125,6 @@ impl<'a> PlacementRequest<'a> {
 
     /// Creates the requirements for a template with a placeholder service id and digest, for checks that use
     /// neither.
-    #[must_use]
     pub fn for_template(template: &'a TaskTemplate) -> Self {
         Self::new(ServiceId::new(Timestamp::ZERO, 0), Digest::of(&[]), template)
     }
@@ -144,7 +141,6 @@ impl<'a> PlacementRequest<'a> {
     }
 
     /// Returns whether the `max_skew` filter is enabled.
-    #[must_use]
     pub const fn has_skew_limit(&self) -> bool {
         self.skew.is_some()
     }
@@ -165,7 +161,6 @@ impl<'a> PlacementRequest<'a> {
 
     /// Runs the filters and returns the first obstacle. The reservation of the task `inherits` counts as
     /// free.
-    #[must_use]
     pub fn obstacle(
         &self,
         view: &NodeView,
@@ -184,7 +179,6 @@ impl<'a> PlacementRequest<'a> {
 
     /// Returns all obstacles on a node, in the order of [`PlacementRequest::obstacle`]. If the node's agent
     /// has never connected, only availability is checked.
-    #[must_use]
     pub fn obstacles(
         &self,
         view: &NodeView,
@@ -211,7 +205,6 @@ impl<'a> PlacementRequest<'a> {
 
     /// Runs the filters that do not depend on the node's tasks: constraints, platform, plugins and agent
     /// level.
-    #[must_use]
     pub fn suitability_obstacle(&self, node: &Node) -> Option<Obstacle> {
         self.constraint_obstacle(node)
             .or_else(|| self.platform_obstacle(node))
@@ -221,7 +214,6 @@ impl<'a> PlacementRequest<'a> {
 
     /// Checks that the node's agent supports the template. An older agent would ignore unknown options and
     /// start the container without them.
-    #[must_use]
     pub fn agent_level_obstacle(&self, node: &Node) -> Option<Obstacle> {
         let supported = level::of_peer(node.status.description.as_ref()?.level);
         if supported >= level::CURRENT {
@@ -260,7 +252,6 @@ impl<'a> PlacementRequest<'a> {
 
     /// Returns whether the task may suit nodes in the class of `node`. Ignores constraints that distinguish
     /// nodes within a class.
-    #[must_use]
     pub fn suits_node_class(&self, node: &Node) -> bool {
         let holds = |parsed: &ParsedConstraint| match parsed {
             Ok(constraint) => constraint.uses_node_identity() || constraint.matches(node),
@@ -274,7 +265,6 @@ impl<'a> PlacementRequest<'a> {
 
     /// Returns the first constraint that fails. An unparsable constraint always fails, so that it cannot
     /// admit a node by mistake.
-    #[must_use]
     pub fn constraint_obstacle(&self, node: &Node) -> Option<Obstacle> {
         self.failed_constraints(node).next()
     }
@@ -357,7 +347,6 @@ impl<'a> PlacementRequest<'a> {
 }
 
 /// Returns the obstacle that prevents any task from being placed on a node.
-#[must_use]
 pub fn availability_obstacle(node: &Node) -> Option<Obstacle> {
     if node.status.description.is_none() {
         return Some(Obstacle::NoAgent);

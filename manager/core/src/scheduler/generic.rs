@@ -19,7 +19,6 @@ use super::node_view::NodeView;
 /// Chooses the generic resources for a task on a node. The resources of the task `inherits` count as free and
 /// are preferred.
 ///
-/// # Errors
 /// Returns an obstacle for each missing resource. There are no partial allocations.
 pub fn allocate(
     view: &NodeView,
@@ -42,7 +41,6 @@ pub fn allocate(
 
 /// Returns an obstacle for the first named resource in `allocated` that the node no longer advertises. A
 /// reduced count does not affect existing tasks.
-#[must_use]
 pub fn find_withdrawn(node: &Node, allocated: &GenericResources) -> Option<Obstacle> {
     let advertised = node.status.description.as_ref()?.generic.as_ref()?;
     allocated.iter().find_map(|(kind, amount)| {
@@ -80,7 +78,6 @@ struct ResourceHolder<'v> {
 
 impl<'v> Inventory<'v> {
     /// Builds the inventory of `kind` on a node. The resources of the task `inherits` count as free.
-    #[must_use]
     pub fn new(view: &'v NodeView, kind: &'v str, inherits: Option<TaskId>) -> Self {
         let inherited_reservation = view.reservation(inherits);
         let mut inventory = Self {
@@ -116,13 +113,11 @@ impl<'v> Inventory<'v> {
     }
 
     /// Returns the total number of units on the node.
-    #[must_use]
     pub fn total(&self) -> u64 {
         self.advertised.map_or(0, ResourceAmount::size)
     }
 
     /// Returns the number of free units.
-    #[must_use]
     pub fn free(&self) -> u64 {
         match self.advertised {
             Some(ResourceAmount::Count(advertised)) => advertised.saturating_sub(self.used_count()),
@@ -152,7 +147,6 @@ impl<'v> Inventory<'v> {
 
     /// Chooses the units that satisfy `quantity`.
     ///
-    /// # Errors
     /// Returns the missing amount, or each named resource that is unavailable.
     pub fn allocate(&self, quantity: &Quantity) -> Result<ResourceAmount, Vec<Obstacle>> {
         let count = match quantity {

@@ -65,7 +65,6 @@ impl SuitabilityCache {
 
 impl NodeCache {
     /// Builds the views of all nodes in `state`.
-    #[must_use]
     pub fn new(state: &State) -> Self {
         let mut nodes = Self::default();
         for node in state.nodes() {
@@ -132,7 +131,6 @@ impl NodeCache {
     }
 
     /// Returns whether the cache reflects the task's current state, so that its node needs no refresh.
-    #[must_use]
     pub fn reflects(&self, task: &Task) -> bool {
         // A task is active if it should run. The cache has no entry for a terminal task.
         let cached_active = task.plan.node.and_then(|node| self.get(node)?.is_active(task.id));
@@ -142,8 +140,6 @@ impl NodeCache {
         cached_active == Some(task.plan.desired.wants_to_run())
     }
 
-    /// Returns the view of a node.
-    #[must_use]
     pub fn get(&self, node: NodeId) -> Option<&NodeView> {
         Some(&self.views[self.ids.binary_search(&node).ok()?].view)
     }
@@ -199,7 +195,6 @@ impl NodeCache {
     /// Returns the pending reason for a task without a volume binding. Equivalent to
     /// [`explain::no_suitable_node`], but visits only one node of a bucket if all its nodes have the same
     /// obstacle.
-    #[must_use]
     pub fn explain(&self, request: &PlacementRequest<'_>) -> Reason {
         if request.uses_node_identity() {
             return explain::no_suitable_node(request, &VolumeBinding::Free, None, self.iter());

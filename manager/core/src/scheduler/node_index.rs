@@ -162,7 +162,6 @@ impl NodeIndex {
         self.classes.len()
     }
 
-    /// Removes a node from the index.
     pub(super) fn remove(&mut self, position: BucketPos) {
         self.edit(position.bucket, |entries| entries.remove(position.key));
     }

@@ -87,7 +87,6 @@ pub struct NodeView {
 impl TaskDemand {
     /// Returns the demand of a template. Ports that the Engine assigns dynamically are left out, because they
     /// cannot conflict.
-    #[must_use]
     pub fn from_template(template: &TaskTemplate) -> Self {
         let fixed = template.host_ports.iter().filter(|port| port.published_port != 0);
         // `extend` is faster than `collect` when there are no ports.
@@ -111,7 +110,6 @@ impl Reservation {
 
 impl NodeView {
     /// Builds the view of a node from its tasks in `state`.
-    #[must_use]
     pub fn new(state: &State, node: &Arc<Node>) -> Self {
         let mut view = Self {
             node: Arc::clone(node),
@@ -231,15 +229,12 @@ impl NodeView {
         }
     }
 
-    /// Returns the node's id.
-    #[must_use]
     pub fn id(&self) -> NodeId {
         self.node.id
     }
 
     /// Returns how much of each resource is missing for `demand`, or zero where it fits. The reservation of
     /// the task `inherits` counts as free.
-    #[must_use]
     pub fn shortfall(&self, demand: &TaskDemand, inherits: Option<TaskId>) -> Resources {
         let (capacity, inherited) = (self.capacity(), self.reserved_by(inherits));
         // A shared reservation grows to the larger of the inherited and the requested amount.
@@ -270,7 +265,6 @@ impl NodeView {
     }
 
     /// Returns the unreserved resources. The reservation of the task `inherits` counts as free.
-    #[must_use]
     pub fn free(&self, inherits: Option<TaskId>) -> Resources {
         let (capacity, inherited) = (self.capacity(), self.reserved_by(inherits));
         let free = |capacity: u64, used: u64, inherited: u64| capacity.saturating_sub(used - inherited);
@@ -286,7 +280,6 @@ impl NodeView {
     }
 
     /// Returns the capacity for tasks: the node's resources minus the amount reserved for the host.
-    #[must_use]
     pub fn capacity(&self) -> Resources {
         let description = self.node.status.description.as_ref();
         let total = description
@@ -302,7 +295,6 @@ impl NodeView {
     }
 
     /// Returns the generic resources that the node advertises, or `None` if they are unknown.
-    #[must_use]
     pub fn generic_resources(&self) -> Option<&GenericResources> {
         self.node.status.description.as_ref()?.generic.as_ref()
     }
@@ -316,7 +308,6 @@ impl NodeView {
     }
 
     /// Returns the original owner of the reservation that `task` uses, if the task is on this node.
-    #[must_use]
     pub fn reservation(&self, task: Option<TaskId>) -> Option<TaskId> {
         let task = task?;
         match self.shared.get(&task) {
@@ -326,7 +317,6 @@ impl NodeView {
     }
 
     /// Returns the resources in the reservation of the task `inherits`.
-    #[must_use]
     pub fn reserved_by(&self, inherits: Option<TaskId>) -> Resources {
         let reservation = self
             .reservation(inherits)
@@ -337,7 +327,6 @@ impl NodeView {
     }
 
     /// Returns the resources reserved by tasks of all other services.
-    #[must_use]
     pub fn reserved_by_other_services(&self, service: ServiceId) -> Resources {
         let mut total = Resources::default();
         for reservation in self
@@ -375,20 +364,17 @@ impl NodeView {
 
     /// Returns the number of active replicas of a service on this node. Tasks that share a reservation count
     /// once.
-    #[must_use]
     pub fn replicas(&self, service: ServiceId) -> u32 {
         self.active_by_service.get(&service).copied().unwrap_or_default()
     }
 
     /// Returns whether the reservation that `task` uses counts as an active replica.
-    #[must_use]
     pub fn has_active_reservation(&self, task: TaskId) -> bool {
         self.reservation(Some(task))
             .is_some_and(|owner| self.usage_of(owner).active)
     }
 
     /// Returns whether a task is active, or `None` if it has no reservation on this node.
-    #[must_use]
     pub fn is_active(&self, task: TaskId) -> Option<bool> {
         match self.shared.get(&task) {
             Some(sharer) => Some(sharer.active),
@@ -397,14 +383,12 @@ impl NodeView {
     }
 
     /// Returns the number of active replicas of all services on this node.
-    #[must_use]
     pub fn total_replicas(&self) -> u32 {
         self.active_total
     }
 
     /// Returns the number of recent failures of this service and template on the node, or zero if it is below
     /// the threshold.
-    #[must_use]
     pub fn failure_penalty(&self, service: ServiceId, digest: Digest, now: Timestamp) -> usize {
         let recent = self.failures.get(&(service, digest)).map_or(0, |times| {
             times

@@ -69,7 +69,6 @@ pub fn place(draft: &mut Draft<'_>, nodes: &mut NodeCache, unplaced: &[TaskId]) 
 }
 
 /// Returns whether a task is active and has no node.
-#[must_use]
 pub fn needs_node(task: &Task) -> bool {
     task.plan.node.is_none() && task.plan.desired.wants_to_run() && !task.status.state.is_terminal()
 }

@@ -25,7 +25,6 @@ pub struct PendingReplacements {
 }
 
 /// Returns the node of the task's predecessor, if both tasks are active and do not share a reservation.
-#[must_use]
 pub fn vacated_node(draft: &Draft<'_>, task: &Task) -> Option<NodeId> {
     let (old, _) = task.plan.replaces()?;
     let old = draft.task(old).filter(|old| is_active(old) && is_active(task))?;
@@ -52,7 +51,6 @@ fn is_active(task: &Task) -> bool {
 
 impl PendingReplacements {
     /// Counts the stored replacements in the service's live set.
-    #[must_use]
     pub fn for_live_set(draft: &Draft<'_>, service: ServiceId) -> Self {
         let live_set = draft.state.service(service).map_or(0, |service| service.live_set);
         Self::count(draft, service, (live_set, false), &[])
@@ -60,7 +58,6 @@ impl PendingReplacements {
 
     /// Counts the replacements in the replica set of `member`: the stored ones, and those in `successors`
     /// that were created in this reconcile pass.
-    #[must_use]
     pub fn for_set_of(draft: &Draft<'_>, member: &Task, successors: &[TaskId]) -> Self {
         Self::count(draft, member.plan.service, set_of(member), successors)
     }
@@ -105,13 +102,11 @@ impl PendingReplacements {
     }
 
     /// Returns whether no task is being replaced.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.placed.is_empty() && self.unplaced.is_empty()
     }
 
     /// Returns whether any replacement had no node when the counts were taken.
-    #[must_use]
     pub fn has_unplaced(&self) -> bool {
         !self.unplaced.is_empty()
     }
@@ -125,14 +120,12 @@ impl PendingReplacements {
 
     /// Returns the number of the service's slots on a node. A slot with an unplaced replacement counts on the
     /// node of the old task.
-    #[must_use]
     pub fn slots(&self, view: &NodeView, service: ServiceId) -> u32 {
         let placed = self.placed.get(&view.id()).copied().unwrap_or_default();
         view.replicas(service).saturating_sub(placed)
     }
 
     /// Returns the number of tasks that will leave `node` once their replacements run.
-    #[must_use]
     pub fn outgoing(&self, node: NodeId) -> u32 {
         let count = |outgoing: &BTreeMap<NodeId, u32>| outgoing.get(&node).copied().unwrap_or_default();
         count(&self.placed) + count(&self.unplaced)

@@ -24,7 +24,6 @@ pub enum ReservationReuse {
 
 impl ReservationReuse {
     /// Determines the reuse mode for `task`. Only a replacement created by an update can reuse a reservation.
-    #[must_use]
     pub fn for_task(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Self {
         let Some((old, Reason::Updated)) = task.plan.replaces() else {
             return Self::Never;
@@ -46,7 +45,6 @@ impl ReservationReuse {
     }
 
     /// Returns the task that holds the reusable reservation.
-    #[must_use]
     pub const fn old(self) -> Option<TaskId> {
         match self {
             Self::Never => None,

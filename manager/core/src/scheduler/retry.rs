@@ -23,7 +23,6 @@ pub struct RetryTriggers<'n> {
 
 /// Returns the pending tasks to retry: those of a changed service, those that may fit on a node with freed
 /// capacity, and those that are pending for a reason other than `NoSuitableNode`.
-#[must_use]
 pub fn tasks_to_retry(
     draft: &Draft<'_>,
     nodes: &NodeCache,

@@ -25,7 +25,6 @@ pub struct SkewCounter {
 
 impl SkewCounter {
     /// Counts the replicas on `views`. Returns `None` if the template has no skew limit.
-    #[must_use]
     pub fn new<'v>(
         request: &PlacementRequest<'_>,
         views: impl Iterator<Item = &'v NodeView>,
@@ -52,7 +51,6 @@ impl SkewCounter {
     }
 
     /// Returns an obstacle if one more replica on `node` would exceed the limit.
-    #[must_use]
     pub fn obstacle(&self, node: &Node) -> Option<Obstacle> {
         let value = label_value(&self.label, node);
         let replicas = |value: &str| self.replicas.get(value).copied().unwrap_or_default();
@@ -66,13 +64,11 @@ impl SkewCounter {
         })
     }
 
-    /// Adds one replica on `node`.
     pub fn add_replica(&mut self, node: &Node) {
         let value = label_value(&self.label, node).to_owned();
         *self.replicas.entry(value).or_default() += 1;
     }
 
-    /// Removes one replica on `node`.
     pub fn remove_replica(&mut self, node: &Node) {
         if let Some(replicas) = self.replicas.get_mut(label_value(&self.label, node)) {
             *replicas = replicas.saturating_sub(1);

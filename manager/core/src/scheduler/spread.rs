@@ -26,7 +26,6 @@ pub struct SpreadSubject {
 
 impl SpreadSubject {
     /// Returns whether the node has no replica of the service and no failure penalty.
-    #[must_use]
     pub fn is_unused_node(&self, view: &NodeView) -> bool {
         view.replicas(self.service) == 0 && view.failure_penalty(self.service, self.digest, self.now) == 0
     }
@@ -62,7 +61,6 @@ struct NodeRank {
 impl SpreadTree {
     /// Builds the tree. `views` should include unsuitable nodes, because their replicas count towards the
     /// spread.
-    #[must_use]
     pub fn new<'v>(
         preferences: &[String],
         subject: SpreadSubject,

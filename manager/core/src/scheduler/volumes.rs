@@ -23,7 +23,6 @@ pub fn node_bound(template: &TaskTemplate) -> impl Iterator<Item = &str> {
 
 /// Returns the first node-bound volume that the template mounts writable. If there is one, two tasks of the
 /// template must not run at once.
-#[must_use]
 pub fn exclusive_volume(template: &TaskTemplate) -> Option<&str> {
     let mounts = template.container.mounts.iter();
     mounts
@@ -35,7 +34,6 @@ pub fn exclusive_volume(template: &TaskTemplate) -> Option<&str> {
 ///
 /// If that node is lost or removed, returns the node to which a backup has since been restored, if any. Other
 /// volumes of the same name are ignored, because they may have started empty.
-#[must_use]
 pub fn volume_node_of(state: &State, slot: &Slot, template: &TaskTemplate) -> Option<NodeId> {
     let volume_node = slot.volume_node?;
     let volumes = || node_bound(template).flat_map(move |name| state.volumes_named(name));
@@ -71,7 +69,6 @@ pub fn volume_node_of(state: &State, slot: &Slot, template: &TaskTemplate) -> Op
 
 /// Returns the volumes on a node that a replicated service or job still needs, mapped to the name of that
 /// service.
-#[must_use]
 pub fn needed_volumes_on(state: &State, node: NodeId) -> BTreeMap<&str, &str> {
     let held: BTreeSet<&str> = state
         .volumes_on_node(node)
@@ -107,7 +104,6 @@ pub fn needed_volumes_on(state: &State, node: NodeId) -> BTreeMap<&str, &str> {
 
 /// Returns a volume of the template that is being copied from or to `node`, or between any nodes if `node` is
 /// `None`.
-#[must_use]
 pub fn moving_volume<'t>(state: &State, template: &'t TaskTemplate, node: Option<NodeId>) -> Option<&'t str> {
     node_bound(template).find(|name| {
         let mut moves = state.volumes_named(name).filter_map(|volume| volume.copying());
@@ -116,7 +112,6 @@ pub fn moving_volume<'t>(state: &State, template: &'t TaskTemplate, node: Option
 }
 
 /// Returns the nodes to which a task's volumes restrict it.
-#[must_use]
 pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> VolumeBinding {
     if node_bound(template).next().is_none() {
         return VolumeBinding::Free;

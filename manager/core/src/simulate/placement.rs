@@ -25,7 +25,6 @@ pub struct PlacementPreview {
 
 /// Predicts the placement of `services` after `transaction` is applied. Returns an empty map if the transaction would
 /// be rejected. For a service that starts a release, the prediction is that of the new replica set.
-#[must_use]
 pub fn preview_placement(
     state: &State,
     transaction: Transaction,

@@ -20,7 +20,6 @@ use crate::text;
 
 /// Checks that the releases that `transaction` starts can reach their full size.
 ///
-/// # Errors
 /// Fails with the scheduler's reason if a task of a new set fits on no node.
 pub fn validate_capacity(state: &State, transaction: &Transaction, now: Timestamp) -> Result<(), PlanError> {
     for (id, preview) in place_new_sets(state, transaction, now) {

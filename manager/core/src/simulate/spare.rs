@@ -45,7 +45,6 @@ pub struct SpareCapacity {
 pub struct UnsafeNodeLoss {
     /// The node that fails.
     pub node: NodeId,
-    /// The node's name.
     pub node_name: String,
     /// The service of the pending task.
     pub service: ServiceId,
@@ -59,7 +58,6 @@ pub struct UnsafeNodeLoss {
 
 /// Checks one node at a time until it finds one that the cluster cannot lose. A task pinned by a volume is
 /// reported only if no other task is at risk.
-#[must_use]
 pub fn check_spare_capacity(state: &State, now: Timestamp) -> SpareCapacity {
     let mut nodes = nodes_with_movable_tasks(state);
     // Large tasks are the hardest to place. Check them first, in case the work limit is reached.

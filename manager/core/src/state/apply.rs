@@ -113,7 +113,6 @@ impl State {
 
     /// Returns the stored result of a write request, until it expires. A result is stored only if at least
     /// one transaction was applied, so a request that failed with a conflict can be retried under the same id.
-    #[must_use]
     pub fn idempotency_record(&self, request: shoal_proto::id::RequestId) -> Option<&IdempotencyRecord> {
         self.idempotency.get(request)
     }

@@ -54,7 +54,6 @@ pub struct Blob {
 
 impl Blob {
     /// Returns whether the upload has finished.
-    #[must_use]
     pub fn is_complete(&self) -> bool {
         self.bytes.0.len() as u64 == self.total_bytes
     }

@@ -49,7 +49,6 @@ pub struct Proposal {
 impl Proposal {
     /// Creates a proposal at the lowest level. [`State::encode_entry`](super::State::encode_entry) raises it
     /// to the cluster's level.
-    #[must_use]
     pub fn new(now: Timestamp, cause: Cause, transactions: Vec<Transaction>) -> Self {
         Self {
             format: FORMAT,
@@ -84,7 +83,6 @@ pub struct Transaction {
 
 impl Transaction {
     /// Creates an empty transaction.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -184,7 +182,6 @@ impl Transaction {
         self
     }
 
-    /// Adds a guard.
     pub fn guard(&mut self, guard: Guard) -> &mut Self {
         self.guards.push(guard);
         self
@@ -211,7 +208,6 @@ impl Transaction {
     }
 
     /// Returns whether the transaction has no changes. Guards do not count.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
@@ -242,7 +238,6 @@ fn addresses_free(holder: &ObjectKey, addresses: &[(NetworkId, Ipv4Addr)]) -> im
 pub enum Guard {
     /// The object exists at exactly this version. For a task or node, this is the version of its plan.
     At {
-        /// The guarded object.
         key: ObjectKey,
         /// The expected version.
         version: u64,
@@ -270,7 +265,6 @@ pub enum Guard {
     PortFree {
         /// The service that is allowed to hold the port.
         service: ServiceId,
-        /// The port's protocol.
         protocol: Protocol,
         /// The published port.
         port: u16,
@@ -283,9 +277,7 @@ pub enum Guard {
     BlobUnused(Digest),
     /// No other object holds this address.
     AddressFree {
-        /// The network of the address.
         network: NetworkId,
-        /// The guarded address.
         address: Ipv4Addr,
         /// The object that is allowed to hold the address.
         holder: ObjectKey,
@@ -294,7 +286,6 @@ pub enum Guard {
     SubnetFree {
         /// The network that is allowed to use the subnet.
         network: NetworkId,
-        /// The guarded subnet.
         subnet: Subnet,
     },
 }
@@ -308,7 +299,6 @@ pub enum Change {
     /// status only if it is ahead of the stored one: managers set the states up to `assigned`, and the
     /// terminal state of a task that has lost its agent.
     Put(Object),
-    /// Deletes an object.
     Delete(ObjectKey),
     /// An agent's status report for one of its tasks. It is ignored if it moves the task backwards or has an
     /// older epoch.

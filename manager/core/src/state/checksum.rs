@@ -18,7 +18,6 @@ impl State {
     /// Returns the running hash over the results and writes of all applied entries. It matches on two
     /// managers at the same index exactly if they made the same writes. The value is maintained during apply,
     /// so this call is free.
-    #[must_use]
     pub fn checksum(&self) -> Digest {
         self.checksum
     }

@@ -18,7 +18,6 @@ pub enum Conflict {
     /// The object changed since it was read.
     #[error("{key} is at version {found}, not {expected}: read it again")]
     Version {
-        /// The guarded object.
         key: ObjectKey,
         /// The version that the proposer read.
         expected: u64,
@@ -28,20 +27,16 @@ pub enum Conflict {
     /// The object's status changed since it was read.
     #[error("the status of {key} is at version {found}, not {expected}: read it again")]
     Status {
-        /// The guarded object.
         key: ObjectKey,
         /// The status version that the proposer read.
         expected: u64,
         /// The stored status version.
         found: u64,
     },
-    /// The object does not exist.
     #[error("{0} does not exist")]
     Missing(ObjectKey),
-    /// The object already exists.
     #[error("{0} already exists")]
     Exists(ObjectKey),
-    /// The name is in use.
     #[error("name {name:?} is already used by {holder}")]
     NameTaken {
         /// The object kind within which the name must be unique.
@@ -54,7 +49,6 @@ pub enum Conflict {
     /// Another service publishes the port.
     #[error("port {port}/{protocol} is already published by service {holder}")]
     PortTaken {
-        /// The port's protocol.
         protocol: Protocol,
         /// The published port.
         port: u16,
@@ -64,7 +58,6 @@ pub enum Conflict {
     /// The object is still referenced.
     #[error("{key} is in use by {by}")]
     Referenced {
-        /// The referenced object.
         key: ObjectKey,
         /// The first referrer.
         by: Box<ObjectKey>,
@@ -75,7 +68,6 @@ pub enum Conflict {
     /// A secret or config still refers to the blob.
     #[error("content {digest} is in use by {by}")]
     BlobUsed {
-        /// The blob's digest.
         digest: Digest,
         /// The first secret or config that refers to the blob.
         by: ObjectKey,
@@ -83,7 +75,6 @@ pub enum Conflict {
     /// A chunk does not start at the end of the uploaded data.
     #[error("the next chunk of content {digest} must start at offset {have}, not {offset}")]
     BlobGap {
-        /// The blob's digest.
         digest: Digest,
         /// The number of bytes uploaded so far.
         have: u64,
@@ -93,7 +84,6 @@ pub enum Conflict {
     /// The uploaded data does not match the declared digest or size.
     #[error("content does not match its declared digest {0}")]
     BlobDigest(Digest),
-    /// A limit is exceeded.
     #[error("{} ({found}) exceeds the limit of {limit}", limit_label(.what))]
     Limit {
         /// A description of the limited quantity.
@@ -109,7 +99,6 @@ pub enum Conflict {
     /// Another object holds the address.
     #[error("address {address} on network {network} is already in use by {holder}")]
     AddressTaken {
-        /// The network of the address.
         network: NetworkId,
         /// The requested address.
         address: Ipv4Addr,

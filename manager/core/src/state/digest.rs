@@ -9,7 +9,6 @@ use shoal_proto::digest::Digest;
 use shoal_proto::object::service::TaskTemplate;
 
 /// Returns the digest of a template. Templates with equal digests produce identical tasks.
-#[must_use]
 pub fn template_digest(template: &TaskTemplate) -> Digest {
     Digest::of(&canonical::encode(template))
 }

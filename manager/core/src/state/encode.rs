@@ -101,7 +101,6 @@ impl State {
     /// Sets the proposal's level to the cluster's and encodes it. An entry that raises the level carries the
     /// new level, so that older managers reject the log from that entry on.
     ///
-    /// # Errors
     /// Fails if the proposal exceeds a limit or uses a field or variant above the cluster's level.
     pub fn encode_entry(&self, proposal: &mut Proposal) -> Result<Vec<u8>, EncodeError> {
         let changes = proposal
@@ -120,7 +119,6 @@ impl State {
 impl Proposal {
     /// Encodes the proposal as a log entry.
     ///
-    /// # Errors
     /// Fails if a limit is exceeded, including [`ENTRY_BYTES_MAX`].
     pub fn to_bytes(&self) -> Result<Vec<u8>, EncodeError> {
         self.check_limits()?;
@@ -131,7 +129,6 @@ impl Proposal {
 
     /// Decodes a log entry.
     ///
-    /// # Errors
     /// Fails if the entry is corrupt, was written by a newer build, or contains an unknown field or variant.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, DecodeError> {
         let (level, proposal): (u32, Self) = decode("proposal", bytes)?;

@@ -10,10 +10,8 @@ pub enum StateEvent {
     Put {
         /// The previous value. `None` if the object was created.
         before: Option<Object>,
-        /// The new value.
         after: Object,
     },
-    /// The object was deleted.
     Delete {
         /// The last value.
         before: Object,
@@ -22,13 +20,11 @@ pub enum StateEvent {
 
 impl StateEvent {
     /// Returns the key of the affected object.
-    #[must_use]
     pub fn key(&self) -> ObjectKey {
         self.object().key()
     }
 
     /// Returns the object's most recent value: after a write, or before a deletion.
-    #[must_use]
     pub fn object(&self) -> &Object {
         match self {
             Self::Put { after, .. } => after,
@@ -37,7 +33,6 @@ impl StateEvent {
     }
 
     /// Returns the previous value, or `None` if the object was created.
-    #[must_use]
     pub fn before(&self) -> Option<&Object> {
         match self {
             Self::Put { before, .. } => before.as_ref(),
@@ -46,7 +41,6 @@ impl StateEvent {
     }
 
     /// Returns the new value, or `None` if the object was deleted.
-    #[must_use]
     pub fn after(&self) -> Option<&Object> {
         match self {
             Self::Put { after, .. } => Some(after),

@@ -21,7 +21,6 @@ use super::table::{ListIndex, MultiIndex};
 const PAGE_SLOTS: u64 = 64;
 
 /// Normalizes a name for case-insensitive comparison.
-#[must_use]
 pub fn fold_name(name: &str) -> String {
     name.to_lowercase()
 }

@@ -30,7 +30,6 @@ pub const AUDIT_ACTIONS_MAX: usize = 20_000;
 /// Maximum number of audit records of denied and failed calls. Applying the log depends on this value.
 pub const AUDIT_REJECTIONS_MAX: usize = 5_000;
 
-/// A value exceeds its limit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} ({found}) exceeds the limit of {limit}")]
 pub struct LimitError<N = usize> {
@@ -44,7 +43,6 @@ pub struct LimitError<N = usize> {
 
 /// Checks a value against a limit.
 ///
-/// # Errors
 /// Fails if `found` exceeds `limit`.
 pub fn check_limit<N: Ord>(what: &'static str, found: N, limit: N) -> Result<(), LimitError<N>> {
     if found > limit {
@@ -57,7 +55,6 @@ impl Proposal {
     /// Checks the proposal against the limits. Must be called before proposing, so that no manager receives
     /// an oversized entry.
     ///
-    /// # Errors
     /// Returns the first limit that is exceeded.
     pub fn check_limits(&self) -> Result<(), LimitError> {
         check_limit(

@@ -34,7 +34,6 @@ pub(crate) fn task_report(
 }
 
 /// Returns whether a report from the task's node would change any field of its status except the epoch.
-#[must_use]
 pub fn is_status_change(task: &Task, report: &TaskStatus) -> bool {
     let epoch = task.status.epoch;
     let report = TaskStatus {

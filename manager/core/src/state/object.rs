@@ -130,7 +130,6 @@ impl Object {
 
     /// Returns the unique name that the object reserves. `None` if its kind has no unique names or it is
     /// marked as removed.
-    #[must_use]
     pub fn unique_name(&self) -> Option<&str> {
         self.search_fields().name
     }
@@ -141,19 +140,16 @@ impl Object {
     }
 
     /// Returns the stack that the object belongs to, or its own id for a stack.
-    #[must_use]
     pub fn stack(&self) -> Option<StackId> {
         self.search_fields().stack
     }
 
     /// Returns the service that the object belongs to, or its own id for a service.
-    #[must_use]
     pub fn service(&self) -> Option<ServiceId> {
         self.search_fields().service
     }
 
     /// Returns the node that the object is on, or its own id for a node.
-    #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         self.search_fields().node
     }
@@ -161,7 +157,6 @@ impl Object {
 
 impl ObjectKey {
     /// Returns the id that the API shows: the key's fields joined by dots, or the kind of a singleton.
-    #[must_use]
     pub fn id(&self) -> String {
         match self.fields().as_slice() {
             [] => self.kind().to_string(),

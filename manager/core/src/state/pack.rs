@@ -13,7 +13,6 @@ const TRANSACTIONS_BYTES_MAX: usize = ENTRY_BYTES_MAX - 64 * 1024;
 impl Proposal {
     /// Splits `transactions` into as many proposals as the limits require, preserving their order.
     ///
-    /// # Errors
     /// Fails if a single transaction exceeds a limit.
     pub fn pack(
         now: Timestamp,

@@ -11,62 +11,52 @@ use shoal_proto::time::Timestamp;
 use super::State;
 
 /// Returns whether a node or its Docker Engine is down.
-#[must_use]
 pub fn is_lost(node: &Node) -> bool {
     matches!(node.status.state, NodeState::Down | NodeState::EngineDown)
 }
 
 /// Returns whether a node's tasks must leave it, because it is drained or is being removed.
-#[must_use]
 pub fn is_drained(node: &Node) -> bool {
     node.plan.removing_since.is_some() || node.plan.availability == Availability::Drain
 }
 
 /// Returns a task's node, or `None` if the task is unassigned or the node was removed.
-#[must_use]
 pub fn node_of<'s>(state: &'s State, task: &Task) -> Option<&'s Arc<Node>> {
     state.node(task.plan.node?)
 }
 
 /// Returns whether a task is in a non-terminal state.
-#[must_use]
 pub fn is_unfinished(task: &Task) -> bool {
     !task.status.state.is_terminal()
 }
 
 /// Returns whether a task has neither started running nor ended.
-#[must_use]
 pub fn is_starting(task: &Task) -> bool {
     is_unfinished(task) && task.status.running_since.is_none()
 }
 
 /// Returns whether a task is on a node that exists and is not lost.
-#[must_use]
 pub fn is_reachable(state: &State, task: &Task) -> bool {
     node_of(state, task).is_some_and(|node| !is_lost(node))
 }
 
 /// Returns whether a task is running on a node that is not lost.
-#[must_use]
 pub fn is_running(state: &State, task: &Task) -> bool {
     task.status.state == TaskState::Running && is_reachable(state, task)
 }
 
 /// Returns the time when the node of an unfinished task was lost. The task's state is unknown from then on.
-#[must_use]
 pub fn lost_since(state: &State, task: &Task) -> Option<Timestamp> {
     let node = node_of(state, task)?;
     (is_lost(node) && !task.status.state.is_terminal()).then_some(node.status.since)
 }
 
 /// Returns whether `task` should receive new connections, regardless of the state of its node.
-#[must_use]
 pub fn accepts_connections(task: &Task) -> bool {
     task.plan.connection_drain.is_none() && would_accept_connections(task)
 }
 
 /// Returns whether `task` would receive new connections if it were not draining.
-#[must_use]
 pub fn would_accept_connections(task: &Task) -> bool {
     task.status.state == TaskState::Running
         && task.status.healthy != Some(false)
@@ -74,7 +64,6 @@ pub fn would_accept_connections(task: &Task) -> bool {
 }
 
 /// Returns whether a service has one task per node.
-#[must_use]
 pub fn is_global(service: &Service) -> bool {
     matches!(
         service.settings.mode,
@@ -83,7 +72,6 @@ pub fn is_global(service: &Service) -> bool {
 }
 
 /// Returns the state of the service's latest rollout. A service without a rollout counts as completed.
-#[must_use]
 pub fn rollout_state(service: &Service) -> RolloutState {
     service
         .rollout
@@ -93,7 +81,6 @@ pub fn rollout_state(service: &Service) -> RolloutState {
 
 /// Returns the rollback policy if the service's latest rollout is a rollback, and the update policy
 /// otherwise.
-#[must_use]
 pub fn policy_of(service: &Service) -> &UpdatePolicy {
     match service.rollout.as_ref().map(|rollout| rollout.direction) {
         Some(RolloutDirection::Rollback) => &service.settings.rollback,
@@ -102,7 +89,6 @@ pub fn policy_of(service: &Service) -> &UpdatePolicy {
 }
 
 /// Returns the update order of the unfinished rollout, or of the next update if there is none.
-#[must_use]
 pub fn update_order(service: &Service) -> UpdateOrder {
     match rollout_state(service) {
         RolloutState::Completed => service.settings.update.order,

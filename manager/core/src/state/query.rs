@@ -28,50 +28,42 @@ use super::object::{Object, ObjectKey};
 
 impl State {
     /// Returns the nodes in the overlay.
-    #[must_use]
     pub fn peers(&self) -> &OrdMap<NodeId, Peer> {
         &self.indexes.peers
     }
 
     /// Returns the number of nodes, in constant time.
-    #[must_use]
     pub fn node_count(&self) -> usize {
         self.tables.nodes.len()
     }
 
     /// Returns the index of the last applied log entry.
-    #[must_use]
     pub fn index(&self) -> u64 {
         self.index
     }
 
     /// Returns the latest cluster time of any applied entry. A new leader's clock starts no earlier than
     /// this.
-    #[must_use]
     pub fn newest_time(&self) -> Timestamp {
         self.newest_time
     }
 
     /// Returns the cluster object, or `None` before the cluster is initialized.
-    #[must_use]
     pub fn cluster(&self) -> Option<&Arc<Cluster>> {
         self.tables.cluster.get(&())
     }
 
     /// Returns the cluster's IPv6 prefix, or `None` before the cluster is initialized.
-    #[must_use]
     pub fn prefix(&self) -> Option<Ipv6Prefix> {
         self.cluster().map(|cluster| Ipv6Prefix::of_cluster(cluster.id))
     }
 
     /// Returns the prefix of the IPv6 addresses on a network, or `None` if the network is IPv4-only.
-    #[must_use]
     pub fn prefix_of(&self, network: &Network) -> Option<Ipv6Prefix> {
         self.prefix().filter(|_| network.spec.ipv6)
     }
 
     /// Returns the cluster's settings, or the defaults before the cluster is initialized.
-    #[must_use]
     pub fn cluster_spec(&self) -> &ClusterSpec {
         static DEFAULTS: LazyLock<ClusterSpec> = LazyLock::new(ClusterSpec::default);
         match self.cluster() {
@@ -81,21 +73,18 @@ impl State {
     }
 
     /// Returns the cluster's compatibility level, which is 1 before the cluster is initialized.
-    #[must_use]
     pub fn level(&self) -> u32 {
         self.cluster()
             .map_or(shoal_proto::level::FIRST, |cluster| cluster.level)
     }
 
     /// Returns whether scheduling is paused after a restore.
-    #[must_use]
     pub fn is_paused(&self) -> bool {
         let restore = self.cluster().and_then(|cluster| cluster.restore);
         restore.is_some_and(|restore| restore.paused)
     }
 
     /// Looks up an object of any kind.
-    #[must_use]
     pub fn object(&self, key: &ObjectKey) -> Option<Object> {
         self.tables.get(key)
     }
@@ -106,7 +95,6 @@ impl State {
     }
 
     /// Looks up an object by kind and name, ignoring case. Removed services and stacks are excluded.
-    #[must_use]
     pub fn named(&self, kind: ObjectKind, name: &str) -> Option<&ObjectKey> {
         self.indexes.names.get(&(kind, fold_name(name)))
     }
@@ -178,7 +166,6 @@ impl State {
     }
 
     /// Builds the spec of a service from its settings and its desired revision.
-    #[must_use]
     pub fn spec_of(&self, service: &Service) -> Option<ServiceSpec> {
         Some(ServiceSpec {
             name: service.name.clone(),
@@ -188,14 +175,12 @@ impl State {
     }
 
     /// Returns the template of a task's revision.
-    #[must_use]
     pub fn template_of(&self, task: &Task) -> Option<&Arc<TaskTemplate>> {
         self.revision(task.plan.revision)
             .map(|revision| &revision.template)
     }
 
     /// Returns the stored record of a slot, if it has one.
-    #[must_use]
     pub fn slot(&self, service: ServiceId, key: SlotKey) -> Option<&Arc<Slot>> {
         self.tables.slots.get(&(service, key))
     }
@@ -209,7 +194,6 @@ impl State {
             .map(|(_, slot)| slot)
     }
 
-    /// Returns the nodes with this hostname.
     pub fn nodes_with_hostname<'a>(
         &'a self,
         hostname: &str,
@@ -232,7 +216,6 @@ impl State {
             .filter_map(|(_, id)| self.volume(*id))
     }
 
-    /// Returns the volumes on a node.
     pub fn volumes_on_node(&self, node: NodeId) -> impl Iterator<Item = &Arc<Volume>> {
         self.indexes
             .volumes_by_node
@@ -274,7 +257,6 @@ impl State {
     }
 
     /// Returns the services of a stack that have not been removed.
-    #[must_use]
     pub fn live_services(&self, stack: StackId) -> Vec<Arc<Service>> {
         let live = self
             .stack_services(stack)
@@ -291,19 +273,16 @@ impl State {
     }
 
     /// Returns the stack that retains this service revision in its history for rollback.
-    #[must_use]
     pub fn stack_retaining(&self, revision: RevisionId) -> Option<StackId> {
         self.indexes.stack_history.get(&revision).next().copied()
     }
 
     /// Looks up a blob, which may be incomplete.
-    #[must_use]
     pub fn blob(&self, digest: &Digest) -> Option<&Arc<Blob>> {
         self.blobs.get(digest)
     }
 
     /// Returns the credentials for a registry.
-    #[must_use]
     pub fn registry(&self, host: &str) -> Option<&Arc<Registry>> {
         self.tables.registries.get(host)
     }

@@ -30,7 +30,6 @@ impl State {
     /// A service uses its desired revision, its last good revision and both revisions of an unfinished
     /// rollout. Older revisions do not pin secrets, configs or networks, because a rotation could otherwise
     /// never finish.
-    #[must_use]
     pub fn referrer(&self, key: &ObjectKey) -> Option<ObjectKey> {
         match key {
             ObjectKey::Secret(_) | ObjectKey::Config(_) | ObjectKey::Network(_) => self
@@ -52,13 +51,11 @@ impl State {
     }
 
     /// Returns the first secret or config that has a version with this content.
-    #[must_use]
     pub fn blob_holder(&self, digest: &Digest) -> Option<&ObjectKey> {
         self.indexes.blob_holders.get(digest).next()
     }
 
     /// Returns a service or non-terminal task that still needs this revision in order to run.
-    #[must_use]
     pub fn revision_in_use(&self, id: RevisionId) -> Option<ObjectKey> {
         let revision: &Revision = self.revision(id)?;
         let service = self
@@ -72,7 +69,6 @@ impl State {
 
     /// Returns the revisions of deleted services that `dropped` refers to and `kept` does not. The caller
     /// must delete them, because no other cleanup does.
-    #[must_use]
     pub fn orphaned_revisions(
         &self,
         dropped: &[StackRevision],

@@ -36,7 +36,6 @@ struct Snapshot {
 impl State {
     /// Encodes the state. Managers that applied the same entries produce identical bytes.
     ///
-    /// # Errors
     /// Fails if the encoder rejects the state, which indicates a bug.
     pub fn to_snapshot(&self) -> Result<Vec<u8>, EncodeError> {
         let mut bytes = Vec::new();
@@ -46,7 +45,6 @@ impl State {
 
     /// Like [`Self::to_snapshot`], but streams to a writer instead of buffering the output.
     ///
-    /// # Errors
     /// Fails if the writer or the encoder fails.
     pub fn write_snapshot(&self, out: &mut dyn std::io::Write) -> Result<(), EncodeError> {
         // No `..`, so that a new field of the state cannot be left out.
@@ -80,7 +78,6 @@ impl State {
 
     /// Decodes a snapshot.
     ///
-    /// # Errors
     /// Fails if the snapshot is corrupt, was written by a newer build, or contains an unknown field or
     /// variant.
     pub fn from_snapshot(mut bytes: &[u8]) -> Result<Self, DecodeError> {
@@ -89,7 +86,6 @@ impl State {
 
     /// Like [`Self::from_snapshot`], but streams from a reader.
     ///
-    /// # Errors
     /// Fails if the snapshot cannot be read or decoded.
     pub fn read_snapshot(input: &mut dyn std::io::Read) -> Result<Self, DecodeError> {
         let (_, snapshot): (u32, Snapshot) = decode("snapshot", input)?;

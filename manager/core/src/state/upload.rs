@@ -30,7 +30,6 @@ pub(super) fn limit_label(stored: &str) -> &str {
 impl State {
     /// Returns the blobs that have been unreferenced for an hour at `now`, and the time at which the next one
     /// expires. The caller deletes each with `BlobDelete`, guarded by `BlobUnused`.
-    #[must_use]
     pub fn expired_blobs(&self, now: Timestamp) -> (Vec<Digest>, Option<Timestamp>) {
         let (mut expired, mut next_expiry) = (Vec::new(), None::<Timestamp>);
         for (digest, blob) in self.blobs.entries() {
@@ -49,7 +48,6 @@ impl State {
 
     /// Returns the unused blobs to delete early, oldest first, so that `bytes` more fit within the limit.
     /// Empty if they already fit, or would not fit even then.
-    #[must_use]
     pub fn blobs_to_evict(&self, bytes: u64) -> Vec<Digest> {
         let mut excess = (self.blobs_bytes() + bytes).saturating_sub(BLOB_STORE_BYTES_MAX);
         let mut unused: Vec<_> = self

@@ -67,7 +67,6 @@ pub struct WatchFilter {
 
 impl EventRing {
     /// Creates an empty buffer that starts after `index` and holds at most `events_max` events.
-    #[must_use]
     pub fn new(index: u64, events_max: usize) -> Self {
         Self {
             events_max,
@@ -81,7 +80,6 @@ impl EventRing {
     }
 
     /// Creates an empty buffer that starts after a snapshot of `state`.
-    #[must_use]
     pub fn after(state: &State, events_max: usize) -> Self {
         Self {
             discarded_at: state.newest_time(),
@@ -90,7 +88,6 @@ impl EventRing {
     }
 
     /// Returns the time of the entry at `index`, if it is buffered.
-    #[must_use]
     pub fn time_of(&self, index: u64) -> Option<Timestamp> {
         let position = self
             .entries
@@ -100,7 +97,6 @@ impl EventRing {
     }
 
     /// Returns the time up to which events were discarded, or zero if none were.
-    #[must_use]
     pub fn discarded_until(&self) -> Timestamp {
         self.discarded_at
     }
@@ -129,19 +125,16 @@ impl EventRing {
     }
 
     /// Returns the newest log index.
-    #[must_use]
     pub fn newest(&self) -> u64 {
         self.newest
     }
 
     /// Returns the oldest index from which a watcher can resume.
-    #[must_use]
     pub fn oldest(&self) -> u64 {
         self.discarded_index
     }
 
     /// Returns the matching events after `index`.
-    #[must_use]
     pub fn since(&self, index: u64, filter: &WatchFilter) -> WatchResult {
         let Some(entries) = self.entries_since(index) else {
             return WatchResult::Resync { newest: self.newest };
@@ -159,7 +152,6 @@ impl EventRing {
 
     /// Returns the index to resume from and all batches after `index`. `None` means that the caller must
     /// resync.
-    #[must_use]
     pub fn all_since(&self, index: u64) -> Option<(u64, EventBatches)> {
         let entries = self.entries_since(index)?;
         let events = entries.map(|(_, events)| Arc::clone(events)).collect();
@@ -180,7 +172,6 @@ impl EventRing {
 impl WatchFilter {
     /// Returns whether the object matches before or after the event, so that a watcher also sees an object
     /// leave its filter.
-    #[must_use]
     pub fn matches(&self, event: &StateEvent) -> bool {
         let sides = [event.before(), event.after()];
         sides
@@ -189,8 +180,6 @@ impl WatchFilter {
             .any(|object| self.matches_object(object))
     }
 
-    /// Returns whether the object matches the filter.
-    #[must_use]
     pub fn matches_object(&self, object: &Object) -> bool {
         (self.kinds.is_empty() || self.kinds.contains(&object.key().kind()))
             && self

@@ -28,7 +28,6 @@ pub struct Quorum {
 
 impl Quorum {
     /// Counts the working and voting managers.
-    #[must_use]
     pub fn from_reports(managers: &[ManagerReport]) -> Self {
         Self {
             working: managers
@@ -40,7 +39,6 @@ impl Quorum {
     }
 
     /// Returns how many more managers may fail, or `None` without a quorum.
-    #[must_use]
     pub const fn tolerance(self) -> Option<usize> {
         self.working.checked_sub(self.voters / 2 + 1)
     }
@@ -56,8 +54,6 @@ pub struct ClusterHealth {
 }
 
 impl StatusEvaluator<'_> {
-    /// Returns the health of the cluster.
-    #[must_use]
     pub fn cluster(&self, managers: &[ManagerReport]) -> ClusterHealth {
         let entry = |kind: &str, name: &str, health| Problem {
             kind: kind.to_owned(),

@@ -33,7 +33,6 @@ pub struct ServiceStatus {
 
 impl StatusEvaluator<'_> {
     /// Returns the task counts and the health of a service.
-    #[must_use]
     pub fn service(&self, service: &Arc<Service>) -> ServiceStatus {
         let Some(scope) = ServiceContext::new(self.state, service) else {
             return ServiceStatus::default();
@@ -108,7 +107,6 @@ impl StatusEvaluator<'_> {
     }
 
     /// Returns the time left in the timed pause of the service's release, or in the standby of its old set.
-    #[must_use]
     pub fn release_left_ms(&self, service: &Service) -> Option<u64> {
         let deadline = service
             .release
@@ -118,13 +116,11 @@ impl StatusEvaluator<'_> {
     }
 
     /// Describes the service's release, such as `canary step 1/2, 5% of connections, 1m30s left`.
-    #[must_use]
     pub fn describe_release(&self, service: &Service) -> Option<String> {
         Some(service.release.as_ref()?.describe(self.release_left_ms(service)))
     }
 
     /// Returns whether the service has the desired number of healthy tasks of its desired revision.
-    #[must_use]
     pub fn is_converged(&self, service: &Arc<Service>) -> bool {
         let status = self.service(service);
         status.health.updated >= status.desired

@@ -395,7 +395,6 @@ impl World {
         }
     }
 
-    /// Returns the running tasks of a service.
     pub(crate) fn running(&self, service: ServiceId) -> Vec<Task> {
         let tasks = self.state.tasks_of_service(service);
         let running = tasks.filter(|task| task.status.state == shoal_proto::object::task::TaskState::Running);

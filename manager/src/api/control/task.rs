@@ -128,7 +128,6 @@ pub(crate) fn by_name(state: &State, reference: &str) -> Option<Arc<Task>> {
 pub(crate) enum ServiceOrTask {
     /// All tasks of a service.
     Service(Arc<Service>),
-    /// A single task.
     Task(Arc<Task>),
 }
 

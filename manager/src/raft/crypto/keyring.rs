@@ -75,7 +75,6 @@ impl Keyring {
 
     /// Reads the key file in `dir`, or creates it with a random key if it is missing.
     ///
-    /// # Errors
     /// Fails if the file is unreadable or damaged, is accessible to other users, or needs a different unlock
     /// key.
     pub fn open(dir: &Path, unlock: Option<UnlockKey>) -> Result<Self, SealError> {

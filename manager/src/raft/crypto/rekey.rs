@@ -31,7 +31,6 @@ impl RaftHandle {
     ///
     /// The record key is rotated too, because a holder of the old unlock key may have read it.
     ///
-    /// # Errors
     /// Fails on an I/O error. The call can be retried.
     pub async fn rekey(&self, lock: &Autolock, locked_data: &[u8]) -> io::Result<()> {
         let mut keyring = self.inner.keyring.lock().await;

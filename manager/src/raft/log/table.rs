@@ -56,7 +56,6 @@ pub(crate) enum LogChange {
 }
 
 impl LogChange {
-    /// Returns the id of the last entry in `changes`.
     pub(super) fn last_entry(changes: &[Self]) -> Option<LogId> {
         changes.iter().rev().find_map(|change| match change {
             Self::Put(entry) => Some(entry.log_id),

@@ -39,7 +39,6 @@ pub trait Dial: Send + Sync + 'static {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("cannot dial manager {manager}: {reason}")]
 pub struct DialError {
-    /// The manager to dial.
     pub manager: RaftMember,
     /// The cause, such as an invalid node id.
     pub reason: String,

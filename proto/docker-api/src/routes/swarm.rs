@@ -211,7 +211,6 @@ pub(super) async fn unlock_key(cluster: &Cluster) -> ApiResult<Response> {
 }
 
 /// Returns the error for `POST /swarm/ACTION` if that would put the Engine into Swarm mode, or take it out.
-#[must_use]
 pub fn refuse_membership_change(action: &str) -> Option<ApiError> {
     let commands = match action {
         "init" => "`shoal-manager init`",

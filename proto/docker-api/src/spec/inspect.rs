@@ -21,7 +21,6 @@ use crate::json::{FullJson, unless_zero};
 use crate::time::to_nanos;
 
 /// Builds a service's `Spec`.
-#[must_use]
 pub fn service_spec(name: &str, settings: &ServiceSettings, template: &TaskTemplate) -> Value {
     let docker = write::service_spec(name, settings, template);
     let mut mode = json!(docker.mode);
@@ -60,7 +59,6 @@ fn ports(settings: &ServiceSettings, template: &TaskTemplate) -> Value {
 }
 
 /// Builds a service's `Spec.TaskTemplate`.
-#[must_use]
 pub fn task_spec(settings: &ServiceSettings, template: &TaskTemplate) -> Value {
     let mut docker = write::task_spec(template);
     // Unlike Docker's list, this one includes the ingress network.
@@ -149,7 +147,6 @@ fn container_spec(spec: &ContainerSpec) -> Value {
 }
 
 /// Returns the values that a `--format` template sees for the omitted keys of a `ContainerSpec`.
-#[must_use]
 pub fn container_zero_values() -> Value {
     let mut changes = json!({"Privileged": false, "SecurityOpt": [], "Devices": []});
     for (key, option) in option::in_swarm() {

@@ -114,7 +114,6 @@ async fn first_message(mut body: Body) -> Option<Vec<u8>> {
 }
 
 /// Returns the error message for a denied `action`, which names the caller and its role.
-#[must_use]
 pub fn denial_message(caller: &Caller, action: &str, reason: &str) -> String {
     let caller = match (&caller.principal, &caller.operator) {
         (_, Some(socket)) if caller.docker_socket.is_some() => {
@@ -134,14 +133,12 @@ pub fn denial_message(caller: &Caller, action: &str, reason: &str) -> String {
 
 /// Returns whether a request was denied because the caller was removed from the cluster. A daemon then logs
 /// this once and exits with a dedicated exit code.
-#[must_use]
 pub fn is_removed(status: &Status) -> bool {
     has_label(status, "removed")
 }
 
 /// Returns whether a request was denied because the caller's certificate has expired. The caller must renew
 /// it first.
-#[must_use]
 pub fn is_expired(status: &Status) -> bool {
     has_label(status, "expired")
 }

@@ -45,7 +45,6 @@ pub enum NodeAttribute {
     EngineLabel(String),
 }
 
-/// A comparison operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ComparisonOperator {
     /// `==`
@@ -73,7 +72,6 @@ pub enum ConstraintError {
     UnknownKey {
         /// The comparison as written.
         text: String,
-        /// The unknown key.
         key: String,
         /// A suggestion, or the list of valid keys.
         hint: String,
@@ -135,7 +133,6 @@ pub(super) fn parse(text: &str) -> Result<Comparison, ConstraintError> {
 impl Comparison {
     /// Returns whether `node` satisfies the comparison. A missing label compares as the empty string, as in
     /// Swarm.
-    #[must_use]
     pub fn matches(&self, node: &Node) -> bool {
         match self.operator {
             ComparisonOperator::Equal => self.is_equal(node),
@@ -152,7 +149,6 @@ impl Comparison {
     }
 
     /// Returns the label name, operator and value if this compares a node label.
-    #[must_use]
     pub fn node_label(&self) -> Option<(&str, ComparisonOperator, &str)> {
         match &self.attribute {
             NodeAttribute::NodeLabel(name) => Some((name, self.operator, &self.value)),

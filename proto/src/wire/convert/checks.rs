@@ -7,7 +7,6 @@ use std::ops::RangeInclusive;
 use super::InvalidField;
 use crate::limits::DURATION_MS_MAX;
 
-/// The result of a check.
 pub(super) type Checked = Result<(), InvalidField>;
 
 /// Fails with the message from `problem` unless `is_valid`.

@@ -6,7 +6,6 @@ use crate::wire;
 
 impl wire::TaskUsage {
     /// Builds the usage message for `task`.
-    #[must_use]
     pub fn new(task: TaskId, usage: Usage) -> Self {
         Self {
             task_id: task.to_string(),

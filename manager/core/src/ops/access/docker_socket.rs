@@ -11,7 +11,6 @@ use shoal_proto::spec::docker_api::DockerApi;
 use crate::state::State;
 
 /// Returns the role of the socket of `task` on `node`, or of the host's own socket if `task` is `None`.
-#[must_use]
 pub fn docker_socket_role(state: &State, node: NodeId, task: Option<TaskId>) -> Option<OperatorRole> {
     let plan = &state.node(node)?.plan;
     // A demotion takes effect when it is requested.

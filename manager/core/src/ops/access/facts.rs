@@ -31,7 +31,6 @@ pub struct ExistingVolume {
 
 impl ExistingVolume {
     /// Returns the volume that a node reported, or `None` if it has nothing that affects a check.
-    #[must_use]
     pub fn new(
         name: &str,
         driver: &str,
@@ -83,7 +82,6 @@ fn stack_mounts_volume(state: &State, id: StackId) -> bool {
 
 /// Returns whether the right to use a service can depend on [`NodeFacts::volumes`]. The other services of its stack
 /// count, because one with host access restricts the data that it shares.
-#[must_use]
 pub fn service_needs_volumes(state: &State, service: &Service) -> bool {
     match service.stack {
         Some(stack) => stack_mounts_volume(state, stack),
@@ -92,7 +90,6 @@ pub fn service_needs_volumes(state: &State, service: &Service) -> bool {
 }
 
 /// Returns whether the check of a write can depend on [`NodeFacts::volumes`].
-#[must_use]
 pub fn write_needs_volumes(state: &State, transaction: &Transaction) -> bool {
     let mut seen = BTreeSet::new();
     transaction.changes.iter().any(|change| match change {
@@ -106,7 +103,6 @@ pub fn write_needs_volumes(state: &State, transaction: &Transaction) -> bool {
 }
 
 /// Returns the ports that a write publishes, in either mode, and that its services have not published so far.
-#[must_use]
 pub fn new_ports(state: &State, transaction: &Transaction) -> BTreeSet<u16> {
     let ports_of = |service: &Service, template: Option<&TaskTemplate>| -> Vec<u16> {
         let ingress = service

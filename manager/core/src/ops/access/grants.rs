@@ -315,7 +315,6 @@ fn shared_with(service: &Service) -> String {
 
 /// Expands the placeholders of a name, with `*` for the values that differ between tasks. Returns `None` if the
 /// name depends on a label, which can have any value.
-#[must_use]
 pub fn name_pattern(name: &str, service: &str) -> Option<String> {
     let expand = |segment| match segment {
         Segment::Text(text) => Some(text.to_owned()),

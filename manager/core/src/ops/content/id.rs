@@ -17,14 +17,12 @@ use crate::state::{Object, ObjectKey, State};
 
 /// The id type of a secret or a config.
 pub trait ContentId: Copy + Display + PartialEq + Send + Sync + 'static {
-    /// The object kind.
     const KIND: ObjectKind;
     /// The kind's name in messages.
     const NAME: &'static str;
     /// Maximum size of one version, in bytes.
     const BYTES_MAX: usize;
 
-    /// Generates a new id.
     fn new(ids: &mut IdSource, now: Timestamp) -> Self;
     /// Returns the object's key in the state.
     fn key(self) -> ObjectKey;

@@ -76,7 +76,6 @@ fn uploaded_size<I: ContentId>(state: &State, digest: Digest) -> Result<u64, Pla
 }
 
 /// Returns the error for a secret or config whose data has not been uploaded.
-#[must_use]
 pub fn not_uploaded(digest: Digest) -> PlanError {
     ErrorKind::FailedPrecondition.error(format!("content {digest} has not been uploaded: upload it first"))
 }

@@ -69,7 +69,6 @@ pub type DependencyNode<'a> = (&'a str, &'a [Dependency]);
 /// Returns the indices of `services` in topological order, dependencies first. Dependencies outside
 /// `services` are ignored.
 ///
-/// # Errors
 /// Fails if the dependencies form a cycle.
 pub fn topological_order(services: &[DependencyNode<'_>]) -> Result<Vec<usize>, DependencyError> {
     let mut remaining: Vec<usize> = (0..services.len()).collect();
@@ -96,7 +95,6 @@ pub fn topological_order(services: &[DependencyNode<'_>]) -> Result<Vec<usize>, 
 
 /// Returns the dependencies that a template update must wait for: those that are still being deployed, and
 /// those that the service was already waiting for.
-#[must_use]
 pub(super) fn waits_after_update(
     state: &State,
     before: &Service,
@@ -121,7 +119,6 @@ pub(super) fn waits_after_update(
 }
 
 /// Returns the unmet dependencies that remain after a change of the settings alone.
-#[must_use]
 pub(super) fn waits_after_settings_change(before: &Service, settings: &ServiceSettings) -> Vec<Dependency> {
     let dependencies = settings.depends_on.iter();
     dependencies

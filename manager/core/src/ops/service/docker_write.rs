@@ -17,7 +17,6 @@ use crate::scheduler::filter::PlacementRequest;
 use crate::state::{Change, Object, State};
 
 /// Adds `write` to the planned service, and fills in its time and its effects. Without one, returns `plan` unchanged.
-#[must_use]
 pub fn record(
     request: &ReviseRequest<'_>,
     mut plan: ServicePlan,

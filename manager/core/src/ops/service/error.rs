@@ -13,7 +13,6 @@ use shoal_proto::spec::validate::SpecError;
 /// The reason why a change to a service was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReviseError {
-    /// The spec is invalid.
     #[error(transparent)]
     Spec(#[from] SpecError),
     /// The template refers to a network, secret or config that it cannot use.
@@ -25,7 +24,6 @@ pub enum ReviseError {
     /// A network has no free address for the service's virtual IP.
     #[error(transparent)]
     Network(#[from] NetworkFull),
-    /// Another service has this name.
     #[error("a service named {0:?} already exists: update it, or choose another name")]
     NameInUse(String),
     /// The service does not exist or is being removed.

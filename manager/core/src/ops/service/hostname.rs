@@ -8,7 +8,6 @@ use shoal_proto::object::service::{NetworkTarget, ServiceSettings, TaskTemplate}
 use shoal_proto::spec::placeholder::{Segment, parse_segments};
 
 /// Returns a warning if the hostname of the service's tasks equals its name or one of its aliases.
-#[must_use]
 pub fn hostname_warning(
     service: &str,
     settings: &ServiceSettings,

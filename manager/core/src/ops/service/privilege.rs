@@ -56,7 +56,6 @@ const LOCAL_LOG_OPTIONS: [&str; 10] = [
 const DETACHED_FILE_SYSTEMS: [&str; 4] = ["cifs", "nfs", "nfs4", "tmpfs"];
 
 /// Returns whether the cluster's policy permits this host access.
-#[must_use]
 pub fn is_allowed(state: &State, needed: &Grant) -> bool {
     let spec = state.cluster_spec();
     spec.privileged == PrivilegedPolicy::Allow
@@ -70,7 +69,6 @@ pub(super) fn validate(state: &State, service: &str, template: &TaskTemplate) ->
 
 /// Checks the host access of a service against the cluster's policy.
 ///
-/// # Errors
 /// Fails if the policy does not permit all of it.
 pub fn check_policy(state: &State, service: &str, mut needs: Vec<RequiredGrant>) -> Result<(), ReviseError> {
     needs.retain(|need| !is_allowed(state, &need.grant));
@@ -185,7 +183,6 @@ fn mount_access(mount: &Mount) -> Option<RequiredGrant> {
 
 /// Returns the host access of a local volume that already exists on a node. The Engine keeps an existing volume's
 /// options, so a mount without options gets that access too.
-#[must_use]
 pub fn existing_volume_access(name: &str, options: &BTreeMap<String, String>) -> Option<RequiredGrant> {
     let need =
         local_volume_access(options).filter(|need| need.grant != GrantKind::Option.grant("driver_opts"))?;

@@ -122,7 +122,6 @@ fn restarted_like(old: &TaskTemplate, new: &TaskTemplate) -> TaskTemplate {
 
 /// Checks that an update to `template` is not a mere restart of a service whose release is not promoted yet.
 ///
-/// # Errors
 /// Fails if it is.
 pub fn check_restart(state: &State, id: ServiceId, template: &TaskTemplate) -> Result<(), ReviseError> {
     let Some(service) = state
@@ -184,7 +183,6 @@ fn check_template(service: &str, released: &TaskTemplate, check: &ReleaseCheck) 
 /// Plans an action on the releases of `services`, and of the services that switch together with them. `subject`
 /// names them in errors, such as `stack shop`.
 ///
-/// # Errors
 /// Fails if none of them has a release that allows the action.
 pub fn control(
     request: &mut ReviseRequest<'_>,

@@ -13,7 +13,6 @@ use crate::state::{Guard, State, Transaction, fold_name, used_by};
 /// A reference in a template that cannot be resolved.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ResolveError {
-    /// The network does not exist.
     #[error("network {0:?} does not exist: create it first, or name another")]
     Network(String),
     /// The ingress network was named explicitly. Services are attached to it automatically.
@@ -22,10 +21,8 @@ pub enum ResolveError {
          remove it from the service's networks"
     )]
     Ingress,
-    /// The secret does not exist.
     #[error("secret {0:?} does not exist: create it first, or name another")]
     Secret(String),
-    /// The config does not exist.
     #[error("config {0:?} does not exist: create it first, or name another")]
     Config(String),
 }
@@ -33,7 +30,6 @@ pub enum ResolveError {
 /// Resolves each network, secret and config in a template to its id, and pins secrets and configs to their
 /// current version. Attaches the ingress network if needed.
 ///
-/// # Errors
 /// Fails on the first name that cannot be resolved.
 pub fn resolve(
     state: &State,

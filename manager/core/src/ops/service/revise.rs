@@ -61,7 +61,6 @@ pub enum RollbackScope {
 
 /// Plans the creation of a service.
 ///
-/// # Errors
 /// Fails if the spec is invalid or not allowed, or if its name or a published port is in use.
 pub fn create(
     request: &mut ReviseRequest<'_>,
@@ -125,7 +124,6 @@ pub fn create(
 
 /// Plans an update to `spec`. Settings change in place, and a changed template starts a rollout.
 ///
-/// # Errors
 /// Fails if the spec is invalid or not allowed, changes the mode, or publishes a port that is in use.
 pub fn update(
     request: &mut ReviseRequest<'_>,
@@ -174,7 +172,6 @@ pub fn update(
 
 /// Plans an operator's update of one service. Unlike [`update`], it also retries the service's failing slots.
 ///
-/// # Errors
 /// Fails like [`update`], and for a restart during a release.
 pub fn redeploy(
     request: &mut ReviseRequest<'_>,
@@ -195,7 +192,6 @@ pub fn redeploy(
 /// Plans a rollback to revision number `to`, or by default to the last good or previous revision. The old
 /// template gets a new revision number.
 ///
-/// # Errors
 /// Fails if the revision does not exist or has the same template as the current one, or if the restored
 /// settings have an invalid dependency or publish a port that is in use.
 pub fn rollback(
@@ -225,7 +221,6 @@ pub fn rollback(
 /// Plans a rollback to `template`, and to `settings` if given. Creates no revision if the template is
 /// unchanged.
 ///
-/// # Errors
 /// Fails if the combined spec is invalid, changes the mode, or publishes a port that is in use.
 pub fn restore(
     request: &mut ReviseRequest<'_>,
@@ -311,7 +306,6 @@ pub(super) fn plan_rollback(
 /// Plans a change of the replica count, or of a job's total completions. Completed job slots and all other
 /// settings are kept.
 ///
-/// # Errors
 /// Fails if the service's mode has no replica count, or if the count is too large.
 pub fn scale(
     request: &mut ReviseRequest<'_>,
@@ -334,7 +328,6 @@ pub fn scale(
 
 /// Marks a service as removed. The leader then stops its tasks and deletes the service after the last one.
 ///
-/// # Errors
 /// Fails if the service does not exist or was already removed.
 pub fn remove(request: &mut ReviseRequest<'_>, id: ServiceId) -> Result<ServicePlan, ReviseError> {
     let before = live_service(request.state, id)?;

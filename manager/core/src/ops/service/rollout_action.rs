@@ -24,15 +24,12 @@ pub enum RolloutActionError {
         /// The requested action.
         action: RolloutAction,
     },
-    /// The rollout is already paused.
     #[error("the update of service {name:?} is already paused: {reason}")]
     AlreadyPaused {
         /// The service's name.
         name: String,
-        /// The reason for the pause.
         reason: String,
     },
-    /// The rollout is not paused.
     #[error("the update of service {name:?} is not paused; it is still in progress")]
     NotPaused {
         /// The service's name.
@@ -65,7 +62,6 @@ pub enum RolloutActionError {
 
 /// Plans an action on the service's rollout.
 ///
-/// # Errors
 /// Fails if the rollout's state does not allow the action, or if an abort has no revision to roll back to.
 pub fn apply_rollout_action(
     request: &mut ReviseRequest<'_>,

@@ -19,7 +19,6 @@ pub enum RunState {
 /// Plans to stop a service and save its replica count, or to restore that count. A count that was set while
 /// the service was stopped is kept.
 ///
-/// # Errors
 /// Fails if the service is not in replicated mode.
 pub fn set_run_state(
     request: &mut ReviseRequest<'_>,

@@ -17,7 +17,6 @@ use crate::settings::differences;
 use crate::state::State;
 
 /// Returns the warnings for a service, one sentence each, most serious first.
-#[must_use]
 pub fn admission_warnings(state: &State, settings: &ServiceSettings, template: &TaskTemplate) -> Vec<String> {
     let request = PlacementRequest::for_template(template);
     // Count nodes that are not ready, because they are expected to return.
@@ -105,7 +104,6 @@ fn min_available_warning(settings: &ServiceSettings) -> Option<String> {
 
 /// Returns a warning for each setting of the last update that remains after an operator's rollback or abort, which
 /// changed the service from `before` to `after`.
-#[must_use]
 pub fn kept_settings_warnings(before: &Service, after: &Service) -> Vec<String> {
     let is_rollback = after
         .rollout

@@ -51,7 +51,6 @@ pub enum Prune {
 
 /// Plans a deployment. The resulting transaction is empty if the stack already matches the file.
 ///
-/// # Errors
 /// Fails if any part of the stack is rejected. The message names that part.
 pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result<StackPlan, PlanError> {
     let spec = request.spec;

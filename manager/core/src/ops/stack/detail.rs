@@ -10,7 +10,6 @@ use crate::state::State;
 
 /// Returns the name of a service in a stack revision. Old revisions did not store names, so this falls back
 /// to the stored service and then to the id.
-#[must_use]
 pub fn service_name(state: &State, revision: &StackRevision, id: ServiceId) -> String {
     let recorded = revision.names.get(&id).cloned();
     let stored = || state.service(id).map(|service| service.name.clone());
@@ -19,7 +18,6 @@ pub fn service_name(state: &State, revision: &StackRevision, id: ServiceId) -> S
 
 /// Returns a service's spec as of a stack revision, or `None` if its template or settings are no longer
 /// stored.
-#[must_use]
 pub fn service(state: &State, revision: &StackRevision, id: ServiceId) -> Option<ServiceSpec> {
     let service_revision = state.revision(*revision.services.get(&id)?)?;
     let stored = || state.service(id).map(|service| service.settings.clone());
@@ -31,7 +29,6 @@ pub fn service(state: &State, revision: &StackRevision, id: ServiceId) -> Option
 }
 
 /// Returns the network names and version numbers for the ids in `templates`. Deleted objects are skipped.
-#[must_use]
 pub fn names<'t>(state: &State, templates: impl Iterator<Item = &'t TaskTemplate>) -> SpecNames {
     let mut names = SpecNames::default();
     for template in templates {

@@ -13,7 +13,6 @@ use crate::state::{State, Transaction};
 
 /// Returns the revision with this number, or the newest one if `number` is zero.
 ///
-/// # Errors
 /// Fails if the history does not contain the revision.
 pub fn find(stack: &Stack, number: u64) -> Result<&StackRevision, PlanError> {
     let revisions = &stack.revisions;

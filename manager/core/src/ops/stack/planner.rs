@@ -58,7 +58,6 @@ pub(super) struct StackPlanner<'a> {
     pub(super) transaction: Transaction,
     /// The effect on each object, for the response.
     pub(super) changes: Vec<StackChange>,
-    /// Warnings for the operator.
     pub(super) warnings: Vec<String>,
     pub(super) stack: StackId,
     pub(super) caller: StackCaller<'a>,

@@ -47,7 +47,6 @@ enum ConvergenceRule {
 }
 
 /// Evaluates the newest revision of a stack. Services that were removed since the deployment are ignored.
-#[must_use]
 pub(super) fn evaluate(state: &State, revision: &StackRevision, now: Timestamp) -> DeployProgress {
     evaluate_stack(state, revision, now, ConvergenceRule::Monitored)
 }
@@ -56,7 +55,6 @@ pub(super) fn evaluate(state: &State, revision: &StackRevision, now: Timestamp) 
 ///
 /// Used when a newer deployment supersedes this one: monitoring cannot continue, and the operator has already
 /// seen the services run.
-#[must_use]
 pub(super) fn is_converged_unmonitored(state: &State, revision: &StackRevision, now: Timestamp) -> bool {
     evaluate_stack(state, revision, now, ConvergenceRule::Immediate) == DeployProgress::Converged
 }

@@ -13,7 +13,6 @@ const DELETE_BATCH_MAX: usize = 100;
 
 /// Removes the stack's services and marks the stack as removed.
 ///
-/// # Errors
 /// Fails if a service cannot be removed.
 pub fn remove(plan: &mut PlanContext<'_>, stack: &Stack, writer: &str) -> Result<Transaction, PlanError> {
     let mut transaction = Transaction::new();

@@ -14,13 +14,11 @@ use crate::state::ObjectKey;
 /// The result of a stack request.
 #[derive(Debug, Clone)]
 pub struct StackResponse {
-    /// The stack's id.
     pub id: StackId,
     /// The number of the stack's newest revision after the request.
     pub revision: u64,
     /// The changes in planning order, with removals last.
     pub changes: Vec<StackChange>,
-    /// Warnings for the operator.
     pub warnings: Vec<String>,
     /// Dry run only: the names for the ids in the returned specs.
     pub names: Option<SpecNames>,
@@ -29,11 +27,9 @@ pub struct StackResponse {
 /// The effect on one service, network, secret or config.
 #[derive(Debug, Clone)]
 pub struct StackChange {
-    /// The object's key.
     pub key: ObjectKey,
     /// The object's name.
     pub name: String,
-    /// The kind of change.
     pub kind: ChangeKind,
     /// Dry run only: the service's current spec.
     pub before: Option<ServiceSpec>,
@@ -77,7 +73,6 @@ pub struct SpecNames {
 
 impl StackChange {
     /// Creates a change without any optional details.
-    #[must_use]
     pub fn new(key: ObjectKey, name: &str, kind: ChangeKind) -> Self {
         Self {
             key,

@@ -44,7 +44,6 @@ pub struct StackRollbackRequest<'a> {
     pub to: u64,
     /// The trigger, which determines how settings and jobs are treated.
     pub cause: RollbackCause,
-    /// The caller.
     pub caller: StackCaller<'a>,
 }
 
@@ -53,7 +52,6 @@ pub struct StackRollbackRequest<'a> {
 ///
 /// Settings are restored only on request, or if a failed deployment changed them.
 ///
-/// # Errors
 /// Fails if the revision does not exist, an object that it needs was deleted, or the stack already matches
 /// it.
 pub fn rollback(
@@ -243,7 +241,6 @@ fn find_missing(state: &State, template: &TaskTemplate) -> Option<String> {
 /// Plans a restart that replaces the tasks of the named services, or of all services if `services` is empty.
 /// Names may omit the stack prefix.
 ///
-/// # Errors
 /// Fails if a name matches no service of the stack.
 pub fn restart(
     plan: &mut PlanContext<'_>,

@@ -13,7 +13,6 @@ use crate::ops::{ChangeKind, PlanContext, PlanError};
 /// Stops or starts the named services, or all services if `services` is empty. Skips services that are not
 /// replicated, and warns that a stop leaves them running.
 ///
-/// # Errors
 /// Fails if a name matches no service of the stack.
 pub fn set_run_state(
     plan: &mut PlanContext<'_>,

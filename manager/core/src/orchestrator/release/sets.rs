@@ -44,7 +44,6 @@ pub(super) fn count_serving(state: &State, service: &Service, role: TaskRole) ->
 }
 
 /// Returns whether the new set has the running tasks that the current step needs.
-#[must_use]
 pub fn is_new_set_up(state: &State, service: &Service) -> bool {
     count_serving(state, service, TaskRole::Preview) >= new_set_size(service)
 }

@@ -18,7 +18,6 @@ use crate::state::State;
 
 /// Returns the services that switch together with `service`, including itself: the stack's blue-green services
 /// that await promotion, or that were promoted with it.
-#[must_use]
 pub fn members(state: &State, service: &Arc<Service>) -> Vec<Arc<Service>> {
     // `None` without a blue-green release, `Some(None)` before its promotion, and `Some(Some(time))` after
     // it. Members have the same value.

@@ -45,7 +45,6 @@ fn restore(fixture: &mut Fixture, service: ServiceId, name: &str, node: NodeId) 
     });
 }
 
-/// Pins the task's slot to a node.
 fn pin_slot(fixture: &mut Fixture, task: TaskId, node: NodeId) {
     let plan = fixture.get_task(task).plan;
     fixture.pin_slot(

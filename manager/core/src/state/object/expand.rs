@@ -30,8 +30,6 @@ macro_rules! kinds {
         const _: fn(ObjectKind) = |($(ObjectKind::$Kind)|*)| ();
 
         impl ObjectKey {
-            /// Returns the kind of the object.
-            #[must_use]
             pub fn kind(&self) -> ObjectKind {
                 match self {
                     $(Self::$Kind { .. } => ObjectKind::$Kind,)*
@@ -48,8 +46,6 @@ macro_rules! kinds {
         impl Object {
             pub const KINDS: &[ObjectKind] = &[$(ObjectKind::$Kind),*];
 
-            /// Returns the object's key.
-            #[must_use]
             pub fn key(&self) -> ObjectKey {
                 match self {
                     $(Self::$Kind(_object) => ObjectKey::$Kind $(($(_object.$field.to_owned()),+))?,)*
@@ -57,7 +53,6 @@ macro_rules! kinds {
             }
 
             /// Returns the object's metadata. For a task or node, it describes the plan and not the status.
-            #[must_use]
             pub fn meta(&self) -> &Meta {
                 match self {
                     $(Self::$Kind(object) => &object.meta,)*
@@ -105,7 +100,6 @@ macro_rules! kinds {
 
         impl State {$(
             $(
-                #[must_use]
                 pub fn $by_id(&self, id: $Id) -> Option<&Arc<$Kind>> {
                     self.tables.$table.get(&id)
                 }
@@ -117,7 +111,6 @@ macro_rules! kinds {
             )?
             $(
                 /// Looks up an object of this kind by its [`Object::unique_name`], ignoring case.
-                #[must_use]
                 pub fn $by_name(&self, name: &str) -> Option<&Arc<$Kind>> {
                     match self.named(ObjectKind::$Kind, name)? {
                         ObjectKey::$Kind(id) => self.tables.$table.get(id),

@@ -4,7 +4,6 @@
 use shoal_core::ops::stack::response::{SpecNames, StackChange, StackResponse};
 use shoal_proto::wire;
 
-
 /// Converts the result of a stack operation that was committed at log index `index`.
 pub(super) fn deployed(result: StackResponse, index: u64) -> wire::StackDeployed {
     wire::StackDeployed {

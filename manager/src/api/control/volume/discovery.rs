@@ -280,7 +280,6 @@ fn running_options<'a>(state: &'a State, service: &str) -> BTreeMap<&'a str, &'a
 struct VolumeInventory(NodeVolumes);
 
 impl VolumeInventory {
-    /// Returns the nodes that have a volume of this name.
     fn nodes(&self, name: &str) -> impl Iterator<Item = NodeId> {
         let has_volume = move |(_, result): &(&NodeId, &Result<wire::VolumeReport, String>)| {
             reported(result).iter().any(|volume| volume.name == name)

@@ -79,7 +79,6 @@ fn empty_row(state: &State, name: &str, node: NodeId) -> wire::VolumeRow {
     }
 }
 
-/// Returns whether the row matches the filters.
 pub(crate) fn matches_filters(filters: &Filters, row: &wire::VolumeRow) -> bool {
     let reported = row.seen.as_ref();
     let labels = reported

@@ -34,7 +34,6 @@ pub struct ServicePage {
 
 impl ServicePage {
     /// Serializes the services as a JSON array.
-    #[must_use]
     pub fn to_json(&self, insert_defaults: bool) -> Vec<u8> {
         to_page(
             self.services
@@ -46,7 +45,6 @@ impl ServicePage {
 
 /// A service with its current and its previous revision.
 pub struct StoredService {
-    /// The service.
     pub service: Arc<Service>,
     /// The revision that `service.revision` names.
     pub revision: Arc<Revision>,
@@ -83,7 +81,6 @@ pub(super) struct ServiceJson {
 #[derive(Clone, Copy, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceStatus {
-    /// The tasks that are running.
     pub running_tasks: u64,
     /// The tasks that should be running.
     pub desired_tasks: u64,

@@ -83,7 +83,6 @@ json_objects! {
 
 impl TaskPage {
     /// Serializes the tasks as a JSON array. Unless `desired_states` is empty, skips those with another `DesiredState`.
-    #[must_use]
     pub fn to_json(&self, desired_states: &[String]) -> Vec<u8> {
         let shared = self.shared_json();
         let tasks = self.tasks.iter().map(|(task, row)| shared.task(task, row));
