@@ -15,7 +15,6 @@
 //! Every request has a timeout. Every transport failure is reported as `Unreachable`, which makes openraft
 //! back off and retry.
 
-mod commit_delay;
 mod convert;
 mod heartbeat;
 pub(super) mod latency;
@@ -43,7 +42,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use self::commit_delay::delay_empty_appends;
 use self::convert::{
     AppendResult, append_result_from_wire, append_to_wire, snapshot_head_to_wire, transfer_to_wire,
     vote_from_wire, vote_request_to_wire, vote_response_from_wire,
@@ -401,8 +399,7 @@ impl RaftNetworkV2<Types> for Network {
             let network = &*self;
             let in_flight = InFlight::default();
             let reconnects = network.links.watch_reconnects(network.target.raft_id);
-            let requests = delay_empty_appends(input);
-            let responses = network.open_stream(in_flight.track(requests)).await?;
+            let responses = network.open_stream(in_flight.track(input)).await?;
             let response_stream = AppendResponseStream {
                 network,
                 responses,
