@@ -9,7 +9,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use shoal_tests::bed::{Bed, Engine, Host, Options, Result, image, package, run_checked, wait_for};
+use shoal_tests::bed::{Bed, Engine, Host, Options, Result, image, package, run_checked, ssh, wait_for};
 use shoal_tests::cluster::{Cluster, RunningContainer};
 use shoal_tests::guide::run_section;
 
@@ -21,6 +21,11 @@ struct Release {
     level: u32,
 }
 
+const SECOND_RELEASE: Release = Release {
+    version: "0.2.0",
+    commit: "93bb6d9a",
+    level: 2,
+};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The level of this build.
 const LEVEL: u32 = 3;
@@ -77,7 +82,7 @@ fn upgrades_from_0_1_0_without_downtime() -> Result<()> {
         commit: "8c84eed",
         level: 1,
     };
-    let cluster = upgrade_under_load(release)?;
+    let cluster = upgrade_under_load(release, upgrade)?;
     mounted_socket_changes_only_with_its_task(&cluster)?;
     newer_tasks_avoid_the_first_agent(&cluster)?;
     old_programs_work_at_the_new_level(&cluster, release)?;
@@ -87,18 +92,39 @@ fn upgrades_from_0_1_0_without_downtime() -> Result<()> {
 
 #[test]
 fn upgrades_from_0_2_0_without_downtime() -> Result<()> {
-    let release = Release {
-        version: "0.2.0",
-        commit: "93bb6d9a",
-        level: 2,
+    let cluster = upgrade_under_load(SECOND_RELEASE, upgrade)?;
+    old_programs_work_at_the_new_level(&cluster, SECOND_RELEASE)?;
+    old_managers_are_refused(&cluster, SECOND_RELEASE)
+}
+
+#[test]
+fn one_command_upgrades_0_2_0_over_ssh_without_downtime() -> Result<()> {
+    let over_ssh = |cluster: &Cluster, _| {
+        let workstation = ssh::set_up(&cluster.bed)?;
+        package::unpack(workstation)?;
+        let upgrade = "shoal-package/bin/shoal cluster upgrade";
+        let output = workstation
+            .exec_with_timeout(3 * TIMEOUT, &format!("{upgrade} --package shoal.tar.gz h1 h2 h3"))?;
+        for expected in [
+            &format!("replace 0.2.0 with {VERSION}"),
+            "upgraded 3 hosts",
+            "left out: h4",
+            "upgrade --finish",
+        ] {
+            assert!(
+                output.success() && output.text().contains(expected),
+                "{expected}: {}",
+                output.text()
+            );
+        }
+        assert!(workstation.sh(upgrade)?.contains("not finished"));
+        workstation.sh(&format!("{upgrade} --finish")).map(drop)
     };
-    let cluster = upgrade_under_load(release)?;
-    old_programs_work_at_the_new_level(&cluster, release)?;
-    old_managers_are_refused(&cluster, release)
+    upgrade_under_load(SECOND_RELEASE, over_ssh).map(drop)
 }
 
 /// Upgrades the managers of a cluster of `release`, and checks that no request, write or container suffers.
-fn upgrade_under_load(release: Release) -> Result<Cluster> {
+fn upgrade_under_load(release: Release, upgrade: fn(&Cluster, Release) -> Result<()>) -> Result<Cluster> {
     let cluster = old_cluster(release)?;
     let before = containers(&cluster);
     let stop = AtomicBool::new(false);

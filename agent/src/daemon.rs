@@ -21,6 +21,7 @@ pub mod shutdown;
 
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::path::PathBuf;
 
 use shoal_daemon::args::label_map;
 use shoal_daemon::command::{
@@ -44,6 +45,7 @@ use self::config::RunArgs;
 use self::identity::{IdentityError, JoinResult};
 use self::leave::{FORCED, GRACEFUL};
 use self::membership::ActiveMembership;
+use crate::atomic_file;
 use crate::engine::docker::DockerEngine;
 use crate::engine::{EngineError, support};
 use crate::network::dns;
@@ -279,9 +281,15 @@ impl Daemon {
         if request.labels.is_empty() {
             request.labels = label_map(&self.args.labels);
         }
-        if request.advertise.is_none() {
-            request.advertise = self.advertise();
+        let chosen = request.advertise.as_deref().unwrap_or_default();
+        if let Err(error) = atomic_file::replace(&self.advertise_file(), chosen.as_bytes()) {
+            reject(
+                responder,
+                &DataDirError::at(&self.advertise_file())(error).to_string(),
+            );
+            return None;
         }
+        request.advertise = request.advertise.or_else(|| self.advertise());
         let joined = match identity::join(&self.identity_store, &request).await {
             Ok(JoinResult::ResetRequired) => match self.identity_store.remove() {
                 // The agent's own identity is deleted now. If the join still conflicts, the local manager
@@ -335,8 +343,21 @@ impl Daemon {
         Ok(self.identity_store.load()?)
     }
 
+    /// Returns the address to advertise: the daemon's own option, or else that of the last `join`.
     fn advertise(&self) -> Option<String> {
-        self.args.advertise.map(|address| address.to_string())
+        let joined_with = || {
+            std::fs::read_to_string(self.advertise_file())
+                .ok()
+                .filter(|text| !text.is_empty())
+        };
+        self.args
+            .advertise
+            .map(|address| address.to_string())
+            .or_else(joined_with)
+    }
+
+    fn advertise_file(&self) -> PathBuf {
+        self.args.host.data_dir.join("agent/advertise")
     }
 
     /// Cleans up the host and deletes the membership. If a graceful leave cannot finish the cleanup, the host

@@ -28,7 +28,7 @@ use crate::session::Session;
     arg_required_else_help = true
 )]
 pub struct Cli {
-    /// Manager to connect to: HOST:PORT (uses the context's certificate) or unix:///PATH
+    /// Manager to connect to: HOST:PORT or ssh://HOST, with the context's certificate, or unix:///PATH
     // Not a global option, as in Docker, because `service create --host` adds an entry to `/etc/hosts`.
     #[arg(long, env = "SHOAL_HOST", value_name = "ADDR")]
     pub host: Option<String>,
@@ -46,7 +46,7 @@ pub struct Cli {
 /// The top-level subcommands.
 #[derive(Debug, Subcommand)]
 pub enum TopLevelCommand {
-    /// Manage the cluster: status, join tokens, upgrades, backups
+    /// Manage the cluster: creation, status, join tokens, upgrades, backups
     #[command(subcommand)]
     Cluster(ClusterCommand),
     /// Manage nodes

@@ -30,6 +30,7 @@ mod node;
 mod operator;
 mod race;
 mod retry;
+mod route;
 mod service;
 pub(crate) mod simulate;
 mod stack;
@@ -47,7 +48,9 @@ pub use events::{EventStream, WatchItem, WatchStart, WatchedObject};
 pub use keys::CaStatus;
 pub use names::{NameQuery, ObjectName};
 pub use node::TokenKind;
+pub(crate) use route::{is_ssh, parse_manager_address, redeem_token};
 pub use service::{ImageLookup, LogLine, LogsUnreachable, ReleaseTarget, RollbackOptions};
+use shoal_identity::IdentityDir;
 use shoal_proto::id::NodeId;
 use shoal_proto::level;
 use shoal_proto::wire::{self, control_client::ControlClient};
@@ -170,6 +173,18 @@ impl ClusterClient {
             is_quiet: false,
             node_names: None,
         })
+    }
+
+    /// Returns the directory of the context in use, if there is one.
+    pub(crate) const fn context_folder(&self) -> Option<&IdentityDir> {
+        match &self.target {
+            ConnectTarget::Context { folder, .. } => Some(folder),
+            ConnectTarget::Socket(_) | ConnectTarget::Credential(_) => None,
+        }
+    }
+
+    pub(crate) fn is_through_ssh(&self) -> bool {
+        self.address.as_deref().is_some_and(is_ssh)
     }
 
     /// Returns whether the last response reported that scheduling is paused after a restore.

@@ -16,6 +16,7 @@ pub mod context;
 pub mod docker_api;
 pub mod events;
 pub mod exec;
+mod hosts;
 mod images;
 mod log_filter;
 pub mod network;

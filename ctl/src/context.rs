@@ -12,6 +12,7 @@ use anyhow::{Context as _, anyhow, bail};
 use shoal_identity::IdentityDir;
 
 const CURRENT_FILE: &str = "current";
+const PENDING_DIR: &str = "pending";
 
 /// The on-disk store of contexts.
 #[derive(Debug, Clone)]
@@ -101,6 +102,21 @@ impl ContextStore {
         self.existing(name)?;
         let path = self.dir.join(CURRENT_FILE);
         fs::write(&path, name).with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    /// Returns the machine id of the host on which `cluster create` has begun the cluster for a future context.
+    pub(crate) fn pending_machine(&self, name: &str) -> Option<String> {
+        fs::read_to_string(self.dir.join(PENDING_DIR).join(name)).ok()
+    }
+
+    /// Saves or deletes the value of [`Self::pending_machine`].
+    pub(crate) fn set_pending_machine(&self, name: &str, machine_id: Option<&str>) -> anyhow::Result<()> {
+        let path = self.dir.join(PENDING_DIR).join(name);
+        let result = match machine_id {
+            Some(id) => fs::create_dir_all(self.dir.join(PENDING_DIR)).and_then(|()| fs::write(&path, id)),
+            None => fs::remove_file(&path),
+        };
+        result.with_context(|| format!("cannot write {}", path.display()))
     }
 
     /// Deletes a context, including its private key.

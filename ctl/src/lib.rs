@@ -17,6 +17,8 @@ pub mod plan;
 mod registry_auth;
 pub mod render;
 pub mod session;
+mod setup;
+mod ssh;
 mod terminal;
 pub mod values;
 pub mod wait;

@@ -1,4 +1,4 @@
-//! The manager's gRPC API. Turns requests from operators, agents and other managers into state reads and Raft
+//! The manager's gRPC API. Turns requests from operators and joining hosts into state reads and Raft
 //! proposals.
 //!
 //! ```text

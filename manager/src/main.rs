@@ -86,11 +86,8 @@ async fn init(args: InitArgs) -> anyhow::Result<ExitCode> {
         "cluster {} {state}; this host is node {}",
         outcome.cluster, outcome.node
     ))?;
-    print_line("next: to run tasks on this host or add other hosts, get a join token:")?;
-    print_line("  shoal cluster join-token worker     (then on that host: shoal-agent join ADDR --token T)")?;
-    print_line(
-        "  shoal cluster join-token manager    (then on that host: shoal-manager join ADDR --token T)",
-    )?;
+    print_line("next: to run tasks on this host and print the commands that add other hosts, run:")?;
+    print_line("  shoal cluster init")?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -119,6 +119,7 @@ pub const ADDITIONS: &[Addition] = &[
     added(3, "Endpoint", "standby", "connections between standby tasks"),
     added(3, "ViewService", "stack", "name resolution by stack"),
     added(3, "NodeDescription", "host_problems", "a node's problems"),
+    added(3, "NodeDescription", "restart_due", "an agent's pending restart"),
     added(3, "DockerApi", "NodeInfo", "`docker_api: node-info`"),
     added(3, "NodePlan", "docker_name", "a node's `Name`"),
     added(

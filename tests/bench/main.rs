@@ -7,7 +7,7 @@
 //! - `orchestrator` is the common interface to the two orchestrators.
 //! - `containers` observes the results through the Docker Engines.
 //! - `baseline` measures the Engines alone, as a lower bound.
-//! - `paths`, `releases` and `backup` are separate benchmarks, run as subcommands.
+//! - `paths`, `releases`, `setup` and `backup` are separate benchmarks, run as subcommands.
 
 mod backup;
 mod baseline;
@@ -16,6 +16,7 @@ mod containers;
 mod orchestrator;
 mod paths;
 mod releases;
+mod setup;
 mod shoal;
 mod swarm;
 mod table;
@@ -53,6 +54,8 @@ enum Benchmark {
     Paths(paths::PathsArguments),
     /// Measure the weights and the switches of canary and blue-green releases
     Releases,
+    /// Measure the time from three hosts with an Engine to a stack that they serve
+    Setup,
     /// Measure time and memory to back up and restore a large cluster; needs no test bed
     Backup,
     /// Time a metrics scrape with 2,000 services; needs no test bed
@@ -65,6 +68,7 @@ fn main() -> Result<()> {
     match &arguments.benchmark {
         Some(Benchmark::Paths(paths)) => paths::measure(paths),
         Some(Benchmark::Releases) => releases::measure(),
+        Some(Benchmark::Setup) => setup::measure(),
         Some(Benchmark::Backup) => backup::measure(),
         Some(Benchmark::Scrape) => backup::measure_scrape(),
         None => measure_workloads(&arguments),

@@ -10,7 +10,7 @@ use shoal_tests::guide::{page, run_page};
 shoal_tests::scenarios!(
     pages,
     cluster,
-    [first_stack_page_commands_succeed, networks_page_commands_succeed]
+    [stacks_page_commands_succeed, networks_page_commands_succeed]
 );
 
 /// One manager is enough for these long pages, and each idle manager costs CPU time.
@@ -18,8 +18,8 @@ fn cluster() -> Result<Cluster> {
     Cluster::new(3, 1)
 }
 
-fn first_stack_page_commands_succeed(cluster: &Cluster) -> Result<()> {
-    run_page(&cluster.bed, "first-stack.md")
+fn stacks_page_commands_succeed(cluster: &Cluster) -> Result<()> {
+    run_page(&cluster.bed, "stacks.md")
 }
 
 fn networks_page_commands_succeed(cluster: &Cluster) -> Result<()> {

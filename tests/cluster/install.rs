@@ -44,7 +44,7 @@ fn install_and_uninstall_are_repeatable_and_leave_containers_alone() -> Result<(
     assert!(!first.stderr.contains("tested only"), "{}", first.text());
     let first = first.ok()?;
     assert!(
-        first.contains("enabled live-restore") && first.contains("shoal-manager init"),
+        first.contains("enabled live-restore") && first.contains("shoal cluster init"),
         "{first}"
     );
     assert_eq!(host.sh("docker info --format '{{.LiveRestoreEnabled}}'")?, "true");
@@ -96,9 +96,73 @@ fn upgrade_prints_both_versions_and_no_setup_instructions() -> Result<()> {
     let version = host.sh("shoal --version | cut -d ' ' -f 2")?;
     let both_versions = format!("version {version} installed in /usr/local/bin, replacing version 0.0.9");
     assert!(
-        printed.contains(&both_versions) && !printed.contains("shoal-manager init"),
+        printed.contains(&both_versions) && !printed.contains("shoal cluster init"),
         "{printed}"
     );
+    Ok(())
+}
+
+/// h2 runs the command that h1 printed for a manager, and h3 the one for a worker.
+#[test]
+fn one_command_on_each_host_forms_a_cluster() -> Result<()> {
+    let bed = Bed::new(3)?;
+    bed.on_all(package::unpack)?;
+    let [first, manager, worker] = [1, 2, 3].map(|number| bed.host(number));
+    let refused = worker.exec("shoal-package/install.sh --join 10.99.0.11 </dev/null")?;
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("needs a join token"),
+        "{}",
+        refused.text()
+    );
+    worker.sh("test ! -e /usr/local/bin/shoal")?;
+
+    let printed = first.sh("shoal-package/install.sh --init --label zone=a")?;
+    let commands: Vec<_> = printed
+        .lines()
+        .filter(|line| line.starts_with("    echo SHOAL-"))
+        .collect();
+    assert!(
+        commands.len() == 2
+            && commands
+                .iter()
+                .all(|line| line.ends_with("| shoal-package/install.sh --join 10.99.0.11:4600")),
+        "{printed}"
+    );
+    assert!(manager.sh(commands[0])?.contains("this host is a manager"));
+    worker.sh("ip address add 10.99.0.113/24 dev eth0")?;
+    assert!(
+        worker
+            .sh(&format!("{} --agent-only --advertise 10.99.0.113", commands[1]))?
+            .contains("this host is a worker")
+    );
+    let nodes = "shoal node inspect -f '{{.Spec.Role}} {{.Status.State}} {{.Status.Addr}}' h1 h2 h3";
+    assert_eq!(
+        first.sh(nodes)?,
+        "manager ready 10.99.0.11\nmanager ready 10.99.0.12\nworker ready 10.99.0.113"
+    );
+    assert_eq!(
+        first.sh("shoal node ls -f node.label=zone=a --format '{{.Hostname}}'")?,
+        "h1"
+    );
+
+    let repeated = first.sh("shoal cluster init --quiet")?;
+    assert!(
+        repeated.contains("already exists") && !repeated.contains("SHOAL-"),
+        "{repeated}"
+    );
+    let on_terminal = first.sh("script -qec 'shoal cluster join-token worker' /dev/null")?;
+    assert!(
+        on_terminal.contains("| shoal cluster join 10.99.0."),
+        "{on_terminal}"
+    );
+    assert!(
+        first
+            .sh("shoal cluster join-token worker")?
+            .contains("shoal-agent join 10.99.0.")
+    );
+    let refused =
+        first.expect_failure("shoal operator add ann --role admin -q | shoal cluster join 10.99.0.11")?;
+    assert!(refused.contains("this token is for a workstation"), "{refused}");
     Ok(())
 }
 
@@ -159,7 +223,7 @@ fn quickstart_serves_its_stack_on_a_minimal_debian() -> Result<()> {
     let bed = Bed::with_engines(&[Engine::Absent])?;
     let host = bed.host(1);
     package::unpack(host)?;
-    host.sh("dpkg --purge procps")?;
+    host.sh("dpkg --purge openssh-server ucf procps")?;
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
     shoal_tests::bed::run_checked(
         "cp",

@@ -290,7 +290,12 @@ fn node_with_a_volume_is_removed_with_the_suggested_command_and_rejoins(cluster:
     cluster.ok("service rm slow")?;
 
     // Remove the node, and join it again.
-    cluster.ok("node rm h3")?;
+    let removal = cluster.shoal("node rm h3")?;
+    assert!(
+        removal.success() && removal.stderr.ends_with("removed\n"),
+        "{}",
+        removal.text()
+    );
     assert_eq!(cluster.list("node ls")?.len(), 2);
     let join = format!(
         "shoal-agent join {} --token {}",

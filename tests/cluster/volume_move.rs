@@ -12,6 +12,7 @@ shoal_tests::scenarios!(
     cluster,
     [
         moves_a_volume_with_its_service_and_keeps_the_source,
+        move_after_an_election_waits_for_the_agents,
         move_survives_client_and_manager_crashes,
         cancelled_move_leaves_the_volume_on_its_source,
         rejects_moving_a_driver_backed_volume,
@@ -44,6 +45,17 @@ fn create_service_with_volume(cluster: &Cluster, name: &str, options: &str) -> R
             "service update --constraint-rm node.hostname==h2 {name}"
         ))
         .map(drop)
+}
+
+fn move_after_an_election_waits_for_the_agents(cluster: &Cluster) -> Result<()> {
+    create_service_with_volume(cluster, "early", "shoal/idle:1")?;
+    let (manager, source) = (cluster.bed.host(1), cluster.bed.host(2));
+    source.kill("shoal-agent", "STOP")?;
+    manager.sh("systemctl restart shoal-manager && until shoal node ls -q; do sleep 0.1; done")?;
+    source.sh("systemd-run --on-active=1 --timer-property=AccuracySec=100ms pkill -CONT shoal-agent")?;
+    cluster.ok("volume move --to h3 early")?;
+    assert_serves_on(cluster, "early", 3)?;
+    cluster.ok("service rm early").map(drop)
 }
 
 /// Arguments for a task that ignores SIGTERM, which keeps the move in its first step for the grace period.

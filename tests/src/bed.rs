@@ -19,6 +19,7 @@ pub mod package;
 pub mod registry;
 pub mod rootfs;
 mod run;
+pub mod ssh;
 pub mod swarm;
 mod switch;
 pub mod vm;

@@ -52,7 +52,7 @@ impl Cluster {
         Self::form(bed, managers)
     }
 
-    /// Runs the commands of the guide's installation page on a bed of three hosts, which all become managers.
+    /// Runs the guide's commands for an installation by hand on a bed of three hosts, which all become managers.
     pub fn from_guide(bed: Bed) -> Result<Self> {
         let tarball = package::tarball()?;
         let tarball = std::fs::read(&tarball).map_err(|source| BedError::File {
@@ -61,7 +61,8 @@ impl Cluster {
         })?;
         bed.on_all(|host| host.put("/root/shoal.tar.gz", &tarball))?;
         let cluster = Self { bed, managers: 3 };
-        guide::run_page(&cluster.bed, "install.md")?;
+        guide::run_section(&cluster.bed, "install.md", "By hand, or from cloud-init")?;
+        guide::run_section(&cluster.bed, "install.md", "Connect a workstation")?;
         cluster.wait_ready(3)?;
         Ok(cluster)
     }

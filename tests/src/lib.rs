@@ -5,3 +5,4 @@ pub mod cluster;
 pub mod guide;
 pub mod loopback;
 pub mod scenario;
+pub mod transcript;

@@ -128,7 +128,7 @@ pub struct JoinArgs {
     /// Node label to set (repeatable)
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     pub labels: Vec<(String, String)>,
-    /// IP address at which other hosts reach this one
+    /// IP address at which other hosts reach this one; SHOAL_ADVERTISE in agent.env overrides it later
     #[arg(long, value_name = "ADDR")]
     pub advertise: Option<IpAddr>,
     /// Discard this host's previous membership and remove its tasks. A current member of this cluster is left unchanged

@@ -253,6 +253,7 @@ pub(super) fn description(
             info.ignores_memory_limits
                 .then(|| NO_MEMORY_CONTROLLER.to_owned()),
         ),
+        restart_due: shoal_daemon::program::is_restart_due(),
     }
 }
 

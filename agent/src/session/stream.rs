@@ -203,7 +203,11 @@ impl SessionStream<'_> {
             Down::Renew(_) => self.context.renew.notify_one(),
             Down::Promote(promote) => {
                 let socket = self.context.manager_socket.clone();
-                tokio::spawn(promote_local_manager(socket, promote));
+                tokio::spawn(promote_local_manager(
+                    socket,
+                    self.context.advertise.clone(),
+                    promote,
+                ));
             }
         }
         None
@@ -242,21 +246,28 @@ impl SessionStream<'_> {
 }
 
 /// Promotes this node by passing a single-use join token to the manager daemon that is waiting on this host.
-async fn promote_local_manager(socket: std::path::PathBuf, promote: wire::Promote) {
+async fn promote_local_manager(socket: std::path::PathBuf, advertise: String, promote: wire::Promote) {
     let joined = async {
         let mut manager = DaemonClient::connect(DaemonKind::Manager, &socket)
             .await
             .map_err(|error| format!("cannot connect to shoal-manager on this host: {error}"))?;
         let mut last_error = "no manager to join through".to_owned();
         for address in promote.managers {
-            let options = JoinOptions {
-                address,
-                token: promote.token.clone(),
-                ..JoinOptions::default()
-            };
-            match manager.join(options).await {
-                Ok(_) => return Ok(()),
-                Err(error) => last_error = error.to_string(),
+            // The manager's own choice comes first. It has none on a host with several addresses.
+            let node_address = Some(advertise.clone())
+                .filter(|ip| !ip.is_empty())
+                .or_else(|| source_address(&address));
+            for advertise in std::iter::once(String::new()).chain(node_address) {
+                let options = JoinOptions {
+                    address: address.clone(),
+                    token: promote.token.clone(),
+                    advertise,
+                    ..JoinOptions::default()
+                };
+                match manager.join(options).await {
+                    Ok(_) => return Ok(()),
+                    Err(error) => last_error = error.to_string(),
+                }
             }
         }
         Err(last_error)
@@ -265,6 +276,14 @@ async fn promote_local_manager(socket: std::path::PathBuf, promote: wire::Promot
         Ok(()) => tracing::info!("the manager on this host has joined"),
         Err(error) => tracing::error!(error, "promotion failed"),
     }
+}
+
+/// Returns the IP address from which this host reaches `manager`. Connecting a UDP socket sends nothing.
+fn source_address(manager: &str) -> Option<String> {
+    let manager: std::net::SocketAddr = manager.parse().ok()?;
+    let socket = std::net::UdpSocket::bind(if manager.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+    socket.connect(manager).ok()?;
+    Some(socket.local_addr().ok()?.ip().to_string())
 }
 
 #[cfg(test)]

@@ -10,16 +10,18 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use rand::seq::SliceRandom as _;
 use shoal_identity::{
-    Credentials, ExpectedPeer, IdentityDir, LiveCredentials, MANAGERS_MAX, Membership, PortableCredential,
-    Role, dial, renew, with_default_port,
+    Credentials, DialError, IdentityDir, LiveCredentials, MANAGERS_MAX, Membership, PortableCredential, Role,
+    renew,
 };
 use shoal_proto::time::Timestamp;
 use tonic::transport::Channel;
 
 use super::race::{self, AllAttemptsFailed};
+use super::route::{self, is_ssh, parse_manager_address};
 use crate::clock;
 use crate::context::ContextStore;
 use crate::exit::{Exit, ExitError, usage_error};
+use crate::ssh::{self, Prompts};
 
 /// Path of the local manager's Unix socket, which is reserved for root.
 pub const LOCAL_SOCKET: &str = "/run/shoal/manager.sock";
@@ -87,7 +89,7 @@ impl ConnectTarget {
             _ => usage_error(format!("{CREDENTIAL_VARIABLE} is invalid: {error}")),
         })?;
         if let Some(host) = host {
-            credential.managers = vec![tcp_address(host)];
+            credential.managers = vec![parse_manager_address(host)?];
         }
         Ok(Self::Credential(credential))
     }
@@ -124,7 +126,7 @@ impl ConnectTarget {
         if let Some(socket) = Self::socket(host) {
             return Ok(socket);
         }
-        let host_address = host.map(tcp_address);
+        let host_address = host.map(parse_manager_address).transpose()?;
         if let Some(name) = context.map(str::to_owned).or_else(|| contexts.current()) {
             let folder = contexts.existing(&name)?;
             return Ok(Self::Context {
@@ -150,8 +152,8 @@ impl ConnectTarget {
         }
         Err(ExitError::with(
             Exit::NoManager,
-            "no cluster is configured: run `shoal context create NAME --manager ADDR --token TOKEN`; on a \
-             manager's host, check that the daemon is running (`systemctl status shoal-manager`)",
+            "no cluster is configured: create one with `shoal cluster create HOST...`, or connect to one with `shoal \
+             context create NAME --manager ADDR --token TOKEN`; on a manager's host, check that the daemon is running (`systemctl status shoal-manager`)",
         ))
     }
 
@@ -215,7 +217,7 @@ impl ConnectTarget {
         let Ok(Some(stored)) = folder.membership(None) else {
             return;
         };
-        let managers = merge_managers(advertised, connected_address);
+        let managers = updated_managers(&stored.managers, advertised, connected_address);
         if same_addresses(&managers, &stored.managers) {
             return;
         }
@@ -225,10 +227,6 @@ impl ConnectTarget {
     }
 }
 
-fn tcp_address(host: &str) -> String {
-    with_default_port(host.strip_prefix("tcp://").unwrap_or(host))
-}
-
 /// Connects to the first of `addresses` that responds. `origin` names their source in the error.
 async fn dial_any(
     origin: &str,
@@ -236,29 +234,51 @@ async fn dial_any(
     credentials: &LiveCredentials,
     mode: ConnectMode,
 ) -> anyhow::Result<(String, Channel)> {
-    let expected_peer = ExpectedPeer::manager(credentials.load().cluster());
+    let uses_ssh = addresses.iter().any(|address| is_ssh(address));
     let delay = match mode {
-        ConnectMode::Full => race::ATTEMPT_DELAY,
         ConnectMode::Fast => race::FAST_ATTEMPT_DELAY,
+        ConnectMode::Full if uses_ssh => race::SSH_ATTEMPT_DELAY,
+        ConnectMode::Full => race::ATTEMPT_DELAY,
     };
-    let dialing = race::dial_first(addresses, delay, |address| {
+    let dialing = race::dial_first(addresses.clone(), delay, |address| {
         let credentials = credentials.clone();
-        async move { dial(&address, expected_peer, &credentials).await }
+        async move { route::dial(&address, &credentials, Prompts::Never).await }
     });
-    dialing.await.map_err(|AllAttemptsFailed(reasons)| {
-        let text = format!(
-            "cannot connect to any manager of {origin}: {}. Run `shoal-manager status` on those hosts",
-            reasons.join("; ")
-        );
-        ExitError::with(Exit::NoManager, text)
-    })
+    let reasons = match dialing.await {
+        Ok(connected) => return Ok(connected),
+        Err(AllAttemptsFailed(reasons)) => reasons.join("; "),
+    };
+    // Concurrent logins cannot share the terminal, so those that need a password or a passphrase take turns.
+    if matches!(mode, ConnectMode::Full)
+        && Prompts::detect() == Prompts::Allowed
+        && ssh::needs_prompt(&reasons)
+    {
+        for address in addresses {
+            if let Ok(channel) = route::dial(&address, credentials, Prompts::Allowed).await {
+                return Ok((address, channel));
+            }
+        }
+    }
+    // Such a context does not discover managers.
+    let others = if uses_ssh {
+        ", or name other managers with `shoal context update`"
+    } else {
+        ""
+    };
+    let text = format!(
+        "cannot connect to any manager of {origin}: {reasons}. Run `shoal-manager status` on those hosts{others}"
+    );
+    Err(ExitError::with(Exit::NoManager, text))
 }
 
 async fn connect_socket(path: &std::path::Path) -> anyhow::Result<ManagerConnection> {
     let channel = shoal_identity::dial_local(path).await.map_err(|error| {
+        let cause = match error {
+            DialError::Unreachable { cause, .. } => cause,
+            other => other.to_string(),
+        };
         let path = path.display();
-        let hint = "is the manager running, and are you root?";
-        let text = format!("cannot connect to the manager at {path}: {error}; {hint}");
+        let text = format!("cannot connect to the manager at {path}: {cause}; is the manager running, and are you root? Other users need a context: see `shoal context create --help`");
         ExitError::with(Exit::NoManager, text)
     })?;
     Ok(ManagerConnection {
@@ -278,7 +298,8 @@ fn dial_order(mut addresses: Vec<String>, failed_address: Option<&str>) -> Vec<S
 pub(super) fn merge_managers(advertised: &str, connected_address: Option<&str>) -> Vec<String> {
     let mut managers: Vec<String> = advertised
         .split(',')
-        .filter(|address| !address.is_empty())
+        // Only the user chooses where `ssh` logs in.
+        .filter(|address| !address.is_empty() && !is_ssh(address))
         // Leave room for `connected_address`.
         .take(MANAGERS_MAX - 1)
         .map(str::to_owned)
@@ -289,6 +310,15 @@ pub(super) fn merge_managers(advertised: &str, connected_address: Option<&str>) 
         managers.insert(0, connected_address.to_owned());
     }
     managers
+}
+
+/// Returns a context's manager list after the cluster has advertised its own. A context that uses SSH keeps its list,
+/// because the advertised addresses may be closed to this workstation. `--host ssh://…` is not saved.
+fn updated_managers(stored: &[String], advertised: &str, connected_address: Option<&str>) -> Vec<String> {
+    if stored.iter().any(|address| is_ssh(address)) {
+        return stored.to_vec();
+    }
+    merge_managers(advertised, connected_address.filter(|address| !is_ssh(address)))
 }
 
 fn same_addresses(left: &[String], right: &[String]) -> bool {
@@ -371,7 +401,14 @@ async fn try_to_renew(
 ) {
     match tokio::time::timeout(RENEW_TIMEOUT, renew(channel.clone(), current)).await {
         Ok(Ok(renewed)) => {
-            let managers = merge_managers(&renewed.managers.join(","), Some(connected_address));
+            let stored = folder
+                .membership(None)
+                .ok()
+                .flatten()
+                .map(|stored| stored.managers);
+            let advertised = renewed.managers.join(",");
+            let managers =
+                updated_managers(&stored.unwrap_or_default(), &advertised, Some(connected_address));
             if let Err(error) = folder.write_identity(&renewed.credentials, None, &managers) {
                 anstream::eprintln!("warning: failed to save the renewed certificate: {error}");
             }

@@ -37,9 +37,12 @@ impl ClusterClient {
         let response = self
             .call(request, async |c, r| c.get_cluster_status(r).await)
             .await?;
+        let spec: ClusterSpec = decode_required(response.spec, "cluster spec")?;
         Ok(ClusterStatus {
             id: response.cluster_id,
-            spec: decode_required(response.spec, "cluster spec")?,
+            // An older manager reports zero, and uses the setting.
+            heartbeat_period_ms: response.heartbeat_period_ms.max(spec.heartbeat_period_ms),
+            spec,
             version: response.version,
             managers: response.managers.into_iter().map(manager_row).collect(),
             index: response.index,

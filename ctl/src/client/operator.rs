@@ -1,14 +1,14 @@
 //! RPCs for operators and the audit log.
 
-use shoal_identity::{
-    Applicant, JoinToken, LiveCredentials, PortableCredential, Role, join, join_over_channel,
-};
+use shoal_identity::{Applicant, JoinToken, LiveCredentials, PortableCredential, Role, join_over_channel};
 use shoal_proto::object::audit::AuditRecord;
-use shoal_proto::wire;
+use shoal_proto::{level, wire};
 
+use super::route::{is_ssh, redeem_token};
 use super::types::decode;
 use super::{AuditQuery, ClusterClient, Done, IssuedToken, NewOperator, OperatorRow, OperatorUpdate};
 use crate::clock::request_id;
+use crate::exit::{Exit, ExitError};
 
 impl ClusterClient {
     /// Lists operators.
@@ -26,6 +26,21 @@ impl ClusterClient {
     pub async fn who_am_i(&mut self) -> anyhow::Result<OperatorRow> {
         self.call(wire::WhoAmIRequest {}, async |c, r| c.who_am_i(r).await)
             .await
+    }
+
+    /// Fails unless the caller is an admin. For commands that change hosts before they make the call that needs the role.
+    pub async fn require_admin(&mut self, action: &str) -> anyhow::Result<()> {
+        // Every operator of a cluster at the first level is an admin.
+        if self.brief_status().await?.level <= level::FIRST.into() {
+            return Ok(());
+        }
+        match self.who_am_i().await?.role.as_str() {
+            "admin" => Ok(()),
+            role => Err(ExitError::with(
+                Exit::Denied,
+                format!("{action} needs the admin role, and you are a {role}: ask an admin"),
+            )),
+        }
     }
 
     /// Adds an operator, and returns its one-use token.
@@ -86,21 +101,26 @@ impl ClusterClient {
     /// Fails if the connected manager rejects the token or does not respond.
     pub async fn redeem(&self, token: &str) -> anyhow::Result<PortableCredential> {
         let token: JoinToken = token.parse()?;
-        let applicant = Applicant {
-            // A credential belongs to no host, so the flag's name stands in for the hostname.
-            hostname: "--credential".to_owned(),
-            ..Applicant::default()
-        };
+        // A credential belongs to no host, so the flag's name stands in for the hostname.
+        let holder = "--credential";
         // Over TCP, join on a new connection: the token may just have replaced the certificate of the open
         // one.
         let joined = match &self.address {
-            Some(address) => join(address, &token, Role::Operator, applicant, None).await,
-            None => join_over_channel(self.channel.clone(), &token, Role::Operator, applicant).await,
+            Some(address) => redeem_token(address, &token, holder).await?,
+            None => {
+                let applicant = Applicant {
+                    hostname: holder.to_owned(),
+                    ..Applicant::default()
+                };
+                let joined = join_over_channel(self.channel.clone(), &token, Role::Operator, applicant).await;
+                joined.map_err(|error| anyhow::anyhow!(error.to_string()))?
+            }
         };
-        let joined = joined.map_err(|error| anyhow::anyhow!(error.to_string()))?;
+        // The credential's user has other SSH logins than this one.
+        let direct_address = self.address.as_deref().filter(|address| !is_ssh(address));
         Ok(PortableCredential {
             credentials: LiveCredentials::new(joined.credentials),
-            managers: super::connect::merge_managers(&joined.managers.join(","), self.address.as_deref()),
+            managers: super::connect::merge_managers(&joined.managers.join(","), direct_address),
         })
     }
 

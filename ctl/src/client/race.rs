@@ -10,6 +10,8 @@ use tokio::time::timeout;
 /// Delay before the next attempt starts, so that a powered-off host does not hold up the others. Earlier
 /// attempts keep running, so a slow but live host can still win.
 pub(super) const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
+/// A longer delay for SSH, where a login takes several round trips and servers limit their rate.
+pub(super) const SSH_ATTEMPT_DELAY: Duration = Duration::from_secs(1);
 /// A shorter delay for shell completion. Seven managers are all dialled within 200 ms.
 pub(super) const FAST_ATTEMPT_DELAY: Duration = Duration::from_millis(30);
 

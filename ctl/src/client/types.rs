@@ -57,6 +57,8 @@ pub struct ClusterStatus {
     pub problems: Vec<Problem>,
     /// Set in a stale status if the manager cannot reach a quorum.
     pub quorum_lost: bool,
+    /// The heartbeat period in effect, which exceeds the default setting in a large cluster.
+    pub heartbeat_period_ms: u64,
 }
 
 /// The status of one manager.

@@ -42,9 +42,9 @@ impl ClusterClient {
         let wire::LocalStatusResponse { state, message, .. } = response.into_inner();
         let message = match state.as_str() {
             "locked" => "this manager is locked: run `shoal-manager unlock`, and enter the unlock key".to_owned(),
-            "waiting" => "the manager does not serve this request, because it is not in a cluster yet: run \
-                 `shoal-manager init` or `shoal-manager join ADDR --token T`. To use a cluster on other hosts, run \
-                 `shoal context create` or set SHOAL_CREDENTIAL"
+            "waiting" => "this host's manager does not serve this request, because it is not in a cluster yet. On a worker, \
+                 use a manager's host, `shoal context create` or SHOAL_CREDENTIAL. On a new host, run `shoal cluster init` \
+                 or `shoal cluster join ADDR`, or for a manager without tasks `shoal-manager init`"
                 .to_owned(),
             "joining" | "removed" => format!("this manager's state is {state}: {message}; see `shoal-manager status`"),
             _ => return status_to_error(status),

@@ -1,17 +1,22 @@
-//! `shoal cluster`: status, settings, join tokens, keys, upgrades and backups.
+//! `shoal cluster`: creation, status, settings, join tokens, keys, upgrades and backups.
 
 mod backup;
+mod create;
 mod keys;
+mod local;
 mod spare;
 mod status;
 mod update;
+mod upgrade;
+
+use std::io::IsTerminal as _;
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 use shoal_proto::limits::ONE_USE_TOKEN_MS;
 
 use super::timeout::WithTimeout;
-use super::{InspectFormatArgs, version};
+use super::{InspectFormatArgs, hosts};
 use crate::client::TokenKind;
 use crate::confirm::ConfirmArgs;
 use crate::exit::{Exit, usage_error};
@@ -22,6 +27,15 @@ use crate::values::{format_duration, parse_duration_ms};
 /// Subcommands of `shoal cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
+    /// Install Shoal on hosts over SSH, and form a cluster of them
+    #[command(after_help = create::HELP)]
+    Create(create::CreateArgs),
+    /// Create a cluster with this host as its first node, and print the commands that add hosts
+    #[command(after_help = local::INIT_HELP)]
+    Init(local::InitArgs),
+    /// Add this host to a cluster, as a manager or a worker
+    #[command(after_help = local::JOIN_HELP)]
+    Join(local::JoinArgs),
     /// Show the health of the cluster and the state of its managers and nodes
     #[command(
         after_help = "Examples:\n  shoal cluster status --check\n  shoal cluster status --format json\n  shoal cluster status --stale"
@@ -47,12 +61,9 @@ pub enum ClusterCommand {
         after_help = "Examples:\n  shoal cluster unlock-key --quiet\n  shoal cluster unlock-key --rotate"
     )]
     UnlockKey(keys::UnlockKeyArgs),
-    /// Show the progress of an upgrade, or finish it
-    #[command(
-        after_help = "Install the new version on one manager after another, then finish the upgrade.\n\n\
-        Examples:\n  shoal cluster upgrade\n  shoal cluster upgrade --finish"
-    )]
-    Upgrade(version::UpgradeArgs),
+    /// Upgrade the hosts over SSH, show the progress of an upgrade, or finish it
+    #[command(after_help = upgrade::HELP)]
+    Upgrade(upgrade::UpgradeArgs),
     /// Write an encrypted backup of the cluster state
     #[command(after_help = backup::HELP)]
     Backup(WithTimeout<backup::ClusterBackupArgs>),
@@ -108,13 +119,16 @@ pub enum TokenRole {
 impl ClusterCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
+            Self::Create(args) => hosts::interruptible(create::run(session, args)).await,
+            Self::Init(args) => local::init(args).await,
+            Self::Join(args) => local::join(args).await,
             Self::Status(args) => status::run(session, args).await,
             Self::Inspect(format) => inspect(session, &format).await,
             Self::Update(args) => update::run(session, *args).await,
             Self::JoinToken(args) => join_token(session, args).await,
             Self::Ca(args) => keys::ca(session, args).await,
             Self::UnlockKey(args) => keys::unlock_key(session, args).await,
-            Self::Upgrade(args) => version::upgrade(session, &args).await,
+            Self::Upgrade(args) => upgrade::run(session, args).await,
             Self::Backup(timed) => timed.run(|args| backup::backup(session, args)).await,
             Self::InspectBackup(args) => backup::inspect(&args),
             Self::Resume { force } => resume(session, force).await,
@@ -174,6 +188,17 @@ async fn join_token(session: &Session, args: JoinTokenArgs) -> anyhow::Result<Ex
         TokenRole::Operator => ("workstation", "shoal context create NAME --manager"),
     };
     let join_command = format!("{command} {manager} --token {}", token.token);
+    let join_command = match args.role {
+        TokenRole::Operator => join_command,
+        _ if std::io::stdout().is_terminal() => local::join_command(None, &token),
+        // Scripts extract the released command from a pipe.
+        _ => {
+            anstream::eprintln!(
+                "note: to start a host's manager and agent together, pipe the token to `shoal cluster join {manager}`"
+            );
+            join_command
+        }
+    };
     if args.rotate {
         write_stdout(&format!(
             "The {role} token was rotated; the old token is no longer valid.\n\n"

@@ -4,14 +4,12 @@
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use shoal_identity::{
-    Applicant, DialError, JoinError, JoinToken, PortableCredential, Role, join, with_default_port,
-};
+use shoal_identity::{IdentityDir, JoinToken, MANAGERS_MAX, Membership, PortableCredential};
 
 use super::{for_each, warn};
-use crate::client::CREDENTIAL_VARIABLE;
+use crate::client::{CREDENTIAL_VARIABLE, is_ssh, parse_manager_address, redeem_token};
 use crate::context::ContextStore;
-use crate::exit::{Exit, ExitError};
+use crate::exit::{Exit, usage_error};
 use crate::render::output::{ListItem, PrintArgs, print_line, print_list};
 use crate::render::text_or_empty;
 
@@ -20,9 +18,21 @@ use crate::render::text_or_empty;
 pub enum ContextCommand {
     /// Create a context: exchange a token for a certificate and store the managers' addresses
     #[command(
-        after_help = "Example:\n  shoal context create prod --manager 10.0.0.11:4600 --token SHOAL-1-…"
+        after_help = "Examples:\n  shoal context create prod --manager 10.0.0.11:4600 --token SHOAL-1-…\n  shoal context create \
+        prod --manager ssh://ann@a.example,ssh://ann@b.example --token -"
     )]
     Create(ContextCreateArgs),
+    /// Replace the managers' addresses in a context
+    #[command(
+        after_help = "Example:\n  shoal context update prod --manager ssh://ann@a.example,ssh://ann@b.example"
+    )]
+    Update {
+        /// Context name
+        name: String,
+        /// Addresses of managers, as HOST:PORT or ssh://USER@HOST, separated by commas
+        #[arg(long, value_name = "ADDR")]
+        manager: String,
+    },
     /// List contexts
     #[command(visible_alias = "list")]
     Ls(PrintArgs),
@@ -48,7 +58,7 @@ pub enum ContextCommand {
 pub struct ContextCreateArgs {
     /// Name of the new context
     name: String,
-    /// Address of a manager, as HOST[:PORT]
+    /// Address of a manager, as HOST[:PORT] or ssh://USER@HOST[:PORT]; with SSH, list all managers, separated by commas
     #[arg(long, value_name = "ADDR")]
     manager: String,
     /// Operator join token, or - to read it from standard input
@@ -61,6 +71,7 @@ impl ContextCommand {
         let contexts = ContextStore::for_current_user()?;
         match self {
             Self::Create(args) => create(&contexts, args).await?,
+            Self::Update { name, manager } => update(&contexts, &name, &manager)?,
             Self::Ls(print) => return list(&contexts, &print),
             Self::Use { name } => contexts.set_current(&name)?,
             Self::Show => {
@@ -98,26 +109,7 @@ async fn create(contexts: &ContextStore, args: ContextCreateArgs) -> anyhow::Res
         bail!("this is a credential, which needs no context: set it as {CREDENTIAL_VARIABLE}");
     }
     let token: JoinToken = text.trim().parse()?;
-    let applicant = Applicant {
-        hostname: user_name(),
-        ..Applicant::default()
-    };
-    let manager = with_default_port(&args.manager);
-    let joined = join(&manager, &token, Role::Operator, applicant, None)
-        .await
-        .map_err(|error| match error {
-            JoinError::Dial(DialError::Unreachable { .. }) => {
-                ExitError::with(Exit::NoManager, error.to_string())
-            }
-            // Drop the source chain, which only repeats the message.
-            other => anyhow::anyhow!(other.to_string()),
-        })?;
-    warn(&joined.warnings);
-    let mut managers = joined.managers;
-    if !managers.contains(&manager) {
-        managers.insert(0, manager);
-    }
-    folder.write_identity(&joined.credentials, None, &managers)?;
+    save(&folder, &token, parse_managers(&args.manager)?).await?;
     if contexts.current().is_none() {
         contexts.set_current(&args.name)?;
     }
@@ -125,8 +117,43 @@ async fn create(contexts: &ContextStore, args: ContextCreateArgs) -> anyhow::Res
     Ok(())
 }
 
+fn update(contexts: &ContextStore, name: &str, managers: &str) -> anyhow::Result<()> {
+    let (folder, managers) = (contexts.existing(name)?, parse_managers(managers)?);
+    let stored = folder
+        .membership(None)?
+        .with_context(|| format!("context {name} is corrupt: remove it, and create it again"))?;
+    folder.write_membership(&Membership { managers, ..stored })?;
+    print_line(name);
+    Ok(())
+}
+
+fn parse_managers(list: &str) -> anyhow::Result<Vec<String>> {
+    let managers: Vec<_> = list.split(',').map(str::trim).collect();
+    if managers.len() > MANAGERS_MAX || managers.contains(&"") {
+        return Err(usage_error(format!(
+            "--manager takes 1 to {MANAGERS_MAX} addresses, separated by commas"
+        )));
+    }
+    managers.into_iter().map(parse_manager_address).collect()
+}
+
+/// Exchanges an operator's token with the first of `managers`, and saves the certificate in a context's folder.
+pub(super) async fn save(
+    folder: &IdentityDir,
+    token: &JoinToken,
+    mut managers: Vec<String>,
+) -> anyhow::Result<()> {
+    let joined = redeem_token(&managers[0], token, &user_name()).await?;
+    warn(&joined.warnings);
+    if !managers.iter().any(|address| is_ssh(address)) {
+        managers.retain(|address| !joined.managers.contains(address));
+        managers.extend(joined.managers);
+    }
+    Ok(folder.write_identity(&joined.credentials, None, &managers)?)
+}
+
 /// Returns the local user name, which becomes the operator's display name.
-fn user_name() -> String {
+pub(super) fn user_name() -> String {
     let name = ["USER", "LOGNAME", "USERNAME"]
         .iter()
         .find_map(|n| std::env::var(n).ok());

@@ -1,5 +1,6 @@
-//! `shoal node`: list, inspect, update, promote, demote and remove nodes.
+//! `shoal node`: add, list, inspect, update, promote, demote and remove nodes.
 
+mod add;
 mod list;
 mod rm;
 
@@ -10,7 +11,7 @@ use clap::{Args, Subcommand};
 use tokio::time::{Instant, sleep};
 
 use super::timeout::WithTimeout;
-use super::{InspectFormatArgs, NamesArgs, for_each, inspect_each, simulate, task, warn};
+use super::{InspectFormatArgs, NamesArgs, for_each, hosts, inspect_each, simulate, task, warn};
 use crate::client::{ClusterClient, NodeUpdate};
 use crate::exit::{Exit, ExitError, usage_error};
 use crate::flags;
@@ -23,6 +24,9 @@ use crate::wait::{self, Goal, WaitArgs};
 /// Subcommands of `shoal node`.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
+    /// Install Shoal on hosts over SSH, and join them to the cluster
+    #[command(after_help = add::HELP)]
+    Add(add::NodeAddArgs),
     /// List nodes
     #[command(
         visible_alias = "list",
@@ -107,6 +111,7 @@ const MANAGER: &str = "manager";
 impl NodeCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
+            Self::Add(args) => hosts::interruptible(add::run(session, args)).await,
             Self::Ls(args) => list::list(session, args).await,
             Self::Inspect { nodes, format } => {
                 inspect_each(session, &nodes, &format, async |cluster, node| {

@@ -248,6 +248,11 @@ async fn print_token(
              {manager} --token {}\n",
             token.token
         ));
+        if cluster.is_through_ssh() {
+            write_stdout(
+                "\nIf that port is closed to the workstation, pass all managers as `--manager ssh://USER@HOST,ssh://USER@HOST,...`.\n",
+            );
+        }
     }
     Ok(Exit::Success)
 }

@@ -21,14 +21,6 @@ pub struct VersionArgs {
     output: FormatArgs,
 }
 
-/// Arguments of `cluster upgrade`.
-#[derive(Debug, Args)]
-pub struct UpgradeArgs {
-    /// Raise the cluster's level, which enables the new features. Managers cannot be downgraded afterwards
-    #[arg(long)]
-    finish: bool,
-}
-
 /// Prints the client's version even if no manager responds.
 pub(crate) async fn run(session: &Session, args: &VersionArgs) -> anyhow::Result<Exit> {
     let status = async { session.cluster().await?.status().await }.await;
@@ -76,9 +68,10 @@ pub(super) fn agent_version(row: &NodeRow) -> &str {
     description.map_or("", |description| &description.agent_version)
 }
 
-pub(super) async fn upgrade(session: &Session, args: &UpgradeArgs) -> anyhow::Result<Exit> {
+/// Prints the progress of an upgrade, after raising the level if `finish` is set.
+pub(super) async fn print_upgrade(session: &Session, finish: bool) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
-    if args.finish {
+    if finish {
         cluster.finish_upgrade().await?;
     }
     let status = cluster.status().await?;
@@ -86,7 +79,7 @@ pub(super) async fn upgrade(session: &Session, args: &UpgradeArgs) -> anyhow::Re
     let is_finished = status.level >= level::CURRENT.into();
     // An older leader raises the level only to its own, and reports success.
     anyhow::ensure!(
-        is_finished || !args.finish,
+        is_finished || !finish,
         "the leading manager is too old for level {}: install {} on every manager, then run this again",
         level::CURRENT,
         level::VERSION

@@ -67,7 +67,9 @@ pub(super) fn for_arg(path: &[&str], arg: &Arg, stack: Option<&str>) -> ValueSou
         return ValueSource::Names(NameSet::Contexts);
     }
     match noun {
-        "context" if ["use", "rm"].contains(&verb) => ValueSource::Names(NameSet::Contexts),
+        "context" if ["use", "rm", "update"].contains(&verb) && id != "manager" => {
+            ValueSource::Names(NameSet::Contexts)
+        }
         "service" => for_service_arg(verb, id),
         "stack" => for_stack_arg(verb, id, stack),
         "node" if ["node", "nodes", "names"].contains(&id) => names_of(NameQuery::Nodes),

@@ -1,14 +1,14 @@
 //! Stall detection for waits.
 //!
-//! Only a state that has not been seen before counts as progress. A service that keeps retrying changes
-//! constantly but cycles through the same states, so the wait still times out.
+//! Only a service or slot in a state that it has not had before counts as progress. Tasks that keep crashing change
+//! constantly, and in ever new combinations, but each slot cycles through the same states, so the wait still times out.
 
 use std::collections::HashSet;
 
 use crate::wait::progress::Progress;
 
-/// Maximum number of recorded states. Beyond it no state counts as new, which guarantees that the wait ends.
-const MAX_STATES: usize = 20_000;
+/// Maximum number of snapshots that count as progress, which guarantees that the wait ends.
+const MAX_ADVANCES: usize = 20_000;
 
 /// Part of the managers' messages about a backoff. Their counters keep changing, but that is not progress.
 const BACKOFF_MARK: &str = ", next start in ";
@@ -17,42 +17,43 @@ const BACKOFF_MARK: &str = ", next start in ";
 #[derive(Debug, Default)]
 pub(crate) struct StallDetector {
     seen: HashSet<String>,
+    advances: usize,
 }
 
 impl StallDetector {
-    /// Records a state and returns true if it is new. Task ids and error messages are ignored. The agent's
-    /// progress messages, such as a pull percentage, are part of the state.
+    /// Records a snapshot and returns true if a service or slot has a new state. Task ids and error messages are
+    /// ignored. The agent's progress messages, such as a pull percentage, are part of the state.
     pub(crate) fn record(&mut self, services: &[Progress]) -> bool {
-        self.seen.len() < MAX_STATES && self.seen.insert(state_key(services))
+        if self.advances >= MAX_ADVANCES {
+            return false;
+        }
+        let known = self.seen.len();
+        self.seen.extend(services.iter().flat_map(state_keys));
+        let has_advanced = self.seen.len() > known;
+        self.advances += usize::from(has_advanced);
+        has_advanced
     }
 }
 
-/// Serialises the parts of a snapshot in which a change counts as progress.
-fn state_key(services: &[Progress]) -> String {
-    let mut out = String::new();
-    for progress in services {
-        let Progress {
-            name,
-            done,
-            total,
-            monitor_ms,
-            ..
-        } = progress;
-        let state = std::mem::discriminant(&progress.state);
-        out.push_str(&format!("{name} {done}/{total} {state:?} {monitor_ms:?};"));
-        out.extend(
-            progress
-                .release
-                .iter()
-                .map(|release| format!("{};", release.state)),
-        );
-        for slot in &progress.slots {
-            let is_agent_progress = slot.is_live && !slot.note.contains(BACKOFF_MARK);
-            let message = if is_agent_progress { slot.note.as_str() } else { "" };
-            out.push_str(&format!("{} {} {message};", slot.slot, slot.state));
-        }
-    }
-    out
+/// Serialises the parts of a snapshot in which a change counts as progress: the service, and each of its slots.
+fn state_keys(progress: &Progress) -> impl Iterator<Item = String> {
+    let Progress {
+        name,
+        done,
+        total,
+        monitor_ms,
+        ..
+    } = progress;
+    let state = std::mem::discriminant(&progress.state);
+    let release = progress.release.as_ref().map(|release| release.state.to_string());
+    let phase = format!("{name} {state:?} {release:?}");
+    let service = format!("{phase} {done}/{total} {monitor_ms:?}");
+    let slots = progress.slots.iter().map(move |slot| {
+        let is_agent_progress = slot.is_live && !slot.note.contains(BACKOFF_MARK);
+        let message = if is_agent_progress { slot.note.as_str() } else { "" };
+        format!("{phase} {} {} {message}", slot.slot, slot.state)
+    });
+    slots.chain([service])
 }
 
 #[cfg(test)]
@@ -92,6 +93,21 @@ mod tests {
         assert!(detector.record(&snapshot(0, TaskState::Rejected, "no such image, task 1", 1)));
         assert!(!detector.record(&snapshot(0, TaskState::Assigned, "pulls", 2)));
         assert!(!detector.record(&snapshot(0, TaskState::Rejected, "no such image, task 2", 2)));
+    }
+
+    #[test]
+    fn new_combination_of_known_slot_states_is_not_progress() {
+        let mut detector = StallDetector::default();
+        let mut record = |first: TaskState, second: TaskState| {
+            let mut services = snapshot(0, first, "", 1);
+            let mut slot = snapshot(0, second, "", 2).remove(0).slots.remove(0);
+            slot.slot = "web.2".to_owned();
+            services[0].slots.push(slot);
+            detector.record(&services)
+        };
+        assert!(record(TaskState::Starting, TaskState::Starting));
+        assert!(record(TaskState::Failed, TaskState::Failed));
+        assert!(!record(TaskState::Starting, TaskState::Failed));
     }
 
     #[test]

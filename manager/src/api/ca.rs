@@ -8,10 +8,9 @@ mod issue;
 mod membership;
 mod renewer;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
-use shoal_core::ids::IdSource;
 use shoal_core::state::{Proposal, State, Transaction};
 use shoal_identity::{Caller, Identity};
 use shoal_proto::object::Cause;
@@ -56,7 +55,6 @@ pub(crate) struct CaService {
     auditor: Auditor,
     limit: Arc<RateLimiter>,
     max_nodes: usize,
-    ids: Arc<Mutex<IdSource>>,
 }
 
 impl CaService {
@@ -68,7 +66,6 @@ impl CaService {
             auditor: config.auditor,
             limit: Arc::new(RateLimiter::new(config.join_rate, Instant::now())),
             max_nodes: config.max_nodes,
-            ids: Arc::new(Mutex::new(IdSource::from_entropy(rand::random()))),
         }
     }
 

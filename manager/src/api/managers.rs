@@ -69,10 +69,10 @@ pub(super) fn reports(api: &Api, view: &ReadView) -> Vec<ManagerReport> {
         } else {
             let unresponsive_ms = u64::try_from(raft.time_since_response(id).as_millis()).unwrap_or(u64::MAX);
             let since = Timestamp::from_ms(view.now.as_ms().saturating_sub(unresponsive_ms));
-            Some(
-                HealthState::Down
-                    .with_reason(unreachable_message(manager, node, raft.is_greeted_by(id)), since),
-            )
+            Some(HealthState::Down.with_reason(
+                unreachable_message(manager, node, raft.is_connected_one_way(id)),
+                since,
+            ))
         };
         ManagerReport {
             name: node.map_or_else(|| manager.node.clone(), |node| node.name().into_owned()),

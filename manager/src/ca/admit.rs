@@ -374,7 +374,7 @@ fn resolve_node(
     {
         return Err(AdmissionError::ClonedHost(original.name().into_owned()));
     }
-    if state.nodes().count() >= request.max_nodes {
+    if state.node_count() >= request.max_nodes {
         return Err(AdmissionError::ClusterFull(request.max_nodes));
     }
     Ok(new_node(

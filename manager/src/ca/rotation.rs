@@ -89,7 +89,7 @@ pub fn progress(state: &State) -> Option<String> {
         RootRotation::Retiring { .. } => (2, "have certificates signed by the new root"),
     };
     let mut names: Vec<_> = pending_nodes(state, cluster).map(Node::name).collect();
-    let total = state.nodes().count();
+    let total = state.node_count();
     let summary = format!(
         "step {step} of 2: {} of {total} nodes {goal}",
         total - names.len()

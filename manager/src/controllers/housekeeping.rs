@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_core::ids::IdSource;
 use shoal_core::ops::housekeeping::{DepartureStep, collect_garbage, demoted, departure_step};
 use shoal_core::ops::stack::outcome::reconcile_stack;
 use shoal_core::state::{Proposal, State, Transaction};
@@ -88,9 +87,9 @@ async fn run_pass(store: &Store, state: &State) -> Result<(), String> {
 /// Drives each stack deployment and removal to completion, even if the client that started it has
 /// disconnected.
 async fn reconcile_stacks(store: &Store, state: &State) -> Result<(), String> {
-    let mut ids = IdSource::from_entropy(rand::random());
     for stack in state.stacks() {
-        if let Some((transaction, action)) = reconcile_stack(state, &mut ids, store.leader.now(), stack) {
+        let now = store.leader.now();
+        if let Some((transaction, action)) = store.with_ids(|ids| reconcile_stack(state, ids, now, stack)) {
             propose(store, transaction, &action).await?;
         }
     }

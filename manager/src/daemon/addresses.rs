@@ -10,7 +10,7 @@ use std::os::unix::net::UnixDatagram;
 use futures::TryStreamExt as _;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rustix::net::netdevice::index_to_name;
-use shoal_proto::net::overlay::DEVICE_PREFIX;
+use shoal_proto::net::overlay::is_container_interface;
 use tokio_util::task::AbortOnDropHandle;
 
 /// An IP address of a network interface.
@@ -108,16 +108,11 @@ fn format_addresses(addresses: &[&HostAddress]) -> String {
 
 /// Returns whether automatic selection may choose the address.
 fn is_usable(address: &HostAddress) -> bool {
-    let container_prefixes = ["docker", "br-", "veth", DEVICE_PREFIX, "cni", "virbr"];
     let link_local = match address.ip {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
-    !address.ip.is_loopback()
-        && !link_local
-        && !container_prefixes
-            .iter()
-            .any(|prefix| address.interface.starts_with(prefix))
+    !address.ip.is_loopback() && !link_local && !is_container_interface(&address.interface)
 }
 
 /// Returns the addresses of all of this host's interfaces.

@@ -102,11 +102,7 @@ fn observe_state(machine: &StateMachine, live: &LiveCredentials) {
         .nodes()
         .filter(|node| node.status.state == NodeState::Ready)
         .count();
-    set_gauge(
-        "shoal_nodes",
-        "Nodes of the cluster.",
-        state.nodes().count() as u64,
-    );
+    set_gauge("shoal_nodes", "Nodes of the cluster.", state.node_count() as u64);
     set_gauge("shoal_nodes_ready", "Nodes that are ready.", ready as u64);
     set_gauge(
         "shoal_services",

@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use shoal_proto::id::NodeId;
+use shoal_proto::object::node::NodeState;
 use shoal_proto::wire::bulk_down::Message as AgentRequest;
 use shoal_proto::wire::bulk_up::Message as AgentResponse;
 use shoal_proto::wire::{self, session_down};
@@ -33,6 +34,9 @@ use crate::rpc::{ResponseStream, first_message};
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for a request with a single response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time after an election in which a request waits for the agent to connect to the new leader.
+const RECONNECT_WAIT_MS: u64 = 10_000;
+const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of outgoing requests buffered per connection.
 const REQUEST_BUFFER: usize = 64;
 /// Maximum number of requests in flight per node.
@@ -129,11 +133,29 @@ impl Dispatcher {
         request: AgentRequest,
         timeout: Duration,
     ) -> RequestResult {
-        if !self.sessions.is_open(node) {
-            return Err("its agent is not connected to the managers".to_owned());
-        }
-        let result = tokio::time::timeout(timeout, self.send_request(node, request)).await;
+        let send = async {
+            while self.is_reconnecting(node) {
+                tokio::time::sleep(RECONNECT_POLL_INTERVAL).await;
+            }
+            if !self.sessions.is_open(node) {
+                return Err("its agent is not connected to the managers".to_owned());
+            }
+            self.send_request(node, request).await
+        };
+        let result = tokio::time::timeout(timeout, send).await;
         result.unwrap_or_else(|_| Err(format!("its agent did not respond within {timeout:?}")))
+    }
+
+    /// Returns whether a ready node has yet to connect to this leader, which was only just elected.
+    fn is_reconnecting(&self, node: NodeId) -> bool {
+        let state = self.store.state();
+        let is_ready = state
+            .node(node)
+            .is_some_and(|node| node.status.state == NodeState::Ready);
+        let is_expected = self.store.leader.with_seen(|seen, now| {
+            seen.node(node).is_none() && now.ms_since(seen.leader_since()) < RECONNECT_WAIT_MS
+        });
+        is_ready && is_expected == Some(true)
     }
 
     /// Sends a request that has a single response, and waits for it. The error is a message for the operator.

@@ -221,6 +221,14 @@ impl RaftHandle {
             .map(|status| (status.version, status.level))
     }
 
+    /// Returns whether a member's program was replaced after the member started.
+    pub(crate) fn is_restart_due(&self, raft_id: u64) -> bool {
+        if raft_id == self.inner.me {
+            return shoal_daemon::program::is_restart_due();
+        }
+        self.is_reachable(raft_id) && self.inner.links.is_restart_due(raft_id)
+    }
+
     /// Waits for a fatal error, such as a disk failure or an unsupported entry, and returns its message.
     /// Stays pending while Raft is healthy and after [`Self::shutdown`].
     pub async fn wait_for_failure(&self) -> String {

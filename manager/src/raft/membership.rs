@@ -306,6 +306,13 @@ impl RaftHandle {
             let changing = self.inner.raft.change_membership(change.clone(), false);
             let timed_out = |_| MembershipError::Failed(format!("timed out after {CHANGE_TIMEOUT:?}"));
             let changed = timeout(CHANGE_TIMEOUT, changing).await.map_err(timed_out)?;
+            if let Ok(response) = &changed {
+                // openraft responds before it publishes the metrics from which `members` reads.
+                let wait = self.inner.raft.wait(Some(CHANGE_TIMEOUT));
+                wait.applied_index_at_least(Some(response.log_id.index), "membership")
+                    .await
+                    .ok();
+            }
             match retry_reason(changed.map(drop))? {
                 None => return Ok(()),
                 Some(reason) if Instant::now() >= deadline => return Err(MembershipError::Failed(reason)),

@@ -45,11 +45,20 @@ impl RaftHandle {
     }
 
     /// Returns whether a manager has recently sent a `Greet` request to this one.
-    pub(crate) fn is_greeted_by(&self, raft_id: u64) -> bool {
+    fn is_greeted_by(&self, raft_id: u64) -> bool {
         self.inner
             .links
             .last_greeting(raft_id)
             .is_some_and(|at| at.elapsed() < QUORUM_LOST_AFTER)
+    }
+
+    /// Returns whether a manager still sends `Greet` requests, although it has stopped responding. The last
+    /// request and the last response of a dead manager are close together.
+    pub(crate) fn is_connected_one_way(&self, raft_id: u64) -> bool {
+        self.inner.links.last_greeting(raft_id).is_some_and(|at| {
+            let age = at.elapsed();
+            age < QUORUM_LOST_AFTER && age + REACHABLE_WITHIN < self.time_since_response(raft_id)
+        })
     }
 
     /// Records that an agent has opened a session with this manager.

@@ -200,6 +200,8 @@ impl Network {
                     response.level,
                     response.disk_full,
                 );
+                self.links
+                    .record_restart_due(self.target.raft_id, response.restart_due);
                 true
             }
             Err(error) => {

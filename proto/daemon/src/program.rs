@@ -91,6 +91,11 @@ pub fn exit_code(kind: DaemonKind, result: Result<Exit, impl FatalError>) -> Exi
     }
 }
 
+/// Returns whether the program's file was replaced or deleted after this process started, as by a package upgrade.
+pub fn is_restart_due() -> bool {
+    std::fs::read_link("/proc/self/exe").is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)"))
+}
+
 /// Prints warnings to standard error.
 pub fn print_warnings(warnings: &[String]) {
     for warning in warnings {

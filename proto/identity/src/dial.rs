@@ -11,6 +11,7 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
@@ -117,12 +118,24 @@ pub async fn dial_pinned(
     digest: Digest,
     sibling: Option<&LiveCredentials>,
 ) -> Result<PinnedChannel, DialError> {
+    pin(digest, sibling, |config| {
+        connect(address, config, CONNECT_TIMEOUT)
+    })
+    .await
+}
+
+/// Connects with a configuration that accepts only a manager whose root certificate has `digest`.
+pub(super) async fn pin<F: Future<Output = Result<Channel, DialError>>>(
+    digest: Digest,
+    sibling: Option<&LiveCredentials>,
+    connect: impl FnOnce(Arc<ClientConfig>) -> F,
+) -> Result<PinnedChannel, DialError> {
     let verifier = pinned_verifier(digest);
     let config = match sibling {
         Some(live) => live.pinned_config(verifier.clone()),
         None => anonymous_config(verifier.clone()),
     };
-    let channel = connect(address, config, CONNECT_TIMEOUT).await?;
+    let channel = connect(config).await?;
     let (root, cluster) = verifier
         .verified
         .get()
@@ -168,7 +181,7 @@ async fn connect(
         .map_err(|source| to_dial_error(address, source))
 }
 
-fn endpoint() -> Endpoint {
+pub(super) fn endpoint() -> Endpoint {
     // The scheme is `http` because the connector does the TLS handshake instead of tonic. The host name is
     // never resolved.
     Endpoint::from_static("http://shoal")
@@ -192,6 +205,14 @@ async fn open_tls(
     let stream = connected
         .map_err(|_| timed_out("no response: the host is down, or a firewall blocks the port"))??;
     stream.set_nodelay(true)?;
+    handshake(&tls, stream, deadline).await
+}
+
+pub(super) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
+    tls: &TlsConnector,
+    stream: S,
+    deadline: Instant,
+) -> io::Result<TokioIo<TlsStream<S>>> {
     // rustls requires a server name, but the verifiers ignore it.
     let name = ServerName::try_from("shoal.invalid").expect("a constant name is valid");
     let stream = timeout_at(deadline, tls.connect(name, stream)).await;
@@ -205,7 +226,7 @@ fn timed_out(message: &'static str) -> io::Error {
 }
 
 /// Converts a transport error, extracting the certificate verification error if there is one.
-fn to_dial_error(address: &str, error: tonic::transport::Error) -> DialError {
+pub(super) fn to_dial_error(address: &str, error: tonic::transport::Error) -> DialError {
     let address = address.to_owned();
     match find_verify_error(&error) {
         Some(source) => DialError::Untrusted { address, source },

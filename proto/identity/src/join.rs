@@ -8,7 +8,7 @@ use tonic::transport::Channel;
 use super::certificate::{Certificate, MalformedCertificate, RootCertificate, TrustedRoots};
 use super::clock;
 use super::credentials::{Credentials, CredentialsError, LiveCredentials};
-use super::dial::{DialError, dial_pinned};
+use super::dial::{DialError, PinnedChannel, dial_pinned};
 use super::key::{KeyError, PrivateKey};
 use super::subject::Role;
 use super::token::JoinToken;
@@ -99,6 +99,16 @@ pub async fn join(
 ) -> Result<JoinOutcome, JoinError> {
     check_role(token, role)?;
     let pinned = dial_pinned(address, token.root(), sibling).await?;
+    join_pinned(pinned, token, role, applicant).await
+}
+
+/// Like [`join`], over a channel that was verified against `token`.
+pub async fn join_pinned(
+    pinned: PinnedChannel,
+    token: &JoinToken,
+    role: Role,
+    applicant: Applicant,
+) -> Result<JoinOutcome, JoinError> {
     let joined = join_over_channel(pinned.channel, token, role, applicant).await?;
     let identity = joined.credentials.identity();
     if identity.cluster != pinned.cluster {

@@ -20,6 +20,8 @@ mod signed_at;
 mod subject;
 mod tls;
 mod token;
+#[cfg(unix)]
+mod tunnel;
 mod verify;
 
 // Storage. An `IdentityDir` is the identity directory of a host or a CLI context. `dir.membership(machine)`
@@ -42,21 +44,23 @@ pub use credentials::{Credentials, CredentialsError, LiveCredentials};
 
 // Clients. `dial(addr, ExpectedPeer::manager(cluster).node(id), &live).await?` returns a tonic `Channel`;
 // omit `.node(…)` to accept any manager. `dial_lazy` connects on the first request. `dial_local(socket)`
-// connects to a daemon's Unix socket.
+// connects to a daemon's Unix socket, and a `Tunnel` through a stream of the caller's.
 #[cfg(unix)]
 pub use dial::dial_local;
 pub use dial::{
     CONNECT_TIMEOUT, DialError, KEEP_ALIVE, PinnedChannel, dial, dial_candidate, dial_lazy, dial_pinned,
     find_verify_error,
 };
+#[cfg(unix)]
+pub use tunnel::Tunnel;
 pub use verify::VerifyError;
 
 // Joining. `join(addr, &token, Role::Worker, Applicant { … }, sibling).await?` returns credentials, manager
 // addresses and warnings. `renew(channel, &credentials)` returns new credentials. A manager joins and leaves
 // the Raft group with `join_raft` and `leave_raft`.
 pub use join::{
-    Applicant, JoinError, JoinOutcome, accept_renewal, join, join_over_channel, reconnect, renew,
-    renewal_request,
+    Applicant, JoinError, JoinOutcome, accept_renewal, join, join_over_channel, join_pinned, reconnect,
+    renew, renewal_request,
 };
 pub use raft_membership::{join_raft, leave_raft};
 pub use token::{InvalidToken, JoinToken, SECRET_LEN};

@@ -36,6 +36,12 @@ pub const ENCRYPTED_PREFIX_MAX: u8 = 16;
 /// The name prefix of all the cluster's network devices on a host, including bridges that the Engine creates.
 pub const DEVICE_PREFIX: &str = "shl";
 
+/// Returns whether an interface serves containers or virtual machines, so that other hosts cannot reach its address.
+pub fn is_container_interface(name: &str) -> bool {
+    let prefixes = ["docker", "br-", "veth", DEVICE_PREFIX, "cni", "virbr"];
+    prefixes.iter().any(|prefix| name.starts_with(prefix))
+}
+
 /// A node's number in the overlay, from 1 to [`OVERLAY_NUMBER_MAX`]. It is unique among current members and
 /// fixed for as long as the node is a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -211,6 +211,9 @@ pub struct NodeDescription {
     /// Other problems of the host, such as a container that hangs in the Engine.
     #[serde(default)]
     pub host_problems: Vec<String>,
+    /// Whether the agent's program was replaced after the agent started.
+    #[serde(default)]
+    pub restart_due: bool,
 }
 
 impl NodeDescription {
@@ -224,6 +227,7 @@ impl NodeDescription {
         }
         if level < 3 {
             self.host_problems.clear();
+            self.restart_due = false;
         }
         self
     }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use super::Bed;
 use super::host::Host;
 use super::layout::Layout;
 use super::run::{BedError, Output, Result, run_checked};
@@ -70,6 +71,20 @@ pub fn unpack(host: &Host) -> Result<()> {
          && ln -s {from}/bin shoal-package/bin"
     ))
     .map(drop)
+}
+
+/// Returns a path at which the hosts of `bed` see the tarball.
+pub fn shared_tarball(bed: &Bed) -> Result<String> {
+    let path = bed.dir().join("shoal.tar.gz").display().to_string();
+    run_checked("cp", &["--update", &tarball()?.to_string_lossy(), &path])?;
+    Ok(path)
+}
+
+/// Puts the package's CLI on the `PATH` of a workstation. The daemons' programs are beside it, and do not run.
+pub fn install_cli(workstation: &Host) -> Result<()> {
+    workstation
+        .sh(&format!("ln -s {}/bin/shoal /usr/local/bin/", extract_once()?))
+        .map(drop)
 }
 
 /// Unpacks the package on `host` and runs its `install.sh` with `arguments`.

@@ -14,7 +14,7 @@ use shoal_proto::wire::ca_server::{Ca, CaServer};
 use tokio::net::TcpListener;
 use tonic::{Request, Response, Status};
 
-use super::{ConnectTarget, dial_order, merge_managers, same_addresses};
+use super::{ConnectTarget, dial_order, merge_managers, same_addresses, updated_managers};
 use crate::client::tests::fixture::{DAY_MS, TestCa, manager, operator};
 use crate::clock;
 
@@ -276,4 +276,17 @@ async fn expired_certificate_error_has_age_and_remedy() {
         assert!(text.contains(expected), "{expected}: {text}");
     }
     assert_eq!(workstation.renewals.load(Ordering::Relaxed), 0);
+}
+
+#[test]
+fn ssh_addresses_come_only_from_the_context() {
+    let through_ssh = ["ssh://a".to_owned(), "ssh://b".to_owned()];
+    assert_eq!(
+        updated_managers(&through_ssh, "a:1,b:1", Some("ssh://a")),
+        through_ssh
+    );
+    assert_eq!(
+        updated_managers(&["a:1".to_owned()], "b:1,ssh://c", Some("ssh://a")),
+        ["b:1"]
+    );
 }

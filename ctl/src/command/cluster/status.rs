@@ -15,6 +15,7 @@ use crate::render::output::{Format, FormatArgs, print_line, write_stdout};
 use crate::render::table::{self, time_ago};
 use crate::render::{count_of, escape};
 use crate::session::Session;
+use crate::values::format_duration;
 
 /// Arguments of `cluster status`.
 #[derive(Debug, Args)]
@@ -83,6 +84,13 @@ fn summary(status: &ClusterStatus) -> String {
     // Spare capacity is only meaningful if the cluster has no other problems.
     if let Some(spare) = status.spare.as_ref().filter(|_| status.problems.is_empty()) {
         line("Spare:", &spare::format_line(spare));
+    }
+    if status.heartbeat_period_ms != status.spec.heartbeat_period_ms {
+        let period = format_duration(status.heartbeat_period_ms);
+        line(
+            "Heartbeat:",
+            &format!("every {period}, because of the cluster's size"),
+        );
     }
     if status.autolock {
         line("Autolock:", "managers need the unlock key to start");
@@ -157,6 +165,7 @@ fn to_json(status: &ClusterStatus) -> serde_json::Value {
         "ToleratedFailures": status.tolerated_manager_failures,
         "Managers": status.managers.iter().map(manager).collect::<Vec<_>>(),
         "Level": status.level,
+        "HeartbeatPeriodMs": status.heartbeat_period_ms,
         "Paused": status.paused.as_ref().map(pause_json),
         "Autolock": status.autolock,
         "RootRotation": status.ca.rotation,

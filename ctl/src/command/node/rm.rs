@@ -46,7 +46,7 @@ pub struct NodeRmArgs {
 pub(super) async fn run(session: &Session, args: NodeRmArgs) -> anyhow::Result<Exit> {
     let remove_all = async {
         let mut cluster = session.cluster().await?;
-        for_each(&args.nodes, async |node| {
+        let exit = for_each(&args.nodes, async |node| {
             if args.cancel {
                 cancel(&mut cluster, node).await?;
             } else {
@@ -55,7 +55,9 @@ pub(super) async fn run(session: &Session, args: NodeRmArgs) -> anyhow::Result<E
             args.wait.print_accepted(&format!("{node}\n"));
             Ok(())
         })
-        .await
+        .await?;
+        args.wait.print_done((!args.cancel).then_some("removed"));
+        Ok(exit)
     };
     args.wait.run(remove_all).await
 }
@@ -116,8 +118,9 @@ async fn remove(cluster: &mut ClusterClient, node: &str, args: &NodeRmArgs) -> a
 /// Prints the drain's progress, unless the removal is forced. Returns only on a timeout or an interruption.
 async fn show_drain_progress(cluster: &mut ClusterClient, id: &str, args: &NodeRmArgs) -> anyhow::Result<()> {
     sleep(POLL_INTERVAL).await;
+    let goals = wait::same_goal(vec![id.to_owned()], Goal::Drained);
     if !args.force
-        && let Err(error) = wait::services(cluster, vec![id.to_owned()], Goal::Drained, args.wait).await
+        && let Err(error) = wait::until_complete(cluster, goals, args.wait, async |_| false).await
         && matches!(exit::from_error(&error), Exit::TimedOut | Exit::Interrupted)
     {
         return Err(error);

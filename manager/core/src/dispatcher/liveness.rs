@@ -101,6 +101,7 @@ pub fn start_session(node: &Node, start: SessionStart, now: Timestamp) -> (u64, 
 /// Checks every node. Returns the node state changes and the earliest deadline.
 pub fn decide(state: &State, seen: &Seen, now: Timestamp) -> ReconcileStep {
     let mut step = ReconcileStep::default();
+    let policy = HeartbeatPolicy::of(state);
     // Both are sorted by id, and a merge is faster than a lookup for each node.
     let mut sessions = seen.nodes().peekable();
     for node in state.nodes() {
@@ -109,7 +110,7 @@ pub fn decide(state: &State, seen: &Seen, now: Timestamp) -> ReconcileStep {
         let session = sessions
             .next_if(|(id, _)| *id == node.id)
             .map(|(_, session)| session);
-        record(&mut step, node, evaluate(node, session, state, seen, now), now);
+        record(&mut step, node, evaluate(node, session, policy, seen, now), now);
     }
     step
 }
@@ -146,9 +147,8 @@ impl LivenessCache {
 impl LastCheck {
     /// Checks the nodes that changed after this check. Returns `None` if other nodes may need a check too.
     fn update(&self, state: &State, seen: &Seen, now: Timestamp) -> Option<ReconcileStep> {
-        if self.due.is_some_and(|due| due <= now)
-            || HeartbeatPolicy::of(state) != HeartbeatPolicy::of(&self.state)
-        {
+        let policy = HeartbeatPolicy::of(state);
+        if self.due.is_some_and(|due| due <= now) || policy != HeartbeatPolicy::of(&self.state) {
             return None;
         }
         let mut changed: BTreeSet<NodeId> = seen.nodes_since(&self.seen)?.collect();
@@ -162,15 +162,20 @@ impl LastCheck {
             ..ReconcileStep::default()
         };
         for node in changed.into_iter().filter_map(|id| state.node(id)) {
-            let liveness = evaluate(node, seen.node(node.id), state, seen, now);
+            let liveness = evaluate(node, seen.node(node.id), policy, seen, now);
             record(&mut step, node, liveness, now);
         }
         Some(step)
     }
 }
 
-fn evaluate(node: &Node, session: Option<&SeenNode>, state: &State, seen: &Seen, now: Timestamp) -> Liveness {
-    let policy = HeartbeatPolicy::of(state);
+fn evaluate(
+    node: &Node,
+    session: Option<&SeenNode>,
+    policy: HeartbeatPolicy,
+    seen: &Seen,
+    now: Timestamp,
+) -> Liveness {
     match session {
         Some(session) => evaluate_with_session(node, session, seen, policy, now),
         None => evaluate_without_session(node, seen, policy, now),

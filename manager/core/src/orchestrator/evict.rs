@@ -29,7 +29,7 @@ fn limit(state: &State) -> Option<u32> {
     if lost == 0 {
         return None;
     }
-    let is_mass_failure = lost >= MASS_FAILURE_NODES_MIN && 3 * lost > state.nodes().count();
+    let is_mass_failure = lost >= MASS_FAILURE_NODES_MIN && 3 * lost > state.node_count();
     match state.cluster_spec().evictions_per_minute {
         0 => is_mass_failure.then_some(MASS_FAILURE_EVICTIONS_PER_MINUTE),
         limit => Some(limit),

@@ -74,7 +74,7 @@ pub fn check_spare_capacity(state: &State, now: Timestamp) -> SpareCapacity {
         ..SpareCapacity::default()
     };
     let mut node_cache = NodeCache::new(state);
-    let node_count = state.nodes().count() as u64;
+    let node_count = state.node_count() as u64;
     let mut evaluations = 0;
     for (node, tasks) in &nodes {
         let services: BTreeSet<ServiceId> = tasks.iter().map(|task| task.plan.service).collect();

@@ -1,7 +1,6 @@
 //! Handles `IssueCertificate` and `RenewCertificate`: parses the request, commits the admission decision, and
 //! only then signs the certificate.
 
-use std::sync::PoisonError;
 use std::time::Instant;
 
 use shoal_core::state::State;
@@ -143,8 +142,8 @@ impl CaService {
             .admission_request(caller, key.digest(), request)
             .inspect_err(record_denial)?;
         let decide = |state: &State, authority: &Authority| {
-            let mut ids = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
-            admit(state, authority, &join_request, &mut ids, system_now())
+            self.store
+                .with_ids(|ids| admit(state, authority, &join_request, ids, system_now()))
         };
         let signed = self.commit_and_sign(caller, &action, &key, decide).await;
         let (issued, warnings) = signed.inspect_err(|status| {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::allocator::{overlay, warn};
+use shoal_core::dispatcher::liveness::HeartbeatPolicy;
 use shoal_core::ops::network;
 use shoal_core::state::predicates::is_running;
 use shoal_core::state::{State, Transaction};
@@ -83,11 +84,12 @@ pub(super) async fn status(
         index: view.index(),
         age_ms: view.age_ms.unwrap_or(0),
         nodes_ready: ready.count() as u64,
-        nodes_total: state.nodes().count() as u64,
+        nodes_total: state.node_count() as u64,
         services: services.count() as u64,
         tasks_running: running.count() as u64,
         managers_may_be_lost: tolerance.unwrap_or(0) as u64,
         quorum_lost: tolerance.is_none(),
+        heartbeat_period_ms: HeartbeatPolicy::of(state).period_ms,
         health,
         problems,
         warnings: warnings(api, &view, &managers),
@@ -155,24 +157,30 @@ fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec
             ));
         }
     }
-    if managers.iter().filter(|manager| manager.voter).count() % 2 == 0 {
-        warnings.push(
-            "the number of managers is even, which adds no fault tolerance (4 tolerate 1 failure, as 3 do): add or demote a \
-             manager"
-                .to_owned(),
-        );
-    }
+    warnings.extend(even_managers_warning(
+        managers.iter().filter(|manager| manager.voter).count(),
+    ));
     warnings.extend(api.forwarder.reboot_warning());
-    warnings.extend(node_limit_warning(view.state.nodes().count(), api.max_nodes));
+    warnings.extend(node_limit_warning(view.state.node_count(), api.max_nodes));
     warnings.extend(warn::warnings(&view.state));
     warnings.extend(lag_warnings(api, view));
     warnings.extend(api.dispatcher.sessions.warnings());
     warnings.extend(network_warnings(&view.state));
+    warnings.extend(upgrade::restart_reminder(api, &view.state));
     warnings.extend(upgrade::reminder(&view.state, managers));
     if !view.state.is_paused() {
         warnings.extend(stray_task_warnings(api, &view.state));
     }
     warnings
+}
+
+fn even_managers_warning(voters: usize) -> Option<String> {
+    (voters > 0 && voters.is_multiple_of(2)).then(|| {
+        format!(
+            "the number of managers is even: {voters} tolerate no more failures than {}, so add or demote a manager",
+            voters - 1
+        )
+    })
 }
 
 /// Returns a warning if the cluster is near or at the node limit.

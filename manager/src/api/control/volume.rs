@@ -19,10 +19,10 @@ use shoal_proto::wire;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Request, Response, Status};
 
-use crate::api::Api;
 use crate::api::filters::Filters;
 use crate::api::redact::Redactor;
 use crate::api::write::split_request;
+use crate::api::{Api, refs};
 use crate::commit::WriteContext;
 use crate::dispatcher::volumes::{LIST_TIMEOUT, NodeVolumes};
 use crate::rpc::RpcResult;
@@ -74,7 +74,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
     let action = format!("volume rm {}", request.name);
     let context = WriteContext::new(&caller, &request.request_id, action)?;
     let state = api.linearizable_view().await?.state;
-    let node_volumes = list_once_released(api, &state, &request.name).await;
+    let node_volumes = list_once_released(api, &state, &request.name, &request.node).await;
     // A retry finds no volume if the first attempt removed it. The data is known to be gone only if every
     // node has responded.
     let all_responded = node_volumes.values().all(|result| rows::gap(result).is_none());
@@ -207,8 +207,10 @@ fn in_use(row: &wire::VolumeRow, user: &str) -> Status {
 }
 
 /// Lists the volumes on all nodes, once no container of a removed task mounts the volume `name`. An agent reports a
-/// task as stopped before it deletes the container.
-async fn list_once_released(api: &Api, state: &State, name: &str) -> NodeVolumes {
+/// task as stopped before it deletes the container. If `only_node` names a node, the copies on others are not awaited.
+async fn list_once_released(api: &Api, state: &State, name: &str, only_node: &str) -> NodeVolumes {
+    let only_node = Some(only_node).filter(|node| !node.is_empty());
+    let only_node = only_node.and_then(|node| refs::node(state, node).ok());
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     let is_held = |result: &Result<wire::VolumeReport, String>| {
         let volumes = rows::reported(result).iter().filter(|volume| volume.name == name);
@@ -218,7 +220,8 @@ async fn list_once_released(api: &Api, state: &State, name: &str) -> NodeVolumes
     };
     let mut node_volumes = api.dispatcher.list_all_volumes(state, false).await;
     for (&node, result) in &mut node_volumes {
-        while is_held(result) && Instant::now() < deadline {
+        let is_selected = only_node.as_ref().is_none_or(|only| only.id == node);
+        while is_selected && is_held(result) && Instant::now() < deadline {
             sleep(RELEASE_POLL_INTERVAL).await;
             (_, *result) = api
                 .dispatcher

@@ -75,6 +75,20 @@ async fn follower_is_in_contact_while_an_unresponsive_leader_sends_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn silent_manager_is_connected_one_way_only_if_it_still_sends_requests() {
+    let group = TestGroup::start(3, default_config).await;
+    let leader = group.leader().await;
+    let follower = (leader + 1) % 3;
+    let (raft, silent) = (group.hosts[leader].raft(), group.hosts[follower].raft().id());
+    raft.inner.links.record_greeting(silent);
+    group.isolate(follower);
+    eventually("the follower is unreachable", || !raft.is_reachable(silent)).await;
+    assert!(!raft.is_connected_one_way(silent));
+    raft.inner.links.record_greeting(silent);
+    assert!(raft.is_connected_one_way(silent));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicates_entries_and_redirects_to_the_leader() {
     let mut group = TestGroup::start(3, default_config).await;
     for n in 0..50 {

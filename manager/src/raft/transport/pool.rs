@@ -111,6 +111,8 @@ struct LinksState {
     // When each peer last sent a `Greet` request. This shows that the peer can connect to this manager, not
     // that it is reachable.
     greeted_by: HashMap<u64, Instant>,
+    // Peers whose program was replaced while they run.
+    restart_due: HashSet<u64>,
     // When an agent last opened a session. This also shows that inbound connections work.
     new_session_at: Option<Instant>,
     // Peers that lost their heartbeat connection and have not responded on a new one yet.
@@ -233,6 +235,19 @@ impl Links {
             disk_full,
         };
         self.lock().statuses.insert(from, status);
+    }
+
+    pub(crate) fn record_restart_due(&self, peer: u64, is_due: bool) {
+        let peers = &mut self.lock().restart_due;
+        if is_due {
+            peers.insert(peer);
+        } else {
+            peers.remove(&peer);
+        }
+    }
+
+    pub(crate) fn is_restart_due(&self, peer: u64) -> bool {
+        self.lock().restart_due.contains(&peer)
     }
 
     pub(crate) fn record_greeting(&self, from: u64) {

@@ -266,6 +266,7 @@ impl RaftService for RaftRpcService {
             level,
             disk_full,
             version: shoal_proto::level::VERSION.to_owned(),
+            restart_due: shoal_daemon::program::is_restart_due(),
         }))
     }
 

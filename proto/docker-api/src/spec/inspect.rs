@@ -103,9 +103,7 @@ fn reservations(template: &TaskTemplate) -> Value {
 fn container_spec(spec: &ContainerSpec) -> Value {
     let mut docker = write::container_spec(spec);
     docker.dns.get_or_insert_default();
-    if let Some(digest) = &spec.image_digest {
-        docker.image = format!("{}@{digest}", spec.image);
-    }
+    docker.image = write::image(spec);
     let secrets = docker.secrets.iter().zip(&spec.secrets).map(|(json, used)| {
         let id = unless_zero(json.id.clone());
         amend(

@@ -32,7 +32,7 @@ messages! {
         has_standby_manager as manager_waits,
         routes where max_entries::<String>(ROUTES_MAX),
         wireguard_key as tunnel_key,
-        ipv6, generic, level, network_problems, full_disk, host_problems,
+        ipv6, generic, level, network_problems, full_disk, host_problems, restart_due,
     };
 }
 

@@ -76,7 +76,7 @@ fn manifest(state: &State, created_at: Timestamp) -> Result<Manifest, Status> {
     let stacks: Vec<String> = stacks.map(|stack| stack.name.clone()).collect();
     let services = state.services().filter(|service| service.removed_at.is_none());
     let contents = [
-        ("nodes", state.nodes().count()),
+        ("nodes", state.node_count()),
         ("stacks", stacks.len()),
         ("services", services.count()),
         ("tasks", state.tasks().count()),

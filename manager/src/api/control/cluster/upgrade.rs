@@ -2,6 +2,7 @@
 //! managers may store, once every manager supports the newest one.
 
 use shoal_core::state::State;
+use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::{level, wire};
 use tonic::{Request, Response, Status};
 
@@ -10,6 +11,9 @@ use crate::api::write::split_request;
 use crate::api::{Api, managers};
 use crate::commit::WriteContext;
 use crate::rpc::RpcResult;
+
+/// Maximum number of nodes that a reminder names.
+const NAMES_MAX: usize = 10;
 
 pub(crate) async fn finish(api: &Api, request: Request<wire::FinishUpgradeRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
@@ -70,6 +74,41 @@ pub(crate) fn reminder(state: &State, managers: &[wire::ManagerStatus]) -> Optio
             level::CURRENT
         ),
         blockers => format!("the upgrade is incomplete: {}", blockers.join("; ")),
+    })
+}
+
+/// Returns a warning that names the nodes on which a daemon still runs a program that has been replaced.
+pub(crate) fn restart_reminder(api: &Api, state: &State) -> Option<String> {
+    let raft = &api.store.raft;
+    let is_due = |node: &Node| {
+        let agent = node
+            .status
+            .description
+            .as_ref()
+            .filter(|_| node.status.state == NodeState::Ready);
+        agent.is_some_and(|agent| agent.restart_due)
+            || node
+                .plan
+                .manager
+                .as_ref()
+                .is_some_and(|manager| raft.is_restart_due(manager.raft_id))
+    };
+    let mut names: Vec<_> = state
+        .nodes()
+        .filter(|node| is_due(node))
+        .map(|node| node.name())
+        .collect();
+    names.sort();
+    if names.len() > NAMES_MAX {
+        let rest = names.split_off(NAMES_MAX).len();
+        names.push(format!("and {rest} more").into());
+    }
+    (!names.is_empty()).then(|| {
+        format!(
+            "a restart is due on {}, where Shoal's programs were replaced: run `systemctl restart shoal-agent && \
+             systemctl restart shoal-manager` on one host at a time, managers first",
+            names.join(", ")
+        )
     })
 }
 

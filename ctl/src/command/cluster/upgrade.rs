@@ -1,0 +1,348 @@
+//! `shoal cluster upgrade`. With `--package`, it installs a package on one host after another, over SSH.
+//!
+//! Managers that are down go first, since the package may repair them. The followers are next, then the leader, so that
+//! the leadership moves once, and then the workers. After each host the cluster must be as healthy as at the start.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, ensure};
+use clap::Args;
+use shoal_proto::object::node::NodeState;
+use tokio::time::Instant;
+
+use crate::client::{AutolockChange, ClusterClient, ClusterStatus, ManagerRow, NodeRow};
+use crate::command::{hosts, version, warn};
+use crate::exit::{Exit, ExitError};
+use crate::render::output::{print_line, write_stdout};
+use crate::render::{count_of, table};
+use crate::session::Session;
+use crate::setup::{self, Host, HostArgument, HostProgress, Logins, Package, Packages, Problems};
+use crate::ssh::Destination;
+use crate::values::parse_duration_ms;
+
+pub(super) const HELP: &str = "With --package, logs in to the hosts over SSH, checks all of them, and upgrades one at a time, \
+    managers first. It waits for the cluster's health after each host, and stops at the first problem. Tasks keep running. \
+    Finish the upgrade afterwards.\n\n\
+    Examples:\n  shoal cluster upgrade --package shoal.tar.gz\n  shoal cluster upgrade --package shoal.tar.gz root@a.example \
+    root@b.example\n  shoal cluster upgrade\n  shoal cluster upgrade --finish";
+
+/// Arguments of `cluster upgrade`.
+#[derive(Debug, Args)]
+pub struct UpgradeArgs {
+    /// Raise the cluster's level, which enables the new features. Managers cannot be downgraded afterwards
+    #[arg(long, conflicts_with = "package")]
+    finish: bool,
+    /// Tarball, .deb or .rpm to install, one for each architecture (repeatable)
+    #[arg(long, value_name = "FILE")]
+    package: Vec<PathBuf>,
+    /// Hosts to upgrade, as USER@HOST [default: all nodes, with the logins that the context remembers]
+    #[arg(value_name = "HOST", requires = "package")]
+    hosts: Vec<Destination>,
+    /// Check the hosts and show the plan, but change nothing
+    #[arg(long, requires = "package")]
+    dry_run: bool,
+    /// How long to wait for the cluster's health after each host
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_duration_ms)]
+    timeout: u64,
+}
+
+/// A host with its node before the upgrade.
+struct HostUpgrade<'a> {
+    host: Host<'a>,
+    row: &'a NodeRow,
+    /// `None` if the host already runs the package.
+    package: Option<&'a Package>,
+}
+
+pub(super) async fn run(session: &Session, args: UpgradeArgs) -> anyhow::Result<Exit> {
+    if args.package.is_empty() {
+        return version::print_upgrade(session, args.finish).await;
+    }
+    hosts::interruptible(upgrade_hosts(session, args)).await
+}
+
+async fn upgrade_hosts(session: &Session, args: UpgradeArgs) -> anyhow::Result<Exit> {
+    let (start, packages) = (Instant::now(), Packages::open(&args.package)?);
+    let mut cluster = session.cluster().await?;
+    cluster.require_admin("an upgrade").await?;
+    let (before, nodes) = (cluster.status().await?, cluster.nodes(Vec::new()).await?);
+    let mut logins = Logins::load(cluster.context_folder())?;
+
+    let (progress, mut problems) = (HostProgress::default(), Problems::default());
+    let surveyed = setup::survey(&arguments(&args, &nodes, &logins)?, &progress, &mut problems).await;
+    let upgrades = plan(surveyed, &nodes, &packages, &mut problems).await;
+    let is_named = |manager: &&ManagerRow| {
+        upgrades
+            .iter()
+            .any(|upgrade| upgrade.row.node.id.to_string() == manager.node)
+    };
+    problems.keep(
+        "the cluster",
+        check_managers(before.managers.iter().filter(|manager| !is_named(manager))),
+    );
+    problems.end_checks()?;
+    write_stdout(&render_plan(&upgrades));
+    let restarts_manager =
+        |upgrade: &HostUpgrade<'_>| upgrade.package.is_some() && upgrade.row.manager.is_some();
+    if before.managers.len() < 3 && upgrades.iter().any(restarts_manager) {
+        warn(&[
+            "with fewer than three managers, commands and scheduling pause while one restarts".to_owned(),
+        ]);
+    }
+    if args.dry_run {
+        return Ok(Exit::Success);
+    }
+    for HostUpgrade { host, row, .. } in &upgrades {
+        logins.insert(&row.node.id.to_string(), &host.argument.destination);
+    }
+    logins.save(&before.managers)?;
+
+    cluster.set_quiet();
+    for upgrade in &upgrades {
+        let Some(package) = upgrade.package else { continue };
+        let result = upgrade
+            .run(
+                package,
+                &mut cluster,
+                &before,
+                Duration::from_millis(args.timeout),
+            )
+            .await;
+        result.inspect_err(|_| upgrade.host.finish("failed")).with_context(|| {
+            format!("the upgrade stopped at {}, and the later hosts are unchanged; after a fix, the same command continues it", upgrade.host.label)
+        })?;
+    }
+    progress.clear();
+    // The warnings include the reminder to finish the upgrade.
+    warn(&cluster.status().await?.warnings);
+    print_line(summary(&upgrades, &nodes, start));
+    Ok(Exit::Success)
+}
+
+fn summary(upgrades: &[HostUpgrade<'_>], nodes: &[NodeRow], start: Instant) -> String {
+    let result = match upgrades
+        .iter()
+        .filter(|upgrade| upgrade.package.is_some())
+        .count()
+    {
+        0 => "nothing to change: every named host runs this package".to_owned(),
+        count => format!(
+            "upgraded {} in {}",
+            count_of(count as u64, "host"),
+            hosts::elapsed(start)
+        ),
+    };
+    let is_left_out = |row: &&NodeRow| upgrades.iter().all(|upgrade| upgrade.row.node.id != row.node.id);
+    let left_out: Vec<_> = nodes
+        .iter()
+        .filter(is_left_out)
+        .map(|row| row.node.name())
+        .collect();
+    match left_out.is_empty() {
+        true => result,
+        false => format!("{result}; left out: {}", left_out.join(", ")),
+    }
+}
+
+/// Returns the hosts on the command line, or else the saved login of every node.
+fn arguments(args: &UpgradeArgs, nodes: &[NodeRow], logins: &Logins) -> anyhow::Result<Vec<HostArgument>> {
+    if !args.hosts.is_empty() {
+        return Ok(args.hosts.iter().cloned().map(Into::into).collect());
+    }
+    let login = |row: &NodeRow| logins.get(&row.node.id.to_string());
+    let unknown: Vec<_> = nodes
+        .iter()
+        .filter(|row| login(row).is_none())
+        .map(|row| row.node.name())
+        .collect();
+    ensure!(
+        unknown.is_empty(),
+        "no SSH login is saved for {}: name the hosts to upgrade, as in `shoal cluster upgrade --package FILE root@HOST...`. \
+         On a host that you leave out, install the package and restart the daemons by hand",
+        unknown.join(", ")
+    );
+    Ok(nodes.iter().filter_map(login).map(Into::into).collect())
+}
+
+/// Checks the hosts, and returns their upgrades in order.
+async fn plan<'a>(
+    hosts: Vec<Host<'a>>,
+    nodes: &'a [NodeRow],
+    packages: &'a Packages,
+    problems: &mut Problems,
+) -> Vec<HostUpgrade<'a>> {
+    let plans = setup::for_all(&hosts, async |host| plan_host(host, nodes, packages).await).await;
+    let mut upgrades = Vec::new();
+    for (host, plan) in hosts.into_iter().zip(plans) {
+        upgrades.extend(
+            problems
+                .keep(&host.label, plan)
+                .map(|(row, package)| HostUpgrade { host, row, package }),
+        );
+    }
+    upgrades.sort_by_key(|upgrade| match &upgrade.row.manager {
+        Some(manager) => (false, manager.reachable, manager.leader),
+        None => (true, true, false),
+    });
+    upgrades
+}
+
+async fn plan_host<'a>(
+    host: &Host<'_>,
+    nodes: &'a [NodeRow],
+    packages: &'a Packages,
+) -> anyhow::Result<(&'a NodeRow, Option<&'a Package>)> {
+    let node = host
+        .facts
+        .membership
+        .as_ref()
+        .map(|membership| membership.node.as_str());
+    let row = nodes
+        .iter()
+        .find(|row| Some(row.node.id.to_string().as_str()) == node);
+    let row =
+        row.context("it is not a node of this cluster: check the name, or add it with `shoal node add`")?;
+    let package = packages.select(&host.facts)?;
+    if package.is_running_on(&host.facts) && !is_manager_down(row) {
+        // An earlier run may have stopped here, and must not be passed over.
+        check_agent(row)?;
+        return Ok((row, None));
+    }
+    if let Some(installed) = host
+        .facts
+        .installation
+        .as_ref()
+        .filter(|installed| package.is_older_than(installed))
+    {
+        anyhow::bail!(
+            "it runs {}, which is newer than the package: a downgrade is done by hand, as the guide describes",
+            installed.version
+        );
+    }
+    host.check(Some(package)).await?;
+    Ok((row, Some(package)))
+}
+
+fn render_plan(upgrades: &[HostUpgrade<'_>]) -> String {
+    let rows = upgrades.iter().map(|HostUpgrade { host, row, package }| {
+        let installed = host
+            .facts
+            .installation
+            .as_ref()
+            .map_or("none", |installed| installed.release());
+        let step = package.map_or(format!("none: already runs {installed}"), |package| {
+            format!("replace {installed} with {}", package.release())
+        });
+        [
+            host.label.clone(),
+            row.node.name().into_owned(),
+            row.node.plan.role.to_string(),
+            step,
+        ]
+    });
+    table::render(&["HOST", "NODE", "ROLE", "STEP"], rows)
+}
+
+impl HostUpgrade<'_> {
+    async fn run(
+        &self,
+        package: &Package,
+        cluster: &mut ClusterClient,
+        before: &ClusterStatus,
+        timeout: Duration,
+    ) -> anyhow::Result<()> {
+        // The only manager cannot return the key while it is locked.
+        let unlock_key = match before.autolock && self.row.manager.is_some() {
+            true => cluster.autolock(AutolockChange::None).await?.0,
+            false => None,
+        };
+        if !is_manager_down(self.row) {
+            check_managers(&cluster.status().await?.managers)?;
+        }
+        let epoch = cluster.node(&self.row.node.id.to_string()).await?.status.epoch;
+        self.host.install_prerequisites().await?;
+        self.host.install(package).await?;
+        if let Some(key) = unlock_key {
+            self.host.step("unlocking the manager");
+            self.host.unlock(&key).await?;
+        }
+        self.host.step("waiting for the cluster's health");
+        let healthy = setup::retry(timeout, async || self.check_health(cluster, before, epoch).await).await;
+        healthy.map_err(|error| ExitError::with(Exit::RolloutFailed, format!("{error:#}")))?;
+        self.host.finish(&format!("runs {}", package.release()));
+        Ok(())
+    }
+
+    /// Checks that the host's daemons are back, and that the cluster has no new problem. `epoch` is that of the
+    /// agent's session before the restart.
+    async fn check_health(
+        &self,
+        cluster: &mut ClusterClient,
+        before: &ClusterStatus,
+        epoch: u64,
+    ) -> anyhow::Result<()> {
+        if self.row.manager.is_some() {
+            let state = self.host.manager_status().await?;
+            ensure!(
+                state == "manager running",
+                "its status is `{state}`: see `journalctl -u shoal-manager` there"
+            );
+        }
+        let rows = cluster.nodes(vec![format!("id={}", self.row.node.id)]).await?;
+        let row = rows.first().context("its node was removed")?;
+        check_agent(row)?;
+        ensure!(
+            !has_agent(row) || row.node.status.epoch > epoch,
+            "its agent has not reconnected: see `journalctl -u shoal-agent` there"
+        );
+        check_managers(&row.manager)?;
+        let status = cluster.status().await?;
+        let is_known = |kind: &str, name: &str| {
+            before
+                .problems
+                .iter()
+                .any(|old| old.kind == kind && old.name == name)
+        };
+        match status
+            .problems
+            .iter()
+            .find(|problem| !is_known(&problem.kind, &problem.name))
+        {
+            Some(problem) => Err(anyhow!("{} {} is {}", problem.kind, problem.name, problem.health)),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The node of a dedicated manager has no agent, and is never ready.
+fn has_agent(row: &NodeRow) -> bool {
+    !version::agent_version(row).is_empty()
+}
+
+fn check_agent(row: &NodeRow) -> anyhow::Result<()> {
+    let (name, state) = (row.node.name(), row.node.status.state);
+    ensure!(
+        !has_agent(row) || state == NodeState::Ready,
+        "node {name} is {state}: see `shoal why {name}`"
+    );
+    Ok(())
+}
+
+fn is_manager_down(row: &NodeRow) -> bool {
+    row.manager.as_ref().is_some_and(|manager| !manager.reachable)
+}
+
+fn check_managers<'m>(managers: impl IntoIterator<Item = &'m ManagerRow>) -> anyhow::Result<()> {
+    match managers
+        .into_iter()
+        .find(|manager| !manager.reachable || manager.disk_full)
+    {
+        Some(manager) => Err(anyhow!(
+            "manager {0} is unreachable or its disk is full, so a restart of another could lose the quorum: bring it back first. \
+             If it is gone for good, replace it: `shoal node rm --force {0}`, then `shoal node add --manager HOST`",
+            manager.hostname
+        )),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,80 @@
+//! `shoal node add`: installs Shoal on hosts over SSH, and joins them to the cluster.
+
+use std::net::SocketAddr;
+
+use clap::Args;
+use tokio::time::Instant;
+
+use crate::command::hosts::{self, HostsArgs};
+use crate::command::warn;
+use crate::exit::Exit;
+use crate::render::count_of;
+use crate::render::output::{print_line, write_stdout};
+use crate::session::Session;
+use crate::setup::{self, HostProgress, ManagerChoice, Packages, PlanOptions, Problems};
+
+pub(super) const HELP: &str = "Needs the admin role, and an SSH login as root or as a user with sudo. Every host is checked before \
+    any is changed, and an interrupted run can be repeated.\n\n\
+    Examples:\n  shoal node add root@d.example\n  shoal node add --manager ann@d.example=10.0.0.14 ann@e.example=10.0.0.15";
+
+/// Arguments of `node add`.
+#[derive(Debug, Args)]
+pub struct NodeAddArgs {
+    #[command(flatten)]
+    hosts: HostsArgs,
+    /// Make the hosts managers instead of workers
+    #[arg(long)]
+    manager: bool,
+}
+
+pub(super) async fn run(session: &Session, args: NodeAddArgs) -> anyhow::Result<Exit> {
+    let start = Instant::now();
+    let (packages, address_rule) = (Packages::open(&args.hosts.package)?, args.hosts.address_rule()?);
+    let mut cluster = session.cluster().await?;
+    cluster.require_admin("adding a node").await?;
+    let status = cluster.status().await?;
+    let managers = status
+        .managers
+        .iter()
+        .filter_map(|manager| manager.addr.parse::<SocketAddr>().ok());
+    let options = PlanOptions {
+        packages: &packages,
+        cluster: Some(&status.id),
+        managers: if args.manager {
+            ManagerChoice::All
+        } else {
+            ManagerChoice::None
+        },
+        address_rule,
+        manager_addresses: managers.map(|address| address.ip()).collect(),
+    };
+    let (progress, mut problems) = (HostProgress::default(), Problems::default());
+    let surveyed = setup::survey(&args.hosts.hosts, &progress, &mut problems).await;
+    let planned = setup::plan_joins(surveyed, &options, &mut problems).await;
+    problems.end_checks()?;
+    write_stdout(&setup::render_plan(&planned, false));
+    if args.hosts.dry_run {
+        return Ok(Exit::Success);
+    }
+
+    hosts::install(&planned).await?;
+    hosts::join(&cluster, &planned).await?;
+    hosts::finish(&mut cluster, &planned).await?;
+    progress.clear();
+    warn(&cluster.status().await?.warnings);
+    print_line(
+        match planned
+            .iter()
+            .filter(|planned| planned.plan.join.is_some())
+            .count()
+        {
+            0 => "nothing to change: every host is a node of this cluster".to_owned(),
+            added => format!(
+                "added {} in {}; to move running tasks there, run `shoal rebalance`",
+                count_of(added as u64, "node"),
+                hosts::elapsed(start)
+            ),
+        },
+    );
+    Ok(Exit::Success)
+}

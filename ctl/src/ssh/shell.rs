@@ -1,0 +1,222 @@
+//! Runs commands as root on a host, over one shared SSH connection.
+//!
+//! The first `ssh` is the control master, so the user authenticates once. Its remote command creates a staging
+//! directory, waits until this process exits or is killed, and then deletes the directory.
+
+use std::path::Path;
+use std::process::Stdio;
+
+use anyhow::{Context as _, anyhow, bail};
+use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::process::{Child, Command};
+
+use super::{Destination, failure};
+
+/// The remote command of the master. The scripts here are single lines without backslashes, because the login shell,
+/// which may be csh or fish, reads them first.
+const HOLD_STAGING: &str = r#"dir=$(mktemp -d /var/tmp/shoal-setup.XXXXXX) || exit; echo "shoal-ready $(id -u) $dir"; cat >/dev/null; flock "$dir" rm -rf "$dir""#;
+const READY_MARK: &str = "shoal-ready ";
+
+/// Wraps every root command. The output is collected, so that a lost connection cannot kill the command halfway with
+/// SIGPIPE. The first lock makes a repeated run wait for such a command, and the second delays the staging's deletion.
+const RUN_TO_THE_END: &str = r#"export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:$PATH; dir=$1; shift; output=$(flock -o /run/shoal-setup.lock flock -o "$dir" "$@" 2>&1); status=$?; printf %s "$output"; exit $status"#;
+
+/// The exit code of `ssh` for its own errors.
+const SSH_FAILED: i32 = 255;
+
+/// Whether `ssh` and `sudo` may prompt on the terminal, for a password or to accept a host key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Prompts {
+    Allowed,
+    Never,
+}
+
+impl Prompts {
+    /// Allows prompts if a person can see them.
+    pub(crate) fn detect() -> Self {
+        if console::Term::stderr().is_term() {
+            Self::Allowed
+        } else {
+            Self::Never
+        }
+    }
+
+    pub(super) const fn ssh_options(self) -> &'static [&'static str] {
+        match self {
+            Self::Allowed => &[],
+            Self::Never => &["-o", "BatchMode=yes"],
+        }
+    }
+}
+
+/// How the login user becomes root.
+enum Elevation {
+    AlreadyRoot,
+    Sudo,
+    SudoWithPassword(String),
+}
+
+/// A logged-in connection to a host. Dropping it disconnects.
+pub(crate) struct RemoteShell {
+    destination: Destination,
+    /// Holds the control socket.
+    control: TempDir,
+    _master: Child,
+    /// A directory on the host for uploads.
+    pub(crate) staging: String,
+    elevation: Elevation,
+}
+
+impl RemoteShell {
+    /// Logs in, and checks that the user is root or may use `sudo`.
+    pub(crate) async fn open(destination: &Destination, prompts: Prompts) -> anyhow::Result<Self> {
+        let control = tempfile::tempdir().context("cannot create a temporary directory")?;
+        let socket = control_path(control.path());
+        let options = [
+            &[
+                "-S",
+                &socket,
+                "-o",
+                "ControlMaster=yes",
+                "-o",
+                "ControlPersist=no",
+            ],
+            prompts.ssh_options(),
+        ];
+        let mut master = spawn(
+            destination.command(&options.concat()),
+            &["sh", "-c", HOLD_STAGING],
+        )?;
+        let Some((user_id, staging)) = read_ready_line(&mut master).await else {
+            let output = master.wait_with_output().await?;
+            bail!(failure::explain(
+                destination,
+                &String::from_utf8_lossy(&output.stderr)
+            ));
+        };
+        let mut shell = Self {
+            destination: destination.clone(),
+            control,
+            _master: master,
+            staging,
+            elevation: Elevation::AlreadyRoot,
+        };
+        if user_id != "0" {
+            shell.elevate(prompts).await?;
+        }
+        Ok(shell)
+    }
+
+    async fn elevate(&mut self, prompts: Prompts) -> anyhow::Result<()> {
+        self.elevation = Elevation::Sudo;
+        let mut result = self.run(&["true"], "").await;
+        let needs_password = result
+            .as_ref()
+            .is_err_and(|error| error.to_string().contains(failure::SUDO_NEEDS_PASSWORD));
+        if needs_password && prompts == Prompts::Allowed {
+            anstream::eprint!("sudo password of {}: ", self.destination);
+            let password = tokio::task::spawn_blocking(|| console::Term::stderr().read_secure_line());
+            self.elevation = Elevation::SudoWithPassword(password.await??);
+            result = self.run(&["true"], "").await;
+        }
+        result.map(drop).map_err(|error| {
+            anyhow!(
+                "the user cannot become root ({}): log in as root, or as a user with sudo. Without a terminal, sudo must \
+                 need no password",
+                error.to_string().lines().next().unwrap_or_default()
+            )
+        })
+    }
+
+    /// Runs a command as root with `input` on its standard input, and returns its standard output and error together.
+    /// If the command fails, they are the error's message.
+    pub(crate) async fn run(&self, words: &[&str], input: &str) -> anyhow::Result<String> {
+        let (sudo, password): (&[&str], _) = match &self.elevation {
+            Elevation::AlreadyRoot => (&[], String::new()),
+            Elevation::Sudo => (&["env", "LC_ALL=C", "sudo", "-n"], String::new()),
+            // With `-k`, sudo always reads the first line, which would otherwise reach the command.
+            Elevation::SudoWithPassword(password) => {
+                (&["sudo", "-k", "-S", "-p", ""], format!("{password}\n"))
+            }
+        };
+        let words = [sudo, &["sh", "-c", RUN_TO_THE_END, "sh", &self.staging], words].concat();
+        self.execute(&words, (password + input).as_bytes()).await
+    }
+
+    /// Like [`Self::run`], for the text of a shell script.
+    pub(crate) async fn run_script(&self, script: &str, arguments: &[&str]) -> anyhow::Result<String> {
+        let words = [
+            &["sh", "-c", r#"sh -c "$(cat)" shoal "$@" </dev/null"#, "sh"],
+            arguments,
+        ]
+        .concat();
+        self.run(&words, script).await
+    }
+
+    /// Sends `content` to a command of the login user, which runs in the staging directory.
+    pub(crate) async fn upload(&self, content: &[u8], words: &[&str]) -> anyhow::Result<()> {
+        let words = [
+            &[
+                "sh",
+                "-c",
+                r#"cd "$1" && shift && exec "$@""#,
+                "sh",
+                &self.staging,
+            ],
+            words,
+        ]
+        .concat();
+        self.execute(&words, content).await.map(drop)
+    }
+
+    async fn execute(&self, words: &[&str], input: &[u8]) -> anyhow::Result<String> {
+        let socket = control_path(self.control.path());
+        let options = ["-S", &socket, "-o", "ControlMaster=no", "-o", "BatchMode=yes"];
+        let mut child = spawn(self.destination.command(&options), words)?;
+        let mut stdin = child.stdin.take().expect("standard input is a pipe");
+        // A command that exits without reading its input reports its own error.
+        let write = async move { stdin.write_all(input).await.ok() };
+        let output = tokio::join!(write, child.wait_with_output()).1?;
+        let (stdout, stderr) = (
+            String::from_utf8_lossy(&output.stdout),
+            String::from_utf8_lossy(&output.stderr),
+        );
+        match output.status.code() {
+            Some(0) => Ok(stdout.into_owned()),
+            Some(SSH_FAILED) | None => bail!(failure::explain(&self.destination, &stderr)),
+            Some(code) => match format!("{stdout}\n{stderr}").trim() {
+                "" => bail!("a command exited with code {code}"),
+                text => bail!("{text}"),
+            },
+        }
+    }
+}
+
+/// Returns the socket's path in the syntax of `ControlPath`, where `%` starts a placeholder.
+fn control_path(directory: &Path) -> String {
+    directory.join("ssh").to_string_lossy().replace('%', "%%")
+}
+
+/// Starts `ssh` with `words` as the remote command.
+fn spawn(mut ssh: Command, words: &[&str]) -> anyhow::Result<Child> {
+    ssh.arg(shell_words::join(words));
+    let child = ssh
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn();
+    child.map_err(|error| anyhow!(failure::not_started(&error)))
+}
+
+/// Returns the user id and the staging directory, after any text that the login scripts print.
+async fn read_ready_line(master: &mut Child) -> Option<(String, String)> {
+    let mut lines = BufReader::new(master.stdout.as_mut()?).split(b'\n');
+    loop {
+        let line = lines.next_segment().await.ok()??;
+        if let Some((_, values)) = String::from_utf8_lossy(&line).split_once(READY_MARK) {
+            let (user_id, staging) = values.split_once(' ')?;
+            return Some((user_id.to_owned(), staging.to_owned()));
+        }
+    }
+}
