@@ -1,0 +1,24 @@
+name: release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: write
+
+jobs:
+  packages:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup update stable && rustup target add aarch64-unknown-linux-gnu
+      - run: sudo apt-get update && sudo apt-get install -y python3-venv rpm
+      - run: deploy/package --cross aarch64
+        env:
+          SHOAL_MAINTAINER: ${{ vars.SHOAL_MAINTAINER }}
+      - run: gh release create --draft --verify-tag "$GITHUB_REF_NAME" target/package/release/*
+        env:
+          GH_TOKEN: ${{ github.token }}
