@@ -23,6 +23,7 @@ shoal_tests::scenarios!(
         limits_apply_under_cgroup_v2_and_top_reports_them,
         reports_a_cgroup_parent_that_is_not_a_slice,
         kernel_and_userspace_wireguard_interoperate,
+        routing_mesh_hands_its_port_over_and_takes_it_back,
         cluster_traffic_passes_ufw,
         cluster_traffic_passes_firewalld,
     ]
@@ -173,4 +174,40 @@ fn cluster_traffic_passes_firewalld(fixture: &Fixture) -> Result<()> {
         .vm
         .sh("firewall-cmd --get-active-zones | grep -x shoal")
         .map(drop)
+}
+
+/// Swarm's routing mesh needs IPVS, which only this kernel is sure to have.
+fn routing_mesh_hands_its_port_over_and_takes_it_back(fixture: &Fixture) -> Result<()> {
+    let Fixture { vm, cluster } = fixture;
+    let manager = cluster.bed.host(1).address();
+    let token = cluster.ok("operator add mover --role admin --quiet")?;
+    vm.sh(&format!(
+        "shoal context create bed --manager {manager} --token {token}"
+    ))?;
+    vm.sh("echo '{}' >/etc/docker/daemon.json && systemctl restart docker")?;
+    vm.sh(&format!(
+        "docker swarm init --advertise-addr {ADDRESS} --dispatcher-heartbeat 30s"
+    ))?;
+    vm.sh("echo x | docker secret create key -")?;
+    vm.sh("docker service create --quiet --name mesh --replicas 2 -p 9100:9000 --secret key --no-resolve-image shoal/traffic:1")?;
+    for (command, nodes) in [
+        ("report", &[ADDRESS][..]),
+        ("move --read-secrets mesh", &[ADDRESS, manager]),
+        ("undo mesh", &[ADDRESS]),
+        ("move --read-secrets mesh", &[ADDRESS]),
+        ("finish --force", &[ADDRESS, manager]),
+    ] {
+        vm.sh(&format!("shoal --context bed migrate {command}"))?;
+        for node in nodes {
+            let ask = format!(
+                "{} ask --tcp {node}:9100 --count 24 --fresh yes --wait 5000",
+                image::traffic()?.display()
+            );
+            wait_for_responses(&format!("{node} after {command}"), 2, TIMEOUT, || {
+                cluster.bed.at_switch(&ask).and_then(Output::ok)
+            })?;
+        }
+    }
+    cluster.ok("service rm mesh")?;
+    wait_for_traffic(fixture)
 }

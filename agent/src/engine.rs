@@ -153,6 +153,8 @@ pub struct EngineInfo {
     pub plugins: Vec<String>,
     /// Whether containers keep running while the Engine restarts.
     pub live_restore: bool,
+    /// Whether the Engine is also a node of a Docker Swarm.
+    pub is_in_swarm: bool,
     /// The directory with the images, containers and volumes.
     pub root_dir: String,
     /// Whether user ids in containers differ from those on the host, as with `userns-remap`.

@@ -13,8 +13,8 @@ use crate::command::service::ServiceCommand;
 use crate::command::stack::StackCommand;
 use crate::command::volume::VolumeCommand;
 use crate::command::{
-    audit, completion, context, docker_api, events, exec, rebalance, registry, run, simulate, top, version,
-    why,
+    audit, completion, context, docker_api, events, exec, migrate, rebalance, registry, run, simulate, top,
+    version, why,
 };
 use crate::exit::{Exit, usage_error};
 use crate::session::Session;
@@ -58,6 +58,8 @@ pub enum TopLevelCommand {
     /// Manage stacks of services from Compose files
     #[command(subcommand)]
     Stack(StackCommand),
+    /// Move a live Docker Swarm or a Compose project to Shoal
+    Migrate(migrate::MigrateArgs),
     /// Run a command in a task's container, on any node
     #[command(after_help = exec::HELP)]
     Exec(exec::ExecArgs),
@@ -167,6 +169,7 @@ impl Cli {
             TopLevelCommand::Node(command) => command.run(&session).await,
             TopLevelCommand::Service(command) => command.run(&session).await,
             TopLevelCommand::Stack(command) => command.run(&session).await,
+            TopLevelCommand::Migrate(args) => migrate::run(&session, args).await,
             TopLevelCommand::Exec(args) => exec::run(&session, args).await,
             TopLevelCommand::Top(args) => top::run(&session, args).await,
             TopLevelCommand::Run(args) => run::run(&session, *args).await,

@@ -19,6 +19,7 @@ pub mod exec;
 mod hosts;
 mod images;
 mod log_filter;
+pub mod migrate;
 pub mod network;
 pub mod node;
 pub mod operator;

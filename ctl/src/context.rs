@@ -60,6 +60,11 @@ impl ContextStore {
         Ok(IdentityDir::new(self.dir.join("contexts").join(name)))
     }
 
+    /// Returns the directory with the records of `shoal migrate`.
+    pub(crate) fn migrations_dir(&self) -> PathBuf {
+        self.dir.join("migrations")
+    }
+
     /// Returns the sorted names of all contexts.
     ///
     /// Fails if the directory cannot be read.

@@ -13,6 +13,7 @@ pub mod exit;
 pub mod flags;
 mod image;
 pub mod inspect;
+mod migrate;
 pub mod plan;
 mod registry_auth;
 pub mod render;

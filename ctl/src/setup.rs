@@ -25,6 +25,7 @@ use anyhow::Context as _;
 use tokio::time::{Instant, sleep};
 
 pub(crate) use self::address::AddressRule;
+pub(crate) use self::bundle::INSTALL_ENGINE;
 pub(crate) use self::host::{Host, HostArgument};
 pub(crate) use self::logins::Logins;
 pub(crate) use self::package::{Package, Packages};

@@ -9,7 +9,19 @@ mod failure;
 mod shell;
 mod tunnel;
 
+use std::os::fd::OwnedFd;
+
 pub(crate) use destination::{Destination, SCHEME};
 pub(crate) use failure::needs_prompt;
 pub(crate) use shell::{Prompts, RemoteShell};
 pub(crate) use tunnel::SshTunnel;
+
+/// Connects the standard input and output of `command` to the returned stream.
+fn attach_stream(command: &mut tokio::process::Command) -> std::io::Result<tokio::net::UnixStream> {
+    let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+    command
+        .stdin(OwnedFd::from(theirs.try_clone()?))
+        .stdout(OwnedFd::from(theirs));
+    ours.set_nonblocking(true)?;
+    tokio::net::UnixStream::from_std(ours)
+}

@@ -27,6 +27,7 @@ use std::time::Duration;
 
 pub use args::WaitArgs;
 pub use report::CrashLoop;
+pub(crate) use report::without_advice;
 use tokio::time::Instant;
 
 use self::progress::{Progress, ProgressState, ReleaseStatus, TaskFailure};

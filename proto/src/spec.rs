@@ -7,6 +7,7 @@
 //! | commands in a running container | `command`, `hook` |
 //! | scheduling | `constraint`, `resources`, `generic` (GPUs, licences), `dependency` |
 //! | placeholders such as `{{.Node.Hostname}}` | `placeholder` |
+//! | templates that differ without effect | `spelling` |
 //! | validation when a spec is written | `validate`, `release` (canary and blue-green policies) |
 
 pub mod command;
@@ -21,4 +22,5 @@ pub mod option;
 pub mod placeholder;
 pub mod release;
 pub mod resources;
+pub mod spelling;
 pub mod validate;

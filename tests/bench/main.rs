@@ -7,12 +7,13 @@
 //! - `orchestrator` is the common interface to the two orchestrators.
 //! - `containers` observes the results through the Docker Engines.
 //! - `baseline` measures the Engines alone, as a lower bound.
-//! - `paths`, `releases`, `setup` and `backup` are separate benchmarks, run as subcommands.
+//! - `paths`, `releases`, `setup`, `migrate` and `backup` are separate benchmarks, run as subcommands.
 
 mod backup;
 mod baseline;
 mod commands;
 mod containers;
+mod migrate;
 mod orchestrator;
 mod paths;
 mod releases;
@@ -56,6 +57,8 @@ enum Benchmark {
     Releases,
     /// Measure the time from three hosts with an Engine to a stack that they serve
     Setup,
+    /// Measure the outage of an application that moves from Swarm to Shoal, and back
+    Migrate,
     /// Measure time and memory to back up and restore a large cluster; needs no test bed
     Backup,
     /// Time a metrics scrape with 2,000 services; needs no test bed
@@ -69,6 +72,7 @@ fn main() -> Result<()> {
         Some(Benchmark::Paths(paths)) => paths::measure(paths),
         Some(Benchmark::Releases) => releases::measure(),
         Some(Benchmark::Setup) => setup::measure(),
+        Some(Benchmark::Migrate) => migrate::measure(),
         Some(Benchmark::Backup) => backup::measure(),
         Some(Benchmark::Scrape) => backup::measure_scrape(),
         None => measure_workloads(&arguments),

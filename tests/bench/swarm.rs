@@ -10,7 +10,7 @@ pub(crate) struct Swarm;
 
 impl Swarm {
     pub(crate) fn form(bed: &Bed) -> Result<Self> {
-        form(bed, MANAGERS)?;
+        form(bed.hosts(), MANAGERS)?;
         wait_all_ready(&Self, bed)?;
         bed.host(1)
             .sh(&format!("docker network create --driver overlay {NETWORK}"))?;

@@ -9,8 +9,7 @@ use std::time::Duration;
 use shoal_tests::bed::{Bed, ENGINE_28_API_MINOR, Engine, Host, Result, rootfs, wait_for};
 use shoal_tests::cluster::Cluster;
 use shoal_tests::guide;
-
-use crate::stacks::copy_stack;
+use shoal_tests::stacks::copy_stack;
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 const NOTE: &str = "written-once";

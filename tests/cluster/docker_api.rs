@@ -67,21 +67,6 @@ fn through_shoal(script: &str) -> String {
     format!("export DOCKER_HOST=unix://{HOST_SOCKET}; {script}")
 }
 
-/// Creates an image on a host from `program`, busybox and the host's C library, unless the image exists.
-fn import_image(host: &Host, name: &str, program: &Path) -> Result<()> {
-    let (directory, file) = (
-        program.parent().unwrap_or(program),
-        program.file_name().unwrap_or_default(),
-    );
-    host.sh(&format!(
-        "docker inspect {name} >/dev/null 2>&1 || tar -ch /usr/bin/busybox $(ldd /usr/bin/docker | grep -o '/[^ ]*') \
-         --no-recursion /tmp -C {} {file} | docker import -c 'ENTRYPOINT [\"/{file}\"]' - {name}",
-        directory.display(),
-        file = file.display()
-    ))
-    .map(drop)
-}
-
 fn source_file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("cluster/docker_api")

@@ -51,7 +51,7 @@ fn every_command_in_the_migration_table_exists() -> Result<()> {
     let bed = Bed::new(1)?;
     let host = bed.host(1);
     package::install(host, "--no-start")?.ok()?;
-    let table = page("from-swarm.md");
+    let table = page("swarm-differences.md");
     let rows: Vec<&str> = table
         .lines()
         .filter(|line| line.starts_with("| `docker"))

@@ -33,6 +33,7 @@ mod manager_host;
 mod manager_state;
 mod membership;
 mod mesh;
+mod migrate;
 mod monitoring;
 mod network;
 mod one_host;

@@ -4,31 +4,15 @@
 //! responds to HTTP with its hostname and `version N`, and `shoal/idle:1` sleeps.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::Duration;
 
-use shoal_tests::bed::{Host, Result, wait_for};
+use shoal_tests::bed::{Result, wait_for};
 use shoal_tests::cluster::Cluster;
+use shoal_tests::stacks::copy_stack;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// The exit code of curl when it cannot connect.
 const CURL_CANNOT_CONNECT: i32 = 7;
-
-/// Copies `stacks/NAME/` to `/root/NAME` on a host.
-pub(crate) fn copy_stack(host: &Host, stack: &str) -> Result<()> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("cluster/stacks")
-        .join(stack);
-    for entry in std::fs::read_dir(&folder)
-        .expect("the stack directory exists")
-        .flatten()
-    {
-        let content = std::fs::read(entry.path()).expect("the stack file is readable");
-        let name = entry.file_name().into_string().expect("file names are UTF-8");
-        host.put(&format!("/root/{stack}/{name}"), content)?;
-    }
-    Ok(())
-}
 
 /// Deploys the stack from its directory, using the directory's name as the stack name.
 fn deploy(cluster: &Cluster, stack: &str, options: &str) -> Result<String> {

@@ -34,7 +34,7 @@ fn coexists_with_a_swarm_on_the_same_hosts() -> Result<()> {
 
 /// Forms a Swarm on both hosts and starts a global service on its overlay network.
 fn start_swarm(bed: &Bed) -> Result<()> {
-    form(bed, 1)?;
+    form(bed.hosts(), 1)?;
     let first = bed.host(1);
     first.sh("docker network create --driver overlay --attachable swarms")?;
     first.sh(

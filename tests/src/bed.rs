@@ -282,7 +282,7 @@ impl Drop for Bed {
 }
 
 /// Runs `action` for each host in its own thread, and returns the first error.
-fn in_parallel(hosts: &[Host], action: impl Fn(&Host) -> Result<()> + Sync) -> Result<()> {
+pub(crate) fn in_parallel(hosts: &[Host], action: impl Fn(&Host) -> Result<()> + Sync) -> Result<()> {
     std::thread::scope(|scope| {
         let threads: Vec<_> = hosts.iter().map(|host| scope.spawn(|| action(host))).collect();
         let mut results = threads.into_iter().map(|thread| thread.join());

@@ -3,6 +3,8 @@
 pub mod bed;
 pub mod cluster;
 pub mod guide;
+pub mod live_swarm;
 pub mod loopback;
 pub mod scenario;
+pub mod stacks;
 pub mod transcript;

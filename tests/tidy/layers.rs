@@ -133,6 +133,7 @@ const LAYERINGS: &[Layering] = &[
             &["client"],
             &["complete", "inspect", "registry_auth", "session"],
             &["plan", "setup", "wait"],
+            &["migrate"],
             &["command"],
             &["cli"],
         ],

@@ -2,16 +2,6 @@
 
 use super::{EngineError, EngineResult, RegistryCredentials};
 
-/// Words with which registries and the Engine report a denial. Some registries hide private images as missing.
-const DENIALS: [&str; 6] = [
-    "denied",
-    "unauthorized",
-    "forbidden",
-    "auth",
-    "password",
-    "not found",
-];
-
 /// Calls `request` with each credential, and then with none, until the registry does not deny it.
 ///
 /// Returns the first denial if every attempt is denied, and any other error at once.
@@ -33,8 +23,7 @@ fn is_denial(error: &EngineError) -> bool {
     let (EngineError::Rejected(message) | EngineError::NotFound(message)) = error else {
         return false;
     };
-    let message = message.to_lowercase();
-    DENIALS.iter().any(|word| message.contains(word))
+    shoal_proto::object::registry::is_denial(message)
 }
 
 #[cfg(test)]

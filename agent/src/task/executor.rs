@@ -35,6 +35,7 @@ use async_trait::async_trait;
 use shoal_proto::id::{ClusterId, TaskId, VersionId};
 use shoal_proto::net::view::TrafficEncryption;
 use shoal_proto::object::service::{HostPort, TaskTemplate};
+use shoal_proto::spec::container::DEFAULT_STOP_GRACE_MS;
 use shoal_proto::spec::container::{Mount, PullPolicy};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
@@ -60,8 +61,6 @@ use crate::volumes;
 const JOBS_MAX: usize = 24;
 /// The time after which a job stops counting towards `JOBS_MAX`, so that jobs that hang cannot starve the others.
 const PERMIT_HOLD: Duration = Duration::from_secs(15);
-/// Docker's default stop grace period, used if the service sets none.
-const DEFAULT_STOP_GRACE_MS: u64 = 10_000;
 
 /// A source for the contents of secrets and configs.
 #[async_trait]

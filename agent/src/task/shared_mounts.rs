@@ -12,7 +12,7 @@
 use std::path::Path;
 
 use shoal_proto::object::task::DesiredState;
-use shoal_proto::spec::container::{Mount, MountKind};
+use shoal_proto::spec::container::Mount;
 use shoal_proto::time::Timestamp;
 
 use super::assignments::AssignedTask;
@@ -23,8 +23,6 @@ use crate::engine::{ContainerState, EngineResult, ForeignContainer, ObservedCont
 const START_AGE_MS: u64 = 1_000;
 /// The age at which a list is renewed for the warnings of running tasks.
 const WARNING_AGE_MS: u64 = 10_000;
-/// Host directories with sockets, devices and settings, which containers share by design.
-const SYSTEM_DIRECTORIES: [&str; 6] = ["/dev", "/etc", "/proc", "/run", "/sys", "/var/run"];
 
 /// The latest list of the containers outside the cluster.
 #[derive(Debug, Default)]
@@ -116,18 +114,7 @@ impl MountConflict<'_> {
 
 fn has_data(assigned: &AssignedTask) -> bool {
     let mut mounts = assigned.template.container.mounts.iter();
-    mounts.any(|mount| mount.volume().is_some() || data_path(mount).is_some())
-}
-
-/// Returns the source of a writable bind mount, unless it is a part of the system.
-fn data_path(mount: &Mount) -> Option<&Path> {
-    let MountKind::Bind { source, .. } = &mount.kind else {
-        return None;
-    };
-    let path = Path::new(source);
-    let is_system =
-        path.parent().is_none() || SYSTEM_DIRECTORIES.iter().any(|system| path.starts_with(system));
-    (!mount.read_only && !is_system).then_some(path)
+    mounts.any(|mount| mount.volume().is_some() || mount.data_path().is_some())
 }
 
 fn conflicts<'a>(
@@ -139,7 +126,12 @@ fn conflicts<'a>(
         .iter()
         .flat_map(|other| other.writes.iter().map(move |source| (other, source)));
     writes.filter_map(move |(other, source)| {
-        let mut paths = assigned.template.container.mounts.iter().filter_map(data_path);
+        let mut paths = assigned
+            .template
+            .container
+            .mounts
+            .iter()
+            .filter_map(Mount::data_path);
         let (data, blocks) = if container.volumes.contains(source) {
             let project = assigned.stack.as_ref().unwrap_or(&assigned.service_name);
             (

@@ -13,8 +13,11 @@ use crate::secrets::SecretFiles;
 
 /// How long an unused network is kept.
 pub const NETWORK_GRACE_MS: u64 = 30_000;
+/// The same on a node of a Docker Swarm, which needs the name when a migration is undone.
+const SWARM_GRACE_MS: u64 = 500;
 /// Interval between scans for unused networks.
 const NETWORK_PERIOD_MS: u64 = 10_000;
+const URGENT_PERIOD_MS: u64 = 200;
 
 /// Removes unused secret files, config files and networks.
 pub struct Sweeper {
@@ -24,6 +27,10 @@ pub struct Sweeper {
     /// The tasks whose files the last successful sweep kept. `None` before the first one.
     tasks_with_files: Option<BTreeSet<TaskId>>,
     last_network_scan: Timestamp,
+    /// The networks that were needed at the last sweep.
+    needed: BTreeSet<NetworkId>,
+    /// Whether the last scan found an unused network on a node of a Docker Swarm.
+    is_urgent: Arc<AtomicBool>,
     /// When each network was first seen unused, by name.
     unused_since: Arc<Mutex<BTreeMap<String, Timestamp>>>,
     grace_ms: u64,
@@ -41,6 +48,8 @@ impl Sweeper {
             cluster,
             tasks_with_files: None,
             last_network_scan: Timestamp::ZERO,
+            needed: BTreeSet::new(),
+            is_urgent: Arc::default(),
             unused_since,
             grace_ms: NETWORK_GRACE_MS,
             no_networks: Arc::default(),
@@ -73,11 +82,17 @@ impl Sweeper {
                 Err(error) => tracing::error!(%error, "failed to remove files of terminated tasks"),
             }
         }
-        // Without a grace period, the node is leaving, so scan every 200 ms.
-        let period_ms = NETWORK_PERIOD_MS.min(self.grace_ms.max(200));
-        if now.ms_since(self.last_network_scan) >= period_ms {
+        // Without a grace period, the node is leaving.
+        let is_urgent = self.grace_ms == 0 || self.is_urgent.load(Ordering::Relaxed);
+        let period_ms = if is_urgent {
+            URGENT_PERIOD_MS
+        } else {
+            NETWORK_PERIOD_MS
+        };
+        let before = std::mem::replace(&mut self.needed, networks.collect());
+        if now.ms_since(self.last_network_scan) >= period_ms || !before.is_subset(&self.needed) {
             self.last_network_scan = now;
-            self.sweep_networks(networks.map(|id| id.to_string()).collect(), now);
+            self.sweep_networks(self.needed.iter().map(ToString::to_string).collect(), now);
         }
     }
 
@@ -89,6 +104,7 @@ impl Sweeper {
         let grace_ms = self.grace_ms;
         let unused_since = Arc::clone(&self.unused_since);
         let no_networks = Arc::clone(&self.no_networks);
+        let is_urgent = Arc::clone(&self.is_urgent);
         tokio::spawn(async move {
             let Ok(existing) = engine.networks(cluster).await else {
                 return;
@@ -98,6 +114,13 @@ impl Sweeper {
                 .into_iter()
                 .filter(|network| !needed_ids.contains(&network.network));
             let unused: BTreeSet<String> = unused.map(|network| network.name).collect();
+            let blocks_swarm = !unused.is_empty() && engine.info().await.is_ok_and(|info| info.is_in_swarm);
+            is_urgent.store(blocks_swarm, Ordering::Relaxed);
+            let grace_ms = if blocks_swarm {
+                grace_ms.min(SWARM_GRACE_MS)
+            } else {
+                grace_ms
+            };
             for name in expired(&unused_since, &unused, now, grace_ms) {
                 match engine.remove_network(&name).await {
                     // Not worth a warning: a manually attached container still uses the network, or the

@@ -103,18 +103,19 @@ impl ClusterClient {
         }
     }
 
-    /// Creates a secret or config from previously uploaded data.
+    /// Creates a secret or config from previously uploaded data, as a member of `stack` unless that is empty.
     ///
     /// Fails if the name is taken.
     pub async fn create_content(
         &mut self,
         kind: ContentKind,
         spec: &ContentSpec,
+        stack: String,
     ) -> anyhow::Result<wire::Created> {
         let request = wire::CreateContentRequest {
             request_id: request_id(),
             content: Some(spec.into()),
-            stack: String::new(),
+            stack,
         };
         match kind {
             ContentKind::Secret => self.call(request, async |c, r| c.create_secret(r).await).await,
@@ -154,14 +155,18 @@ impl ClusterClient {
         NetworkRow::from_wire(self.call(request, async |c, r| c.get_network(r).await).await?)
     }
 
-    /// Creates a network.
+    /// Creates a network, as a member of `stack` unless that is empty.
     ///
     /// Fails if the name is taken or the subnet is invalid.
-    pub async fn create_network(&mut self, spec: &NetworkSpec) -> anyhow::Result<wire::Created> {
+    pub async fn create_network(
+        &mut self,
+        spec: &NetworkSpec,
+        stack: String,
+    ) -> anyhow::Result<wire::Created> {
         let request = wire::CreateNetworkRequest {
             request_id: request_id(),
             spec: Some(spec.into()),
-            stack: String::new(),
+            stack,
         };
         self.call(request, async |c, r| c.create_network(r).await).await
     }

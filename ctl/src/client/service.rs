@@ -120,28 +120,16 @@ impl ClusterClient {
         spec: &ServiceSpec,
         existing: Option<(&str, u64)>,
     ) -> anyhow::Result<()> {
-        let request_id = request_id();
-        let spec = Some(spec.into());
-        let dry_run = true;
         let Some((id, version)) = existing else {
-            let request = wire::CreateServiceRequest {
-                request_id,
-                spec,
-                credential: None,
-                dry_run,
-                stack: String::new(),
-                docker_write: None,
-            };
-            self.call(request, async |c, r| c.create_service(r).await).await?;
-            return Ok(());
+            return self.create_pinned_service(spec, None, None, true).await.map(drop);
         };
         let request = wire::UpdateServiceRequest {
-            request_id,
+            request_id: request_id(),
             r#ref: id.to_owned(),
             version,
-            spec,
+            spec: Some(spec.into()),
             credential: None,
-            dry_run,
+            dry_run: true,
             docker_write: None,
         };
         self.call(request, async |c, r| c.update_service(r).await).await?;
@@ -156,11 +144,23 @@ impl ClusterClient {
         spec: &ServiceSpec,
         credential: Option<RegistryCredential>,
     ) -> anyhow::Result<wire::ServiceWritten> {
+        self.create_pinned_service(spec, credential, None, false).await
+    }
+
+    /// Like [`Self::create_service`], for a service that has its data on the nodes of `volume_pin`.
+    pub(crate) async fn create_pinned_service(
+        &mut self,
+        spec: &ServiceSpec,
+        credential: Option<RegistryCredential>,
+        volume_pin: Option<wire::VolumePin>,
+        dry_run: bool,
+    ) -> anyhow::Result<wire::ServiceWritten> {
         let request = wire::CreateServiceRequest {
             request_id: request_id(),
             spec: Some(spec.into()),
             credential: credential.map(Into::into),
-            dry_run: false,
+            dry_run,
+            volume_pin,
             stack: String::new(),
             docker_write: None,
         };

@@ -26,6 +26,8 @@ pub struct DeployOptions {
     pub if_revision: Option<u64>,
     /// Volumes that must already exist on a node.
     pub external_volumes: Vec<String>,
+    /// The nodes with the data of new services.
+    pub volume_pins: Vec<wire::VolumePin>,
 }
 
 /// Whether a stack's services are stopped or started.
@@ -54,6 +56,7 @@ impl ClusterClient {
             dry_run: options.dry_run,
             if_revision: options.if_revision,
             external_volumes: options.external_volumes,
+            volume_pins: options.volume_pins,
         };
         decode_deploy_result(self.call(request, async |c, r| c.deploy_stack(r).await).await?)
     }

@@ -130,7 +130,7 @@ async fn create(session: &Session, kind: ContentKind, args: &ContentCreateArgs) 
         digest,
         form,
     };
-    let created = cluster.create_content(kind, &spec).await?;
+    let created = cluster.create_content(kind, &spec, String::new()).await?;
     warn(&created.warnings);
     print_line(&created.id);
     Ok(Exit::Success)

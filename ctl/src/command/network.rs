@@ -115,7 +115,11 @@ async fn create(session: &Session, args: NetworkCreateArgs) -> anyhow::Result<Ex
         gateway: args.gateway,
         ipv6: args.ipv6,
     };
-    let created = session.cluster().await?.create_network(&spec).await?;
+    let created = session
+        .cluster()
+        .await?
+        .create_network(&spec, String::new())
+        .await?;
     warn(&created.warnings);
     print_line(&created.id);
     Ok(Exit::Success)

@@ -14,6 +14,12 @@ const CONCURRENCY: usize = 8;
 #[derive(Debug, Default)]
 pub(crate) struct Problems(Vec<String>);
 
+impl FromIterator<String> for Problems {
+    fn from_iter<I: IntoIterator<Item = String>>(problems: I) -> Self {
+        Self(problems.into_iter().collect())
+    }
+}
+
 impl Problems {
     /// Returns the value of `result`, or records its error.
     pub(crate) fn keep<T>(&mut self, host: &str, result: anyhow::Result<T>) -> Option<T> {

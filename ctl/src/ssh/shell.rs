@@ -9,6 +9,7 @@ use std::process::Stdio;
 use anyhow::{Context as _, anyhow, bail};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 
 use super::{Destination, failure};
@@ -52,7 +53,7 @@ impl Prompts {
 
 /// How the login user becomes root.
 enum Elevation {
-    AlreadyRoot,
+    NotNeeded,
     Sudo,
     SudoWithPassword(String),
 }
@@ -71,6 +72,28 @@ pub(crate) struct RemoteShell {
 impl RemoteShell {
     /// Logs in, and checks that the user is root or may use `sudo`.
     pub(crate) async fn open(destination: &Destination, prompts: Prompts) -> anyhow::Result<Self> {
+        let (mut shell, is_root) = Self::log_in(destination, prompts).await?;
+        if !is_root {
+            shell.elevate(prompts).await?;
+        }
+        Ok(shell)
+    }
+
+    /// Like [`Self::open`], but needs `sudo` only if the user cannot write to `path`. For [`Self::stream`].
+    pub(crate) async fn open_for(
+        destination: &Destination,
+        path: &str,
+        prompts: Prompts,
+    ) -> anyhow::Result<Self> {
+        let (mut shell, is_root) = Self::log_in(destination, prompts).await?;
+        if !is_root && shell.execute(&["test", "-w", path], b"").await.is_err() {
+            shell.elevate(prompts).await?;
+        }
+        Ok(shell)
+    }
+
+    /// Also returns whether the user is root.
+    async fn log_in(destination: &Destination, prompts: Prompts) -> anyhow::Result<(Self, bool)> {
         let control = tempfile::tempdir().context("cannot create a temporary directory")?;
         let socket = control_path(control.path());
         let options = [
@@ -95,17 +118,14 @@ impl RemoteShell {
                 &String::from_utf8_lossy(&output.stderr)
             ));
         };
-        let mut shell = Self {
+        let shell = Self {
             destination: destination.clone(),
             control,
             _master: master,
             staging,
-            elevation: Elevation::AlreadyRoot,
+            elevation: Elevation::NotNeeded,
         };
-        if user_id != "0" {
-            shell.elevate(prompts).await?;
-        }
-        Ok(shell)
+        Ok((shell, user_id == "0"))
     }
 
     async fn elevate(&mut self, prompts: Prompts) -> anyhow::Result<()> {
@@ -132,14 +152,7 @@ impl RemoteShell {
     /// Runs a command as root with `input` on its standard input, and returns its standard output and error together.
     /// If the command fails, they are the error's message.
     pub(crate) async fn run(&self, words: &[&str], input: &str) -> anyhow::Result<String> {
-        let (sudo, password): (&[&str], _) = match &self.elevation {
-            Elevation::AlreadyRoot => (&[], String::new()),
-            Elevation::Sudo => (&["env", "LC_ALL=C", "sudo", "-n"], String::new()),
-            // With `-k`, sudo always reads the first line, which would otherwise reach the command.
-            Elevation::SudoWithPassword(password) => {
-                (&["sudo", "-k", "-S", "-p", ""], format!("{password}\n"))
-            }
-        };
+        let (sudo, password) = self.sudo();
         let words = [sudo, &["sh", "-c", RUN_TO_THE_END, "sh", &self.staging], words].concat();
         self.execute(&words, (password + input).as_bytes()).await
     }
@@ -170,10 +183,40 @@ impl RemoteShell {
         self.execute(&words, content).await.map(drop)
     }
 
-    async fn execute(&self, words: &[&str], input: &[u8]) -> anyhow::Result<String> {
+    /// Starts a command, and returns a stream to its standard input and output. It ends when the stream is closed.
+    pub(crate) async fn stream(&self, words: &[&str]) -> anyhow::Result<UnixStream> {
+        let (sudo, password) = self.sudo();
+        let mut command = self.command();
+        let mut stream = super::attach_stream(command.arg(shell_words::join([sudo, words].concat())))?;
+        command
+            .kill_on_drop(false)
+            .spawn()
+            .map_err(|error| anyhow!(failure::not_started(&error)))?;
+        stream.write_all(password.as_bytes()).await?;
+        Ok(stream)
+    }
+
+    /// Returns the words that precede a command, and the line that precedes its input.
+    fn sudo(&self) -> (&'static [&'static str], String) {
+        match &self.elevation {
+            Elevation::NotNeeded => (&[], String::new()),
+            Elevation::Sudo => (&["env", "LC_ALL=C", "sudo", "-n"], String::new()),
+            // With `-k`, sudo always reads the first line, which would otherwise reach the command.
+            Elevation::SudoWithPassword(password) => {
+                (&["sudo", "-k", "-S", "-p", ""], format!("{password}\n"))
+            }
+        }
+    }
+
+    /// Returns an `ssh` that uses the shared connection.
+    fn command(&self) -> Command {
         let socket = control_path(self.control.path());
         let options = ["-S", &socket, "-o", "ControlMaster=no", "-o", "BatchMode=yes"];
-        let mut child = spawn(self.destination.command(&options), words)?;
+        self.destination.command(&options)
+    }
+
+    async fn execute(&self, words: &[&str], input: &[u8]) -> anyhow::Result<String> {
+        let mut child = spawn(self.command(), words)?;
         let mut stdin = child.stdin.take().expect("standard input is a pipe");
         // A command that exits without reading its input reports its own error.
         let write = async move { stdin.write_all(input).await.ok() };

@@ -4,8 +4,6 @@
 //! the operator's certificate authenticates the calls as on a direct connection.
 
 use std::io;
-use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -104,12 +102,8 @@ impl SshTunnel {
         prompts: Prompts,
         stderr: watch::Sender<Option<String>>,
     ) -> io::Result<tokio::net::UnixStream> {
-        let (ours, theirs) = UnixStream::pair()?;
         let mut command = self.command(prompts.ssh_options());
-        command
-            .stdin(OwnedFd::from(theirs.try_clone()?))
-            .stdout(OwnedFd::from(theirs))
-            .stderr(Stdio::piped());
+        let stream = super::attach_stream(command.stderr(Stdio::piped()))?;
         if prompts == Prompts::Never {
             // Ctrl-C must not cut the connection of a command that cleans up afterwards.
             command.process_group(0);
@@ -124,8 +118,7 @@ impl SshTunnel {
                 stderr.send_replace(Some(String::from_utf8_lossy(&output.stderr).into_owned()));
             }
         });
-        ours.set_nonblocking(true)?;
-        tokio::net::UnixStream::from_std(ours)
+        Ok(stream)
     }
 }
 

@@ -37,6 +37,18 @@ pub struct WaitArgs {
 }
 
 impl WaitArgs {
+    /// Returns the options of a wait that shows its progress, and ends after `timeout` of crashes or of no progress.
+    pub(crate) const fn with_timeouts(timeout: Duration) -> Self {
+        let ms = timeout.as_millis() as u64;
+        Self {
+            detach: false,
+            quiet: false,
+            format: Format::Table,
+            timeout: Some(ms),
+            crash_timeout: ms,
+        }
+    }
+
     /// Returns how long to wait without progress, in milliseconds.
     pub fn timeout_ms(&self) -> u64 {
         self.timeout.unwrap_or(DEFAULT_TIMEOUT_MS)

@@ -19,11 +19,19 @@ const LOG_LINES: u64 = 20;
 const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of services for which one wait prints a failure.
 const MAX_FAILURES: usize = 5;
+const CONTINUES: &str = "the operation continues in the background";
 
 /// Error context that marks a wait as ended by a crash loop.
 #[derive(Debug, thiserror::Error)]
 #[error("tasks keep crashing, and the cluster keeps restarting them")]
 pub struct CrashLoop;
+
+/// Reduces the error of a wait to its cause, for a caller that ends the operation.
+pub(crate) fn without_advice(error: &anyhow::Error) -> anyhow::Error {
+    let message = error.root_cause().to_string();
+    let cause = message.split(CONTINUES).next().unwrap_or_default();
+    ExitError::with(crate::exit::from_error(error), cause.trim_end_matches("; "))
+}
 
 /// Prints the first failed task of each service, and any rollback or pause that the cluster has started.
 pub(super) async fn print_new_failures(cluster: &mut ClusterClient, waiting: &mut WaitState) {
@@ -130,7 +138,7 @@ pub(super) async fn finish(
             progress.name
         )
     });
-    let continues = format!("the operation continues in the background{hint}");
+    let continues = format!("{CONTINUES}{hint}");
     let (exit, message) = match outcome {
         WaitOutcome::Done => return Ok(Exit::Success),
         WaitOutcome::AwaitingPromotion(instructions) => {

@@ -444,7 +444,7 @@ fn set_terminal_state(task: &mut Task, state: TaskState, now: Timestamp) {
     task.status.fault = Fault::None;
 }
 
-fn empty_slot(service: ServiceId, key: SlotKey, revision: RevisionId) -> Slot {
+pub(crate) fn empty_slot(service: ServiceId, key: SlotKey, revision: RevisionId) -> Slot {
     Slot {
         service,
         key,

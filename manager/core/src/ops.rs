@@ -17,6 +17,7 @@ pub mod service;
 pub mod stack;
 pub mod standalone;
 pub mod volume_move;
+pub mod volume_pin;
 
 use std::fmt;
 

@@ -246,5 +246,6 @@ pub(super) fn create_request(number: u128, spec: wire::ServiceSpec) -> wire::Cre
         dry_run: false,
         stack: String::new(),
         docker_write: None,
+        volume_pin: None,
     }
 }

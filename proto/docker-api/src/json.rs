@@ -31,6 +31,21 @@ pub(crate) fn parse<T: FromJson>(body: &[u8]) -> ApiResult<(T, IgnoredFields)> {
     Ok((parsed, ignored))
 }
 
+/// Like [`parse`], but fails if a field with one of the `unsupported` keys is set, and ignores other unknown fields.
+pub(crate) fn parse_supported<T: FromJson>(body: &[u8], unsupported: &[&str]) -> ApiResult<T> {
+    let (value, ignored) = parse(body)?;
+    let is_unsupported = |path: &&String| {
+        let key = path.rsplit('.').next().unwrap_or_default();
+        unsupported.iter().any(|known| known.eq_ignore_ascii_case(key))
+    };
+    match ignored.iter().find(is_unsupported) {
+        Some(field) => Err(ApiError::bad_request(format!(
+            "Shoal does not support {field}: remove it from the request"
+        ))),
+        None => Ok(value),
+    }
+}
+
 fn invalid(path: &str, problem: impl std::fmt::Display) -> ApiError {
     let place = if path.is_empty() { "the request body" } else { path };
     ApiError::bad_request(format!("invalid JSON in {place}: {problem}"))

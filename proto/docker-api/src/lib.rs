@@ -27,7 +27,8 @@ mod time;
 pub use cluster::Cluster;
 pub use request::{Query, read_body, split_version};
 pub use routes::{
-    Networks, ServicePage, ServiceStatus, StoredService, TaskPage, handle, refuse_membership_change,
+    Networks, ServicePage, ServiceStatus, StoredService, TaskPage, content_from_json, handle,
+    network_from_json, refuse_membership_change, stack_of,
 };
 
 /// The path prefix of Docker API requests on a manager's gRPC port.

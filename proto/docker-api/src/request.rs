@@ -54,17 +54,7 @@ impl ApiRequest {
     /// Parses the body of a route that cannot return warnings. Ignores unknown fields, as Docker does, but rejects the
     /// `unsupported` ones, on which Swarm would act.
     pub(crate) fn json<T: FromJson>(&self, unsupported: &[&str]) -> ApiResult<T> {
-        let (value, ignored) = json::parse(&self.body)?;
-        let is_unsupported = |path: &&String| {
-            let key = path.rsplit('.').next().unwrap_or_default();
-            unsupported.iter().any(|known| known.eq_ignore_ascii_case(key))
-        };
-        match ignored.iter().find(is_unsupported) {
-            Some(field) => Err(ApiError::bad_request(format!(
-                "Shoal does not support {field}: remove it from the request"
-            ))),
-            None => Ok(value),
-        }
+        json::parse_supported(&self.body, unsupported)
     }
 
     /// Checks the `version` parameter of an update against the `current` version of `object`.

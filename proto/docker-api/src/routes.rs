@@ -31,7 +31,8 @@ use shoal_proto::object::stack::NAMESPACE_LABEL;
 use tonic::body::Body;
 
 use self::content::ContentKind;
-pub use self::network::Networks;
+pub use self::content::content_from_json;
+pub use self::network::{Networks, network_from_json};
 pub use self::service::{ServicePage, ServiceStatus, StoredService};
 pub use self::swarm::refuse_membership_change;
 pub use self::task::TaskPage;
@@ -133,7 +134,7 @@ fn unknown_route() -> ApiError {
 }
 
 /// Returns the stack that the labels of a new object name, or an empty string. `docker stack deploy` sets the label.
-fn stack_of(labels: &StringMap) -> String {
+pub fn stack_of(labels: &StringMap) -> String {
     labels.get(NAMESPACE_LABEL).cloned().unwrap_or_default()
 }
 

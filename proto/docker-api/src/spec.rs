@@ -17,6 +17,7 @@ mod security;
 pub(crate) mod write;
 
 use shoal_proto::object::service::{IngressPort, ServiceSpec};
+use shoal_proto::spec::container::DEFAULT_STOP_GRACE_MS;
 
 use crate::json;
 use crate::response::ApiResult;
@@ -31,6 +32,8 @@ pub struct RequestedSpec {
     pub spec: ServiceSpec,
     /// One message for each field that Shoal does not support or has adjusted.
     pub warnings: Vec<String>,
+    /// The paths of the fields that Shoal does not support.
+    pub unsupported: Vec<String>,
     /// The client's spelling of the spec.
     pub(crate) form: String,
     /// The name and the id of each secret in the request. `spec` has only the names.
@@ -82,10 +85,11 @@ pub fn from_json(body: &[u8], stored: Option<&ServiceSpec>) -> ApiResult<Request
         spec = merge::apply_changes(stored, &shown, &spec)?;
     }
     let to_warning = |field| format!("Shoal does not support {field}, so it has no effect");
-    warnings.extend(ignored.into_iter().map(to_warning));
+    warnings.extend(ignored.iter().map(to_warning));
     Ok(RequestedSpec {
         spec,
         warnings,
+        unsupported: ignored,
         form,
         secret_ids,
         config_ids,
@@ -98,7 +102,7 @@ fn use_spelling_of(shown: &ServiceSpec, requested: &mut ServiceSpec) {
     if to_familiar(&new.image) == to_familiar(&old.image) {
         new.image.clone_from(&old.image);
     }
-    let grace = |ms: Option<u64>| ms.unwrap_or(form::DEFAULT_STOP_GRACE_MS);
+    let grace = |ms: Option<u64>| ms.unwrap_or(DEFAULT_STOP_GRACE_MS);
     if grace(new.stop_grace_ms) == grace(old.stop_grace_ms) {
         new.stop_grace_ms = old.stop_grace_ms;
     }
@@ -123,7 +127,7 @@ fn use_spelling_of(shown: &ServiceSpec, requested: &mut ServiceSpec) {
 
 /// Normalizes an image reference as Docker's Go client does in every update: `docker.io/library/nginx` becomes
 /// `nginx:latest`.
-fn to_familiar(image: &str) -> String {
+pub fn to_familiar(image: &str) -> String {
     let name = image.strip_prefix("docker.io/").unwrap_or(image);
     let name = name
         .strip_prefix("library/")

@@ -10,6 +10,12 @@ use crate::net::subnet::Subnet;
 use crate::object::Meta;
 use crate::time::Timestamp;
 
+/// Prefix length of the smallest allowed subnet, which has 31 task addresses.
+pub const SUBNET_PREFIX_MAX: u8 = 26;
+
+/// Prefix length of the largest allowed subnet.
+pub const SUBNET_PREFIX_MIN: u8 = 8;
+
 /// Docker's network option for the MTU, in bytes. Operators set it to use a smaller MTU than the tunnel's.
 pub const OPTION_MTU: &str = "com.docker.network.driver.mtu";
 

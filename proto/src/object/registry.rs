@@ -63,3 +63,19 @@ impl fmt::Debug for Registry {
             .finish_non_exhaustive()
     }
 }
+
+/// Words with which registries and the Engine report a denial. Some registries hide private images as missing.
+const DENIALS: [&str; 6] = [
+    "denied",
+    "unauthorized",
+    "forbidden",
+    "auth",
+    "password",
+    "not found",
+];
+
+/// Returns whether a registry's error might not occur with another credential.
+pub fn is_denial(message: &str) -> bool {
+    let message = message.to_lowercase();
+    DENIALS.iter().any(|word| message.contains(word))
+}

@@ -2,12 +2,16 @@
 //! Engine.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ConfigId, SecretId, VersionId};
 use crate::spec::engine::EngineOptions;
 use crate::spec::hook::Hooks;
+
+/// The stop grace period of a spec that sets none.
+pub const DEFAULT_STOP_GRACE_MS: u64 = 10_000;
 
 /// A container's configuration. `None` and empty values differ wherever they differ in the Docker Engine API.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -153,6 +157,14 @@ const REMOTE_FS_TYPES: [&str; 8] = [
     "9p",
 ];
 
+/// Host directories with sockets, devices and settings, which containers share by design.
+const SYSTEM_DIRECTORIES: [&str; 6] = ["/dev", "/etc", "/proc", "/run", "/sys", "/var/run"];
+
+/// Returns whether a host path can hold an application's data, because it is not a part of the system.
+pub fn is_data_path(path: &Path) -> bool {
+    path.parent().is_some() && !SYSTEM_DIRECTORIES.iter().any(|system| path.starts_with(system))
+}
+
 impl Mount {
     /// Returns the volume's name if this is a named volume that stores its data on the task's node.
     pub fn local_volume(&self) -> Option<&str> {
@@ -170,9 +182,17 @@ impl Mount {
         let remote = fs_type.is_some_and(|kind| REMOTE_FS_TYPES.contains(&kind.as_str()));
         (local && !remote && !name.is_empty()).then_some(name.as_str())
     }
-}
 
-impl Mount {
+    /// Returns the source of a writable bind mount, unless it is a part of the system.
+    pub fn data_path(&self) -> Option<&Path> {
+        match &self.kind {
+            MountKind::Bind { source, .. } if !self.read_only => {
+                Some(Path::new(source)).filter(|path| is_data_path(path))
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the volume name if this mounts a named volume.
     pub fn volume(&self) -> Option<&str> {
         match &self.kind {

@@ -3,10 +3,11 @@
 //! The manager h1 has Engine 28, which needs a DNS server in each standalone container. The worker h2 runs the tasks.
 
 use serde_json::{Value, json};
+use shoal_tests::bed::image::import_program;
 use shoal_tests::bed::{Bed, Engine, Result, image};
 use shoal_tests::cluster::Cluster;
 
-use super::{TIMEOUT, import_image, through_shoal};
+use super::{TIMEOUT, through_shoal};
 
 const ON_WORKER: &str =
     "--no-resolve-image --constraint node.role==worker --stop-grace-period 1ms --update-monitor 1s";
@@ -65,7 +66,7 @@ fn standalone_container_joins_a_network_without_a_local_task(cluster: &Cluster) 
 
 fn node_info_describes_a_worker_and_grants_nothing(cluster: &Cluster) -> Result<()> {
     let worker = cluster.bed.host(2);
-    import_image(worker, "docker-cli", "/usr/bin/docker".as_ref())?;
+    import_program(worker, "docker-cli", "/usr/bin/docker".as_ref())?;
     cluster.ok("network create agents")?;
     cluster.ok(&format!(
         "service create --name agent --network agents --docker-api node-info {ON_WORKER} \

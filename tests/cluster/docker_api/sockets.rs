@@ -4,11 +4,12 @@
 //! The scenarios share the cluster of `docker_api.rs`: the managers h1 to h3, and the worker h4.
 //! `through_shoal` points the docker CLI at Shoal's socket on the host instead of the Engine's.
 
+use shoal_tests::bed::image::import_program;
 use shoal_tests::bed::registry::{Access, PASSWORD, Registry, USER};
 use shoal_tests::bed::{Host, Result};
 use shoal_tests::cluster::Cluster;
 
-use super::{HOST_SOCKET, TIMEOUT, WORKER, import_image, through_shoal};
+use super::{HOST_SOCKET, TIMEOUT, WORKER, through_shoal};
 
 const MOUNT_SOCKET: &str = "--mount type=bind,src=/var/run/docker.sock,dst=/var/run/docker.sock";
 
@@ -22,7 +23,7 @@ impl<'a> ClientTask<'a> {
     /// Creates a service with one such task on the host `number`.
     fn start(cluster: &'a Cluster, name: &str, number: usize, flags: &str) -> Result<Self> {
         let host = cluster.bed.host(number);
-        import_image(host, "docker-cli", "/usr/bin/docker".as_ref())?;
+        import_program(host, "docker-cli", "/usr/bin/docker".as_ref())?;
         cluster.ok(&format!(
             "service create --name {name} --no-resolve-image --constraint node.hostname==h{number} {flags} \
              --stop-grace-period 0s --update-monitor 0s --entrypoint busybox docker-cli sleep 9999"

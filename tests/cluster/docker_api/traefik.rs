@@ -5,16 +5,17 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use shoal_tests::bed::image::import_program;
 use shoal_tests::bed::{Host, Result, rootfs, wait_for};
 use shoal_tests::cluster::Cluster;
 
-use super::{TIMEOUT, WORKER, import_image};
+use super::{TIMEOUT, WORKER};
 use crate::strategies::{by_version, put_example};
 
 /// Creates the image `traefikMAJOR` on a host.
 fn import_traefik(host: &Host, major: u32) -> Result<()> {
     let program = rootfs::clients("traefik")?.join(format!("traefik{major}/bin/traefik"));
-    import_image(host, &format!("traefik{major}"), &program)
+    import_program(host, &format!("traefik{major}"), &program)
 }
 
 /// Sends `count` requests for `name.example.com` to a published port. Returns one line per response, which for

@@ -213,3 +213,18 @@ fn make_layer(root: &Path, tar: &Path) -> Result<()> {
     }
     run_checked("tar", &["-C", &path(root), "-cf", &path(tar), "."]).map(drop)
 }
+
+/// Creates an image on a host from `program`, busybox and the host's C library, unless the image exists.
+pub fn import_program(host: &Host, name: &str, program: &Path) -> Result<()> {
+    let (directory, file) = (
+        program.parent().unwrap_or(program),
+        program.file_name().unwrap_or_default(),
+    );
+    host.sh(&format!(
+        "docker inspect {name} >/dev/null 2>&1 || tar -ch /usr/bin/busybox $(ldd /usr/bin/docker | grep -o '/[^ ]*') \
+         --no-recursion /tmp -C {} {file} | docker import -c 'ENTRYPOINT [\"/{file}\"]' - {name}",
+        directory.display(),
+        file = file.display()
+    ))
+    .map(drop)
+}

@@ -1,13 +1,14 @@
 //! Sets up Docker Swarm mode on a bed, for coexistence tests and comparisons.
 
-use super::Host;
-use super::{Bed, Result};
+use std::time::Duration;
 
-/// Forms a Swarm of all hosts, with the first `managers` hosts as managers.
-pub fn form(bed: &Bed, managers: usize) -> Result<()> {
-    let first = bed.host(1);
+use super::{Host, Result};
+
+/// Forms a Swarm with the first `managers` hosts as managers.
+pub fn form(hosts: &[Host], managers: usize) -> Result<()> {
+    let first = &hosts[0];
     init(first)?;
-    for host in &bed.hosts()[1..] {
+    for host in &hosts[1..] {
         disable_live_restore(host)?;
         let role = if host.number() <= managers {
             "manager"
@@ -28,6 +29,14 @@ pub fn form(bed: &Bed, managers: usize) -> Result<()> {
 pub fn init(host: &Host) -> Result<()> {
     disable_live_restore(host)?;
     host.sh(&format!("docker swarm init --advertise-addr {}", host.address()))
+        .map(drop)
+}
+
+/// Waits until every service runs all its tasks.
+pub fn wait_converged(manager: &Host) -> Result<()> {
+    let check = r"counts=$(docker service ls --format '{{.Mode}} {{.Replicas}}') && ! echo $counts | grep 'global 0/' && ! printf '%s\n' $counts | grep / | grep -vx '\(.*\)/\1'";
+    manager
+        .wait_sh("Swarm's services", Duration::from_secs(180), check)
         .map(drop)
 }
 

@@ -52,6 +52,10 @@ pub(super) fn engine_info(info: SystemInfo, api: (u32, u32)) -> EngineInfo {
             .map(|(key, value)| (key.to_owned(), value.to_owned()))
             .collect(),
         plugins: plugins.collect(),
+        is_in_swarm: info
+            .swarm
+            .and_then(|swarm| swarm.node_id)
+            .is_some_and(|id| !id.is_empty()),
         live_restore: info.live_restore_enabled.unwrap_or(false),
         root_dir: info.docker_root_dir.unwrap_or_default(),
         remaps_users: info

@@ -240,7 +240,8 @@ fn network_request(plan: &NetworkPlan, api: (u32, u32)) -> NetworkCreateRequest 
         name: plan.name.clone(),
         driver: Some("bridge".to_owned()),
         internal: Some(plan.internal),
-        attachable: Some(true),
+        // `docker swarm leave` disconnects all containers from attachable networks. A bridge admits them anyway.
+        attachable: Some(false),
         // Always explicit, because the Engine's default is configurable.
         enable_ipv6: Some(plan.prefix.is_some()),
         ipam: plan.subnet.map(|_| Ipam {

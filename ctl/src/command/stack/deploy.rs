@@ -150,6 +150,7 @@ pub(super) async fn prepare(
     let mut converted = compose::convert(&loaded.model, &loaded.stack);
     options.select.apply(&mut converted)?;
     let mut cluster = session.cluster().await?;
+    crate::migrate::replace_swarm_node_ids(&mut cluster, &mut converted.spec.services).await?;
     let credentials = if options.with_registry_auth {
         let images = converted.spec.services.iter();
         load_credentials(images.map(|service| service.template.container.image.as_str()))
@@ -244,6 +245,7 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
         dry_run: args.dry_run,
         if_revision: args.if_revision,
         external_volumes: prepared.converted.external_volumes.clone(),
+        volume_pins: Vec::new(),
     };
     if args.dry_run {
         return dry_run(prepared, deploy_options, args.wait.format).await;
@@ -276,10 +278,8 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
         exit = outcome::wait_and_report(&mut cluster, &stack, &deployed, goals, args.wait).await?;
     }
     // Warn about anonymous volumes last, because only images that a node already has can be inspected.
-    let changes = deployed
-        .changes
-        .iter()
-        .filter(|change| change.action != "unchanged");
+    let changes = deployed.changes.iter();
+    let changes = changes.filter(|change| change.action != "unchanged");
     let changed: BTreeSet<&String> = changes.map(|change| &change.name).collect();
     let specs = converted
         .spec

@@ -4,7 +4,10 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use super::tree::{Map, Node, QuoteStyle, Scalar, Value};
+use serde_json::Value as Json;
+
+use super::tree::{Entry, Map, Node, QuoteStyle, Scalar, Value};
+use crate::compose::source::{SourceSpan, Sources};
 
 /// Serialises a tree to YAML.
 pub fn to_yaml(tree: &Node) -> String {
@@ -18,6 +21,48 @@ pub fn to_yaml(tree: &Node) -> String {
         }
     }
     out
+}
+
+/// Serialises a Compose file that was built as JSON. The keys that identify an entry come first.
+pub(crate) fn json_to_yaml(file: &Json) -> String {
+    let span = SourceSpan {
+        file: Sources::default().add("", ""),
+        line: 1,
+        column: 1,
+        width: 1,
+    };
+    to_yaml(&from_json(file, span))
+}
+
+fn from_json(json: &Json, span: SourceSpan) -> Node {
+    const FIRST: [&str; 8] = [
+        "name", "services", "image", "type", "source", "target", "test", "replicas",
+    ];
+    match json {
+        Json::String(text) => Node::text_at(span, text),
+        Json::Array(items) => Node::list_at(span, items.iter().map(|item| from_json(item, span)).collect()),
+        Json::Object(fields) => {
+            let mut entries: Vec<_> = fields
+                .iter()
+                .map(|(key, value)| Entry {
+                    key: key.clone(),
+                    span,
+                    value: from_json(value, span),
+                })
+                .collect();
+            entries.sort_by_key(|entry| {
+                (
+                    entry.key == "deploy",
+                    FIRST
+                        .iter()
+                        .position(|key| *key == entry.key)
+                        .unwrap_or(FIRST.len()),
+                )
+            });
+            Node::map_at(span, entries)
+        }
+        plain => Node::scalar_at(span, plain.to_string(), QuoteStyle::Plain),
+    }
 }
 
 /// Returns a Compose override file that sets only the image of each service. Merging it over the original
@@ -152,9 +197,7 @@ mod tests {
     use super::*;
     use crate::compose::finding::Findings;
     use crate::compose::load::interpolate::{UnsetPolicy, interpolate};
-    use crate::compose::source::Sources;
     use crate::compose::yaml::parse::parse;
-    use crate::compose::yaml::tree::Entry;
 
     fn read(text: &str) -> Node {
         let mut sources = Sources::default();

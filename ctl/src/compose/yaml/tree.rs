@@ -145,7 +145,7 @@ impl Node {
         }
     }
 
-    fn scalar_at(span: SourceSpan, text: String, style: QuoteStyle) -> Self {
+    pub(super) fn scalar_at(span: SourceSpan, text: String, style: QuoteStyle) -> Self {
         Self {
             span,
             tag: MergeTag::None,

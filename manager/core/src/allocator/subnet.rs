@@ -6,16 +6,12 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use shoal_proto::net::subnet::{InvalidSubnet, Subnet};
 use shoal_proto::object::cluster::ClusterSpec;
-use shoal_proto::object::network::{INGRESS_NAME, Network, NetworkSpec, ingress_network};
+use shoal_proto::object::network::{
+    INGRESS_NAME, Network, NetworkSpec, SUBNET_PREFIX_MAX, SUBNET_PREFIX_MIN, ingress_network,
+};
 
 use super::address::Usage;
 use crate::state::State;
-
-/// Prefix length of the smallest allowed subnet, which has 31 task addresses.
-pub const SUBNET_PREFIX_MAX: u8 = 26;
-
-/// Prefix length of the largest allowed subnet.
-pub const SUBNET_PREFIX_MIN: u8 = 8;
 
 /// Prefix length of the ingress network's subnet, unless the pool is smaller.
 const INGRESS_PREFIX: u8 = 16;

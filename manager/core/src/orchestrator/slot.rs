@@ -10,6 +10,7 @@ use shoal_proto::id::{ServiceId, TaskId};
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::{Service, SlotKey};
 use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::spec::container::DEFAULT_STOP_GRACE_MS;
 
 use super::context::ServiceContext;
 use crate::draft::Draft;
@@ -19,9 +20,6 @@ use crate::state::predicates::{is_reachable, is_unfinished};
 /// Time that a replacement waits for its predecessor to stop, in addition to the stop grace period. Same as
 /// in Swarm.
 pub const STOP_WAIT_MS: u64 = 60_000;
-
-/// Default stop grace period. Same as in Swarm.
-pub const DEFAULT_STOP_GRACE_MS: u64 = 10_000;
 
 /// The tasks of one slot, classified by role.
 #[derive(Debug)]

@@ -170,7 +170,14 @@ pub(super) async fn create(
     let action = format!("service create {}", spec.name);
     let context = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
     let writer = context.writer();
-    let volumes = discovery::discover(api, &context, std::slice::from_ref(&spec), &[]).await?;
+    let volumes = discovery::discover(
+        api,
+        &context,
+        std::slice::from_ref(&spec),
+        &[],
+        request.volume_pin.as_slice(),
+    )
+    .await?;
     let port_warnings = match request.dry_run {
         true => Vec::new(),
         false => port_warnings(api, &spec).await,
@@ -238,7 +245,7 @@ pub(super) async fn update(
         credentials: request.credential.as_slice(),
         specs: std::slice::from_ref(&spec),
         docker_write: docker::parse_write(request.docker_write)?,
-        volumes: discovery::discover(api, &context, std::slice::from_ref(&spec), &[]).await?,
+        volumes: discovery::discover(api, &context, std::slice::from_ref(&spec), &[], &[]).await?,
     };
     let changed = revise_service(
         api,

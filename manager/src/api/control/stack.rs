@@ -92,21 +92,15 @@ pub(super) async fn deploy(
         },
         caller: stack_caller(&context, &writer, request.dry_run),
     };
-    // Check the spec against the nodes.
-    let new_networks = spec.networks.iter();
-    let new_networks: Vec<_> = new_networks
-        .filter(|network| state.network_named(&network.name).is_none())
-        .collect();
-    check_mtu(api, &new_networks).await?;
-    let mut conflicts = port_conflicts::warnings(api, &state, &spec.services).await;
-    // Only a dry run also queries the nodes about the stack's existing networks.
-    let networks = if request.dry_run {
-        spec.networks.iter().collect()
-    } else {
-        new_networks
-    };
-    conflicts.extend(network_conflicts::warnings(api, &state, &spec.services, &networks).await);
-    let volumes = discovery::discover(api, &context, &spec.services, &request.external_volumes).await?;
+    let conflicts = check_against_nodes(api, &state, &spec, request.dry_run).await?;
+    let volumes = discovery::discover(
+        api,
+        &context,
+        &spec.services,
+        &request.external_volumes,
+        &request.volume_pins,
+    )
+    .await?;
     // Commit the deploy.
     let mut dry_run_plan = None;
     let mut response = commit_plan(api, &context, &spec.name, |plan| {
@@ -144,6 +138,29 @@ pub(super) async fn deploy(
         placement::add_predictions(api, state, transaction, response.get_mut()).await?;
     }
     Ok(response)
+}
+
+/// Checks the MTU of new networks, and returns warnings about ports and network names that a node already uses.
+async fn check_against_nodes(
+    api: &Api,
+    state: &State,
+    spec: &StackSpec,
+    dry_run: bool,
+) -> Result<Vec<String>, Status> {
+    let new_networks = spec.networks.iter();
+    let new_networks: Vec<_> = new_networks
+        .filter(|network| state.network_named(&network.name).is_none())
+        .collect();
+    check_mtu(api, &new_networks).await?;
+    let mut conflicts = port_conflicts::warnings(api, state, &spec.services).await;
+    // Only a dry run also queries the nodes about the stack's existing networks.
+    let networks = if dry_run {
+        spec.networks.iter().collect()
+    } else {
+        new_networks
+    };
+    conflicts.extend(network_conflicts::warnings(api, state, &spec.services, &networks).await);
+    Ok(conflicts)
 }
 
 fn service_warnings(state: &State, service: &ServiceSpec) -> Vec<String> {

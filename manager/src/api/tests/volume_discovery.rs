@@ -198,3 +198,35 @@ async fn move_that_loses_attributes_warns_and_keeps_its_source() {
     agent_tasks.iter().for_each(tokio::task::JoinHandle::abort);
     fixture.manager.stop().await;
 }
+
+#[tokio::test]
+async fn pin_selects_one_of_several_copies() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent_tasks = Vec::new();
+    for name in ["host1", "host2", "host3"] {
+        agent_tasks.push(tokio::spawn(run_fake_agent(
+            FakeAgent::join(&fixture, name).await,
+            disk(&["db"]),
+        )));
+    }
+    let pinned_to = |number, nodes: &[&str]| wire::CreateServiceRequest {
+        volume_pin: Some(wire::VolumePin {
+            service: "web".to_owned(),
+            nodes: nodes.iter().map(ToString::to_string).collect(),
+        }),
+        ..create_request(number, web_with_volume("db"))
+    };
+    for (request, code) in [
+        (create_request(1, web_with_volume("db")), Code::FailedPrecondition),
+        (pinned_to(2, &[]), Code::InvalidArgument),
+        (pinned_to(3, &["host1", "host2"]), Code::InvalidArgument),
+        (pinned_to(4, &["host9"]), Code::NotFound),
+    ] {
+        assert_eq!(control.create_service(request).await.unwrap_err().code(), code);
+    }
+    control.create_service(pinned_to(5, &["host2"])).await.unwrap();
+    assert_eq!(wait_for_placement(&mut control).await, "host2");
+    agent_tasks.iter().for_each(tokio::task::JoinHandle::abort);
+    fixture.manager.stop().await;
+}

@@ -5,16 +5,16 @@ use data_encoding::BASE64;
 use http::StatusCode;
 use serde_json::{Value, json};
 use shoal_proto::digest::Digest;
-use shoal_proto::object::Meta;
 use shoal_proto::object::config::Config;
-use shoal_proto::object::content::{Content, ContentVersion};
+use shoal_proto::object::content::{Content, ContentForm, ContentVersion};
 use shoal_proto::object::secret::Secret;
+use shoal_proto::object::{Meta, stack};
 use shoal_proto::wire;
 
 use super::{HIDDEN, SwarmObject, stack_of};
 use crate::cluster::{Cluster, get_request, list_request, remove_request, request_id, rpc};
 use crate::filters::Filters;
-use crate::json::{StringMap, json_objects};
+use crate::json::{StringMap, json_objects, parse_supported};
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResult, Response};
 use crate::spec::RequestedSpec;
@@ -143,31 +143,40 @@ pub(super) async fn inspect(cluster: &Cluster, kind: ContentKind, name_or_id: &s
     Ok(response::json(&content.into_json()))
 }
 
+/// Parses the spec of a secret or config, and returns it with its data.
+pub fn content_from_json(body: &[u8]) -> ApiResult<(stack::ContentSpec, Vec<u8>)> {
+    let json: ContentSpec = parse_supported(body, &["Driver"])?;
+    let form = if json.is_template()? {
+        ContentForm::Template
+    } else {
+        ContentForm::Plain
+    };
+    let data = json.decode_data()?;
+    let spec = stack::ContentSpec {
+        name: json.name,
+        labels: json.labels.unwrap_or_default(),
+        digest: Digest::of(&data),
+        form,
+    };
+    Ok((spec, data))
+}
+
 pub(super) async fn create(
     cluster: &Cluster,
     request: &ApiRequest,
     kind: ContentKind,
 ) -> ApiResult<Response> {
-    let spec: ContentSpec = request.json(&["Driver"])?;
-    let template = spec.is_template()?;
-    let data = spec.decode_data()?;
+    let (spec, data) = content_from_json(&request.body)?;
     // Upload the data first. The new object refers to it by digest.
     let chunks = data.chunks(UPLOAD_CHUNK_BYTES).map(|chunk| wire::BlobChunk {
         bytes: chunk.to_vec(),
     });
     let chunks: Vec<wire::BlobChunk> = chunks.collect();
-    let digest = rpc!(cluster, upload_blob, futures::stream::iter(chunks))?.digest;
-
-    let labels = spec.labels.unwrap_or_default();
+    rpc!(cluster, upload_blob, futures::stream::iter(chunks))?;
     let creation = wire::CreateContentRequest {
         request_id: request_id(),
-        stack: stack_of(&labels),
-        content: Some(wire::ContentSpec {
-            name: spec.name,
-            labels,
-            digest,
-            template,
-        }),
+        stack: stack_of(&spec.labels),
+        content: Some((&spec).into()),
     };
     let created = match kind {
         ContentKind::Secret => rpc!(cluster, create_secret, creation)?,

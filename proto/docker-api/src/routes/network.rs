@@ -17,7 +17,7 @@ use super::stack_of;
 use crate::clock::now;
 use crate::cluster::{Cluster, get_request, list_request, remove_request, request_id, rpc};
 use crate::filters::{Filters, has_label};
-use crate::json::{StringMap, json_objects};
+use crate::json::{StringMap, json_objects, parse_supported};
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResult, Response};
 use crate::time::{parse_unix, rfc3339, to_ms};
@@ -147,9 +147,12 @@ pub(super) async fn inspect(
     }
 }
 
-pub(super) async fn create(cluster: &Cluster, request: &ApiRequest) -> ApiResult<Response> {
-    let mut json: NewNetwork =
-        request.json(&["ConfigOnly", "ConfigFrom", "IPRange", "AuxiliaryAddresses"])?;
+/// Parses the request that creates a network. Also returns a warning about options without effect.
+pub fn network_from_json(body: &[u8]) -> ApiResult<(NetworkSpec, Option<String>)> {
+    let mut json: NewNetwork = parse_supported(
+        body,
+        &["ConfigOnly", "ConfigFrom", "IPRange", "AuxiliaryAddresses"],
+    )?;
     if ENGINE_NETWORKS.contains(&json.name.as_str()) {
         let message = format!("{} is a pre-defined network: choose another name", json.name);
         return Err(ApiError::new(StatusCode::FORBIDDEN, message));
@@ -171,7 +174,6 @@ pub(super) async fn create(cluster: &Cluster, request: &ApiRequest) -> ApiResult
         return Err(ApiError::bad_request(format!("Shoal does not support {feature}")));
     }
     let pool = json.ipam.pools.pop().unwrap_or_default();
-    let stack = stack_of(&json.labels);
     let spec = NetworkSpec {
         name: json.name,
         labels: json.labels,
@@ -183,15 +185,21 @@ pub(super) async fn create(cluster: &Cluster, request: &ApiRequest) -> ApiResult
         gateway: pool.gateway,
         ipv6: json.ipv6,
     };
+    Ok((
+        spec,
+        (!json.ipam.options.is_empty()).then(|| "IPAM.Options have no effect".to_owned()),
+    ))
+}
+
+pub(super) async fn create(cluster: &Cluster, request: &ApiRequest) -> ApiResult<Response> {
+    let (spec, warning) = network_from_json(&request.body)?;
     let creation = wire::CreateNetworkRequest {
         request_id: request_id(),
         spec: Some((&spec).into()),
-        stack,
+        stack: stack_of(&spec.labels),
     };
     let mut created = rpc!(cluster, create_network, creation)?;
-    if !json.ipam.options.is_empty() {
-        created.warnings.push("IPAM.Options have no effect".to_owned());
-    }
+    created.warnings.extend(warning);
     let body = json!({"Id": created.id, "Warning": created.warnings.join("; ")});
     Ok(response::json_with_status(StatusCode::CREATED, &body))
 }

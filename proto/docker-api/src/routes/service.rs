@@ -67,6 +67,7 @@ pub(super) async fn create(cluster: &Cluster, request: &ApiRequest) -> ApiResult
         dry_run: false,
         docker_write: docker_write(cluster, &requested.form, "", false).await?,
         stack: stack_of(&requested.spec.settings.labels),
+        volume_pin: None,
     };
     let created = rpc!(cluster, create_service, creation)?;
     let body = json!({"ID": created.id, "Warnings": to_warnings(requested.warnings, created.warnings)});

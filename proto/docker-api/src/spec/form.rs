@@ -16,6 +16,7 @@ use std::ops::RangeInclusive;
 
 use shoal_proto::object::service::{EndpointMode, Protocol, RestartCondition};
 use shoal_proto::object::update::{FailureAction, UpdateOrder};
+use shoal_proto::spec::container::DEFAULT_STOP_GRACE_MS;
 
 use super::adjust::{self, DEFAULT_BRIDGE};
 use super::names::DockerName;
@@ -23,8 +24,6 @@ use super::{model, read, security};
 use crate::json::is_zero;
 use crate::time::{to_ms, to_nanos};
 
-/// The stop grace period of a spec that sets none.
-pub(super) const DEFAULT_STOP_GRACE_MS: u64 = 10_000;
 /// The ports that the manager allocates for a `PublishedPort` of zero.
 pub(super) const AUTOMATIC_PORTS: RangeInclusive<u16> = 30_000..=32_767;
 /// A larger form is not stored, because the service is rewritten at each step of an update.

@@ -273,7 +273,7 @@ async fn rejects_a_newer_feature_until_the_upgrade_is_finished() -> Result<()> {
         credential: None,
         dry_run,
         stack: String::new(),
-        docker_write: None,
+        ..Default::default()
     };
     for dry_run in [true, false] {
         let refused = client.create_service(create(dry_run)).await.unwrap_err();

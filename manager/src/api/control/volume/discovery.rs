@@ -14,6 +14,7 @@ use shoal_core::ops::PlanContext;
 use shoal_core::ops::access::name_pattern;
 use shoal_core::ops::required_grant::RequiredGrant;
 use shoal_core::ops::service::privilege::existing_volume_access;
+use shoal_core::ops::volume_pin::{self, VolumePins};
 use shoal_core::scheduler::filter::PlacementRequest;
 use shoal_core::scheduler::volumes::node_bound;
 use shoal_core::state::predicates::is_lost;
@@ -29,8 +30,8 @@ use tonic::Status;
 
 use super::rows::{gap, reported};
 use super::{LIST_TIMEOUT, sharing};
-use crate::api::Api;
 use crate::api::access::limits_host_access;
+use crate::api::{Api, refs};
 use crate::commit::WriteContext;
 use crate::dispatcher::volumes::NodeVolumes;
 
@@ -43,12 +44,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct DiscoveredVolumes {
     /// The volumes to record, as pairs of name and node.
     found: BTreeSet<(String, NodeId)>,
+    pins: VolumePins,
     /// Warnings about other containers that write to the services' volumes.
     pub(crate) warnings: Vec<String>,
 }
 
 /// Searches the nodes for unrecorded node-local volumes that `services` mount. The volumes in `external` must
-/// exist on some node.
+/// exist on some node. The volumes of services in `pins` are not searched for.
 ///
 /// Fails if an eligible, unresponsive node that is not yet down could hold one of the volumes, because starting a task
 /// with an empty volume cannot be undone. Also fails if a volume exists with other driver options, or on more
@@ -58,10 +60,12 @@ pub(crate) async fn discover(
     context: &WriteContext,
     services: &[ServiceSpec],
     external: &[String],
+    pins: &[wire::VolumePin],
 ) -> Result<DiscoveredVolumes, Status> {
     let state = api.state();
+    let pins = resolve_pins(&state, services, pins)?;
     // Collect the volumes that require a query to the nodes.
-    let unrecorded_mounts = unrecorded_mounts(&state, services);
+    let unrecorded_mounts = unrecorded_mounts(&state, services, &pins);
     let external: Vec<&str> = external
         .iter()
         .map(String::as_str)
@@ -82,8 +86,9 @@ pub(crate) async fn discover(
     {
         let warnings = sharing::warnings(api, &state, services, &NodeVolumes::new()).await;
         return Ok(DiscoveredVolumes {
+            found: BTreeSet::new(),
+            pins,
             warnings,
-            ..DiscoveredVolumes::default()
         });
     }
     // Validate them against the volumes that the nodes report.
@@ -107,8 +112,31 @@ pub(crate) async fn discover(
     }
     Ok(DiscoveredVolumes {
         found: suitable_copies(&state, &inventory, unrecorded_mounts)?,
+        pins,
         warnings: sharing::warnings(api, &state, services, &inventory.0).await,
     })
+}
+
+fn resolve_pins(
+    state: &State,
+    services: &[ServiceSpec],
+    pins: &[wire::VolumePin],
+) -> Result<VolumePins, Status> {
+    let resolve = |wire::VolumePin { service, nodes }: &wire::VolumePin| {
+        let spec = services
+            .iter()
+            .find(|spec| spec.name == *service && node_bound(&spec.template).next().is_some());
+        let replicas = spec.and_then(|spec| spec.settings.mode.scale());
+        if !replicas.is_some_and(|replicas| (1..=replicas.max(1)).contains(&(nodes.len() as u64))) {
+            return Err(Status::invalid_argument(format!(
+                "invalid volume pin for {service:?}: name a replicated service of this request that has a local volume, and \
+                 at most one node for each replica"
+            )));
+        }
+        let ids = nodes.iter().map(|node| Ok(refs::node(state, node)?.id));
+        Ok((service.clone(), ids.collect::<Result<_, Status>>()?))
+    };
+    pins.iter().map(resolve).collect()
 }
 
 /// Returns the copies of the mounted volumes that are on nodes suitable for their service.
@@ -153,13 +181,21 @@ struct UnrecordedMount<'a> {
 }
 
 /// Returns the unrecorded volumes of all services that are not global.
-fn unrecorded_mounts<'a>(state: &State, services: &'a [ServiceSpec]) -> Vec<UnrecordedMount<'a>> {
+fn unrecorded_mounts<'a>(
+    state: &State,
+    services: &'a [ServiceSpec],
+    pins: &VolumePins,
+) -> Vec<UnrecordedMount<'a>> {
+    let pinned = services.iter().filter(|service| pins.contains_key(&service.name));
+    let pinned: BTreeSet<&str> = pinned.flat_map(|service| node_bound(&service.template)).collect();
     let mut mounts = Vec::new();
     for service in services {
         let Some(max_copies) = copy_limit(&service.settings.mode) else {
             continue;
         };
-        for name in node_bound(&service.template).filter(|name| needs_lookup(state, name)) {
+        for name in
+            node_bound(&service.template).filter(|name| needs_lookup(state, name) && !pinned.contains(name))
+        {
             mounts.push(UnrecordedMount {
                 service,
                 name,
@@ -403,6 +439,7 @@ impl DiscoveredVolumes {
     /// Adds records for the discovered volumes to `transaction`, so that tasks are scheduled on the nodes that have
     /// their data.
     pub(crate) fn adopt(&self, plan: &mut PlanContext<'_>, transaction: &mut Transaction) {
+        volume_pin::add(plan, transaction, &self.pins);
         for (name, node) in &self.found {
             if is_recorded(plan.state, name) {
                 continue;

@@ -598,3 +598,17 @@ fn enforces_the_stack_size_limit() {
     }
     assert_eq!(fixture.stack().revisions.len(), 2);
 }
+
+#[test]
+fn another_spelling_of_a_template_is_no_change() {
+    let (mut fixture, mut spec) = fixture_with_shop();
+    let mut is_updated_by = |env: [&str; 3], grace_ms| {
+        let container = &mut spec.services[0].template.container;
+        (container.env, container.stop_grace_ms) = (env.map(String::from).into(), grace_ms);
+        let changes = fixture.deploy(&spec, Prune::Nothing).unwrap();
+        changes.iter().any(|change| change == "updated service shop_web")
+    };
+    assert!(is_updated_by(["A=1", "A=2", "B=1"], None));
+    assert!(!is_updated_by(["B=1", "A=1", "A=2"], Some(10_000)));
+    assert!(is_updated_by(["A=2", "A=1", "B=1"], None));
+}

@@ -1,0 +1,63 @@
+//! Moves the services of a live Docker Swarm, or a running Compose project, to Shoal on the same hosts.
+//!
+//! The *origin* is the system that runs them now. A *workload* is a stack, a loose service or a project, and a *group* is
+//! the workloads that must move together. The command needs one Engine: that of a Swarm manager, or the project's.
+//!
+//! ```text
+//! read ─► translate ─► check ─► Preparing ─► Stopping ─► Starting ─► Moved ─► finish
+//!   (no change: the report)         │           └─ outage ─┘  │        │
+//!                                   └─────────────────────────┴────────┴─► Undoing ─► back on the origin
+//! ```
+//!
+//! The record of a move holds the origin's specs and the current phase. It is written before each phase, and every phase
+//! can be repeated. In both directions, one side starts only after the other side's tasks have ended.
+
+mod check;
+mod cutover;
+mod engine;
+mod export;
+mod finish;
+mod group;
+mod hosts;
+mod images;
+mod prepare;
+mod project;
+mod record;
+mod report;
+mod secrets;
+mod survey;
+mod swarm;
+mod undo;
+
+pub(crate) use self::cutover::{Migration, MoveOptions};
+pub(crate) use self::engine::{Engine, EngineAddress};
+pub(crate) use self::export::export;
+pub(crate) use self::finish::finish;
+pub(crate) use self::hosts::replace_swarm_node_ids;
+pub(crate) use self::report::{print_project_hints, report};
+pub(crate) use self::secrets::SecretArgs;
+pub(crate) use self::survey::Selection;
+use crate::render::escape;
+use crate::render::table::local_time;
+
+/// Prints the start of a step.
+fn step(text: &str) {
+    anstream::eprintln!(
+        "{} {}",
+        local_time(crate::clock::now(), "%H:%M:%S"),
+        escape::line(text)
+    );
+}
+
+fn warn(text: &str) {
+    anstream::eprintln!("warning: {}", escape::line(text));
+}
+
+/// Joins names with commas.
+fn list(names: impl IntoIterator<Item: ToString>) -> String {
+    names
+        .into_iter()
+        .map(|name| name.to_string())
+        .collect::<Vec<_>>()
+        .join(", ")
+}

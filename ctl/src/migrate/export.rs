@@ -1,0 +1,182 @@
+//! Writes a Compose file for each of Swarm's stacks, and an override file for each Compose project that needs one.
+//!
+//! Each stack's file is loaded back, so that a setting that it cannot express is reported.
+
+mod stack_file;
+
+use std::collections::BTreeMap;
+use std::path::{Component, Path};
+
+use anyhow::ensure;
+use shoal_proto::object::service::ServiceSpec;
+use shoal_proto::spec::spelling::normalized;
+
+use super::engine::Engine;
+use super::group::{Group, Workload, WorkloadKind};
+use super::record::write_private;
+use super::survey::{Selection, Survey};
+use super::{project, warn};
+use crate::client::ContentKind;
+use crate::compose::convert::IMAGE_LABEL;
+use crate::compose::{self, ComposeInput, LoadOptions};
+use crate::render::escape;
+use crate::render::output::print_line;
+
+/// The contents of files, by their path in the output directory.
+type ExportedFiles = BTreeMap<String, Vec<u8>>;
+
+/// Writes the files of the named stacks and projects, or of all, and prints their paths.
+pub(crate) async fn export(engine: &Engine, names: &[String], dir: &Path) -> anyhow::Result<()> {
+    let is_wanted = |name: &String| names.is_empty() || names.contains(name);
+    let (projects, mut files) = (project::read_all(engine).await?, ExportedFiles::new());
+    for (name, containers) in projects.iter().filter(|(name, _)| is_wanted(name)) {
+        files.extend(
+            project::override_file(containers, engine.hostname())
+                .map(|yaml| (project::override_name(name), yaml.into())),
+        );
+    }
+    let selection = Selection {
+        names: names
+            .iter()
+            .filter(|name| !projects.contains_key(*name))
+            .cloned()
+            .collect(),
+        ..Selection::default()
+    };
+    let is_swarm_wanted = names.is_empty() && (projects.is_empty() || engine.is_swarm_manager());
+    let groups = if is_swarm_wanted || !selection.names.is_empty() {
+        Survey::read(engine, &selection).await?.groups
+    } else {
+        Vec::new()
+    };
+    let workloads = groups
+        .iter()
+        .flat_map(|group| group.workloads.iter().map(move |workload| (workload, group)));
+    let stacks: Vec<_> = workloads
+        .filter(|(workload, _)| workload.kind == WorkloadKind::Stack && is_wanted(&workload.spec.name))
+        .collect();
+    files.extend(stacks.iter().flat_map(|(stack, group)| files_of(stack, group)));
+    ensure!(
+        !files.is_empty(),
+        "nothing to write: only Swarm's stacks, and Compose projects with data directories or local images, get a file"
+    );
+    write_all(&files, dir)?;
+    for (stack, group) in stacks {
+        let idle = stack
+            .spec
+            .services
+            .iter()
+            .filter(|service| service.settings.mode.scale() == Some(0));
+        idle.for_each(|service| {
+            warn(&format!(
+                "{} runs no task, so its file has `replicas: 0`",
+                service.name
+            ))
+        });
+        for problem in stack
+            .findings
+            .blockers
+            .iter()
+            .chain(&group.blockers)
+            .chain(&verify(stack, dir))
+        {
+            warn(&format!("check {}.yaml: {problem}", stack.spec.name));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn files_of(stack: &Workload, group: &Group) -> ExportedFiles {
+    let configs = stack
+        .spec
+        .services
+        .iter()
+        .flat_map(|service| &service.template.container.configs);
+    let configs = configs.filter_map(|used| {
+        group
+            .objects
+            .contents
+            .get(&(ContentKind::Config.as_str(), used.name.clone()))
+    });
+    let configs =
+        configs.filter_map(|config| Some((stack_file::config_path(&config.spec.name), config.data.clone()?)));
+    configs
+        .chain([(
+            format!("{}.yaml", stack.spec.name),
+            stack_file::write(stack, &group.objects).into(),
+        )])
+        .collect()
+}
+
+/// Writes nothing if that would replace a different file, which may be the user's own.
+pub(super) fn write_all(files: &ExportedFiles, dir: &Path) -> anyhow::Result<()> {
+    for (name, content) in files {
+        ensure!(
+            Path::new(name)
+                .components()
+                .all(|part| matches!(part, Component::Normal(_))),
+            "{name:?} is not a file name: export the other stacks by name"
+        );
+        let path = dir.join(name);
+        let is_free = path.symlink_metadata().is_err()
+            || std::fs::read(&path).is_ok_and(|existing| existing == *content);
+        ensure!(
+            is_free,
+            "{} already exists, so nothing was written: remove it, or choose another directory with --output",
+            path.display()
+        );
+    }
+    for (name, content) in files {
+        write_private(&dir.join(name), content)?;
+        print_line(escape::line(&dir.join(name).to_string_lossy()));
+    }
+    Ok(())
+}
+
+/// Loads a written file, and returns the ways in which it differs from the stack.
+pub(super) fn verify(stack: &Workload, dir: &Path) -> Vec<String> {
+    let name = &stack.spec.name;
+    let options = LoadOptions {
+        files: vec![ComposeInput::File(dir.join(format!("{name}.yaml")))],
+        stack_name: Some(name.clone()),
+        ..LoadOptions::default()
+    };
+    let Ok(loaded) = compose::load(&options) else {
+        return vec!["it has errors, which `shoal stack check` shows".to_owned()];
+    };
+    let written: Vec<_> = compose::convert(&loaded.model, name)
+        .spec
+        .services
+        .iter()
+        .map(comparable)
+        .collect();
+    let differing = stack
+        .spec
+        .services
+        .iter()
+        .filter(|service| !written.contains(&comparable(service)));
+    differing
+        .map(|service| {
+            format!(
+                "it cannot express every setting of {}; after the move, `shoal stack diff` shows which",
+                service.name
+            )
+        })
+        .collect()
+}
+
+/// Drops the parts of a spec that a deploy derives, or keeps from the running service.
+fn comparable(service: &ServiceSpec) -> ServiceSpec {
+    let mut service = ServiceSpec {
+        template: normalized(&service.template),
+        ..service.clone()
+    };
+    (
+        service.template.container.image_digest,
+        service.template.placement.platforms,
+        service.template.force_update,
+    ) = Default::default();
+    service.settings.labels.remove(IMAGE_LABEL);
+    service.settings.ingress_ports.sort();
+    service
+}

@@ -1,0 +1,236 @@
+//! Removes a group from the Swarm, and creates it there again. Both can be repeated.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use data_encoding::BASE64URL;
+use http::Request;
+use serde_json::{Value, json};
+use shoal_proto::object::registry::registry_of;
+use shoal_proto::spec::container::DEFAULT_STOP_GRACE_MS;
+
+use super::{PINS_LABEL, SwarmTask, name, read_nodes, to_host};
+use crate::migrate::engine::{Engine, encoded, items, text};
+use crate::migrate::group;
+use crate::migrate::hosts::OriginHost;
+use crate::migrate::images::Credentials;
+use crate::migrate::record::{MoveRecord, SavedService};
+use crate::setup::retry;
+
+/// The time for Swarm to act on a request.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns the time within which the tasks of a move must have stopped.
+pub(in crate::migrate) fn stop_timeout(record: &MoveRecord) -> Duration {
+    let grace_ms = group::services(&record.workloads)
+        .filter_map(|service| service.template.container.stop_grace_ms)
+        .max();
+    SETTLE_TIMEOUT + Duration::from_millis(grace_ms.unwrap_or(DEFAULT_STOP_GRACE_MS))
+}
+
+/// Removes the services, and waits until their tasks have ended.
+pub(in crate::migrate) async fn stop(engine: &Engine, record: &MoveRecord) -> anyhow::Result<()> {
+    for service in engine.get::<Vec<Value>>("/services").await? {
+        let saved = record.origin.services.get(name(&service));
+        ensure!(
+            saved.is_none_or(|saved| service["ID"] == saved.id.as_str()),
+            "{} was deployed on Swarm again",
+            name(&service)
+        );
+    }
+    for service in record.origin.services.values() {
+        engine.delete(&format!("/services/{}", service.id)).await?;
+    }
+    wait_for_removed(engine, record).await
+}
+
+/// Waits until no task of a removed service can still run.
+async fn wait_for_removed(engine: &Engine, record: &MoveRecord) -> anyhow::Result<()> {
+    let remaining: Vec<Value> = engine.get("/services").await?;
+    let removed = |task: &SwarmTask| {
+        let service = group::services(&record.workloads)
+            .find(|service| record.origin.services[&service.name].id == task.service);
+        service.filter(|_| {
+            remaining
+                .iter()
+                .all(|service| service["ID"] != task.service.as_str())
+        })
+    };
+    retry(stop_timeout(record), async || {
+        let hosts: Vec<_> = read_nodes(engine).await?.iter().map(to_host).collect();
+        for task in engine.get::<Vec<SwarmTask>>("/tasks").await?.iter().filter(|task| task.may_run()) {
+            if let (Some(service), Some(host)) = (removed(task), hosts.iter().find(|host| host.id == task.node))
+                && (!host.is_down || group::must_stop_first(service))
+            {
+                bail!("Swarm's task of {} on {1} has not stopped: check that host, or if it is gone, run `docker node rm --force {1}`", service.name, host.name);
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// Creates the services that the Swarm lacks, on the hosts of their data.
+pub(in crate::migrate) async fn restore(
+    engine: &Engine,
+    record: &MoveRecord,
+    credentials: &Credentials,
+) -> anyhow::Result<()> {
+    wait_for_removed(engine, record).await?;
+    let hosts: Vec<_> = read_nodes(engine).await?.iter().map(to_host).collect();
+    for (name, saved) in &record.origin.services {
+        let data_hosts = record
+            .workloads
+            .iter()
+            .find_map(|workload| workload.data_hosts.get(name));
+        let steps = pinned_specs(&saved.spec, data_hosts.map_or(&[], Vec::as_slice), &hosts)?;
+        restore_service(engine, saved, &steps, credentials)
+            .await
+            .with_context(|| format!("cannot create {name} on Swarm"))?;
+    }
+    Ok(())
+}
+
+/// Returns the specs that, written in order, put each replica on the host of its data.
+///
+/// Swarm cannot pin a slot. For several hosts, each spec therefore adds one replica and admits one more host.
+pub(in crate::migrate) fn pinned_specs(
+    spec: &Value,
+    data_hosts: &[String],
+    hosts: &[OriginHost],
+) -> anyhow::Result<Vec<Value>> {
+    if let Some(missing) = data_hosts.iter().find(|name| {
+        !hosts
+            .iter()
+            .any(|host| host.name == **name && host.is_active && !host.is_down)
+    }) {
+        bail!(
+            "the data of {} is on {missing}, which is not an active node of the Swarm: make it one, or use `shoal volume move`",
+            text(&spec["Name"])
+        );
+    }
+    let admitting = |admitted: &[String]| {
+        let (inside, outside): (Vec<_>, Vec<_>) = hosts
+            .iter()
+            .partition(|host| admitted.contains(&host.name) && !host.is_down);
+        let mut pins: Vec<String> = match inside[..] {
+            [only] => vec![format!("node.id=={}", only.id)],
+            _ => outside
+                .iter()
+                .map(|host| format!("node.id!={}", host.id))
+                .collect(),
+        };
+        let own = items(&spec["TaskTemplate"]["Placement"]["Constraints"]);
+        pins.retain(|pin| own.iter().all(|constraint| constraint != pin));
+        let mut pinned = spec.clone();
+        pinned["Labels"][PINS_LABEL] = pins.join(",").into();
+        pinned["TaskTemplate"]["Placement"]["Constraints"] = own
+            .iter()
+            .cloned()
+            .chain(pins.into_iter().map(Value::from))
+            .collect();
+        pinned
+    };
+    let step = |count: usize| {
+        let mut spec = admitting(&data_hosts[..count]);
+        spec["Mode"]["Replicated"]["Replicas"] = count.into();
+        spec
+    };
+    Ok(match BTreeSet::from_iter(data_hosts).len() {
+        0 => vec![spec.clone()],
+        1 => vec![admitting(data_hosts)],
+        _ => (1..data_hosts.len())
+            .map(step)
+            .chain([admitting(data_hosts)])
+            .collect(),
+    })
+}
+
+async fn restore_service(
+    engine: &Engine,
+    saved: &SavedService,
+    steps: &[Value],
+    credentials: &Credentials,
+) -> anyhow::Result<()> {
+    let replicas = |spec: &Value| spec["Mode"]["Replicated"]["Replicas"].as_u64();
+    let credential = credentials.get(registry_of(text(
+        &saved.spec["TaskTemplate"]["ContainerSpec"]["Image"],
+    )));
+    let auth = credential.map(
+        |login| json!({"username": login.username, "password": login.password, "serveraddress": login.host}),
+    );
+    let auth = auth
+        .map(|auth| BASE64URL.encode(auth.to_string().as_bytes()))
+        .unwrap_or_default();
+    for spec in steps {
+        // The retries cover a version conflict, and a port that Swarm has not released yet.
+        retry(SETTLE_TIMEOUT, async || {
+            let current = engine
+                .find(&format!("/services/{}", encoded(text(&spec["Name"]))))
+                .await?;
+            // The Engine also matches the start of an id.
+            let path = match current.filter(|current| current["Spec"]["Name"] == spec["Name"]) {
+                None => "/services/create".to_owned(),
+                Some(current) if steps.len() == 1 || replicas(&current["Spec"]) >= replicas(spec) => {
+                    return Ok(());
+                }
+                Some(current) => {
+                    let id = text(&current["ID"]);
+                    let placed = tasks_of(engine, id)
+                        .await?
+                        .iter()
+                        .filter(|task| task.may_run())
+                        .count();
+                    ensure!(
+                        Some(placed as u64) >= replicas(&current["Spec"]),
+                        "Swarm has no node for a replica"
+                    );
+                    format!("/services/{id}/update?version={}", current["Version"]["Index"])
+                }
+            };
+            engine
+                .send(
+                    Request::post(path).header("X-Registry-Auth", &auth),
+                    spec.to_string().into(),
+                )
+                .await
+                .map(drop)
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+pub(in crate::migrate) async fn tasks_of(engine: &Engine, service: &str) -> anyhow::Result<Vec<SwarmTask>> {
+    engine
+        .get(&format!(
+            "/tasks?filters={}",
+            encoded(json!({"service": [service]}))
+        ))
+        .await
+}
+
+/// Fails unless every service that ran before the move runs all its tasks.
+pub(in crate::migrate) async fn check_running(engine: &Engine, record: &MoveRecord) -> anyhow::Result<()> {
+    let services: Vec<Value> = engine.get("/services?status=true").await?;
+    for (wanted, _) in record
+        .origin
+        .services
+        .iter()
+        .filter(|(_, saved)| saved.was_running)
+    {
+        let service = services.iter().find(|service| name(service) == wanted);
+        let count = |key: &str| {
+            service
+                .and_then(|service| service["ServiceStatus"][key].as_u64())
+                .unwrap_or_default()
+        };
+        let (running, desired) = (count("RunningTasks"), count("DesiredTasks").max(1));
+        ensure!(
+            running >= desired,
+            "{wanted} runs {running} of {desired} tasks: see `docker service ps --no-trunc {wanted}`"
+        );
+    }
+    Ok(())
+}

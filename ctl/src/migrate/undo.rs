@@ -1,0 +1,305 @@
+//! The way back: removes a group from Shoal, and starts it on its origin from the saved specs.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use serde_json::Value;
+use shoal_proto::object::service::{NetworkTarget, ServiceSpec, SlotKey};
+use tokio::time::Instant;
+
+use super::cutover::{Migration, RELEASE_TIMEOUT};
+use super::engine::{AGENT_LABEL, items, text};
+use super::group::{self, WorkloadKind};
+use super::images::Credentials;
+use super::record::{MovePhase, MoveRecord};
+use super::survey::Selection;
+use super::swarm::{self, Swarm};
+use super::{list, prepare, project, secrets, step};
+use crate::client::TaskRow;
+use crate::client::volume::{VolumeRow, VolumeSizes};
+use crate::confirm::ConfirmArgs;
+use crate::exit::{Exit, ExitError};
+use crate::setup::retry;
+
+/// The time in which the agents remove their unused networks, whose names Swarm needs on every node.
+const NETWORK_SWEEP: Duration = Duration::from_secs(4);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(300);
+
+impl Migration {
+    /// Undoes a finished or interrupted move. Returns the command's last line.
+    pub(crate) async fn undo(
+        &mut self,
+        selection: &Selection,
+        confirm: ConfirmArgs,
+    ) -> anyhow::Result<String> {
+        let mut record = self.find_record(&selection.names).await?.with_context(|| {
+            format!("no move of {} to this cluster is recorded: run the command as the user who moved it, on the same machine", list(&selection.names))
+        })?;
+        if record.phase != MovePhase::Undoing
+            && let changed @ [_, ..] = &self.changed_services(&record).await?[..]
+        {
+            confirm
+                .confirm(&format!(
+                    "{} changed after the move, and {} gets the specs from before it",
+                    list(changed),
+                    record.origin_name()
+                ))
+                .await?;
+        }
+        let (start, credentials) = (Instant::now(), selection.credentials(&record.workloads));
+        self.return_to_origin(&mut record, &credentials).await?;
+        Ok(format!(
+            "{} runs {} again, after {} s",
+            record.origin_name(),
+            list(record.names()),
+            start.elapsed().as_secs()
+        ))
+    }
+
+    /// Returns the services that were updated in Shoal. Fails if a newer service depends on the group.
+    async fn changed_services(&mut self, record: &MoveRecord) -> anyhow::Result<Vec<String>> {
+        let networks = self.cluster.networks(Vec::new()).await?;
+        let networks = networks
+            .iter()
+            .filter(|row| record.origin.networks.contains_key(&row.network.spec.name));
+        let networks: Vec<_> = networks
+            .map(|row| NetworkTarget::Cluster(row.network.id))
+            .collect();
+        let mut changed = Vec::new();
+        for row in self.cluster.services(Vec::new()).await? {
+            let name = row.service.name;
+            if let Some(moved) = group::services(&record.workloads).find(|service| service.name == name) {
+                changed.extend(
+                    (row.service.last_revision_number > 1
+                        || row.service.settings.mode != moved.settings.mode)
+                        .then_some(name),
+                );
+                continue;
+            }
+            let template = self.cluster.service(&name).await?.revision.template;
+            let is_member = record
+                .workloads
+                .iter()
+                .any(|workload| workload.kind != WorkloadKind::Service && workload.spec.name == row.stack);
+            ensure!(
+                !is_member
+                    && !template
+                        .networks
+                        .iter()
+                        .any(|attachment| networks.contains(&attachment.network)),
+                "Shoal's service {name} shares a stack or network with {}, and has no way back: remove it first",
+                list(record.names())
+            );
+        }
+        Ok(changed)
+    }
+
+    pub(super) async fn return_to_origin(
+        &mut self,
+        record: &mut MoveRecord,
+        credentials: &Credentials,
+    ) -> anyhow::Result<()> {
+        if record.phase != MovePhase::Preparing
+            && let Err(error) = self.switch_back(record, credentials).await
+        {
+            return Err(match record.phase {
+                MovePhase::Moved => error.context("nothing was changed"),
+                _ => ExitError::with(
+                    Exit::RolloutFailed,
+                    format!("{error:#}\n{}", record.status(&self.engine)),
+                ),
+            });
+        }
+        secrets::remove_reader(&self.engine).await?;
+        prepare::delete_objects(&mut self.cluster, record).await;
+        self.records.delete(record)
+    }
+
+    async fn switch_back(
+        &mut self,
+        record: &mut MoveRecord,
+        credentials: &Credentials,
+    ) -> anyhow::Result<()> {
+        if [MovePhase::Starting, MovePhase::Moved].contains(&record.phase) {
+            self.locate_data(record).await?;
+            self.check_origin(record).await?;
+        }
+        let has_started = record.phase != MovePhase::Stopping;
+        self.records.save(record, MovePhase::Undoing)?;
+        if has_started {
+            self.stop_services(record).await?;
+        }
+        step(&format!("starting the services on {}", record.origin_name()));
+        for (name, network) in &record.origin.networks {
+            let created = retry(RELEASE_TIMEOUT, async || {
+                self.restore_network(&network.spec).await
+            });
+            created
+                .await
+                .with_context(|| format!("cannot create the network {name} again"))?;
+        }
+        let engine = &self.engine;
+        if record.is_project() {
+            project::control::restore(engine, record).await?;
+            retry(HEALTH_TIMEOUT, async || {
+                project::control::check_running(engine, record).await
+            })
+            .await
+        } else {
+            swarm::control::restore(engine, record, credentials).await?;
+            retry(HEALTH_TIMEOUT, async || {
+                swarm::control::check_running(engine, record).await
+            })
+            .await
+        }
+    }
+
+    /// Returns the tasks of the move that may be running, except those on a down node that have no data.
+    async fn live_tasks(&mut self, record: &MoveRecord) -> anyhow::Result<Vec<TaskRow>> {
+        let mut rows = self.cluster.tasks(Vec::new()).await?;
+        rows.retain(|row| {
+            let service = group::services(&record.workloads).find(|service| service.name == row.service);
+            let matters =
+                service.is_some_and(|service| row.unknown_since.is_none() || group::must_stop_first(service));
+            matters && !row.node.is_empty() && !row.task.status.state.is_terminal()
+        });
+        Ok(rows)
+    }
+
+    /// Updates the hosts of the data, which may have moved within Shoal.
+    async fn locate_data(&mut self, record: &mut MoveRecord) -> anyhow::Result<()> {
+        let tasks = self.live_tasks(record).await?;
+        if let Some(lost) = tasks.iter().find(|row| row.unknown_since.is_some()) {
+            bail!(
+                "{} has its data on {}, which is down: start that host first",
+                lost.service,
+                lost.node
+            );
+        }
+        let volumes = self.cluster.volumes(Vec::new(), VolumeSizes::Skip).await?.rows;
+        for workload in &mut record.workloads {
+            for service in workload
+                .spec
+                .services
+                .iter()
+                .filter(|service| group::holds_data(service))
+            {
+                let before = workload.data_hosts.remove(&service.name).unwrap_or_default();
+                let hosts = current_hosts(service, &before, &tasks, &volumes)?;
+                workload
+                    .data_hosts
+                    .extend((!hosts.is_empty()).then(|| (service.name.clone(), hosts)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if the origin could not take the group back.
+    async fn check_origin(&self, record: &MoveRecord) -> anyhow::Result<()> {
+        if record.is_project() {
+            return project::control::check_restorable(&self.engine, record).await;
+        }
+        let swarm = Swarm::read(&self.engine).await?;
+        for (name, hosts) in record.workloads.iter().flat_map(|workload| &workload.data_hosts) {
+            swarm::control::pinned_specs(&record.origin.services[name].spec, hosts, &swarm.hosts())?;
+        }
+        for container in record
+            .origin
+            .services
+            .values()
+            .map(|saved| &saved.spec["TaskTemplate"]["ContainerSpec"])
+        {
+            for (kind, stored) in [("Secret", &swarm.secrets), ("Config", &swarm.configs)] {
+                let is_gone = |used: &&Value| {
+                    stored
+                        .iter()
+                        .all(|object| object["ID"] != used[format!("{kind}ID")])
+                };
+                if let Some(used) = items(&container[format!("{kind}s")]).iter().find(is_gone) {
+                    let name = text(&used[format!("{kind}Name")]);
+                    bail!(
+                        "the {} {name} was removed from the Swarm: to go back, use `shoal stack rm` and `docker stack deploy`",
+                        kind.to_lowercase()
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn stop_services(&mut self, record: &MoveRecord) -> anyhow::Result<()> {
+        step("stopping the services on Shoal");
+        for id in self.service_ids(record).await? {
+            self.cluster.remove_service(&id).await?;
+        }
+        retry(swarm::control::stop_timeout(record), async || {
+            match self.live_tasks(record).await?.first() {
+                Some(task) => bail!(
+                    "Shoal's task {} on {} has not stopped: check that host",
+                    task.name(),
+                    task.node
+                ),
+                None => Ok(()),
+            }
+        })
+        .await?;
+        if !record.is_project() && !record.origin.networks.is_empty() {
+            tokio::time::sleep(NETWORK_SWEEP).await;
+        }
+        Ok(())
+    }
+
+    async fn restore_network(&self, spec: &Value) -> anyhow::Result<()> {
+        for existing in self
+            .engine
+            .get::<Vec<Value>>("/networks")
+            .await?
+            .iter()
+            .filter(|network| network["Name"] == spec["Name"])
+        {
+            if existing["Labels"][AGENT_LABEL] != self.cluster_id.as_str() {
+                return Ok(());
+            }
+            self.engine
+                .delete(&format!("/networks/{}", text(&existing["Id"])))
+                .await?;
+        }
+        self.engine.post("/networks/create", spec).await.map(drop)
+    }
+}
+
+/// Returns the host of each replica: that of its task, or else that of its volume. `before` has them as of the move.
+fn current_hosts(
+    service: &ServiceSpec,
+    before: &[String],
+    tasks: &[TaskRow],
+    volumes: &[VolumeRow],
+) -> anyhow::Result<Vec<String>> {
+    let own = volumes
+        .iter()
+        .filter(|row| group::local_volumes(service).any(|name| name == row.name));
+    let records: Vec<_> = own
+        .filter_map(|row| Some((row.record.as_ref()?, &row.node)))
+        .collect();
+    ensure!(
+        records.iter().all(|(volume, _)| volume.copying().is_none()),
+        "a volume of {} is being moved: wait until that has ended",
+        service.name
+    );
+    let recorded: BTreeSet<&String> = records.into_iter().map(|(_, node)| node).collect();
+    let mut new_hosts = recorded.iter().copied().filter(|host| !before.contains(host));
+    let host_of = |index: usize| {
+        let task = tasks.iter().find(|row| {
+            row.service == service.name && row.task.plan.slot == SlotKey::Number(index as u64 + 1)
+        });
+        let unmoved = before
+            .get(index)
+            .filter(|host| recorded.is_empty() || recorded.contains(host));
+        task.map(|row| &row.node)
+            .or(unmoved)
+            .or_else(|| new_hosts.next())
+            .cloned()
+    };
+    Ok((0..before.len().max(1)).filter_map(host_of).collect())
+}
