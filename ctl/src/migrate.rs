@@ -20,6 +20,7 @@ mod finish;
 mod group;
 mod hosts;
 mod images;
+mod loose_ends;
 mod prepare;
 mod project;
 mod record;

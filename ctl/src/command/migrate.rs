@@ -19,7 +19,7 @@ use crate::values::parse_duration_ms;
 const REPORT_HELP: &str = "Needs no Shoal cluster. With one, and the admin role, it also checks the agents, the registry logins and \
     Shoal's own names, ports and subnets. Exits with 8 if something cannot move.\n\n\
     Examples:\n  shoal migrate report\n  shoal migrate report --from root@manager.example shop\n  shoal migrate report -c compose.yaml blog";
-const EXPORT_HELP: &str = "Writes NAME.yaml and configs/ for a stack that Swarm still runs, and NAME.shoal.yaml for a Compose project \
+const EXPORT_HELP: &str = "Writes NAME.yaml and configs/ for each of Swarm's stacks, also after its move, and NAME.shoal.yaml for a Compose project \
     with data directories or locally built images. The files hold the environment's passwords, so only you can read them. \
     Secrets are declared as external. No file is overwritten.\n\n\
     Examples:\n  shoal migrate export -o stacks\n  shoal migrate export --from root@manager.example shop";

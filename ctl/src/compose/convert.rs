@@ -10,6 +10,7 @@
 mod content;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use shoal_proto::digest::Digest;
 use shoal_proto::object::network::NetworkSpec;
@@ -60,6 +61,38 @@ pub struct ConvertedStack {
     pub external_volumes: Vec<String>,
     /// Local directories that are mounted writable, and so may be intended for data.
     pub writable_directories: Vec<WritableDirectory>,
+}
+
+impl ConvertedStack {
+    /// Fails if a read-only copy would replace a host directory that a service writes to. Docker makes `./data` such a
+    /// directory, so this happens with the file of a migrated stack. `running` has the current specs by name.
+    pub(crate) fn check_live_directories(
+        &self,
+        running: &BTreeMap<String, ServiceSpec>,
+    ) -> Result<(), String> {
+        for WritableDirectory {
+            service,
+            source,
+            target,
+        } in &self.writable_directories
+        {
+            let mounts = running
+                .get(service)
+                .into_iter()
+                .flat_map(|spec| &spec.template.container.mounts);
+            if let Some(path) = mounts
+                .filter(|mount| Path::new(&mount.destination) == Path::new(target))
+                .find_map(Mount::data_path)
+            {
+                return Err(format!(
+                    "{service} writes to {0} on its node, and {source} would replace that with a read-only copy: write \
+                     `{0}:{target}` with a constraint for that node, or add :ro",
+                    path.display()
+                ));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// A local directory that a service mounts without `:ro`.

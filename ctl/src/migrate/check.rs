@@ -216,7 +216,7 @@ pub(super) fn check_placement(
         );
         let constraints = super::list(&service.template.placement.constraints);
         let remedy = format!(
-            "compare its constraints ({constraints}) with the roles and availability in `shoal node ls`"
+            "compare its constraints ({constraints}) with `shoal node ls`, and use `shoal node demote`, `promote` or `update`"
         );
         if service.settings.mode.scale() > Some(0) {
             if let Some(host) = hosts.iter().find(|host| !eligible.contains(*host)) {

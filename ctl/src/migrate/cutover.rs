@@ -12,7 +12,7 @@ use super::images::{self, Credentials};
 use super::record::{self, MovePhase, MoveRecord, RecordStore};
 use super::secrets::{self, SecretArgs};
 use super::survey::{Selection, Survey};
-use super::{list, prepare, project, step, swarm, warn};
+use super::{list, loose_ends, prepare, project, step, swarm, warn};
 use crate::client::ClusterClient;
 use crate::exit::{self, Exit, ExitError};
 use crate::render::count_of;
@@ -64,6 +64,11 @@ impl Migration {
         };
         let credentials = options.selection.credentials(&record.workloads);
         let Err(error) = self.switch(&mut record, &credentials, options.timeout).await else {
+            if let Err(error) = swarm::control::unmark(&self.engine, &record).await {
+                warn(&format!(
+                    "other machines still see the move as unfinished: {error:#}"
+                ));
+            }
             return Ok(format!(
                 "moved {} in {} s; the way back is `{}`, until `{}`",
                 list(record.names()),
@@ -118,6 +123,9 @@ impl Migration {
     }
 
     async fn confirm_moved(&mut self, record: &MoveRecord) -> anyhow::Result<String> {
+        if let Some(problem) = loose_ends::of_move(&self.engine, record).await? {
+            bail!(problem);
+        }
         let status = record.status(&self.engine);
         ensure!(
             !self.service_ids(record).await?.is_empty(),

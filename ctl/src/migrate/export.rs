@@ -8,13 +8,15 @@ use std::collections::BTreeMap;
 use std::path::{Component, Path};
 
 use anyhow::ensure;
+use shoal_docker_api::network_from_json;
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::spec::spelling::normalized;
 
 use super::engine::Engine;
 use super::group::{Group, Workload, WorkloadKind};
-use super::record::write_private;
-use super::survey::{Selection, Survey};
+use super::record::{self, write_private};
+use super::survey::check_names;
+use super::swarm::{Swarm, translate};
 use super::{project, warn};
 use crate::client::ContentKind;
 use crate::compose::convert::IMAGE_LABEL;
@@ -35,20 +37,26 @@ pub(crate) async fn export(engine: &Engine, names: &[String], dir: &Path) -> any
                 .map(|yaml| (project::override_name(name), yaml.into())),
         );
     }
-    let selection = Selection {
-        names: names
-            .iter()
-            .filter(|name| !projects.contains_key(*name))
-            .cloned()
-            .collect(),
-        ..Selection::default()
-    };
-    let is_swarm_wanted = names.is_empty() && (projects.is_empty() || engine.is_swarm_manager());
-    let groups = if is_swarm_wanted || !selection.names.is_empty() {
-        Survey::read(engine, &selection).await?.groups
+    let of_swarm: Vec<_> = names
+        .iter()
+        .filter(|name| !projects.contains_key(*name))
+        .cloned()
+        .collect();
+    let is_swarm_wanted =
+        !of_swarm.is_empty() || (names.is_empty() && (projects.is_empty() || engine.is_swarm_manager()));
+    let groups = if is_swarm_wanted {
+        swarm_groups(engine).await?
     } else {
         Vec::new()
     };
+    check_names(engine, &of_swarm, &groups)?;
+    for loose in groups
+        .iter()
+        .flat_map(|group| &group.workloads)
+        .filter(|workload| workload.kind == WorkloadKind::Service && is_wanted(&workload.spec.name))
+    {
+        warn(&format!("{loose} is in no stack, so it gets no file"));
+    }
     let workloads = groups
         .iter()
         .flat_map(|group| group.workloads.iter().map(move |workload| (workload, group)));
@@ -84,6 +92,33 @@ pub(crate) async fn export(engine: &Engine, names: &[String], dir: &Path) -> any
         }
     }
     Ok(())
+}
+
+/// Returns the groups that Swarm runs, and those that it ran until a recorded move.
+async fn swarm_groups(engine: &Engine) -> anyhow::Result<Vec<Group>> {
+    let (swarm, mut records) = (Swarm::read(engine).await?, record::read_all()?);
+    records.retain(|record| record.is_from(engine) && !record.is_project());
+    let mut groups = translate::groups(&swarm);
+    groups.retain(|group| !group.is_in(&records));
+    for record in records {
+        let mut group = Group {
+            workloads: record.workloads,
+            ..Group::default()
+        };
+        let networks = record.origin.networks.into_iter();
+        group
+            .objects
+            .networks
+            .extend(networks.filter_map(|(name, saved)| {
+                Some((name, network_from_json(saved.spec.to_string().as_bytes()).ok()?.0))
+            }));
+        swarm
+            .configs
+            .iter()
+            .for_each(|config| translate::add_content(ContentKind::Config, config, &mut group));
+        groups.push(group);
+    }
+    Ok(groups)
 }
 
 pub(super) fn files_of(stack: &Workload, group: &Group) -> ExportedFiles {

@@ -17,10 +17,10 @@ use super::cutover::{Migration, end_checks};
 use super::engine::{Engine, EngineAddress, text};
 use super::group::Group;
 use super::hosts::{NodeChanges, OriginHost};
-use super::record::{self, MovePhase, MoveRecord};
+use super::record::{self, MoveRecord};
 use super::secrets::{self, SecretArgs};
 use super::swarm::{self, Swarm, translate};
-use super::{list, prepare, project, step};
+use super::{list, loose_ends, prepare, step};
 use crate::client::ContentKind;
 use crate::confirm::ConfirmArgs;
 use crate::session::Session;
@@ -117,8 +117,9 @@ fn records_of(engine: &Engine) -> anyhow::Result<Vec<MoveRecord>> {
 
 impl Migration {
     async fn unmoved(&mut self, swarm: &Swarm, records: &[MoveRecord]) -> anyhow::Result<Vec<String>> {
-        let mut problems = Vec::new();
-        for group in translate::groups(swarm) {
+        let mut problems = loose_ends::find(&self.engine, records).await?;
+        let is_new = |group: &&Group| !group.is_in(records);
+        for group in translate::groups(swarm).iter().filter(is_new) {
             let command = format!(
                 "{} {}",
                 self.engine.address.command("move"),
@@ -133,13 +134,6 @@ impl Migration {
             if record.cluster != self.cluster_id {
                 problems.push(format!(
                     "{} moved to another Shoal cluster: select its context",
-                    list(record.names())
-                ));
-            } else if record.phase != MovePhase::Moved {
-                problems.push(record.status(&self.engine));
-            } else if record.is_project() && project::control::runs_again(&self.engine, record).await? {
-                problems.push(format!(
-                    "Compose runs {0} again: stop it with `docker compose -p {0} stop`",
                     list(record.names())
                 ));
             }

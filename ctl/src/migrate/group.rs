@@ -9,7 +9,7 @@ use shoal_proto::object::service::{NetworkTarget, ServiceSpec};
 use shoal_proto::object::stack::{ContentSpec, StackSpec};
 use shoal_proto::spec::container::Mount;
 
-use super::record::SavedOrigin;
+use super::record::{MoveRecord, SavedOrigin};
 use crate::client::{ContentKind, VolumePin};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -104,6 +104,15 @@ impl Group {
             .iter()
             .flat_map(|workload| &workload.findings.blockers)
             .chain(&self.blockers)
+    }
+
+    /// Returns whether one of the moves has a service of this group.
+    pub(super) fn is_in(&self, records: &[MoveRecord]) -> bool {
+        self.origin.services.keys().any(|name| {
+            records
+                .iter()
+                .any(|record| record.origin.services.contains_key(name))
+        })
     }
 
     pub(super) fn absorb(&mut self, other: Self) {

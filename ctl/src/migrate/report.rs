@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::engine::Engine;
 use super::group::{self, Group, Workload};
 use super::survey::{Selection, Survey};
-use super::{list, project, record};
+use super::{list, loose_ends, project, record};
 use crate::client::ClusterClient;
 use crate::exit::Exit;
 use crate::render::output::{print_line, write_stdout};
@@ -29,9 +29,16 @@ pub(crate) async fn report(
     selection: &Selection,
 ) -> anyhow::Result<Exit> {
     let is_overview = selection.project.is_none() && selection.names.is_empty();
-    let records = record::read_all()?;
-    let records: Vec<_> = records.iter().filter(|record| record.is_from(engine)).collect();
-    records.iter().for_each(|record| print(&record.status(engine)));
+    let mut records = record::read_all()?;
+    records.retain(|record| record.is_from(engine));
+    let problems = loose_ends::find(engine, &records).await?;
+    if !problems.is_empty() {
+        problems.iter().for_each(|problem| print(problem));
+        return Ok(Exit::CheckFailed);
+    }
+    records
+        .iter()
+        .for_each(|record| print(&format!("{}: moved", list(record.names()))));
     let is_recorded = |name: &String| {
         records
             .iter()

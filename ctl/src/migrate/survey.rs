@@ -60,14 +60,7 @@ impl Survey {
         }
         let swarm = Swarm::read(engine).await?;
         let mut groups = translate::groups(&swarm);
-        let known: BTreeSet<&str> = groups.iter().flat_map(Group::names).collect();
-        if let Some(name) = selection.names.iter().find(|name| !known.contains(name.as_str())) {
-            anyhow::bail!(
-                "the Swarm has no stack or loose service {name:?}{}; `{}` lists them, and a Compose project needs -c FILE",
-                did_you_mean(name, known.into_iter()),
-                engine.address.command("report")
-            );
-        }
+        check_names(engine, &selection.names, &groups)?;
         groups.retain(|group| {
             selection.names.is_empty()
                 || selection
@@ -122,4 +115,17 @@ impl Survey {
         }
         Ok(())
     }
+}
+
+/// Fails if a name is that of no workload.
+pub(super) fn check_names(engine: &Engine, names: &[String], groups: &[Group]) -> anyhow::Result<()> {
+    let known: BTreeSet<&str> = groups.iter().flat_map(Group::names).collect();
+    if let Some(name) = names.iter().find(|name| !known.contains(name.as_str())) {
+        anyhow::bail!(
+            "the Swarm has no stack or loose service {name:?}{}; `{}` lists them, and a Compose project needs -c FILE",
+            did_you_mean(name, known.into_iter()),
+            engine.address.command("report")
+        );
+    }
+    Ok(())
 }

@@ -6,15 +6,19 @@ mod replicas;
 mod tests;
 pub(super) mod translate;
 
-use anyhow::{anyhow, bail};
+use anyhow::{anyhow, bail, ensure};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use shoal_proto::object::node::{Node, NodeRole};
+use shoal_proto::spec::constraint;
 
 use super::engine::{Engine, EngineRefusal, encoded, entries, items, text};
-use super::hosts::OriginHost;
+use super::hosts::{OriginHost, with_hostname};
 
 /// The name of the temporary service that reads secrets.
 pub(super) const READER_SERVICE: &str = "shoal-migrate-secrets";
+/// With the id of a record, the name of the config that shows an unfinished move to other workstations.
+const MARKER_PREFIX: &str = "shoal-migrate-unfinished-";
 /// The service label that lists the constraints that an undo has added.
 const PINS_LABEL: &str = "shoal.migrate.pins";
 
@@ -108,6 +112,9 @@ impl Swarm {
         };
         swarm.services.retain(|service| name(service) != READER_SERVICE);
         swarm.services.sort_by(|a, b| name(a).cmp(name(b)));
+        swarm
+            .configs
+            .retain(|config| !name(config).starts_with(MARKER_PREFIX));
         swarm.tasks.sort_by_key(|task| task.created_at);
         // The list omits Swarm's own entries for the networks `host` and `bridge`.
         for attachment in swarm
@@ -141,6 +148,36 @@ impl Swarm {
                 && network["Ingress"] != true
                 && !["host", "bridge"].contains(&text(&network["Name"]))
         })
+    }
+
+    /// Fails unless Swarm's node on the host of Shoal's `node` meets the constraints of `spec`.
+    pub(super) fn check_constraints(&self, spec: &Value, node: &Node) -> anyhow::Result<()> {
+        let (host, mut as_in_swarm) = (node.name(), node.clone());
+        for own in self
+            .nodes
+            .iter()
+            .filter(|own| own["Description"]["Hostname"] == *host && !to_host(own).is_down)
+        {
+            let role = if own["Spec"]["Role"] == "manager" {
+                NodeRole::Manager
+            } else {
+                NodeRole::Worker
+            };
+            let plan = &mut as_in_swarm.plan;
+            (plan.labels, plan.role, plan.desired_role) = (to_host(own).labels, role, role);
+        }
+        for written in items(&spec["TaskTemplate"]["Placement"]["Constraints"])
+            .iter()
+            .map(text)
+        {
+            let portable = with_hostname(written, |id| Some(self.host(id)?.name));
+            ensure!(
+                constraint::parse(portable.as_deref().unwrap_or(written))?.matches(&as_in_swarm),
+                "the data of {} is on {host}, which does not meet {written} in Swarm: use `docker node update`, or `shoal volume move`",
+                text(&spec["Name"])
+            );
+        }
+        Ok(())
     }
 
     fn host(&self, node: &str) -> Option<OriginHost> {

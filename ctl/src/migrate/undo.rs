@@ -24,6 +24,7 @@ use crate::setup::retry;
 
 /// The time in which the agents remove their unused networks, whose names Swarm needs on every node.
 const NETWORK_SWEEP: Duration = Duration::from_secs(4);
+const STILL_WAITING_AFTER: Duration = Duration::from_secs(10);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Migration {
@@ -34,7 +35,7 @@ impl Migration {
         confirm: ConfirmArgs,
     ) -> anyhow::Result<String> {
         let mut record = self.find_record(&selection.names).await?.with_context(|| {
-            format!("no move of {} to this cluster is recorded: run the command as the user who moved it, on the same machine", list(&selection.names))
+            format!("no move of {} to this cluster is recorded: only the user and machine that moved it have the record, until `shoal migrate finish`", list(&selection.names))
         })?;
         if record.phase != MovePhase::Undoing
             && let changed @ [_, ..] = &self.changed_services(&record).await?[..]
@@ -111,6 +112,7 @@ impl Migration {
                 ),
             });
         }
+        swarm::control::unmark(&self.engine, record).await?;
         secrets::remove_reader(&self.engine).await?;
         prepare::delete_objects(&mut self.cluster, record).await;
         self.records.delete(record)
@@ -127,6 +129,7 @@ impl Migration {
         }
         let has_started = record.phase != MovePhase::Stopping;
         self.records.save(record, MovePhase::Undoing)?;
+        swarm::control::mark_unfinished(&self.engine, record).await?;
         if has_started {
             self.stop_services(record).await?;
         }
@@ -139,20 +142,29 @@ impl Migration {
                 .await
                 .with_context(|| format!("cannot create the network {name} again"))?;
         }
-        let engine = &self.engine;
-        if record.is_project() {
-            project::control::restore(engine, record).await?;
-            retry(HEALTH_TIMEOUT, async || {
-                project::control::check_running(engine, record).await
-            })
-            .await
-        } else {
-            swarm::control::restore(engine, record, credentials).await?;
-            retry(HEALTH_TIMEOUT, async || {
-                swarm::control::check_running(engine, record).await
-            })
-            .await
+        match record.is_project() {
+            true => project::control::restore(&self.engine, record).await?,
+            false => swarm::control::restore(&self.engine, record, credentials).await?,
         }
+        self.wait_for_origin(record).await
+    }
+
+    async fn wait_for_origin(&self, record: &MoveRecord) -> anyhow::Result<()> {
+        let (start, mut printed) = (Instant::now(), BTreeSet::new());
+        retry(HEALTH_TIMEOUT, async || {
+            let result = match record.is_project() {
+                true => project::control::check_running(&self.engine, record).await,
+                false => swarm::control::check_running(&self.engine, record).await,
+            };
+            if let Err(error) = &result
+                && start.elapsed() > STILL_WAITING_AFTER
+                && printed.insert(error.to_string())
+            {
+                step(&format!("still waiting: {error}"));
+            }
+            result
+        })
+        .await
     }
 
     /// Returns the tasks of the move that may be running, except those on a down node that have no data.
@@ -196,13 +208,21 @@ impl Migration {
     }
 
     /// Fails if the origin could not take the group back.
-    async fn check_origin(&self, record: &MoveRecord) -> anyhow::Result<()> {
+    async fn check_origin(&mut self, record: &MoveRecord) -> anyhow::Result<()> {
         if record.is_project() {
             return project::control::check_restorable(&self.engine, record).await;
         }
         let swarm = Swarm::read(&self.engine).await?;
+        let nodes = self.cluster.nodes(Vec::new()).await?;
         for (name, hosts) in record.workloads.iter().flat_map(|workload| &workload.data_hosts) {
-            swarm::control::pinned_specs(&record.origin.services[name].spec, hosts, &swarm.hosts())?;
+            let spec = &record.origin.services[name].spec;
+            swarm::control::pinned_specs(spec, hosts, &swarm.hosts())?;
+            for row in nodes
+                .iter()
+                .filter(|row| hosts.iter().any(|host| *host == row.node.name()))
+            {
+                swarm.check_constraints(spec, &row.node)?;
+            }
         }
         for container in record
             .origin

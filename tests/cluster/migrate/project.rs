@@ -20,6 +20,44 @@ fn compose_project_keeps_its_volume_and_its_data_directory() -> Result<()> {
         "cp migrate/blog.yaml compose.yaml && echo PASSWORD=x >.env && docker compose -p blog up -d --wait",
     )?;
     cluster.bed.host(2).sh("docker volume create blog_uploads")?;
+    incomplete_files_are_refused(&cluster)?;
+
+    guide::run_section(&cluster.bed, "from-swarm.md", "Move a Compose project")?;
+    assert_eq!(
+        host.sh("shoal exec blog_web cat /uploads/file && shoal exec blog_db cat /var/lib/mysql/table")?,
+        "photo\nrows"
+    );
+    host.sh(&format!(
+        "curl -sf {}:8000 && shoal stack diff --exit-code {FILES}",
+        cluster.bed.host(2).address()
+    ))?;
+    assert_output(
+        &host.exec("shoal stack deploy -c compose.yaml blog")?,
+        2,
+        &["write `/root/data:/var/lib/mysql`"],
+    );
+    let policy = || {
+        host.sh("docker inspect --format '{{.State.Status}} {{.HostConfig.RestartPolicy.Name}}' blog-db-1")
+    };
+    assert_eq!(policy()?, "exited no");
+
+    assert_output(&migrate(host, "undo blog")?, 0, &["Compose runs blog again"]);
+    assert_eq!(policy()?, "running always");
+    host.sh("curl -sf 127.0.0.1:8000 && docker exec blog-db-1 wget -qO- web:8000")?;
+
+    migrate(host, &format!("move {FILES}"))?.ok()?;
+    assert_output(&migrate(host, "finish")?, 2, &["pass --force"]);
+    migrate(host, "finish --force")?.ok()?;
+    assert_eq!(
+        host.sh("docker ps --all --quiet --filter name=blog- && shoal exec blog_web cat /uploads/file")?,
+        "photo"
+    );
+    Ok(())
+}
+
+/// Also writes the project's data, because a deploy rejects an empty directory earlier than a full one.
+fn incomplete_files_are_refused(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(1);
     let on_compose = containers(&cluster.bed)?;
     let offer = [
         "/root/data:/var/lib/mysql",
@@ -47,32 +85,15 @@ fn compose_project_keeps_its_volume_and_its_data_directory() -> Result<()> {
         1,
         &["would lose the value of PASSWORD"],
     );
+    host.sh("grep -v environment compose.yaml >part.yaml")?;
+    assert_output(
+        &migrate(host, "report -c part.yaml blog")?,
+        8,
+        &[
+            "would lose the value of PASSWORD",
+            "was started with /root/compose.yaml",
+        ],
+    );
     assert_eq!(containers(&cluster.bed)?, on_compose);
-
-    guide::run_section(&cluster.bed, "from-swarm.md", "Move a Compose project")?;
-    assert_eq!(
-        host.sh("shoal exec blog_web cat /uploads/file && shoal exec blog_db cat /var/lib/mysql/table")?,
-        "photo\nrows"
-    );
-    host.sh(&format!(
-        "curl -sf {}:8000 && shoal stack diff --exit-code {FILES}",
-        cluster.bed.host(2).address()
-    ))?;
-    let policy = || {
-        host.sh("docker inspect --format '{{.State.Status}} {{.HostConfig.RestartPolicy.Name}}' blog-db-1")
-    };
-    assert_eq!(policy()?, "exited no");
-
-    assert_output(&migrate(host, "undo blog")?, 0, &["Compose runs blog again"]);
-    assert_eq!(policy()?, "running always");
-    host.sh("curl -sf 127.0.0.1:8000 && docker exec blog-db-1 wget -qO- web:8000")?;
-
-    migrate(host, &format!("move {FILES}"))?.ok()?;
-    assert_output(&migrate(host, "finish")?, 2, &["pass --force"]);
-    migrate(host, "finish --force")?.ok()?;
-    assert_eq!(
-        host.sh("docker ps --all --quiet --filter name=blog- && shoal exec blog_web cat /uploads/file")?,
-        "photo"
-    );
     Ok(())
 }

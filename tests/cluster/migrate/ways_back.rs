@@ -102,6 +102,16 @@ fn own_and_exported_files_replace_no_task(cluster: &Cluster) -> Result<()> {
     let moved = containers(&cluster.bed)?;
     assert_output(&migrate(host, MOVE)?, 0, &["nothing to change"]);
     host.sh("shoal stack diff --exit-code --resolve-image never -c out/shop.yaml shop")?;
+    migrate(host, "export -o later shop && diff -r out later")?.ok()?;
+    host.sh("docker service create -d --name shop_db --replicas 0 --no-resolve-image shoal/idle:1")?;
+    for (command, code) in [("report", 8), (MOVE, 1), ("finish --force", 1)] {
+        assert_output(
+            &migrate(host, command)?,
+            code,
+            &["keep Shoal's with `docker service rm shop_db`"],
+        );
+    }
+    host.sh("docker service rm shop_db")?;
     let plan = host.sh(&format!(
         "export {VARIABLES}; shoal {DEPLOY} --dry-run && shoal {DEPLOY}"
     ))?;
@@ -153,7 +163,14 @@ fn killed_commands_continue_or_go_back(cluster: &Cluster) -> Result<()> {
     for step in steps {
         kill_at(host, MOVE, step, "KILL")?;
     }
+    let by_colleague = |command: &str| host.exec(&format!("SHOAL_CONFIG=other shoal migrate {command}"));
+    assert_output(
+        &by_colleague("finish --force")?,
+        1,
+        &["has not finished moving shop"],
+    );
     migrate(host, MOVE)?.ok()?;
+    assert_output(&by_colleague("report")?, 0, &["the Swarm has no services"]);
     assert_eq!(placement(cluster, "shoal")?, before);
     assert!(kill_at(host, UNDO, "stopping the services", "INT")?.contains("the same command continues"));
     kill_at(host, UNDO, "starting the services", "KILL")?;
@@ -182,6 +199,16 @@ fn undo_follows_a_moved_volume_and_a_node_that_is_off_matters_only_with_data(
     wait_for_third("ready")?;
 
     cluster.ok("volume rm --force --node h3 shop_data && shoal volume move --to h3 shop_data")?;
+    host.sh("docker node update --label-add disk=slow h3")?;
+    assert_output(
+        &migrate(host, UNDO)?,
+        1,
+        &[
+            "nothing was changed",
+            "does not meet node.labels.disk != slow in Swarm",
+        ],
+    );
+    host.sh("docker node update --label-rm disk h3")?;
     third.sh("systemctl stop shoal-agent")?;
     host.wait_sh("Shoal to miss h3", TIMEOUT, "shoal node ls | grep 'h3.*down'")?;
     assert_output(

@@ -163,6 +163,7 @@ pub(super) async fn prepare(
         warn_about_duplicate_stack(&mut cluster, &loaded).await?;
     }
     let running = running_specs(&mut cluster, &converted.spec.services, &before).await?;
+    converted.check_live_directories(&running).map_err(usage_error)?;
     if !options.allow_unset {
         unset::check(&loaded, &converted.spec.services, &running)?;
         unset::check_configs(&loaded, &mut cluster).await?;

@@ -3,7 +3,6 @@
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 
-use super::read_all;
 use crate::migrate::engine::{Engine, encoded};
 use crate::migrate::record::{MoveRecord, SavedContainer};
 use crate::setup::for_all;
@@ -115,15 +114,4 @@ pub(in crate::migrate) async fn check_running(engine: &Engine, record: &MoveReco
         );
     }
     Ok(())
-}
-
-/// Returns whether Compose runs a container of the moved project again.
-pub(in crate::migrate) async fn runs_again(engine: &Engine, record: &MoveRecord) -> anyhow::Result<bool> {
-    let projects = read_all(engine).await?;
-    Ok(record
-        .names()
-        .into_iter()
-        .filter_map(|name| projects.get(name))
-        .flatten()
-        .any(super::ProjectContainer::is_running))
 }

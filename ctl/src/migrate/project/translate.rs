@@ -1,5 +1,6 @@
 //! Makes a group of a project's own files, and checks that they describe the containers that run.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::Context as _;
@@ -39,8 +40,14 @@ pub(in crate::migrate) async fn group(engine: &Engine, files: &LoadedStack) -> a
         match service.filter(|_| container.label("oneoff") != "True") {
             Some(service) => {
                 compare_mounts(container, service, &converted, &mut workload.findings);
+                compare_files(container, files, &mut workload.findings);
                 compare_settings(container, service, &mut workload.findings);
-                keep_image(engine, container, service).await?;
+                let image = engine
+                    .find(&format!("/images/{}/json", text(&container.0["Image"])))
+                    .await?
+                    .unwrap_or_default();
+                compare_environment(container, &image, service, &mut workload.findings);
+                keep_image(container, &image, service);
             }
             None if container.is_running() => workload.findings.block(format!(
                 "container {} runs no service of these files: add its file or --profile, or stop it",
@@ -152,28 +159,52 @@ fn compare_mounts(
     }
 }
 
-fn compare_settings(container: &ProjectContainer, service: &ServiceSpec, findings: &mut MoveFindings) {
-    let (name, config) = (&service.name, &container.0["Config"]);
-    let changed = service
-        .template
-        .container
-        .env
+fn compare_environment(
+    container: &ProjectContainer,
+    image: &Value,
+    service: &ServiceSpec,
+    findings: &mut MoveFindings,
+) {
+    let name = &service.name;
+    let of_files = service.template.container.env.iter().map(String::as_str);
+    let planned = items(&image["Config"]["Env"]).iter().map(text).chain(of_files);
+    let planned: BTreeMap<_, _> = planned
+        .map(|entry| entry.split_once('=').unwrap_or((entry, "")))
+        .collect();
+    for (variable, running) in items(&container.0["Config"]["Env"])
         .iter()
-        .filter(|entry| !items(&config["Env"]).iter().any(|running| running == *entry));
-    for (variable, value) in changed.map(|entry| entry.split_once('=').unwrap_or((entry, ""))) {
-        if !value.is_empty() {
-            findings.differs(format!(
+        .filter_map(|entry| text(entry).split_once('='))
+    {
+        match planned.get(variable).copied().unwrap_or_default() {
+            value if value == running => {}
+            "" => findings.block(format!(
+                "{name} would lose the value of {variable}: pass the file that sets it with -c or --env-file"
+            )),
+            _ => findings.differs(format!(
                 "{name} gets another value of {variable} than its container has"
-            ));
-        } else if items(&config["Env"])
-            .iter()
-            .any(|running| text(running).starts_with(&format!("{variable}=")))
+            )),
+        }
+    }
+}
+
+/// Notes the files that Compose read and that are missing, such as the override file that `-c` turns off.
+fn compare_files(container: &ProjectContainer, files: &LoadedStack, findings: &mut MoveFindings) {
+    for path in container.label("project.config_files").split_terminator(',') {
+        if files
+            .report
+            .sources
+            .names()
+            .all(|name| Path::new(name).file_name() != Path::new(path).file_name())
         {
-            findings.block(format!(
-                "{name} would lose the value of {variable}: set it in the environment, or pass --env-file"
+            findings.differs(format!(
+                "the project was started with {path}, whose settings are lost unless you pass it with -c"
             ));
         }
     }
+}
+
+fn compare_settings(container: &ProjectContainer, service: &ServiceSpec, findings: &mut MoveFindings) {
+    let (name, config) = (&service.name, &container.0["Config"]);
     let image = &service.template.container.image;
     if to_familiar(image) != to_familiar(text(&config["Image"])) {
         findings.differs(format!(
@@ -198,18 +229,10 @@ fn compare_settings(container: &ProjectContainer, service: &ServiceSpec, finding
 }
 
 /// Pins the image that the container runs, because its tag may have moved on.
-async fn keep_image(
-    engine: &Engine,
-    container: &ProjectContainer,
-    service: &mut ServiceSpec,
-) -> anyhow::Result<()> {
+fn keep_image(container: &ProjectContainer, image: &Value, service: &mut ServiceSpec) {
     let spec = &mut service.template.container;
     let familiar = to_familiar(&spec.image);
     if !spec.image.contains('@') && familiar == to_familiar(text(&container.0["Config"]["Image"])) {
-        let image = engine
-            .find(&format!("/images/{}/json", text(&container.0["Image"])))
-            .await?
-            .unwrap_or_default();
         let mut digests = items(&image["RepoDigests"])
             .iter()
             .filter_map(|reference| text(reference).split_once('@'));
@@ -217,7 +240,6 @@ async fn keep_image(
             .find(|(name, _)| *name == without_tag(&familiar))
             .map(|(_, digest)| digest.to_owned());
     }
-    Ok(())
 }
 
 fn save(container: &ProjectContainer) -> SavedContainer {

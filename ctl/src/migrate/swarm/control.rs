@@ -4,18 +4,18 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use data_encoding::BASE64URL;
+use data_encoding::{BASE64, BASE64URL};
 use http::Request;
 use serde_json::{Value, json};
 use shoal_proto::object::registry::registry_of;
 use shoal_proto::spec::container::DEFAULT_STOP_GRACE_MS;
 
-use super::{PINS_LABEL, SwarmTask, name, read_nodes, to_host};
+use super::{MARKER_PREFIX, PINS_LABEL, SwarmTask, name, read_nodes, to_host};
 use crate::migrate::engine::{Engine, encoded, items, text};
-use crate::migrate::group;
 use crate::migrate::hosts::OriginHost;
 use crate::migrate::images::Credentials;
 use crate::migrate::record::{MoveRecord, SavedService};
+use crate::migrate::{group, list};
 use crate::setup::retry;
 
 /// The time for Swarm to act on a request.
@@ -39,6 +39,7 @@ pub(in crate::migrate) async fn stop(engine: &Engine, record: &MoveRecord) -> an
             name(&service)
         );
     }
+    mark_unfinished(engine, record).await?;
     for service in record.origin.services.values() {
         engine.delete(&format!("/services/{}", service.id)).await?;
     }
@@ -227,10 +228,67 @@ pub(in crate::migrate) async fn check_running(engine: &Engine, record: &MoveReco
                 .unwrap_or_default()
         };
         let (running, desired) = (count("RunningTasks"), count("DesiredTasks").max(1));
-        ensure!(
-            running >= desired,
-            "{wanted} runs {running} of {desired} tasks: see `docker service ps --no-trunc {wanted}`"
-        );
+        if running < desired {
+            let tasks = tasks_of(engine, wanted).await?;
+            let newest = tasks
+                .iter()
+                .filter(|task| task.state() != "running")
+                .max_by_key(|task| (task.status["Err"].is_string(), task.created_at));
+            let state = newest.map_or_else(|| "new".to_owned(), SwarmTask::describe);
+            bail!(
+                "{wanted} runs {running} of {desired} tasks ({state}): see `docker service ps --no-trunc {wanted}`"
+            );
+        }
     }
     Ok(())
+}
+
+/// Notes in the Swarm that the group may be running nowhere.
+pub(in crate::migrate) async fn mark_unfinished(engine: &Engine, record: &MoveRecord) -> anyhow::Result<()> {
+    let name = format!("{MARKER_PREFIX}{}", record.id);
+    if !record.is_project() && engine.find(&format!("/configs/{name}")).await?.is_none() {
+        engine
+            .post(
+                "/configs/create",
+                &json!({"Name": name, "Data": BASE64.encode(list(record.names()).as_bytes())}),
+            )
+            .await?;
+    }
+    Ok(())
+}
+
+pub(in crate::migrate) async fn unmark(engine: &Engine, record: &MoveRecord) -> anyhow::Result<()> {
+    match record.is_project() {
+        true => Ok(()),
+        false => {
+            engine
+                .delete(&format!("/configs/{MARKER_PREFIX}{}", record.id))
+                .await
+        }
+    }
+}
+
+/// Returns a problem for each unfinished move that is not one of `records`.
+pub(in crate::migrate) async fn unfinished_elsewhere(
+    engine: &Engine,
+    records: &[MoveRecord],
+) -> anyhow::Result<Vec<String>> {
+    let problem = |config: &Value| {
+        name(config)
+            .strip_prefix(MARKER_PREFIX)
+            .filter(|id| records.iter().all(|record| record.id != *id))?;
+        let names = BASE64.decode(text(&config["Spec"]["Data"]).as_bytes()).ok()?;
+        Some(format!(
+            "another user or machine has not finished moving {}: continue there, or if its record is lost, deploy from your \
+             files and run `docker config rm {}`",
+            String::from_utf8_lossy(&names),
+            name(config)
+        ))
+    };
+    Ok(engine
+        .get::<Vec<Value>>("/configs")
+        .await?
+        .iter()
+        .filter_map(problem)
+        .collect())
 }

@@ -99,10 +99,10 @@ pub(super) fn locate_data(swarm: &Swarm, service: &Value, spec: &ServiceSpec, wo
             by_slot.insert(task.slot, (is_running, host.name));
         }
     }
-    if by_slot.values().any(|(is_running, _)| *is_running) {
+    let replicas = spec.settings.mode.scale().unwrap_or_default().max(1) as usize;
+    if by_slot.values().filter(|(is_running, _)| *is_running).count() >= replicas {
         by_slot.retain(|_, (is_running, _)| *is_running);
     }
-    let replicas = spec.settings.mode.scale().unwrap_or_default().max(1) as usize;
     let hosts: Vec<String> = by_slot
         .values()
         .map(|(_, host)| host.clone())

@@ -12,7 +12,7 @@ services:
     secrets: [key]
     volumes: ["data:/data"]
     networks: [back]
-    deploy: {endpoint_mode: dnsrr}
+    deploy: {endpoint_mode: dnsrr, placement: {constraints: [node.labels.disk != slow]}}
   shard:
     image: shoal/idle:1
     volumes: ["shard:/data"]
