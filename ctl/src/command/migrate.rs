@@ -58,7 +58,7 @@ enum MigrateCommand {
         #[arg(short, long, value_name = "DIR", default_value = ".", value_hint = ValueHint::DirPath)]
         output: PathBuf,
         /// Stacks or Compose projects; by default all
-        #[arg(value_name = "NAME")]
+        #[arg(id = "workloads", value_name = "NAME")]
         names: Vec<String>,
     },
     /// Move stacks, loose services or a Compose project to Shoal
@@ -81,7 +81,7 @@ enum MigrateCommand {
         #[arg(long)]
         with_registry_auth: bool,
         /// The names that were moved together
-        #[arg(required = true, value_name = "NAME")]
+        #[arg(required = true, id = "workloads", value_name = "NAME")]
         names: Vec<String>,
     },
     /// Make the hosts leave the Swarm, and give up the way back
@@ -102,7 +102,7 @@ enum MigrateCommand {
 #[command(mut_arg("build", |arg| arg.hide(true)))]
 struct SelectionArgs {
     /// Swarm's stacks and loose services, or with -c the Compose project
-    #[arg(value_name = "NAME")]
+    #[arg(id = "workloads", value_name = "NAME")]
     names: Vec<String>,
     /// Use this workstation's credentials for the images' registries; a move sends them to the cluster
     #[arg(long)]

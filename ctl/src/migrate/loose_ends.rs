@@ -43,7 +43,8 @@ pub(super) async fn of_move(engine: &Engine, record: &MoveRecord) -> anyhow::Res
     } else {
         None
     };
-    Ok(stop_command.map(|command| format!(
-        "{} runs {names} again after the move, so two systems may write to the same data: keep Shoal's with `{command}`, or \
-         go back with `{}`", record.origin_name(), record.command(engine, "undo"))))
+    let origin = record.origin_name();
+    Ok(stop_command.map(|command| {
+    format!("{origin} runs {names} again, so two systems may write to the same data: keep Shoal's with `{command}`")
+}))
 }

@@ -213,6 +213,15 @@ impl Migration {
             return project::control::check_restorable(&self.engine, record).await;
         }
         let swarm = Swarm::read(&self.engine).await?;
+        // Such a service is not pinned, and may run on a stale copy of its volume.
+        if let Some(name) = swarm
+            .services
+            .iter()
+            .map(swarm::name)
+            .find(|name| record.origin.services.contains_key(*name))
+        {
+            bail!("{name} was deployed on Swarm again: run `docker service rm {name}` first");
+        }
         let nodes = self.cluster.nodes(Vec::new()).await?;
         for (name, hosts) in record.workloads.iter().flat_map(|workload| &workload.data_hosts) {
             let spec = &record.origin.services[name].spec;

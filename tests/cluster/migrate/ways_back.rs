@@ -111,6 +111,11 @@ fn own_and_exported_files_replace_no_task(cluster: &Cluster) -> Result<()> {
             &["keep Shoal's with `docker service rm shop_db`"],
         );
     }
+    assert_output(
+        &migrate(host, UNDO)?,
+        1,
+        &["nothing was changed", "deployed on Swarm again"],
+    );
     host.sh("docker service rm shop_db")?;
     let plan = host.sh(&format!(
         "export {VARIABLES}; shoal {DEPLOY} --dry-run && shoal {DEPLOY}"

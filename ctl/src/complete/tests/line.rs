@@ -62,6 +62,7 @@ const FREE_FORM_ARGS: &[&str] = &[
     "reserve_memory",
     "revision",
     "revision_history_limit",
+    "secret_files",
     "since",
     "source",
     "subnet",
@@ -75,6 +76,7 @@ const FREE_FORM_ARGS: &[&str] = &[
     "username",
     "valid",
     "words",
+    "workloads",
 ];
 
 /// Returns the candidates for a command line, without their descriptions.

@@ -65,8 +65,13 @@ impl LeavingHost {
     }
 
     pub(super) async fn leave(&self) -> anyhow::Result<()> {
+        let leaving = if self.swarm_node.is_empty() {
+            ""
+        } else {
+            "leaving the Swarm, "
+        };
         step(&format!(
-            "{}: removing Swarm's state and networks, and enabling live-restore",
+            "{}: {leaving}removing leftover networks and enabling live-restore",
             self.name
         ));
         let output =
