@@ -69,6 +69,8 @@ pub struct AcmeChallenge {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcmeFailure {
     pub count: u32,
+    /// The attempts that counted against the limits of the CA. Only these lengthen the backoff.
+    pub charged: u32,
     pub since: Timestamp,
     pub retry_at: Timestamp,
     pub cause: AcmeFailureCause,
