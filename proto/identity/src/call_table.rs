@@ -164,7 +164,7 @@ pub const ACCESS_RULES: &[AccessRule] = &[
     operators("/shoal.v1.Control/LogoutRegistry", Admin, "registry logout"),
     operators("/shoal.v1.Control/UpdateIngress", Admin, "ingress update"),
     operators("/shoal.v1.Control/AddCertificate", Admin, "cert add"),
-    operators("/shoal.v1.Control/RenewCertificate", Admin, "cert renew"),
+    operators("/shoal.v1.Control/OrderCertificate", Admin, "cert renew"),
     operators("/shoal.v1.Control/RemoveCertificate", Admin, "cert rm"),
     operators("/shoal.v1.Control/MeasureTasks", Viewer, "top"),
     operators("/shoal.v1.Control/MoveVolumes", Admin, "volume move"),

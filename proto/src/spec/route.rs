@@ -75,6 +75,12 @@ impl Route {
         (&self.host, &self.path)
     }
 
+    pub fn is_protected_by(&self, secret: &str) -> bool {
+        self.basic_auth
+            .as_ref()
+            .is_some_and(|name| name.eq_ignore_ascii_case(secret))
+    }
+
     fn validate(&self) -> Result<(), RouteError> {
         if parse_host(&self.host)? != self.host {
             return Err(RouteError::Host(
