@@ -25,7 +25,6 @@ mod first_request;
 mod flags;
 mod guide;
 mod history;
-mod https;
 mod images;
 mod ingress;
 mod install;

@@ -4,7 +4,6 @@
 mod balance;
 mod chains;
 pub(super) mod diff;
-mod proxy;
 pub mod ruleset;
 mod zones;
 

@@ -103,7 +103,6 @@ pub(crate) fn published_service(
         ports: ports.collect(),
         preview: None,
         stack: None,
-        routes: Vec::new(),
     }
 }
 

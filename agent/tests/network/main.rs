@@ -12,7 +12,6 @@ mod features;
 mod firewall;
 mod fixture;
 mod hosts;
-mod ingress;
 mod netns;
 mod packets;
 mod reconciler;

@@ -22,7 +22,6 @@ mod port;
 mod pull;
 mod reference;
 mod release;
-mod route;
 mod security;
 mod service;
 

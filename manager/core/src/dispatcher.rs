@@ -21,7 +21,6 @@ pub mod assignment;
 pub mod change_set;
 pub mod content;
 pub mod diff;
-pub mod ingress;
 pub mod liveness;
 pub mod unknown_containers;
 pub mod view;

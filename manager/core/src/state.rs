@@ -40,7 +40,6 @@ mod encode;
 mod event;
 mod idempotency;
 mod index;
-mod ingress;
 pub mod limit;
 mod merge;
 mod object;

@@ -20,7 +20,6 @@ mod engine;
 mod field;
 mod generic;
 mod health;
-mod ingress;
 mod mount;
 mod network;
 mod node;

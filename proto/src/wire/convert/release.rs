@@ -11,8 +11,7 @@ use super::checks::{duration, if_set};
 use super::field::Convert;
 use crate::net::view::Preview;
 use crate::object::release::{
-    ErrorRateLimit, Release, ReleaseAction, ReleaseCheck, ReleasePhase, ReleasePolicy, ReleaseStep, Strategy,
-    TaskRole,
+    Release, ReleaseAction, ReleaseCheck, ReleasePhase, ReleasePolicy, ReleaseStep, Strategy, TaskRole,
 };
 use crate::wire;
 
@@ -24,8 +23,7 @@ enums! {
 }
 
 messages! {
-    ReleasePolicy = ReleasePolicy { strategy, steps, check, keep_old_ms where duration, error_rate };
-    ErrorRateLimit = ErrorRateLimit { max_ppm, min_requests or(Self::DEFAULT_MIN_REQUESTS) };
+    ReleasePolicy = ReleasePolicy { strategy, steps, check, keep_old_ms where duration };
     ReleaseStep = ReleaseStep { weight, pause_ms where if_set(duration) };
     ReleaseCheck = ReleaseCheck { command, image, interval_ms where duration, timeout_ms where duration };
     Release = Release {

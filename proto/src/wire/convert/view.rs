@@ -137,7 +137,6 @@ impl From<(&ServiceId, &ViewService)> for wire::ServiceSeen {
             ports: service.ports.to_wire(),
             preview: service.preview.to_wire(),
             stack: service.stack.to_wire(),
-            routes: service.routes.to_wire(),
         }
     }
 }
@@ -155,7 +154,6 @@ impl TryFrom<wire::ServiceSeen> for (ServiceId, ViewService) {
             ports: Convert::from_wire(service.ports, "ports")?,
             preview: Convert::from_wire(service.preview, "preview")?,
             stack: Convert::from_wire(service.stack, "stack")?,
-            routes: Convert::from_wire(service.routes, "routes")?,
         };
         Ok((key, value))
     }

@@ -169,8 +169,9 @@ fn update_service(
         .service(id)
         .filter(|service| builder.includes_service(service));
     let service = stored.map(|service| builder.service(service));
-    let publishes =
-        |service: Option<&shoal_proto::net::view::ViewService>| service.map(|service| service.is_exposed());
+    let publishes = |service: Option<&shoal_proto::net::view::ViewService>| {
+        service.map(|service| !service.ports.is_empty())
+    };
     // `None` means that the service is not in the view.
     let (before, after) = (publishes(view.services.get(&id)), publishes(service.as_ref()));
     if before != after {

@@ -1,8 +1,0 @@
-//! Runs the real proxy on loopback, between test clients, a fake agent and fake tasks.
-#![cfg(test)]
-
-mod access;
-mod lifecycle;
-mod protocols;
-mod rig;
-mod task;
