@@ -60,10 +60,11 @@ install_file() {
 }
 
 install_files() {
-  for program in shoal shoal-agent shoal-manager; do
+  for program in shoal shoal-agent shoal-ingress shoal-manager; do
     [ "$program" = shoal-manager ] && [ "$manager" = no ] && continue
     install_file "$here/bin/$program" "/usr/local/bin/$program" 755
   done
+  sh "$here/create-user.sh"
   for script in mount-secrets check-host.sh install-engine.sh prepare-host.sh purge.sh uninstall.sh; do
     install_file "$here/$script" "/usr/local/lib/shoal/$script" 755
   done
@@ -76,8 +77,9 @@ install_files() {
   install_file "$here/completion/shoal.zsh" /usr/local/share/zsh/site-functions/_shoal 644
   install_file "$here/completion/shoal.fish" /etc/fish/completions/shoal.fish 644
   mkdir -p /etc/systemd/system
-  # The operator enables the backup timer, after choosing a key.
-  for unit in $(units) $([ "$manager" = no ] || echo shoal-backup.service shoal-backup.timer); do
+  # The operator enables the backup timer, after choosing a key. The agent starts the ingress proxy.
+  for unit in $(units) shoal-ingress.socket shoal-ingress.service \
+    $([ "$manager" = no ] || echo shoal-backup.service shoal-backup.timer); do
     install_file "$here/systemd/$unit" "/etc/systemd/system/$unit" 644
   done
   mkdir -p -m 755 /etc/shoal

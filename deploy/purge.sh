@@ -1,6 +1,7 @@
 #!/bin/sh
-# Deletes Shoal's state from this host: its data, the tasks' containers and networks, its firewall rules and routes, and
-# the secrets tmpfs. Volumes stay. It runs after the daemons are removed, for `uninstall.sh --purge` and `dpkg --purge`.
+# Deletes Shoal's state from this host: its data, the tasks' containers and networks, its firewall rules and routes, the
+# secrets tmpfs and the proxy's user. Volumes stay. It runs after the daemons are removed,
+# for `uninstall.sh --purge` and `dpkg --purge`.
 set -eu
 info() { echo "shoal: $*"; }
 warn() { echo "shoal: warning: $*" >&2; }
@@ -73,10 +74,13 @@ fi
 remove_firewall_rules
 secrets=/run/shoal/secrets
 [ "$(stat -c %m "$secrets" 2>/dev/null)" != "$secrets" ] || umount "$secrets"
-for folder in /var/lib/shoal /etc/shoal /run/shoal; do
+for folder in /var/lib/shoal /etc/shoal /run/shoal /run/shoal-ingress; do
   [ -d "$folder" ] || continue
   find "$folder" -mindepth 1 ! -type d -delete
   # Mount points cannot be removed. They stay, empty.
   find "$folder" -depth -type d -exec rmdir {} + 2>/dev/null || true
 done
+if grep -q '^shoal-ingress:' /etc/passwd; then
+  userdel shoal-ingress || warn "the user shoal-ingress remains; remove it with: userdel shoal-ingress"
+fi
 info "state removed"

@@ -48,7 +48,8 @@ stop_daemon() {
   done
 }
 
-for unit in shoal-backup.timer shoal-backup.service shoal-agent.service shoal-manager.service shoal-secrets.service; do
+for unit in shoal-backup.timer shoal-backup.service shoal-agent.service shoal-ingress.socket shoal-ingress.service \
+  shoal-manager.service shoal-secrets.service; do
   [ -e "/etc/systemd/system/$unit" ] || continue
   if [ -d /run/systemd/system ]; then
     systemctl disable --now "$unit" 2>/dev/null
@@ -56,10 +57,13 @@ for unit in shoal-backup.timer shoal-backup.service shoal-agent.service shoal-ma
   rm -f "/etc/systemd/system/$unit" "/etc/systemd/system/$unit.d/data-dir.conf"
   rmdir "/etc/systemd/system/$unit.d" 2>/dev/null || true
 done
+rm -rf /run/systemd/system/shoal-ingress.socket.d
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
 stop_daemon shoal-agent
+stop_daemon shoal-ingress
 stop_daemon shoal-manager
-rm -f /usr/local/bin/shoal /usr/local/bin/shoal-agent /usr/local/bin/shoal-manager
+rm -f /usr/local/bin/shoal /usr/local/bin/shoal-agent /usr/local/bin/shoal-ingress /usr/local/bin/shoal-manager
+rm -rf /run/shoal-ingress /run/shoal/secrets/ingress*
 rm -rf /usr/local/share/doc/shoal /usr/local/share/man/man[18]/shoal[.-]*
 for script in /usr/local/share/bash-completion/completions/shoal /usr/local/share/zsh/site-functions/_shoal \
   /etc/fish/completions/shoal.fish; do

@@ -21,14 +21,16 @@ mod wire {
 
     /// Messages that contain secrets. `src/wire/redact.rs` implements `Debug` for them instead of the
     /// generated code.
-    const REDACTED: [&str; 14] = [
+    const REDACTED: [&str; 16] = [
         "BackupChunk",
         "BlobChunk",
+        "CertificatePem",
         "CommandSpec",
         "ContentChunk",
         "IssueCertificateRequest",
         "JoinRequest",
         "JoinToken",
+        "PasswordFile",
         "Promote",
         "ReconnectRequest",
         "RegistryCredential",

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use shoal_daemon::watchdog::LoopPulse;
 use shoal_proto::id::TaskId;
+use shoal_proto::ingress::IngressUpdate;
 use tokio::sync::{mpsc, watch};
 
 use crate::channel::send_if_changed;
@@ -27,6 +28,7 @@ use crate::docker_socket::{DockerSockets, engine_socket, standalone_networks};
 use crate::engine::watcher::{self, EngineObservation};
 use crate::engine::{Engine, ListedContainer};
 use crate::handle::{AgentHandle, AgentProgress, ManagerCommand, Outbox, ShutdownProgress};
+use crate::ingress::NodeIngress;
 use crate::network::{Kernel, wireguard};
 use crate::reporter::EngineStatus;
 use crate::secrets::SecretFiles;
@@ -81,12 +83,12 @@ pub struct Agent {
     instance: Option<String>,
     mount_guard: MountGuard,
     network: NodeNetwork,
+    ingress: NodeIngress,
     executor: Executor,
     /// Deletes the networks and files that no task needs any more.
     sweeper: Sweeper,
     outbox: Arc<Outbox>,
     progress: watch::Sender<AgentProgress>,
-    applied_index: watch::Sender<u64>,
     commands: mpsc::UnboundedReceiver<ManagerCommand>,
     executor_events: mpsc::UnboundedReceiver<ExecutorEvent>,
     /// Passes the state to the background task that writes it to disk.
@@ -126,14 +128,16 @@ impl Agent {
         );
         let outbox = Arc::new(Outbox::default());
         let (progress, progress_rx) = watch::channel(AgentProgress::default());
-        let applied_index = watch::Sender::new(0);
+        let (applied_index_tx, applied_index) = watch::channel(0);
+        let ingress = NodeIngress::start(deps.files.secrets_dir(), applied_index_tx);
         let (saver, state) = watch::channel(Arc::new(saved.clone()));
         let handle = AgentHandle {
             commands: commands_tx,
             state,
             outbox: Arc::clone(&outbox),
             progress: progress_rx,
-            applied_index: applied_index.subscribe(),
+            applied_index,
+            ingress: ingress.handle(),
             probes: network.probes(),
             wireguard: network.wireguard_status(),
         };
@@ -158,7 +162,7 @@ impl Agent {
             executor,
             outbox,
             progress,
-            applied_index,
+            ingress,
             commands,
             executor_events,
             saver,
@@ -185,6 +189,7 @@ impl Agent {
                 Some(event) = self.executor_events.recv() => LoopInput::Executor(event),
                 Some(watch_event) = watch_events.recv() => LoopInput::Watcher(watch_event),
                 () = self.network.changed() => LoopInput::Tick,
+                Ok(()) = self.ingress.open_ports.changed() => LoopInput::Tick,
                 () = tokio::time::sleep(next_pass_in) => LoopInput::Tick,
             };
             self.handle_input(input);
@@ -231,6 +236,8 @@ impl Agent {
             }
             ManagerCommand::Remove(task) => assignments.mark_removed(task),
             ManagerCommand::Keep(task) => assignments.mark_kept(task),
+            ManagerCommand::Ingress(_) if self.leaving => {}
+            ManagerCommand::Ingress(update) => self.ingress.set_update(*update),
             ManagerCommand::Session(epoch) => {
                 self.epoch = epoch;
                 self.deps.node_info.epoch = epoch;
@@ -251,6 +258,7 @@ impl Agent {
                 assignments.networks.clear();
                 assignments.view = None;
                 self.leaving = true;
+                self.ingress.set_update(IngressUpdate::default());
                 self.sweeper.skip_grace_period();
             }
             ManagerCommand::HostShutdown(phase) => {
@@ -354,7 +362,8 @@ impl Agent {
         }
         let plan = reconcile(&mut self.local, &env);
         // Update the network first, so that traffic is diverted before a container is stopped.
-        self.network.update(&self.local);
+        let proxy_ports = *self.ingress.open_ports.borrow();
+        self.network.update(&self.local, proxy_ports);
         if self.leaving && self.local.containers.is_empty() {
             self.network.clear();
         }
@@ -412,14 +421,15 @@ impl Agent {
             metrics::gauge!(name).set(if engine_reachable { 1.0 } else { 0.0 });
         }
         let version = self.local.assignments.index;
-        // An assignment set counts as applied once the kernel has its networks. Pulls and stops do not
-        // delay the acknowledgement.
-        send_if_changed(&self.applied_index, self.network.applied(version.index));
+        // An assignment set counts as applied once the kernel has its networks and the proxy its tasks. Pulls and
+        // stops do not delay the acknowledgement. The index is read first, so that the services are no older.
+        let applied = self.network.applied(version.index);
+        self.ingress.apply(self.network.routed_services(), applied);
         let network = self.network.status();
         let containers = self.local.containers.len();
         let cleared =
             self.leaving && containers == 0 && self.local.records.is_empty() && self.sweeper.is_done();
-        let cleared = cleared && self.network.is_cleared();
+        let cleared = cleared && self.network.is_cleared() && self.ingress.is_cleared();
         let next = AgentProgress {
             accepted: version,
             containers,

@@ -4,11 +4,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use shoal_proto::id::TaskId;
+use shoal_proto::ingress::IngressUpdate;
 use shoal_proto::net::view::EndpointState;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 use crate::engine::ContainerState;
+use crate::ingress::IngressHandle;
 use crate::network::probe::Probes;
 use crate::network::wireguard;
 use crate::reporter::Reporter;
@@ -28,6 +30,8 @@ pub enum ManagerCommand {
     Remove(TaskId),
     /// Keeps a task that is not in the assignments.
     Keep(TaskId),
+    /// Replaces the settings and keys of the node's ingress proxy.
+    Ingress(Box<IngressUpdate>),
     /// Records the epoch of a new session.
     Session(u64),
     /// Removes all of the cluster's containers, networks and files from this node.
@@ -126,11 +130,12 @@ impl ShutdownProgress {
 pub struct AgentHandle {
     pub(crate) commands: mpsc::UnboundedSender<ManagerCommand>,
     pub(crate) state: watch::Receiver<Arc<PersistedState>>,
+    pub(crate) ingress: IngressHandle,
     /// Reports for the manager.
     pub outbox: Arc<Outbox>,
     /// The node's current progress.
     pub progress: watch::Receiver<AgentProgress>,
-    /// The Raft index of the newest assignment set for which the kernel's network is configured. It has its own
+    /// The Raft index of the newest assignment set that the kernel and the ingress proxy follow. It has its own
     /// channel, so that other progress does not wake the heartbeat thread.
     pub applied_index: watch::Receiver<u64>,
     /// Results of the reachability probes to other nodes.

@@ -8,6 +8,7 @@ pub mod daemon;
 pub mod docker_socket;
 pub mod engine;
 pub mod handle;
+mod ingress;
 pub mod network;
 pub mod reporter;
 pub mod secrets;

@@ -69,4 +69,5 @@ pub use host::{default_route, ipv6, port_owner};
 pub use kernel::Kernel;
 pub use model::{naming, repairs};
 pub use reconciler::NetworkReconciler;
+pub(crate) use reconciler::ports::bind_socket;
 pub use reconciler::ports::check_conflict as port_conflict;

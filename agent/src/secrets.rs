@@ -106,6 +106,11 @@ impl SecretFiles {
         })
     }
 
+    /// Returns the directory on the tmpfs.
+    pub(crate) fn secrets_dir(&self) -> &Path {
+        &self.secrets
+    }
+
     fn dir(&self, kind: FileKind, task: TaskId) -> PathBuf {
         let root = match kind {
             FileKind::Secret => &self.secrets,
@@ -208,7 +213,7 @@ fn task_dirs(root: &Path) -> Result<Vec<(TaskId, PathBuf)>, SecretsError> {
     let mut dirs = Vec::new();
     for entry in entries {
         let entry = entry.map_err(&to_error)?;
-        // Skip entries that are not named after a task id: the agent did not create them.
+        // Skip entries that are not named after a task id, such as the files of the ingress proxy.
         if let Some(task) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
             dirs.push((task, entry.path()));
         }

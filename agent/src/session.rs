@@ -306,6 +306,7 @@ async fn run_session(
         channel,
         epoch: None,
         pruning: None,
+        has_ingress_update: false,
     };
     let reason = stream.run(description.clone()).await;
     heartbeats.target.send_replace(None);

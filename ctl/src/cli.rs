@@ -6,6 +6,9 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use crate::client::{ContentKind, Freshness};
 use crate::command::cluster::ClusterCommand;
 use crate::command::content::ContentCommand;
+use crate::command::ingress::IngressCommand;
+use crate::command::ingress::cert::CertCommand;
+use crate::command::ingress::route::RouteCommand;
 use crate::command::network::NetworkCommand;
 use crate::command::node::NodeCommand;
 use crate::command::operator::OperatorCommand;
@@ -69,7 +72,7 @@ pub enum TopLevelCommand {
     /// Run a one-off task, stream its output and exit with its exit code
     #[command(after_help = run::HELP)]
     Run(Box<run::RunArgs>),
-    /// Explain the state of a task, service or node, and suggest fixes
+    /// Explain the state of a task, service, node or hostname, and suggest fixes
     #[command(after_help = why::HELP)]
     Why(why::WhyArgs),
     /// Show live and past cluster events
@@ -87,6 +90,15 @@ pub enum TopLevelCommand {
     /// Manage networks
     #[command(subcommand)]
     Network(NetworkCommand),
+    /// List the hostnames and paths at which services are served
+    #[command(subcommand)]
+    Route(RouteCommand),
+    /// Manage the HTTPS proxy that serves the routes: ports, nodes, ACME
+    #[command(subcommand)]
+    Ingress(IngressCommand),
+    /// Manage the TLS certificates of the routes
+    #[command(subcommand)]
+    Cert(CertCommand),
     /// Manage secrets
     #[command(subcommand)]
     Secret(ContentCommand),
@@ -179,6 +191,9 @@ impl Cli {
             TopLevelCommand::Rebalance(args) => rebalance::run(&session, args).await,
             TopLevelCommand::DockerApi(args) => docker_api::run(&session, args).await,
             TopLevelCommand::Network(command) => command.run(&session).await,
+            TopLevelCommand::Route(command) => command.run(&session).await,
+            TopLevelCommand::Ingress(command) => command.run(&session).await,
+            TopLevelCommand::Cert(command) => command.run(&session).await,
             TopLevelCommand::Secret(command) => command.run(&session, ContentKind::Secret).await,
             TopLevelCommand::Config(command) => command.run(&session, ContentKind::Config).await,
             TopLevelCommand::Volume(command) => command.run(&session).await,
@@ -211,6 +226,9 @@ impl TopLevelCommand {
                 | Self::Secret(ContentCommand::Ls(_) | ContentCommand::Inspect(_))
                 | Self::Config(ContentCommand::Ls(_) | ContentCommand::Inspect(_))
                 | Self::Volume(VolumeCommand::Ls(_) | VolumeCommand::Inspect(_))
+                | Self::Route(RouteCommand::Ls(_))
+                | Self::Ingress(IngressCommand::Status(_))
+                | Self::Cert(CertCommand::Ls(_))
                 | Self::Why(_)
                 | Self::Operator(OperatorCommand::Ls(_))
                 | Self::Audit(_)

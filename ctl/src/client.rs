@@ -24,6 +24,7 @@ mod docker_api;
 mod events;
 pub(crate) mod exec;
 mod image;
+pub(crate) mod ingress;
 mod keys;
 mod names;
 mod node;

@@ -18,6 +18,7 @@ pub mod events;
 pub mod exec;
 mod hosts;
 mod images;
+pub mod ingress;
 mod log_filter;
 pub mod migrate;
 pub mod network;

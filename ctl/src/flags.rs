@@ -16,6 +16,7 @@ mod network;
 mod placement;
 mod policy;
 mod release;
+mod route;
 #[cfg(test)]
 mod tests;
 
@@ -151,6 +152,7 @@ fn all_flags() -> impl Iterator<Item = Flag> {
         health::FLAGS,
         mounts::FLAGS,
         network::FLAGS,
+        route::FLAGS,
         placement::FLAGS,
         generic_resources::FLAGS,
         policy::FLAGS,

@@ -18,6 +18,7 @@ use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 use shoal_proto::object::{Actor, Meta};
 use shoal_proto::spec::dependency::Dependency;
 use shoal_proto::spec::generic::{GenericResources, ResourceAmount};
+use shoal_proto::spec::route::Route;
 
 use crate::client::{ContentRow, NetworkRow, NodeRow, ServiceDetail, StackRevisionDetail};
 use crate::content_template::TEMPLATE_DRIVER;
@@ -162,7 +163,19 @@ pub fn stack(detail: &StackRevisionDetail) -> Value {
 fn service_spec(name: &str, task: &TaskTemplate, settings: &ServiceSettings) -> Value {
     let mut spec = docker::service_spec(name, settings, task);
     spec["ReleaseConfig"] = json!(settings.release.as_deref().map(release::policy));
+    spec["Routes"] = settings.routes.iter().map(route).collect();
     spec
+}
+
+fn route(route: &Route) -> Value {
+    json!({
+        "Host": route.host,
+        "Path": route.path,
+        "Port": route.port,
+        "HTTPS": !route.plain_http,
+        "BasicAuth": route.basic_auth,
+        "Allow": route.allow,
+    })
 }
 
 /// Converts the generic resources that a node advertises or a task holds to Docker's format, with one entry

@@ -1,6 +1,8 @@
 //! Parses and formats the values that operators type, such as durations, sizes, ports and policy names. Flags
 //! and Compose files share these parsers.
 
+pub(crate) mod route;
+
 use std::fmt::Write as _;
 use std::ops::RangeInclusive;
 

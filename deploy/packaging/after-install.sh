@@ -8,10 +8,10 @@ marker=/var/lib/shoal/.units-enabled
 
 # The files of a tarball would hide those of this package. Its daemons keep running, and its data stays.
 replace_tarball() {
-  rm -rf /usr/local/bin/shoal /usr/local/bin/shoal-agent /usr/local/bin/shoal-manager /usr/local/lib/shoal \
+  rm -rf /usr/local/bin/shoal /usr/local/bin/shoal-agent /usr/local/bin/shoal-ingress /usr/local/bin/shoal-manager \
     /usr/local/share/doc/shoal /usr/local/share/man/man[18]/shoal[.-]* /usr/local/share/bash-completion/completions/shoal \
-    /usr/local/share/zsh/site-functions/_shoal /etc/fish/completions/shoal.fish
-  for unit in $units shoal-backup.service shoal-backup.timer; do
+    /usr/local/share/zsh/site-functions/_shoal /etc/fish/completions/shoal.fish /usr/local/lib/shoal
+  for unit in $units shoal-backup.service shoal-backup.timer shoal-ingress.socket shoal-ingress.service; do
     [ -f "/etc/systemd/system/$unit" ] && [ ! -L "/etc/systemd/system/$unit" ] || continue
     state=$(systemctl is-enabled "$unit" || true)
     rm "/etc/systemd/system/$unit"
@@ -31,6 +31,7 @@ start_units() {
 
 mkdir -p -m 755 /etc/shoal
 mkdir -p -m 700 /var/lib/shoal
+/usr/lib/shoal/create-user.sh
 command -v systemctl >/dev/null 2>&1 || exit 0
 [ ! -e /usr/local/lib/shoal/uninstall.sh ] || replace_tarball
 is_first=no

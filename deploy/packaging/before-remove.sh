@@ -8,4 +8,9 @@ rm -f /var/lib/shoal/.units-enabled
 command -v systemctl >/dev/null 2>&1 || exit 0
 set -- shoal-backup.timer shoal-agent.service shoal-manager.service shoal-secrets.service
 systemctl disable --quiet --no-reload "$@" || true
-[ ! -d /run/systemd/system ] || systemctl stop "$@"
+[ -d /run/systemd/system ] || exit 0
+systemctl stop "$@"
+# After the agent, which would start the proxy again. A draining worker outlives its unit, so it is killed.
+systemctl stop shoal-ingress.socket shoal-ingress.service
+systemctl kill --signal=KILL shoal-ingress.service 2>/dev/null || true
+rm -rf /run/systemd/system/shoal-ingress.socket.d /run/shoal-ingress /run/shoal/secrets/ingress*

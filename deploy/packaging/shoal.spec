@@ -14,7 +14,8 @@ Requires: nftables, iproute
 Shoal deploys Compose files to a cluster of hosts that run a plain Docker
 Engine, with the concepts and commands of Docker Swarm mode.
 
-This package holds the manager, the node agent and the command-line client.
+This package holds the manager, the node agent, the ingress proxy and the
+command-line client.
 
 %install
 cp -a %{source_dir}/root/. %{buildroot}

@@ -22,6 +22,7 @@ mod bulk;
 mod content;
 mod handshake;
 mod inbox;
+mod ingress;
 mod pipe;
 mod reports;
 mod service;
@@ -42,6 +43,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::assignments::credential;
 use self::bulk::BulkConnections;
+use self::ingress::Proxies;
 pub(crate) use self::pipe::Pipe;
 use self::pipe::{LOG_PIPES_MAX, PIPES_MAX};
 use self::reports::ReportQueue;
@@ -53,6 +55,7 @@ use crate::rpc::ConcurrencyLimit;
 pub(crate) struct Dispatcher {
     store: Store,
     pub(crate) sessions: Sessions,
+    pub(crate) ingress: Proxies,
     reports: ReportQueue,
     bulk: BulkConnections,
     pipes: ConcurrencyLimit,
@@ -65,6 +68,7 @@ impl Dispatcher {
     pub(crate) fn start(store: Store, stop: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             sessions: Sessions::default(),
+            ingress: Proxies::new(store.leader.clone()),
             reports: ReportQueue::start(store.raft.clone(), store.leader.clone(), stop.clone()),
             bulk: BulkConnections::default(),
             pipes: ConcurrencyLimit::new(PIPES_MAX, "streams to nodes"),

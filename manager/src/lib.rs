@@ -7,12 +7,14 @@ mod commit;
 mod controllers;
 pub mod daemon;
 mod dispatcher;
+mod http_client;
 pub mod leader;
 mod names;
 pub mod peers;
 pub mod raft;
 mod rpc;
 pub mod state_machine;
+mod x509;
 
 #[cfg(test)]
 mod tests;

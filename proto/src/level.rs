@@ -53,6 +53,7 @@ const fn added(level: u32, owner: &'static str, member: &'static str, feature: &
 }
 
 const RELEASES: &str = "a canary or blue-green strategy";
+const INGRESS: &str = "the ingress proxy";
 
 /// Every addition to a stored type. The names are the serialized ones, which differ from the Rust names where
 /// a type has `#[serde(rename)]`.
@@ -134,6 +135,16 @@ pub const ADDITIONS: &[Addition] = &[
         "docker_write",
         "a spec as written through the Docker API",
     ),
+    added(3, "GrantKind", "Host", "a `host` grant"),
+    added(3, "Kind", "Certificate", INGRESS),
+    added(3, "Kind", "Ingress", INGRESS),
+    added(3, "Object", "Certificate", INGRESS),
+    added(3, "Object", "Ingress", INGRESS),
+    added(3, "ObjectKey", "Certificate", INGRESS),
+    added(3, "ObjectKey", "Ingress", INGRESS),
+    added(3, "ReleasePolicy", "error_rate", "a release's error rate"),
+    added(3, "ServiceSettings", "routes", "a route"),
+    added(3, "ViewService", "routes", "a route"),
 ];
 
 /// Returns a peer's level from the value that it `announced`, which is zero if it announced none.

@@ -3,10 +3,12 @@
 pub mod backup;
 pub mod digest;
 pub mod id;
+pub mod ingress;
 pub mod level;
 pub mod limits;
 pub mod net;
 pub mod object;
+pub mod sensitive;
 pub mod spec;
 pub mod suggest;
 pub mod time;

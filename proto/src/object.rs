@@ -9,17 +9,20 @@
 //! | workloads | `stack`, `service`, `job`, `task`, `container_id` |
 //! | rollouts | `update` (rolling), `release` (canary and blue-green) |
 //! | resources that tasks use | `network`, `volume`, `registry`, `secret`, `config` |
+//! | the ingress proxy | `ingress`, `certificate` |
 //! | versioning of secrets and configs | `content` |
 //! | access control | `operator`, `grant`, `audit` |
 //! | status for operators | `reason` (stored), `health` (derived) |
 
 pub mod audit;
+pub mod certificate;
 pub mod cluster;
 pub mod config;
 pub mod container_id;
 pub mod content;
 pub mod grant;
 pub mod health;
+pub mod ingress;
 pub mod job;
 pub mod network;
 pub mod node;
@@ -98,6 +101,9 @@ pub enum ObjectKind {
     Stack,
     Registry,
     Operator,
+    /// The singleton with the settings of the ingress proxy.
+    Ingress,
+    Certificate,
 }
 
 impl std::fmt::Display for ObjectKind {
@@ -116,6 +122,8 @@ impl std::fmt::Display for ObjectKind {
             Self::Stack => "stack",
             Self::Registry => "registry",
             Self::Operator => "operator",
+            Self::Ingress => "ingress",
+            Self::Certificate => "certificate",
         })
     }
 }

@@ -6,6 +6,7 @@
 //! | the names of plain options in Compose files, flags and JSON | `option` |
 //! | commands in a running container | `command`, `hook` |
 //! | scheduling | `constraint`, `resources`, `generic` (GPUs, licences), `dependency` |
+//! | hostnames and paths of the ingress proxy | `route` |
 //! | placeholders such as `{{.Node.Hostname}}` | `placeholder` |
 //! | templates that differ without effect | `spelling` |
 //! | validation when a spec is written | `validate`, `release` (canary and blue-green policies) |
@@ -22,5 +23,6 @@ pub mod option;
 pub mod placeholder;
 pub mod release;
 pub mod resources;
+pub mod route;
 pub mod spelling;
 pub mod validate;

@@ -7,12 +7,13 @@
 //! - `orchestrator` is the common interface to the two orchestrators.
 //! - `containers` observes the results through the Docker Engines.
 //! - `baseline` measures the Engines alone, as a lower bound.
-//! - `paths`, `releases`, `setup`, `migrate` and `backup` are separate benchmarks, run as subcommands.
+//! - `paths`, `https`, `releases`, `setup`, `migrate` and `backup` are separate benchmarks, run as subcommands.
 
 mod backup;
 mod baseline;
 mod commands;
 mod containers;
+mod https;
 mod migrate;
 mod orchestrator;
 mod paths;
@@ -53,6 +54,8 @@ struct Arguments {
 enum Benchmark {
     /// Measure throughput and request rate on every network path from a client to a task
     Paths(paths::PathsArguments),
+    /// Measure the ingress proxy with TLS, beside Traefik, Caddy and nginx; needs no test bed
+    Https(https::HttpsArguments),
     /// Measure the weights and the switches of canary and blue-green releases
     Releases,
     /// Measure the time from three hosts with an Engine to a stack that they serve
@@ -67,9 +70,12 @@ enum Benchmark {
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    package::pack_release()?;
+    if !matches!(arguments.benchmark, Some(Benchmark::Https(_))) {
+        package::pack_release()?;
+    }
     match &arguments.benchmark {
         Some(Benchmark::Paths(paths)) => paths::measure(paths),
+        Some(Benchmark::Https(https)) => https::measure(https),
         Some(Benchmark::Releases) => releases::measure(),
         Some(Benchmark::Setup) => setup::measure(),
         Some(Benchmark::Migrate) => migrate::measure(),

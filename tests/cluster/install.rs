@@ -52,6 +52,9 @@ fn install_and_uninstall_are_repeatable_and_leave_containers_alone() -> Result<(
     for script in COMPLETIONS {
         host.sh(&format!("grep 'shoal __complete' {script}"))?;
     }
+    host.sh("id shoal-ingress && test -x /usr/local/bin/shoal-ingress")?;
+    host.sh("systemctl is-enabled shoal-ingress.socket | grep -x static")?;
+    host.sh("! systemctl is-active shoal-ingress.socket shoal-ingress.service")?;
     for unit in ["shoal-manager", "shoal-agent", "shoal-secrets"] {
         host.sh(&format!("systemctl is-enabled {unit}"))?;
     }
@@ -77,6 +80,7 @@ fn install_and_uninstall_are_repeatable_and_leave_containers_alone() -> Result<(
     // Uninstall twice.
     host.sh("/usr/local/lib/shoal/uninstall.sh")?;
     host.sh("test ! -e /usr/local/bin/shoal && test -d /var/lib/shoal")?;
+    host.sh("! ls /usr/local/bin/shoal* && ! ls /etc/systemd/system/shoal-ingress.*")?;
     for script in COMPLETIONS {
         host.sh(&format!("test ! -e {script}"))?;
     }

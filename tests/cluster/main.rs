@@ -25,6 +25,7 @@ mod first_request;
 mod flags;
 mod guide;
 mod history;
+mod https;
 mod images;
 mod ingress;
 mod install;

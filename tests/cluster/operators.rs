@@ -34,7 +34,7 @@ fn cluster() -> Result<Cluster> {
 }
 
 /// Adds an operator and creates its context.
-fn add_operator(cluster: &Cluster, name: &str, flags: &str) -> Result<()> {
+pub(crate) fn add_operator(cluster: &Cluster, name: &str, flags: &str) -> Result<()> {
     let token = cluster.ok(&format!("operator add {name} {flags} --quiet"))?;
     let manager = cluster.bed.host(1).address();
     run_as(
@@ -47,7 +47,7 @@ fn add_operator(cluster: &Cluster, name: &str, flags: &str) -> Result<()> {
 }
 
 /// Runs a shell command with an operator's context.
-fn run_as(cluster: &Cluster, name: &str, line: &str) -> Result<Output> {
+pub(crate) fn run_as(cluster: &Cluster, name: &str, line: &str) -> Result<Output> {
     let script = format!("export SHOAL_CONFIG=/root/contexts/{name}; {line}");
     cluster.bed.host(1).exec_with_timeout(TIMEOUT, &script)
 }

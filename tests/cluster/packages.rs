@@ -132,6 +132,8 @@ fn rpm_installs_upgrades_and_erases() -> Result<()> {
     for file in [
         "man1/shoal-stack-deploy.1.gz",
         "man8/shoal-agent.8.gz",
+        "man8/shoal-ingress.8.gz",
+        "shoal-ingress.socket",
         "THIRD-PARTY-NOTICES.gz",
         "completions/shoal",
     ] {

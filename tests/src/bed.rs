@@ -25,6 +25,7 @@ mod switch;
 pub mod vm;
 
 use std::path::PathBuf;
+use std::process::{Command, Stdio};
 use std::sync::Once;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -33,6 +34,8 @@ pub use host::{ENGINE_28_API_MINOR, EXEC_TIMEOUT, Host};
 pub use layout::{Layout, MAX_HOSTS};
 pub use rootfs::Engine;
 pub use run::{BedError, Output, Result, run, run_checked, wait_for};
+
+use crate::loopback::Process;
 
 /// Whether the Engines keep containers running while they restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -247,6 +250,17 @@ impl Bed {
             "timeout",
             &["-k", "2", "120", "nsenter", &net, "/bin/sh", "-c", command],
         )
+    }
+
+    /// Like [`Bed::at_switch`], but does not wait. The command runs until the result is dropped.
+    pub fn spawn_at_switch(&self, command: &str) -> Result<Process> {
+        let mut nsenter = Command::new("nsenter");
+        nsenter.arg(format!("--net=/run/netns/{}", self.layout.switch()));
+        nsenter.args(["/bin/sh", "-c", command]).stdin(Stdio::null());
+        Process::spawn(&mut nsenter).map_err(|source| BedError::NotStarted {
+            command: command.to_owned(),
+            source,
+        })
     }
 
     /// Powers all hosts off and removes the namespaces and cgroups. The disks are kept.

@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 
 pub mod bed;
+pub mod certificate;
 pub mod cluster;
 pub mod guide;
 pub mod live_swarm;

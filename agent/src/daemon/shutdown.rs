@@ -13,6 +13,7 @@
 use std::time::Duration;
 
 use sd_notify::NotifyState;
+use shoal_proto::ingress::proxy::REQUEST_DRAIN_MS;
 use shoal_proto::object::service::DEFAULT_DRAIN_MS;
 use tokio::process::Command;
 use tokio::sync::watch;
@@ -29,7 +30,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the Engine may be unresponsive before the agent exits without stopping its tasks.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Added to the longest grace period, for connection draining and a slow Engine.
-const STOP_SLACK: Duration = Duration::from_secs(30);
+const STOP_SLACK: Duration = Duration::from_millis(REQUEST_DRAIN_MS + 30_000);
 /// Time for the last reports to reach the leader. Task statuses are also stored, and sent again in the next session.
 const REPORT_DELAY: Duration = Duration::from_millis(500);
 /// Interval and length of the extensions of systemd's stop timeout.

@@ -1,8 +1,9 @@
-//! Facts about the host that come from `/proc`, and a runner for its programs.
+//! Facts about the host that come from `/proc` and `/etc`, and a runner for its programs.
 
 pub mod command;
 pub mod default_route;
 pub mod ipv6;
 mod port_owner;
+pub mod proxy_user;
 
 pub use port_owner::{owner_pid, port_owner};

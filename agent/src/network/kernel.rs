@@ -146,7 +146,7 @@ pub struct StaleFlows {
     pub removed: BTreeSet<IpAddr>,
 }
 
-/// Filter for the connections that reach tasks through published ports.
+/// Filter for the connections that reach tasks through published ports or routes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DnatFlows {
     /// The tasks' addresses.
@@ -154,6 +154,15 @@ pub struct DnatFlows {
     /// The cluster's subnets. A connection with both its source and original destination in them is internal
     /// and does not match.
     pub subnets: BTreeSet<IpNet>,
+    /// If set, only the connections of ingress proxies match.
+    pub proxies: Option<ProxyFlows>,
+}
+
+/// The connections of ingress proxies, which go from a node's own address straight to a routed port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProxyFlows {
+    pub sources: Vec<IpNet>,
+    pub ports: BTreeSet<u16>,
 }
 
 /// Reads, changes and watches the networking state of a kernel.

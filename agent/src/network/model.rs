@@ -8,6 +8,7 @@ pub mod mtu;
 pub mod naming;
 pub mod nft;
 pub mod repairs;
+pub mod routed;
 pub mod sysctls;
 pub mod view;
 
@@ -163,6 +164,8 @@ pub struct HostNetwork {
     pub conntrack_zones: ConntrackZones,
     /// Devices that would stop accepting router advertisements once IPv6 forwarding is enabled.
     pub needs_accept_ra: BTreeSet<String>,
+    /// The id of the ingress proxy's user, if the host has it.
+    pub proxy_uid: Option<u32>,
 }
 
 /// Kernel support for setting the conntrack timeout of closed connections.

@@ -4,6 +4,7 @@
 mod balance;
 mod chains;
 pub(super) mod diff;
+mod proxy;
 pub mod ruleset;
 mod zones;
 

@@ -57,6 +57,7 @@ use crate::channel::send_if_changed;
 use crate::network::kernel::{Kernel, KernelError, KernelEvent, StaleFlows, apply_all};
 use crate::network::model::conflicts::{Conflicts, ProtectedAddresses};
 use crate::network::model::repairs::{IneffectiveRepairs, Repair, record_ops};
+use crate::network::model::routed::{self, RoutedServices};
 use crate::network::model::view::View;
 use crate::network::model::{DesiredNetworkState, HostNetwork, NetworkOp, ObservedNetworkState, TunnelKind};
 use crate::network::util::error_chain;
@@ -139,6 +140,8 @@ pub struct ReconcileStatus {
     pub ports: BTreeMap<ServiceId, String>,
     /// Local tasks that may still receive new connections.
     pub routable: BTreeSet<TaskId>,
+    /// The routed services, with the ready tasks that the kernel can reach. `None` until a view is applied.
+    pub routed: Option<RoutedServices>,
     /// Managed bridges that are configured.
     pub bridges: BTreeSet<String>,
     /// The addresses that no network may contain. `None` until the kernel has been read.
@@ -331,11 +334,15 @@ impl ReconcileLoop {
             problems,
             ports: port_problems,
             routable,
+            routed: view.as_ref().map(|view| Arc::new(routed::services(view))),
         };
         if !status.problems.is_empty() {
             // After a failure, the previous state may still be in effect.
             status.applied = previous.applied;
             status.routable.extend(previous.routable);
+            status.routed = view
+                .zip(previous.routed)
+                .map(|(view, known)| Arc::new(routed::without_new_tasks(&view, &known)));
         }
         send_if_changed(&self.status, status);
         self.next_delay()

@@ -9,6 +9,7 @@ use shoal_proto::net::overlay::OverlayNumber;
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::net::wireguard_key::WireGuardKey;
 use shoal_proto::object::service::{EndpointMode, IngressPort, Protocol};
+use shoal_proto::spec::route::Route;
 use shoal_proto::time::Timestamp;
 
 use crate::network::model::naming;
@@ -96,6 +97,7 @@ pub(super) fn service_mut(view: &mut View, s: u8) -> &mut ViewService {
         ports: Vec::new(),
         preview: None,
         stack: None,
+        routes: Vec::new(),
     })
 }
 
@@ -118,7 +120,7 @@ pub(super) fn publish(view: &mut View, s: u8, n: u8, port: IngressPort) {
 /// Adds or updates task `t` of service `s`, on network `n` and node `k`.
 /// Its address is `address(n, 100 + t)`.
 pub(super) fn put_task(view: &mut View, (t, s, n, k): (u8, u8, u8, u8), state: EndpointState) {
-    let publishes = !service_mut(view, s).ports.is_empty();
+    let is_exposed = service_mut(view, s).is_exposed();
     let new = Endpoint {
         names: Vec::new(),
         service: service(s),
@@ -135,9 +137,19 @@ pub(super) fn put_task(view: &mut View, (t, s, n, k): (u8, u8, u8, u8), state: E
     let endpoint = view.endpoints.entry(task(t.into())).or_insert(new);
     endpoint.state = state;
     endpoint.addresses.insert(network(n), address(n, 100 + t));
-    if publishes {
+    if is_exposed {
         endpoint.mesh = Some(network(n));
     }
+}
+
+/// Returns a view in which service 1 has a route and this many ready local tasks.
+pub(super) fn routed_view(tasks: u8) -> View {
+    let mut cluster = view(2, 1);
+    service_mut(&mut cluster, 1).routes = vec![Route::new("a.test", 80)];
+    for t in 1..=tasks {
+        put_task(&mut cluster, (t, 1, 1, 1), EndpointState::Ready);
+    }
+    cluster
 }
 
 pub(super) fn port(published_port: u16) -> IngressPort {

@@ -77,6 +77,10 @@ pub(super) async fn run(context: SessionContext, sender: watch::Sender<Option<No
         description
             .host_problems
             .splice(..0, lasting.take(PROBLEMS_MAX).map(|problem| first_line(problem)));
+        let ingress_problem = context.agent.ingress.problem();
+        description
+            .host_problems
+            .splice(..0, ingress_problem.as_deref().map(first_line));
         let containerd_config = std::fs::read_to_string(CONTAINERD_CONFIG).unwrap_or_default();
         let directories = [
             Path::new(&info.root_dir),

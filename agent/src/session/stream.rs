@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use shoal_daemon::kind::DaemonKind;
 use shoal_daemon::local_client::{DaemonClient, JoinOptions};
+use shoal_proto::ingress::IngressUpdate;
 use shoal_proto::limits::SESSION_BYTES_MAX;
 use shoal_proto::wire::dispatcher_client::DispatcherClient;
 use shoal_proto::wire::{self, session_down::Message as Down, session_up::Message as Up};
@@ -63,6 +64,8 @@ pub(super) struct SessionStream<'a> {
     pub(super) epoch: Option<u64>,
     /// The latest image pruning. A newer list of images to keep cancels it.
     pub(super) pruning: Option<AbortOnDropHandle<()>>,
+    /// Whether the manager has sent an ingress update, and so understands ingress reports.
+    pub(super) has_ingress_update: bool,
 }
 
 impl SessionStream<'_> {
@@ -121,6 +124,8 @@ impl SessionStream<'_> {
         let mut has_pending = true;
         // A changed node description that is waiting for space in the outgoing queue.
         let mut pending_description = None;
+        let mut ingress_reports = self.context.agent.ingress.reports();
+        let mut pending_ingress = None;
         loop {
             tokio::select! {
                 message = down.message() => match message {
@@ -138,8 +143,8 @@ impl SessionStream<'_> {
                     let Ok(permit) = permit else {
                         return DisconnectReason::Lost(format!("{} stopped accepting messages", self.address));
                     };
-                    if let Some(description) = pending_description.take() {
-                        permit.send(envelope(Up::Description(description)));
+                    if let Some(message) = pending_description.take().map(Up::Description).or_else(|| pending_ingress.take()) {
+                        permit.send(envelope(message));
                         continue;
                     }
                     let report = outbox.reporter().take_next();
@@ -150,6 +155,10 @@ impl SessionStream<'_> {
                 },
                 () = &mut reports_due, if !has_pending => {
                     reports_due.set(outbox.due());
+                    has_pending = true;
+                }
+                report = ingress_reports.next(), if self.has_ingress_update && pending_ingress.is_none() => {
+                    pending_ingress = Some(Up::Ingress((&report).into()));
                     has_pending = true;
                 }
                 Ok(()) = failures.changed() => return DisconnectReason::Lost(failures.borrow().clone()),
@@ -201,6 +210,16 @@ impl SessionStream<'_> {
             }
             Down::PruneImages(request) => self.start_pruning(request.keep),
             Down::Renew(_) => self.context.renew.notify_one(),
+            Down::Ingress(update) => match IngressUpdate::try_from(update) {
+                Ok(update) => {
+                    self.has_ingress_update = true;
+                    self.context.agent.send(ManagerCommand::Ingress(Box::new(update)));
+                }
+                Err(error) => {
+                    let problem = format!("{} sent an invalid ingress update: {error}", self.address);
+                    return Some(DisconnectReason::Lost(problem));
+                }
+            },
             Down::Promote(promote) => {
                 let socket = self.context.manager_socket.clone();
                 tokio::spawn(promote_local_manager(

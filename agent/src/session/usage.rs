@@ -48,12 +48,14 @@ pub(super) async fn measure(context: &SessionContext, out: &Responder) -> Result
     out.send(Up::Usage(wire::NodeUsage { request, tasks })).await
 }
 
-/// Adds the usage of this node's tasks to `/metrics` until `stop` is cancelled.
+/// Adds the usage of this node's tasks, and the traffic of its ingress proxy, to `/metrics` until `stop` is cancelled.
 pub fn export(context: &SessionContext, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
     let (engine, cluster) = (Arc::clone(&context.engine), context.node_info.cluster);
+    let ingress = context.agent.ingress.clone();
     let collect = move || {
+        let traffic = ingress.metrics();
         tokio::time::timeout(SCRAPE_TIMEOUT, metrics(Arc::clone(&engine), cluster))
-            .map(Result::unwrap_or_default)
+            .map(move |usage| usage.unwrap_or_default() + &traffic)
             .boxed()
     };
     health::collect_until(collect, stop.cancelled_owned())

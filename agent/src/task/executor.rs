@@ -163,6 +163,7 @@ impl Executor {
         let template = record
             .and_then(|record| record.template.clone())
             .unwrap_or_default();
+        let view = local.assignments.view.clone();
         match action {
             TaskAction::Prepare(_) => match local.assignments.tasks.get(&task) {
                 Some(assigned) => {
@@ -183,7 +184,9 @@ impl Executor {
                 this.finish_job(task, container, done).await
             }),
             TaskAction::Stop(_, container) => self.spawn(task, async move {
-                this.network_reconciler.drain(task, &template.host_ports).await;
+                this.network_reconciler
+                    .drain(task, &template.host_ports, view)
+                    .await;
                 let hooks = &template.container.hooks.pre_stop;
                 let grace_ms = stop_grace_ms(&template);
                 let remaining_ms = hook::pre_stop(&this.engine, &container, hooks, grace_ms).await;

@@ -23,6 +23,7 @@ use crate::network::kernel::Kernel;
 use crate::network::kernel::features::FeatureMonitor;
 use crate::network::model::conflicts::{Conflicts, ProtectedAddresses};
 use crate::network::model::repairs::Repair;
+use crate::network::model::routed::RoutedServices;
 use crate::network::model::view::{TrafficEncryption, View, with_local_readiness};
 use crate::network::probe::{ProbeTargets, Probes};
 use crate::network::reconciler::{
@@ -106,6 +107,7 @@ struct NetworkInputs {
     /// The local endpoints that accept connections.
     accepting_tasks: BTreeSet<TaskId>,
     tunnel_mtu: u32,
+    proxy_ports: Option<[u16; 2]>,
     protected: Option<Arc<ProtectedAddresses>>,
 }
 
@@ -157,8 +159,8 @@ impl NodeNetwork {
         self.wireguard_status.clone()
     }
 
-    /// Updates the components from the current assignments and task states.
-    pub fn update(&mut self, local: &LocalState) {
+    /// Updates the components from the current assignments and task states, and the ports that the ingress proxy holds.
+    pub fn update(&mut self, local: &LocalState, proxy_ports: Option<[u16; 2]>) {
         let Some(view) = &local.assignments.view else {
             return;
         };
@@ -171,6 +173,7 @@ impl NodeNetwork {
             accepting_tasks,
             tunnel_mtu: self.reconcile_status.borrow().mtu,
             protected,
+            proxy_ports,
         };
         // With unchanged inputs, reuse the same `Arc`. The reconciler can then acknowledge the new index
         // without a pass.
@@ -219,7 +222,7 @@ impl NodeNetwork {
         self.conflicts = conflicts;
         self.probes
             .set_peers(ProbeTargets::from_view(&enabled, inputs.tunnel_mtu));
-        self.firewall.set_view(&enabled);
+        self.firewall.set_view(&enabled, inputs.proxy_ports);
         // The WireGuard device has an address in the overlay subnet, so it waits for the check of that subnet.
         if inputs.protected.is_some() {
             self.wireguard.set_view(&enabled);
@@ -264,6 +267,11 @@ impl NodeNetwork {
             PublishedView::Nothing => received,
             _ => self.reconcile_status.borrow().applied,
         }
+    }
+
+    /// Returns the routed services, with the ready tasks that the kernel can reach. `None` until a view is applied.
+    pub fn routed_services(&self) -> Option<RoutedServices> {
+        self.reconcile_status.borrow().routed.clone()
     }
 
     /// Returns whether all cluster state has been removed from the kernel.
@@ -372,15 +380,15 @@ pub fn refresh_default_routes<'a>(containers: impl IntoIterator<Item = &'a mut O
     }
 }
 
-/// Returns a message for each task that published ports cannot reach because of a wrong default route.
+/// Returns a message for each task that published ports or routes cannot reach because of a wrong default route.
 fn misrouted_tasks<'a>(
     assignments: &Assignments,
     view: &View,
     containers: impl IntoIterator<Item = &'a ObservedContainer>,
 ) -> BTreeMap<TaskId, String> {
     let problems = containers.into_iter().filter_map(|container| {
-        let mesh_network = view.endpoints.get(&container.task)?.mesh?;
-        let network = assignments.networks.get(&mesh_network)?;
+        let endpoint = view.endpoints.get(&container.task)?;
+        let network = assignments.networks.get(&endpoint.mesh?)?;
         let gateway = network.gateway_of(view.node)?;
         let description = match container.default_route {
             DefaultRoute::Unknown => return None,
@@ -389,8 +397,12 @@ fn misrouted_tasks<'a>(
             DefaultRoute::Missing => "is missing".to_owned(),
         };
         let name = &network.spec.name;
+        let callers = match view.services.get(&endpoint.service) {
+            Some(service) if !service.routes.is_empty() => "the ingress proxy",
+            _ => "published ports",
+        };
         let problem = format!(
-            "published ports cannot reach the task: its default route {description}, but must go through \
+            "{callers} cannot reach the task: its default route {description}, but must go through \
              {gateway}, the node's gateway on network {name}"
         );
         Some((container.task, problem))
@@ -473,7 +485,7 @@ mod tests {
         );
         // The probes bind a real port, which another test may hold.
         network._probing.abort();
-        network.update(&SimulatedNode::new().local);
+        network.update(&SimulatedNode::new().local, None);
         assert_eq!(network.applied(7), 7);
         assert!(!network.is_cleared());
         network.clear();

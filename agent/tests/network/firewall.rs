@@ -83,7 +83,7 @@ pub(crate) fn allow_cluster_traffic(host: &NetNamespace, view: &View, expected_c
     host.within(async || {
         let reconciler =
             FirewallReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), Probes::default());
-        reconciler.set_view(&Arc::new(view.clone()));
+        reconciler.set_view(&Arc::new(view.clone()), None);
         let mut state = reconciler.status();
         let status = state.wait_for(|state| !state.installed.is_empty());
         let status = tokio::time::timeout(Duration::from_secs(20), status).await;
@@ -233,7 +233,7 @@ fn run_scenario(firewall: Firewall) {
         });
         let clients = blocked.await.expect("the client checks pass");
         // The allow rules let only cluster traffic pass.
-        reconciler.set_view(&view);
+        reconciler.set_view(&view, None);
         let mut state = reconciler.status();
         let status = tokio::time::timeout(
             Duration::from_secs(20),
@@ -304,7 +304,7 @@ fn leaves_a_host_without_a_firewall_unchanged() {
         let before = (run(list_legacy_tables), run(list_nft_rules));
         let reconciler =
             FirewallReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), Probes::default());
-        reconciler.set_view(&Arc::new(cluster()));
+        reconciler.set_view(&Arc::new(cluster()), None);
         reconciler.clear();
         let mut state = reconciler.status();
         let cleared = tokio::time::timeout(Duration::from_secs(20), state.wait_for(|state| state.cleared));

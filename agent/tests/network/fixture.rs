@@ -103,6 +103,7 @@ pub(crate) fn published_service(
         ports: ports.collect(),
         preview: None,
         stack: None,
+        routes: Vec::new(),
     }
 }
 

@@ -12,6 +12,7 @@ mod features;
 mod firewall;
 mod fixture;
 mod hosts;
+mod ingress;
 mod netns;
 mod packets;
 mod reconciler;

@@ -27,6 +27,7 @@ pub enum NameQuery {
     Registries,
     /// The operators that are not revoked.
     Operators,
+    Certificates,
 }
 
 /// An object's name, as offered for completion.
@@ -90,6 +91,12 @@ impl ClusterClient {
                 let named = operators.filter(|row| !row.name.is_empty() && row.status != "revoked");
                 Ok(named
                     .map(|row| ObjectName::new(row.name, &row.id, row.role))
+                    .collect())
+            }
+            NameQuery::Certificates => {
+                let rows = self.certificates(Vec::new()).await?.into_iter();
+                Ok(rows
+                    .map(|row| ObjectName::new(row.name, "", row.issuer))
                     .collect())
             }
             NameQuery::Volumes => self.volume_names().await,

@@ -24,6 +24,7 @@ macro_rules! grants_help {
         "A deployer's services may use only their own stack's objects, and nothing of the host. Grants are the exceptions:
   network:NAME, secret:NAME, config:NAME, volume:NAME   an object outside the stack; NAME may contain *
   name:NAME            an object name without the stack's prefix, or a DNS name on a shared network
+  host:NAME            a hostname in a route, such as shop.example.com or *.example.com
   registry:HOST        the cluster's credentials for a registry
   port:N, subnet:CIDR  a system port other than 80 and 443; a subnet outside the address pools
   path:PATH, path-ro:PATH, device:PATH, capability:NAME, option:KEY   access to the host

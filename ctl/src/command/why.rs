@@ -19,7 +19,8 @@ use crate::session::Session;
 pub const HELP: &str = "Examples:\n  shoal why web            # a service: each slot that is not in its desired state, and \
      why\n  shoal why web.2          # a task: the scheduling result for each node, and suggested \
      fixes\n  shoal why --kind node h3 # a node: why it is down or accepts no tasks, and the tasks waiting \
-     for it\n  shoal why web.2 --format json";
+     for it\n  shoal why example.com    # a hostname: its service, routes and certificate\n  \
+     shoal why web.2 --format json";
 
 /// Maximum number of consecutive table rows that differ only in the task.
 const SAME_ISSUES_MAX: usize = 5;
@@ -27,8 +28,8 @@ const SAME_ISSUES_MAX: usize = 5;
 /// Arguments of `why`.
 #[derive(Debug, Args)]
 pub struct WhyArgs {
-    /// Task (such as web.2), service or node, by name, ID or a unique part of it
-    #[arg(value_name = "TASK|SERVICE|NODE")]
+    /// Task (such as web.2), service or node, by name, ID or a unique part of it; or a route's hostname
+    #[arg(value_name = "TASK|SERVICE|NODE|HOSTNAME")]
     wanted: String,
     /// Object type, if the name is ambiguous: task, service or node
     #[arg(long, value_name = "KIND", hide_possible_values = true, value_parser = ["task", "service", "node"])]

@@ -84,6 +84,7 @@ pub(super) fn for_arg(path: &[&str], arg: &Arg, stack: Option<&str>) -> ValueSou
         "volume" if ["node", "from", "to"].contains(&id) => names_of(NameQuery::Nodes),
         "operator" | "audit" if ["operator", "operators"].contains(&id) => names_of(NameQuery::Operators),
         "operator" if id == "stack" => names_of(NameQuery::Stacks),
+        "cert" if ["certificate", "certificates"].contains(&id) => names_of(NameQuery::Certificates),
         "registry" if id == "registry" => names_of(NameQuery::Registries),
         _ => ValueSource::None,
     }

@@ -10,6 +10,7 @@ mod adjust;
 mod names;
 mod paths;
 mod ports;
+mod routes;
 mod services;
 mod unknown;
 
@@ -112,6 +113,7 @@ pub fn check_model(model: &mut ComposeModel, stack: &str, findings: &mut Finding
     names::check(model, stack, findings);
     services::check(model, findings);
     ports::check(model, findings);
+    routes::check(model, findings);
     paths::check(model, findings);
 }
 

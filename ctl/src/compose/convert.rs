@@ -18,6 +18,7 @@ use shoal_proto::object::service::{NetworkTarget, RestartCondition, ServiceSpec,
 use shoal_proto::object::stack::{NAMESPACE_LABEL, StackSpec};
 use shoal_proto::spec::container::{Mount, MountKind};
 use shoal_proto::spec::dependency::{Condition, Dependency};
+use shoal_proto::spec::route::Route;
 
 use super::model::{self, ComposeModel, MountSource, Ownership, PortMode, Service, full_name};
 use crate::values::{network_target, to_host_port};
@@ -222,11 +223,20 @@ impl Converter<'_> {
             ports.filter(move |port| port.mode == mode).map(|port| &port.spec)
         };
         settings.ingress_ports = sorted_unique(ports(PortMode::Ingress).cloned());
+        settings.routes = sorted_unique(service.routes.iter().map(|route| self.route(&route.value)));
         template.host_ports = sorted_unique(ports(PortMode::Host).map(to_host_port));
         ServiceSpec {
             name: self.prefixed(key),
             settings,
             template,
+        }
+    }
+
+    fn route(&self, route: &Route) -> Route {
+        let secret = route.basic_auth.as_ref();
+        Route {
+            basic_auth: secret.map(|key| self.content_name(key, &self.model.secrets)),
+            ..route.clone()
         }
     }
 

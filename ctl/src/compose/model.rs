@@ -18,6 +18,7 @@ use shoal_proto::object::service::{
 use shoal_proto::object::stack::StackFailureAction;
 use shoal_proto::spec::container::{FileTarget, MountKind};
 use shoal_proto::spec::dependency::Dependency;
+use shoal_proto::spec::route::Route;
 
 use super::source::SourceSpan;
 
@@ -100,6 +101,8 @@ pub struct Service {
     pub configs: Vec<Spanned<ContentReference>>,
     /// Published ports, with ranges expanded.
     pub ports: Vec<Spanned<Port>>,
+    /// Routes of the ingress proxy. `basic_auth` is a key under the top-level `secrets:`.
+    pub routes: Vec<Spanned<Route>>,
     /// Network attachments, by network key. Empty means the `default` network.
     pub networks: BTreeMap<String, Spanned<NetworkAttachment>>,
     /// The `host` or `none` mode, which replaces `networks`.

@@ -22,6 +22,7 @@ mod port;
 mod pull;
 mod reference;
 mod release;
+mod route;
 mod security;
 mod service;
 

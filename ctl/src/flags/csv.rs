@@ -1,5 +1,5 @@
-//! Parser for the `key=value,key=value` syntax of `--mount`, `--publish`, `--secret`, `--config` and
-//! `--network`.
+//! Parser for the `key=value,key=value` syntax of `--mount`, `--publish`, `--secret`, `--config`,
+//! `--network` and `--route`.
 
 use anyhow::{anyhow, bail};
 

@@ -5,12 +5,13 @@
 //! has one step, the preview, with a weight of zero.
 
 use anyhow::{Context as _, ensure};
-use shoal_proto::object::release::{ReleaseCheck, ReleasePolicy, ReleaseStep, Strategy};
+use shoal_proto::object::release::{ErrorRateLimit, ReleaseCheck, ReleasePolicy, ReleaseStep, Strategy};
 use shoal_proto::object::service::ServiceSpec;
 
 use super::FlagAction::Set;
 use super::network::publish_add;
 use super::{Flag, set};
+use crate::values::route::{parse_error_rate_ppm, parse_min_requests};
 use crate::values::{parse_duration_ms, parse_pause_ms, parse_strategy, parse_weight, shell_command};
 
 /// Each entry has a name, a value name and example, help text and an action that applies `v` to spec `s`.
@@ -77,6 +78,21 @@ pub(super) static FLAGS: &[Flag] = &[
         "Maximum time for one run of the check (default 1m)",
         Set(|s, v| set(&mut check(s)?.timeout_ms, parse_duration_ms(v))),
     ),
+    Flag::new(
+        "max-error-rate",
+        ("PERCENT", "5%"),
+        "Abort a release if its new tasks return a higher share of 5xx responses on the routes, such as 5%; none removes it",
+        Set(max_error_rate),
+    ),
+    Flag::new(
+        "error-rate-min-requests",
+        ("N", "100"),
+        "Number of requests before the error rate counts (default 20)",
+        Set(|s, v| {
+            let limit = policy(s)?.error_rate.as_mut().context("needs --max-error-rate")?;
+            set(&mut limit.min_requests, parse_min_requests(v))
+        }),
+    ),
 ];
 
 /// Returns the release policy for editing. Fails if the service uses rolling updates.
@@ -96,8 +112,8 @@ fn check(spec: &mut ServiceSpec) -> anyhow::Result<&mut ReleaseCheck> {
     policy(spec)?.check.as_mut().context("needs --update-check")
 }
 
-/// Sets the strategy. Another strategy starts from its defaults but keeps the check, and `rolling` also removes the
-/// preview ports.
+/// Sets the strategy. Another strategy starts from its defaults but keeps the check and the error rate. `rolling`
+/// also removes the preview ports.
 fn strategy(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let settings = &mut spec.settings;
     let Some(strategy) = parse_strategy(text).map_err(anyhow::Error::msg)? else {
@@ -111,6 +127,7 @@ fn strategy(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     if policy.strategy != strategy {
         **policy = ReleasePolicy {
             check: policy.check.take(),
+            error_rate: policy.error_rate,
             ..ReleasePolicy::new(strategy)
         };
     }
@@ -160,4 +177,18 @@ fn check_command(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
         _ => check.get_or_insert_with(|| ReleaseCheck::new(Vec::new())).command = shell_command(text),
     }
     Ok(())
+}
+
+fn max_error_rate(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
+    if text == "none" {
+        if let Some(policy) = &mut spec.settings.release {
+            policy.error_rate = None;
+        }
+        return Ok(());
+    }
+    let limit = policy(spec)?.error_rate.get_or_insert(ErrorRateLimit {
+        max_ppm: 0,
+        min_requests: ErrorRateLimit::DEFAULT_MIN_REQUESTS,
+    });
+    set(&mut limit.max_ppm, parse_error_rate_ppm(text))
 }

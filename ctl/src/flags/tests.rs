@@ -32,7 +32,8 @@ fn parse_flags(scope: FlagScope, args: &[&str]) -> anyhow::Result<ServiceSpec> {
 fn prerequisites(name: &str) -> Vec<&'static str> {
     match name {
         "log-opt" => vec!["--log-driver", "json-file"],
-        "update-steps" => vec!["--update-strategy", "canary"],
+        "error-rate-min-requests" => vec!["--update-strategy", "canary", "--max-error-rate", "5%"],
+        "update-steps" | "max-error-rate" => vec!["--update-strategy", "canary"],
         "update-promote-after" | "update-keep-old" | "update-preview-ports" | "update-check" => {
             vec!["--update-strategy", "blue-green"]
         }
@@ -130,6 +131,10 @@ fn removing_a_missing_entry_fails() {
 fn errors_name_the_flag_and_the_valid_values() {
     for (args, expected) in [
         (["--limit-memory", "lots"], "--limit-memory lots"),
+        (["--route", "host=a.test"], "port= is required"),
+        (["--route", "host=a.test,port=80,basic-auth="], "name a secret"),
+        (["--route", "host=a.test,port=80,allow="], "invalid address"),
+        (["--max-error-rate", "5%"], "needs --update-strategy"),
         (["--publish", "0"], "1 to 65535"),
         (["--mount", "type=bind,source=rel,target=/x"], "absolute"),
         (["--update-order", "both"], "stop-first or start-first"),
@@ -350,5 +355,53 @@ fn publish_rm_takes_the_container_port_in_either_syntax() {
         assert!(error.contains("specify the port inside the container"), "{error}");
         publish_rm(&mut spec, text).unwrap();
         assert_eq!(spec.settings.ingress_ports, []);
+    }
+}
+
+fn update_with(spec: &mut ServiceSpec, line: &str) {
+    let command = add_to(Command::new("update").no_binary_name(true), FlagScope::Update);
+    let matches = command.try_get_matches_from(line.split(' ')).unwrap();
+    apply(spec, &matches, FlagScope::Update).unwrap();
+}
+
+#[test]
+fn a_route_is_replaced_and_removed_by_host_and_path() {
+    let mut spec = empty();
+    update_with(
+        &mut spec,
+        "--route-add a.test:80 --route-add a.test/api:80 --route-add b.test:80",
+    );
+    update_with(
+        &mut spec,
+        "--route-rm A.test --route-add host=a.test,path=/api/,port=81,https=false,basic-auth=users,allow=::1,allow=10.0.0.0/8",
+    );
+    let [api, other] = &spec.settings.routes[..] else {
+        panic!("{:?}", spec.settings.routes)
+    };
+    assert_eq!((api.key(), other.key()), (("a.test", "/api"), ("b.test", "/")));
+    assert_eq!(
+        (api.port, api.plain_http, api.basic_auth.as_deref()),
+        (81, true, Some("users"))
+    );
+    assert_eq!(api.allow, ["::1", "10.0.0.0/8"]);
+}
+
+#[test]
+fn the_error_rate_outlasts_other_release_flags() {
+    let mut spec = empty();
+    for (line, expected) in [
+        ("--update-strategy canary --max-error-rate 5%", Some((50_000, 20))),
+        ("--error-rate-min-requests 7", Some((50_000, 7))),
+        ("--update-strategy blue-green", Some((50_000, 7))),
+        ("--max-error-rate 1%", Some((10_000, 7))),
+        ("--max-error-rate none", None),
+    ] {
+        update_with(&mut spec, line);
+        let limit = spec.settings.release.as_ref().unwrap().error_rate;
+        assert_eq!(
+            limit.map(|limit| (limit.max_ppm, limit.min_requests)),
+            expected,
+            "{line}"
+        );
     }
 }

@@ -22,6 +22,9 @@ pub(super) fn policy(policy: &ReleasePolicy) -> Value {
         "Strategy": policy.strategy.to_string(),
         "Steps": policy.steps.iter().map(step).collect::<Vec<_>>(),
         "Check": policy.check.as_ref().map(check),
+        "ErrorRate": policy.error_rate.map(|limit| {
+            json!({"MaxRatio": f64::from(limit.max_ppm) / 1e6, "MinRequests": limit.min_requests})
+        }),
         "KeepOld": policy.keep_old_ms * NANOS_PER_MS,
     })
 }

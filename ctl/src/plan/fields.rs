@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-use shoal_proto::object::release::{ReleaseCheck, ReleasePolicy, ReleaseStep, Strategy};
+use shoal_proto::object::release::{ErrorRateLimit, ReleaseCheck, ReleasePolicy, ReleaseStep, Strategy};
 use shoal_proto::object::service::{
     EndpointMode, HostPort, IngressPort, NetworkTarget, Placement, Platform, RestartCondition, RestartPolicy,
     RoutingPreference, SchedulingMode, ServiceSettings, ServiceSpec, TaskNetwork, TaskTemplate,
@@ -15,9 +15,11 @@ use shoal_proto::object::service::{
 use shoal_proto::object::update::{FailureAction, UpdateOrder, UpdatePolicy};
 use shoal_proto::spec::generic::ResourceRequest;
 use shoal_proto::spec::resources::Resources;
+use shoal_proto::spec::route::Route;
 
 use super::container;
 use crate::client::SpecNames;
+use crate::values::route::format_error_rate;
 use crate::values::{format_duration, to_host_port};
 
 /// The effect that changing a field has on the service's tasks.
@@ -119,6 +121,7 @@ impl SpecFields {
             depends_on,
             min_available,
             release,
+            routes,
         } = settings;
         self.mode(mode);
         self.map("deploy.labels", labels);
@@ -131,6 +134,9 @@ impl SpecFields {
             EndpointMode::DnsRoundRobin => self.scalar("deploy.endpoint_mode", "dnsrr"),
         }
         self.list("ports", ingress_ports.iter().map(format_ingress_port));
+        for route in routes {
+            self.entry("x-shoal.routes", &route.to_string(), format_route(route));
+        }
         self.optional("drain", drain_ms.map(format_duration));
         self.nonzero("deploy.x-shoal.min_available", min_available);
         for dependency in depends_on {
@@ -188,6 +194,7 @@ impl SpecFields {
             steps,
             check,
             keep_old_ms,
+            error_rate,
         } = policy;
         let field = |key: &str| format!("deploy.update_config.x-shoal.{key}");
         let pause = |step: &ReleaseStep| step.pause_ms.map_or("manual".to_owned(), format_duration);
@@ -202,6 +209,14 @@ impl SpecFields {
             Strategy::BlueGreen => self.optional(&field("promote_after"), steps.first().map(pause)),
         }
         self.scalar(&field("keep_old"), format_duration(*keep_old_ms));
+        if let Some(ErrorRateLimit {
+            max_ppm,
+            min_requests,
+        }) = error_rate
+        {
+            self.scalar("x-shoal.error_rate.max", format_error_rate(*max_ppm));
+            self.scalar("x-shoal.error_rate.min_requests", min_requests);
+        }
         if let Some(ReleaseCheck {
             command,
             image,
@@ -344,6 +359,26 @@ fn format_resource_request(request: &ResourceRequest) -> String {
     }
     for (name, value) in options {
         text.push_str(&format!(" {name}={value}"));
+    }
+    text
+}
+
+fn format_route(route: &Route) -> String {
+    let Route {
+        port,
+        plain_http,
+        basic_auth,
+        allow,
+        host: _,
+        path: _,
+    } = route;
+    let scheme = if *plain_http { "http" } else { "https" };
+    let mut text = format!("{scheme}://{route} to port {port}");
+    if let Some(secret) = basic_auth {
+        text.push_str(&format!(" for the users in {secret}"));
+    }
+    if !allow.is_empty() {
+        text.push_str(&format!(" from {}", allow.join(", ")));
     }
     text
 }

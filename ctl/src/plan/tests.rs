@@ -5,6 +5,7 @@
 
 use serde_json::{Value, json};
 use shoal_proto::id::{SecretId, StackId, VersionId};
+use shoal_proto::object::release::{ErrorRateLimit, ReleasePolicy, Strategy};
 use shoal_proto::object::service::{
     IngressPort, NetworkTarget, Protocol, SchedulingMode, ServiceSpec, TaskNetwork,
 };
@@ -13,6 +14,7 @@ use shoal_proto::object::{Actor, Cause};
 use shoal_proto::spec::container::{ContainerSpec, FileTarget, HealthCheck, Mount, MountKind, SecretUse};
 use shoal_proto::spec::engine::{DeviceRate, NamespaceMode};
 use shoal_proto::spec::hook::Hook;
+use shoal_proto::spec::route::Route;
 use shoal_proto::time::Timestamp;
 
 use super::render;
@@ -469,5 +471,36 @@ fn every_container_field_appears_in_a_plan() {
                 structs.push((field, default.clone()));
             }
         }
+    }
+}
+
+#[test]
+fn routes_and_the_error_rate_change_in_place() {
+    let mut after = web();
+    after.settings.routes = vec![Route {
+        basic_auth: Some("shop_users".to_owned()),
+        allow: vec!["10.0.0.0/8".to_owned()],
+        ..Route::new("shop.test", 80)
+    }];
+    after.settings.release = Some(Box::new(ReleasePolicy {
+        error_rate: Some(ErrorRateLimit {
+            max_ppm: 5_000,
+            min_requests: 20,
+        }),
+        ..ReleasePolicy::new(Strategy::BlueGreen)
+    }));
+    let plan = updated(after);
+    assert!(
+        plan[0]
+            .fields
+            .iter()
+            .all(|field| field.effect == TaskImpact::InPlace)
+    );
+    let text = render::text(&plan);
+    for expected in [
+        "https://shop.test to port 80 for the users in shop_users from 10.0.0.0/8",
+        "0.5%",
+    ] {
+        assert!(text.contains(expected), "{text}");
     }
 }

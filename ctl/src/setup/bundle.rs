@@ -25,8 +25,9 @@ macro_rules! from_deploy {
     ($($name:literal),* $(,)?) => { [$(($name, include_str!(concat!("../../../deploy/", $name)))),*] };
 }
 
-const DEPLOY_FILES: [(&str, &str); 12] = from_deploy![
+const DEPLOY_FILES: [(&str, &str); 15] = from_deploy![
     "check-host.sh",
+    "create-user.sh",
     "install-engine.sh",
     "install.sh",
     "mount-secrets",
@@ -36,6 +37,8 @@ const DEPLOY_FILES: [(&str, &str); 12] = from_deploy![
     "systemd/shoal-agent.service",
     "systemd/shoal-backup.service",
     "systemd/shoal-backup.timer",
+    "systemd/shoal-ingress.service",
+    "systemd/shoal-ingress.socket",
     "systemd/shoal-manager.service",
     "systemd/shoal-secrets.service",
 ];
@@ -44,11 +47,11 @@ const COMPLETIONS: [(&str, &str); 3] = [
     ("completion/shoal.fish", include_str!("../complete/shoal.fish")),
     ("completion/shoal.zsh", include_str!("../complete/shoal.zsh")),
 ];
-const PROGRAMS: [&str; 3] = ["shoal", "shoal-agent", "shoal-manager"];
+const PROGRAMS: [&str; 4] = ["shoal", "shoal-agent", "shoal-ingress", "shoal-manager"];
 /// The names of a program's symbol versions are in one of its first sections.
 const HEADER_BYTES: u64 = 1 << 20;
 
-fn programs() -> anyhow::Result<[PathBuf; 3]> {
+fn programs() -> anyhow::Result<[PathBuf; 4]> {
     let directory = programs_dir()?;
     Ok(PROGRAMS.map(|name| directory.join(name)))
 }

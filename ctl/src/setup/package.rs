@@ -210,7 +210,7 @@ impl Packages {
                 facts.arch
             ),
             (None, None) if self.0.is_empty() => bail!(
-                "no shoal-manager and shoal-agent for Linux are installed beside this shoal: pass a package for {} with --package",
+                "shoal-manager, shoal-agent and shoal-ingress for Linux are not all installed beside this shoal: pass a package for {} with --package",
                 facts.arch
             ),
             (None, None) => bail!(

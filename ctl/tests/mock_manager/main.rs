@@ -6,6 +6,7 @@
 //! is stack revision `n`, deployed by `bob`, in which the service runs its own revision `s`.
 #![cfg(unix)]
 
+mod ingress;
 mod messages;
 mod responses;
 mod server;
@@ -70,6 +71,8 @@ where
     let named = "name: old\nx-shoal: {on_failure: rollback}\nservices: {web: {image: nginx}}";
     std::fs::write(folder.path().join("named.yaml"), named).expect("a file is written");
     std::fs::write(folder.path().join("new.env"), "COMPOSE_PROJECT_NAME=new").expect("a file is written");
+    let routed = "services:\n  web:\n    image: nginx\n    x-shoal: {routes: ['shop.test:80']}";
+    std::fs::write(folder.path().join("routed.yaml"), routed).expect("a file is written");
     let socket = folder.path().join("sock");
     let incoming = UnixListenerStream::new(UnixListener::bind(&socket).expect("the socket is free"));
     let manager = MockManager {

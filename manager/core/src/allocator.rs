@@ -19,6 +19,7 @@ pub mod ingress_move;
 pub mod overlay;
 pub mod pools;
 pub mod port;
+pub mod route;
 pub mod subnet;
 pub mod warn;
 

@@ -15,6 +15,7 @@ mod recovery;
 pub mod remedy;
 pub mod resource;
 pub mod restore;
+mod route;
 mod service;
 pub mod task;
 mod timeline;

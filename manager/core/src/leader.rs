@@ -155,6 +155,7 @@ impl Leader {
             return step;
         }
         self.mark_acked_drains(state, seen);
+        self.dirty_services.extend(seen.responses.failing_services(state));
         let retry_scope = self.retry_scope(now);
         // Most wake-ups from heartbeats and timers find no change.
         if retry_scope != RetryScope::New || !self.is_idle() {

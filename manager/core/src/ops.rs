@@ -5,14 +5,17 @@
 //! and an error kind for programs.
 
 pub mod access;
+pub mod certificate;
 pub mod content;
 pub mod housekeeping;
 pub mod image_prune;
+pub mod ingress;
 pub mod network;
 pub mod operator;
 pub mod rebalance;
 pub mod registry;
 pub mod required_grant;
+pub mod route;
 pub mod service;
 pub mod stack;
 pub mod standalone;

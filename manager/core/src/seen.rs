@@ -1,15 +1,19 @@
 //! The leader's in-memory record of agent sessions, heartbeats and task progress. It is not replicated: each
 //! leader starts empty and fills it from the agents' full reports.
 //!
-//! Only three decisions may depend on it: node liveness, progress deadlines, and whether all nodes have
-//! acknowledged an index. If an entry is missing, the leader must wait.
+//! Only four decisions may depend on it: node liveness, progress deadlines, a release's error rate, and whether all
+//! nodes have acknowledged an index. If an entry is missing, the leader must wait.
+
+mod responses;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use shoal_proto::id::{NodeId, SessionId, TaskId};
+use shoal_proto::ingress::IngressReport;
 use shoal_proto::object::task::TaskState;
 use shoal_proto::time::Timestamp;
 
+pub use self::responses::ReleaseResponses;
 use crate::state::State;
 
 /// The agent data received since this leader was elected. All times are in the leader's cluster time, which
@@ -21,6 +25,7 @@ pub struct Seen {
     nodes: OrdMap<NodeId, SeenNode>,
     tasks: OrdMap<TaskId, TaskProgress>,
     unreachable_managers: Vec<NodeId>,
+    pub responses: ReleaseResponses,
 }
 
 /// The session and heartbeat state of one node.
@@ -43,6 +48,7 @@ pub struct SeenNode {
     pub applied_index: u64,
     /// The heartbeat period last sent to the agent. If `None`, the cluster's setting applies.
     pub period_ms: Option<u64>,
+    proxy: Option<IngressReport>,
 }
 
 /// Whether a session is open.
@@ -99,6 +105,7 @@ impl Seen {
             nodes: OrdMap::new(),
             tasks: OrdMap::new(),
             unreachable_managers: Vec::new(),
+            responses: ReleaseResponses::default(),
         }
     }
 
@@ -165,6 +172,7 @@ impl Seen {
             agent_stopping: false,
             applied_index,
             period_ms: None,
+            proxy: None,
         };
         // A new node's first session has epoch 1.
         if self.nodes.insert(node, seen).is_none() && epoch > 1 {
@@ -244,6 +252,29 @@ impl Seen {
         Ok(())
     }
 
+    /// Records the status of a node's proxy, and counts its responses.
+    ///
+    /// Fails if `session` is not the node's newest session.
+    pub fn set_proxy(
+        &mut self,
+        state: &State,
+        node: NodeId,
+        session: SessionId,
+        mut report: IngressReport,
+    ) -> Result<(), SeenError> {
+        let responses = std::mem::take(&mut report.responses);
+        self.current_session_mut(node, session)?.proxy = Some(report);
+        for reported in responses {
+            self.responses.record(state, reported);
+        }
+        Ok(())
+    }
+
+    /// Returns the last report of a node's proxy in its newest session.
+    pub fn proxy(&self, node: NodeId) -> Option<&IngressReport> {
+        self.node(node)?.proxy.as_ref()
+    }
+
     /// Records a task's progress. A report of a replicated state clears the entry.
     ///
     /// Fails if `session` is not the node's newest session.
@@ -293,6 +324,7 @@ impl Seen {
 
     /// Removes nodes and tasks that are no longer in the state, and the progress of terminal tasks.
     pub fn prune(&mut self, state: &State) {
+        self.responses.prune(state);
         // Both are sorted by id, and a merge is faster than a lookup for each node.
         let mut known = state.nodes().map(|node| node.id).peekable();
         retain(&mut self.nodes, |id, _| {

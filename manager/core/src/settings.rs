@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use shoal_proto::object::service::{IngressPort, Service, ServiceSettings};
+use shoal_proto::spec::route::Route;
 use shoal_proto::time::Timestamp;
 
 /// The writer that is recorded for the changes of an automatic rollback.
@@ -39,7 +40,7 @@ pub fn was_rolled_back(service: &Service, name: &str) -> bool {
         .is_some_and(|writer| writer == AUTOMATIC_WRITER)
 }
 
-/// Three-way merge. Takes `theirs` where `ours` equals `base`, and `ours` otherwise. Each label and each
+/// Three-way merge. Takes `theirs` where `ours` equals `base`, and `ours` otherwise. Each label, route and
 /// published port is merged on its own.
 pub fn merge(base: &ServiceSettings, ours: &ServiceSettings, theirs: &ServiceSettings) -> ServiceSettings {
     macro_rules! merge_fields {
@@ -47,6 +48,7 @@ pub fn merge(base: &ServiceSettings, ours: &ServiceSettings, theirs: &ServiceSet
             ServiceSettings {
                 labels: merge_entries(&base.labels, &ours.labels, &theirs.labels),
                 ingress_ports: merge_ports(&base.ingress_ports, &ours.ingress_ports, &theirs.ingress_ports),
+                routes: merge_routes([&base.routes, &ours.routes, &theirs.routes]),
                 $($field: if ours.$field == base.$field { theirs } else { ours }.$field.clone()),+
             }
         };
@@ -96,6 +98,17 @@ fn merge_ports(base: &[IngressPort], ours: &[IngressPort], theirs: &[IngressPort
     merge_entries(&base, &ours, &theirs).into_values().collect()
 }
 
+fn merge_routes(sides @ [base, ours, theirs]: [&[Route]; 3]) -> Vec<Route> {
+    if ours == base || theirs == base {
+        return if ours == base { theirs } else { ours }.to_vec();
+    }
+    let [base, ours, theirs] = sides.map(|routes| routes.iter().map(|route| (route.key(), route)).collect());
+    merge_entries(&base, &ours, &theirs)
+        .into_values()
+        .cloned()
+        .collect()
+}
+
 /// Returns the names of the settings that differ between `old` and `new`.
 pub fn differences(old: &ServiceSettings, new: &ServiceSettings) -> Vec<&'static str> {
     if old == new {
@@ -125,6 +138,7 @@ fn as_values(settings: &ServiceSettings) -> BTreeMap<&'static str, String> {
         depends_on,
         min_available,
         release,
+        routes,
     } = settings;
     BTreeMap::from([
         ("replicas", format!("{mode:?}")),
@@ -134,6 +148,7 @@ fn as_values(settings: &ServiceSettings) -> BTreeMap<&'static str, String> {
         ("restart", format!("{restart:?}")),
         ("endpoint", format!("{endpoint:?}")),
         ("ingress_ports", format!("{ingress_ports:?}")),
+        ("routes", format!("{routes:?}")),
         ("drain", format!("{drain_ms:?}")),
         ("min_available", min_available.to_string()),
         ("depends_on", format!("{depends_on:?}")),

@@ -40,6 +40,7 @@ mod encode;
 mod event;
 mod idempotency;
 mod index;
+mod ingress;
 pub mod limit;
 mod merge;
 mod object;

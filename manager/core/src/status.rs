@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! task ──► slot ──► service ──► stack
-//!                          └──► cluster ◄── node, manager
+//!                          └──► cluster ◄── node, manager, route
 //! ```
 //!
 //! - A task on a node that is down or removed is `unknown` and never counts as running.
@@ -14,6 +14,7 @@
 //! - On a manager that cannot confirm its state with a quorum, every object is `unknown`.
 
 mod cluster;
+mod route;
 mod service;
 mod slot;
 
@@ -24,6 +25,7 @@ use shoal_proto::object::stack::Stack;
 use shoal_proto::time::Timestamp;
 
 pub use self::cluster::{ClusterHealth, ManagerReport, Quorum};
+pub(crate) use self::route::{CERTIFICATE_REMEDY, NO_INGRESS_NODE};
 pub use self::service::ServiceStatus;
 use crate::seen::Seen;
 use crate::state::State;
@@ -34,6 +36,8 @@ use crate::text;
 pub struct StatusEvaluator<'a> {
     state: &'a State,
     now: Timestamp,
+    /// The time by which certificates expire.
+    wall_now: Timestamp,
     /// The time since which the state may be missing changes. `None` if the state is current.
     unconfirmed_since: Option<Timestamp>,
     seen: Option<&'a Seen>,
@@ -45,6 +49,7 @@ impl<'a> StatusEvaluator<'a> {
         Self {
             state,
             now,
+            wall_now: now,
             unconfirmed_since: None,
             seen: None,
         }
@@ -65,6 +70,12 @@ impl<'a> StatusEvaluator<'a> {
     #[must_use]
     pub const fn with_sessions(self, seen: Option<&'a Seen>) -> Self {
         Self { seen, ..self }
+    }
+
+    /// Sets the wall-clock time, which may differ from cluster time.
+    #[must_use]
+    pub const fn with_wall_clock(self, wall_now: Timestamp) -> Self {
+        Self { wall_now, ..self }
     }
 
     /// Replaces `health` with `unknown` if the state cannot be confirmed.

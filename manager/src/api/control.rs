@@ -14,12 +14,14 @@
 //! Authorization and forwarding to the leader happen before a request reaches a handler.
 
 mod audit;
+mod certificate;
 mod cluster;
 mod config;
 mod content;
 mod docker;
 mod handler;
 mod image;
+mod ingress;
 mod member;
 mod network;
 mod node;

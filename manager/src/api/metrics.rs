@@ -1,6 +1,8 @@
 //! Labelled Prometheus metrics of the cluster, computed from the state on each scrape. They contain only
 //! names and numbers, never secrets, service labels or environment values.
 
+use std::collections::BTreeMap;
+
 use shoal_core::scheduler::node_view::NodeView;
 use shoal_core::state::State;
 use shoal_core::status::{ManagerReport, Quorum, ServiceStatus, StatusEvaluator};
@@ -82,7 +84,23 @@ pub(crate) fn render(
     for stack in state.stacks().filter(|stack| stack.removed_at.is_none()) {
         write_health_states(&mut page, &[("stack", &stack.name)], status.stack(stack).state);
     }
+    write_certificates(&mut page, state);
     page.into_text()
+}
+
+/// Writes the expiry of the certificates that routes use.
+fn write_certificates(page: &mut Exposition, state: &State) {
+    page.family(
+        "shoal_ingress_certificate_expiry_timestamp_seconds",
+        "Time at which a certificate of the ingress expires.",
+    );
+    let served = state
+        .https_hosts()
+        .filter_map(|host| state.served_certificate(host));
+    let expiries = served.filter_map(|served| Some((&served.name, served.issued.as_ref()?.not_after)));
+    for (name, expiry) in expiries.collect::<BTreeMap<_, _>>() {
+        page.sample(&[("name", name)], expiry.as_ms() / 1_000);
+    }
 }
 
 /// Writes a series for every health state, so that no series disappears when the state changes.

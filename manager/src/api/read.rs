@@ -13,6 +13,7 @@ use tonic::{Response, Status};
 
 use super::Api;
 use crate::ca::{AdmissionError, Authority};
+use crate::clock::system_now;
 use crate::raft::LeaderCheck;
 use crate::rpc::{ResponseStream, error};
 
@@ -72,6 +73,7 @@ impl ReadView {
     /// Returns an evaluator for the health of the objects in this view.
     pub(crate) fn status(&self) -> status::StatusEvaluator<'_> {
         status::StatusEvaluator::new(&self.state, self.now)
+            .with_wall_clock(system_now())
             .with_age(self.age_ms.unwrap_or(0))
             .with_sessions(self.seen.as_ref())
     }

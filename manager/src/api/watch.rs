@@ -53,7 +53,11 @@ fn watchable_kinds() -> impl Iterator<Item = ObjectKind> {
         | ObjectKind::Config
         | ObjectKind::Volume
         | ObjectKind::Stack => true,
-        ObjectKind::Slot | ObjectKind::Registry | ObjectKind::Operator => false,
+        ObjectKind::Slot
+        | ObjectKind::Registry
+        | ObjectKind::Operator
+        | ObjectKind::Ingress
+        | ObjectKind::Certificate => false,
     })
 }
 
@@ -302,7 +306,11 @@ impl Watcher {
             Object::Config(config) => What::Config(self.redactor.content(state, config)),
             Object::Volume(volume) => What::Volume(volume.as_ref().into()),
             Object::Stack(stack) => What::Stack(stack.as_ref().into()),
-            Object::Slot(_) | Object::Registry(_) | Object::Operator(_) => return None,
+            Object::Slot(_)
+            | Object::Registry(_)
+            | Object::Operator(_)
+            | Object::Ingress(_)
+            | Object::Certificate(_) => return None,
         })
     }
 

@@ -7,8 +7,8 @@
 
 use std::sync::Arc;
 
-use shoal_core::ops::PlanContext;
-use shoal_core::state::{Conflict, Proposal, State, Transaction, TransactionResult, WriteResult};
+use shoal_core::ops::{PlanContext, route};
+use shoal_core::state::{Conflict, ObjectKey, Proposal, State, Transaction, TransactionResult, WriteResult};
 use shoal_identity::Caller;
 use shoal_proto::id::RequestId;
 use shoal_proto::object::{Actor, Cause, ObjectKind};
@@ -123,6 +123,10 @@ impl Store {
                     now,
                 })
             });
+            let planned = planned.and_then(|mut transaction| {
+                route::admit(&state, &mut transaction).map_err(error::from_rejection)?;
+                Ok(transaction)
+            });
             let has_changes = planned.as_ref().is_ok_and(|transaction| !transaction.is_empty());
             if (context.dry_run || !has_changes) && !passed_barrier {
                 // Guards protect a write from stale state. An error, a no-op or a dry run has no guards, so
@@ -219,6 +223,7 @@ const fn is_transient(conflict: &Conflict) -> bool {
         conflict,
         Conflict::Version { .. }
             | Conflict::Missing(_)
+            | Conflict::Exists(ObjectKey::Ingress | ObjectKey::Certificate(_))
             | Conflict::PortTaken { .. }
             | Conflict::AddressTaken { .. }
             | Conflict::SubnetTaken { .. }

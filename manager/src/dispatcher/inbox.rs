@@ -6,6 +6,7 @@
 //!   verdict for each task: keep or remove its container.
 //! - An engine report states whether the node's Docker Engine responds.
 //! - A description has the host's properties, such as its hostname and resources.
+//! - An ingress report has the status of the node's proxy.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -65,6 +66,13 @@ impl Inbox {
                 self.description =
                     NodeDescription::try_from(description).map_err(|error| error.within("description"))?;
                 self.store_description().await?;
+                Ok(None)
+            }
+            Some(Message::Ingress(report)) => {
+                let state = self.dispatcher.store.state();
+                self.dispatcher
+                    .ingress
+                    .record(&state, self.node, self.session, report.try_into()?);
                 Ok(None)
             }
             Some(Message::Hello(_)) => Err(Status::invalid_argument(

@@ -19,6 +19,8 @@ use shoal_core::state::{EventBatch, Object, State, StateEvent};
 use shoal_identity::{Caller, Role};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, SessionId};
+use shoal_proto::ingress::IngressUpdate;
+use shoal_proto::level;
 use shoal_proto::wire::{self, session_down::Message};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -229,6 +231,7 @@ struct AgentSession {
     sent_managers: Vec<String>,
     /// Digest of the root certificates for which the agent was last sent `Renew`.
     renewal_roots: Option<Digest>,
+    sent_ingress: Option<Arc<IngressUpdate>>,
 }
 
 impl AgentSession {
@@ -252,6 +255,7 @@ impl AgentSession {
             processed_index,
             sent_managers: Vec::new(),
             renewal_roots: None,
+            sent_ingress: None,
         }
     }
 
@@ -326,6 +330,7 @@ impl AgentSession {
             .handle_full_report(hello.reports)
             .await
             .map_err(SessionEnd::Failed)?;
+        self.send_ingress(&state).await?;
         let assignments = complete(&self.set, self.agent_level());
         self.send(Message::Assignments(assignments)).await?;
         self.record_update(AssignmentUpdate::Sent(self.set.index));
@@ -424,6 +429,7 @@ impl AgentSession {
                 self.send(Message::Verdicts(verdicts)).await?;
             }
         }
+        self.send_ingress(&state).await?;
         self.processed_index = state.index();
         let Some(message) = self.next_assignments(&state, entries) else {
             self.record_update(AssignmentUpdate::Unchanged(self.processed_index));
@@ -482,6 +488,25 @@ impl AgentSession {
         self.send(Message::Managers(wire::ManagerList { managers })).await
     }
 
+    /// Sends the configuration of the node's proxy if it has changed.
+    async fn send_ingress(&mut self, state: &Arc<State>) -> Result<(), SessionEnd> {
+        let current = self
+            .inbox
+            .dispatcher
+            .ingress
+            .configuration(state, self.inbox.node);
+        let is_sent = self
+            .sent_ingress
+            .as_ref()
+            .is_some_and(|sent| Arc::ptr_eq(sent, &current));
+        if is_sent || self.agent_level() < level::THIRD {
+            return Ok(());
+        }
+        let previous = self.sent_ingress.replace(current.clone()).unwrap_or_default();
+        self.send(Message::Ingress((&current.abridged(&previous)).into()))
+            .await
+    }
+
     /// Sends `Renew` if the agent lacks the current root certificates, once for each set of roots.
     async fn send_renew(&mut self, state: &State) -> Result<(), SessionEnd> {
         let target_roots = if let Some(cluster) = state.cluster()
@@ -509,7 +534,7 @@ impl AgentSession {
 
     /// Returns the newest feature level that the agent supports.
     fn agent_level(&self) -> u32 {
-        shoal_proto::level::of_peer(self.inbox.description.level)
+        level::of_peer(self.inbox.description.level)
     }
 
     fn store(&self) -> &Store {

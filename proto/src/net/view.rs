@@ -20,6 +20,7 @@ use crate::net::overlay::OverlayNumber;
 use crate::net::subnet::Subnet;
 use crate::net::wireguard_key::WireGuardKey;
 use crate::object::service::{EndpointMode, IngressPort};
+use crate::spec::route::Route;
 
 /// The network state that is relevant to one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -157,6 +158,15 @@ pub struct ViewService {
     /// The service's stack. `None` if it has none, or if the cluster's level is below 3.
     #[serde(default)]
     pub stack: Option<StackId>,
+    #[serde(default)]
+    pub routes: Vec<Route>,
+}
+
+impl ViewService {
+    /// Returns whether the service has published ports or routes. Every view then has all of its endpoints.
+    pub fn is_exposed(&self) -> bool {
+        !self.ports.is_empty() || !self.routes.is_empty()
+    }
 }
 
 /// The connections that go to a service's preview endpoints, besides those to its preview ports.
@@ -183,7 +193,7 @@ pub struct Endpoint {
     /// The task's DNS aliases on each network.
     pub aliases: BTreeMap<NetworkId, Vec<String>>,
     /// The network on which the routing mesh reaches the task, which is the one with its default route.
-    /// `None` if the service publishes no ports.
+    /// `None` if the service has neither published ports nor routes.
     #[serde(default)]
     pub mesh: Option<NetworkId>,
     /// Whether the task receives new connections.

@@ -72,9 +72,11 @@ pub enum GrantKind {
     Capability,
     /// One of [`OPTIONS`].
     Option,
+    /// A hostname in a route.
+    Host,
 }
 
-const KINDS: [(GrantKind, &str); 13] = [
+const KINDS: [(GrantKind, &str); 14] = [
     (GrantKind::Network, "network"),
     (GrantKind::Secret, "secret"),
     (GrantKind::Config, "config"),
@@ -88,6 +90,7 @@ const KINDS: [(GrantKind, &str); 13] = [
     (GrantKind::Device, "device"),
     (GrantKind::Capability, "capability"),
     (GrantKind::Option, "option"),
+    (GrantKind::Host, "host"),
 ];
 
 /// Text that is not a valid grant.
@@ -119,7 +122,7 @@ impl GrantKind {
     const fn takes_patterns(self) -> bool {
         matches!(
             self,
-            Self::Network | Self::Secret | Self::Config | Self::Volume | Self::Name
+            Self::Network | Self::Secret | Self::Config | Self::Volume | Self::Name | Self::Host
         )
     }
 }
@@ -208,7 +211,7 @@ fn validate_name(kind: GrantKind, name: &str) -> Result<(), String> {
     }
     let problem = match kind {
         _ if name.contains('*') && !kind.takes_patterns() => {
-            "only network, secret, config, volume and name grants take a pattern".to_owned()
+            "only network, secret, config, volume, name and host grants take a pattern".to_owned()
         }
         GrantKind::Path | GrantKind::ReadOnlyPath | GrantKind::Device if !name.starts_with('/') => {
             "expected an absolute path".to_owned()
@@ -219,6 +222,9 @@ fn validate_name(kind: GrantKind, name: &str) -> Result<(), String> {
         }
         GrantKind::Registry if name.contains('/') => {
             "expected a registry's host, such as docker.io or registry.example:5000".to_owned()
+        }
+        GrantKind::Host if name.contains(['/', ':']) => {
+            "expected a hostname or a pattern, such as shop.example.com or *.example.com".to_owned()
         }
         GrantKind::Option if !OPTIONS.contains(&name) => format!("expected one of {}", OPTIONS.join(", ")),
         _ => return Ok(()),

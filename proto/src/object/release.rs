@@ -47,6 +47,21 @@ pub struct ReleasePolicy {
     pub check: Option<ReleaseCheck>,
     /// The time for which the old set keeps running after promotion. It always stays for the monitor period.
     pub keep_old_ms: u64,
+    #[serde(default)]
+    pub error_rate: Option<ErrorRateLimit>,
+}
+
+/// Aborts a release whose new tasks return too many 5xx responses on the service's routes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErrorRateLimit {
+    /// The highest tolerated share, in millionths.
+    pub max_ppm: u32,
+    /// The number of responses below which the share is not judged.
+    pub min_requests: u64,
+}
+
+impl ErrorRateLimit {
+    pub const DEFAULT_MIN_REQUESTS: u64 = 20;
 }
 
 /// The kind of release.
@@ -155,6 +170,7 @@ impl ReleasePolicy {
             steps,
             check: None,
             keep_old_ms,
+            error_rate: None,
         }
     }
 

@@ -28,6 +28,7 @@ use crate::spec::dependency::Dependency;
 use crate::spec::docker_api::{DockerApi, DockerWrite};
 use crate::spec::generic::ResourceRequests;
 use crate::spec::resources::ResourceSpec;
+use crate::spec::route::Route;
 use crate::time::Timestamp;
 
 /// The user-supplied configuration of a service. The cluster never modifies it.
@@ -71,6 +72,15 @@ pub struct ServiceSettings {
     /// The canary or blue-green policy. `None` means rolling updates.
     #[serde(default)]
     pub release: Option<Box<ReleasePolicy>>,
+    #[serde(default)]
+    pub routes: Vec<Route>,
+}
+
+impl ServiceSettings {
+    /// Returns whether any node may forward connections from outside the cluster to the tasks.
+    pub fn is_exposed(&self) -> bool {
+        !self.ingress_ports.is_empty() || !self.routes.is_empty()
+    }
 }
 
 /// The default connection drain time, in milliseconds.

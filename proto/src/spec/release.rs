@@ -72,6 +72,12 @@ pub enum ReleaseError {
     /// The check could not reach the preview.
     #[error("the check reaches the new tasks over a network of the service, which has none: attach one")]
     CheckWithoutNetwork,
+    #[error(
+        "the error rate counts the responses of routes, and the service has none: add a route, or use a check"
+    )]
+    ErrorRateWithoutRoutes,
+    #[error("the error rate must be below 100%, and needs a minimum of at least 1 request")]
+    ErrorRateOutOfRange,
 }
 
 /// Validates the release policy and the preview ports of `spec`.
@@ -103,6 +109,14 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), ReleaseError> {
     }
     if settings.update.pause_after != PauseAfter::Never {
         return Err(ReleaseError::PauseAfter(strategy));
+    }
+    if let Some(limit) = policy.error_rate {
+        if settings.routes.is_empty() {
+            return Err(ReleaseError::ErrorRateWithoutRoutes);
+        }
+        if limit.max_ppm >= 1_000_000 || limit.min_requests == 0 {
+            return Err(ReleaseError::ErrorRateOutOfRange);
+        }
     }
     policy
         .check

@@ -17,6 +17,7 @@ use crate::spec::container::{ContainerSpec, FileTarget, MountKind};
 use crate::spec::constraint::{self, ConstraintError, SpreadError};
 use crate::spec::placeholder::{UnknownPlaceholder, parse_segments};
 use crate::spec::release::{self, ReleaseError};
+use crate::spec::route::{self, RouteError};
 
 /// Maximum delay or window in any policy: 365 days.
 pub const WAIT_MAX_MS: u64 = 365 * 24 * 3_600 * 1_000;
@@ -155,6 +156,8 @@ pub enum SpecError {
     /// An environment variable has no name.
     #[error("environment entry {0:?} has no name: write NAME=value")]
     Environment(String),
+    #[error(transparent)]
+    Route(#[from] RouteError),
 }
 
 /// Validates a spec without reference to the cluster state.
@@ -178,7 +181,25 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     check_placement(&spec.template.placement, &spec.settings.mode)?;
     check_resources(&spec.template)?;
     check_ports(spec)?;
+    check_routes(spec)?;
     check_container(&spec.template)
+}
+
+fn check_routes(spec: &ServiceSpec) -> Result<(), RouteError> {
+    if spec.settings.routes.is_empty() {
+        return Ok(());
+    }
+    if spec.settings.mode.is_job() {
+        return Err(RouteError::Job);
+    }
+    for used in &spec.template.networks {
+        match used.network {
+            NetworkTarget::Host => return Err(RouteError::WithoutAddress("host")),
+            NetworkTarget::None => return Err(RouteError::WithoutAddress("none")),
+            NetworkTarget::Named(_) | NetworkTarget::Cluster(_) => {}
+        }
+    }
+    route::validate(&spec.settings.routes)
 }
 
 /// Runs every stateless check that a manager applies to a spec: the wire conversion at the API boundary, then

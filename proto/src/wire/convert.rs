@@ -20,6 +20,7 @@ mod engine;
 mod field;
 mod generic;
 mod health;
+mod ingress;
 mod mount;
 mod network;
 mod node;

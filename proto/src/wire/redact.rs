@@ -23,6 +23,8 @@ redacted! {
     UnlockKey { warnings }
     UnlockRequest {}
     BlobChunk {}
+    CertificatePem {}
+    PasswordFile { secret }
     BackupChunk { total_bytes }
     RestoreRequest { backup_at_ms, advertise, dry_run }
     RestoreResponse { address, warnings }

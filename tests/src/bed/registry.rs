@@ -13,7 +13,7 @@ pub const USER: &str = "reader";
 /// The password of that user.
 pub const PASSWORD: &str = "letmein";
 /// The bcrypt hash of `PASSWORD`.
-const HASH: &str = "$2b$05$/BCErhYYHnue48CqU6daGekxCt0DQiXWXBa8U7yIbHQgrshjgB1nu";
+pub const HASH: &str = "$2b$05$/BCErhYYHnue48CqU6daGekxCt0DQiXWXBa8U7yIbHQgrshjgB1nu";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The authentication that a registry requires for pulls and pushes.

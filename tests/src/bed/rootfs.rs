@@ -66,7 +66,7 @@ pub fn build(target: &str) -> Result<PathBuf> {
     run_checked(&script.to_string_lossy(), &[target]).map(PathBuf::from)
 }
 
-/// Installs a Docker API client with `tests/hosts/clients`, unless it is cached. Returns the cache directory.
+/// Installs a target of `tests/hosts/clients`, unless it is cached. Returns the cache directory.
 pub fn clients(target: &str) -> Result<PathBuf> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("hosts/clients");
     run_checked(&script.to_string_lossy(), &[target]).map(PathBuf::from)

@@ -72,6 +72,7 @@ pub(super) fn add_service(view: &mut View, s: u8, name: &str, networks: &[(u8, &
         ports: Vec::new(),
         preview: None,
         stack: None,
+        routes: Vec::new(),
     };
     view.services.insert(service(s), added);
 }

@@ -43,7 +43,9 @@ pub struct AllowRules {
     /// Whether this node is part of an encrypted network.
     uses_encryption: bool,
     /// Whether any network in the node's view has IPv6.
-    has_ipv6: bool,
+    pub(super) has_ipv6: bool,
+    /// The TCP ports that the ingress proxy holds.
+    pub(super) proxy_ports: Option<[u16; 2]>,
     /// The networks that are present on this node, by subnet. A dual-stack network has two entries.
     pub(super) networks: BTreeMap<IpNet, LocalNetwork>,
 }
@@ -102,6 +104,7 @@ const NODES: &str = "tunnels and probes between nodes";
 const CONTAINERS: &str = "traffic between containers";
 const REPLIES: &str = "established connections";
 const PUBLISHED: &str = "published ports";
+const PROXY: &str = "the ingress proxy";
 
 impl AllowRules {
     /// Derives the allow rules from a node's network view.
@@ -122,7 +125,14 @@ impl AllowRules {
             uses_encryption: view::has_encrypted_network(view),
             has_ipv6: view.networks.values().any(|network| network.prefix.is_some()),
             networks: networks.collect(),
+            proxy_ports: None,
         }
+    }
+
+    /// Also admits clients to these ports of the ingress proxy, and the replies of its tasks.
+    #[must_use]
+    pub fn with_proxy(self, proxy_ports: Option<[u16; 2]>) -> Self {
+        Self { proxy_ports, ..self }
     }
 
     /// Returns samples of the packets between this host and `peer` that traverse the named hook.
@@ -150,7 +160,7 @@ impl AllowRules {
 
     /// Returns whether the cluster has traffic in this IP family.
     pub(super) fn uses_family(&self, family: IpFamily) -> bool {
-        family == IpFamily::V4 || self.has_ipv6
+        family == IpFamily::V4 || self.has_ipv6 || self.proxy_ports.is_some()
     }
 
     /// Returns the subnets of one family that are present on this node.
@@ -162,7 +172,7 @@ impl AllowRules {
 
     /// Returns the rules for a hook in `iptables` or `ip6tables` syntax, without comment and target.
     pub(super) fn for_iptables(&self, hook: FirewallHook, family: IpFamily) -> Vec<AcceptRule> {
-        match (hook, family) {
+        let mut rules = match (hook, family) {
             (FirewallHook::Prerouting, _) => {
                 let to_subnet = |subnet| rule(CONTAINERS, &format!("-d {subnet} -i shl+"));
                 self.subnets(family).map(to_subnet).collect()
@@ -193,7 +203,15 @@ impl AllowRules {
                 rules.extend(self.uses_encryption.then(|| rule(NODES, &over_wireguard)));
                 rules
             }
+        };
+        if let (FirewallHook::Input, Some([http, https])) = (hook, self.proxy_ports) {
+            rules.push(rule(
+                PROXY,
+                &format!("-p tcp -m multiport --dports {http},{https}"),
+            ));
+            rules.push(rule(PROXY, "-i shl+ -m conntrack --ctstate RELATED,ESTABLISHED"));
         }
+        rules
     }
 
     /// Returns the rules for a hook in `nft` syntax. `family` is `None` for an `inet` table.
@@ -215,10 +233,14 @@ impl AllowRules {
         }
     }
 
-    /// Returns the input rules, which allow neighbour discovery and DNS queries from containers, and tunnels
-    /// and probes from other nodes.
+    /// Returns the input rules, which allow neighbour discovery and DNS queries from containers, tunnels
+    /// and probes from other nodes, and the ingress proxy's traffic.
     fn input_for_nft(&self, family: Option<IpFamily>) -> Vec<AcceptRule> {
         let mut rules = Vec::new();
+        if let Some([http, https]) = self.proxy_ports {
+            rules.push(rule(PROXY, &format!("tcp dport {{ {http}, {https} }}")));
+            rules.push(rule(PROXY, "iifname \"shl*\" ct state established,related"));
+        }
         if family != Some(IpFamily::V4) && self.has_ipv6 {
             let kinds = NEIGHBOUR_DISCOVERY_TYPES.map(|(name, _)| name).join(", ");
             let matches = format!("iifname \"shl*\" icmpv6 type {{ {kinds} }} ip6 hoplimit 255");

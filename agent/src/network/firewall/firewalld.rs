@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | zone `shoal` | holds the `shl*` devices; lets tasks reach the agent's DNS server |
 //! | policy `shoal-forward` | forwards packets that come from that zone |
-//! | policy `shoal-nodes` | opens the UDP ports that nodes use between each other |
+//! | policy `shoal-nodes` | opens the UDP ports that nodes use between each other, and the ports of the ingress proxy |
 //!
 //! The objects are permanent, so they survive reloads and reboots. They do not depend on the cluster's
 //! members, because each change needs a reload, which discards the operator's runtime settings. Shoal's own
@@ -24,7 +24,6 @@ use super::FirewallStatus;
 use super::allow_rules::AllowRules;
 use super::exec::{self, FirewallCommandError};
 use crate::atomic_file;
-use crate::network::model::addressing::IpFamily;
 use crate::network::model::naming::DNS_PORT;
 
 /// The name of firewalld's nftables table.
@@ -80,7 +79,7 @@ impl Firewalld {
         }
         // An IPv6 client of a published port arrives on the tunnel, but the route to that client leads
         // elsewhere, so strict reverse-path filtering drops it.
-        if allow_rules.uses_family(IpFamily::V6) && listing.contains("fib saddr . mark . iif") {
+        if allow_rules.has_ipv6 && listing.contains("fib saddr . mark . iif") {
             status.warnings.push(format!(
                 "firewalld drops IPv6 clients that reach this node's tasks through another node; set \
                  IPv6_rpfilter=loose in {CONFIG_DIR}/firewalld.conf and restart firewalld"
@@ -92,7 +91,11 @@ impl Firewalld {
     /// Writes the configuration and reloads firewalld if needed. Returns whether firewalld has loaded the
     /// configuration.
     async fn install(&self, allow_rules: &AllowRules, listing: &str) -> Result<bool, FirewalldError> {
-        let changed = write_files(Path::new(CONFIG_DIR), allow_rules.tunnel_port)?;
+        let changed = write_files(
+            Path::new(CONFIG_DIR),
+            allow_rules.tunnel_port,
+            allow_rules.proxy_ports,
+        )?;
         let is_loaded = |listing: &str| listing.contains("shoal-forward");
         let mut last_reload = self.last_reload.lock().await;
         let may_retry = last_reload.is_none_or(|last| last.elapsed() >= RELOAD_RETRY);
@@ -114,7 +117,7 @@ pub(super) async fn remove(is_running: bool) -> Result<(), FirewalldError> {
 }
 
 /// Returns the contents of [`FILES`].
-fn documents(tunnel_port: u16) -> [String; 3] {
+fn documents(tunnel_port: u16, proxy_ports: Option<[u16; 2]>) -> [String; 3] {
     let port = |protocol: &str, port: u16| format!("  <port port=\"{port}\" protocol=\"{protocol}\"/>\n");
     let zones =
         |from: &str, to: &str| format!("  <ingress-zone name=\"{from}\"/>\n  <egress-zone name=\"{to}\"/>\n");
@@ -136,6 +139,11 @@ fn documents(tunnel_port: u16) -> [String; 3] {
         port("udp", tunnel_port),
         port("udp", WIREGUARD_PORT),
         port("udp", PROBE_PORT),
+        proxy_ports
+            .iter()
+            .flatten()
+            .map(|number| port("tcp", *number))
+            .collect(),
     ];
     [
         document("zone", "", &zone),
@@ -145,9 +153,9 @@ fn documents(tunnel_port: u16) -> [String; 3] {
 }
 
 /// Writes the files that differ. Returns whether there were any.
-fn write_files(dir: &Path, tunnel_port: u16) -> Result<bool, FirewalldError> {
+fn write_files(dir: &Path, tunnel_port: u16, proxy_ports: Option<[u16; 2]>) -> Result<bool, FirewalldError> {
     let mut changed = false;
-    for (file, document) in FILES.iter().zip(documents(tunnel_port)) {
+    for (file, document) in FILES.iter().zip(documents(tunnel_port, proxy_ports)) {
         let path = dir.join(file);
         if fs::read_to_string(&path).is_ok_and(|existing| existing == document) {
             continue;
@@ -183,14 +191,15 @@ mod tests {
     fn files_are_written_once_and_removed_once() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        let error = write_files(dir, 4_788).unwrap_err().to_string();
+        let error = write_files(dir, 4_788, None).unwrap_err().to_string();
         assert!(error.contains("zones/shoal.xml"), "{error}");
         for folder in ["zones", "policies"] {
             std::fs::create_dir(dir.join(folder)).unwrap();
         }
-        assert!(write_files(dir, 4_788).unwrap());
-        assert!(!write_files(dir, 4_788).unwrap(), "no second reload");
-        assert!(write_files(dir, 4_790).unwrap());
+        assert!(write_files(dir, 4_788, None).unwrap());
+        assert!(!write_files(dir, 4_788, None).unwrap(), "no second reload");
+        assert!(write_files(dir, 4_790, None).unwrap());
+        assert!(write_files(dir, 4_790, Some([80, 443])).unwrap());
         assert!(remove_files(dir).unwrap());
         assert!(!remove_files(dir).unwrap());
         assert_eq!(std::fs::read_dir(dir.join("policies")).unwrap().count(), 0);

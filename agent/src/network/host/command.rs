@@ -37,6 +37,8 @@ pub async fn run(
     let spawn_error = |error| CommandError::Spawn(program.to_owned(), error);
     let mut child = Command::new(program)
         .args(arguments)
+        // systemctl would send its own exit status in the agent's name.
+        .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

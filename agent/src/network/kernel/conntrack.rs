@@ -15,7 +15,7 @@ use ipnet::IpNet;
 use rtnetlink::sys::Socket;
 
 use super::nfnetlink::{ANY_FAMILY, RawMessage, attribute, messages, open, request, write_attribute};
-use super::{DnatFlows, StaleFlows, sysctl};
+use super::{DnatFlows, ProxyFlows, StaleFlows, sysctl};
 use crate::network::model::addressing::IpFamily;
 use crate::network::model::naming::upgraded_mark;
 
@@ -47,6 +47,7 @@ const DESTINATION: u16 = 2;
 const SOURCE6: u16 = 3;
 const DESTINATION6: u16 = 4;
 const PROTOCOL_NUMBER: u16 = 1;
+const DESTINATION_PORT: u16 = 3;
 const UDP: u8 = 17;
 /// Attribute path to the TCP state: `CTA_PROTOINFO`, `CTA_PROTOINFO_TCP`, `CTA_PROTOINFO_TCP_STATE`.
 const PROTOINFO: u16 = 4;
@@ -230,12 +231,30 @@ impl<'a> ConntrackEntry<'a> {
     }
 
     /// Returns whether this is a live TCP connection to one of the tasks, with its source or original
-    /// destination outside the cluster's subnets.
+    /// destination outside the cluster's subnets, or from a proxy if the filter selects those.
     fn is_external(&self, flows: &DnatFlows) -> bool {
         let within = |address: IpAddr| flows.subnets.iter().any(|subnet| subnet.contains(&address));
+        let is_selected = match &flows.proxies {
+            Some(proxies) => self.is_from(proxies),
+            None => !(within(self.source) && within(self.destination)),
+        };
         flows.tasks.contains(&self.reply_source)
             && self.state().is_some_and(|state| ALIVE.contains(&state))
-            && !(within(self.source) && within(self.destination))
+            && is_selected
+    }
+
+    fn is_from(&self, proxies: &ProxyFlows) -> bool {
+        self.destination == self.reply_source
+            && proxies.sources.iter().any(|source| source.contains(&self.source))
+            && self
+                .destination_port()
+                .is_some_and(|port| proxies.ports.contains(&port))
+    }
+
+    fn destination_port(&self) -> Option<u16> {
+        let protocol = attribute(attribute(self.attributes, ORIGINAL)?, PROTOCOL)?;
+        let bytes = attribute(protocol, DESTINATION_PORT)?.try_into().ok()?;
+        Some(u16::from_be_bytes(bytes))
     }
 
     fn mark(&self) -> Option<u32> {

@@ -32,6 +32,7 @@ use super::{
 };
 use crate::network::dns::{RESOLV_CONF, engine_resolver};
 use crate::network::firewall::{self, AllowRules, FirewallStatus, Firewalld, PassCache, PassInputs};
+use crate::network::host::proxy_user::ProxyUser;
 use crate::network::model::sysctls::{sysctls, sysctls6};
 use crate::network::model::{
     ConntrackTimeout, ConntrackZones, HostNetwork, NetworkOp, ObservedNetworkState, TunnelKind,
@@ -263,6 +264,7 @@ impl Kernel for LinuxKernel {
             uplinks: uplinks(&links, host_device.copied()),
             behind_nat: host.is_some() && host_device.is_none(),
             protected: protected_addresses(&links, &addresses, &self.resolv_conf, &observed.local.protected),
+            proxy_uid: ProxyUser::find().ok().map(|user| user.uid),
             bridges: links.bridges,
             down_bridges: links.down_bridges,
             wireguard: links.wireguard,

@@ -2,8 +2,8 @@
 //! needs. A view lists the peers, networks, services and endpoints (task addresses) that are relevant to one
 //! node.
 //!
-//! An endpoint's `mesh` is the network on which published ports reach the task. It is the one with the task's
-//! default route.
+//! An endpoint's `mesh` is the network on which published ports and routes reach the task. It is the one with the
+//! task's default route.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;

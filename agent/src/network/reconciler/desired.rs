@@ -50,6 +50,7 @@ pub fn desired(view: &View, local: &HostNetwork) -> DesiredNetworkState {
     let ruleset = ruleset::build(view, FamilyAddressing::V4);
     let ruleset = ruleset
         .with_resolver(local.resolver)
+        .with_proxy(view, local.proxy_uid)
         .with_zones(local.conntrack_zones)
         .with_conntrack_timeout(local.conntrack_timeout);
     let mut desired = DesiredNetworkState {
@@ -124,6 +125,7 @@ impl DesiredNetworkState {
             .extend(sysctls6(local, &tunnel_kinds, self.link_local.iter()));
         self.proxies = proxies(view, addressing, local);
         let ruleset = ruleset::build(view, addressing)
+            .with_proxy(view, local.proxy_uid)
             .with_zones(local.conntrack_zones)
             .with_conntrack_timeout(local.conntrack_timeout);
         self.rulesets.insert(addressing.family(), ruleset);

@@ -51,9 +51,9 @@ impl FirewallReconciler {
         }
     }
 
-    /// Sets the desired rules to those that a node with this view needs.
-    pub fn set_view(&self, view: &Arc<View>) {
-        let desired = DesiredFirewall::Allow(AllowRules::from_view(view));
+    /// Sets the desired rules to those that a node with this view and these ports of the ingress proxy needs.
+    pub fn set_view(&self, view: &Arc<View>, proxy_ports: Option<[u16; 2]>) {
+        let desired = DesiredFirewall::Allow(AllowRules::from_view(view).with_proxy(proxy_ports));
         send_if_changed(&self.desired_tx, desired);
     }
 

@@ -7,8 +7,9 @@ use std::net::IpAddr;
 use shoal_proto::id::TaskId;
 use shoal_proto::object::service::HostPort;
 
-use crate::network::kernel::{DnatFlows, StaleFlows};
+use crate::network::kernel::{DnatFlows, ProxyFlows, StaleFlows};
 use crate::network::model::addressing::FamilyAddressing;
+use crate::network::model::routed;
 use crate::network::model::view::{self, Endpoint, EndpointState, View};
 
 /// Returns the filter for a task's published-port connections, or `None` if the task is not in the view or no
@@ -27,7 +28,44 @@ pub(super) fn dnat_flows(view: &View, task: TaskId, host_ports: &[HostPort]) -> 
             .flat_map(|addressing| addresses_in(endpoint, addressing))
             .collect(),
         subnets: families(view).flat_map(blocks).collect(),
+        proxies: None,
     })
+}
+
+/// Returns the filter for the proxies' connections to a local task, or `None` if no route leads to it. The local proxy
+/// connects from the network's gateway, and the others from their nodes' tunnel addresses.
+pub(super) fn proxy_flows(view: &View, task: TaskId) -> Option<DnatFlows> {
+    let endpoint = view.endpoints.get(&task)?;
+    let ports =
+        Some(routed::ports(view.services.get(&endpoint.service)?)).filter(|ports| !ports.is_empty())?;
+    let gateway = view
+        .networks
+        .get(&endpoint.mesh?)?
+        .blocks
+        .get(&view.node)?
+        .first();
+    let sources = vec![
+        FamilyAddressing::V4.host_prefix(gateway),
+        FamilyAddressing::V4.block(view.overlay.subnet),
+    ];
+    Some(DnatFlows {
+        tasks: [routed::address(endpoint)?.into()].into(),
+        subnets: BTreeSet::new(),
+        proxies: Some(ProxyFlows { sources, ports }),
+    })
+}
+
+/// Returns whether the leader's view sends the new requests of a task's service to other tasks.
+pub(super) fn is_relieved(view: &View, task: TaskId) -> bool {
+    let Some(stopping) = view.endpoints.get(&task) else {
+        return false;
+    };
+    let mut siblings = view
+        .endpoints
+        .values()
+        .filter(|other| other.service == stopping.service);
+    stopping.state == EndpointState::NotReady
+        && siblings.any(|other| other.state == EndpointState::Ready && !other.is_preview)
 }
 
 /// Returns the local tasks that receive new connections.
@@ -69,7 +107,7 @@ pub(super) fn stale_flows(before: Option<&View>, after: Option<&View>) -> StaleF
     stale_flows
 }
 
-/// Returns whether a virtual IP or a published port can lead to the task.
+/// Returns whether a virtual IP, a published port or a route can lead to the task.
 fn is_balanced(view: &View, endpoint: &Endpoint) -> bool {
     view::balanced_addresses(view, endpoint).next().is_some()
 }

@@ -6,24 +6,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_proto::id::{ServiceId, TaskId};
+use shoal_proto::ingress::proxy::REQUEST_DRAIN_MS;
 use shoal_proto::object::service::HostPort;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
-use super::flows::dnat_flows;
+use super::flows::{dnat_flows, is_relieved, proxy_flows};
 use super::ports::PortReservations;
 use super::{NetworkTarget, PendingRead, ReconcileLoop, ReconcileStatus, ReconcileTiming};
-use crate::network::kernel::Kernel;
+use crate::network::kernel::{DnatFlows, Kernel};
 use crate::network::model::conflicts::Conflicts;
 use crate::network::model::naming;
 use crate::network::model::repairs::IneffectiveRepairs;
+use crate::network::model::view::View;
 
 /// Maximum wait for a task to be removed from load balancing.
 const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum wait for a stopping task's external connections to finish.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval between two counts of those connections.
+/// Maximum wait for the connections of ingress proxies, while other tasks serve.
+const REQUEST_DRAIN_TIMEOUT: Duration = Duration::from_millis(REQUEST_DRAIN_MS);
+/// Minimum interval between two counts of those connections.
 const DRAIN_POLL: Duration = Duration::from_millis(50);
 /// Maximum wait for the reconciler to set up a bridge, tunnel or port.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -136,7 +140,10 @@ impl NetworkReconciler {
 
     /// Drains a task before it is stopped. Waits up to five seconds for its removal from load balancing, then
     /// up to two seconds for its external connections to close.
-    pub async fn drain(&self, task: TaskId, host_ports: &[HostPort]) {
+    ///
+    /// The connections of ingress proxies get longer, if other tasks take the new requests in `leader_view`. Otherwise
+    /// waiting would prolong an outage, or keep an unhealthy task in service.
+    pub async fn drain(&self, task: TaskId, host_ports: &[HostPort], leader_view: Option<Arc<View>>) {
         let mut status = self.status.clone();
         let deregistered = status.wait_for(|status| !status.routable.contains(&task));
         // A failing kernel update must not keep the task running.
@@ -144,15 +151,32 @@ impl NetworkReconciler {
             tracing::warn!(%task, "timed out removing a stopping task from load balancing; it may still receive connections");
         }
         let view = self.targets.borrow().view();
-        let Some(flows) = view.and_then(|view| dnat_flows(&view, task, host_ports)) else {
+        let published = view.and_then(|view| dnat_flows(&view, task, host_ports));
+        let proxied = leader_view.as_ref().and_then(|view| proxy_flows(view, task));
+        let is_relieved = proxied.is_some() && leader_view.is_some_and(|view| is_relieved(&view, task));
+        let limit = if is_relieved {
+            REQUEST_DRAIN_TIMEOUT
+        } else {
+            DRAIN_TIMEOUT
+        };
+        tokio::join!(
+            self.wait_until_closed(published, DRAIN_TIMEOUT),
+            self.wait_until_closed(proxied, limit)
+        );
+    }
+
+    /// Waits for the connections to close. Those that outlast the limit are cut when their task stops.
+    async fn wait_until_closed(&self, flows: Option<DnatFlows>, limit: Duration) {
+        let Some(flows) = flows else {
             return;
         };
-        // Connections that outlast the timeout are cut when the task stops.
+        let started = Instant::now();
         let drained = async {
             while let Ok(1..) = self.kernel.count_connections(&flows).await {
-                tokio::time::sleep(DRAIN_POLL).await;
+                // Each count walks the conntrack table, so a long wait counts less often.
+                tokio::time::sleep(DRAIN_POLL.max(started.elapsed() / 40)).await;
             }
         };
-        timeout(DRAIN_TIMEOUT, drained).await.ok();
+        timeout(limit, drained).await.ok();
     }
 }

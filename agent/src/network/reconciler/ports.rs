@@ -190,7 +190,7 @@ fn keys(port: &IngressPort, ipv6: Ipv6Publishing) -> Result<Vec<PortKey>, String
     Err(format!("port {number}/{protocol}{address}: {reason}"))
 }
 
-fn bind_socket(address: SocketAddr, socket_type: SocketType) -> io::Result<OwnedFd> {
+pub(crate) fn bind_socket(address: SocketAddr, socket_type: SocketType) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() {
         AddressFamily::INET
     } else {

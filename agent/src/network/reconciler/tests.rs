@@ -13,7 +13,7 @@ use std::time::Duration;
 use shoal_proto::object::service::{HostPort, Protocol};
 use tokio::task::JoinHandle;
 
-use super::flows::dnat_flows;
+use super::flows::{dnat_flows, is_relieved, proxy_flows};
 use super::{
     CONTAINER_LINK_DELAY, NetworkReconciler, NetworkTarget, ReconcileStatus, ReconcileTiming, stale_flows,
 };
@@ -26,7 +26,7 @@ use crate::network::model::{ObservedNetworkState, TunnelKind};
 use crate::network::reconciler::desired::desired;
 use crate::network::reconciler::diff::diff;
 use crate::network::testing::{
-    address, local, network, node, port, publish, put_task, task, view, virtual_ip,
+    address, local, network, node, port, publish, put_task, routed_view, task, view, virtual_ip,
 };
 
 struct ReconcilerScenario {
@@ -289,7 +289,7 @@ async fn task_stays_routable_until_its_rules_are_removed() {
             .contains(&task(2))
     );
     scenario.kernel.fail_ops(&[]);
-    scenario.reconciler.drain(task(2), &[]).await;
+    scenario.reconciler.drain(task(2), &[], None).await;
     assert!(scenario.wait_for(|_| true).await.routable.is_empty());
 }
 
@@ -408,4 +408,18 @@ async fn new_peer_inside_a_network_removes_its_routes_and_takes_its_bridge_down(
     }
     scenario.settle(&healthy).await;
     assert!(scenario.kernel.state().local.down_bridges.is_empty());
+}
+
+#[test]
+fn requests_drain_at_length_only_while_other_tasks_serve() {
+    let withdrawn = |tasks| with_local_readiness(&routed_view(tasks), |id| id != task(1));
+    assert!(is_relieved(&withdrawn(2), task(1)));
+    assert!(!is_relieved(&withdrawn(1), task(1)), "the last task");
+    assert!(!is_relieved(&routed_view(2), task(1)), "proxies still use it");
+    let proxies = proxy_flows(&withdrawn(2), task(1)).unwrap().proxies.unwrap();
+    assert_eq!(
+        format!("{:?}", proxies.sources),
+        "[10.128.24.16/32, 10.255.0.0/16]"
+    );
+    assert!(proxy_flows(&with_tasks(2), task(2)).is_none());
 }

@@ -21,13 +21,14 @@ use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 
 use super::build::{BuildMode, DockerCli};
 use super::files::ComposeFileArgs;
-use super::ports::PortLocations;
+use super::locations::ConflictLocations;
 use super::select::SelectArgs;
 use super::{outcome, replicas, ship, unset};
 use crate::client::{
     ClusterClient, DeployOptions, DeployResult, RegistryCredential, ServiceRow, StackChange,
 };
 use crate::command::images::{self, ImageResolver, ResolvePolicy};
+use crate::command::ingress::route;
 use crate::command::warn;
 use crate::compose::{self, ConvertedStack, LoadedStack};
 use crate::exit::{Exit, usage_error};
@@ -112,15 +113,15 @@ pub(super) struct PreparedStack {
     pub(super) credentials: Vec<RegistryCredential>,
     /// The stack's services before the deploy.
     before: Vec<ServiceRow>,
-    /// The file and line of each published port, to add to an error that names the port.
-    ports: PortLocations,
+    /// The file and line of each published port and route, to add to an error that names one.
+    locations: ConflictLocations,
 }
 
 impl PreparedStack {
     /// Submits the stack to the manager.
     pub(super) async fn submit(&mut self, options: DeployOptions) -> anyhow::Result<DeployResult> {
         let result = self.cluster.deploy_stack(&self.converted.spec, options).await;
-        let mut result = result.map_err(|error| self.ports.add_to(error))?;
+        let mut result = result.map_err(|error| self.locations.add_to(error))?;
         replicas::record_kept(&mut result, &self.before, &self.converted.spec.services);
         Ok(result)
     }
@@ -185,7 +186,7 @@ pub(super) async fn prepare(
     resolver.reject_data_directories(&converted).await?;
     Ok(PreparedStack {
         cluster,
-        ports: PortLocations::new(&loaded),
+        locations: ConflictLocations::new(&loaded),
         stack: loaded.stack,
         converted,
         credentials: credentials.into_values().collect(),
@@ -277,6 +278,7 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
         let after = after.map_err(|error| suggest_stack_wait(error, &stack))?;
         let goals = goals(&deployed, &prepared.before, &after);
         exit = outcome::wait_and_report(&mut cluster, &stack, &deployed, goals, args.wait).await?;
+        route::print_deployed(&mut cluster, &converted.spec, args.wait.format).await;
     }
     // Warn about anonymous volumes last, because only images that a node already has can be inspected.
     let changes = deployed.changes.iter();

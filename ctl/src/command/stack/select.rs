@@ -151,6 +151,8 @@ fn keep_only(converted: &mut ConvertedStack, only: &[String]) -> anyhow::Result<
             }
         }
     }
+    let routes = spec.services.iter().flat_map(|service| &service.settings.routes);
+    secrets.extend(routes.filter_map(|route| route.basic_auth.as_ref()));
     spec.networks.retain(|item| networks.contains(&item.name));
     spec.secrets.retain(|item| secrets.contains(&item.name));
     spec.configs.retain(|item| configs.contains(&item.name));
@@ -182,11 +184,12 @@ services:
     image: postgres
     networks: [back]
     configs: [conf]
+    x-shoal: { routes: [{ host: db.test, port: 80, basic_auth: users }] }
     volumes: [data:/data]
     deploy: { mode: global }
 networks: { front: {}, back: {} }
 volumes: { site: { external: true }, data: { external: true, name: old_data } }
-secrets: { key: { environment: KEY } }
+secrets: { key: { environment: KEY }, users: { environment: USERS } }
 configs: { conf: { content: x } }
 ";
 
@@ -194,7 +197,10 @@ configs: { conf: { content: x } }
         let options = LoadOptions {
             files: vec![ComposeInput::Text("compose.yaml".to_owned(), FILE.to_owned())],
             stack_name: Some("shop".to_owned()),
-            env: BTreeMap::from([("KEY".to_owned(), "k".to_owned())]),
+            env: BTreeMap::from([
+                ("KEY".to_owned(), "k".to_owned()),
+                ("USERS".to_owned(), format!("ann:$2y$05${}", "a".repeat(53))),
+            ]),
             ..LoadOptions::default()
         };
         let loaded = compose::load(&options).expect("the file can be deployed");
@@ -237,6 +243,16 @@ configs: { conf: { content: x } }
         assert_eq!(selected.blobs.len(), 1);
         assert_eq!(selected.external_volumes, ["site"]);
         assert_eq!(select(&["shop_web", "db"], &[]).unwrap(), converted());
+    }
+
+    #[test]
+    fn only_keeps_the_password_file_of_a_route() {
+        let spec = select(&["db"], &[]).unwrap().spec;
+        assert_eq!(spec.secrets[0].name, "shop_users");
+        assert_eq!(
+            spec.services[0].settings.routes[0].basic_auth.as_deref(),
+            Some("shop_users")
+        );
     }
 
     #[test]

@@ -107,6 +107,7 @@ fn spec_value(key: &str, spec: &ServiceSpec) -> Value {
             SchedulingMode::Replicated { replicas } => json!(replicas),
             _ => Value::Null,
         },
+        "x-shoal.routes" => json!(spec.settings.routes),
         "deploy.labels" => json!(spec.settings.labels),
         "deploy.placement" => json!(template.placement.constraints),
         // Serialise to a string, because `text_len` ignores numbers.
@@ -157,6 +158,7 @@ mod tests {
             ("environment: [PW]", true),
             ("command: serve --password=${PW}", true),
             ("ports: ['${PW}:80']", true),
+            ("x-shoal: {routes: ['shop.${PW}:80']}", true),
             ("deploy: {replicas: '${PW}'}", true),
             ("environment: {PASSWORD: '${PW:-}'}", false),
             (

@@ -7,6 +7,7 @@ use shoal_proto::limits::LIST_ENTRIES_MAX;
 use shoal_proto::object::service::RestartCondition;
 use shoal_proto::spec::container::MountKind;
 use shoal_proto::spec::dependency::Condition;
+use shoal_proto::spec::route::parse_passwords;
 use shoal_proto::spec::validate::{LIST_MAX, MEMORY_LIMIT_MIN_BYTES, WAIT_MAX_MS};
 use shoal_proto::suggest::{did_you_mean, nearest};
 
@@ -16,6 +17,7 @@ use crate::compose::model::{ComposeModel, DEFAULT_NETWORK, MountSource, Ownershi
 pub(super) fn check(model: &ComposeModel, findings: &mut Findings) {
     for (name, service) in &model.services {
         check_references(model, name, service, findings);
+        check_password_files(model, name, service, findings);
         check_targets(name, service, findings);
         check_dependencies(model, name, service, findings);
         check_limits(name, service, findings);
@@ -86,6 +88,25 @@ fn check_references(model: &ComposeModel, name: &str, service: &Service, finding
                 let message = undeclared_message(kind, &reference.value.source, declared, findings);
                 findings.error(reference.span, format!("services.{name}.{kind}"), message);
             }
+        }
+    }
+}
+
+/// Reports the routes whose `basic_auth` secret is undeclared, or is not a password file.
+fn check_password_files(model: &ComposeModel, name: &str, service: &Service, findings: &mut Findings) {
+    for route in &service.routes {
+        let Some(key) = &route.value.basic_auth else {
+            continue;
+        };
+        let problem = match model.secrets.get(key) {
+            None => Some(undeclared_message("secrets", key, &model.secrets, findings)),
+            Some(secret) => secret.bytes.as_ref().and_then(|bytes| {
+                let error = parse_passwords(&String::from_utf8_lossy(bytes)).err()?;
+                Some(format!("secret {key} is not a password file: {error}"))
+            }),
+        };
+        if let Some(message) = problem {
+            findings.error(route.span, format!("services.{name}.x-shoal.routes"), message);
         }
     }
 }

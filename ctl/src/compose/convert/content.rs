@@ -130,6 +130,14 @@ impl Converter<'_> {
         files.into_iter().map(to_use).collect()
     }
 
+    /// Returns the full name of a secret or config.
+    pub(super) fn content_name(&self, key: &str, declared: &BTreeMap<String, Content>) -> String {
+        match declared.get(key) {
+            Some(content) => full_name(self.stack, key, content.name.as_deref(), content.owner),
+            None => self.prefixed(key),
+        }
+    }
+
     /// Returns the full name and the file of each reference and each shipped file. They are sorted, so that
     /// reordering the entries in the Compose file does not restart the tasks.
     fn files<'f>(
@@ -140,11 +148,7 @@ impl Converter<'_> {
     ) -> Vec<(String, FileTarget)> {
         let mut files = Vec::new();
         for ContentReference { source, file } in references.iter().map(|reference| &reference.value) {
-            let name = match declared.get(source) {
-                Some(content) => full_name(self.stack, source, content.name.as_deref(), content.owner),
-                None => self.prefixed(source),
-            };
-            files.push((name, file.clone()));
+            files.push((self.content_name(source, declared), file.clone()));
         }
         for (path, local) in shipped {
             let owner = local.owner.map(|(uid, gid)| (uid.to_string(), gid.to_string()));

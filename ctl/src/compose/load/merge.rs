@@ -11,6 +11,7 @@ use crate::compose::finding::{Finding, Findings};
 use crate::compose::short_syntax;
 use crate::compose::yaml::key_path::KeyPath;
 use crate::compose::yaml::tree::{Map, MergeTag, Node, Value};
+use crate::values::route::parse_location;
 
 /// The strategy for merging a later value into an earlier one.
 #[derive(Debug, Clone, Copy)]
@@ -42,6 +43,7 @@ fn rule(pattern: &str) -> MergeRule {
         "services.*.volumes" => MergeRule::ByItemKey(mount_key),
         "services.*.secrets" | "services.*.configs" => MergeRule::ByItemKey(reference_key),
         "services.*.devices" => MergeRule::ByItemKey(device_key),
+        "services.*.x-shoal.routes" => MergeRule::ByItemKey(route_key),
         "services.*.tmpfs" => MergeRule::ByItemKey(tmpfs_key),
         "services.*.env_file" | "services.*.label_file" => MergeRule::ByItemKey(file_key),
         "services.*.dns"
@@ -274,6 +276,15 @@ fn device_key(node: &Node) -> Option<String> {
         Some(text) => short_syntax::device(&text).map(|(_, container, _)| container.to_owned()),
         None => field(node, "target").or_else(|| field(node, "source")),
     }
+}
+
+/// Identifies a route by its host and path.
+fn route_key(node: &Node) -> Option<String> {
+    let location = match text_key(node) {
+        Some(text) => text.split(':').next()?.to_owned(),
+        None => field(node, "host")? + &field(node, "path").unwrap_or_default(),
+    };
+    parse_location(&location).ok().map(|(host, path)| host + &path)
 }
 
 fn tmpfs_key(node: &Node) -> Option<String> {

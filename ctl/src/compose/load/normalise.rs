@@ -71,6 +71,7 @@ pub fn long_form_of(pattern: &str) -> Option<LongForm> {
         "services.*.extra_hosts" | "services.*.build.extra_hosts" => LongForm::Hosts,
         "services.*.build" => LongForm::Nested("context"),
         "services.*.extends" => LongForm::Nested("service"),
+        "services.*.x-shoal.error_rate" => LongForm::Nested("max"),
         "services.*.env_file"
         | "services.*.label_file"
         | "services.*.dns"
@@ -97,6 +98,8 @@ pub fn long_form_of(pattern: &str) -> Option<LongForm> {
         | "services.*.group_add"
         | "services.*.security_opt"
         | "services.*.networks.*.aliases"
+        | "services.*.x-shoal.routes"
+        | "services.*.x-shoal.routes[].allow"
         | "services.*.deploy.placement.constraints" => LongForm::List,
         _ => return None,
     };

@@ -39,10 +39,10 @@ pub(super) fn find(tree: &Node, reader: &ModelReader<'_>) -> Vec<UnsetUse> {
 }
 
 /// Returns `(key path, variable)` for the first unset variable under one key of a service. Each entry of
-/// `environment` and `deploy` is searched separately.
+/// `environment`, `deploy` and `x-shoal` is searched separately.
 fn unset_under_key(key: &str, value: &Node, reader: &ModelReader<'_>) -> Vec<(String, String)> {
     let mut uses = Vec::new();
-    if !matches!(key, "environment" | "deploy") {
+    if !matches!(key, "environment" | "deploy" | "x-shoal") {
         uses.extend(first_unset(value, reader).map(|variable| (key.to_owned(), variable)));
         return uses;
     }

@@ -185,7 +185,7 @@ pub fn quarantine(network: &mut Network, address: Ipv4Addr, until: Timestamp, no
     network.quarantined.drain(..surplus);
 }
 
-/// Attaches a template to the ingress network if it has no other network, or if it publishes ports and has
+/// Attaches a template to the ingress network if it has no other network, or if it is exposed and has
 /// only internal networks. Detaches it otherwise. Templates with network mode `host` or `none` are never
 /// attached.
 pub fn update_ingress_attachment(state: &State, template: &mut TaskTemplate, settings: &ServiceSettings) {
@@ -200,8 +200,7 @@ pub fn update_ingress_attachment(state: &State, template: &mut TaskTemplate, set
     }
     let networks = networks_of(template);
     let is_internal = |id: &NetworkId| state.network(*id).is_some_and(|network| network.spec.internal);
-    let publishes = !settings.ingress_ports.is_empty();
-    if networks.is_empty() || (publishes && networks.iter().all(is_internal)) {
+    if networks.is_empty() || (settings.is_exposed() && networks.iter().all(is_internal)) {
         template.networks.push(TaskNetwork {
             network: ingress,
             aliases: Vec::new(),

@@ -1,7 +1,7 @@
 //! Computes a node's network view from the state.
 //!
 //! The view contains the networks that the node's tasks are attached to, the services and endpoints on those
-//! networks, and every service that publishes ports. The agent derives its packet forwarding from the view.
+//! networks, and every service with published ports or routes. The agent derives its forwarding from the view.
 //!
 //! This file builds a whole view. The `incremental` module patches a view from state events instead, and uses the
 //! predicates here to tell which events matter. Both must give the same result.
@@ -51,7 +51,7 @@ pub fn view_for(state: &State, node: NodeId) -> View {
             continue;
         };
         let view_service = builder.service(service);
-        for task in builder.candidate_tasks(id, !view_service.ports.is_empty()) {
+        for task in builder.candidate_tasks(id, view_service.is_exposed()) {
             let endpoint = builder.endpoint(task, &view_service);
             view.endpoints
                 .extend(endpoint.map(|endpoint| (task.id, endpoint)));
@@ -179,11 +179,12 @@ impl<'a> ViewBuilder<'a> {
     }
 
     /// Returns the services in the view: those with a task or a DNS name on one of the node's networks, those
-    /// with an endpoint on the node, and those that publish ports. Sharing only the ingress network does not
+    /// with an endpoint on the node, and those that are exposed. Sharing only the ingress network does not
     /// count, because no other service is reachable over it.
     fn services(&self) -> BTreeSet<ServiceId> {
         let state = self.state;
         let mut services: BTreeSet<ServiceId> = state.services_with_ports().collect();
+        services.extend(state.routed_services().map(|service| service.id));
         let local_tasks = state
             .tasks_on_node(self.node)
             .filter(|task| is_unfinished(task) && !task.plan.addresses.is_empty());
@@ -212,12 +213,9 @@ impl<'a> ViewBuilder<'a> {
 
     /// Returns whether `service` is one of [`Self::services`].
     fn includes_service(&self, service: &Service) -> bool {
+        let mut ports = service.settings.ingress_ports.iter();
         let publishes = service.removed_at.is_none()
-            && service
-                .settings
-                .ingress_ports
-                .iter()
-                .any(|port| port.published_port != 0);
+            && (!service.settings.routes.is_empty() || ports.any(|port| port.published_port != 0));
         let is_visible = |task: &Task| {
             let mut networks = task.plan.addresses.iter();
             let is_local = task.plan.node == Some(self.node);
@@ -287,6 +285,13 @@ impl<'a> ViewBuilder<'a> {
             ports,
             preview: preview_of(service),
             stack: service.stack.filter(|_| self.state.level() >= DETAILS_LEVEL),
+            routes: service
+                .settings
+                .routes
+                .iter()
+                .filter(|_| is_live)
+                .cloned()
+                .collect(),
         }
     }
 
@@ -311,7 +316,7 @@ impl<'a> ViewBuilder<'a> {
         let template = self.state.template_of(task);
         // This node sees all addresses of its own tasks. Of other tasks, it sees those on shared networks and
         // the one that serves the published ports.
-        let publishes = !service.ports.is_empty();
+        let publishes = service.is_exposed();
         let mesh = template
             .filter(|_| publishes)
             .and_then(|template| mesh_network(self.state, template));
@@ -468,7 +473,7 @@ impl<'a> ViewBuilder<'a> {
             }
             Some(AgentInput::Service(service)) => {
                 view.services.contains_key(&service.id)
-                    || !service.settings.ingress_ports.is_empty()
+                    || service.settings.is_exposed()
                     || self.shares_network(service)
             }
             Some(AgentInput::Network(network)) => view.networks.contains_key(&network.id),
@@ -506,6 +511,7 @@ pub(super) fn may_change_views(event: &StateEvent) -> bool {
             };
             view_fields(before) != view_fields(after)
                 || before.settings.ingress_ports != after.settings.ingress_ports
+                || before.settings.routes != after.settings.routes
                 || before.addresses != after.addresses
         }
         (Some(Object::Node(before)), Some(Object::Node(after))) => {

@@ -164,6 +164,7 @@ mod tests {
         fixture.begin_rollout(web.id, revision);
         let release = Release {
             policy: ReleasePolicy {
+                error_rate: None,
                 strategy: Strategy::Canary,
                 steps: vec![ReleaseStep {
                     weight: 50,

@@ -136,9 +136,9 @@ impl<'a> Permissions<'a> {
             .into_iter()
             .flatten()
             .filter_map(|id| self.object(&ObjectKey::Revision(id)));
-        let mut required = self.grants_for_settings(&service.settings);
+        let mut required = self.grants_for_settings(service, &service.settings);
         if let (Some(_), Some(restored)) = (unfinished, &service.rollback_settings) {
-            required.extend(self.grants_for_settings(restored));
+            required.extend(self.grants_for_settings(service, restored));
         }
         for revision in revisions {
             if let Object::Revision(revision) = revision {
@@ -287,7 +287,13 @@ impl<'a> Permissions<'a> {
             Object::Secret(secret) => required.extend(self.grant_for_stack_label(&secret.labels)),
             Object::Config(config) => required.extend(self.grant_for_stack_label(&config.labels)),
             Object::Stack(_) => {}
+            // A change of routes rewrites this object as it is.
+            Object::Ingress(ingress) if *ingress == self.state.ingress().cloned().unwrap_or_default() => {
+                return Ok(());
+            }
             Object::Cluster(_)
+            | Object::Ingress(_)
+            | Object::Certificate(_)
             | Object::Node(_)
             | Object::Slot(_)
             | Object::Task(_)

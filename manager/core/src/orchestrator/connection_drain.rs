@@ -37,11 +37,10 @@ pub fn is_drain_acked(state: &State, seen: &Seen, task: &Task) -> bool {
 
 /// Returns the ready nodes that could send traffic to a task.
 ///
-/// If the service publishes ingress ports, these are all ready nodes. Otherwise they are the nodes with a
+/// If the service has ingress ports or routes, these are all ready nodes. Otherwise they are the nodes with a
 /// task on one of the task's networks, plus the nodes with an address block of an attachable network.
 pub fn senders(state: &State, task: &Task) -> BTreeSet<NodeId> {
-    let publishes =
-        |service: &Service| service.removed_at.is_none() && !service.settings.ingress_ports.is_empty();
+    let publishes = |service: &Service| service.removed_at.is_none() && service.settings.is_exposed();
     if task.plan.addresses.is_empty() {
         return BTreeSet::new();
     }

@@ -119,6 +119,13 @@ struct ReleaseProgress<'r, 'd, 'a> {
 
 impl<'r> ReleaseProgress<'r, '_, '_> {
     fn advance(&mut self) -> Evaluation {
+        if let Some(failure) = self
+            .draft
+            .seen
+            .and_then(|seen| seen.responses.failure(self.scope.service))
+        {
+            return Err(failure);
+        }
         if self.release.is_promoted() {
             return self.monitor_promotion();
         }

@@ -7,7 +7,7 @@ use std::ops::Deref;
 use std::sync::OnceLock;
 
 use shoal_proto::id::{NetworkId, NodeId, ServiceId};
-use shoal_proto::net::view::View;
+use shoal_proto::net::view::{View, ViewService};
 use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::task::Task;
 
@@ -29,7 +29,7 @@ struct BatchIndex {
     general: Vec<u32>,
     /// Task events, sorted by the task's node.
     by_node: Vec<(NodeId, u32)>,
-    /// Events of tasks that have an address. Other nodes see them if the service publishes a port.
+    /// Events of tasks that have an address. Other nodes see them if the service is exposed.
     by_service: BTreeMap<ServiceId, Vec<u32>>,
     /// Events of tasks on a network other than `ingress`. Other nodes see them if they use that network.
     by_network: BTreeMap<NetworkId, Vec<u32>>,
@@ -52,11 +52,7 @@ impl EventBatch {
         let local_tasks = index.by_node[first..]
             .iter()
             .take_while(|(node, _)| *node == view.node);
-        let publishes = |id: &ServiceId| {
-            view.services
-                .get(id)
-                .is_some_and(|service| !service.ports.is_empty())
-        };
+        let publishes = |id: &ServiceId| view.services.get(id).is_some_and(ViewService::is_exposed);
         let published_services = index.by_service.iter().filter(move |(id, _)| publishes(id));
         let shared_networks = index
             .by_network

@@ -9,6 +9,7 @@ use shoal_proto::digest::Digest;
 use shoal_proto::id::{NetworkId, NodeId, RevisionId, ServiceId, StackId, TaskId, VolumeId};
 use shoal_proto::net::view::Peer;
 use shoal_proto::object::ObjectKind;
+use shoal_proto::object::certificate::Certificate;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::service::{NetworkTarget, Protocol, Service, SlotKey, TaskTemplate};
 use shoal_proto::object::task::Task;
@@ -50,6 +51,10 @@ pub(crate) struct Indexes {
     pub(crate) volumes_by_service: MultiIndex<ServiceId, VolumeId>,
     /// Published ports of services that are not removed.
     pub(crate) ports: MultiIndex<(Protocol, u16), ServiceId>,
+    /// The services that are not removed, by the hosts of their routes.
+    pub(crate) routed_hosts: MultiIndex<String, ServiceId>,
+    /// The names of issued certificates, by the DNS names in them.
+    pub(crate) certified_hosts: MultiIndex<String, String>,
     pub(crate) stack_members: MultiIndex<StackId, ObjectKey>,
     /// Service revisions retained by the history of a stack that is not removed.
     pub(crate) stack_history: MultiIndex<RevisionId, StackId>,
@@ -179,7 +184,9 @@ impl Indexes {
                     edit.apply_to_multi(&mut self.stack_history, *revision, stack.id);
                 }
             }
+            Object::Certificate(certificate) => self.update_certificate(certificate, edit),
             Object::Cluster(_)
+            | Object::Ingress(_)
             | Object::Slot(_)
             | Object::Network(_)
             | Object::Secret(_)
@@ -206,6 +213,15 @@ impl Indexes {
             .filter(|port| live && port.published_port != 0)
         {
             edit.apply_to_multi(&mut self.ports, (port.protocol, port.published_port), service.id);
+        }
+        for route in service.settings.routes.iter().filter(|_| live) {
+            edit.apply_to_multi(&mut self.routed_hosts, route.host.clone(), service.id);
+        }
+    }
+
+    fn update_certificate(&mut self, certificate: &Certificate, edit: IndexEdit) {
+        for host in certificate.issued.iter().flat_map(|issued| &issued.hosts) {
+            edit.apply_to_multi(&mut self.certified_hosts, host.clone(), certificate.name.clone());
         }
     }
 

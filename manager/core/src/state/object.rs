@@ -12,9 +12,11 @@ use serde::{Deserialize, Serialize};
 use shoal_proto::id::{
     ConfigId, NetworkId, NodeId, OperatorId, RevisionId, SecretId, ServiceId, StackId, TaskId, VolumeId,
 };
+use shoal_proto::object::certificate::Certificate;
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::config::Config;
 use shoal_proto::object::content::ContentVersion;
+use shoal_proto::object::ingress::Ingress;
 use shoal_proto::object::network::Network;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::operator::Operator;
@@ -44,6 +46,8 @@ expand::kinds! {
     Stack(id: StackId) in stacks, by_id stack(StackId), by_name stack_named;
     Registry(host: String) in registries;
     Operator(id: OperatorId) in operators, by_id operator(OperatorId);
+    Ingress in ingress;
+    Certificate(name: String) in certificates;
 }
 
 /// The values by which indexes and watch filters find an object.
@@ -71,7 +75,7 @@ impl Object {
     fn search_fields(&self) -> SearchFields<'_> {
         let mut fields = SearchFields::default();
         match self {
-            Self::Cluster(_) | Self::Registry(_) => {}
+            Self::Cluster(_) | Self::Registry(_) | Self::Ingress(_) | Self::Certificate(_) => {}
             Self::Node(node) => fields.node = Some(node.id),
             Self::Service(service) => {
                 fields.name = service.removed_at.is_none().then_some(service.name.as_str());
@@ -125,6 +129,8 @@ impl Object {
             // An agent receives these for the task that uses them.
             Self::Revision(_) | Self::Secret(_) | Self::Config(_) => None,
             Self::Slot(_) | Self::Volume(_) | Self::Stack(_) | Self::Operator(_) => None,
+            // These reach the agents in an `IngressUpdate`, which needs no events.
+            Self::Ingress(_) | Self::Certificate(_) => None,
         }
     }
 

@@ -21,6 +21,7 @@ impl State {
     /// | Object | Referrers |
     /// | --- | --- |
     /// | secret, config, network | a service or non-terminal task with a revision in use that refers to it |
+    /// | secret | also a service with a route that it protects |
     /// | revision | a service that uses it or has it as previous revision, any task of it, or a stack's history |
     /// | node, slot | a non-terminal task |
     /// | service | any task |
@@ -36,7 +37,8 @@ impl State {
                 .indexes
                 .uses
                 .get(key)
-                .find_map(|revision| self.revision_in_use(*revision)),
+                .find_map(|revision| self.revision_in_use(*revision))
+                .or_else(|| self.route_referrer(key)),
             ObjectKey::Revision(id) => self.revision_referrer(*id),
             ObjectKey::Node(id) => first_non_terminal(self.tasks_on_node(*id)),
             ObjectKey::Service(id) => self
@@ -46,7 +48,12 @@ impl State {
             ObjectKey::Slot(service, slot) => first_non_terminal(self.tasks_of_slot(*service, *slot)),
             ObjectKey::Stack(id) => self.stack_members(*id).next().cloned(),
             ObjectKey::Volume(id) => self.volume(*id).and_then(|volume| self.volume_user(volume)),
-            ObjectKey::Task(_) | ObjectKey::Cluster | ObjectKey::Registry(_) | ObjectKey::Operator(_) => None,
+            ObjectKey::Task(_)
+            | ObjectKey::Cluster
+            | ObjectKey::Registry(_)
+            | ObjectKey::Operator(_)
+            | ObjectKey::Ingress
+            | ObjectKey::Certificate(_) => None,
         }
     }
 
@@ -87,6 +94,15 @@ impl State {
             .filter(|revision| self.service(revision.service).is_none())
             .cloned()
             .collect()
+    }
+
+    fn route_referrer(&self, key: &ObjectKey) -> Option<ObjectKey> {
+        let ObjectKey::Secret(id) = key else {
+            return None;
+        };
+        let name = &self.secret(*id)?.name;
+        let (service, _) = self.routes().find(|(_, route)| route.is_protected_by(name))?;
+        Some(ObjectKey::Service(service.id))
     }
 
     fn revision_referrer(&self, id: RevisionId) -> Option<ObjectKey> {

@@ -1,4 +1,4 @@
-//! The health of the whole cluster: its quorum, managers, nodes and services.
+//! The health of the whole cluster: its quorum, managers, nodes, services and routes.
 
 use std::cmp::Reverse;
 
@@ -77,6 +77,7 @@ impl StatusEvaluator<'_> {
             entries.extend(
                 services.map(|service| entry("service", &service.name, self.service(service).health.health)),
             );
+            entries.extend(self.hosts().map(|(host, health)| entry("route", host, health)));
         }
         entries.sort_by_key(|entry| Reverse(entry.health.state));
         let health = self.summarize(Quorum::from_reports(managers), &entries);

@@ -15,8 +15,8 @@ use super::stack::{pull, revision};
 use super::task::usage;
 use super::volume::{relocate, transfer};
 use super::{
-    ControlService, audit, cluster, config, content, docker, image, network, node, operator, rebalance,
-    registry, release, secret, service, simulate, stack, task, volume, why,
+    ControlService, audit, certificate, cluster, config, content, docker, image, ingress, network, node,
+    operator, rebalance, registry, release, secret, service, simulate, stack, task, volume, why,
 };
 use crate::api::{blob, exec, logs, watch};
 use crate::rpc::{ResponseStream, RpcResult};
@@ -109,6 +109,13 @@ routes! {
     list_registries(wire::ListRequest) -> wire::ListRegistriesResponse = registry::list;
     login_registry(wire::LoginRegistryRequest) -> wire::Done = registry::login;
     logout_registry(wire::RemoveRequest) -> wire::Done = registry::logout;
+    get_ingress(wire::GetIngressRequest) -> wire::IngressStatus = ingress::get;
+    update_ingress(wire::UpdateIngressRequest) -> wire::Done = ingress::update;
+    list_routes(wire::ListRequest) -> wire::ListRoutesResponse = ingress::list_routes;
+    list_certificates(wire::ListRequest) -> wire::ListCertificatesResponse = certificate::list;
+    add_certificate(wire::AddCertificateRequest) -> wire::CertificateAdded = certificate::add;
+    order_certificate(wire::OrderCertificateRequest) -> wire::Done = certificate::order;
+    remove_certificate(wire::RemoveRequest) -> wire::Done = certificate::remove;
     deploy_stack(wire::DeployStackRequest) -> wire::StackDeployed = stack::deploy;
     list_stacks(wire::ListRequest) -> wire::ListStacksResponse = stack::list;
     get_stack(wire::GetRequest) -> wire::Stack = stack::get;

@@ -48,8 +48,26 @@ pub(super) async fn explain(
     let explanation = explanation.await.map_err(error::internal)?;
     let mut explanation =
         explanation.ok_or_else(|| Status::not_found(format!("{:?} no longer exists", request.r#ref)))?;
+    if let ExplainTarget::Service(id) = target {
+        add_routes(&mut explanation, &view, id, &fold_name(&request.r#ref));
+    }
     explanation.facts.extend(unreplicated_facts(api, &view, target));
     Ok(view.respond(explanation_to_wire(&view, target, explanation)))
+}
+
+/// Adds the service's routes or, if `reference` is one of its hosts, all routes of that host.
+fn add_routes(explanation: &mut Explanation, view: &ReadView, id: ServiceId, reference: &str) {
+    if view
+        .state
+        .services_of_host(reference)
+        .any(|service| service.id == id)
+    {
+        for service in view.state.services_of_host(reference) {
+            explanation.add_routes(&view.status(), service, Some(reference));
+        }
+    } else if let Some(service) = view.state.service(id) {
+        explanation.add_routes(&view.status(), service, None);
+    }
 }
 
 impl ExplainTarget {
@@ -86,7 +104,7 @@ impl ExplainTarget {
         }
     }
 
-    /// Returns all objects with this name or, if there are none, all objects with this full or partial id.
+    /// Returns all objects with this name, or else a service of this routed host, or else all with this partial id.
     fn resolve_any_kind(api: &Api, state: &State, reference: &str) -> Result<Vec<Self>, Status> {
         let mut named = Vec::new();
         named.extend(
@@ -102,6 +120,9 @@ impl ExplainTarget {
         named.extend(task.map(|task| Self::Task(task.id)));
         if !named.is_empty() {
             return Ok(named);
+        }
+        if let Some(service) = state.services_of_host(&fold_name(reference)).next() {
+            return Ok(vec![Self::Service(service.id)]);
         }
         let by_id = [
             Self::service(state, reference),

@@ -111,8 +111,8 @@ fn objects_of(state: &State, transaction: &Transaction) -> String {
     });
     let is_listed = |object: &Object| match object {
         Object::Revision(_) | Object::Slot(_) | Object::Task(_) => false,
-        // The cluster object also changes as a side effect, for example when a node is removed.
-        Object::Cluster(_) => transaction.changes.len() == 1,
+        // These also change as a side effect, for example when a node is removed.
+        Object::Cluster(_) | Object::Ingress(_) => transaction.changes.len() == 1,
         _ => true,
     };
     let mut objects: Vec<Object> = written.filter(is_listed).collect();

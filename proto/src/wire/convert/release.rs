@@ -11,7 +11,8 @@ use super::checks::{duration, if_set};
 use super::field::Convert;
 use crate::net::view::Preview;
 use crate::object::release::{
-    Release, ReleaseAction, ReleaseCheck, ReleasePhase, ReleasePolicy, ReleaseStep, Strategy, TaskRole,
+    ErrorRateLimit, Release, ReleaseAction, ReleaseCheck, ReleasePhase, ReleasePolicy, ReleaseStep, Strategy,
+    TaskRole,
 };
 use crate::wire;
 
@@ -23,7 +24,8 @@ enums! {
 }
 
 messages! {
-    ReleasePolicy = ReleasePolicy { strategy, steps, check, keep_old_ms where duration };
+    ReleasePolicy = ReleasePolicy { strategy, steps, check, keep_old_ms where duration, error_rate };
+    ErrorRateLimit = ErrorRateLimit { max_ppm, min_requests or(Self::DEFAULT_MIN_REQUESTS) };
     ReleaseStep = ReleaseStep { weight, pause_ms where if_set(duration) };
     ReleaseCheck = ReleaseCheck { command, image, interval_ms where duration, timeout_ms where duration };
     Release = Release {

@@ -137,6 +137,7 @@ impl From<(&ServiceId, &ViewService)> for wire::ServiceSeen {
             ports: service.ports.to_wire(),
             preview: service.preview.to_wire(),
             stack: service.stack.to_wire(),
+            routes: service.routes.to_wire(),
         }
     }
 }
@@ -154,6 +155,7 @@ impl TryFrom<wire::ServiceSeen> for (ServiceId, ViewService) {
             ports: Convert::from_wire(service.ports, "ports")?,
             preview: Convert::from_wire(service.preview, "preview")?,
             stack: Convert::from_wire(service.stack, "stack")?,
+            routes: Convert::from_wire(service.routes, "routes")?,
         };
         Ok((key, value))
     }

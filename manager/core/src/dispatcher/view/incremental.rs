@@ -169,9 +169,8 @@ fn update_service(
         .service(id)
         .filter(|service| builder.includes_service(service));
     let service = stored.map(|service| builder.service(service));
-    let publishes = |service: Option<&shoal_proto::net::view::ViewService>| {
-        service.map(|service| !service.ports.is_empty())
-    };
+    let publishes =
+        |service: Option<&shoal_proto::net::view::ViewService>| service.map(|service| service.is_exposed());
     // `None` means that the service is not in the view.
     let (before, after) = (publishes(view.services.get(&id)), publishes(service.as_ref()));
     if before != after {

@@ -21,6 +21,7 @@ use shoal_proto::object::service::{Service, ServiceSettings, TaskTemplate};
 use shoal_proto::object::stack::NAMESPACE_LABEL;
 use shoal_proto::spec::container::MountKind;
 use shoal_proto::spec::placeholder::{Segment, parse_segments};
+use shoal_proto::spec::route::Route;
 
 use super::facts::{ExistingVolume, volumes_of};
 use super::owner::Owner;
@@ -44,13 +45,45 @@ const CLUSTER_PORTS: [u16; 10] = [
 ];
 
 impl Permissions<'_> {
-    /// Returns the grants required for a service's ingress ports and labels.
-    pub(super) fn grants_for_settings(&self, settings: &ServiceSettings) -> Vec<RequiredGrant> {
+    /// Returns the grants required for a service's ingress ports, labels and routes.
+    pub(super) fn grants_for_settings(
+        &self,
+        service: &Service,
+        settings: &ServiceSettings,
+    ) -> Vec<RequiredGrant> {
         let ports = settings.ingress_ports.iter();
         ports
             .filter_map(|port| self.grant_for_port(port.published_port))
             .chain(self.grant_for_stack_label(&settings.labels))
+            .chain(
+                settings
+                    .routes
+                    .iter()
+                    .flat_map(|route| self.grants_for_route(service, route)),
+            )
             .collect()
+    }
+
+    /// Returns the grants required for a route's hostname, and for a password file of another owner.
+    fn grants_for_route(&self, service: &Service, route: &Route) -> Vec<RequiredGrant> {
+        let host = &route.host;
+        let mut required = vec![RequiredGrant::new(
+            format!("the hostname {host}"),
+            GrantKind::Host,
+            host,
+        )];
+        if let Some(secret) = route
+            .basic_auth
+            .as_ref()
+            .and_then(|name| self.state.secret_named(name))
+        {
+            let secret = Object::Secret(secret.clone());
+            let owner = self.owner_of(&secret);
+            if owner != self.owner(service.stack, &service.name) {
+                required.extend(grant_for(&secret, &belonging_to(&owner)));
+            }
+        }
+        required
     }
 
     /// Returns the grant required for publishing a system port other than 80 and 443, or one of the cluster's own
@@ -293,7 +326,9 @@ fn grant_for(object: &Object, why: &str) -> Option<RequiredGrant> {
         | Object::Volume(_)
         | Object::Stack(_)
         | Object::Registry(_)
-        | Object::Operator(_) => return None,
+        | Object::Operator(_)
+        | Object::Ingress(_)
+        | Object::Certificate(_) => return None,
     };
     Some(RequiredGrant::new(
         format!("{} (it {why})", describe(object)),

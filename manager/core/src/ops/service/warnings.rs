@@ -11,6 +11,7 @@ use shoal_proto::object::release::Strategy;
 use shoal_proto::object::service::{SchedulingMode, Service, ServiceSettings, TaskTemplate};
 use shoal_proto::object::update::RolloutDirection;
 
+use crate::ops::route;
 use crate::scheduler::explain::tally;
 use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
 use crate::settings::differences;
@@ -39,7 +40,11 @@ pub fn admission_warnings(state: &State, settings: &ServiceSettings, template: &
         cgroup_parent_warning(template),
         traefik_warning(settings),
     ];
-    warnings.into_iter().flatten().collect()
+    warnings
+        .into_iter()
+        .flatten()
+        .chain(route::warnings(state, settings, template))
+        .collect()
 }
 
 /// Warns if Traefik would bypass the weights of a canary, because it dials task addresses instead of the virtual IP.

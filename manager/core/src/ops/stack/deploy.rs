@@ -96,7 +96,7 @@ pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result
         |planner, desired| plan_service(planner, plan, desired, last),
     )?;
     if request.prune == Prune::Services {
-        remove_unused(&mut planner, spec)?;
+        remove_unused(&mut planner, spec, &stack)?;
     }
     let settings = declared_settings(&planner, spec, last);
     // Nothing changed, so the stack gets no new revision.
@@ -288,7 +288,7 @@ fn plan_content<I: ContentId>(
 
 /// Removes the stack's networks, secrets and configs that are neither in the file nor used by a revision. A
 /// dry run warns about those that are kept for a rollback.
-fn remove_unused(planner: &mut StackPlanner<'_>, spec: &StackSpec) -> Result<(), PlanError> {
+fn remove_unused(planner: &mut StackPlanner<'_>, spec: &StackSpec, stack: &Stack) -> Result<(), PlanError> {
     let declared = declared_names(spec);
     let declared: BTreeSet<(&str, String)> = declared.map(|(kind, name)| (kind, fold_name(name))).collect();
     let members: Vec<ObjectKey> = planner.scratch.stack_members(planner.stack).cloned().collect();
@@ -307,7 +307,9 @@ fn remove_unused(planner: &mut StackPlanner<'_>, spec: &StackSpec) -> Result<(),
             | ObjectKey::Volume(_)
             | ObjectKey::Stack(_)
             | ObjectKey::Registry(_)
-            | ObjectKey::Operator(_) => continue,
+            | ObjectKey::Operator(_)
+            | ObjectKey::Ingress
+            | ObjectKey::Certificate(_) => continue,
         };
         let Some(object) = planner.scratch.object(key) else {
             continue;
@@ -316,7 +318,13 @@ fn remove_unused(planner: &mut StackPlanner<'_>, spec: &StackSpec) -> Result<(),
         if declared.contains(&(kind, fold_name(&name))) {
             continue;
         }
-        if planner.scratch.revisions_using(key).next().is_some() {
+        let mut deployed = stack
+            .revisions
+            .iter()
+            .flat_map(|revision| revision.settings.values());
+        let protected_a_route = kind == "secret"
+            && deployed.any(|settings| settings.routes.iter().any(|route| route.is_protected_by(&name)));
+        if protected_a_route || planner.scratch.revisions_using(key).next().is_some() {
             kept.push(format!("{kind} {name}"));
             continue;
         }

@@ -20,8 +20,8 @@ use super::progress::{DeployProgress, evaluate, is_converged_unmonitored};
 use super::remove::clean_up;
 use super::rollback::{RollbackCause, StackRollbackRequest, rollback};
 use crate::ids::IdSource;
-use crate::ops::PlanContext;
 use crate::ops::access::check_leaders_rollback;
+use crate::ops::{PlanContext, route};
 use crate::settings::AUTOMATIC_WRITER;
 use crate::state::{State, Transaction};
 
@@ -123,7 +123,8 @@ fn roll_back(plan: &mut PlanContext<'_>, stack: &Stack) -> Result<(Transaction, 
             mode: RequestMode::Apply,
         },
     };
-    let planned = rollback(plan, &request).map_err(|error| error.message)?;
+    let mut planned = rollback(plan, &request).map_err(|error| error.message)?;
+    route::admit(plan.state, &mut planned.transaction).map_err(|error| error.message)?;
     check_leaders_rollback(plan.state, stack, &planned.transaction).map_err(|denial| denial.reason)?;
     Ok((
         planned.transaction,

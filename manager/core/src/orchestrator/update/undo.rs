@@ -22,7 +22,7 @@ use shoal_proto::spec::validate::validate;
 
 use super::new_rollout;
 use crate::allocator::address::update_ingress_attachment;
-use crate::allocator::port;
+use crate::allocator::{port, route};
 use crate::draft::Draft;
 use crate::orchestrator::depends::find_cycle_through;
 use crate::settings::{self, AUTOMATIC_WRITER};
@@ -108,6 +108,21 @@ fn restorable(
             "the published ports were not restored, because {conflict}"
         ));
         earlier.ingress_ports.clone_from(&service.settings.ingress_ports);
+    }
+    let has_proxy = state.routed_services().any(|other| other.id != service.id);
+    if has_proxy && let Some(port) = route::published_proxy_port(state, &earlier, &TaskTemplate::default()) {
+        kept.push(format!(
+            "the published ports were not restored, because the ingress uses port {port}"
+        ));
+        earlier.ingress_ports.clone_from(&service.settings.ingress_ports);
+    }
+    if earlier.routes != service.settings.routes
+        && !earlier.routes.is_empty()
+        && let Err(conflict) =
+            route::check_routes(state, service, &earlier.routes).and(route::check_proxy_ports(state, service))
+    {
+        kept.push(format!("the routes were not restored, because {conflict}"));
+        earlier.routes.clone_from(&service.settings.routes);
     }
     if let Some(cycle) = find_cycle_through(state, &service.name, &earlier.depends_on) {
         kept.push(format!(

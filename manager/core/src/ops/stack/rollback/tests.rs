@@ -296,6 +296,7 @@ fn default_target_skips_a_preview_that_was_never_promoted() {
     transaction.put(web);
     fixture.apply(transaction);
     spec.services[0].settings.release = Some(Box::new(ReleasePolicy {
+        error_rate: None,
         strategy: Strategy::BlueGreen,
         steps: vec![ReleaseStep {
             weight: 0,

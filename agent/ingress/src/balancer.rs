@@ -1,0 +1,89 @@
+//! Chooses the task for a request.
+//!
+//! Each route numbers its requests. With a weight of 25, the requests 3, 7, 11 and so on go to the preview set, so any
+//! 100 consecutive requests are split exactly. Within a set, the tasks take turns.
+
+use std::sync::Arc;
+
+use shoal_proto::id::TaskId;
+
+use crate::backend::Backend;
+
+/// The ready tasks of a service.
+#[derive(Default)]
+pub(crate) struct TaskSets {
+    pub(crate) live: Vec<Arc<Backend>>,
+    /// Empty if the weight is zero.
+    pub(crate) preview: Vec<Arc<Backend>>,
+    pub(crate) preview_weight: u32,
+}
+
+impl TaskSets {
+    /// Returns the task whose turn it is, or else another of its set, one of the other set, or an avoided one.
+    pub(crate) fn choose(&self, request_number: u64, tried: &[TaskId]) -> Option<Arc<Backend>> {
+        let previews_before = |number: u64| number * u64::from(self.preview_weight.min(100)) / 100;
+        let previews = previews_before(request_number);
+        let (own, other, turn) = if previews_before(request_number + 1) > previews {
+            (&self.preview, &self.live, previews)
+        } else {
+            (&self.live, &self.preview, request_number - previews)
+        };
+        if let Some(due) = at_turn(own, turn).filter(|due| tried.is_empty() && !due.is_avoided()) {
+            return Some(due.clone());
+        }
+        let substitute = |set: &[Arc<Backend>], is_last_resort: bool| {
+            let untried = set.iter().filter(|backend| !tried.contains(&backend.task.id));
+            let candidates: Vec<_> = untried
+                .filter(|backend| is_last_resort || !backend.is_avoided())
+                .collect();
+            // Each round has another substitute, which spreads the failed task's share.
+            at_turn(&candidates, turn / own.len().max(1) as u64)
+                .copied()
+                .cloned()
+        };
+        substitute(own, false)
+            .or_else(|| substitute(other, false))
+            .or_else(|| substitute(own, true))
+            .or_else(|| substitute(other, true))
+    }
+}
+
+fn at_turn<T>(items: &[T], turn: u64) -> Option<&T> {
+    items.get(turn.checked_rem(items.len() as u64)? as usize)
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::ingress::proxy::RoutedTask;
+
+    use super::*;
+
+    #[test]
+    fn an_avoided_task_is_the_last_choice() {
+        let backend = |number: u8| {
+            Backend::new(RoutedTask {
+                id: format!("{number:025}").parse().unwrap(),
+                address: [127, 0, 0, number].into(),
+            })
+        };
+        let sets = TaskSets {
+            live: (0..3).map(backend).collect(),
+            preview: vec![backend(3)],
+            preview_weight: 40,
+        };
+        let shares = |tried: &[u8]| {
+            let tried: Vec<_> = tried.iter().map(|number| backend(*number).task.id).collect();
+            let mut shares = [0; 4];
+            for chosen in (7..107).filter_map(|number| sets.choose(number, &tried)) {
+                shares[usize::from(chosen.task.address.octets()[3])] += 1;
+            }
+            shares
+        };
+        assert_eq!(shares(&[]), [20, 20, 20, 40]);
+        sets.live[0].avoid();
+        assert_eq!(shares(&[]), [0, 30, 30, 40]);
+        assert_eq!(shares(&[1, 2]), [0, 0, 0, 100]);
+        assert_eq!(shares(&[1, 2, 3]), [100, 0, 0, 0]);
+        assert_eq!(shares(&[0, 1, 2, 3]), [0; 4]);
+    }
+}

@@ -1,0 +1,192 @@
+//! Turns the agent's commands into the snapshot that requests read.
+//!
+//! Each command builds a new [`Config`]. Pools, counters, parsed keys and accepted passwords outlive it in the
+//! [`Registry`], which the next snapshot takes them from.
+
+use std::collections::{HashMap, HashSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use shoal_proto::id::{ServiceId, TaskId};
+use shoal_proto::ingress::proxy::{ProxyEvent, RoutedService, RoutedTask};
+use shoal_proto::ingress::{IngressUpdate, PasswordFile};
+use shoal_proto::object::ingress::ProxySettings;
+use shoal_proto::spec::route::Route;
+use tokio::sync::watch;
+
+use crate::auth::Passwords;
+use crate::backend::Backend;
+use crate::balancer::TaskSets;
+use crate::headers::AddressSet;
+use crate::routing::PathTable;
+use crate::tls::Certificates;
+use crate::traffic::RouteCounters;
+
+#[derive(Default)]
+pub(crate) struct Config {
+    pub(crate) hosts: HashMap<String, PathTable<Arc<ServedRoute>>>,
+    /// The responses to ACME challenges, by token.
+    pub(crate) challenges: HashMap<String, Bytes>,
+    pub(crate) trusted_proxies: AddressSet,
+    pub(crate) https_port: u16,
+    pub(crate) access_log: bool,
+}
+
+pub(crate) struct ServedRoute {
+    pub(crate) spec: Route,
+    pub(crate) service: String,
+    pub(crate) allowed: AddressSet,
+    /// Also `None` if the route's password file is missing or invalid.
+    pub(crate) passwords: Option<Arc<Passwords>>,
+    /// Shared with later snapshots, so that a retry chooses among the current tasks.
+    pub(crate) tasks: Arc<ArcSwap<TaskSets>>,
+    pub(crate) counters: Arc<RouteCounters>,
+}
+
+#[derive(Default)]
+pub(crate) struct Registry {
+    pub(crate) config: Arc<ArcSwap<Config>>,
+    /// `None` until the first snapshot is in place.
+    pub(crate) settings: watch::Sender<Option<ProxySettings>>,
+    pub(crate) certificates: Certificates,
+    challenges: HashMap<String, Bytes>,
+    passwords: HashMap<String, Arc<Passwords>>,
+    watched_services: Vec<ServiceId>,
+    task_sets: HashMap<ServiceId, Arc<ArcSwap<TaskSets>>>,
+    backends: HashMap<(ServiceId, TaskId, Ipv4Addr), Arc<Backend>>,
+    /// By the names of the service and the route.
+    counters: HashMap<(String, String), Arc<RouteCounters>>,
+}
+
+impl Registry {
+    pub(crate) fn apply(&mut self, update: Option<IngressUpdate>, services: Vec<RoutedService>) {
+        let mut settings = self.settings.borrow().clone();
+        if let Some(update) = update {
+            settings = update.settings.or(settings);
+            self.certificates.replace(update.certificates);
+            self.passwords = update
+                .password_files
+                .into_iter()
+                .filter_map(|file| self.load_passwords(file))
+                .collect();
+            self.challenges = update
+                .challenges
+                .into_iter()
+                .map(|challenge| (challenge.token, challenge.response.into()))
+                .collect();
+            self.watched_services = update.watched_services;
+        }
+        let Some(settings) = settings else { return };
+        self.replace_tasks(&services);
+        let mut config = Config {
+            hosts: HashMap::new(),
+            challenges: self.challenges.clone(),
+            trusted_proxies: AddressSet::new(&settings.trusted_proxies),
+            https_port: settings.https_port,
+            access_log: settings.access_log,
+        };
+        for service in services {
+            self.add_routes(&mut config, service);
+        }
+        self.config.store(Arc::new(config));
+        self.settings.send_replace(Some(settings));
+    }
+
+    fn load_passwords(
+        &self,
+        PasswordFile { secret, content }: PasswordFile,
+    ) -> Option<(String, Arc<Passwords>)> {
+        if let Some(known) = self
+            .passwords
+            .get(&secret)
+            .filter(|known| known.source == content.0)
+        {
+            return Some((secret, known.clone()));
+        }
+        let parsed = Passwords::parse(content.0)
+            .inspect_err(|error| tracing::warn!("secret {secret} is not a password file: {error}"));
+        Some((secret, Arc::new(parsed.ok()?)))
+    }
+
+    fn replace_tasks(&mut self, services: &[RoutedService]) {
+        let mut previous = std::mem::take(&mut self.task_sets);
+        let mut listed = HashSet::new();
+        for service in services {
+            let mut backend = |task: &RoutedTask| {
+                let key = (service.id, task.id, task.address);
+                listed.insert(key);
+                self.backends
+                    .entry(key)
+                    .or_insert_with(|| Backend::new(*task))
+                    .clone()
+            };
+            let sets = previous.remove(&service.id).unwrap_or_default();
+            sets.store(Arc::new(TaskSets {
+                live: service.live.iter().map(&mut backend).collect(),
+                preview: service
+                    .preview
+                    .iter()
+                    .filter(|_| service.preview_weight > 0)
+                    .map(backend)
+                    .collect(),
+                preview_weight: service.preview_weight,
+            }));
+            self.task_sets.insert(service.id, sets);
+        }
+        for (key, backend) in &self.backends {
+            backend.set_listed(listed.contains(key));
+        }
+    }
+
+    fn add_routes(&mut self, config: &mut Config, service: RoutedService) {
+        for spec in service.routes {
+            let is_restricted = spec.basic_auth.is_some() || !spec.allow.is_empty();
+            let route = Arc::new(ServedRoute {
+                service: service.name.clone(),
+                allowed: AddressSet::new(&spec.allow),
+                passwords: spec
+                    .basic_auth
+                    .as_ref()
+                    .and_then(|secret| self.passwords.get(secret))
+                    .cloned(),
+                tasks: self.task_sets[&service.id].clone(),
+                counters: self
+                    .counters
+                    .entry((service.name.clone(), spec.to_string()))
+                    .or_default()
+                    .clone(),
+                spec,
+            });
+            let paths = config.hosts.entry(route.spec.host.clone()).or_default();
+            paths.insert(&route.spec.path, route.clone(), is_restricted);
+        }
+    }
+
+    pub(crate) fn close_idle_connections(&self) {
+        for backend in self.backends.values() {
+            backend.close_idle_connections();
+        }
+    }
+
+    /// Returns the traffic since the last call, and forgets the routes and tasks that no snapshot or request uses.
+    pub(crate) fn take_traffic(&mut self) -> Option<ProxyEvent> {
+        let (mut routes, mut tasks) = (Vec::new(), Vec::new());
+        self.counters.retain(|(service, route), counters| {
+            let is_used = Arc::strong_count(counters) > 1;
+            routes.extend(counters.take(service, route));
+            is_used
+        });
+        self.backends.retain(|(service, ..), backend| {
+            let is_used = Arc::strong_count(backend) > 1;
+            tasks.extend(
+                backend
+                    .take_responses()
+                    .filter(|_| self.watched_services.contains(service)),
+            );
+            is_used
+        });
+        (!routes.is_empty() || !tasks.is_empty()).then_some(ProxyEvent::Traffic { routes, tasks })
+    }
+}

@@ -1,0 +1,35 @@
+//! The process that systemd or the agent starts.
+//!
+//! systemd starts a unit's next process only after the previous one has exited. The supervisor therefore exits at
+//! once on SIGTERM, and its worker drains while the next worker already accepts from the same sockets.
+
+use std::net::TcpListener;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+use anyhow::{Context, bail};
+use tokio::process::Command;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::sockets;
+
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn run(control: &Path, listeners: Vec<TcpListener>) -> anyhow::Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let (channel, worker_stdin) = UnixStream::pair()?;
+    sockets::send(&channel, listeners).context("cannot pass the listening sockets to the worker process")?;
+    let mut worker = Command::new(std::env::current_exe()?)
+        .args(["--worker", "--sockets-from-stdin", "--control"])
+        .arg(control)
+        .stdin(OwnedFd::from(worker_stdin))
+        .spawn()
+        .context("cannot start the worker process")?;
+    // Not fatal, because the proxy also runs without systemd.
+    let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+    tokio::select! {
+        biased;
+        _ = terminate.recv() => Ok(()),
+        status = worker.wait() => bail!("the worker process ended with {}", status?),
+    }
+}

@@ -1,0 +1,223 @@
+//! Keeps the proxy running on the configured ports, and explains why it cannot run.
+//!
+//! A record of each launch, written beforehand, shows the next agent process whether there is a proxy to keep,
+//! restart or stop.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, bail, ensure};
+use async_trait::async_trait;
+use rustix::io::Errno;
+use rustix::net::{SocketType, listen};
+use serde::{Deserialize, Serialize};
+use shoal_proto::object::service::Protocol;
+use tokio::net::UnixListener;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::state::{IngressState, SharedIngress, wait_until};
+use super::{control, store};
+use crate::channel::send_if_changed;
+use crate::network::{bind_socket, port_owner};
+
+const RECORD_FILE: &str = "ingress-launch.json";
+/// Interval between two checks of a proxy that serves.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Time for a started proxy to apply its configuration.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay after a failure doubles from the first value to the second.
+const RETRY_MIN: Duration = Duration::from_millis(250);
+const RETRY_MAX: Duration = Duration::from_secs(8);
+/// Failures are reported once the delay reaches this. A stopped proxy needs a moment to release its ports.
+const RETRY_REPORTED: Duration = Duration::from_secs(1);
+/// The kernel lowers this to `net.core.somaxconn`.
+const BACKLOG: i32 = 65_535;
+
+/// A way to run the proxy on this host.
+#[async_trait]
+pub(super) trait Launcher: Send + Sync {
+    fn program(&self) -> PathBuf;
+
+    /// Returns where an operator finds the proxy's output.
+    fn log(&self) -> &'static str;
+
+    fn bind_control(&self) -> Result<UnixListener> {
+        control::bind()
+    }
+
+    /// Starts the proxy on the addresses of these listeners.
+    async fn start(&self, listeners: Vec<TcpListener>) -> Result<()>;
+
+    /// Keeps a launched proxy running on its sockets, in a new process if `is_outdated`. Returns false if it needs
+    /// new sockets.
+    async fn resume(&self, is_outdated: bool) -> Result<bool>;
+
+    /// Closes the ports. Open requests may finish.
+    async fn stop(&self) -> Result<()>;
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct LaunchRecord {
+    ports: [u16; 2],
+    program: Option<ProgramVersion>,
+}
+
+/// The inode and modification time of a program.
+type ProgramVersion = (u64, i64);
+
+pub(super) struct ProxySupervisor {
+    launcher: Box<dyn Launcher>,
+    /// The program as the agent found it at its start. Installing a package alone thus restarts nothing.
+    program: Option<ProgramVersion>,
+    file: PathBuf,
+    record: Option<LaunchRecord>,
+    pub(super) open_ports: watch::Sender<Option<[u16; 2]>>,
+}
+
+impl ProxySupervisor {
+    pub(super) fn new(launcher: Box<dyn Launcher>, dir: &Path) -> Self {
+        let file = dir.join(RECORD_FILE);
+        let record: Option<LaunchRecord> = store::load(&file);
+        let program = launcher.program().metadata().ok();
+        Self {
+            launcher,
+            program: program.map(|program| (program.ino(), program.mtime())),
+            file,
+            record,
+            open_ports: watch::Sender::new(record.map(|record| record.ports)),
+        }
+    }
+
+    /// Serves the control socket and repairs the proxy, until the node is deselected.
+    pub(super) async fn run(&mut self, state: &SharedIngress) {
+        // With the services, the kernel also has the rules that confine the proxy.
+        wait_until(state, |state| state.services.is_some()).await;
+        let (mut server, mut retry) = (None, RETRY_MIN);
+        loop {
+            let Some(ports) = state.borrow().ports() else {
+                return;
+            };
+            let attempt = async {
+                if server.is_none() {
+                    let serving = control::serve(self.launcher.bind_control()?, state.clone());
+                    server = Some(AbortOnDropHandle::new(tokio::spawn(serving)));
+                }
+                self.launch(ports).await?;
+                let configured = timeout(
+                    START_TIMEOUT,
+                    wait_until(state, IngressState::has_configured_worker),
+                );
+                ensure!(
+                    configured.await.is_ok(),
+                    "it does not respond to the agent; see {}",
+                    self.launcher.log()
+                );
+                Ok(())
+            };
+            let has_moved = |state: &IngressState| state.ports() != Some(ports);
+            if let Err(error) = attempt.await {
+                if retry >= RETRY_REPORTED {
+                    set_problem(state, Some(format!("the ingress proxy cannot run: {error:#}")));
+                }
+                timeout(retry, wait_until(state, has_moved)).await.ok();
+                retry = (retry * 2).min(RETRY_MAX);
+                continue;
+            }
+            set_problem(state, None);
+            retry = RETRY_MIN;
+            // A proxy that keeps disconnecting must not cause a busy loop.
+            sleep(RETRY_MIN).await;
+            let needs_repair = wait_until(state, |state| has_moved(state) || state.workers.is_empty());
+            timeout(CHECK_INTERVAL, needs_repair).await.ok();
+        }
+    }
+
+    async fn launch(&mut self, ports: [u16; 2]) -> Result<()> {
+        let wanted = LaunchRecord {
+            ports,
+            program: self.program,
+        };
+        let has_ports = self.record.is_some_and(|record| record.ports == ports);
+        if !has_ports || !self.launcher.resume(self.record != Some(wanted)).await? {
+            self.stop().await?;
+            let program = self.launcher.program();
+            ensure!(
+                program.exists(),
+                "{} is missing; install Shoal on this host again",
+                program.display()
+            );
+            // Finding the holder of a port can be slow.
+            let listeners = tokio::task::spawn_blocking(move || listen_on(ports)).await??;
+            self.save(wanted)?;
+            tracing::info!(?ports, "starting the ingress proxy");
+            self.launcher.start(listeners).await?;
+        }
+        send_if_changed(&self.open_ports, Some(ports));
+        self.save(wanted)
+    }
+
+    fn save(&mut self, record: LaunchRecord) -> Result<()> {
+        if self.record != Some(record) {
+            store::save(&self.file, &record)?;
+            self.record = Some(record);
+        }
+        Ok(())
+    }
+
+    /// Stops the proxy, if one was launched.
+    pub(super) async fn stop(&mut self) -> Result<()> {
+        if self.record.is_some() {
+            tracing::info!("stopping the ingress proxy");
+            send_if_changed(&self.open_ports, None);
+            self.launcher.stop().await?;
+            store::delete(&self.file);
+            self.record = None;
+        }
+        Ok(())
+    }
+}
+
+fn set_problem(state: &SharedIngress, problem: Option<String>) {
+    if state.borrow().problem != problem {
+        problem.iter().for_each(|problem| tracing::error!("{problem}"));
+        state.send_modify(|state| state.problem = problem.filter(|_| state.ports().is_some()));
+    }
+}
+
+/// Listens on both ports in each IP family of the host, or on none.
+fn listen_on(ports: [u16; 2]) -> Result<Vec<TcpListener>> {
+    let mut sockets = Vec::new();
+    for port in ports {
+        for address in [
+            IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+            IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+        ] {
+            match bind_socket((address, port).into(), SocketType::STREAM) {
+                Ok(socket) => sockets.push(socket),
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(port_taken(port)),
+                Err(error) if Errno::from_io_error(&error) == Some(Errno::AFNOSUPPORT) => {}
+                Err(error) => bail!("port {port}/tcp cannot be opened: {error}"),
+            }
+        }
+    }
+    sockets.iter().try_for_each(|socket| listen(socket, BACKLOG))?;
+    Ok(sockets.into_iter().map(TcpListener::from).collect())
+}
+
+fn port_taken(port: u16) -> anyhow::Error {
+    let mut owner = port_owner(Protocol::Tcp, port);
+    // The Engine itself holds the ports of Swarm's routing mesh, and those of containers without `docker-proxy`.
+    if owner.starts_with("process dockerd ") {
+        owner
+            .push_str(" for a Swarm service or a container; find it with `docker service ls` or `docker ps`");
+    }
+    anyhow!(
+        "port {port}/tcp is taken by {owner}; free the port, or choose other ports or nodes with \
+         `shoal ingress update`"
+    )
+}

@@ -1,0 +1,72 @@
+//! `shoal ingress status`: prints the proxy's settings, and its state on each node.
+
+use serde_json::{Value, json};
+use shoal_proto::object::ingress::{AcmeSettings, IngressSettings};
+
+use crate::client::ingress::{IngressNode, IngressStatus};
+use crate::exit::Exit;
+use crate::render::escape;
+use crate::render::output::{Format, print_line, write_stdout};
+use crate::render::table::{self, natural_cmp, or_dash};
+use crate::session::Session;
+
+pub(super) async fn run(session: &Session, format: Format) -> anyhow::Result<Exit> {
+    let mut status = session.cluster().await?.ingress().await?;
+    status.nodes.sort_by(|a, b| natural_cmp(&a.name, &b.name));
+    if format == Format::Json {
+        print_line(to_json(&status));
+        return Ok(Exit::Success);
+    }
+    let row = |node: &IngressNode| [node.name.clone(), node.address.clone(), node.health.to_string()];
+    let nodes = table::render(&["NODE", "ADDRESS", "STATUS"], status.nodes.iter().map(row));
+    write_stdout(&format!("{}\n{nodes}", format_settings(&status.settings)));
+    Ok(Exit::Success)
+}
+
+pub(super) fn format_settings(settings: &IngressSettings) -> String {
+    let proxy = &settings.proxy;
+    let acme = settings
+        .acme
+        .as_ref()
+        .map_or("off".to_owned(), |acme| match &acme.email {
+            Some(email) => format!("{}, as {email}", acme.directory),
+            None => acme.directory.clone(),
+        });
+    let lines = [
+        (
+            "Ports:",
+            format!("{} (HTTP), {} (HTTPS)", proxy.http_port, proxy.https_port),
+        ),
+        ("ACME:", acme),
+        ("Constraints:", settings.constraints.join(", ")),
+        ("Trusted proxies:", proxy.trusted_proxies.join(", ")),
+        (
+            "Access log:",
+            if proxy.access_log { "on" } else { "off" }.to_owned(),
+        ),
+    ];
+    lines
+        .map(|(label, text)| format!("{label:<17}{}\n", escape::line(or_dash(&text))))
+        .concat()
+}
+
+fn to_json(IngressStatus { settings, nodes }: &IngressStatus) -> Value {
+    let acme = |acme: &AcmeSettings| json!({"Directory": acme.directory, "Email": acme.email, "Roots": acme.roots_pem});
+    let node = |node: &IngressNode| {
+        json!({
+            "Hostname": node.name,
+            "Addr": node.address,
+            "Health": node.health.state.as_str(),
+            "Reason": node.health.reason,
+        })
+    };
+    json!({
+        "HTTPPort": settings.proxy.http_port,
+        "HTTPSPort": settings.proxy.https_port,
+        "ACME": settings.acme.as_ref().map(acme),
+        "Constraints": settings.constraints,
+        "TrustedProxies": settings.proxy.trusted_proxies,
+        "AccessLog": settings.proxy.access_log,
+        "Nodes": Value::from_iter(nodes.iter().map(node)),
+    })
+}

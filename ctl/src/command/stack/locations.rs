@@ -1,0 +1,38 @@
+//! Adds the file and line to the error for a port or hostname that is in use. Only the manager can detect a conflict with
+//! another stack or with a process on a node, and only the CLI has the files.
+
+use crate::compose::LoadedStack;
+
+/// Each published port and route as the manager's errors name it, such as `port 8080/tcp`, with its `file:line:column`.
+pub(super) struct ConflictLocations(Vec<(String, String)>);
+
+impl ConflictLocations {
+    pub(super) fn new(loaded: &LoadedStack) -> Self {
+        let mut named = Vec::new();
+        for service in loaded.model.services.values() {
+            for port in &service.ports {
+                let spec = &port.value.spec;
+                named.push((
+                    format!("port {}/{}", spec.published_port, spec.protocol),
+                    port.span,
+                ));
+            }
+            // The final space keeps a name from matching a longer one.
+            for route in &service.routes {
+                named.push((format!("route {} ", route.value), route.span));
+                named.push((format!("hostname {} ", route.value.host), route.span));
+            }
+        }
+        let locate = |(name, span)| (name, loaded.report.sources.location(span));
+        Self(named.into_iter().map(locate).collect())
+    }
+
+    /// Prefixes `error` with the location of the port or route that it names, if any.
+    pub(super) fn add_to(&self, error: anyhow::Error) -> anyhow::Error {
+        let message = format!("{error:#}");
+        match self.0.iter().find(|(name, _)| message.contains(name)) {
+            Some((_, location)) => error.context(location.clone()),
+            None => error,
+        }
+    }
+}

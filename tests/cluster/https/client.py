@@ -1,0 +1,43 @@
+"""Exchanges messages with backend.py over TLS. Each message waits for the last one's echo, so a proxy must not buffer.
+
+Usage: client.py websocket|grpc HOSTNAME ADDRESS
+"""
+
+import queue
+import socket
+import ssl
+import sys
+from pathlib import Path
+
+import grpc
+from websockets.sync.client import connect
+
+MESSAGES = [b"first", bytes(range(256)) * 2000, b"last"]
+ROOTS = Path("roots.pem")
+TIMEOUT = 60
+
+
+def check_websocket(hostname, address):
+    context = ssl.create_default_context(cafile=ROOTS)
+    stream = socket.create_connection((address, 443))
+    with connect(f"wss://{hostname}/socket", sock=stream, ssl=context, open_timeout=TIMEOUT) as connection:
+        for message in MESSAGES:
+            connection.send(message)
+            assert connection.recv(TIMEOUT) == message
+    assert connection.close_code == 1000, connection.close_code
+
+
+def check_grpc(hostname, address):
+    options = [("grpc.ssl_target_name_override", hostname), ("grpc.enable_http_proxy", 0)]
+    channel = grpc.secure_channel(f"ipv4:{address}:443", grpc.ssl_channel_credentials(ROOTS.read_bytes()), options)
+    requests = queue.Queue()
+    call = channel.stream_stream("/test.Echo/Echo")(iter(requests.get, None), timeout=TIMEOUT)
+    for message in MESSAGES:
+        requests.put(message)
+        assert next(call) == message
+    requests.put(None)
+    # The status arrives in the trailers.
+    assert (call.code(), call.details()) == (grpc.StatusCode.OUT_OF_RANGE, "no more messages"), call
+
+
+{"websocket": check_websocket, "grpc": check_grpc}[sys.argv[1]](*sys.argv[2:])

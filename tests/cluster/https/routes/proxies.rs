@@ -1,0 +1,258 @@
+//! Where and when the proxy runs, and who may change that. Each scenario starts and ends without a route.
+
+use shoal_tests::bed::{Engine, Result};
+
+use crate::deploys::{run, write};
+use crate::exit_code::{CHECK_FAILED, DENIED, FAILURE, SUCCESS, assert_exit};
+use crate::https::site::{REFUSED, Site, TIMEOUT};
+use crate::operators::{add_operator, run_as};
+
+const HOST: &str = "shop.example.com";
+const URL: &str = "https://shop.example.com";
+const STACK: &str = "services:
+  web:
+    image: shoal/web:1
+    deploy: {QUICK}
+    x-shoal:
+      routes: [shop.example.com:8000]
+";
+
+shoal_tests::scenarios!(
+    two_nodes: Site,
+    site,
+    [
+        proxy_and_keys_are_only_where_routes_are_served,
+        ingress_and_published_ports_refuse_each_other,
+        foreign_listener_is_a_problem_of_its_node,
+        hostname_belongs_to_one_stack_and_needs_a_grant,
+        serves_without_a_manager_after_restarts,
+        agent_without_systemd_starts_the_proxy_itself,
+    ]
+);
+
+fn site() -> Result<Site> {
+    let site = Site::with_engines(&[Engine::V28, Engine::V26])?;
+    site.add_wildcard()?;
+    Ok(site)
+}
+
+fn create_web(site: &Site) -> Result<()> {
+    site.create_backend(
+        "web",
+        &format!("--route {HOST}:8000 --constraint node.hostname==h1"),
+    )
+}
+
+fn remove_web(site: &Site) -> Result<()> {
+    site.cluster.ok("service rm web").map(drop)
+}
+
+/// Returns a command that lists the files of a node's agent and proxy that contain the wildcard's key.
+fn find_key(site: &Site) -> String {
+    format!(
+        "grep -rlsF \"$(sed -n 3p {})\" /run/shoal* /var/lib/shoal /var/log | grep .",
+        site.path("own.key")
+    )
+}
+
+/// Waits until a node has no proxy process, no listener and no key.
+fn wait_for_no_proxy(site: &Site, node: usize) -> Result<()> {
+    let check = format!(
+        "! pgrep -a -u shoal-ingress && ! ss -Hltn | grep -E ':(80|443) ' && ! {}",
+        find_key(site)
+    );
+    site.host(node)
+        .wait_sh("no trace of a proxy", TIMEOUT, &check)
+        .map(drop)
+}
+
+fn proxy_and_keys_are_only_where_routes_are_served(site: &Site) -> Result<()> {
+    wait_for_no_proxy(site, 1)?;
+    site.cluster
+        .ok("ingress update --constraint-add node.labels.edge==yes")?;
+    site.cluster.ok("node update --label-add edge=yes h1")?;
+    create_web(site)?;
+    site.wait_for_response(1, URL, "status 200")?;
+    wait_for_no_proxy(site, 2)?;
+
+    site.cluster.ok("node update --label-add edge=yes h2")?;
+    site.cluster.ok("node update --label-rm edge h1")?;
+    site.wait_for_response(2, URL, "status 200")?;
+    wait_for_no_proxy(site, 1)?;
+    let edge = site.host(2);
+    edge.wait_sh("the stored key", TIMEOUT, &find_key(site))?;
+    let status = edge.exec("cat /proc/$(pgrep --newest -u shoal-ingress)/status")?;
+    assert_exit(
+        &status,
+        SUCCESS,
+        &["CapEff:\t0000000000000000", "NoNewPrivs:\t1", "Seccomp:\t2"],
+    );
+
+    // A new certificate of the same name replaces the old one. The request fails until then.
+    site.sh("rm ca.pem")?;
+    site.add_wildcard()?;
+    site.wait_for_response(2, URL, "status 200")?;
+
+    remove_web(site)?;
+    wait_for_no_proxy(site, 2)?;
+    site.cluster
+        .ok("ingress update --constraint-rm node.labels.edge==yes")
+        .map(drop)
+}
+
+/// Follows an operator who moves from another proxy, the service `traefik`.
+fn ingress_and_published_ports_refuse_each_other(site: &Site) -> Result<()> {
+    let publish =
+        "service create --name traefik -p 80:8000 --update-monitor 0s --no-resolve-image shoal/web:2";
+    let default_ports = "ingress update --http-port 80 --https-port 443";
+    let conflict = "service traefik publishes port 80, which the ingress needs for the routes of service web";
+    let add_route = format!("--route-add {HOST}:8000");
+    site.cluster.ok(publish)?;
+    site.create_backend("web", "")?;
+    assert_exit(&site.update("web", &add_route)?, FAILURE, &[conflict]);
+
+    site.cluster
+        .ok("ingress update --http-port 8080 --https-port 8443")?;
+    site.update("web", &add_route)?.ok()?;
+    site.wait_on_every_node(&format!("--location http://{HOST}:8080"), "version 0")?;
+    site.wait_on_every_node(&format!("http://{HOST}"), "version 2")?;
+    site.route(&format!("{URL}:8443"))?;
+    assert_exit(&site.cluster.shoal(default_ports)?, FAILURE, &[conflict]);
+
+    site.cluster.ok("service rm traefik")?;
+    site.cluster.ok(default_ports)?;
+    site.wait_on_every_node(&format!("--location http://{HOST}"), "version 0")?;
+    site.wait_on_every_node(&format!("{URL}:8443"), &format!("curl: ({REFUSED})"))?;
+    assert_exit(&site.cluster.shoal(publish)?, FAILURE, &[conflict]);
+    remove_web(site)
+}
+
+fn foreign_listener_is_a_problem_of_its_node(site: &Site) -> Result<()> {
+    wait_for_no_proxy(site, 2)?;
+    site.cluster
+        .ok("ingress update --constraint-add node.labels.edge!=no")?;
+    site.cluster.ok("node update --label-add edge=no h2")?;
+    create_web(site)?;
+    let host = site.host(2);
+    host.sh("systemd-run --unit foreign --service-type forking busybox httpd -p 443 -h /srv")?;
+    site.cluster.ok("node update --label-rm edge h2")?;
+    site.wait_for_shoal("cluster status", "port 443/tcp is taken by process busybox")?;
+    assert_exit(
+        &site.cluster.shoal("cluster status --check")?,
+        CHECK_FAILED,
+        &["h2"],
+    );
+    site.wait_for_response(1, URL, "status 200")?;
+
+    host.sh("systemctl stop foreign")?;
+    site.wait_for_response(2, URL, "status 200")?;
+    site.host(1)
+        .wait_sh("a healthy cluster", TIMEOUT, "shoal cluster status --check")?;
+    site.cluster
+        .ok("ingress update --constraint-rm node.labels.edge!=no")?;
+    remove_web(site)
+}
+
+fn hostname_belongs_to_one_stack_and_needs_a_grant(site: &Site) -> Result<()> {
+    let cluster = &site.cluster;
+    write(cluster, "shop", STACK)?;
+    assert_exit(
+        &run(cluster, "shop", "deploy --dry-run")?,
+        SUCCESS,
+        &[&format!("{URL} to port 8000")],
+    );
+    add_operator(cluster, "ann", "--role deployer --stack shop")?;
+    let deploy = "shoal stack deploy --resolve-image never -c shop/compose.yaml shop";
+    assert_exit(
+        &run_as(cluster, "ann", deploy)?,
+        DENIED,
+        &["host:shop.example.com"],
+    );
+    cluster.ok("operator update ann --allow 'host:*.example.com'")?;
+    assert_exit(
+        &run_as(cluster, "ann", deploy)?,
+        SUCCESS,
+        &[&format!("shop_web is at {URL}")],
+    );
+    site.wait_on_every_node(URL, "version 1")?;
+    let row = site.route(URL)?;
+    assert_eq!(row["Stack"], "shop");
+    assert_eq!(row["Tasks"].as_array().map(Vec::len), Some(1), "{row}");
+    assert_eq!(row["Certificate"]["Name"], "*.example.com");
+
+    write(cluster, "blog", &STACK.replace(":8000", "/blog:8000"))?;
+    assert_exit(
+        &run(cluster, "blog", "deploy")?,
+        FAILURE,
+        &["compose.yaml:6:", HOST, "stack shop"],
+    );
+
+    add_operator(cluster, "vic", "--role viewer")?;
+    let read = run_as(
+        cluster,
+        "vic",
+        "shoal route ls && shoal cert ls && shoal ingress status",
+    )?;
+    assert_exit(&read, SUCCESS, &[URL, "*.example.com", "443 (HTTPS)"]);
+    let add = format!("cert add --cert {0}.pem --key {0}.key", site.path("own"));
+    for command in [
+        &add,
+        "cert rm '*.example.com'",
+        "cert renew shop.example.com",
+        "ingress update --access-log on",
+    ] {
+        for operator in ["ann", "vic"] {
+            assert_exit(
+                &run_as(cluster, operator, &format!("shoal {command}"))?,
+                DENIED,
+                &["admin role"],
+            );
+        }
+    }
+    cluster.ok("stack rm shop").map(drop)
+}
+
+fn serves_without_a_manager_after_restarts(site: &Site) -> Result<()> {
+    create_web(site)?;
+    site.wait_on_every_node(URL, "status 200")?;
+    site.host(1).sh("systemctl stop shoal-manager")?;
+    let worker = site.host(2);
+    site.while_streaming(2, HOST, || {
+        for command in ["stop shoal-agent", "start shoal-agent"] {
+            worker.sh(&format!("systemctl {command}"))?;
+            assert_eq!(site.status(2, URL)?, "200", "{command}");
+        }
+        Ok(())
+    })?;
+    // Each new proxy gets its routes and its key from the restarted agent. Until then, connections queue.
+    for command in [
+        "systemctl restart shoal-ingress",
+        "kill -9 $(pgrep --newest -u shoal-ingress)",
+    ] {
+        site.replace_proxy(2, || worker.sh(command).map(drop))?;
+        assert_eq!(site.status(2, URL)?, "200", "{command}");
+    }
+    site.host(1).sh("systemctl start shoal-manager")?;
+    site.cluster.wait_ready(2)?;
+    remove_web(site)
+}
+
+/// Starts the agent of h2 by hand, as `deploy/quickstart` does.
+fn agent_without_systemd_starts_the_proxy_itself(site: &Site) -> Result<()> {
+    let worker = site.host(2);
+    let start_agent = || worker.sh("setsid shoal-agent run >>agent.log 2>&1 </dev/null & echo $!");
+    wait_for_no_proxy(site, 2)?;
+    worker.sh("systemctl stop shoal-agent")?;
+    let agent = start_agent()?;
+    create_web(site)?;
+    site.wait_for_response(2, URL, "h1 version")?;
+    worker.sh("pgrep -u shoal-ingress && ! systemctl is-active shoal-ingress.socket")?;
+
+    // The proxy outlives this agent, and the next one stops it.
+    worker.sh(&format!("kill {agent}"))?;
+    worker.wait_sh("the agent to exit", TIMEOUT, &format!("! ps -p {agent}"))?;
+    assert_eq!(site.status(2, URL)?, "200");
+    start_agent()?;
+    remove_web(site)?;
+    wait_for_no_proxy(site, 2)
+}
