@@ -491,7 +491,8 @@ const REMOVE_FLAGS: &[(&str, &str)] = &[
     ("depends-on-rm", "base"),
 ];
 
-/// Flags that other tests cover: one applies only to jobs, one needs a newer Engine, and `strategies` has the rest.
+/// Flags that other tests cover: one applies only to jobs, one needs a newer Engine, and `strategies` and `https` have
+/// the rest.
 const TESTED_SEPARATELY: &[&str] = &[
     "max-concurrent",
     "health-start-interval",
@@ -504,6 +505,11 @@ const TESTED_SEPARATELY: &[&str] = &[
     "update-check-image",
     "update-check-interval",
     "update-check-timeout",
+    "route",
+    "route-add",
+    "route-rm",
+    "max-error-rate",
+    "error-rate-min-requests",
 ];
 
 #[test]

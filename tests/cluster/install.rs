@@ -244,7 +244,15 @@ fn quickstart_serves_its_stack_on_a_minimal_debian() -> Result<()> {
         .exec_with_timeout(INSTALL_TIMEOUT, "clone/deploy/quickstart")?
         .ok()?;
     assert!(printed.contains("returns: hello from Shoal"), "{printed}");
+    host.sh("clone/target/debug/shoal service update --no-resolve-image \
+         --route-add host=hello.test,port=8000,https=false hello_web")?;
+    host.wait_sh(
+        "the route",
+        INSTALL_TIMEOUT,
+        "curl -sSf -m 20 -H 'Host: hello.test' 127.0.0.1",
+    )?;
     host.sh("clone/deploy/quickstart --stop --purge")?;
+    host.wait_sh("port 80 to close", INSTALL_TIMEOUT, "! ss -Hltn | grep ':80 '")?;
     host.sh("test -z \"$(docker ps --all --quiet)\" && ! nft list ruleset | grep -i shoal")
         .map(drop)
 }

@@ -28,7 +28,7 @@ const TOP_LEVEL: [&str; 10] = [
 ];
 
 /// Each crate's directory, and the workspace crates that it may depend on outside its tests.
-const DEPENDENCIES: [(&str, &[&str]); 8] = [
+const DEPENDENCIES: [(&str, &[&str]); 9] = [
     ("proto", &[]),
     ("proto/identity", &["shoal-proto"]),
     ("proto/daemon", &["shoal-proto", "shoal-identity"]),
@@ -53,6 +53,7 @@ const DEPENDENCIES: [(&str, &[&str]); 8] = [
             "shoal-docker-api",
         ],
     ),
+    ("agent/ingress", &["shoal-proto"]),
     ("ctl", &["shoal-proto", "shoal-identity", "shoal-docker-api"]),
 ];
 
@@ -71,7 +72,17 @@ const RESTRICTED_NAMES: [(&str, &[&str]); 8] = [
         "rtnetlink::",
         &["agent/src/network/kernel", "manager/src/daemon/addresses.rs"],
     ),
-    ("rustls::", &["proto/identity/src", "manager/src/ca"]),
+    (
+        "rustls::",
+        &[
+            "agent/ingress/src/tls.rs",
+            "proto/identity/src",
+            "manager/src/ca",
+            "manager/src/controllers/certificates",
+            "manager/src/http_client.rs",
+            "manager/src/x509.rs",
+        ],
+    ),
     (
         "wire::",
         &[
@@ -363,12 +374,13 @@ fn every_rpc_has_an_authorization_rule() {
 }
 
 /// Directories with a README that serves as their crate's documentation.
-const FOLDERS: [&str; 7] = [
+const FOLDERS: [&str; 8] = [
     "proto",
     "proto/daemon",
     "manager",
     "manager/core",
     "agent",
+    "agent/ingress",
     "ctl",
     "tests",
 ];

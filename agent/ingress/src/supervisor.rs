@@ -19,7 +19,9 @@ pub(crate) async fn run(control: &Path, listeners: Vec<TcpListener>) -> anyhow::
     let mut terminate = signal(SignalKind::terminate())?;
     let (channel, worker_stdin) = UnixStream::pair()?;
     sockets::send(&channel, listeners).context("cannot pass the listening sockets to the worker process")?;
-    let mut worker = Command::new(std::env::current_exe()?)
+    // Not `current_exe`, which names a deleted file while an upgrade replaces the program.
+    let program = std::env::args_os().next().context("the process has no name")?;
+    let mut worker = Command::new(program)
         .args(["--worker", "--sockets-from-stdin", "--control"])
         .arg(control)
         .stdin(OwnedFd::from(worker_stdin))

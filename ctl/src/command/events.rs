@@ -27,7 +27,7 @@ use crate::session::Session;
 use shoal_proto::suggest::did_you_mean;
 
 /// Help text shown after the options.
-pub const HELP: &str = "Filters: type (node, service, task, stack, secret, config, network, volume, cluster), name, service, \
+pub const HELP: &str = "Filters: type (node, service, task, stack, secret, config, network, volume, route, cluster), name, service, \
      node,\n\
      event (failed, down, running, updated, scaled, …)\n\
      \n\
@@ -140,10 +140,10 @@ async fn follow(
                 }
                 WatchItem::Notice(notice) => {
                     // A notice is a leader election or a health change, and changes no object.
-                    let kind = if notice.kind == "service" {
-                        "service"
-                    } else {
-                        "cluster"
+                    let kind = match notice.kind.as_str() {
+                        "service" => "service",
+                        "route" => "route",
+                        _ => "cluster",
                     };
                     let row = EventRow::new(kind, &notice.name, at, (notice.event, notice.message));
                     if printer.print_rows(index, vec![row])? == EventFlow::Stop {

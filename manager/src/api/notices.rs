@@ -1,10 +1,11 @@
-//! Notices: events that are not in the Raft log, namely elections, quorum loss and service health changes.
+//! Notices: events that are not in the Raft log, namely elections, quorum loss and health changes of services and routes.
 //! Each manager observes them independently and keeps the newest in memory for `shoal events`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use shoal_core::state::State;
 use shoal_proto::object::health::{HealthState, Problem};
 use shoal_proto::wire;
 
@@ -13,6 +14,8 @@ use super::{Api, managers};
 
 /// Interval between two evaluations of the cluster's health.
 const INTERVAL: Duration = Duration::from_secs(2);
+/// The same interval for a healthy cluster whose state does not change.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of notices that a manager keeps.
 const NOTICES_MAX: usize = 2_000;
 
@@ -92,6 +95,7 @@ struct LastObservation {
     problems: BTreeMap<(String, String), HealthState>,
     /// The index of the state that `problems` was derived from.
     index: u64,
+    evaluated_at: Option<Instant>,
 }
 
 /// Records notices until the API stops.
@@ -102,8 +106,13 @@ pub(crate) async fn observe(api: Api) {
         let view = api.local_view();
         observed.record_leader(&api, &view);
         // Evaluate only a state that is up to date. Without a state change, health changes only while a
-        // problem exists.
-        if view.age_ms == Some(0) && (view.index() != observed.index || !observed.problems.is_empty()) {
+        // problem exists, or as a certificate ages.
+        let may_differ = view.index() != observed.index
+            || !observed.problems.is_empty()
+            || observed
+                .evaluated_at
+                .is_none_or(|at| at.elapsed() > IDLE_INTERVAL);
+        if view.age_ms == Some(0) && may_differ {
             let reports = managers::reports(&api, &view);
             let evaluate = move || (view.status().cluster(&reports).problems, view);
             if let Ok((problems, view)) = tokio::task::spawn_blocking(evaluate).await {
@@ -115,6 +124,15 @@ pub(crate) async fn observe(api: Api) {
             Ok(()) = leadership.changed() => {}
             () = api.stop.cancelled() => return,
         }
+    }
+}
+
+/// Returns whether the object exists, and is of a kind whose health changes leave no trace in the log.
+fn has_notices(state: &State, kind: &str, name: &str) -> bool {
+    match kind {
+        "service" => state.service_named(name).is_some(),
+        "route" => state.services_of_host(name).next().is_some(),
+        _ => false,
     }
 }
 
@@ -154,18 +172,18 @@ impl LastObservation {
         }
     }
 
-    /// Adds a notice for each service whose health has changed or that has recovered. The leader also logs
+    /// Adds a notice for each service or route whose health has changed or that has recovered. The leader also logs
     /// new problems of any kind of object.
     fn record_problems(&mut self, api: &Api, view: &ReadView, problems: Vec<Problem>) {
         let mut previous = std::mem::take(&mut self.problems);
-        self.index = view.index();
+        (self.index, self.evaluated_at) = (view.index(), Some(Instant::now()));
         for Problem { kind, name, health } in problems {
             let key = (kind.clone(), name.clone());
             if previous.remove(&key) != Some(health.state) {
                 if health.state > HealthState::Unknown && api.store.raft.current_leadership().is_leader() {
                     tracing::warn!("{kind} {name} is {health}");
                 }
-                if kind == "service" {
+                if has_notices(&view.state, &kind, &name) {
                     api.notices.push(
                         view,
                         (&kind, &name),
@@ -179,7 +197,7 @@ impl LastObservation {
         // The entries that remain in `previous` no longer have a problem.
         for (kind, name) in previous
             .into_keys()
-            .filter(|(kind, name)| kind == "service" && view.state.service_named(name).is_some())
+            .filter(|(kind, name)| has_notices(&view.state, kind, name))
         {
             api.notices
                 .push(view, (&kind, &name), "recovered", "has recovered".to_owned());

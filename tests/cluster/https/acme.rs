@@ -141,6 +141,7 @@ fn why_names_each_obstacle(site: &Site, ca: &Pebble<'_>) -> Result<()> {
     let retry = || site.cluster.ok(&format!("cert renew --detach {SHOP}"));
     let why = format!("why {SHOP}");
     site.wait_for_shoal(&why, "has no DNS record")?;
+    site.wait_for_shoal("events --since 1h --until 0s -f type=route", "is down")?;
 
     let elsewhere = site.cluster.bed.switch_address();
     ca.set_record(SHOP, &elsewhere)?;

@@ -139,3 +139,94 @@ pub(super) fn warnings(state: &State, settings: &ServiceSettings, template: &Tas
     }
     warnings
 }
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::object::stack::StackSpec;
+
+    use super::*;
+    use crate::ops::stack::RequestMode;
+    use crate::ops::stack::deploy::Prune;
+    use crate::ops::stack::fixture::{StackFixture, fixture_with_shop, service};
+
+    const HOST: &str = "shop.example.com";
+
+    fn plan(fixture: &mut StackFixture, spec: &StackSpec) -> Result<Transaction, String> {
+        let planned = fixture.plan_deploy(spec, Prune::Nothing, RequestMode::Apply);
+        let mut transaction = planned.unwrap().transaction;
+        admit(&fixture.state, &mut transaction).map_err(|error| error.to_string())?;
+        Ok(transaction)
+    }
+
+    fn deploy(fixture: &mut StackFixture, spec: &StackSpec) -> Result<(), String> {
+        plan(fixture, spec).map(|transaction| fixture.apply(transaction))
+    }
+
+    fn stack(name: &str, host: &str) -> StackSpec {
+        let mut web = service(&format!("{name}_web"), "nginx:1");
+        web.settings.routes.push(Route::new(host, 80));
+        StackSpec {
+            name: name.to_owned(),
+            services: vec![web],
+            networks: Vec::new(),
+            secrets: Vec::new(),
+            configs: Vec::new(),
+            on_failure: None,
+        }
+    }
+
+    #[test]
+    fn only_one_of_two_concurrent_claims_to_a_hostname_commits() {
+        let mut fixture = StackFixture::new();
+        // The first round creates the ingress object, and the second finds it unchanged.
+        for host in ["a.test", "b.test"] {
+            let [first, second] =
+                ["shop", "blog"].map(|name| plan(&mut fixture, &stack(name, host)).unwrap());
+            fixture.apply(first);
+            let state = &mut fixture.state;
+            let proposal = Proposal::new(state.newest_time(), Cause::default(), vec![second]);
+            assert!(state.apply(state.index() + 1, &proposal).results[0].is_err());
+            let error = deploy(&mut fixture, &stack("blog", host)).unwrap_err();
+            assert!(error.contains("belongs to stack shop"), "{error}");
+        }
+    }
+
+    #[test]
+    fn one_deploy_moves_a_route_but_cannot_duplicate_it() {
+        let (mut fixture, mut spec) = fixture_with_shop();
+        spec.services[0].settings.routes.push(Route::new(HOST, 80));
+        deploy(&mut fixture, &spec).unwrap();
+        spec.services[1].settings.routes.push(Route::new(HOST, 80));
+        let error = deploy(&mut fixture, &spec).unwrap_err();
+        assert!(error.contains("already leads to service shop_web"), "{error}");
+        spec.services[0].settings.routes.clear();
+        deploy(&mut fixture, &spec).unwrap();
+    }
+
+    #[test]
+    fn one_deploy_replaces_a_published_port_with_a_route() {
+        let (mut fixture, mut spec) = fixture_with_shop();
+        spec.services[0].settings.ingress_ports[0].published_port = 443;
+        deploy(&mut fixture, &spec).unwrap();
+        spec.services[1].settings.routes.push(Route::new(HOST, 80));
+        let error = deploy(&mut fixture, &spec).unwrap_err();
+        assert!(error.contains("shop_web publishes port 443"), "{error}");
+        spec.services[0].settings.ingress_ports.clear();
+        deploy(&mut fixture, &spec).unwrap();
+    }
+
+    #[test]
+    fn password_file_cannot_be_replaced_with_an_invalid_one() {
+        let (mut fixture, mut spec) = fixture_with_shop();
+        spec.services[0].settings.routes.push(Route {
+            basic_auth: Some("shop_key".to_owned()),
+            ..Route::new(HOST, 80)
+        });
+        spec.secrets[0].digest =
+            fixture.upload(b"ann:$2b$05$abcdefghijklmnopqrstuua6F24UssnnXeyPXvJlLDMh9NzaVhdeu");
+        deploy(&mut fixture, &spec).unwrap();
+        spec.secrets[0].digest = fixture.upload(b"ann:plain");
+        let error = deploy(&mut fixture, &spec).unwrap_err();
+        assert!(error.contains("shop_key cannot be the password file"), "{error}");
+    }
+}

@@ -223,7 +223,7 @@ impl<'a> StatusEvaluator<'a> {
                 format!("{host} has no DNS record; point it to the ingress nodes ({nodes})")
             }
             AcmeFailureCause::PointsElsewhere(found) => format!(
-                "the DNS record of {host} points to {}; point it to the ingress nodes ({nodes}), or forward HTTP from there to them",
+                "the DNS record of {host} points to {}; point it to the ingress nodes ({nodes}), or forward port 80 from there to them",
                 text::list(found)
             ),
             AcmeFailureCause::PortBlocked => match self.state.ingress_settings().proxy.http_port {

@@ -157,6 +157,7 @@ secrets: {admins: {file: htpasswd}}
     )?;
     assert_eq!(site.status(2, &login("rotated"))?, "401");
 
+    assert_exit(&site.cluster.shoal("secret ls")?, SUCCESS, &["admin_web"]);
     let tasks = site.cluster.running("admin_web");
     deploy(HASH_OF_ROTATED)?;
     site.wait_for_response(2, &login("rotated"), "status 200")?;

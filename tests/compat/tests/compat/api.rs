@@ -154,7 +154,11 @@ fn every_object_is_sent_in_a_form_that_old_peers_can_read() -> Result<()> {
                 Object::Config(config) => encoded(wire::Config::from(&**config)),
                 Object::Volume(volume) => encoded(wire::Volume::from(&**volume)),
                 Object::Stack(stack) => encoded(wire::Stack::from(&**stack)),
-                Object::Slot(_) | Object::Registry(_) | Object::Operator(_) => continue,
+                Object::Slot(_)
+                | Object::Registry(_)
+                | Object::Operator(_)
+                | Object::Ingress(_)
+                | Object::Certificate(_) => continue,
             };
             let descriptor = new.get_message_by_name(&name).expect("a current message");
             let rejected = unreadable_values(&old, &DynamicMessage::decode(descriptor, bytes.as_slice())?);

@@ -10,6 +10,8 @@ use super::AcmeErrorKind::{Forgotten, Refused, Transient};
 use super::AcmeJob::{CheckRenewal, Order};
 use super::*;
 use crate::fixture::Fixture;
+use crate::ops::ingress;
+use crate::status::StatusEvaluator;
 
 const HOST: &str = "shop.example.com";
 const CA: &str = "https://ca.test/dir";
@@ -260,4 +262,54 @@ fn short_certificate_renews_halfway_despite_a_wide_window_and_a_late_check() {
     record_advice(&mut record, Some(&advice), 7, START);
     let mut fixture = cluster(Some(CA), &[HOST], Some(record));
     assert_eq!(settle(&mut fixture, START), (None, Some(START + MINUTE_MS)));
+}
+
+fn health(record: &Certificate, now: Timestamp) -> String {
+    let fixture = cluster(Some(CA), &[HOST], Some(record.clone()));
+    StatusEvaluator::new(&fixture.state, now)
+        .certificate(record)
+        .to_string()
+}
+
+#[test]
+fn rate_limit_degrades_a_valid_certificate_and_names_the_next_attempt() {
+    let mut record = valid_for(90 * DAY_MS);
+    let error = AcmeError {
+        retry_after_ms: 3 * HOUR_MS,
+        ..Refused.error(AcmeFailureCause::RateLimited, "")
+    };
+    record_failure(&mut record, &error, day(60));
+    let text = health(&record, day(60));
+    assert!(
+        text.starts_with("degraded") && text.contains("rate limit is reached; the next attempt is in 3"),
+        "{text}"
+    );
+}
+
+#[test]
+fn supplied_certificate_is_a_problem_for_its_last_two_weeks() {
+    let record = Certificate {
+        acme: None,
+        ..valid_for(90 * DAY_MS)
+    };
+    for (number, expected) in [(75, "healthy"), (77, "degraded"), (91, "down")] {
+        assert!(health(&record, day(number)).starts_with(expected), "day {number}");
+    }
+}
+
+#[test]
+fn supplied_certificate_must_be_valid_and_keep_the_routed_hosts() {
+    let mut fixture = cluster(None, &[HOST, "blog.example.com"], None);
+    let (one, mut both) = (issued(HOST, DAY_MS), issued(HOST, DAY_MS));
+    both.hosts.push("*.example.com".to_owned());
+    let added = ingress::add_certificate(&fixture.state, HOST, &both, START).unwrap();
+    fixture.transactions(vec![added]);
+    for (certificate, now, problem) in [
+        (&both, day(2), "expired"),
+        (&both, Timestamp::ZERO, "becomes valid"),
+        (&one, START, "lacks blog.example.com"),
+    ] {
+        let error = ingress::add_certificate(&fixture.state, HOST, certificate, now).unwrap_err();
+        assert!(error.to_string().contains(problem), "{error}");
+    }
 }

@@ -112,6 +112,7 @@ impl Scenario {
             // Pauses, resumes, continues or aborts a rolling update.
             "rollout" => self.control_rollout(first, rest[1]),
             "promote" | "promote-full" | "abort" => self.control_release(command, first),
+            "responses" => self.report_responses(first, &rest[1..]),
             "routes" => self.show_routes(first),
             "abandon-volumes" => self.abandon_volumes(first),
             "restore" => self.restore(first, &rest[1..]),

@@ -1,11 +1,11 @@
 //! Finds the services that use each version of a secret or config, for `ListSecrets` and `ListConfigs`. A
 //! revision is one stored version of a service's task template. A service counts as a user through its
-//! current revision, and through any older one that it can roll back to.
+//! current revision, any older one that it can roll back to, and the password files of its routes.
 
 use std::collections::BTreeMap;
 
 use shoal_core::ops::content::ContentId;
-use shoal_core::state::State;
+use shoal_core::state::{ObjectKey, State};
 use shoal_proto::object::content::Content;
 use shoal_proto::object::service::Revision;
 use shoal_proto::wire;
@@ -23,6 +23,12 @@ pub(super) fn users<I: ContentId>(state: &State, content: &Content<I>) -> Vec<wi
             };
             *in_use.entry((version.number, service.clone())).or_default() |= is_used_now;
         }
+    }
+    if let (ObjectKey::Secret(_), Some(newest)) = (content.id.key(), content.versions.last()) {
+        let protected = state
+            .routes()
+            .filter(|(_, route)| route.is_protected_by(&content.name));
+        in_use.extend(protected.map(|(service, _)| ((newest.number, service.name.clone()), true)));
     }
     let user = |((version, service), now)| wire::ContentUser {
         content_id: content.id.to_string(),

@@ -13,6 +13,7 @@ use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::service::{IngressPort, NetworkTarget, Protocol, TaskNetwork, TaskTemplate};
 use shoal_proto::object::task::{ConnectionDrain, DesiredState, TaskState};
+use shoal_proto::spec::route::Route;
 
 use super::super::{may_change_views, view_for};
 use super::update;
@@ -142,7 +143,7 @@ impl Chaos {
     fn change(&mut self) {
         let service = self.random_below(self.services.len());
         let service = self.services[service].id;
-        match self.random_below(14) {
+        match self.random_below(15) {
             0..=3 => self.add_task(),
             4 => self.stop_or_delete_task(TaskState::Failed),
             5 => self.stop_or_delete_task(TaskState::Running),
@@ -191,8 +192,20 @@ impl Chaos {
                 });
             }
             11 => self.revise(service),
+            12 => self.toggle_route(service),
             _ => self.report(),
         }
+    }
+
+    fn toggle_route(&mut self, service: ServiceId) {
+        self.fixture.edit_service(service, |service| {
+            if service.settings.routes.pop().is_none() {
+                service
+                    .settings
+                    .routes
+                    .push(Route::new(format!("{}.test", service.name), 80));
+            }
+        });
     }
 
     /// Deletes a random task if it is terminal. Otherwise reports it as `state` and requests its shutdown.

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use shoal_core::dispatcher::view::{routes_to, view_for};
 use shoal_core::ops::service::revise::ReviseError;
 use shoal_core::ops::service::{ServiceEffect, ServicePlan, release};
-use shoal_proto::object::release::{ReleaseAction, ReleaseCheck, ReleasePolicy, ReleaseStep};
+use shoal_proto::ingress::{IngressReport, TaskResponses};
+use shoal_proto::object::release::{ErrorRateLimit, ReleaseAction, ReleaseCheck, ReleasePolicy, ReleaseStep};
 use shoal_proto::object::service::ServiceSettings;
+use shoal_proto::spec::route::Route;
 
 use super::{Scenario, duration_ms};
 
@@ -26,6 +28,31 @@ impl Scenario {
                 effect: ServiceEffect::Rollout,
             })
         });
+    }
+
+    /// Handles `responses web.1/2 100 7`: the proxy of the first node reports 100 responses of a task, with 7 errors.
+    pub(super) fn report_responses(&mut self, task: &str, counts: &[&str]) {
+        let world = &mut self.world;
+        let (task, _) = world
+            .names
+            .iter()
+            .find(|(_, name)| *name == task)
+            .expect("a task");
+        let [total, errors] = [0, 1].map(|index| counts[index].parse().expect("a count"));
+        let report = IngressReport {
+            responses: vec![TaskResponses {
+                task: *task,
+                total,
+                errors,
+            }],
+            ..IngressReport::default()
+        };
+        let node = world.node_named("n1").id;
+        let session = world.seen.node(node).expect("a session").session;
+        world
+            .seen
+            .set_proxy(&world.state, node, session, report)
+            .expect("the session is current");
     }
 
     /// Prints the tasks to which the first node sends the service's connections.
@@ -48,8 +75,8 @@ impl Scenario {
     }
 }
 
-/// Applies `strategy=canary`, `steps=5:10s,50:manual`, `keep-old=1m` or `check=IMAGE`. Returns `false` for another
-/// key. A blue-green release has one step, of weight 0.
+/// Applies `strategy=canary`, `steps=5:10s,50:manual`, `keep-old=1m`, `check=IMAGE`, `route=HOST` or
+/// `error-percent=5`. Returns `false` for another key. A blue-green release has one step, of weight 0.
 pub(super) fn apply_setting(settings: &mut ServiceSettings, key: &str, value: &str) -> bool {
     let step = |text: &str| {
         let (weight, pause) = text.split_once(':').expect("WEIGHT:PAUSE");
@@ -67,6 +94,13 @@ pub(super) fn apply_setting(settings: &mut ServiceSettings, key: &str, value: &s
                 image: Some(value.to_owned()),
                 interval_ms: 10_000,
                 ..ReleaseCheck::new(vec!["test".to_owned()])
+            });
+        }
+        ("route", _) => settings.routes.push(Route::new(value, 80)),
+        ("error-percent", Some(policy)) => {
+            policy.error_rate = Some(ErrorRateLimit {
+                max_ppm: value.parse::<u32>().expect("a percentage") * 10_000,
+                min_requests: ErrorRateLimit::DEFAULT_MIN_REQUESTS,
             });
         }
         _ => return false,
