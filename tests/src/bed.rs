@@ -35,7 +35,7 @@ pub use layout::{Layout, MAX_HOSTS};
 pub use rootfs::Engine;
 pub use run::{BedError, Output, Result, run, run_checked, wait_for};
 
-use crate::loopback::Process;
+use crate::process::Process;
 
 /// Whether the Engines keep containers running while they restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,6 +6,7 @@ pub mod cluster;
 pub mod guide;
 pub mod live_swarm;
 pub mod loopback;
+pub mod process;
 pub mod scenario;
 pub mod stacks;
 pub mod transcript;

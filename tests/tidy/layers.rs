@@ -195,8 +195,16 @@ const LAYERINGS: &[Layering] = &[
         directory: "tests/src",
         module: "crate",
         layers: &[
+            &["process"],
             &["bed"],
-            &["guide", "loopback", "scenario", "stacks", "transcript"],
+            &[
+                "certificate",
+                "guide",
+                "loopback",
+                "scenario",
+                "stacks",
+                "transcript",
+            ],
             &["cluster", "live_swarm"],
             &["bin"],
         ],

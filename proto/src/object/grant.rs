@@ -287,7 +287,7 @@ mod tests {
                 GrantKind::Port => "25",
                 GrantKind::Subnet => "172.28.0.0/16",
                 GrantKind::Option => "pid",
-                GrantKind::Capability | GrantKind::Registry => "X",
+                GrantKind::Capability | GrantKind::Registry | GrantKind::Host => "X",
                 _ => "/x",
             };
             let text = format!("{prefix}:{name}");

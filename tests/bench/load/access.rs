@@ -13,7 +13,7 @@ use clap::Args;
 use futures::future::try_join_all;
 use shoal_ctl::client::{ClusterClient, ConnectTarget, Freshness, NewOperator};
 use shoal_identity::PortableCredential;
-use shoal_tests::loopback::Process;
+use shoal_tests::process::Process;
 
 use crate::managers::Managers;
 use crate::writes::shoal_rate;

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use shoal_tests::bed::{run_checked, wait_for};
-use shoal_tests::loopback::{Process, free_address};
+use shoal_tests::loopback::free_address;
+use shoal_tests::process::Process;
 use tempfile::TempDir;
 use tonic::client::Grpc;
 use tonic::transport::Channel;

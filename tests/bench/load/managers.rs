@@ -10,7 +10,8 @@ use shoal_proto::object::service::{NetworkTarget, SchedulingMode, ServiceSpec, T
 use shoal_proto::wire::ListRequest;
 use shoal_proto::wire::control_client::ControlClient;
 use shoal_tests::bed::package;
-use shoal_tests::loopback::{Loopback, Process};
+use shoal_tests::loopback::Loopback;
+use shoal_tests::process::Process;
 use tempfile::TempDir;
 
 /// The image of every task.

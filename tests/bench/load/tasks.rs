@@ -11,7 +11,7 @@ use shoal_ctl::client::ClusterClient;
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::cluster::{ClusterSpec, HEARTBEAT_PERIOD_DEFAULT_MS};
 use shoal_proto::object::node::{NodeState, NodeStatus};
-use shoal_tests::loopback::Process;
+use shoal_tests::process::Process;
 
 use crate::agents::START_INTERVAL;
 use crate::managers::{Managers, TIMEOUT, service, settle};

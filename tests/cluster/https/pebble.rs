@@ -3,7 +3,7 @@
 use serde_json::json;
 use shoal_tests::bed::Result;
 use shoal_tests::certificate;
-use shoal_tests::loopback::Process;
+use shoal_tests::process::Process;
 
 use super::site::Site;
 

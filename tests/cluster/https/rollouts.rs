@@ -1,7 +1,6 @@
 //! Requests while tasks, proxies and nodes come and go. Each scenario creates the service `web`, and removes it.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use shoal_tests::bed::{Engine, Result};
 
@@ -139,8 +138,13 @@ fn draining_task_finishes_its_request(site: &Site) -> Result<()> {
             site.update("web", &format!("--detach --env-add VERSION={node}"))?
                 .ok()?;
             site.wait_on_every_node(URL, &format!("version {node}"))?;
-            // This outlasts the drain of a task without routes.
-            std::thread::sleep(Duration::from_secs(6));
+            // These requests outlast the drain of a task without routes, and the last ones all reach the new task.
+            let responses = site.curl(node, &format!("--rate 10/s '{URL}?[1-60]'"))?.ok()?;
+            let new = format!("version {node}");
+            assert!(
+                responses.lines().skip(50).all(|line| line.ends_with(&new)),
+                "{responses}"
+            );
             Ok(())
         })?;
         site.cluster.wait_running("web", 1, TIMEOUT)?;
@@ -176,11 +180,14 @@ fn upgrade_of_the_proxy_fails_no_request(site: &Site) -> Result<()> {
 fn request_for_a_dead_node_goes_to_another_task(site: &Site) -> Result<()> {
     create_web(site, "--mode global")?;
     site.wait_for_response(1, URL, "h2 version")?;
-    // Without a manager, the dead task stays in the routes. A new proxy has no connection to it, on which a request
-    // would count as sent.
+    // Without a manager, the dead task stays in the routes.
     site.host(1).sh("systemctl stop shoal-manager")?;
+    site.host(2).unplug()?;
+    // A GET may be sent again after its pooled connection stays silent.
+    let responses = site.curl(1, &format!("'{URL}?[1-4]'"))?.ok()?;
+    assert_eq!(Vec::from_iter(responses.lines()), ["h1 version 0"; 4]);
+    // A new proxy has no connection to the dead task, on which a POST would count as sent.
     site.replace_proxy(1, || site.host(1).sh("systemctl restart shoal-ingress").map(drop))?;
-    site.host(2).power_off()?;
     assert_eq!(
         Vec::from_iter(site.sh(&curl(site, 1, "--http2"))?.lines()),
         ["h1 version 0"; 20]
