@@ -22,7 +22,7 @@ mod systemd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use shoal_proto::ingress::{IngressReport, IngressUpdate};
+use shoal_proto::ingress::{ClosedPort, IngressReport, IngressUpdate};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -131,15 +131,21 @@ impl IngressHandle {
 /// The source of one session's reports.
 pub(crate) struct IngressReports {
     state: SharedIngress,
-    /// Whether the proxy was serving at the last report, and the sequence number of its update.
-    sent: Option<(bool, u64)>,
+    /// Whether the proxy was serving at the last report, the sequence number of its update, and the closed ports.
+    sent: Option<(bool, u64, Vec<ClosedPort>)>,
     not_before: Instant,
 }
 
 impl IngressReports {
     /// Waits until there is news for the leader. Cancelling the wait loses none.
     pub(crate) async fn next(&mut self) -> IngressReport {
-        let status = |state: &IngressState| Some((state.is_serving(), state.served_update));
+        let status = |state: &IngressState| {
+            Some((
+                state.is_serving(),
+                state.served_update,
+                state.closed_ports.clone(),
+            ))
+        };
         wait_until(&self.state, |state| {
             status(state) != self.sent || !state.responses.is_empty()
         })

@@ -41,7 +41,7 @@ impl HttpClient {
                 parse_roots(pem).ok_or("the CA file is invalid: supply root certificates in PEM format")?,
             ),
             None => tls.with_native_roots().map_err(
-                |_| "the leader's host has no root certificates: install the package ca-certificates",
+                |_| "the leader's host has no root certificates: install ca-certificates, or pass a private CA's root as --ca-file",
             )?,
         };
         let mut tcp = HttpConnector::new();

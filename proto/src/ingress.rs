@@ -86,6 +86,14 @@ pub struct IngressReport {
     pub challenges: Vec<String>,
     /// The responses of the watched services since the last report.
     pub responses: Vec<TaskResponses>,
+    pub closed_ports: Vec<ClosedPort>,
+}
+
+/// A task's port that recently refused a connection of the proxy, and has accepted none since.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ClosedPort {
+    pub task: TaskId,
+    pub port: u16,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 //! A connection carries one request at a time, even with HTTP/2, so clients never share a flow control window. The
 //! task's agent waits for these connections before it stops the task, so an unlisted task keeps no idle ones.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
@@ -14,13 +15,13 @@ use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustix::net::sockopt;
-use shoal_proto::ingress::TaskResponses;
 use shoal_proto::ingress::proxy::RoutedTask;
+use shoal_proto::ingress::{ClosedPort, TaskResponses};
 use tokio::net::TcpStream;
 
 use crate::limits::{
-    ACKNOWLEDGE_TIMEOUT, AVOID_TIME, BUFFER_BYTES_MAX, CONNECT_TIMEOUT, HEAD_BYTES_MAX, POOL_IDLE_TIMEOUT,
-    STALL_TIMEOUT,
+    ACKNOWLEDGE_TIMEOUT, AVOID_TIME, BUFFER_BYTES_MAX, CLOSED_PORT_TIME, CONNECT_TIMEOUT, HEAD_BYTES_MAX,
+    POOL_IDLE_TIMEOUT, STALL_TIMEOUT,
 };
 use crate::lock;
 use crate::log::Throttle;
@@ -88,6 +89,8 @@ struct BackendState {
     /// The most recently used connection is last.
     idle: Vec<IdleConnection>,
     avoided_since: Option<Instant>,
+    /// The last refusal of each port.
+    refused_at: BTreeMap<u16, Instant>,
     responses: u64,
     errors: u64,
 }
@@ -147,6 +150,12 @@ impl Backend {
         })
     }
 
+    pub(crate) fn closed_ports(&self) -> Vec<ClosedPort> {
+        let (refused_at, task) = (&mut lock(&self.state).refused_at, self.task.id);
+        refused_at.retain(|_, at| at.elapsed() < CLOSED_PORT_TIME);
+        refused_at.keys().map(|&port| ClosedPort { task, port }).collect()
+    }
+
     /// Skips the connections that are still finishing their previous request.
     pub(crate) fn take_idle(&self, key: PoolKey) -> Option<TaskConnection> {
         let pool = &mut lock(&self.state).idle;
@@ -161,7 +170,13 @@ impl Backend {
 
     pub(crate) async fn connect(&self, key: PoolKey) -> io::Result<TaskConnection> {
         let address = SocketAddr::from((self.task.address, key.port));
-        let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await?;
+        let stream = stream.inspect_err(|error| {
+            if error.kind() == io::ErrorKind::ConnectionRefused {
+                lock(&self.state).refused_at.insert(key.port, Instant::now());
+            }
+        })?;
+        lock(&self.state).refused_at.remove(&key.port);
         stream.set_nodelay(true)?;
         // Probes detect a node that dies after it has acknowledged the request.
         sockopt::set_socket_keepalive(&stream, true)?;

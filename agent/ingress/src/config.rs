@@ -54,6 +54,7 @@ pub(crate) struct Registry {
     challenges: HashMap<String, Bytes>,
     passwords: HashMap<String, Arc<Passwords>>,
     watched_services: Vec<ServiceId>,
+    has_closed_ports: bool,
     task_sets: HashMap<ServiceId, Arc<ArcSwap<TaskSets>>>,
     backends: HashMap<(ServiceId, TaskId, Ipv4Addr), Arc<Backend>>,
     /// By the names of the service and the route.
@@ -187,6 +188,16 @@ impl Registry {
             );
             is_used
         });
-        (!routes.is_empty() || !tasks.is_empty()).then_some(ProxyEvent::Traffic { routes, tasks })
+        let closed_ports: Vec<_> = self
+            .backends
+            .values()
+            .flat_map(|backend| backend.closed_ports())
+            .collect();
+        let had_closed_ports = std::mem::replace(&mut self.has_closed_ports, !closed_ports.is_empty());
+        (!routes.is_empty() || !tasks.is_empty() || had_closed_ports).then_some(ProxyEvent::Traffic {
+            routes,
+            tasks,
+            closed_ports,
+        })
     }
 }

@@ -35,6 +35,8 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 pub(crate) const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for which an unreachable task is the last choice.
 pub(crate) const AVOID_TIME: Duration = Duration::from_secs(10);
+/// The time for which a refused connection is reported, unless a later one succeeds.
+pub(crate) const CLOSED_PORT_TIME: Duration = Duration::from_secs(60);
 /// The number of tasks that one request tries.
 pub(crate) const ATTEMPTS_MAX: usize = 5;
 /// The idle time of a connection to a task. Many servers close theirs after 5 s, which could fail a POST.

@@ -140,6 +140,9 @@ impl WorkerConnection {
 
 impl Drop for WorkerConnection {
     fn drop(&mut self) {
-        self.state.send_modify(|state| _ = state.workers.remove(&self.id));
+        self.state.send_modify(|state| {
+            state.workers.remove(&self.id);
+            state.closed_ports.clear();
+        });
     }
 }

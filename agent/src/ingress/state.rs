@@ -5,11 +5,14 @@ use std::sync::Arc;
 
 use shoal_proto::id::TaskId;
 use shoal_proto::ingress::proxy::ProxyEvent;
-use shoal_proto::ingress::{IngressReport, IngressUpdate, TaskResponses};
+use shoal_proto::ingress::{ClosedPort, IngressReport, IngressUpdate, TaskResponses};
 use tokio::sync::watch;
 
 use super::metrics::RouteMetrics;
 use crate::network::model::routed::RoutedServices;
+
+/// Maximum number of closed ports in a report.
+const CLOSED_PORTS_MAX: usize = 1_000;
 
 pub(super) type SharedIngress = watch::Sender<IngressState>;
 
@@ -37,6 +40,7 @@ pub(super) struct IngressState {
     pub(super) workers: BTreeMap<u64, u64>,
     /// The responses that are not reported yet.
     pub(super) responses: BTreeMap<TaskId, TaskResponses>,
+    pub(super) closed_ports: Vec<ClosedPort>,
     pub(super) metrics: RouteMetrics,
     pub(super) problem: Option<String>,
     pub(super) is_cleared: bool,
@@ -100,7 +104,12 @@ impl IngressState {
                     self.served_update = self.latest_update;
                 }
             }
-            ProxyEvent::Traffic { routes, tasks } => {
+            ProxyEvent::Traffic {
+                routes,
+                tasks,
+                closed_ports,
+            } => {
+                self.closed_ports = closed_ports.into_iter().take(CLOSED_PORTS_MAX).collect();
                 routes.into_iter().for_each(|traffic| self.metrics.add(traffic));
                 self.add_responses(&tasks);
             }
@@ -133,6 +142,7 @@ impl IngressState {
         let is_serving = self.is_serving();
         IngressReport {
             is_serving,
+            closed_ports: self.closed_ports.clone(),
             challenges: if is_serving {
                 self.challenges.clone()
             } else {

@@ -282,6 +282,7 @@ async fn only_known_routes_and_tasks_count_and_lines_are_bounded() {
     worker.send(&"an event of a newer release").await;
     worker
         .send(&ProxyEvent::Traffic {
+            closed_ports: Vec::new(),
             routes: routes.into(),
             tasks: tasks.into(),
         })

@@ -74,6 +74,9 @@ fn walk(node: &Node, pattern: &str, path: KeyPath<'_>, findings: &mut Findings) 
                 let path = path.key(&entry.key);
                 // Skip the extension keys of other tools. Shoal's own `x-shoal` is in the table.
                 if entry.key.starts_with("x-") && !KEY_SUPPORT.contains_key(child.as_str()) {
+                    if pattern == "services.*" && unknown::is_misspelt_extension(entry) {
+                        findings.warning(entry.span, path, "is ignored; did you mean x-shoal?");
+                    }
                     continue;
                 }
                 let finding = match KEY_SUPPORT.get(child.as_str()) {

@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{IngressUpdate, TaskResponses};
+use super::{ClosedPort, IngressUpdate, TaskResponses};
 use crate::id::{ServiceId, TaskId};
 use crate::spec::route::Route;
 
@@ -49,11 +49,13 @@ pub struct RoutedTask {
 pub enum ProxyEvent {
     /// New requests follow the command with this sequence number.
     Applied(u64),
-    /// The requests since the last such event. Sent every second in which there were any.
+    /// The requests since the last such event. Sent every second in which there were any, or a port was closed.
     Traffic {
         routes: Vec<RouteTraffic>,
         /// Only the tasks of the watched services.
         tasks: Vec<TaskResponses>,
+        /// Replaces the previous list.
+        closed_ports: Vec<ClosedPort>,
     },
 }
 

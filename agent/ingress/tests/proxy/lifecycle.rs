@@ -11,7 +11,7 @@ use crate::task::routed;
 /// Sums the reports until the worker exits: the responses by class, and each task's total and errors.
 async fn traffic(rig: &mut Rig) -> ([u64; 5], Vec<(u64, u64)>) {
     let (mut classes, mut by_task) = ([0; 5], BTreeMap::new());
-    while let Some(ProxyEvent::Traffic { routes, tasks }) = rig.event().await {
+    while let Some(ProxyEvent::Traffic { routes, tasks, .. }) = rig.event().await {
         for route in routes {
             assert_eq!((&*route.service, &*route.route), ("web", "plain.test"));
             classes = std::array::from_fn(|class| classes[class] + route.responses[class]);

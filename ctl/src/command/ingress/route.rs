@@ -35,7 +35,7 @@ impl RouteCommand {
         let Self::Ls(args) = self;
         let mut rows = session.cluster().await?.routes(args.filters).await?;
         rows.sort_by(|a, b| natural_cmp(&a.route.host, &b.route.host).then_with(|| a.route.cmp(&b.route)));
-        let header = ["URL", "SERVICE", "TASKS", "CERTIFICATE", "STATUS"];
+        let header = ["URL", "SERVICE", "TASKS", "ACCESS", "CERTIFICATE", "STATUS"];
         print_list(&args.print, &header, rows.iter().map(list_item).collect())
     }
 }
@@ -46,12 +46,19 @@ fn list_item(row: &RouteRow) -> ListItem {
         None if row.route.plain_http => "-".to_owned(),
         None => "none".to_owned(),
     };
+    let access = match (row.route.basic_auth.is_some(), row.route.allow.is_empty()) {
+        (false, true) => "open",
+        (false, false) => "address",
+        (true, true) => "password",
+        (true, false) => "address, password",
+    };
     ListItem {
         id: row.url.clone(),
         cells: vec![
             row.url.clone(),
             row.service.clone(),
             row.tasks.len().to_string(),
+            access.to_owned(),
             certificate,
             row.health.to_string(),
         ],
@@ -65,6 +72,8 @@ fn to_json(row: &RouteRow) -> Value {
         "Host": row.route.host,
         "Path": row.route.path,
         "Port": row.route.port,
+        "BasicAuth": row.route.basic_auth,
+        "Allow": row.route.allow,
         "Service": row.service,
         "Stack": row.stack,
         "Tasks": row.tasks,

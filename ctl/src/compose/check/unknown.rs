@@ -30,6 +30,16 @@ pub(super) fn unknown_key_error(
     Finding::error(path.to_string(), format!("unknown key {key}{hint}")).at(entry.span)
 }
 
+/// Returns whether a service's key resembles `x-shoal` and holds one of its settings.
+pub(super) fn is_misspelt_extension(entry: &Entry) -> bool {
+    let mut settings = keys::all().filter_map(|(pattern, _)| pattern.strip_prefix("services.*.x-shoal."));
+    nearest(&entry.key, ["x-shoal"].into_iter()).is_some()
+        && entry
+            .value
+            .as_map()
+            .is_some_and(|map| settings.any(|key| map.get(key).is_some()))
+}
+
 /// Returns a hint if a top-level key suggests a CI workflow or a Kubernetes manifest.
 fn other_format_hint(pattern: &str, key: &str) -> Option<&'static str> {
     match (pattern, key) {

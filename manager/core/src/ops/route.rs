@@ -123,7 +123,7 @@ pub(super) fn warnings(state: &State, settings: &ServiceSettings, template: &Tas
     if state.ingress_settings().acme.is_none()
         && let Some(route) = settings.routes.iter().find(is_uncertified)
     {
-        warnings.push(format!("{} has no certificate: {CERTIFICATE_REMEDY}", route.host));
+        warnings.push(format!("{} has no certificate: {CERTIFICATE_REMEDY} as an admin, or serve plain HTTP with `https: false`", route.host));
     }
     warnings.extend(super::ingress::selection_warning(state));
     let mut networks = attached_networks(template).filter_map(|id| state.network(id));

@@ -1,8 +1,9 @@
 //! The health of routes, of their certificates and of the nodes that serve them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use shoal_proto::ingress::ClosedPort;
 use shoal_proto::level;
 use shoal_proto::object::certificate::{AcmeFailure, AcmeFailureCause, Certificate, IssuedCertificate};
 use shoal_proto::object::health::Health;
@@ -10,6 +11,7 @@ use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Updating
 use shoal_proto::object::node::Node;
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::Service;
+use shoal_proto::object::task::Task;
 use shoal_proto::spec::route::Route;
 use shoal_proto::time::Timestamp;
 
@@ -17,8 +19,7 @@ use super::StatusEvaluator;
 use crate::state::predicates::{accepts_connections, is_lost, is_reachable};
 use crate::text;
 
-pub(crate) const CERTIFICATE_REMEDY: &str = "an admin can run `shoal ingress acme enable` or `shoal cert add`, \
-     or the route can serve plain HTTP with `https: false`";
+pub(crate) const CERTIFICATE_REMEDY: &str = "run `shoal ingress acme enable` or `shoal cert add`";
 pub(crate) const NO_INGRESS_NODE: &str =
     "no node that is up matches the ingress constraints: see `shoal ingress status`";
 
@@ -28,19 +29,31 @@ const EXPIRY_WARNING_MS: u64 = 14 * 24 * 3_600_000;
 const ADDRESSES_LISTED_MAX: usize = 5;
 
 impl<'a> StatusEvaluator<'a> {
-    /// Returns the health of each routed host. It ignores tasks and single proxies, whose problems are those of a
-    /// service or a node.
+    /// Returns the health of each host's worst route. It ignores missing tasks and single proxies, whose problems are
+    /// those of a service or a node.
     pub(super) fn hosts(&self) -> impl Iterator<Item = (&'a str, Health)> {
-        let mut hosts = BTreeMap::new();
+        let (mut hosts, closed) = (BTreeMap::<_, Health>::new(), self.closed_ports());
         for (service, route) in self.state.routes() {
-            if !route.plain_http || !hosts.contains_key(route.host.as_str()) {
-                hosts.insert(route.host.as_str(), self.host(service, route));
+            let (host, health) = (route.host.as_str(), self.route(service, route, &closed));
+            if hosts.get(host).is_none_or(|worst| worst.state < health.state) {
+                hosts.insert(host, health);
             }
         }
         hosts.into_iter()
     }
 
-    fn host(&self, service: &Service, route: &Route) -> Health {
+    fn closed_ports(&self) -> BTreeSet<ClosedPort> {
+        let nodes = self.state.nodes().filter(|node| !is_lost(node));
+        let reports = nodes.filter_map(|node| self.seen?.proxy(node.id));
+        reports.flat_map(|report| &report.closed_ports).copied().collect()
+    }
+
+    fn ready_tasks(&self, service: &Service) -> impl Iterator<Item = &'a Arc<Task>> {
+        let tasks = self.state.tasks_of_service(service.id);
+        tasks.filter(|task| accepts_connections(task) && is_reachable(self.state, task))
+    }
+
+    fn route(&self, service: &Service, route: &Route, closed: &BTreeSet<ClosedPort>) -> Health {
         let since = service
             .settings_changed_at
             .get("routes")
@@ -48,6 +61,14 @@ impl<'a> StatusEvaluator<'a> {
             .unwrap_or(service.meta.created_at);
         if self.state.ingress_nodes().all(|node| is_lost(node)) {
             return Down.with_reason(NO_INGRESS_NODE, since);
+        }
+        let (mut tasks, port) = (self.ready_tasks(service).peekable(), route.port);
+        if tasks.peek().is_some() && tasks.all(|task| closed.contains(&ClosedPort { task: task.id, port })) {
+            let reason = format!(
+                "the tasks of {} refuse connections on port {port}; correct the route's port, or listen on 0.0.0.0",
+                service.name
+            );
+            return Down.with_reason(reason, since);
         }
         match self.certificate_of(route) {
             Some(certificate) => self.certificate(certificate),
@@ -71,8 +92,9 @@ impl<'a> StatusEvaluator<'a> {
                 service.meta.updated_at,
             )
         });
+        let closed = self.closed_ports();
         service.settings.routes.iter().map(move |route| {
-            let parts = [proxies.clone(), self.host(service, route)]
+            let parts = [proxies.clone(), self.route(service, route, &closed)]
                 .into_iter()
                 .chain(no_task.clone());
             let worst = parts.max_by_key(|health| health.state).unwrap_or_default();
@@ -83,8 +105,7 @@ impl<'a> StatusEvaluator<'a> {
     /// Returns the names of the tasks that receive the service's requests.
     pub fn routed_tasks(&self, service: &Service) -> Vec<String> {
         let has_weight = service.release.as_ref().is_some_and(|release| release.weight > 0);
-        let tasks = self.state.tasks_of_service(service.id);
-        let ready = tasks.filter(|task| accepts_connections(task) && is_reachable(self.state, task));
+        let ready = self.ready_tasks(service);
         let names = ready.filter_map(|task| match service.role_of(&task.plan) {
             TaskRole::Live => Some(text::task_name(self.state, task)),
             TaskRole::Preview if has_weight => Some(format!("{} (new)", text::task_name(self.state, task))),

@@ -3,7 +3,9 @@
 use super::InvalidField;
 use super::checks::{Checked, ensure, nonzero_port};
 use super::field::Convert;
-use crate::ingress::{IngressReport, IngressUpdate, PasswordFile, ServedCertificate, TaskResponses};
+use crate::ingress::{
+    ClosedPort, IngressReport, IngressUpdate, PasswordFile, ServedCertificate, TaskResponses,
+};
 use crate::object::certificate::{AcmeChallenge, CertificatePem};
 use crate::object::ingress::{AcmeSettings, IngressSettings, ProxySettings};
 use crate::sensitive::Sensitive;
@@ -28,7 +30,8 @@ messages! {
     ServedCertificate = ServedCertificate { name, hosts, pem };
     AcmeChallenge = AcmeChallenge { token, response };
     PasswordFile = PasswordFile { secret, content };
-    IngressReport = IngressReport { is_serving as serving, challenges, responses };
+    IngressReport = IngressReport { is_serving as serving, challenges, responses, closed_ports };
+    ClosedPort = ClosedPort { task, port };
     TaskResponses = TaskResponses { task, total, errors };
 }
 

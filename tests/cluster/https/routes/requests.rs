@@ -22,6 +22,7 @@ shoal_tests::scenarios!(
         basic_auth_follows_its_secret,
         example_stack_serves_both_routes,
         unhealthy_task_gets_no_request,
+        wrong_port_is_a_problem_of_the_route,
         proxy_reaches_only_the_routed_port_on_each_kind_of_network,
         metrics_and_the_access_log_record_requests,
     ]
@@ -158,6 +159,11 @@ secrets: {admins: {file: htpasswd}}
     assert_eq!(site.status(2, &login("rotated"))?, "401");
 
     assert_exit(&site.cluster.shoal("secret ls")?, SUCCESS, &["admin_web"]);
+    assert_exit(
+        &site.cluster.shoal("route ls -f stack=admin")?,
+        SUCCESS,
+        &["password"],
+    );
     let tasks = site.cluster.running("admin_web");
     deploy(HASH_OF_ROTATED)?;
     site.wait_for_response(2, &login("rotated"), "status 200")?;
@@ -211,6 +217,18 @@ fn unhealthy_task_gets_no_request(site: &Site) -> Result<()> {
     site.put("ready", "")?;
     site.wait_on_every_node(url, "status 200")?;
     site.cluster.ok("service rm late").map(drop)
+}
+
+fn wrong_port_is_a_problem_of_the_route(site: &Site) -> Result<()> {
+    let url = "https://wrong.example.com";
+    site.update("web", "--route-add wrong.example.com:81")?.ok()?;
+    site.wait_for_response(1, url, "status 502")?;
+    for command in ["route ls", "why wrong.example.com", "cluster status"] {
+        site.wait_for_shoal(command, "refuse connections on port 81")?;
+    }
+    add_route(site, "wrong.example.com")?;
+    assert_eq!(site.route(url)?["Health"], "healthy");
+    Ok(())
 }
 
 /// Each task also listens on port 8001, which has no route.

@@ -25,5 +25,6 @@ services:
         - {host: g.example.com, port: 80, basic_auth: admins}
       update_config: {strategy: blue-green}
       error_rate: {max: 0.05, min_requests: 0}
+    x-shaol: {routes: [typo.example.com:80]}
 secrets:
   admins: {environment: ADMINS}
