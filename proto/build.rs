@@ -21,7 +21,11 @@ mod wire {
 
     /// Messages that contain secrets. `src/wire/redact.rs` implements `Debug` for them instead of the
     /// generated code.
-    const REDACTED: [&str; 16] = [
+    const REDACTED: [&str; 20] = [
+        "AddNotifierRequest",
+        "NotifierAdded",
+        "BackupUrl",
+        "PartUrl",
         "BackupChunk",
         "BlobChunk",
         "CertificatePem",

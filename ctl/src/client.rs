@@ -17,6 +17,7 @@
 //! retried. They wait for a leader and are then sent once.
 
 mod backup;
+pub(crate) mod backup_target;
 mod connect;
 mod content;
 pub(crate) mod diagnosis;
@@ -25,9 +26,11 @@ mod events;
 pub(crate) mod exec;
 mod image;
 pub(crate) mod ingress;
+pub(crate) mod job;
 mod keys;
 mod names;
 mod node;
+pub(crate) mod notifier;
 mod operator;
 mod race;
 mod retry;

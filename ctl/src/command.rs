@@ -9,6 +9,7 @@
 
 pub mod attach;
 pub mod audit;
+pub mod backup;
 pub mod cluster;
 pub mod completion;
 pub mod content;
@@ -19,10 +20,12 @@ pub mod exec;
 mod hosts;
 mod images;
 pub mod ingress;
+pub mod job;
 mod log_filter;
 pub mod migrate;
 pub mod network;
 pub mod node;
+pub mod notify;
 pub mod operator;
 mod output_file;
 pub mod rebalance;

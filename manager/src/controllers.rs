@@ -5,9 +5,11 @@
 //! continues it. A pure function in `shoal_core::ops` decides what is due. The controller performs that, and commits
 //! the result.
 
+pub(crate) mod backups;
 pub(crate) mod certificates;
 mod housekeeping;
 mod image_prune;
+pub(crate) mod notifications;
 mod volume_move;
 
 use std::sync::Arc;
@@ -28,9 +30,11 @@ pub(crate) struct ControllerContext {
 /// Runs all controllers whenever this manager is the leader, until the future is dropped.
 pub(crate) async fn run(context: ControllerContext) {
     in_each_term(context.store.leader.watch_term(), |tasks| {
+        tasks.spawn(backups::run(context.clone()));
         tasks.spawn(certificates::run(context.clone()));
         tasks.spawn(housekeeping::run(context.clone()));
         tasks.spawn(image_prune::run(context.clone()));
+        tasks.spawn(notifications::run(context.clone()));
         tasks.spawn(volume_move::run(context.clone()));
     })
     .await;

@@ -7,7 +7,6 @@ mod commit;
 mod controllers;
 pub mod daemon;
 mod dispatcher;
-mod http_client;
 pub mod leader;
 mod names;
 pub mod peers;

@@ -53,6 +53,8 @@ const fn added(level: u32, owner: &'static str, member: &'static str, feature: &
 }
 
 const RELEASES: &str = "a canary or blue-green strategy";
+const BACKUPS: &str = "a backup to a bucket";
+const NOTIFICATIONS: &str = "a notification";
 const INGRESS: &str = "the ingress proxy";
 
 /// Every addition to a stored type. The names are the serialized ones, which differ from the Rust names where
@@ -145,6 +147,23 @@ pub const ADDITIONS: &[Addition] = &[
     added(3, "ReleasePolicy", "error_rate", "a release's error rate"),
     added(3, "ServiceSettings", "routes", "a route"),
     added(3, "ViewService", "routes", "a route"),
+    added(3, "ServiceSettings", "schedule", "a schedule"),
+    added(3, "ServiceSettings", "backups", BACKUPS),
+    added(3, "GrantKind", "BackupTarget", BACKUPS),
+    added(3, "Obstacle", "VolumeBackup", BACKUPS),
+    added(3, "Reason", "VolumeBackup", BACKUPS),
+    added(3, "Kind", "BackupTarget", BACKUPS),
+    added(3, "Object", "BackupTarget", BACKUPS),
+    added(3, "ObjectKey", "BackupTarget", BACKUPS),
+    added(3, "Kind", "BackupSeries", BACKUPS),
+    added(3, "Object", "BackupSeries", BACKUPS),
+    added(3, "ObjectKey", "BackupSeries", BACKUPS),
+    added(3, "Kind", "Notifier", NOTIFICATIONS),
+    added(3, "Object", "Notifier", NOTIFICATIONS),
+    added(3, "ObjectKey", "Notifier", NOTIFICATIONS),
+    added(3, "Kind", "Outbox", NOTIFICATIONS),
+    added(3, "Object", "Outbox", NOTIFICATIONS),
+    added(3, "ObjectKey", "Outbox", NOTIFICATIONS),
 ];
 
 /// Returns a peer's level from the value that it `announced`, which is zero if it announced none.

@@ -15,6 +15,7 @@
 //! | status for operators | `reason` (stored), `health` (derived) |
 
 pub mod audit;
+pub mod backup;
 pub mod certificate;
 pub mod cluster;
 pub mod config;
@@ -26,6 +27,7 @@ pub mod ingress;
 pub mod job;
 pub mod network;
 pub mod node;
+pub mod notification;
 pub mod operator;
 pub mod reason;
 pub mod registry;
@@ -104,6 +106,10 @@ pub enum ObjectKind {
     /// The singleton with the settings of the ingress proxy.
     Ingress,
     Certificate,
+    BackupTarget,
+    BackupSeries,
+    Notifier,
+    Outbox,
 }
 
 impl std::fmt::Display for ObjectKind {
@@ -124,6 +130,10 @@ impl std::fmt::Display for ObjectKind {
             Self::Operator => "operator",
             Self::Ingress => "ingress",
             Self::Certificate => "certificate",
+            Self::BackupTarget => "backup target",
+            Self::BackupSeries => "backup series",
+            Self::Notifier => "notifier",
+            Self::Outbox => "outbox",
         })
     }
 }

@@ -11,6 +11,7 @@
 //! | templates that differ without effect | `spelling` |
 //! | validation when a spec is written | `validate`, `release` (canary and blue-green policies) |
 
+pub mod backup;
 pub mod command;
 pub mod constraint;
 pub mod container;
@@ -24,5 +25,6 @@ pub mod placeholder;
 pub mod release;
 pub mod resources;
 pub mod route;
+pub mod schedule;
 pub mod spelling;
 pub mod validate;

@@ -435,6 +435,7 @@ fn classify_pending_reason(reason: &Reason) -> Option<CoveragePoint> {
         | Reason::Operator(_)
         | Reason::Other(_)
         | Reason::VolumeMoving(_)
+        | Reason::VolumeBackup(_)
         | Reason::NetworkFull { .. } => None,
     }
 }
@@ -465,6 +466,7 @@ fn classify_stop_reason(reason: &Reason) -> Option<CoveragePoint> {
         | Reason::Operator(_)
         | Reason::Other(_)
         | Reason::VolumeMoving(_)
+        | Reason::VolumeBackup(_)
         | Reason::NetworkFull { .. }
         | Reason::WaitsFor { .. }
         | Reason::MinAvailable { .. } => None,

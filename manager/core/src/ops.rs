@@ -5,12 +5,14 @@
 //! and an error kind for programs.
 
 pub mod access;
+pub mod backup;
 pub mod certificate;
 pub mod content;
 pub mod housekeeping;
 pub mod image_prune;
 pub mod ingress;
 pub mod network;
+pub mod notification;
 pub mod operator;
 pub mod rebalance;
 pub mod registry;

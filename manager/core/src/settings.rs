@@ -62,7 +62,9 @@ pub fn merge(base: &ServiceSettings, ours: &ServiceSettings, theirs: &ServiceSet
         drain_ms,
         depends_on,
         min_available,
-        release
+        release,
+        schedule,
+        backups
     )
 }
 
@@ -139,6 +141,8 @@ fn as_values(settings: &ServiceSettings) -> BTreeMap<&'static str, String> {
         min_available,
         release,
         routes,
+        schedule,
+        backups,
     } = settings;
     BTreeMap::from([
         ("replicas", format!("{mode:?}")),
@@ -149,6 +153,8 @@ fn as_values(settings: &ServiceSettings) -> BTreeMap<&'static str, String> {
         ("endpoint", format!("{endpoint:?}")),
         ("ingress_ports", format!("{ingress_ports:?}")),
         ("routes", format!("{routes:?}")),
+        ("schedule", format!("{schedule:?}")),
+        ("backups", format!("{backups:?}")),
         ("drain", format!("{drain_ms:?}")),
         ("min_available", min_available.to_string()),
         ("depends_on", format!("{depends_on:?}")),

@@ -28,6 +28,7 @@
 mod address;
 mod apply;
 mod audit;
+mod backup;
 mod batch;
 pub mod blob;
 mod change;
@@ -43,6 +44,7 @@ mod index;
 mod ingress;
 pub mod limit;
 mod merge;
+mod notification;
 mod object;
 mod pack;
 pub mod predicates;

@@ -13,6 +13,7 @@
 //! - A service with a slot that is down is `degraded`, or `down` if no slot is available.
 //! - On a manager that cannot confirm its state with a quorum, every object is `unknown`.
 
+mod backup;
 mod cluster;
 mod route;
 mod service;

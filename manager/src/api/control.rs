@@ -14,6 +14,8 @@
 //! Authorization and forwarding to the leader happen before a request reaches a handler.
 
 mod audit;
+mod backup;
+mod backup_target;
 mod certificate;
 mod cluster;
 mod config;
@@ -25,6 +27,7 @@ mod ingress;
 mod member;
 mod network;
 mod node;
+mod notifier;
 mod operator;
 mod rebalance;
 pub(crate) mod registry;

@@ -57,7 +57,11 @@ fn watchable_kinds() -> impl Iterator<Item = ObjectKind> {
         | ObjectKind::Registry
         | ObjectKind::Operator
         | ObjectKind::Ingress
-        | ObjectKind::Certificate => false,
+        | ObjectKind::Certificate
+        | ObjectKind::BackupTarget
+        | ObjectKind::BackupSeries
+        | ObjectKind::Notifier
+        | ObjectKind::Outbox => false,
     })
 }
 
@@ -310,7 +314,11 @@ impl Watcher {
             | Object::Registry(_)
             | Object::Operator(_)
             | Object::Ingress(_)
-            | Object::Certificate(_) => return None,
+            | Object::Certificate(_)
+            | Object::BackupTarget(_)
+            | Object::BackupSeries(_)
+            | Object::Notifier(_)
+            | Object::Outbox(_) => return None,
         })
     }
 

@@ -223,7 +223,14 @@ const fn is_transient(conflict: &Conflict) -> bool {
         conflict,
         Conflict::Version { .. }
             | Conflict::Missing(_)
-            | Conflict::Exists(ObjectKey::Ingress | ObjectKey::Certificate(_))
+            | Conflict::Exists(
+                ObjectKey::Ingress
+                    | ObjectKey::Certificate(_)
+                    | ObjectKey::BackupTarget(_)
+                    | ObjectKey::BackupSeries(_)
+                    | ObjectKey::Notifier(_)
+                    | ObjectKey::Outbox
+            )
             | Conflict::PortTaken { .. }
             | Conflict::AddressTaken { .. }
             | Conflict::SubnetTaken { .. }

@@ -105,6 +105,8 @@ pub enum Reason {
     VolumeMoving(String),
     /// The leader aborted a canary or blue-green release because of this failure.
     ReleaseFailed(String),
+    /// The task stops for a backup of the volume with this name.
+    VolumeBackup(String),
 }
 
 /// One half of a network's subnet.
@@ -197,6 +199,8 @@ pub enum Obstacle {
     },
     /// The task needs the volume with this name, which is being moved.
     VolumeMoving(String),
+    /// The task needs the volume with this name, which a backup is copying.
+    VolumeBackup(String),
 }
 
 /// Returns the last 12 characters of a task id, which are random. Tables display this form.
@@ -242,6 +246,7 @@ impl Obstacle {
             Self::NoAgent => format!("{nodes} {has} no agent"),
             Self::AgentTooOld { level } => format!("{nodes} {has} an agent older than level {level}"),
             Self::VolumeMoving(volume) => format!("volume {volume} is being moved"),
+            Self::VolumeBackup(volume) => format!("volume {volume} is being backed up"),
             Self::GenericResources { kind, missing } => format!("{nodes} {needs} {missing} more {kind}"),
             Self::Skew { value, skew, limit } => {
                 format!("{nodes} would raise the skew of {value:?} to {skew}, above max_skew {limit}")
@@ -354,6 +359,7 @@ impl fmt::Display for Reason {
             Self::ScaledDown => write!(f, "service was scaled down"),
             Self::ServiceRemoved => write!(f, "service was removed"),
             Self::VolumeMoving(volume) => write!(f, "stopped to move volume {volume}"),
+            Self::VolumeBackup(volume) => write!(f, "stopped to back up volume {volume}"),
             Self::ReleaseFailed(failure) => write!(f, "the release failed: {failure}"),
             Self::Superseded(task) => write!(f, "superseded by task {}", short_id(*task)),
             Self::TooManyFailures { failed, total, last } => {

@@ -23,12 +23,14 @@ use crate::object::reason::Reason;
 use crate::object::registry::{ServiceCredential, registry_of};
 use crate::object::release::{CHECK_SLOT, Release, ReleasePolicy};
 use crate::object::update::{Rollout, UpdatePolicy};
+use crate::spec::backup::VolumeBackup;
 use crate::spec::container::{ContainerSpec, LogDriver};
 use crate::spec::dependency::Dependency;
 use crate::spec::docker_api::{DockerApi, DockerWrite};
 use crate::spec::generic::ResourceRequests;
 use crate::spec::resources::ResourceSpec;
 use crate::spec::route::Route;
+use crate::spec::schedule::JobSchedule;
 use crate::time::Timestamp;
 
 /// The user-supplied configuration of a service. The cluster never modifies it.
@@ -74,6 +76,10 @@ pub struct ServiceSettings {
     pub release: Option<Box<ReleasePolicy>>,
     #[serde(default)]
     pub routes: Vec<Route>,
+    #[serde(default)]
+    pub schedule: Option<Box<JobSchedule>>,
+    #[serde(default)]
+    pub backups: Vec<VolumeBackup>,
 }
 
 impl ServiceSettings {

@@ -10,6 +10,7 @@
 mod macros;
 
 mod audit;
+mod backup;
 mod basic;
 mod checks;
 mod cluster;
@@ -24,9 +25,11 @@ mod ingress;
 mod mount;
 mod network;
 mod node;
+mod notification;
 mod probe;
 mod reason;
 mod release;
+mod schedule;
 mod service;
 mod stack;
 mod task;

@@ -22,6 +22,10 @@ redacted! {
     Promote { managers }
     UnlockKey { warnings }
     UnlockRequest {}
+    AddNotifierRequest {}
+    NotifierAdded {}
+    BackupUrl {}
+    PartUrl {}
     BlobChunk {}
     CertificatePem {}
     PasswordFile { secret }

@@ -187,6 +187,10 @@ impl Indexes {
             Object::Certificate(certificate) => self.update_certificate(certificate, edit),
             Object::Cluster(_)
             | Object::Ingress(_)
+            | Object::BackupTarget(_)
+            | Object::BackupSeries(_)
+            | Object::Notifier(_)
+            | Object::Outbox(_)
             | Object::Slot(_)
             | Object::Network(_)
             | Object::Secret(_)

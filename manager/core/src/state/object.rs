@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use shoal_proto::id::{
     ConfigId, NetworkId, NodeId, OperatorId, RevisionId, SecretId, ServiceId, StackId, TaskId, VolumeId,
 };
+use shoal_proto::object::backup::{BackupSeries, BackupTarget};
 use shoal_proto::object::certificate::Certificate;
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::config::Config;
@@ -19,6 +20,7 @@ use shoal_proto::object::content::ContentVersion;
 use shoal_proto::object::ingress::Ingress;
 use shoal_proto::object::network::Network;
 use shoal_proto::object::node::Node;
+use shoal_proto::object::notification::{Notifier, Outbox};
 use shoal_proto::object::operator::Operator;
 use shoal_proto::object::registry::Registry;
 use shoal_proto::object::secret::Secret;
@@ -48,6 +50,10 @@ expand::kinds! {
     Operator(id: OperatorId) in operators, by_id operator(OperatorId);
     Ingress in ingress;
     Certificate(name: String) in certificates;
+    BackupTarget(name: String) in backup_targets;
+    BackupSeries(name: String) in backup_series;
+    Notifier(name: String) in notifiers;
+    Outbox in outbox;
 }
 
 /// The values by which indexes and watch filters find an object.
@@ -75,7 +81,14 @@ impl Object {
     fn search_fields(&self) -> SearchFields<'_> {
         let mut fields = SearchFields::default();
         match self {
-            Self::Cluster(_) | Self::Registry(_) | Self::Ingress(_) | Self::Certificate(_) => {}
+            Self::Cluster(_)
+            | Self::Registry(_)
+            | Self::Ingress(_)
+            | Self::Certificate(_)
+            | Self::BackupTarget(_)
+            | Self::BackupSeries(_)
+            | Self::Notifier(_)
+            | Self::Outbox(_) => {}
             Self::Node(node) => fields.node = Some(node.id),
             Self::Service(service) => {
                 fields.name = service.removed_at.is_none().then_some(service.name.as_str());
@@ -128,7 +141,14 @@ impl Object {
             Self::Network(network) => Some(AgentInput::Network(network)),
             // An agent receives these for the task that uses them.
             Self::Revision(_) | Self::Secret(_) | Self::Config(_) => None,
-            Self::Slot(_) | Self::Volume(_) | Self::Stack(_) | Self::Operator(_) => None,
+            Self::Slot(_)
+            | Self::Volume(_)
+            | Self::Stack(_)
+            | Self::Operator(_)
+            | Self::BackupTarget(_)
+            | Self::BackupSeries(_)
+            | Self::Notifier(_)
+            | Self::Outbox(_) => None,
             // These reach the agents in an `IngressUpdate`, which needs no events.
             Self::Ingress(_) | Self::Certificate(_) => None,
         }

@@ -53,7 +53,11 @@ impl State {
             | ObjectKey::Registry(_)
             | ObjectKey::Operator(_)
             | ObjectKey::Ingress
-            | ObjectKey::Certificate(_) => None,
+            | ObjectKey::Certificate(_)
+            | ObjectKey::BackupTarget(_)
+            | ObjectKey::BackupSeries(_)
+            | ObjectKey::Notifier(_)
+            | ObjectKey::Outbox => None,
         }
     }
 

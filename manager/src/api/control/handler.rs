@@ -7,7 +7,7 @@ use shoal_proto::wire;
 use shoal_proto::wire::control_server::Control;
 use tonic::{Request, Streaming};
 
-use super::cluster::{backup, keys, resume, upgrade};
+use super::cluster::{keys, resume, upgrade};
 use super::image::send;
 use super::network::diagnosis;
 use super::node::remove;
@@ -15,8 +15,9 @@ use super::stack::{pull, revision};
 use super::task::usage;
 use super::volume::{relocate, transfer};
 use super::{
-    ControlService, audit, certificate, cluster, config, content, docker, image, ingress, network, node,
-    operator, rebalance, registry, release, secret, service, simulate, stack, task, volume, why,
+    ControlService, audit, backup, backup_target, certificate, cluster, config, content, docker, image,
+    ingress, network, node, notifier, operator, rebalance, registry, release, secret, service, simulate,
+    stack, task, volume, why,
 };
 use crate::api::{blob, exec, logs, watch};
 use crate::rpc::{ResponseStream, RpcResult};
@@ -51,7 +52,7 @@ routes! {
     rotate_ca(wire::RotateCaRequest) -> wire::Done = keys::rotate_ca;
     purge_cluster(wire::PurgeClusterRequest) -> wire::Done = cluster::purge;
     finish_upgrade(wire::FinishUpgradeRequest) -> wire::Done = upgrade::finish;
-    backup_cluster(wire::BackupClusterRequest) -> Self::BackupClusterStream = backup::stream;
+    backup_cluster(wire::BackupClusterRequest) -> Self::BackupClusterStream = cluster::backup::stream;
     resume_scheduling(wire::ResumeSchedulingRequest) -> wire::Done = resume::resume;
     move_volumes(wire::MoveVolumesRequest) -> wire::MoveVolumesResponse = relocate::handle;
     list_operators(wire::ListRequest) -> wire::ListOperatorsResponse = operator::list;
@@ -116,6 +117,17 @@ routes! {
     add_certificate(wire::AddCertificateRequest) -> wire::CertificateAdded = certificate::add;
     order_certificate(wire::OrderCertificateRequest) -> wire::Done = certificate::order;
     remove_certificate(wire::RemoveRequest) -> wire::Done = certificate::remove;
+    list_backup_targets(wire::ListRequest) -> wire::ListBackupTargetsResponse = backup_target::list;
+    put_backup_target(wire::PutBackupTargetRequest) -> wire::Done = backup_target::put;
+    remove_backup_target(wire::RemoveRequest) -> wire::Done = backup_target::remove;
+    list_backup_series(wire::ListRequest) -> wire::ListBackupSeriesResponse = backup::list_series;
+    start_backup(wire::StartBackupRequest) -> wire::BackupStarted = backup::start;
+    list_backups(wire::ListBackupsRequest) -> wire::ListBackupsResponse = backup::list;
+    get_backup_url(wire::GetBackupUrlRequest) -> wire::BackupUrl = backup::url;
+    list_notifiers(wire::ListRequest) -> wire::ListNotifiersResponse = notifier::list;
+    add_notifier(wire::AddNotifierRequest) -> wire::NotifierAdded = notifier::add;
+    test_notifier(wire::TestNotifierRequest) -> wire::Done = notifier::test;
+    remove_notifier(wire::RemoveRequest) -> wire::Done = notifier::remove;
     deploy_stack(wire::DeployStackRequest) -> wire::StackDeployed = stack::deploy;
     list_stacks(wire::ListRequest) -> wire::ListStacksResponse = stack::list;
     get_stack(wire::GetRequest) -> wire::Stack = stack::get;

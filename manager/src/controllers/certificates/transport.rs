@@ -14,8 +14,8 @@ use shoal_proto::object::ingress::AcmeSettings;
 use shoal_proto::time::Timestamp;
 
 use crate::clock::system_now;
-use crate::http_client::HttpClient;
 use crate::x509::from_unix_seconds;
+use shoal_remote::http_client::HttpClient;
 
 /// The longest period of Let's Encrypt's rate limits.
 const RETRY_AFTER_MAX_MS: u64 = 7 * 24 * 3_600_000;

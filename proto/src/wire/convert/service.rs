@@ -36,7 +36,7 @@ messages! {
         update or(UpdatePolicy::default()),
         endpoint, ingress_ports,
         drain_ms where if_set(duration),
-        depends_on, min_available, release, routes,
+        depends_on, min_available, release, routes, schedule, backups,
     };
     UpdatePolicy = UpdatePolicy {
         max_failure_ratio_ppm where ratio_ppm,

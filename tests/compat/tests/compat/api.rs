@@ -158,7 +158,11 @@ fn every_object_is_sent_in_a_form_that_old_peers_can_read() -> Result<()> {
                 | Object::Registry(_)
                 | Object::Operator(_)
                 | Object::Ingress(_)
-                | Object::Certificate(_) => continue,
+                | Object::Certificate(_)
+                | Object::BackupTarget(_)
+                | Object::BackupSeries(_)
+                | Object::Notifier(_)
+                | Object::Outbox(_) => continue,
             };
             let descriptor = new.get_message_by_name(&name).expect("a current message");
             let rejected = unreadable_values(&old, &DynamicMessage::decode(descriptor, bytes.as_slice())?);

@@ -309,7 +309,11 @@ fn remove_unused(planner: &mut StackPlanner<'_>, spec: &StackSpec, stack: &Stack
             | ObjectKey::Registry(_)
             | ObjectKey::Operator(_)
             | ObjectKey::Ingress
-            | ObjectKey::Certificate(_) => continue,
+            | ObjectKey::Certificate(_)
+            | ObjectKey::BackupTarget(_)
+            | ObjectKey::BackupSeries(_)
+            | ObjectKey::Notifier(_)
+            | ObjectKey::Outbox => continue,
         };
         let Some(object) = planner.scratch.object(key) else {
             continue;

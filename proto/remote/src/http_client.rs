@@ -28,11 +28,11 @@ const PRODUCT: &str = concat!("shoal/", env!("CARGO_PKG_VERSION"));
 
 /// A client for `https` and `http` URLs. Clones share their connections.
 #[derive(Clone)]
-pub(crate) struct HttpClient(Client<HttpsConnector<HttpConnector>, Full<Bytes>>);
+pub struct HttpClient(Client<HttpsConnector<HttpConnector>, Full<Bytes>>);
 
 impl HttpClient {
     /// Creates a client that trusts only the given roots, or else those of the host.
-    pub(crate) fn new(roots_pem: Option<&str>) -> Result<Self, String> {
+    pub fn new(roots_pem: Option<&str>) -> Result<Self, String> {
         let tls = ClientConfig::builder_with_provider(Arc::new(default_provider()))
             .with_safe_default_protocol_versions()
             .expect("the default provider supports the default versions");
@@ -60,7 +60,7 @@ impl HttpClient {
     }
 
     /// Returns the response, whatever its status. An error names only the host, because a URL may hold a secret.
-    pub(crate) async fn send(&self, mut request: Request<Bytes>) -> Result<Response<Bytes>, String> {
+    pub async fn send(&self, mut request: Request<Bytes>) -> Result<Response<Bytes>, String> {
         let host = request.uri().host().unwrap_or_default().to_owned();
         request
             .headers_mut()

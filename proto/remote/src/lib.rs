@@ -1,0 +1,3 @@
+//! Clients for servers outside the cluster.
+
+pub mod http_client;
