@@ -7,6 +7,7 @@ pub mod guide;
 pub mod live_swarm;
 pub mod loopback;
 pub mod process;
+pub mod s3;
 pub mod scenario;
 pub mod stacks;
 pub mod transcript;
