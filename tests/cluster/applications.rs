@@ -97,11 +97,12 @@ fn database_is_restored_after_the_loss_of_all_managers() -> Result<()> {
     )?;
 
     // Take the backups, copy them to the replacement host, and lose all managers.
-    let run_section = |heading| guide::run_section(&cluster.bed, "backup.md", heading);
-    run_section("Back up the cluster")?;
-    run_section("Schedule backups")?;
+    let run_file_section = |heading| guide::run_section(&cluster.bed, "backup-files.md", heading);
+    let run_section = |heading| guide::run_section(&cluster.bed, "recovery.md", heading);
+    run_file_section("Back up the cluster")?;
+    run_file_section("Schedule backups")?;
     assert!(first.sh("ls /var/backups/shoal")?.ends_with(".age"));
-    run_section("Back up volumes")?;
+    run_file_section("Back up volumes")?;
     for file in ["backup-passphrase", "cluster.age", "notes_data.tar.gz"] {
         first.copy_to(replacement, file)?;
     }
@@ -112,7 +113,7 @@ fn database_is_restored_after_the_loss_of_all_managers() -> Result<()> {
     cluster.managers().iter().try_for_each(Host::power_off)?;
 
     // Follow the guide's recovery. The survivor's containers must keep running.
-    run_section("Restore the cluster")?;
+    run_file_section("Restore the cluster")?;
     replacement.copy_to(survivor, "worker.token")?;
     run_section("Reconnect the nodes")?;
     run_section("Resume scheduling")?;
@@ -122,7 +123,7 @@ fn database_is_restored_after_the_loss_of_all_managers() -> Result<()> {
         "shoal why notes_db | grep 'shoal volume restore'",
     )?;
     assert!(why.contains("notes_data"), "{why}");
-    run_section("Restore lost volumes")?;
+    run_file_section("Restore a volume")?;
     for host in [survivor, replacement] {
         let read = format!("curl -sf --max-time 10 http://{}/notes", host.address());
         assert_eq!(host.wait_sh("the restored database row", TIMEOUT, &read)?, NOTE);
