@@ -2,7 +2,7 @@
 # Creates the system user and group that run the ingress proxy. Running it again changes nothing.
 set -eu
 PATH=$PATH:/usr/sbin:/sbin
-if grep -q '^shoal-ingress:' /etc/passwd; then
+if id shoal-ingress >/dev/null 2>&1; then
   exit 0
 fi
 if command -v systemd-sysusers >/dev/null 2>&1; then

@@ -80,7 +80,7 @@ for folder in /var/lib/shoal /etc/shoal /run/shoal /run/shoal-ingress; do
   # Mount points cannot be removed. They stay, empty.
   find "$folder" -depth -type d -exec rmdir {} + 2>/dev/null || true
 done
-if grep -q '^shoal-ingress:' /etc/passwd; then
+if id shoal-ingress >/dev/null 2>&1; then
   userdel shoal-ingress || warn "the user shoal-ingress remains; remove it with: userdel shoal-ingress"
 fi
 info "state removed"
