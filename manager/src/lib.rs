@@ -8,6 +8,7 @@ mod controllers;
 pub mod daemon;
 mod dispatcher;
 pub mod leader;
+mod manager_health;
 mod names;
 pub mod peers;
 pub mod raft;

@@ -1,0 +1,58 @@
+//! The health of the voting managers, as Raft sees it from this one.
+
+use std::net::SocketAddr;
+
+use shoal_core::state::State;
+use shoal_core::status::ManagerReport;
+use shoal_proto::object::health::HealthState;
+use shoal_proto::object::node::Node;
+use shoal_proto::time::Timestamp;
+
+use crate::raft::{RaftHandle, RaftMember};
+
+pub(crate) fn node_of<'s>(state: &'s State, manager: &RaftMember) -> Option<&'s Node> {
+    state.node(manager.node.parse().ok()?).map(AsRef::as_ref)
+}
+
+/// Returns a health report for each voter. A voter that cannot store log entries has the reason in `failure`.
+pub(crate) fn reports(raft: &RaftHandle, state: &State, now: Timestamp) -> Vec<ManagerReport> {
+    let report = |manager: &RaftMember| {
+        let (id, node) = (manager.raft_id, node_of(state, manager));
+        let failure = if raft.is_reachable(id) {
+            raft.is_disk_full(id)
+                .then(|| HealthState::Down.with_reason("its disk is full, so it accepts no log entries", now))
+        } else {
+            let unresponsive_ms = u64::try_from(raft.time_since_response(id).as_millis()).unwrap_or(u64::MAX);
+            let since = Timestamp::from_ms(now.as_ms().saturating_sub(unresponsive_ms));
+            Some(HealthState::Down.with_reason(
+                unreachable_message(manager, node, raft.is_connected_one_way(id)),
+                since,
+            ))
+        };
+        ManagerReport {
+            name: node.map_or_else(|| manager.node.clone(), |node| node.name().into_owned()),
+            failure,
+        }
+    };
+    raft.members().voters.iter().map(report).collect()
+}
+
+/// Explains why a manager is unreachable. If it can still connect to this one, it is running, and the message
+/// suggests a firewall or a changed address as the cause.
+fn unreachable_message(manager: &RaftMember, node: Option<&Node>, has_inbound_connection: bool) -> String {
+    let address = &manager.address;
+    if !has_inbound_connection {
+        return format!("it is not reachable at {address}");
+    }
+    let recorded = address.parse::<SocketAddr>().ok();
+    let port = recorded.map_or(shoal_identity::DEFAULT_PORT, |recorded| recorded.port());
+    let moved_to = node
+        .and_then(|node| node.status.addr)
+        .filter(|ip| recorded.is_none_or(|recorded| recorded.ip() != *ip));
+    let new_address = moved_to.map_or_else(|| "ADDRESS".to_owned(), |ip| ip.to_string());
+    format!(
+        "it runs, but is not reachable at {address}. Allow inbound connections to port {port} on its host or, if its address \
+         has changed, run there `mkdir -p /etc/shoal && echo SHOAL_ADVERTISE={new_address} >>/etc/shoal/manager.env && \
+         systemctl restart shoal-manager`"
+    )
+}
