@@ -4,13 +4,17 @@ use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use crate::client::{ContentKind, Freshness};
+use crate::command::backup::BackupCommand;
+use crate::command::backup::target::TargetCommand;
 use crate::command::cluster::ClusterCommand;
 use crate::command::content::ContentCommand;
 use crate::command::ingress::IngressCommand;
 use crate::command::ingress::cert::CertCommand;
 use crate::command::ingress::route::RouteCommand;
+use crate::command::job::JobCommand;
 use crate::command::network::NetworkCommand;
 use crate::command::node::NodeCommand;
+use crate::command::notify::NotifyCommand;
 use crate::command::operator::OperatorCommand;
 use crate::command::service::ServiceCommand;
 use crate::command::stack::StackCommand;
@@ -61,6 +65,9 @@ pub enum TopLevelCommand {
     /// Manage stacks of services from Compose files
     #[command(subcommand)]
     Stack(StackCommand),
+    /// Run and suspend scheduled jobs, and show their history
+    #[command(subcommand)]
+    Job(JobCommand),
     /// Move a live Docker Swarm or a Compose project to Shoal
     Migrate(migrate::MigrateArgs),
     /// Run a command in a task's container, on any node
@@ -108,6 +115,12 @@ pub enum TopLevelCommand {
     /// Manage the volumes on the nodes
     #[command(subcommand)]
     Volume(VolumeCommand),
+    /// Back up volumes and the cluster to a bucket, and restore volumes
+    #[command(subcommand)]
+    Backup(BackupCommand),
+    /// Manage notifications about failures and recoveries
+    #[command(subcommand)]
+    Notify(NotifyCommand),
     /// Manage the registry credentials stored in the cluster
     #[command(subcommand)]
     Registry(registry::RegistryCommand),
@@ -181,6 +194,7 @@ impl Cli {
             TopLevelCommand::Node(command) => command.run(&session).await,
             TopLevelCommand::Service(command) => command.run(&session).await,
             TopLevelCommand::Stack(command) => command.run(&session).await,
+            TopLevelCommand::Job(command) => command.run(&session).await,
             TopLevelCommand::Migrate(args) => migrate::run(&session, args).await,
             TopLevelCommand::Exec(args) => exec::run(&session, args).await,
             TopLevelCommand::Top(args) => top::run(&session, args).await,
@@ -197,6 +211,8 @@ impl Cli {
             TopLevelCommand::Secret(command) => command.run(&session, ContentKind::Secret).await,
             TopLevelCommand::Config(command) => command.run(&session, ContentKind::Config).await,
             TopLevelCommand::Volume(command) => command.run(&session).await,
+            TopLevelCommand::Backup(command) => command.run(&session).await,
+            TopLevelCommand::Notify(command) => command.run(&session).await,
             TopLevelCommand::Registry(command) => command.run(&session).await,
             TopLevelCommand::Operator(command) => command.run(&session).await,
             TopLevelCommand::Audit(args) => audit::run(&session, args).await,
@@ -229,6 +245,9 @@ impl TopLevelCommand {
                 | Self::Route(RouteCommand::Ls(_))
                 | Self::Ingress(IngressCommand::Status(_))
                 | Self::Cert(CertCommand::Ls(_))
+                | Self::Job(JobCommand::History { .. })
+                | Self::Backup(BackupCommand::Status(_) | BackupCommand::Target(TargetCommand::Ls(_)))
+                | Self::Notify(NotifyCommand::Ls(_))
                 | Self::Why(_)
                 | Self::Operator(OperatorCommand::Ls(_))
                 | Self::Audit(_)

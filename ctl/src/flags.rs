@@ -17,6 +17,7 @@ mod placement;
 mod policy;
 mod release;
 mod route;
+mod schedule;
 #[cfg(test)]
 mod tests;
 
@@ -157,6 +158,7 @@ fn all_flags() -> impl Iterator<Item = Flag> {
         generic_resources::FLAGS,
         policy::FLAGS,
         release::FLAGS,
+        schedule::FLAGS,
     ];
     tables.concat().into_iter().flat_map(|flag| {
         let for_update = |name| Flag::update(name, (flag.value_name, flag.example), flag.help, flag.action);

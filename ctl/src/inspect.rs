@@ -2,6 +2,7 @@
 //! working.
 
 pub mod release;
+mod schedule;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -116,6 +117,7 @@ pub fn service(detail: &ServiceDetail) -> Value {
             "Endpoint": {"Spec": {"Mode": endpoint["Mode"]}, "Ports": endpoint["Ports"], "VirtualIPs": virtual_ips},
             "UpdateStatus": service.rollout.as_ref().map(rollout),
             "Release": service.release.as_ref().map(|state| release::status(state, detail.row.release_left_ms)),
+            "ScheduleSuspended": service.runs.as_ref().map(|runs| runs.is_suspended),
             "WaitsFor": service.waits_for.iter().map(dependency).collect::<Vec<_>>(),
             "ServiceStatus": {"RunningTasks": detail.row.running, "DesiredTasks": detail.row.desired, "CompletedTasks": detail.row.completed},
             "Revision": {"ID": detail.revision.id.to_string(), "Number": detail.revision.number, "Digest": detail.revision.digest.to_string()},
@@ -164,6 +166,8 @@ fn service_spec(name: &str, task: &TaskTemplate, settings: &ServiceSettings) -> 
     let mut spec = docker::service_spec(name, settings, task);
     spec["ReleaseConfig"] = json!(settings.release.as_deref().map(release::policy));
     spec["Routes"] = settings.routes.iter().map(route).collect();
+    spec["Schedule"] = json!(settings.schedule.as_deref().map(schedule::job));
+    spec["Backups"] = settings.backups.iter().map(schedule::backup).collect();
     spec
 }
 

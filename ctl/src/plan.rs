@@ -11,6 +11,7 @@ mod container;
 mod fields;
 mod release;
 pub mod render;
+mod schedule;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -131,7 +132,7 @@ pub fn from_deployment(deployed: &DeployResult) -> Vec<PlannedChange> {
 }
 
 /// Returns the remarks on a change: reverted drift (changes made outside the stack's deploys), replica counts,
-/// new image digests, the steps of a canary or blue-green release, and predicted placement.
+/// new image digests, scheduled times, the steps of a canary or blue-green release, and predicted placement.
 fn notes(change: &StackChange) -> Vec<String> {
     let mut notes = Vec::new();
     if let Some((cause, at)) = &change.drift {
@@ -162,6 +163,9 @@ fn notes(change: &StackChange) -> Vec<String> {
     }
     if let Some((before, after)) = &change.digests {
         notes.push(format!("image {before} → {after}"));
+    }
+    if let Some(spec) = change.after.as_ref().filter(|_| change.action != "unchanged") {
+        notes.extend(schedule::notes(&spec.settings, crate::clock::now()));
     }
     if change.reverts_release {
         notes.push("all traffic returns to the old tasks, and the new ones stop".to_owned());

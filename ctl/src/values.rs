@@ -2,6 +2,7 @@
 //! and Compose files share these parsers.
 
 pub(crate) mod route;
+pub(crate) mod schedule;
 
 use std::fmt::Write as _;
 use std::ops::RangeInclusive;
@@ -228,6 +229,15 @@ pub(crate) fn parse_update_order(text: &str) -> Result<UpdateOrder, String> {
         _ => Err(format!(
             "{text:?} is not an order; expected stop-first or start-first"
         )),
+    }
+}
+
+/// Parses a boolean of a Compose file. Also accepts the YAML 1.1 forms, such as `yes` and `off`.
+pub(crate) fn parse_boolean(text: &str) -> Result<bool, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "y" | "on" => Ok(true),
+        "false" | "no" | "n" | "off" => Ok(false),
+        _ => Err(format!("{text:?} is not true or false")),
     }
 }
 

@@ -491,8 +491,37 @@ const REMOVE_FLAGS: &[(&str, &str)] = &[
     ("depends-on-rm", "base"),
 ];
 
-/// Flags that other tests cover: one applies only to jobs, one needs a newer Engine, and `strategies` and `https` have
-/// the rest.
+/// Flags of a scheduled job. `schedules` tests its runs.
+const SCHEDULE_FLAGS: &[Row] = &[
+    (
+        "schedule",
+        "30 2 29 2 *",
+        Stored("/Spec/Schedule/Cron", "30 2 29 2 *"),
+    ),
+    (
+        "schedule-time-zone",
+        "Asia/Tokyo",
+        Stored("/Spec/Schedule/TimeZone", "Asia/Tokyo"),
+    ),
+    (
+        "schedule-overlap",
+        "replace",
+        Stored("/Spec/Schedule/Overlap", "replace"),
+    ),
+    (
+        "schedule-timeout",
+        "1m",
+        Stored("/Spec/Schedule/Timeout", "60000000000"),
+    ),
+    (
+        "schedule-deadline",
+        "2m",
+        Stored("/Spec/Schedule/Deadline", "120000000000"),
+    ),
+];
+
+/// Flags that other tests cover: one applies only to jobs, one needs a newer Engine, and `strategies`, `https` and
+/// `offsite` have the rest.
 const TESTED_SEPARATELY: &[&str] = &[
     "max-concurrent",
     "health-start-interval",
@@ -510,11 +539,14 @@ const TESTED_SEPARATELY: &[&str] = &[
     "route-rm",
     "max-error-rate",
     "error-rate-min-requests",
+    "backup",
+    "backup-add",
+    "backup-rm",
 ];
 
 #[test]
 fn every_flag_has_a_row() {
-    let rows = [CREATE_FLAGS, CONFLICTING_FLAGS, UPDATE_FLAGS]
+    let rows = [CREATE_FLAGS, CONFLICTING_FLAGS, UPDATE_FLAGS, SCHEDULE_FLAGS]
         .into_iter()
         .flatten()
         .map(|(flag, _, _)| *flag);
@@ -545,6 +577,7 @@ shoal_tests::scenarios!(
     [
         create_flags_take_effect,
         update_flags_take_effect,
+        schedule_flags_are_stored_and_not_inherited,
         health_start_interval_needs_api_1_44,
     ]
 );
@@ -612,6 +645,28 @@ fn update_flags_take_effect(cluster: &Cluster) -> Result<()> {
     }
     cluster.ok("service rm plain")?;
     Ok(())
+}
+
+fn schedule_flags_are_stored_and_not_inherited(cluster: &Cluster) -> Result<()> {
+    let flags = quote_flags(SCHEDULE_FLAGS);
+    cluster.ok(&format!(
+        "service create --name leap --mode replicated-job {flags} --no-resolve-image shoal/web:1"
+    ))?;
+    let stored = inspect(cluster, "leap")?;
+    for row in SCHEDULE_FLAGS {
+        if let (flag, _, Stored(pointer, expected)) = row {
+            assert_eq!(value_to_string(stored.pointer(pointer)), *expected, "--{flag}");
+        }
+    }
+    let run = "run --service leap --timeout 1m --no-resolve-image --entrypoint sh";
+    assert!(
+        cluster
+            .ok(&format!("{run} -- -c 'echo at once'"))?
+            .contains("at once")
+    );
+    let refusal = cluster.shoal(&format!("{run} --schedule @daily"))?.text();
+    assert!(refusal.contains("runs once"), "{refusal}");
+    cluster.ok("service rm leap").map(drop)
 }
 
 /// The flag needs Engine API 1.44. On an older Engine the task is rejected with both version numbers.

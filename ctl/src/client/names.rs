@@ -28,6 +28,8 @@ pub enum NameQuery {
     /// The operators that are not revoked.
     Operators,
     Certificates,
+    BackupTargets,
+    Notifiers,
 }
 
 /// An object's name, as offered for completion.
@@ -98,6 +100,17 @@ impl ClusterClient {
                 Ok(rows
                     .map(|row| ObjectName::new(row.name, "", row.issuer))
                     .collect())
+            }
+            NameQuery::BackupTargets => {
+                let response = self
+                    .call(request, async |c, r| c.list_backup_targets(r).await)
+                    .await?;
+                let name = |row: wire::BackupTargetRow| ObjectName::new(row.name, "", "");
+                Ok(response.targets.into_iter().map(name).collect())
+            }
+            NameQuery::Notifiers => {
+                let rows = self.notifiers(Vec::new()).await?.into_iter();
+                Ok(rows.map(|row| ObjectName::new(row.name, "", "")).collect())
             }
             NameQuery::Volumes => self.volume_names().await,
             NameQuery::Registries => {

@@ -85,6 +85,11 @@ async fn run_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
             "`shoal run` runs a single task: for more, use `shoal service create --mode replicated-job`";
         return Err(usage_error(message));
     }
+    if spec.settings.schedule.is_some() || !spec.settings.backups.is_empty() {
+        return Err(usage_error(
+            "`shoal run` runs once: for --schedule or --backup, use `shoal service create`",
+        ));
+    }
     let credential = prepare_image(&mut cluster, &mut spec, &args.image, None).await?;
     // Install the signal handlers first, so that a job interrupted during creation is still removed.
     let mut interruption = InterruptListener::listen()?;

@@ -1,5 +1,6 @@
 //! `shoal stack`: the subcommand definitions, and the `ls` and `services` commands.
 
+mod backups;
 mod build;
 pub mod config;
 pub mod deploy;
@@ -7,6 +8,7 @@ pub mod diff;
 pub mod files;
 pub mod history;
 mod locations;
+mod notes;
 pub(super) mod outcome;
 pub mod pull;
 mod replicas;

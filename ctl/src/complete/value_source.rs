@@ -85,6 +85,9 @@ pub(super) fn for_arg(path: &[&str], arg: &Arg, stack: Option<&str>) -> ValueSou
         "operator" | "audit" if ["operator", "operators"].contains(&id) => names_of(NameQuery::Operators),
         "operator" if id == "stack" => names_of(NameQuery::Stacks),
         "cert" if ["certificate", "certificates"].contains(&id) => names_of(NameQuery::Certificates),
+        "job" if id == "service" => names_of(NameQuery::Services),
+        "backup" => for_backup_arg(id),
+        "notify" if ["notifier", "notifiers"].contains(&id) => names_of(NameQuery::Notifiers),
         "registry" if id == "registry" => names_of(NameQuery::Registries),
         _ => ValueSource::None,
     }
@@ -98,7 +101,18 @@ fn for_service_arg(verb: &str, id: &str) -> ValueSource {
         "network" | "network-add" | "network-rm" => names_of(NameQuery::Networks),
         "secret" | "secret-add" | "secret-rm" => names_of(NameQuery::Secrets),
         "config" | "config-add" | "config-rm" => names_of(NameQuery::Configs),
+        "backup-rm" => names_of(NameQuery::Volumes),
         "env-file" => ValueSource::Files,
+        _ => ValueSource::None,
+    }
+}
+
+fn for_backup_arg(id: &str) -> ValueSource {
+    match id {
+        "volume" => names_of(NameQuery::Volumes),
+        "node" => names_of(NameQuery::Nodes),
+        "credentials" => names_of(NameQuery::Secrets),
+        "target" | "targets" | "to" => names_of(NameQuery::BackupTargets),
         _ => ValueSource::None,
     }
 }

@@ -7,6 +7,7 @@
 //! 3. `check_specs` runs the managers' own spec validation on the converted services.
 
 mod adjust;
+mod backups;
 mod names;
 mod paths;
 mod ports;
@@ -19,7 +20,7 @@ use std::sync::LazyLock;
 
 use shoal_proto::limits::TRANSACTION_OBJECTS_MAX;
 use shoal_proto::object::stack::StackSpec;
-use shoal_proto::spec::{release, validate};
+use shoal_proto::spec::{backup, release, validate};
 
 use super::finding::{Finding, Findings};
 use super::keys::{self, KeySupport};
@@ -74,7 +75,9 @@ fn walk(node: &Node, pattern: &str, path: KeyPath<'_>, findings: &mut Findings) 
                 let path = path.key(&entry.key);
                 // Skip the extension keys of other tools. Shoal's own `x-shoal` is in the table.
                 if entry.key.starts_with("x-") && !KEY_SUPPORT.contains_key(child.as_str()) {
-                    if pattern == "services.*" && unknown::is_misspelt_extension(entry) {
+                    if matches!(pattern, "services.*" | "volumes.*")
+                        && unknown::is_misspelt_extension(pattern, entry)
+                    {
                         findings.warning(entry.span, path, "is ignored; did you mean x-shoal?");
                     }
                     continue;
@@ -117,14 +120,18 @@ pub fn check_model(model: &mut ComposeModel, stack: &str, findings: &mut Finding
     services::check(model, findings);
     ports::check(model, findings);
     routes::check(model, findings);
+    backups::assign(model, stack, findings);
     paths::check(model, findings);
 }
 
 /// Runs the manager-side validation that needs no cluster state. `spec` must be the conversion of `model`.
 pub fn check_specs(model: &ComposeModel, spec: &StackSpec, findings: &mut Findings) {
+    let stack = &spec.name;
     for ((name, service), spec) in model.services.iter().zip(&spec.services) {
         if let (Some(key), Err(error)) = (&service.strategy, release::validate(spec)) {
             findings.error(key.span, &key.value, error.to_string());
+        } else if let Err(error) = backup::validate(spec) {
+            backups::report(model, stack, &error, findings);
         } else if let Err(message) = validate::validate_request(spec) {
             findings.error(service.span, format!("services.{name}"), message);
         }

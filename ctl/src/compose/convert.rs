@@ -16,8 +16,9 @@ use shoal_proto::digest::Digest;
 use shoal_proto::object::network::NetworkSpec;
 use shoal_proto::object::service::{NetworkTarget, RestartCondition, ServiceSpec, TaskNetwork};
 use shoal_proto::object::stack::{NAMESPACE_LABEL, StackSpec};
+use shoal_proto::spec::backup::VolumeBackup;
 use shoal_proto::spec::container::{Mount, MountKind};
-use shoal_proto::spec::dependency::{Condition, Dependency};
+use shoal_proto::spec::dependency::Dependency;
 use shoal_proto::spec::route::Route;
 
 use super::model::{self, ComposeModel, MountSource, Ownership, PortMode, Service, full_name};
@@ -214,7 +215,9 @@ impl Converter<'_> {
         match &service.restart {
             Some(policy) => settings.restart = policy.clone(),
             // As in Compose, a service is not restarted if another service waits for it to complete.
-            None if self.is_awaited_to_complete(key) => settings.restart.condition = RestartCondition::None,
+            None if self.model.is_awaited_to_complete(key) => {
+                settings.restart.condition = RestartCondition::None
+            }
             None => {}
         }
         template.networks = self.networks(key, service);
@@ -224,6 +227,7 @@ impl Converter<'_> {
         };
         settings.ingress_ports = sorted_unique(ports(PortMode::Ingress).cloned());
         settings.routes = sorted_unique(service.routes.iter().map(|route| self.route(&route.value)));
+        settings.backups = self.backups(service);
         template.host_ports = sorted_unique(ports(PortMode::Host).map(to_host_port));
         ServiceSpec {
             name: self.prefixed(key),
@@ -240,13 +244,16 @@ impl Converter<'_> {
         }
     }
 
-    fn is_awaited_to_complete(&self, key: &str) -> bool {
-        let mut dependencies = self
-            .model
-            .services
-            .values()
-            .filter_map(|other| other.depends_on.get(key));
-        dependencies.any(|dependency| dependency.value.condition == Condition::Completed)
+    /// Returns the service's backups with the full names of their volumes, sorted by them.
+    fn backups(&self, service: &Service) -> Vec<VolumeBackup> {
+        let mut backups = service.backups.clone();
+        for backup in &mut backups {
+            if let Some(volume) = self.model.volumes.get(&backup.volume) {
+                backup.volume = full_name(self.stack, &backup.volume, volume.name.as_deref(), volume.owner);
+            }
+        }
+        backups.sort_by(|a, b| a.volume.cmp(&b.volume));
+        backups
     }
 
     /// Converts `depends_on`. Dependencies on undefined or inactive services are dropped; validation has

@@ -3,6 +3,7 @@
 //! A key that is missing from the table is reported as unknown, so no key can be ignored by accident. The key
 //! reference in the operator's guide is generated from this table.
 
+mod backup;
 mod block_io;
 mod build;
 mod extension;
@@ -67,6 +68,7 @@ fn table() -> Vec<(String, KeySupport)> {
         "services.*.build" => build::KEYS,
         "services.*.x-shoal" => extension::KEYS,
         "networks" => network::KEYS,
+        "volumes.*.x-shoal" => backup::KEYS,
         _ => &[],
     };
     let mut rows: Vec<_> = KEYS
@@ -552,6 +554,7 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("volumes.*.external.name", Warning(DEPRECATED_EXTERNAL_NAME)),
     ("volumes.*.labels", Supported),
     ("volumes.*.name", Supported),
+    ("volumes.*.x-shoal", Supported),
     ("secrets", Supported),
     ("secrets.*", Supported),
     (

@@ -16,8 +16,9 @@ use shoal_proto::object::service::{
     IngressPort, NetworkTarget, RestartPolicy, ServiceSettings, TaskTemplate,
 };
 use shoal_proto::object::stack::StackFailureAction;
+use shoal_proto::spec::backup::VolumeBackup;
 use shoal_proto::spec::container::{FileTarget, MountKind};
-use shoal_proto::spec::dependency::Dependency;
+use shoal_proto::spec::dependency::{Condition, Dependency};
 use shoal_proto::spec::route::Route;
 
 use super::source::SourceSpan;
@@ -64,6 +65,17 @@ pub struct ComposeModel {
     pub inactive: BTreeMap<String, Vec<String>>,
 }
 
+impl ComposeModel {
+    /// Returns whether another service waits for the service `key` to complete.
+    pub(super) fn is_awaited_to_complete(&self, key: &str) -> bool {
+        let mut dependencies = self
+            .services
+            .values()
+            .filter_map(|other| other.depends_on.get(key));
+        dependencies.any(|dependency| dependency.value.condition == Condition::Completed)
+    }
+}
+
 /// Returns an object's name in the cluster: its `name:` if set, its key if it is external, and `STACK_KEY`
 /// otherwise.
 pub(super) fn full_name(stack: &str, key: &str, name: Option<&str>, owner: Ownership) -> String {
@@ -103,6 +115,8 @@ pub struct Service {
     pub ports: Vec<Spanned<Port>>,
     /// Routes of the ingress proxy. `basic_auth` is a key under the top-level `secrets:`.
     pub routes: Vec<Spanned<Route>>,
+    /// The backups that `check` assigns to the service. `volume` is a key under the top-level `volumes:`.
+    pub backups: Vec<VolumeBackup>,
     /// Network attachments, by network key. Empty means the `default` network.
     pub networks: BTreeMap<String, Spanned<NetworkAttachment>>,
     /// The `host` or `none` mode, which replaces `networks`.
@@ -125,10 +139,7 @@ impl Service {
 
     /// Returns the keys of the named volumes that the service mounts.
     pub(super) fn volume_keys(&self) -> impl Iterator<Item = &str> {
-        self.mounts.iter().filter_map(|mount| match &mount.value.source {
-            MountSource::Node(MountKind::Volume { name, .. }) if !name.is_empty() => Some(name.as_str()),
-            _ => None,
-        })
+        self.mounts.iter().filter_map(|mount| mount.value.volume_key())
     }
 }
 
@@ -140,6 +151,16 @@ pub struct Mount {
     pub read_only: bool,
     /// The mount's type and source.
     pub source: MountSource,
+}
+
+impl Mount {
+    /// Returns the key of the volume, if this mounts a named one.
+    pub(super) fn volume_key(&self) -> Option<&str> {
+        match &self.source {
+            MountSource::Node(MountKind::Volume { name, .. }) if !name.is_empty() => Some(name),
+            _ => None,
+        }
+    }
 }
 
 /// The type and source of a mount.
@@ -263,6 +284,20 @@ pub struct Volume {
     /// Options from `driver_opts:`.
     pub driver_options: BTreeMap<String, String>,
     pub labels: BTreeMap<String, String>,
+    pub backup: Option<DeclaredBackup>,
+}
+
+/// A volume's `x-shoal.backup`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeclaredBackup {
+    /// Location of the key.
+    pub span: SourceSpan,
+    /// Location of the target's name.
+    pub target_span: SourceSpan,
+    /// The key of the service that gets the setting, if the file names one.
+    pub service: Option<Spanned<String>>,
+    /// The settings, without the volume's name.
+    pub spec: VolumeBackup,
 }
 
 /// An entry of the top-level `secrets:` or `configs:`.

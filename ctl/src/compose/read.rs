@@ -23,6 +23,7 @@ mod pull;
 mod reference;
 mod release;
 mod route;
+mod schedule;
 mod security;
 mod service;
 
@@ -321,13 +322,9 @@ impl ModelReader<'_> {
         self.spanned_text(parent, key).map(|spanned| spanned.value)
     }
 
-    /// Reads a boolean. Also accepts the YAML 1.1 forms, such as `yes` and `off`.
+    /// Reads a boolean.
     fn flag(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<bool> {
-        self.parse(parent, key, |text| match text.to_ascii_lowercase().as_str() {
-            "true" | "yes" | "y" | "on" => Ok(true),
-            "false" | "no" | "n" | "off" => Ok(false),
-            _ => Err(format!("{text:?} is not true or false")),
-        })
+        self.parse(parent, key, crate::values::parse_boolean)
     }
 
     /// Reads a boolean that defaults to false.

@@ -1,5 +1,5 @@
 //! Parser for the `key=value,key=value` syntax of `--mount`, `--publish`, `--secret`, `--config`,
-//! `--network` and `--route`.
+//! `--network`, `--route` and `--backup`.
 
 use anyhow::{anyhow, bail};
 

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use clap::Command;
 use shoal_proto::object::service::{Protocol, RoutingPreference, ServiceSettings, ServiceSpec, TaskTemplate};
+use shoal_proto::spec::backup::BackupMethod;
 use shoal_proto::spec::container::{BindRecursion, MountKind};
 use shoal_proto::spec::generic::Quantity;
 
@@ -40,7 +41,8 @@ fn prerequisites(name: &str) -> Vec<&'static str> {
         _ if name.starts_with("update-check-") => {
             vec!["--update-strategy", "blue-green", "--update-check", "true"]
         }
-        "max-concurrent" => vec!["--mode", "replicated-job"],
+        _ if name.starts_with("schedule-") => vec!["--mode", "replicated-job", "--schedule", "@daily"],
+        "max-concurrent" | "schedule" => vec!["--mode", "replicated-job"],
         _ => Vec::new(),
     }
 }
@@ -135,6 +137,15 @@ fn errors_name_the_flag_and_the_valid_values() {
         (["--route", "host=a.test,port=80,basic-auth="], "name a secret"),
         (["--route", "host=a.test,port=80,allow="], "invalid address"),
         (["--max-error-rate", "5%"], "needs --update-strategy"),
+        (["--schedule", "@daily"], "only a job"),
+        (["--schedule-overlap", "skip"], "needs --schedule"),
+        (["--backup", "volume=v,to=t"], "no method"),
+        (["--backup", "volume=v,to=t,stop,live"], "several methods"),
+        (["--backup", "volume=v,to=t,command="], "is empty"),
+        (
+            ["--backup", "volume=v,to=t,stop,schedule=0 1,13 * * *"],
+            "double quotes",
+        ),
         (["--publish", "0"], "1 to 65535"),
         (["--mount", "type=bind,source=rel,target=/x"], "absolute"),
         (["--update-order", "both"], "stop-first or start-first"),
@@ -404,4 +415,39 @@ fn the_error_rate_outlasts_other_release_flags() {
             "{line}"
         );
     }
+}
+
+#[test]
+fn a_new_cron_expression_keeps_the_rest_of_the_schedule() {
+    let mut spec = parse_flags(FlagScope::Create, &["--schedule=@daily", "--mode=global-job"]).unwrap();
+    update_with(&mut spec, "--schedule-time-zone Asia/Tokyo --schedule-timeout 1m");
+    update_with(&mut spec, "--schedule @hourly --schedule-timeout none");
+    let job = spec.settings.schedule.as_ref().unwrap();
+    assert_eq!(job.schedule.to_string(), "@hourly (Asia/Tokyo)");
+    assert_eq!(job.timeout_ms, None);
+    update_with(&mut spec, "--schedule none");
+    assert_eq!(spec.settings.schedule, None);
+}
+
+#[test]
+fn a_backup_replaces_that_of_the_same_volume() {
+    let args = [
+        "--backup=volume=b,to=t,live",
+        "--backup=volume=a,to=t,stop",
+        "--backup=volume=a,to=t,command=dump --all,schedule=\"0 1,13 * * *\",time-zone=Asia/Tokyo,keep=3,timeout=1m",
+    ];
+    let backups = parse_flags(FlagScope::Create, &args).unwrap().settings.backups;
+    let [a, b] = &backups[..] else {
+        panic!("{backups:?}")
+    };
+    assert_eq!(
+        a.schedule.as_ref().unwrap().to_string(),
+        "0 1,13 * * * (Asia/Tokyo)"
+    );
+    assert_eq!((a.keep, a.timeout_ms), (3, 60_000));
+    assert_eq!(
+        a.method,
+        BackupMethod::Command(crate::values::shell_command("dump --all"))
+    );
+    assert_eq!((&b.method, &b.schedule), (&BackupMethod::Live, &None));
 }

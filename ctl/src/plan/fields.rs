@@ -122,6 +122,8 @@ impl SpecFields {
             min_available,
             release,
             routes,
+            schedule,
+            backups,
         } = settings;
         self.mode(mode);
         self.map("deploy.labels", labels);
@@ -137,6 +139,8 @@ impl SpecFields {
         for route in routes {
             self.entry("x-shoal.routes", &route.to_string(), format_route(route));
         }
+        schedule.iter().for_each(|job| self.job_schedule(job));
+        backups.iter().for_each(|backup| self.backup(backup));
         self.optional("drain", drain_ms.map(format_duration));
         self.nonzero("deploy.x-shoal.min_available", min_available);
         for dependency in depends_on {

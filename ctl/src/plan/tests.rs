@@ -504,3 +504,29 @@ fn routes_and_the_error_rate_change_in_place() {
         assert!(text.contains(expected), "{text}");
     }
 }
+
+#[test]
+fn schedules_show_their_next_three_times() {
+    let mut after = web();
+    let schedule = json!({"cron": "0 12 * * *", "time_zone": "Europe/Berlin"});
+    let job = json!({"schedule": schedule, "overlap": "Skip", "deadline_ms": 60_000});
+    let backup = json!({"volume": "data", "target": "offsite", "schedule": {"cron": "@daily"}, "keep": 3, "method": "Stop", "timeout_ms": 60_000});
+    after.settings.schedule = serde_json::from_value(job).unwrap();
+    after.settings.backups = vec![serde_json::from_value(backup).unwrap()];
+    // Midnight of 2027-03-27 in UTC, the day before summer time begins.
+    assert_eq!(
+        super::schedule::notes(&after.settings, Timestamp::from_ms(1_806_105_600_000)),
+        [
+            "next runs: 2027-03-27 12:00 CET, 2027-03-28 12:00 CEST, 2027-03-29 12:00 CEST",
+            "next backups of data: 2027-03-28 00:00 UTC, 2027-03-29 00:00 UTC, 2027-03-30 00:00 UTC",
+        ]
+    );
+    let text = render::text(&updated(after));
+    for expected in [
+        "x-shoal.schedule: added 0 12 * * * (Europe/Berlin)\n",
+        "volumes.data.x-shoal.backup.keep: added 3\n",
+        "note: next runs: ",
+    ] {
+        assert!(text.contains(expected), "{text}");
+    }
+}

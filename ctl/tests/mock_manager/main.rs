@@ -6,6 +6,7 @@
 //! is stack revision `n`, deployed by `bob`, in which the service runs its own revision `s`.
 #![cfg(unix)]
 
+mod backup;
 mod ingress;
 mod messages;
 mod responses;

@@ -23,7 +23,7 @@ use super::build::{BuildMode, DockerCli};
 use super::files::ComposeFileArgs;
 use super::locations::ConflictLocations;
 use super::select::SelectArgs;
-use super::{outcome, replicas, ship, unset};
+use super::{backups, outcome, replicas, ship, unset};
 use crate::client::{
     ClusterClient, DeployOptions, DeployResult, RegistryCredential, ServiceRow, StackChange,
 };
@@ -113,7 +113,7 @@ pub(super) struct PreparedStack {
     pub(super) credentials: Vec<RegistryCredential>,
     /// The stack's services before the deploy.
     before: Vec<ServiceRow>,
-    /// The file and line of each published port and route, to add to an error that names one.
+    /// The file and line of each port, route and backup target, to add to an error that names one.
     locations: ConflictLocations,
 }
 
@@ -149,6 +149,8 @@ pub(super) async fn prepare(
         return Err(usage_error(message));
     }
     let mut converted = compose::convert(&loaded.model, &loaded.stack);
+    let specs = converted.spec.services.iter();
+    let declared = backups::held_by(specs.map(|spec| (&spec.name, &spec.settings.backups)));
     options.select.apply(&mut converted)?;
     let mut cluster = session.cluster().await?;
     crate::migrate::replace_swarm_node_ids(&mut cluster, &mut converted.spec.services).await?;
@@ -165,6 +167,9 @@ pub(super) async fn prepare(
     }
     let running = running_specs(&mut cluster, &converted.spec.services, &before).await?;
     converted.check_live_directories(&running).map_err(usage_error)?;
+    let live = before.iter().map(|row| &row.service);
+    let held = backups::held_by(live.map(|service| (&service.name, &service.settings.backups)));
+    warn(&backups::check_partial(&declared, &held, &converted.spec.services).map_err(usage_error)?);
     if !options.allow_unset {
         unset::check(&loaded, &converted.spec.services, &running)?;
         unset::check_configs(&loaded, &mut cluster).await?;

@@ -79,18 +79,8 @@ impl ComposeFileArgs {
             diagnostic::text(&report.sources, &report.findings, color_mode())
         );
         let loaded = result.map_err(|_| usage_error("the file cannot be deployed; fix the errors above"))?;
-        // This is a note and not a warning, so that `--strict` accepts the file.
-        for (key, _) in loaded
-            .model
-            .networks
-            .iter()
-            .filter(|(_, network)| network.spec.driver == "bridge")
-        {
-            anstream::eprintln!(
-                "note: network {}: with driver: bridge it still spans all nodes, like an overlay network; set \
-                 driver: overlay, or omit the key",
-                escape::line(key)
-            );
+        for note in super::notes::collect(&loaded.model) {
+            anstream::eprintln!("note: {}", escape::line(&note));
         }
         Ok(loaded)
     }

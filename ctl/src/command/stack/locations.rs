@@ -1,9 +1,9 @@
-//! Adds the file and line to the error for a port or hostname that is in use. Only the manager can detect a conflict with
-//! another stack or with a process on a node, and only the CLI has the files.
+//! Adds the file and line to the error for a port or hostname that is in use, or for an unknown backup target. Only the
+//! manager can detect these, and only the CLI has the files.
 
 use crate::compose::LoadedStack;
 
-/// Each published port and route as the manager's errors name it, such as `port 8080/tcp`, with its `file:line:column`.
+/// Each port, route and target as the manager's errors name it, such as `port 8080/tcp`, with its `file:line:column`.
 pub(super) struct ConflictLocations(Vec<(String, String)>);
 
 impl ConflictLocations {
@@ -23,11 +23,22 @@ impl ConflictLocations {
                 named.push((format!("hostname {} ", route.value.host), route.span));
             }
         }
+        for backup in loaded
+            .model
+            .volumes
+            .values()
+            .filter_map(|volume| volume.backup.as_ref())
+        {
+            named.push((
+                format!("backup target {} ", backup.spec.target),
+                backup.target_span,
+            ));
+        }
         let locate = |(name, span)| (name, loaded.report.sources.location(span));
         Self(named.into_iter().map(locate).collect())
     }
 
-    /// Prefixes `error` with the location of the port or route that it names, if any.
+    /// Prefixes `error` with the location of the port, route or target that it names, if any.
     pub(super) fn add_to(&self, error: anyhow::Error) -> anyhow::Error {
         let message = format!("{error:#}");
         match self.0.iter().find(|(name, _)| message.contains(name)) {

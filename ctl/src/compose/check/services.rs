@@ -194,7 +194,7 @@ fn warn_unused(model: &ComposeModel, findings: &mut Findings) {
     }
     let used: BTreeSet<&str> = model.services.values().flat_map(Service::volume_keys).collect();
     for (name, volume) in &model.volumes {
-        if !used.contains(name.as_str()) {
+        if !used.contains(name.as_str()) && volume.backup.is_none() {
             let message = "is not mounted by any service, so it is not created";
             findings.warning(volume.span, format!("volumes.{name}"), message);
         }

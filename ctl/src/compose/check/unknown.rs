@@ -30,9 +30,10 @@ pub(super) fn unknown_key_error(
     Finding::error(path.to_string(), format!("unknown key {key}{hint}")).at(entry.span)
 }
 
-/// Returns whether a service's key resembles `x-shoal` and holds one of its settings.
-pub(super) fn is_misspelt_extension(entry: &Entry) -> bool {
-    let mut settings = keys::all().filter_map(|(pattern, _)| pattern.strip_prefix("services.*.x-shoal."));
+/// Returns whether a key under the pattern `parent` resembles `x-shoal` and holds one of its settings.
+pub(super) fn is_misspelt_extension(parent: &str, entry: &Entry) -> bool {
+    let mut settings =
+        keys::all().filter_map(|(pattern, _)| pattern.strip_prefix(parent)?.strip_prefix(".x-shoal."));
     nearest(&entry.key, ["x-shoal"].into_iter()).is_some()
         && entry
             .value

@@ -30,6 +30,12 @@ pub(super) const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.x-shoal.routes[].https", Supported),
     ("services.*.x-shoal.routes[].path", Supported),
     ("services.*.x-shoal.routes[].port", Supported),
+    ("services.*.x-shoal.schedule", Supported),
+    ("services.*.x-shoal.schedule.cron", Supported),
+    ("services.*.x-shoal.schedule.deadline", Supported),
+    ("services.*.x-shoal.schedule.overlap", Supported),
+    ("services.*.x-shoal.schedule.time_zone", Supported),
+    ("services.*.x-shoal.schedule.timeout", Supported),
     ("services.*.x-shoal.update_config", Supported),
     ("services.*.x-shoal.update_config.check", Supported),
     ("services.*.x-shoal.update_config.check.command", Supported),
@@ -71,7 +77,7 @@ mod tests {
     fn every_nested_setting_can_stand_on_the_service() {
         let nested = super::super::all()
             .map(|(key, _)| key)
-            .filter(|key| key.contains(".x-shoal."));
+            .filter(|key| key.starts_with("services.") && key.contains(".x-shoal."));
         for key in nested.filter(|key| !key.starts_with("services.*.x-shoal.")) {
             let setting = key
                 .replace("services.*.", "")

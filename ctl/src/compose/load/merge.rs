@@ -11,6 +11,7 @@ use crate::compose::finding::{Finding, Findings};
 use crate::compose::short_syntax;
 use crate::compose::yaml::key_path::KeyPath;
 use crate::compose::yaml::tree::{Map, MergeTag, Node, Value};
+use crate::values::parse_boolean;
 use crate::values::route::parse_location;
 
 /// The strategy for merging a later value into an earlier one.
@@ -30,6 +31,8 @@ enum MergeRule {
     HealthCheck,
     /// `file`, `environment`, `content`, `external` and `driver` replace each other.
     Source,
+    /// `stop`, `live` and `command` replace each other.
+    Backup,
 }
 
 /// Returns the rule for a key pattern, which is a key path with `*` for each user-defined name.
@@ -59,6 +62,7 @@ fn rule(pattern: &str) -> MergeRule {
         | "services.*.deploy.placement.constraints" => MergeRule::ByItemKey(text_key),
         "networks.*.ipam.config" => MergeRule::ByItemKey(|node| field(node, "subnet")),
         "secrets.*" | "configs.*" => MergeRule::Source,
+        "volumes.*.x-shoal.backup" => MergeRule::Backup,
         _ if pattern.starts_with("services.*.extra_hosts.") => MergeRule::Replace,
         _ => MergeRule::Default,
     }
@@ -193,9 +197,23 @@ fn remove_overridden(mut base: Map, over: &Map, pattern: &str) -> Map {
                 }
             }
         }
+        MergeRule::Backup => {
+            let methods = ["stop", "live", "command"];
+            if methods
+                .iter()
+                .any(|method| over.get(method).is_some_and(is_switched_on))
+            {
+                base.entries
+                    .retain(|entry| !methods.contains(&entry.key.as_str()));
+            }
+        }
         MergeRule::Default | MergeRule::Replace | MergeRule::ByItemKey(_) | MergeRule::Ports => {}
     }
     base
+}
+
+fn is_switched_on(node: &Node) -> bool {
+    node.tag != MergeTag::Reset && text_key(node).is_none_or(|text| parse_boolean(&text) != Ok(false))
 }
 
 fn merge_maps(base: Map, over: Map, pattern: &str, path: KeyPath<'_>, findings: &mut Findings) -> Map {
@@ -230,7 +248,8 @@ fn merge_lists(base: Vec<Node>, over: Vec<Node>, rule: MergeRule) -> Vec<Node> {
         | MergeRule::Replace
         | MergeRule::Logging
         | MergeRule::HealthCheck
-        | MergeRule::Source => |_| None,
+        | MergeRule::Source
+        | MergeRule::Backup => |_| None,
     };
     let mut merged = base;
     let mut position_by_key: HashMap<String, usize> = HashMap::new();

@@ -72,6 +72,7 @@ pub fn long_form_of(pattern: &str) -> Option<LongForm> {
         "services.*.build" => LongForm::Nested("context"),
         "services.*.extends" => LongForm::Nested("service"),
         "services.*.x-shoal.error_rate" => LongForm::Nested("max"),
+        "services.*.x-shoal.schedule" => LongForm::Nested("cron"),
         "services.*.env_file"
         | "services.*.label_file"
         | "services.*.dns"

@@ -9,7 +9,7 @@ use shoal_proto::object::update::{FailureAction, UpdatePolicy};
 use shoal_proto::spec::constraint;
 use shoal_proto::spec::resources::{ResourceSpec, Resources};
 
-use super::{ModelReader, Section, extension, generic_resources, release, route};
+use super::{ModelReader, Section, extension, generic_resources, release, route, schedule};
 use crate::compose::finding::Finding;
 use crate::compose::model::{Service, Spanned};
 use crate::values;
@@ -51,6 +51,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, serv
     let release = &extension::section(reader, shoal, update, "update_config");
     release::read(reader, release, service);
     route::read(reader, shoal, service);
+    service.settings.schedule = schedule::read_job(reader, shoal, service).map(Box::new);
 }
 
 /// Reads `mode:` with the replica count and `max_concurrent:`, and reports those that the mode does not have.

@@ -2,7 +2,7 @@
 
 use shoal_proto::object::network::{ENCRYPTED_OPTION, NetworkSpec, OPTION_MTU, is_truthy};
 
-use super::{ModelReader, Section};
+use super::{ModelReader, Section, schedule};
 use crate::compose::model::{Network, Ownership, Volume};
 use crate::compose::yaml::key_path::KeyPath;
 use crate::compose::yaml::tree::Entry;
@@ -161,6 +161,7 @@ pub(super) fn read_volume(reader: &mut ModelReader<'_>, entry: &Entry, path: Key
         driver: reader.text(section, "driver").unwrap_or_default(),
         driver_options: reader.text_map(section, "driver_opts"),
         labels: reader.text_map(section, "labels"),
+        backup: schedule::read_backup(reader, section),
     }
 }
 

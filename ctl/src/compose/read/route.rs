@@ -89,7 +89,7 @@ fn required<T, E: Display>(
     reader.parse(section, key, parse)
 }
 
-fn is_empty(node: &Node) -> bool {
+pub(super) fn is_empty(node: &Node) -> bool {
     node.is_null()
         || node.as_scalar().is_some_and(|scalar| scalar.text.is_empty())
         || node.as_list().is_some_and(<[Node]>::is_empty)

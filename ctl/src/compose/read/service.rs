@@ -42,6 +42,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, entry: &Entry, path: KeyPath<'_
         configs: reader.list(section, "configs", reference::read),
         ports: port::read(reader, section, "ports"),
         routes: Vec::new(),
+        backups: Vec::new(),
         network_mode: network_mode(reader, section),
         networks: by_name(reader, section, "networks", attachment),
         depends_on: by_name(reader, section, "depends_on", dependency),
