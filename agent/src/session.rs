@@ -30,6 +30,7 @@ mod image;
 mod logs;
 mod renewal;
 mod stream;
+mod upload;
 mod usage;
 mod volume;
 

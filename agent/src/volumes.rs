@@ -10,9 +10,11 @@
 //! writes to it only if the operator passes `--live`.
 
 mod archive;
+mod dump;
 mod files;
 mod hook;
 mod inventory;
+mod parts;
 mod restore;
 mod size;
 
@@ -29,9 +31,11 @@ use crate::engine::{
     VolumeUser,
 };
 
+pub(crate) use dump::dump;
 pub use files::keeps_attributes;
 pub use hook::BackupHooks;
 pub(crate) use inventory::find;
+pub(crate) use parts::{EncryptedPart, encrypt};
 pub use restore::{BackupChunks, Fidelity, ReplacePolicy, restore};
 
 /// Time limit for listing all volumes. It is below the managers' limit, so that they receive the cause.
@@ -269,7 +273,7 @@ async fn ensure_no_writer(
 ) -> Result<ObservedVolume, VolumeError> {
     let existing = find(engine, cluster, name).await?;
     let volume = existing.ok_or_else(|| VolumeError::Missing(name.to_owned()))?;
-    let remedy = "stop it, or pass --live to accept a possibly inconsistent copy";
+    let remedy = "stop it, or pass --live to accept a possibly inconsistent copy (`live: true` for a bucket)";
     match volume.writer() {
         Some(user) if live == LiveBackup::Forbidden => Err(in_use_error(&volume, user, remedy)),
         _ => Ok(volume),

@@ -1,4 +1,4 @@
-//! The file format of `shoal cluster backup`.
+//! The file format of `shoal cluster backup`, and the encryption that backups in a bucket share with it.
 //!
 //! A backup is an [age](https://age-encryption.org/v1) file. age authenticates the content in chunks and
 //! marks the last one, so it detects any change or truncation. The plaintext is a [`Manifest`] as one line of
@@ -6,10 +6,11 @@
 
 use std::fmt;
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Read as _, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
 use age::secrecy::{ExposeSecret as _, SecretString};
+use age::stream::StreamReader;
 pub use age::stream::StreamWriter;
 use age::{DecryptError, Decryptor, Encryptor, IdentityFile, scrypt};
 use serde::{Deserialize, Serialize};
@@ -100,6 +101,9 @@ pub enum BackupError {
         /// The underlying I/O error.
         error: io::Error,
     },
+    /// The source of a streamed backup failed.
+    #[error("{0}")]
+    Io(io::Error),
     #[error(
         "the passphrase is empty: a backup contains every secret of the cluster, and is always encrypted"
     )]
@@ -149,6 +153,16 @@ pub enum BackupError {
         version: String,
         level: u32,
     },
+}
+
+impl BackupError {
+    /// Converts an error from reading a [`Plaintext`].
+    pub fn from_io(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => Self::Damaged,
+            _ => Self::Io(error),
+        }
+    }
 }
 
 fn read_error(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
@@ -246,15 +260,42 @@ pub fn read(
     prompt: impl FnOnce() -> io::Result<String>,
     snapshot: &mut impl Write,
 ) -> Result<Manifest, BackupError> {
-    // Read the age header, and decrypt it with the matching kind of key.
-    let mut file = BufReader::new(File::open(path).map_err(read_error(path))?);
-    let header = read_header(&mut file, path)?;
-    let io_error = |error: io::Error| match error.kind() {
-        io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => BackupError::Damaged,
-        _ => read_error(path)(error),
+    let file = BufReader::new(File::open(path).map_err(read_error(path))?);
+    decrypt(file, keys, prompt)
+        .and_then(|plaintext| read_plaintext(plaintext, snapshot))
+        .map_err(|error| match error {
+            BackupError::Io(error) => read_error(path)(error),
+            other => other,
+        })
+}
+
+/// Returns the plaintext of any backup that is encrypted to a key in the file `identity`.
+///
+/// The backup is known to be complete only once the reader has reached its end. [`BackupError::from_io`] explains
+/// the reader's errors.
+pub fn decrypt_with_identity<R: BufRead>(input: R, identity: &Path) -> Result<Plaintext<R>, BackupError> {
+    let keys = KeyFiles {
+        passphrase: None,
+        identity: Some(identity),
     };
-    let decryptor = Decryptor::new_buffered(header.as_slice().chain(file)).map_err(|error| match error {
-        DecryptError::Io(error) => io_error(error),
+    decrypt(input, keys, || Err(io::ErrorKind::Unsupported.into())).map_err(|error| match error {
+        BackupError::NotABackup | BackupError::NeedsPassphrase => BackupError::Damaged,
+        other => other,
+    })
+}
+
+/// A reader that decrypts `R`.
+pub type Plaintext<R> = StreamReader<io::Chain<io::Cursor<Vec<u8>>, R>>;
+
+/// Reads the age header, and decrypts it with the matching kind of key.
+fn decrypt<R: BufRead>(
+    mut input: R,
+    keys: KeyFiles<'_>,
+    prompt: impl FnOnce() -> io::Result<String>,
+) -> Result<Plaintext<R>, BackupError> {
+    let header = io::Cursor::new(read_header(&mut input)?);
+    let decryptor = Decryptor::new_buffered(header.chain(input)).map_err(|error| match error {
+        DecryptError::Io(error) => BackupError::from_io(error),
         _ => BackupError::NotABackup,
     })?;
     let uses_passphrase = decryptor.is_scrypt();
@@ -264,21 +305,24 @@ pub fn read(
             .iter()
             .map(|identity| identity.as_ref() as &dyn age::Identity),
     );
-    let mut plaintext = BufReader::new(plaintext.map_err(|error| match error {
+    plaintext.map_err(|error| match error {
         DecryptError::DecryptionFailed | DecryptError::NoMatchingKeys if uses_passphrase => {
             BackupError::WrongPassphrase
         }
         DecryptError::NoMatchingKeys => BackupError::WrongIdentity,
         DecryptError::ExcessiveWork { required, .. } => BackupError::ExcessiveWork(required),
         _ => BackupError::Damaged,
-    })?);
+    })
+}
 
-    // The first line is the manifest, and the rest is the snapshot.
+/// Returns the manifest of a decrypted cluster backup, and writes its snapshot to `snapshot`.
+pub fn read_plaintext(plaintext: impl Read, snapshot: &mut impl Write) -> Result<Manifest, BackupError> {
+    let mut plaintext = BufReader::new(plaintext);
     let mut line = Vec::new();
     (&mut plaintext)
         .take(MANIFEST_BYTES_MAX)
         .read_until(b'\n', &mut line)
-        .map_err(io_error)?;
+        .map_err(BackupError::from_io)?;
     let manifest: Manifest = serde_json::from_slice(&line).map_err(|_| BackupError::NotABackup)?;
     if manifest.level > level::CURRENT {
         return Err(BackupError::Newer {
@@ -286,16 +330,16 @@ pub fn read(
             level: manifest.level,
         });
     }
-    io::copy(&mut plaintext, snapshot).map_err(io_error)?;
+    io::copy(&mut plaintext, snapshot).map_err(BackupError::from_io)?;
     Ok(manifest)
 }
 
 /// Reads the age header, up to its limits.
-fn read_header(file: &mut BufReader<File>, path: &Path) -> Result<Vec<u8>, BackupError> {
+fn read_header(file: impl BufRead) -> Result<Vec<u8>, BackupError> {
     let (mut header, mut input) = (Vec::new(), file.take(HEADER_BYTES_MAX));
     for _ in 0..HEADER_LINES_MAX {
         let start = header.len();
-        input.read_until(b'\n', &mut header).map_err(read_error(path))?;
+        input.read_until(b'\n', &mut header).map_err(BackupError::Io)?;
         if !header.starts_with(AGE_MAGIC) {
             return Err(BackupError::NotABackup);
         }

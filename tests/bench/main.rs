@@ -7,14 +7,16 @@
 //! - `orchestrator` is the common interface to the two orchestrators.
 //! - `containers` observes the results through the Docker Engines.
 //! - `baseline` measures the Engines alone, as a lower bound.
-//! - `paths`, `https`, `releases`, `setup`, `migrate` and `backup` are separate benchmarks, run as subcommands.
+//! - `paths`, `https`, `releases`, `setup`, `migrate`, `offsite` and `cluster_backup` are separate benchmarks, run
+//!   as subcommands.
 
-mod backup;
 mod baseline;
+mod cluster_backup;
 mod commands;
 mod containers;
 mod https;
 mod migrate;
+mod offsite;
 mod orchestrator;
 mod paths;
 mod releases;
@@ -63,7 +65,9 @@ enum Benchmark {
     /// Measure the outage of an application that moves from Swarm to Shoal, and back
     Migrate,
     /// Measure time and memory to back up and restore a large cluster; needs no test bed
-    Backup,
+    ClusterBackup,
+    /// Measure time and memory to send a volume to a bucket, beside `tar | gzip -1 | age`
+    Backup(offsite::OffsiteArguments),
     /// Time a metrics scrape with 2,000 services; needs no test bed
     Scrape,
 }
@@ -79,8 +83,9 @@ fn main() -> Result<()> {
         Some(Benchmark::Releases) => releases::measure(),
         Some(Benchmark::Setup) => setup::measure(),
         Some(Benchmark::Migrate) => migrate::measure(),
-        Some(Benchmark::Backup) => backup::measure(),
-        Some(Benchmark::Scrape) => backup::measure_scrape(),
+        Some(Benchmark::ClusterBackup) => cluster_backup::measure(),
+        Some(Benchmark::Backup(backup)) => offsite::measure(backup),
+        Some(Benchmark::Scrape) => cluster_backup::measure_scrape(),
         None => measure_workloads(&arguments),
     }
 }

@@ -65,13 +65,17 @@ pub async fn run(
     let guard = ExecGuard::new(engine, &execution);
     let mut output = Vec::new();
     while let Some(chunk) = execution.output.next().await {
-        output.extend_from_slice(&chunk?.bytes);
-        let excess = output.len().saturating_sub(OUTPUT_TAIL_BYTES);
-        output.drain(..excess);
+        append_to_tail(&mut output, &chunk?.bytes);
     }
     let code = guard.wait().await?;
     let output = String::from_utf8_lossy(&output).trim().to_owned();
     Ok(ExecResult { code, output })
+}
+
+/// Appends a command's output, and keeps only its end.
+pub(crate) fn append_to_tail(tail: &mut Vec<u8>, bytes: &[u8]) {
+    tail.extend_from_slice(bytes);
+    tail.drain(..tail.len().saturating_sub(OUTPUT_TAIL_BYTES));
 }
 
 /// A guard that terminates a command when dropped, unless the command has exited.

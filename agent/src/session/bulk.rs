@@ -18,7 +18,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{SessionContext, convert, exec, image, logs, status_error, usage, volume};
+use super::{SessionContext, convert, exec, image, logs, status_error, upload, usage, volume};
 use crate::network::port_conflict;
 use crate::network::reconciler::desired::encrypted_mtu;
 use crate::network::repairs::Repair;
@@ -72,6 +72,7 @@ pub(super) enum BulkInput {
     End,
     /// The client's terminal was resized.
     Resize(wire::TerminalSize),
+    PartUrl(wire::PartUrl),
 }
 
 /// A running or waiting request. Dropping it cancels the request.
@@ -129,6 +130,7 @@ where
             Some(Down::Input(bytes)) => BulkInput::Chunk(bytes),
             Some(Down::InputEnd(_)) => BulkInput::End,
             Some(Down::Resize(size)) => BulkInput::Resize(size),
+            Some(Down::PartUrl(url)) => BulkInput::PartUrl(url),
             Some(Down::Cancel(_)) | None => {
                 requests.remove(&request);
                 continue;
@@ -202,6 +204,7 @@ async fn route(
         Down::RemoveVolume(params) => Ok(crate::volumes::remove(&**engine, cluster, &params.name).await?),
         Down::SaveVolume(params) => volume::backup(context, out, params).await,
         Down::FillVolume(params) => volume::restore(context, out, params, input).await,
+        Down::UploadBackup(params) => upload::run(engine, cluster, out, params, input).await,
         Down::LoadImage(params) => image::load(&**engine, out, params, input).await,
         Down::LookForPaths(params) => check_paths(out, params).await,
         Down::LookForPorts(params) => check_ports(out, params).await,
@@ -212,7 +215,7 @@ async fn route(
         }
         Down::InspectImage(reference) => image::inspect(&**engine, out, &reference).await,
         // These start no request. `dispatch` handles them.
-        Down::Cancel(_) | Down::Input(_) | Down::InputEnd(_) | Down::Resize(_) => Ok(()),
+        Down::Cancel(_) | Down::Input(_) | Down::InputEnd(_) | Down::Resize(_) | Down::PartUrl(_) => Ok(()),
     }
 }
 

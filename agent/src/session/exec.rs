@@ -119,7 +119,7 @@ async fn forward_input(
                     tracing::debug!(%error, "failed to resize the terminal");
                 }
             }
-            (BulkInput::Chunk(_) | BulkInput::End, None) => {}
+            (BulkInput::Chunk(_) | BulkInput::End, None) | (BulkInput::PartUrl(_), _) => {}
         }
     }
     std::future::pending().await

@@ -59,7 +59,7 @@ async fn forward_chunks(
         let chunk = match input.recv().await {
             Some(BulkInput::Chunk(bytes)) => Ok(bytes.into()),
             Some(BulkInput::End) => return,
-            Some(BulkInput::Resize(_)) => continue,
+            Some(BulkInput::Resize(_) | BulkInput::PartUrl(_)) => continue,
             None => Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
                 "the image upload was interrupted",

@@ -16,7 +16,7 @@ use super::Fidelity;
 /// Maximum size of an output chunk, which fits into one message between agent and manager.
 const CHUNK_BYTES_MAX: usize = 64 * 1_024;
 /// Compressed bytes to buffer before emitting a chunk.
-const CHUNK_BYTES_MIN: usize = 32 * 1_024;
+pub(super) const CHUNK_BYTES_MIN: usize = 32 * 1_024;
 const TAR_BLOCK_BYTES: usize = 512;
 
 /// Compresses and checksums a backup as it is streamed.

@@ -63,7 +63,7 @@ pub(super) fn parse_time(text: &str) -> Result<TimeArg, String> {
     let with_zone = || text.parse::<Timestamp>().ok();
     let without_zone = || {
         let local = text.parse::<DateTime>().ok()?;
-        Some(local.to_zoned(TimeZone::system()).ok()?.timestamp())
+        Some(local.to_zoned_datetime(TimeZone::system()).ok()?.timestamp())
     };
     let time_ns = unix_ns.or_else(|| with_zone().or_else(without_zone).map(Timestamp::as_nanosecond));
     let time_ns = time_ns.and_then(|ns| u64::try_from(ns).ok());

@@ -42,7 +42,7 @@ pub fn time_ago(at: Timestamp) -> String {
 pub fn local_time(at: Timestamp, format: &str) -> String {
     let at =
         jiff::Timestamp::from_millisecond(i64::try_from(at.as_ms()).unwrap_or(i64::MAX)).unwrap_or_default();
-    at.to_zoned(jiff::tz::TimeZone::system())
+    at.to_zoned_datetime(jiff::tz::TimeZone::system())
         .strftime(format)
         .to_string()
 }

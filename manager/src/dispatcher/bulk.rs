@@ -260,6 +260,8 @@ async fn route_responses(dispatcher: &Dispatcher, node: NodeId, inbound: &mut St
             | AgentResponse::Open(_)
             | AgentResponse::Piece(_)
             | AgentResponse::Log(_)
+            | AgentResponse::WantPart(_)
+            | AgentResponse::PartStored(_)
             | AgentResponse::CommandEnd(_) => return,
         };
         dispatcher.bulk.deliver(node, request_id, response);

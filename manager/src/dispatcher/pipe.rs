@@ -119,8 +119,7 @@ impl Pipe {
             stop: dispatcher.stop.clone(),
             _permit: permit,
         };
-        let sent = pipe.down.send(Ok(envelope(REQUEST_ID, message))).await;
-        sent.map_err(|_| connection_lost(&pipe.node_name))?;
+        pipe.send(message).await?;
         match tokio::time::timeout(START_TIMEOUT, pipe.recv()).await {
             Ok(Ok(Some(bulk_up::Message::Open(_)))) => Ok(pipe),
             Ok(Ok(_)) => Err(Status::internal(format!(
@@ -132,6 +131,11 @@ impl Pipe {
                  than this manager"
             ))),
         }
+    }
+
+    pub(crate) async fn send(&mut self, message: bulk_down::Message) -> Result<(), Status> {
+        let sent = self.down.send(Ok(envelope(REQUEST_ID, message))).await;
+        sent.map_err(|_| connection_lost(&self.node_name))
     }
 
     /// Receives the node's next message. Returns `None` once the request has completed successfully.

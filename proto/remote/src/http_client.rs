@@ -1,15 +1,20 @@
-//! The manager's only HTTP client for servers outside the cluster.
+//! The only HTTP client for servers outside the cluster.
 //!
-//! It limits the duration of a request and the size of a response, and follows no redirect.
+//! It limits the duration of a request and the size of a response, and follows no redirect. A large transfer has
+//! no such limits, and fails when it stalls.
 
+use std::convert::Infallible;
 use std::error::Error;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::USER_AGENT;
 use http::{HeaderValue, Request, Response};
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use http_body_util::BodyExt as _;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper_rustls::{ConfigBuilderExt, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -18,17 +23,21 @@ use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
+use tokio::sync::Notify;
+use tokio::time::timeout;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Covers everything from the DNS lookup to the end of the response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const FRAME_BYTES: usize = 128 << 10;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_MIB_MAX: usize = 1;
 const PRODUCT: &str = concat!("shoal/", env!("CARGO_PKG_VERSION"));
 
 /// A client for `https` and `http` URLs. Clones share their connections.
 #[derive(Clone)]
-pub struct HttpClient(Client<HttpsConnector<HttpConnector>, Full<Bytes>>);
+pub struct HttpClient(Client<HttpsConnector<HttpConnector>, RequestBody>);
 
 impl HttpClient {
     /// Creates a client that trusts only the given roots, or else those of the host.
@@ -40,9 +49,11 @@ impl HttpClient {
             Some(pem) => tls.with_root_certificates(
                 parse_roots(pem).ok_or("the CA file is invalid: supply root certificates in PEM format")?,
             ),
-            None => tls.with_native_roots().map_err(
-                |_| "the leader's host has no root certificates: install ca-certificates, or pass a private CA's root as --ca-file",
-            )?,
+            // A host without roots can still use plain HTTP.
+            None => tls
+                .clone()
+                .with_native_roots()
+                .unwrap_or_else(|_| tls.with_root_certificates(RootCertStore::empty())),
         };
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
@@ -60,30 +71,122 @@ impl HttpClient {
     }
 
     /// Returns the response, whatever its status. An error names only the host, because a URL may hold a secret.
-    pub async fn send(&self, mut request: Request<Bytes>) -> Result<Response<Bytes>, String> {
-        let host = request.uri().host().unwrap_or_default().to_owned();
+    pub async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, String> {
+        let host = host_of(&request);
+        timeout(REQUEST_TIMEOUT, self.send_large(request))
+            .await
+            .unwrap_or_else(|_| {
+                let seconds = REQUEST_TIMEOUT.as_secs();
+                Err(failure(
+                    &host,
+                    &format!("no complete response within {seconds} seconds"),
+                ))
+            })
+    }
+
+    /// Like [`Self::send`], but may take any time while data moves.
+    pub async fn send_large(&self, request: Request<Bytes>) -> Result<Response<Bytes>, String> {
+        let (parts, body) = self.open(request).await?.into_parts();
+        Ok(Response::from_parts(parts, body.collect().await?))
+    }
+
+    /// Like [`Self::send_large`], but leaves the response's body, of any size, for the caller to read.
+    pub async fn open(&self, mut request: Request<Bytes>) -> Result<Response<Download>, String> {
+        let host = host_of(&request);
         request
             .headers_mut()
             .insert(USER_AGENT, HeaderValue::from_static(PRODUCT));
-        let problem = match tokio::time::timeout(REQUEST_TIMEOUT, self.exchange(request)).await {
-            Ok(Ok(response)) => return Ok(response),
-            Ok(Err(error)) => describe(&*error),
-            Err(_) => format!(
-                "no complete response within {} seconds",
-                REQUEST_TIMEOUT.as_secs()
-            ),
+        let progress = Arc::new(Notify::new());
+        let request = request.map(|rest| RequestBody {
+            rest,
+            progress: Arc::clone(&progress),
+        });
+        let stall = async { while timeout(STALL_TIMEOUT, progress.notified()).await.is_ok() {} };
+        let response = tokio::select! {
+            response = self.0.request(request) => response.map_err(|error| failure(&host, &describe(&error)))?,
+            () = stall => return Err(stalled(&host)),
         };
-        Err(format!("the request to {host} failed: {problem}"))
+        Ok(response.map(|body| Download { host, body }))
+    }
+}
+
+/// The body of a response.
+#[derive(Debug)]
+pub struct Download {
+    host: String,
+    body: Incoming,
+}
+
+impl Download {
+    /// Returns the next bytes, or `None` at the end.
+    pub async fn chunk(&mut self) -> Result<Option<Bytes>, String> {
+        let frame = timeout(STALL_TIMEOUT, self.body.frame())
+            .await
+            .map_err(|_| stalled(&self.host))?;
+        let frame = frame
+            .transpose()
+            .map_err(|error| failure(&self.host, &describe(&error)))?;
+        // Only trailers are not data, and they come last.
+        Ok(frame.and_then(|frame| frame.into_data().ok()))
     }
 
-    async fn exchange(
-        &self,
-        request: Request<Bytes>,
-    ) -> Result<Response<Bytes>, Box<dyn Error + Send + Sync>> {
-        let (parts, body) = self.0.request(request.map(Full::new)).await?.into_parts();
-        let body = Limited::new(body, RESPONSE_MIB_MAX << 20).collect().await?;
-        Ok(Response::from_parts(parts, body.to_bytes()))
+    /// Reads a small body to its end.
+    pub(crate) async fn collect(mut self) -> Result<Bytes, String> {
+        let mut body = Vec::new();
+        while let Some(chunk) = self.chunk().await? {
+            body.extend_from_slice(&chunk);
+            if body.len() > RESPONSE_MIB_MAX << 20 {
+                return Err(failure(
+                    &self.host,
+                    &format!("the response is larger than {RESPONSE_MIB_MAX} MiB"),
+                ));
+            }
+        }
+        Ok(body.into())
     }
+}
+
+/// A body that signals `progress` whenever the connection takes a frame of it.
+struct RequestBody {
+    rest: Bytes,
+    progress: Arc<Notify>,
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        self.progress.notify_one();
+        let length = self.rest.len().min(FRAME_BYTES);
+        Poll::Ready((length > 0).then(|| Ok(Frame::data(self.rest.split_to(length)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.rest.is_empty()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.rest.len() as u64)
+    }
+}
+
+fn host_of(request: &Request<Bytes>) -> String {
+    request.uri().host().unwrap_or_default().to_owned()
+}
+
+fn failure(host: &str, problem: &str) -> String {
+    format!("the request to {host} failed: {problem}")
+}
+
+fn stalled(host: &str) -> String {
+    failure(
+        host,
+        &format!("no data moved for {} seconds", STALL_TIMEOUT.as_secs()),
+    )
 }
 
 fn parse_roots(pem: &str) -> Option<RootCertStore> {
@@ -99,18 +202,18 @@ fn describe(mut error: &(dyn Error + 'static)) -> String {
     while let Some(source) = error.source() {
         error = source;
     }
-    if error.is::<LengthLimitError>() {
-        return format!("the response is larger than {RESPONSE_MIB_MAX} MiB");
-    }
     let text = error.to_string();
     let wordings = [
         (
             "UnknownIssuer",
-            "its certificate is not from a trusted CA; supply the root of a private CA",
+            "its certificate is not from a trusted CA; supply the root of a private CA, or install ca-certificates",
         ),
-        ("failed to lookup address", "the leader cannot resolve the name"),
+        ("failed to lookup address", "the name does not resolve"),
         ("deadline has elapsed", "the connection timed out"),
         ("Connection refused", "the connection was refused"),
+        ("Connection reset", "the connection was cut"),
+        ("Broken pipe", "the connection was cut"),
+        ("before message", "the connection was cut"),
         ("corrupt message", "the port does not serve TLS"),
     ];
     let known = wordings.into_iter().find(|(library, _)| text.contains(library));
@@ -139,8 +242,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let request = Request::get(format!("http://{}{path}", listener.local_addr().unwrap()));
         tokio::spawn(axum::serve(listener, router).into_future());
-        let root = rcgen::generate_simple_self_signed([]).unwrap().cert.pem();
-        HttpClient::new(Some(&root))?
+        HttpClient::new(None)?
             .send(request.body(Bytes::new()).unwrap())
             .await
     }
@@ -159,6 +261,22 @@ mod tests {
             error.contains("127.0.0.1") && !error.contains("secret"),
             "{error}"
         );
+    }
+
+    #[tokio::test]
+    async fn large_request_fails_when_the_server_stops_reading() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let request = Request::put(format!("http://{}/", listener.local_addr().unwrap()));
+        let client = HttpClient::new(None).unwrap();
+        let server = async {
+            let (socket, _) = listener.accept().await.unwrap();
+            socket.readable().await.unwrap();
+            tokio::time::pause();
+            socket
+        };
+        let request = request.body(vec![0; 16 << 20].into()).unwrap();
+        let (result, _socket) = tokio::join!(client.send_large(request), server);
+        assert!(result.unwrap_err().contains("no data moved"));
     }
 
     #[test]

@@ -1,3 +1,5 @@
 //! Clients for servers outside the cluster.
 
+pub mod bucket;
 pub mod http_client;
+pub mod layout;

@@ -1,7 +1,7 @@
 //! Exec support of the fake Engine, with enough commands to test I/O, exit codes and disconnects:
 //!
 //! - `cat` echoes its input.
-//! - `exit N` prints one line each to stdout and stderr, and exits with code N.
+//! - `exit N` prints one line each to stdout and stderr, and exits with code N. A bare `exit` succeeds silently.
 //! - Any other command prints no output and runs until it is hung up.
 //!
 //! `sh -c SCRIPT` runs the script as one of these commands.
@@ -48,6 +48,7 @@ impl FakeCore {
                 let input = Box::pin(input) as Pin<Box<dyn AsyncWrite + Send>>;
                 (Some(0), futures::stream::unfold(read, echo).boxed(), Some(input))
             }
+            ["exit"] => (Some(0), futures::stream::empty().boxed(), None),
             ["exit", code] => {
                 let chunks = [chunk(false, b"out\n"), chunk(true, b"err\n")];
                 (code.parse().ok(), futures::stream::iter(chunks).boxed(), None)

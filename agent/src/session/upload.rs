@@ -1,0 +1,94 @@
+//! Sends a backup from this node to a bucket.
+//!
+//! ```text
+//! files or a command ─► gzip ─► age ─► a part that fills ─► a part in flight ─► the bucket
+//!                                                              ▲ its URL   │ its ETag
+//!                                                              └─ leader ◄─┘
+//! ```
+//!
+//! The stages overlap, and hold two parts in memory. All of them stop when one fails or the pipe closes. Only the
+//! leader can join the parts into an object, which it does once the request has ended without an error.
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, bail};
+use shoal_proto::cluster_backup::Encryption;
+use shoal_proto::id::{ClusterId, TaskId};
+use shoal_proto::wire::{self, bulk_up::Message as Up};
+use shoal_remote::bucket::{PART_BYTES, put_part};
+use shoal_remote::http_client::HttpClient;
+use tokio::sync::mpsc;
+
+use super::bulk::{BulkInput, Responder};
+use crate::engine::{ContainerState, Engine};
+use crate::volumes::{self, EncryptedPart, LiveBackup};
+
+/// Number of chunks buffered between compression and encryption.
+const CHUNKS_MAX: usize = 16;
+
+pub(super) async fn run(
+    engine: &Arc<dyn Engine>,
+    cluster: ClusterId,
+    out: &Responder,
+    params: wire::UploadBackup,
+    input: mpsc::Receiver<BulkInput>,
+) -> Result<()> {
+    tracing::info!(volume = params.volume, "backup to a bucket started");
+    let client = HttpClient::new(params.roots_pem.as_deref()).map_err(anyhow::Error::msg)?;
+    let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
+    let parts = volumes::encrypt(Encryption::to_recipients(&params.recipients)?, chunks, PART_BYTES);
+    out.open().await?;
+    let mut stderr = Vec::new();
+    let reading = async {
+        if !params.command.is_empty() {
+            let container = running_container(&**engine, cluster, params.task_id.parse()?).await?;
+            return volumes::dump(engine, &container, params.command, sender, &mut stderr).await;
+        }
+        let live = if params.live {
+            LiveBackup::Allowed
+        } else {
+            LiveBackup::Forbidden
+        };
+        Ok(volumes::backup(&**engine, cluster, (&params.volume, live), sender).await?)
+    };
+    let result = tokio::try_join!(reading, send_parts(&client, parts, out, input));
+    if result.is_err() && !stderr.is_empty() {
+        let is_stderr = true;
+        out.chunk(stderr, is_stderr).await?;
+    }
+    result.map(drop)
+}
+
+async fn running_container(engine: &dyn Engine, cluster: ClusterId, task: TaskId) -> Result<String> {
+    let mut containers = engine.list(cluster).await?.into_iter();
+    let container =
+        containers.find(|container| container.task == task && container.state == ContainerState::Running);
+    Ok(container
+        .context("the task for the backup command has stopped: run the backup again once the service is up")?
+        .id)
+}
+
+async fn send_parts(
+    client: &HttpClient,
+    mut parts: mpsc::Receiver<EncryptedPart>,
+    out: &Responder,
+    mut input: mpsc::Receiver<BulkInput>,
+) -> Result<()> {
+    while let Some(part) = parts.recv().await {
+        out.send(Up::WantPart(true)).await?;
+        let Some(BulkInput::PartUrl(signed)) = input.recv().await else {
+            break;
+        };
+        let size_bytes = part.bytes.len() as u64;
+        let etag = put_part(client, &signed.url, part.bytes).await?;
+        out.send(Up::PartStored(wire::PartStored { etag, size_bytes }))
+            .await?;
+        if part.is_last {
+            return Ok(());
+        }
+    }
+    bail!("the upload was interrupted: run the backup again")
+}
+
+#[cfg(test)]
+mod tests;

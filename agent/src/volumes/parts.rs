@@ -1,0 +1,74 @@
+//! Encrypts a backup, and cuts it into the equal parts of a multipart upload.
+
+use std::io::{self, Write};
+
+use bytes::Bytes;
+use shoal_proto::cluster_backup::Encryption;
+use tokio::sync::mpsc;
+
+/// The address space reserved for a part. glibc always returns a block of this size to the kernel, while an idle
+/// agent would keep smaller ones. Only the written pages use memory.
+const BUFFER_BYTES: usize = 32 << 20;
+
+pub(crate) struct EncryptedPart {
+    pub(crate) bytes: Bytes,
+    /// A backup whose parts end without the last one is incomplete.
+    pub(crate) is_last: bool,
+}
+
+/// Encrypts `chunks` on a thread, which ends once either channel closes. It works one part ahead of the receiver.
+pub(crate) fn encrypt(
+    encryption: Encryption,
+    mut chunks: mpsc::Receiver<Bytes>,
+    part_bytes: usize,
+) -> mpsc::Receiver<EncryptedPart> {
+    let (out, parts) = mpsc::channel(1);
+    std::thread::spawn(move || {
+        let buffer = Vec::with_capacity(BUFFER_BYTES);
+        let mut writer = encryption.start(PartWriter {
+            buffer,
+            part_bytes,
+            out,
+        })?;
+        while let Some(chunk) = chunks.blocking_recv() {
+            writer.write_all(&chunk)?;
+        }
+        writer.finish()?.send(true)
+    });
+    parts
+}
+
+struct PartWriter {
+    buffer: Vec<u8>,
+    part_bytes: usize,
+    out: mpsc::Sender<EncryptedPart>,
+}
+
+impl PartWriter {
+    /// Returns once the receiver has taken the part, so that no third part is in memory.
+    fn send(&mut self, is_last: bool) -> io::Result<()> {
+        let bytes = std::mem::take(&mut self.buffer).into();
+        self.out
+            .blocking_send(EncryptedPart { bytes, is_last })
+            .map_err(|_| io::ErrorKind::BrokenPipe)?;
+        let taken = futures::executor::block_on(self.out.reserve());
+        taken.map(drop).map_err(io::Error::other)
+    }
+}
+
+impl Write for PartWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // A full part waits for more data, so the last part is never empty.
+        if self.buffer.len() == self.part_bytes && !bytes.is_empty() {
+            self.send(false)?;
+            self.buffer.reserve(BUFFER_BYTES);
+        }
+        let length = bytes.len().min(self.part_bytes - self.buffer.len());
+        self.buffer.extend_from_slice(&bytes[..length]);
+        Ok(length)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,79 @@
+//! The leader's side of an agent's upload. The leader signs a URL for each part, and the data bypasses it.
+
+use shoal_proto::id::NodeId;
+use shoal_proto::wire;
+use shoal_remote::bucket::{Bucket, MultipartUpload, PARTS_MAX};
+use tonic::Status;
+
+use crate::dispatcher::{AgentRequest, AgentResponse, Dispatcher, Pipe};
+
+/// Limits the texts from an agent, which the leader keeps or stores.
+const TEXT_CHARS_MAX: usize = 1_000;
+
+/// All parts of a backup, which are in the bucket.
+#[derive(Debug, Default)]
+pub(super) struct UploadedParts {
+    pub(super) etags: Vec<String>,
+    pub(super) size_bytes: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct TransferError {
+    /// Holds neither the command nor its output. It may name the node by its id.
+    pub(super) reason: String,
+    /// The end of a failed command's standard error.
+    pub(super) output: String,
+}
+
+/// Has the agent of `node` send a backup into `upload`. Dropping the future stops the agent and its command.
+pub(super) async fn upload(
+    dispatcher: &Dispatcher,
+    node: NodeId,
+    request: wire::UploadBackup,
+    bucket: &Bucket,
+    upload: &MultipartUpload,
+) -> Result<UploadedParts, TransferError> {
+    let mut output = String::new();
+    let result = match Pipe::open(dispatcher, node, AgentRequest::UploadBackup(request)).await {
+        Ok(pipe) => serve(pipe, bucket, upload, &mut output).await,
+        Err(status) => Err(status),
+    };
+    result.map_err(|status| TransferError {
+        reason: clip(status.message()),
+        output,
+    })
+}
+
+async fn serve(
+    mut pipe: Pipe,
+    bucket: &Bucket,
+    upload: &MultipartUpload,
+    output: &mut String,
+) -> Result<UploadedParts, Status> {
+    let mut parts = UploadedParts::default();
+    while let Some(message) = pipe.recv().await? {
+        match message {
+            AgentResponse::WantPart(_) => {
+                let url = bucket
+                    .part_url(upload, parts.etags.len())
+                    .map_err(Status::out_of_range)?;
+                pipe.send(AgentRequest::PartUrl(wire::PartUrl { url })).await?;
+            }
+            AgentResponse::PartStored(part) if parts.etags.len() < usize::from(PARTS_MAX) => {
+                parts.etags.push(clip(&part.etag));
+                parts.size_bytes = parts.size_bytes.saturating_add(part.size_bytes);
+            }
+            AgentResponse::Piece(piece) => *output = clip(String::from_utf8_lossy(&piece.bytes).trim()),
+            _ => {
+                return Err(Status::internal(
+                    "the agent sent a message that is not part of an upload",
+                ));
+            }
+        }
+    }
+    Ok(parts)
+}
+
+fn clip(text: &str) -> String {
+    text.chars().take(TEXT_CHARS_MAX).collect()
+}
