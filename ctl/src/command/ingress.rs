@@ -210,7 +210,7 @@ fn read_roots(path: &Path) -> anyhow::Result<String> {
 }
 
 /// Reads a file that has a PEM section whose label ends with `label`. The managers validate the content.
-fn read_pem(path: &Path, label: &str) -> anyhow::Result<String> {
+pub(super) fn read_pem(path: &Path, label: &str) -> anyhow::Result<String> {
     let name = path.display();
     let bytes = FileCache::default().read(path, TEXT_BYTES_MAX);
     let bytes = bytes.map_err(|error| usage_error(format!("cannot read {name}: {error}")))?;

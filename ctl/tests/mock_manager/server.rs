@@ -6,12 +6,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
 use prost::bytes::{Buf as _, BufMut as _};
 use tonic::body::Body;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::server::{Grpc, NamedService};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
 /// Maps a gRPC method name to an encoded response. Empty bytes decode as the default message.
 pub(crate) type Responder = dyn Fn(&str) -> Result<Vec<u8>, Status> + Send + Sync;
@@ -21,6 +22,7 @@ pub(crate) type Responder = dyn Fn(&str) -> Result<Vec<u8>, Status> + Send + Syn
 pub(crate) struct MockManager {
     pub(crate) responder: Arc<Responder>,
     /// The directory in which the last request of each method is saved, in a file named after the method.
+    /// The messages of a stream are concatenated.
     pub(crate) requests_dir: PathBuf,
 }
 
@@ -42,15 +44,22 @@ impl tower::Service<http::Request<Body>> for MockManager {
         let response = (self.responder)(method);
         let recorded = self.requests_dir.join(method);
         Box::pin(async move {
-            let handler = tower::service_fn(move |received: Request<Vec<u8>>| {
-                // The directory may already be deleted if the CLI exited without waiting for the response.
-                std::fs::write(&recorded, received.into_inner()).ok();
-                let response = response.clone();
-                async move { response.map(Response::new) }
-            });
-            Ok(Grpc::new(RawCodec).unary(handler, request).await)
+            let handler =
+                tower::service_fn(move |received| record(received, recorded.clone(), response.clone()));
+            Ok(Grpc::new(RawCodec).client_streaming(handler, request).await)
         })
     }
+}
+
+async fn record(
+    request: Request<Streaming<Vec<u8>>>,
+    path: PathBuf,
+    response: Result<Vec<u8>, Status>,
+) -> Result<Response<Vec<u8>>, Status> {
+    let messages = request.into_inner().try_concat().await?;
+    // The directory may already be deleted if the CLI exited without waiting for the response.
+    std::fs::write(path, messages).ok();
+    response.map(Response::new)
 }
 
 /// A gRPC codec that passes messages through as bytes.

@@ -3,16 +3,19 @@
 //! A backup file gets its final name only after its checksum is verified, so a failed backup leaves no
 //! partial file. Output to a pipe can be verified only after it has been written.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::io::{Read as _, Seek as _, Write as _};
 use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::{Args, ValueHint};
-use futures::{Stream, StreamExt as _};
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use indicatif::{ProgressBar, ProgressStyle};
 use shoal_proto::backup::{BackupVerifier, TrailerError, is_exact};
 use shoal_proto::limits::CHUNK_BYTES_MAX;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 
 use crate::client::volume::{BackupVolumeRequest, RestoreVolumeStart};
 use crate::command::output_file::OutputFile;
@@ -50,17 +53,23 @@ pub struct BackupArgs {
 /// Arguments of `volume restore`.
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
-    /// Node to create the volume on, if it does not exist yet
-    #[arg(long, default_value = "", hide_default_value = true)]
-    node: String,
-    /// Replace the volume's existing contents, which are deleted
-    #[arg(long)]
-    replace: bool,
+    #[command(flatten)]
+    destination: RestoreDestinationArgs,
     /// Volume name
     volume: String,
     /// Backup file written by `shoal volume backup`
     #[arg(value_hint = ValueHint::FilePath)]
     file: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RestoreDestinationArgs {
+    /// Node to create the volume on, if it does not exist yet or its node is lost
+    #[arg(long, default_value = "", hide_default_value = true)]
+    node: String,
+    /// Replace the volume's existing contents, which are deleted
+    #[arg(long)]
+    replace: bool,
 }
 
 pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Result<Exit> {
@@ -120,7 +129,7 @@ where
 }
 
 /// Creates a spinner with a byte count. It is drawn only on a terminal.
-fn new_spinner() -> ProgressBar {
+pub(crate) fn new_spinner() -> ProgressBar {
     let style = ProgressStyle::with_template("{binary_bytes} {binary_bytes_per_sec}");
     ProgressBar::new_spinner().with_style(style.expect("progress template is valid"))
 }
@@ -133,27 +142,74 @@ pub(super) async fn restore(session: &Session, args: RestoreArgs) -> anyhow::Res
         let message = format!("{} is not a valid backup: {error}", args.file.display());
         return Err(usage_error(message));
     }
-    let length = file.stream_position().with_context(read_error)?;
     file.rewind().with_context(read_error)?;
-    let mut cluster = session.cluster().await?;
-    let request = RestoreVolumeStart {
-        name: args.volume.clone(),
-        node: args.node,
-        replace: args.replace,
-        ..RestoreVolumeStart::default()
-    };
-    let progress = new_spinner();
-    let upload = cluster.restore_volume(request, read_chunks(file, progress.clone()));
-    let done = tokio::select! {
-        done = upload => done?,
-        _ = tokio::signal::ctrl_c() => {
-            let message = interrupted_message(&args.volume, progress.position() < length);
-            return Err(ExitError::with(Exit::Interrupted, message));
-        }
-    };
-    warn(&done.warnings);
-    print_line(&args.volume);
+    let chunks = read_chunks(file).map(|chunk| chunk.with_context(read_error));
+    args.destination.restore(session, &args.volume, chunks).await?;
     Ok(Exit::Success)
+}
+
+impl RestoreDestinationArgs {
+    /// Streams an archive into the volume, and prints the volume's name.
+    pub(crate) async fn restore(
+        self,
+        session: &Session,
+        volume: &str,
+        mut chunks: impl Stream<Item = anyhow::Result<Vec<u8>>> + Unpin,
+    ) -> anyhow::Result<()> {
+        let request = RestoreVolumeStart {
+            name: volume.to_owned(),
+            node: self.node,
+            replace: self.replace,
+            ..RestoreVolumeStart::default()
+        };
+        let unchanged = |error: anyhow::Error| anyhow::anyhow!("{error:#}; the volume is unchanged");
+        let is_incomplete = Cell::new(true);
+        let restoring = async {
+            // A wrong key fails here, before the node prepares anything.
+            let first = chunks.try_next().await.map_err(unchanged)?;
+            let mut cluster = session.cluster().await?;
+            let (sender, receiver) = mpsc::channel(4);
+            let mut upload = std::pin::pin!(cluster.restore_volume(request, ReceiverStream::new(receiver)));
+            let forwarded = tokio::select! {
+                done = &mut upload => return done,
+                forwarded = forward(first, chunks, sender, &is_incomplete) => forwarded,
+            };
+            // After a read error, this waits for the node to discard the partial archive.
+            let done = upload.await;
+            forwarded.map_err(unchanged).and(done)
+        };
+        let done = tokio::select! {
+            biased;
+            _ = tokio::signal::ctrl_c() => {
+                return Err(ExitError::with(Exit::Interrupted, interrupted_message(volume, is_incomplete.get())));
+            }
+            done = restoring => done?,
+        };
+        warn(&done.warnings);
+        print_line(volume);
+        Ok(())
+    }
+}
+
+/// Sends `next` and the `rest`. The last chunk is held back until the stream has ended without an error, because a
+/// node applies any archive that ends with its checksum.
+async fn forward(
+    mut next: Option<Vec<u8>>,
+    mut rest: impl Stream<Item = anyhow::Result<Vec<u8>>> + Unpin,
+    sender: mpsc::Sender<Vec<u8>>,
+    is_incomplete: &Cell<bool>,
+) -> anyhow::Result<()> {
+    let progress = new_spinner();
+    while let Some(chunk) = next {
+        next = rest.try_next().await?;
+        is_incomplete.set(next.is_some());
+        progress.inc(chunk.len() as u64);
+        if sender.send(chunk).await.is_err() {
+            // The call has ended, and returns the reason.
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the message for an interrupted restore. Only a complete upload replaces the volume, so the volume
@@ -180,19 +236,12 @@ fn verify_checksum(file: &mut File) -> std::io::Result<Result<(), TrailerError>>
     }
 }
 
-/// Streams the file in chunks. A read error ends the stream early, and the receiver then rejects the
-/// truncated backup.
-fn read_chunks(file: File, progress: ProgressBar) -> impl Stream<Item = Vec<u8>> + Send + 'static {
-    futures::stream::unfold((file, progress), async |(mut file, progress)| {
-        let mut chunk = vec![0; CHUNK_BYTES_MAX];
-        let bytes = file.read(&mut chunk).unwrap_or_else(|error| {
-            warn(&[format!("failed to read the whole backup file: {error}")]);
-            0
-        });
-        chunk.truncate(bytes);
-        progress.inc(bytes as u64);
-        (bytes > 0).then_some((chunk, (file, progress)))
-    })
+fn read_chunks(mut file: File) -> impl Stream<Item = std::io::Result<Vec<u8>>> + Unpin {
+    futures::stream::iter(std::iter::from_fn(move || {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES_MAX);
+        let read = (&mut file).take(CHUNK_BYTES_MAX as u64).read_to_end(&mut chunk);
+        read.map(|bytes| (bytes > 0).then_some(chunk)).transpose()
+    }))
 }
 
 #[cfg(test)]
@@ -200,7 +249,7 @@ mod tests {
     use futures::stream::iter;
     use shoal_proto::backup::Checksum;
 
-    use super::{OutputFile, interrupted_message, new_spinner, read_chunks, verify_checksum, write_verified};
+    use super::{Cell, OutputFile, forward, interrupted_message, mpsc, verify_checksum, write_verified};
 
     fn chunks(bytes: &[u8]) -> Vec<anyhow::Result<Vec<u8>>> {
         bytes.chunks(10).map(|chunk| Ok(chunk.to_vec())).collect()
@@ -274,21 +323,20 @@ mod tests {
 
     #[tokio::test]
     async fn interrupted_restore_reports_no_change_only_if_bytes_are_unsent() {
-        use futures::StreamExt as _;
-        let mut file = tempfile::tempfile().unwrap();
-        // The file is read in two chunks of at most 64 KiB, so bytes are unsent only after the first.
-        std::io::Write::write_all(&mut file, &[1; 100_000]).unwrap();
-        std::io::Seek::rewind(&mut file).unwrap();
-        let progress = new_spinner();
-        let mut chunks = std::pin::pin!(read_chunks(file, progress.clone()));
-        let mut messages = Vec::new();
-        while chunks.next().await.is_some() {
-            messages.push(interrupted_message("db", progress.position() < 100_000));
+        for (end, sent, message) in [
+            (None, 2, "or fully restored"),
+            (
+                Some(Err(anyhow::anyhow!("damaged"))),
+                1,
+                "the volume is unchanged",
+            ),
+        ] {
+            let (sender, receiver) = mpsc::channel(4);
+            let is_incomplete = Cell::new(true);
+            let rest = iter(chunks(b"last").into_iter().chain(end));
+            forward(Some(vec![1]), rest, sender, &is_incomplete).await.ok();
+            assert_eq!(receiver.len(), sent);
+            assert!(interrupted_message("db", is_incomplete.get()).contains(message));
         }
-        assert_eq!(messages[0], "interrupted; the volume is unchanged");
-        assert!(
-            messages[1].contains("or fully restored") && messages.len() == 2,
-            "{messages:?}"
-        );
     }
 }

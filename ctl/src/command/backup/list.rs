@@ -1,0 +1,85 @@
+//! `shoal backup ls`.
+
+use anyhow::ensure;
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+use serde_json::json;
+use shoal_remote::layout::BackupKind;
+
+use super::catalog::{BackupCatalog, CatalogArgs, ListedBackup};
+use super::volume_cell;
+use crate::command::warn;
+use crate::exit::Exit;
+use crate::inspect;
+use crate::render::output::{ListItem, PrintArgs, print_list};
+use crate::render::table::{natural_cmp, or_dash, time_ago};
+use crate::session::Session;
+use crate::values::format_bytes;
+
+/// Arguments of `backup ls`.
+#[derive(Debug, Args)]
+pub struct BackupLsArgs {
+    /// List only the backups of this volume
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    volume: Option<String>,
+    /// List only the backups of the cluster's state
+    #[arg(long, conflicts_with = "volume")]
+    cluster: bool,
+    #[command(flatten)]
+    print: PrintArgs,
+    #[command(flatten)]
+    catalog: CatalogArgs,
+}
+
+pub(super) async fn run(session: &Session, args: &BackupLsArgs) -> anyhow::Result<Exit> {
+    let mut catalog = args.catalog.open(session).await?;
+    let (mut backups, errors) = catalog
+        .list(args.volume.as_deref().or(args.cluster.then_some("")))
+        .await?;
+    backups.sort_by(|a, b| natural_cmp(&a.name.volume, &b.name.volume));
+    let is_bucket = matches!(catalog, BackupCatalog::Bucket { .. });
+    let origin = if is_bucket { "CLUSTER" } else { "TARGET" };
+    let header = ["VOLUME", "ID", "CREATED", "SIZE", "TYPE", "NODE", origin];
+    print_list(&args.print, &header, backups.iter().map(list_item).collect())?;
+    if is_bucket && backups.is_empty() {
+        warn(&["no backup found: check that --bucket has the same prefix as the target had".to_owned()]);
+    }
+    ensure!(errors.is_empty(), "the list is incomplete: {}", errors.join("; "));
+    Ok(Exit::Success)
+}
+
+fn list_item(backup: &ListedBackup) -> ListItem {
+    let name = &backup.name;
+    let kind = match name.kind {
+        BackupKind::Cluster => "state",
+        BackupKind::Files => "files",
+        BackupKind::Output => "output",
+    };
+    ListItem {
+        id: name.id(),
+        cells: vec![
+            volume_cell(&name.volume),
+            name.id(),
+            time_ago(name.created_at),
+            format_bytes(backup.size_bytes),
+            kind.to_owned(),
+            or_dash(&name.node).to_owned(),
+            if backup.target.is_empty() {
+                name.cluster.to_string()
+            } else {
+                backup.target.clone()
+            },
+        ],
+        data: json!({
+            "ID": name.id(),
+            "Volume": name.volume,
+            "CreatedAt": inspect::time(name.created_at),
+            "Size": backup.size_bytes,
+            "Type": kind,
+            "Node": name.node,
+            "Target": backup.target,
+            "ClusterID": name.cluster.to_string(),
+            "Key": backup.key,
+        }),
+    }
+}

@@ -1,0 +1,198 @@
+//! `shoal backup run` and `shoal backup status`. Both read the results that the leader records, and no bucket.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use clap::Args;
+use serde_json::json;
+use shoal_proto::object::backup::BackupSuccess;
+use shoal_remote::layout::backup_id;
+
+use super::{VolumeOrClusterArgs, describe, volume_cell};
+use crate::client::ClusterClient;
+use crate::client::backup_target::{BackupSeriesRow, BackupStarted};
+use crate::command::timeout::with_timeout;
+use crate::command::warn;
+use crate::exit::{Exit, ExitError};
+use crate::render::output::{ListItem, PrintArgs, print_line, print_list};
+use crate::render::table::{format_age, or_dash, time_ago};
+use crate::render::{escape, text_or_empty};
+use crate::session::Session;
+use crate::values::{format_bytes, parse_duration_ms};
+use crate::{clock, inspect};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+/// Arguments of `backup run`.
+#[derive(Debug, Args)]
+pub struct BackupRunArgs {
+    #[command(flatten)]
+    subject: VolumeOrClusterArgs,
+    /// Target to write to; defaults to the volume's target, or the only one
+    #[arg(long, value_name = "TARGET")]
+    to: Option<String>,
+    /// Exit immediately instead of waiting for the result
+    #[arg(short, long)]
+    detach: bool,
+    /// Maximum time to wait; exits with code 4 on timeout
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms, conflicts_with = "detach")]
+    timeout: Option<u64>,
+}
+
+pub(super) async fn run(session: &Session, args: BackupRunArgs) -> anyhow::Result<Exit> {
+    let volume = args.subject.volume();
+    let mut cluster = session.cluster().await?;
+    let started = cluster.start_backup(volume, args.to.unwrap_or_default()).await?;
+    if args.detach {
+        anstream::eprintln!(
+            "started a backup of {}; see `shoal backup status`",
+            describe(volume)
+        );
+        return Ok(Exit::Success);
+    }
+    let success = tokio::select! {
+        success = with_timeout(args.timeout, wait_for_run(&mut cluster, volume, &started)) => success?,
+        _ = tokio::signal::ctrl_c() => {
+            let message = "interrupted; the backup continues: see `shoal backup status`";
+            return Err(ExitError::with(Exit::Interrupted, message));
+        }
+    };
+    warn(prune_warning(volume, &success).as_slice());
+    print_line(backup_id(success.started_at));
+    anstream::eprintln!(
+        "backed up {} to {}: {} in {}",
+        describe(volume),
+        escape::line(&success.target),
+        format_bytes(success.size_bytes),
+        format_age(success.ended_at.ms_since(success.started_at))
+    );
+    Ok(Exit::Success)
+}
+
+/// Waits until the run has ended, and prints each of its steps.
+async fn wait_for_run(
+    cluster: &mut ClusterClient,
+    volume: &str,
+    started: &BackupStarted,
+) -> anyhow::Result<BackupSuccess> {
+    // A volume has one series, and the cluster's state one for each target.
+    let is_series =
+        |row: &BackupSeriesRow| row.volume == volume && (!volume.is_empty() || row.target == started.target);
+    let cancelled = || {
+        format!(
+            "the backup of {} ended without a result: see `shoal backup status`",
+            describe(volume)
+        )
+    };
+    let mut printed = String::new();
+    loop {
+        let row = cluster
+            .backup_series()
+            .await?
+            .into_iter()
+            .find(is_series)
+            .with_context(cancelled)?;
+        if let Some(success) = row.last_success.filter(|success| success.run >= started.run) {
+            return Ok(success);
+        }
+        if let Some(failure) = row.last_failure.filter(|failure| failure.run >= started.run) {
+            let message = format!(
+                "the backup of {} failed: {}\n{}",
+                describe(volume),
+                failure.error,
+                failure.output
+            );
+            return Err(ExitError::with(Exit::RolloutFailed, message.trim_end()));
+        }
+        let Some(step) = row.step else { bail!(cancelled()) };
+        if printed != step {
+            anstream::eprintln!("{}", escape::line(&step));
+            printed = step;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn prune_warning(volume: &str, success: &BackupSuccess) -> Option<String> {
+    let error = success.prune_error.as_ref()?;
+    Some(format!(
+        "old backups of {} were not deleted: {error}",
+        describe(volume)
+    ))
+}
+
+pub(super) async fn status(session: &Session, print: &PrintArgs) -> anyhow::Result<Exit> {
+    let rows = session.cluster().await?.backup_series().await?;
+    let header = [
+        "VOLUME",
+        "TARGET",
+        "METHOD",
+        "SCHEDULE",
+        "LAST BACKUP",
+        "NEXT",
+        "STATUS",
+    ];
+    print_list(print, &header, rows.iter().map(list_item).collect())?;
+    for row in rows {
+        let succeeded_run = row.last_success.as_ref().map(|success| success.run);
+        if let Some(failure) = row
+            .last_failure
+            .filter(|failure| Some(failure.run) > succeeded_run && !failure.output.is_empty())
+        {
+            warn(&[format!(
+                "the backup command of {} printed: {}",
+                describe(&row.volume),
+                failure.output
+            )]);
+        }
+        warn(
+            row.last_success
+                .and_then(|success| prune_warning(&row.volume, &success))
+                .as_slice(),
+        );
+    }
+    Ok(Exit::Success)
+}
+
+fn list_item(row: &BackupSeriesRow) -> ListItem {
+    let (schedule, success) = (row.schedule.as_ref(), row.last_success.as_ref());
+    let next = row
+        .next_at
+        .map(|at| format!("in {}", format_age(at.ms_since(clock::now()))));
+    ListItem {
+        id: volume_cell(&row.volume),
+        cells: vec![
+            volume_cell(&row.volume),
+            row.target.clone(),
+            row.method.clone(),
+            or_dash(&text_or_empty(schedule)).to_owned(),
+            success.map_or_else(|| "never".to_owned(), |success| time_ago(success.started_at)),
+            or_dash(&text_or_empty(row.step.clone().or(next))).to_owned(),
+            row.health.to_string(),
+        ],
+        data: json!({
+            "Volume": row.volume,
+            "Target": row.target,
+            "Service": row.service,
+            "Method": row.method,
+            "Schedule": schedule.map(|schedule| &schedule.cron),
+            "TimeZone": schedule.map(|schedule| &schedule.time_zone),
+            "Keep": row.keep,
+            "NextAt": row.next_at.map(inspect::time),
+            "Step": row.step,
+            "LastSuccess": success.map(|success| json!({
+                "ID": backup_id(success.started_at),
+                "CreatedAt": inspect::time(success.started_at),
+                "Size": success.size_bytes,
+                "PruneError": success.prune_error,
+            })),
+            "LastFailure": row.last_failure.as_ref().map(|failure| json!({
+                "EndedAt": inspect::time(failure.ended_at),
+                "Error": failure.error,
+                "Output": failure.output,
+            })),
+            "Health": row.health.state.as_str(),
+            "Reason": row.health.reason,
+        }),
+    }
+}
