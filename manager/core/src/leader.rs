@@ -248,9 +248,22 @@ impl Leader {
             self.dirty_networks.extend(old.or(new).map(|network| network.id));
         }
         self.mark_volume_changes(state, &older);
+        self.mark_backup_holds(state, &older);
         self.nodes.refresh(state, &std::mem::take(&mut self.stale_nodes));
         if !self.dirty_services.is_empty() {
             self.dirty_services.extend(&self.dependent_services);
+        }
+    }
+
+    /// Marks the tasks that a backup's new hold stops, and retries the pending tasks when a hold changes.
+    fn mark_backup_holds(&mut self, state: &State, older: &State) {
+        for (old, new) in state.backup_series_since(older) {
+            let [before, after] = [old, new].map(|series| series?.held_node());
+            if before != after {
+                self.retry_all = true;
+                let tasks = after.into_iter().flat_map(|node| state.tasks_on_node(node));
+                self.dirty_services.extend(tasks.map(|task| task.plan.service));
+            }
         }
     }
 

@@ -62,6 +62,7 @@ use shoal_proto::time::Timestamp;
 pub use apply::Applied;
 use audit::AuditLog;
 pub use audit::StoredAuditRecord;
+pub use backup::BackupPolicy;
 pub use batch::EventBatch;
 use blob::Blob;
 pub use change::{Change, FORMAT, Guard, Proposal, Transaction};

@@ -7,6 +7,7 @@ use shoal_core::scheduler::node_view::NodeView;
 use shoal_core::state::State;
 use shoal_core::status::{ManagerReport, Quorum, ServiceStatus, StatusEvaluator};
 use shoal_daemon::exposition::Exposition;
+use shoal_proto::object::backup::BackupSuccess;
 use shoal_proto::object::health::HealthState;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::update::{RolloutDirection, RolloutState};
@@ -85,7 +86,40 @@ pub(crate) fn render(
         write_health_states(&mut page, &[("stack", &stack.name)], status.stack(stack).state);
     }
     write_certificates(&mut page, state);
+    write_backups(&mut page, state, status);
     page.into_text()
+}
+
+/// Writes the results of the backups to buckets.
+fn write_backups(page: &mut Exposition, state: &State, status: &StatusEvaluator<'_>) {
+    let gauges: [MetricFamily<BackupSuccess, u64>; 2] = [
+        (
+            "shoal_backup_last_success_timestamp_seconds",
+            "Time at which the last successful backup ended; 0 if there was none.",
+            |last| last.ended_at.as_ms() / 1_000,
+        ),
+        (
+            "shoal_backup_size_bytes",
+            "Size of the last successful backup in the bucket.",
+            |last| last.size_bytes,
+        ),
+    ];
+    for (family, help, gauge) in gauges {
+        page.family(family, help);
+        for series in state.all_backup_series() {
+            page.sample(
+                &[("name", &series.name)],
+                series.last_success.as_ref().map_or(0, gauge),
+            );
+        }
+    }
+    page.family(
+        "shoal_backup_health",
+        "1 for the current health state of a series of backups.",
+    );
+    for series in state.all_backup_series() {
+        write_health_states(page, &[("name", &series.name)], status.backup(series).state);
+    }
 }
 
 /// Writes the expiry of the certificates that routes use.

@@ -1,5 +1,5 @@
-//! Notices: events that are not in the Raft log, namely elections, quorum loss and health changes of services and routes.
-//! Each manager observes them independently and keeps the newest in memory for `shoal events`.
+//! Notices: events that are not in the Raft log, namely elections, quorum loss and health changes of services,
+//! routes and backups. Each manager observes them independently and keeps the newest in memory for `shoal events`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -132,6 +132,7 @@ fn has_notices(state: &State, kind: &str, name: &str) -> bool {
     match kind {
         "service" => state.service_named(name).is_some(),
         "route" => state.services_of_host(name).next().is_some(),
+        "backup" => state.backup_series(name).is_some(),
         _ => false,
     }
 }
@@ -172,7 +173,7 @@ impl LastObservation {
         }
     }
 
-    /// Adds a notice for each service or route whose health has changed or that has recovered. The leader also logs
+    /// Adds a notice for each service, route or backup whose health has changed or that has recovered. The leader also logs
     /// new problems of any kind of object.
     fn record_problems(&mut self, api: &Api, view: &ReadView, problems: Vec<Problem>) {
         let mut previous = std::mem::take(&mut self.problems);

@@ -1,8 +1,10 @@
 //! Hides confidential values from operators with the viewer role, and from those with the deployer role
 //! outside their own stacks.
 //!
-//! The hidden values are those of environment variables and of the options of log and volume drivers, and the content
-//! of configs. Digests of content and of templates are masked too, because they would let a reader test guesses of a
+//! The hidden values are those of environment variables and of the options of log and volume drivers, the commands of
+//! backups, and the content of configs.
+//!
+//! Digests of content and of templates are masked too, because they would let a reader test guesses of a
 //! password offline. Equal digests stay equal.
 
 use std::collections::BTreeMap;
@@ -16,7 +18,8 @@ use shoal_proto::digest::Digest;
 use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::object::content::Content;
 use shoal_proto::object::operator::Operator;
-use shoal_proto::object::service::{Revision, TaskTemplate};
+use shoal_proto::object::service::{Revision, Service, TaskTemplate};
+use shoal_proto::object::stack::Stack;
 use shoal_proto::spec::container::MountKind;
 use shoal_proto::wire;
 use tonic::{Request, Status};
@@ -72,6 +75,39 @@ impl Redactor {
             template: Arc::new(without_values(state, &owner, &revision.template)),
             ..Revision::clone(revision)
         })
+    }
+
+    pub(crate) fn service(&self, state: &State, service: &Service) -> wire::Service {
+        let mut message = wire::Service::from(service);
+        let settings = message.settings.iter_mut().chain(&mut message.previous_settings);
+        self.settings(state, &ObjectKey::Service(service.id), settings);
+        message
+    }
+
+    pub(crate) fn stack(&self, state: &State, stack: &Stack) -> wire::Stack {
+        let mut message = wire::Stack::from(stack);
+        let settings = message
+            .revisions
+            .iter_mut()
+            .flat_map(|revision| revision.settings.values_mut());
+        self.settings(state, &ObjectKey::Stack(stack.id), settings);
+        message
+    }
+
+    /// Hides the commands of backups, which often contain a database's password.
+    pub(crate) fn settings<'a>(
+        &self,
+        state: &State,
+        owner: &ObjectKey,
+        settings: impl Iterator<Item = &'a mut wire::ServiceSettings>,
+    ) {
+        for backup in settings.flat_map(|settings| &mut settings.backups) {
+            if let Some(wire::volume_backup::Method::Command(command)) = &mut backup.method
+                && self.hides(state, owner)
+            {
+                command.values = vec![HIDDEN.to_owned()];
+            }
+        }
     }
 
     /// Converts a secret or a config.
@@ -163,4 +199,35 @@ fn hide_values(options: &mut BTreeMap<String, String>) {
 fn mask(state: &State, digest: Digest) -> Digest {
     let key = state.cluster().map_or("", |cluster| &cluster.ca.key_pem);
     Digest::of(&[key.as_bytes(), digest.as_bytes()].concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_core::ids::IdSource;
+    use shoal_proto::object::operator::{OperatorRole, Rights};
+    use shoal_proto::time::Timestamp;
+
+    use super::*;
+
+    #[test]
+    fn viewer_does_not_see_the_command_of_a_backup() {
+        let mut ids = IdSource::from_seed(1);
+        let viewer = Operator::new(
+            ids.operator(Timestamp::ZERO),
+            Rights::for_role(OperatorRole::Viewer),
+        );
+        let owner = ObjectKey::Service(ids.service(Timestamp::ZERO));
+        for (restricted, is_visible) in [(None, true), (Some(Arc::new(viewer)), false)] {
+            let command = wire::StringList {
+                values: vec!["hunter2".to_owned()],
+            };
+            let mut settings = [wire::ServiceSettings::default()];
+            settings[0].backups.push(wire::VolumeBackup {
+                method: Some(wire::volume_backup::Method::Command(command)),
+                ..Default::default()
+            });
+            Redactor { restricted }.settings(&State::default(), &owner, settings.iter_mut());
+            assert_eq!(format!("{settings:?}").contains("hunter2"), is_visible);
+        }
+    }
 }

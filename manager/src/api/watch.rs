@@ -302,14 +302,14 @@ impl Watcher {
         Some(match object {
             Object::Cluster(cluster) => What::Cluster(self.redactor.cluster_spec(&cluster.spec)),
             Object::Node(node) => What::Node(node.as_ref().into()),
-            Object::Service(service) => What::Service(service.as_ref().into()),
+            Object::Service(service) => What::Service(self.redactor.service(state, service)),
             Object::Revision(revision) => What::Revision(self.redactor.revision(state, revision)),
             Object::Task(task) => What::Task(task_row(state, task, &progress(&self.api, [task.id]))),
             Object::Network(network) => What::Network(network.as_ref().into()),
             Object::Secret(secret) => What::Secret(self.redactor.content(state, secret)),
             Object::Config(config) => What::Config(self.redactor.content(state, config)),
             Object::Volume(volume) => What::Volume(volume.as_ref().into()),
-            Object::Stack(stack) => What::Stack(stack.as_ref().into()),
+            Object::Stack(stack) => What::Stack(self.redactor.stack(state, stack)),
             Object::Slot(_)
             | Object::Registry(_)
             | Object::Operator(_)

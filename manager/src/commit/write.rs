@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use shoal_core::ops::{PlanContext, route};
+use shoal_core::ops::{PlanContext, backup, route};
 use shoal_core::state::{Conflict, ObjectKey, Proposal, State, Transaction, TransactionResult, WriteResult};
 use shoal_identity::Caller;
 use shoal_proto::id::RequestId;
@@ -125,6 +125,7 @@ impl Store {
             });
             let planned = planned.and_then(|mut transaction| {
                 route::admit(&state, &mut transaction).map_err(error::from_rejection)?;
+                backup::request::admit(&state, &mut transaction).map_err(error::from_rejection)?;
                 Ok(transaction)
             });
             let has_changes = planned.as_ref().is_ok_and(|transaction| !transaction.is_empty());

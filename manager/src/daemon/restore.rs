@@ -8,6 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail};
 use shoal_core::ids::IdSource;
+use shoal_core::ops::backup::run::forget_runs;
 use shoal_core::ops::housekeeping::demoted;
 use shoal_core::state::{Change, LEVEL, Proposal, State, Transaction};
 use shoal_daemon::command::{RestoreCommand, RestoreOutcome};
@@ -129,6 +130,7 @@ fn prepare(
 
     // Apply the restore entry.
     let mut transaction = replace_managers(&state, node, now);
+    forget_runs(&state, &mut transaction);
     transaction.put(restored_cluster(&state, &backup, backup_at, now));
     let cause = new_cause(Actor::Leader, "restore");
     let applied = state.apply(state.index() + 1, &Proposal::new(now, cause, vec![transaction]));

@@ -74,9 +74,11 @@ pub enum GrantKind {
     Option,
     /// A hostname in a route.
     Host,
+    /// A backup target.
+    BackupTarget,
 }
 
-const KINDS: [(GrantKind, &str); 14] = [
+const KINDS: [(GrantKind, &str); 15] = [
     (GrantKind::Network, "network"),
     (GrantKind::Secret, "secret"),
     (GrantKind::Config, "config"),
@@ -91,6 +93,7 @@ const KINDS: [(GrantKind, &str); 14] = [
     (GrantKind::Capability, "capability"),
     (GrantKind::Option, "option"),
     (GrantKind::Host, "host"),
+    (GrantKind::BackupTarget, "backup-target"),
 ];
 
 /// Text that is not a valid grant.

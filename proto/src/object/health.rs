@@ -110,7 +110,7 @@ impl ServiceHealth {
 /// An object that needs attention.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    /// `cluster`, `manager`, `node`, `service` or `route`.
+    /// `cluster`, `manager`, `node`, `service`, `route` or `backup`.
     pub kind: String,
     /// The object's name.
     pub name: String,

@@ -6,6 +6,8 @@ use crate::spec::schedule::Schedule;
 
 pub const DEFAULT_KEEP: u32 = 14;
 pub const DEFAULT_TIMEOUT_MS: u64 = 3_600_000;
+pub const KEEP_MAX: u32 = 10_000;
+pub const RECIPIENTS_MAX: usize = 16;
 
 /// The backups of a volume. They are a setting of one service that mounts it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,3 +62,12 @@ pub struct BackupTargetSpec {
     pub cluster_schedule: Option<Schedule>,
     pub cluster_keep: u32,
 }
+
+/// A backup setting that cannot work.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("cannot back up volume {volume}: {problem}")]
+pub struct BackupSpecError {
+    pub volume: String,
+    pub problem: String,
+}
+

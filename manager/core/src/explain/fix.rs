@@ -137,7 +137,8 @@ impl<'a> FixCandidate<'a> {
             Obstacle::NoAgent
             | Obstacle::AgentTooOld { .. }
             | Obstacle::VolumeElsewhere { .. }
-            | Obstacle::VolumeMoving(_) => None,
+            | Obstacle::VolumeMoving(_)
+            | Obstacle::VolumeBackup(_) => None,
             Obstacle::Paused => {
                 self.node.activate = true;
                 Some(weight::ACTIVATE)

@@ -4,6 +4,7 @@
 use shoal_proto::id::NodeId;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::task::Task;
+use shoal_proto::spec::backup::BackupMethod;
 
 use super::remedy::SuggestedChange;
 use super::{ExplainContext, Explanation, Fix};
@@ -129,11 +130,16 @@ fn lost_volume_fixes(
 ) -> Vec<Fix> {
     let (target, unpin_commands) = suggest_destination(ctx.state, data_node, &[service]);
     let (node, volumes) = (ctx.node_name(data_node), text::volumes(names));
-    let restore_commands = names
+    let backups: Vec<_> = names
         .iter()
-        .map(|name| format!("shoal volume restore --node {target} {name} FILE"));
-    let mut restore =
-        format!("restore {volumes} from a backup, or from an old copy if `shoal volume ls` shows one");
+        .filter_map(|name| BucketBackup::find(ctx, name))
+        .collect();
+    let mut restore = if backups.is_empty() {
+        format!("restore {volumes} from a backup, or from an old copy if `shoal volume ls` shows one")
+    } else {
+        let sources: Vec<_> = backups.iter().map(|backup| backup.description.clone()).collect();
+        format!("restore {}", sources.join(", and "))
+    };
     let mut discard = format!(
         "discard {volumes} and start {} with an empty volume on another node",
         service.name
@@ -150,8 +156,75 @@ fn lost_volume_fixes(
         let argument = text::node_for_command(ctx.state, data_node);
         discard_commands.insert(0, format!("shoal node rm --force {argument}"));
     }
+    let dumps: Vec<&str> = backups
+        .iter()
+        .filter(|backup| backup.is_output)
+        .map(|backup| backup.volume)
+        .collect();
+    let mut commands: Vec<String> = names
+        .iter()
+        .map(|name| match backups.iter().find(|backup| backup.volume == name) {
+            Some(backup) if backup.is_output => {
+                format!("shoal backup download {name} --identity backup.key -o {name}.dump")
+            }
+            Some(_) => format!("shoal backup restore {name} --node {target} --identity backup.key"),
+            None => format!("shoal volume restore --node {target} {name} FILE"),
+        })
+        .collect();
+    if !dumps.is_empty() {
+        restore += &format!(
+            ": start {} with an empty volume, and load the dump with a LOAD_COMMAND such as psql",
+            service.name
+        );
+        commands.extend_from_slice(&discard_commands);
+    }
+    commands.extend_from_slice(&unpin_commands);
+    for name in dumps {
+        let owner = ctx
+            .state
+            .service_backing_up(name)
+            .map_or(&service.name, |owner| &owner.name);
+        commands.push(format!("shoal exec -i {owner} LOAD_COMMAND < {name}.dump"));
+        commands.push(format!("shoal backup run {name}"));
+    }
     vec![
-        volume_fix(restore, restore_commands.chain(unpin_commands.clone()).collect()),
+        volume_fix(restore, commands),
         volume_fix(discard, [discard_commands, unpin_commands].concat()),
     ]
+}
+
+/// The latest backup of a volume in a bucket.
+struct BucketBackup<'a> {
+    volume: &'a str,
+    is_output: bool,
+    description: String,
+}
+
+impl<'a> BucketBackup<'a> {
+    fn find(ctx: &ExplainContext<'_>, volume: &'a str) -> Option<Self> {
+        let series = ctx.state.backup_series(volume)?;
+        let restore = ctx.state.cluster().and_then(|cluster| cluster.restore);
+        let (is_output, source) = match &series.last_success {
+            Some(last) if restore.is_none_or(|restore| restore.restored_at < last.ended_at) => {
+                let age = text::since(ctx.now, last.ended_at);
+                (
+                    last.is_output,
+                    format!("its backup of {age} ago in target {}", last.target),
+                )
+            }
+            // The bucket may have backups that are newer than a restored state.
+            _ => {
+                let policy = restore.and(ctx.state.backup_policy(&series.subject))?;
+                (
+                    matches!(policy.method, Some(BackupMethod::Command(_))),
+                    format!("the latest backup in `shoal backup ls {volume}`"),
+                )
+            }
+        };
+        Some(Self {
+            volume,
+            is_output,
+            description: format!("volume {volume} from {source}"),
+        })
+    }
 }

@@ -15,6 +15,7 @@
 //! covers every method that writes, and denies the kinds of change that it does not know. A stack's automatic rollback
 //! goes through the same function (see `rollback`). It and exec both judge a spec with [`Permissions::check_service`].
 
+mod backup;
 mod dns;
 mod docker_socket;
 pub mod facts;
@@ -34,7 +35,7 @@ use self::facts::NodeFacts;
 pub use self::grants::name_pattern;
 pub(super) use self::rollback::check_leaders_rollback;
 use super::required_grant::RequiredGrant;
-use crate::state::{Change, Object, ObjectKey, State, Transaction};
+use crate::state::{Change, Object, ObjectKey, State, Transaction, used_by};
 
 /// Length of the part of the image id that `stack deploy --ship` appends to a tag.
 const SHIPPED_ID_CHARS: usize = 12;
@@ -110,6 +111,7 @@ impl<'a> Permissions<'a> {
     /// access that the operator lacks.
     pub fn check_managed(&self, key: &ObjectKey) -> Permitted {
         let object = self.object(key).ok_or_else(|| admin_only(key.to_string()))?;
+        self.check_not_credentials(key)?;
         let description = describe(&object);
         self.check_owner(&description, self.owner_of(&object).as_deref())?;
         self.check_grants(
@@ -142,6 +144,7 @@ impl<'a> Permissions<'a> {
         }
         for revision in revisions {
             if let Object::Revision(revision) = revision {
+                used_by(&revision.template).try_for_each(|key| self.check_not_credentials(&key))?;
                 required.extend(self.grants_for_template(service, &revision.template));
             }
         }
@@ -153,6 +156,7 @@ impl<'a> Permissions<'a> {
     /// Fails like [`Self::check_service`], and for a privileged command without a grant.
     pub fn check_exec(&self, service: &Service, template: &TaskTemplate, is_privileged: bool) -> Permitted {
         self.check_service(service)?;
+        used_by(template).try_for_each(|key| self.check_not_credentials(&key))?;
         let mut required = self.grants_for_template(service, template);
         required.extend(
             is_privileged.then(|| RequiredGrant::new("--privileged", GrantKind::Option, "privileged")),
@@ -287,6 +291,7 @@ impl<'a> Permissions<'a> {
             Object::Secret(secret) => required.extend(self.grant_for_stack_label(&secret.labels)),
             Object::Config(config) => required.extend(self.grant_for_stack_label(&config.labels)),
             Object::Stack(_) => {}
+            Object::BackupSeries(series) => return self.check_series(series),
             // A change of routes rewrites this object as it is.
             Object::Ingress(ingress) if *ingress == self.state.ingress().cloned().unwrap_or_default() => {
                 return Ok(());
@@ -295,7 +300,6 @@ impl<'a> Permissions<'a> {
             | Object::Ingress(_)
             | Object::Certificate(_)
             | Object::BackupTarget(_)
-            | Object::BackupSeries(_)
             | Object::Notifier(_)
             | Object::Outbox(_)
             | Object::Node(_)

@@ -28,7 +28,7 @@ use super::slot::{SlotTasks, unfinished_predecessor};
 use super::surge;
 use super::update::{self, RolloutPlan};
 use crate::draft::{Draft, EvictionBudget, NewTask};
-use crate::scheduler::volumes::{moving_volume, node_bound};
+use crate::scheduler::volumes::{held_volume, moving_volume, node_bound};
 use crate::state::State;
 use crate::state::predicates::is_unfinished;
 
@@ -93,7 +93,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             self.draft
                 .stop(extra.id, DesiredState::Shutdown, Reason::Superseded(kept));
         }
-        if self.stop_for_volume_move(slot_tasks) {
+        if self.stop_for_volume_copy(slot_tasks) {
             return;
         }
         match (slot_tasks.main, slot_tasks.next) {
@@ -117,16 +117,20 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             && !scope.is_up_to_date(next)
     }
 
-    /// Stops the slot's tasks that mount a volume that is being moved, and returns whether there were any.
-    /// Their replacement stays pending until the move ends.
-    fn stop_for_volume_move(&mut self, slot_tasks: &SlotTasks<'a>) -> bool {
+    /// Stops the slot's tasks that mount a volume that a move or a backup holds, and returns whether there were any.
+    /// Their replacement stays pending until the copy ends.
+    fn stop_for_volume_copy(&mut self, slot_tasks: &SlotTasks<'a>) -> bool {
         let state = self.scope.state;
         let mut stopped_any = false;
         for task in slot_tasks.live().filter(|task| task.plan.node.is_some()) {
-            let template = state.template_of(task);
-            if let Some(volume) = template.and_then(|template| moving_volume(state, template, task.plan.node))
-            {
-                let reason = Reason::VolumeMoving(volume.to_owned());
+            let Some(template) = state.template_of(task) else {
+                continue;
+            };
+            let moving = moving_volume(state, template, task.plan.node)
+                .map(|name| Reason::VolumeMoving(name.to_owned()));
+            // A task that has ended is left to its restart policy.
+            let held = held_volume(state, template, task.plan.node).filter(|_| is_unfinished(task));
+            if let Some(reason) = moving.or_else(|| held.map(|name| Reason::VolumeBackup(name.to_owned()))) {
                 self.draft.stop(task.id, DesiredState::Shutdown, reason);
                 stopped_any = true;
             }

@@ -70,6 +70,7 @@ fn grouping_key(obstacle: &Obstacle) -> (u8, String) {
         Obstacle::Skew { value, .. } => (16, value.clone()),
         Obstacle::AgentTooOld { .. } => (17, String::new()),
         Obstacle::VolumeMoving(volume) => (18, volume.clone()),
+        Obstacle::VolumeBackup(volume) => (19, volume.clone()),
     }
 }
 

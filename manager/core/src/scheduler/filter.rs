@@ -63,6 +63,8 @@ pub enum VolumeBinding {
     Pinned(Vec<VolumeLocation>),
     /// No node is allowed while the named volume is being moved.
     Moving(String),
+    /// No node is allowed while a backup holds the named volume.
+    Held(String),
 }
 
 /// The location of a volume that a task needs.
@@ -417,6 +419,7 @@ fn volume_obstacle(binding: &VolumeBinding, node: NodeId) -> Option<Obstacle> {
     let volumes = match binding {
         VolumeBinding::Free => return None,
         VolumeBinding::Moving(volume) => return Some(Obstacle::VolumeMoving(volume.clone())),
+        VolumeBinding::Held(volume) => return Some(Obstacle::VolumeBackup(volume.clone())),
         VolumeBinding::Pinned(volumes) => volumes,
     };
     let missing = volumes.iter().find(|location| !location.nodes.contains(&node))?;

@@ -111,6 +111,14 @@ pub fn moving_volume<'t>(state: &State, template: &'t TaskTemplate, node: Option
     })
 }
 
+/// Returns a volume of the template that a backup holds on `node`, or on any node if `node` is `None`.
+pub fn held_volume<'t>(state: &State, template: &'t TaskTemplate, node: Option<NodeId>) -> Option<&'t str> {
+    node_bound(template).find(|name| {
+        let held = state.backup_series(name).and_then(|series| series.held_node());
+        held.is_some_and(|held| node.is_none_or(|node| node == held))
+    })
+}
+
 /// Returns the nodes to which a task's volumes restrict it.
 pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> VolumeBinding {
     if node_bound(template).next().is_none() {
@@ -123,6 +131,9 @@ pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Volum
     };
     if let Some(volume) = moving_volume(draft.state, template, volume_node) {
         return VolumeBinding::Moving(volume.to_owned());
+    }
+    if let Some(volume) = held_volume(draft.state, template, volume_node) {
+        return VolumeBinding::Held(volume.to_owned());
     }
     // A task of a global service is already tied to its node.
     if matches!(task.plan.slot, SlotKey::Node(_)) {

@@ -21,7 +21,8 @@ impl State {
     /// | Object | Referrers |
     /// | --- | --- |
     /// | secret, config, network | a service or non-terminal task with a revision in use that refers to it |
-    /// | secret | also a service with a route that it protects |
+    /// | secret | also a service with a route that it protects, or a backup target |
+    /// | backup target | a service that backs up a volume to it |
     /// | revision | a service that uses it or has it as previous revision, any task of it, or a stack's history |
     /// | node, slot | a non-terminal task |
     /// | service | any task |
@@ -38,7 +39,16 @@ impl State {
                 .uses
                 .get(key)
                 .find_map(|revision| self.revision_in_use(*revision))
-                .or_else(|| self.route_referrer(key)),
+                .or_else(|| self.route_referrer(key))
+                .or_else(|| {
+                    Some(ObjectKey::BackupTarget(
+                        self.backup_target_using(key)?.name.clone(),
+                    ))
+                }),
+            ObjectKey::BackupTarget(name) => self
+                .volume_backups()
+                .find(|(_, backup)| backup.target == *name)
+                .map(|(service, _)| ObjectKey::Service(service.id)),
             ObjectKey::Revision(id) => self.revision_referrer(*id),
             ObjectKey::Node(id) => first_non_terminal(self.tasks_on_node(*id)),
             ObjectKey::Service(id) => self
@@ -54,7 +64,6 @@ impl State {
             | ObjectKey::Operator(_)
             | ObjectKey::Ingress
             | ObjectKey::Certificate(_)
-            | ObjectKey::BackupTarget(_)
             | ObjectKey::BackupSeries(_)
             | ObjectKey::Notifier(_)
             | ObjectKey::Outbox => None,
@@ -145,6 +154,7 @@ fn service_uses(service: &Service, id: RevisionId) -> bool {
         .filter(|rollout| rollout.state != RolloutState::Completed);
     service.removed_at.is_none()
         && (service.revision == id
+            || service.task_revision() == id
             || service.good_revision == Some(id)
             || service
                 .release

@@ -1,4 +1,4 @@
-//! The health of the whole cluster: its quorum, managers, nodes, services and routes.
+//! The health of the whole cluster: its quorum, managers, nodes, services, routes and backups.
 
 use std::cmp::Reverse;
 
@@ -78,6 +78,8 @@ impl StatusEvaluator<'_> {
                 services.map(|service| entry("service", &service.name, self.service(service).health.health)),
             );
             entries.extend(self.hosts().map(|(host, health)| entry("route", host, health)));
+            let series = self.state.all_backup_series();
+            entries.extend(series.map(|series| entry("backup", &series.name, self.backup(series))));
         }
         entries.sort_by_key(|entry| Reverse(entry.health.state));
         let health = self.summarize(Quorum::from_reports(managers), &entries);

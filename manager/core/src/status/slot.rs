@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use shoal_proto::object::health::Health;
 use shoal_proto::object::health::HealthState::{Down, Healthy, Unknown, Updating};
-use shoal_proto::object::reason::Reason;
+use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::service::CrashStreak;
 use shoal_proto::object::task::{Task, TaskState};
 
@@ -62,13 +62,21 @@ impl StatusEvaluator<'_> {
         let explain = |reason: &Reason| text::reason(self.state, reason);
         let deadline_ms = scope.policy().progress_deadline_ms;
         let replaced_for = task.plan.replaces().map(|(_, reason)| reason);
-        // Waiting for a dependency that can still be met, or for a volume move, is normal. Any other pending
+        // The duration of a backup does not count against the deadline.
+        let waiting_since = match replaced_for {
+            Some(Reason::VolumeBackup(_)) => task.meta.updated_at,
+            _ => since,
+        };
+        // Waiting for a dependency that can still be met, a volume move or a backup is normal. Any other pending
         // reason means that the task is stuck.
         match (task.plan.pending.as_deref(), replaced_for) {
             (Some(reason @ Reason::WaitsFor { obstacle: None, .. }), _) => {
                 Updating.with_reason(explain(reason), since)
             }
             (_, Some(reason @ Reason::VolumeMoving(_))) => Updating.with_reason(explain(reason), since),
+            (Some(Reason::NoSuitableNode(obstacles)), _) if let Some(volume) = awaited_backup(obstacles) => {
+                Updating.with_reason(explain(&Reason::VolumeBackup(volume.clone())), since)
+            }
             (Some(reason), _) => Down.with_reason(explain(reason), since),
             // A task that exits 0 and restarts after a delay is a periodic job.
             (
@@ -86,7 +94,7 @@ impl StatusEvaluator<'_> {
                 )
             }
             (None, Some(reason)) if is_failure(reason) => Down.with_reason(explain(reason), since),
-            _ if deadline_ms > 0 && since + deadline_ms <= self.now => {
+            _ if deadline_ms > 0 && waiting_since + deadline_ms <= self.now => {
                 let reason = format!(
                     "a task has not started in {}; {}",
                     text::since(self.now, since),
@@ -106,7 +114,7 @@ impl StatusEvaluator<'_> {
         if active_tasks().next().is_none() {
             // A slot without an active task counts only if it has exhausted its restarts.
             let record = self.state.slot(last.plan.service, last.plan.slot)?;
-            return restart::is_exhausted(&scope.service.settings.restart, record).then(|| {
+            return restart::is_exhausted(&scope.service.settings.effective_restart(), record).then(|| {
                 self.unknown_task(last)
                     .unwrap_or_else(|| self.reported_health(scope, last))
             });
@@ -143,6 +151,14 @@ impl StatusEvaluator<'_> {
         let is_stable = task.status.state == TaskState::Running && task.status.since + STABLE_MS <= self.now;
         crash_loop::detect(record).filter(|_| record.revision == task.plan.revision && !is_stable)
     }
+}
+
+/// Returns the volume whose backup keeps a task pending.
+fn awaited_backup(obstacles: &[(Obstacle, u32)]) -> Option<&String> {
+    obstacles.iter().find_map(|(obstacle, _)| match obstacle {
+        Obstacle::VolumeBackup(volume) => Some(volume),
+        _ => None,
+    })
 }
 
 /// Returns whether a task was replaced because of a failure rather than a request.

@@ -35,6 +35,7 @@ use super::service::port_conflicts;
 use super::service::rollback_scope;
 use super::volume::discovery;
 use crate::api::filters::Filters;
+use crate::api::redact::Redactor;
 use crate::api::write::split_request;
 use crate::api::{Api, refs};
 use crate::commit::{WriteContext, WriteOutcome};
@@ -45,6 +46,7 @@ pub(super) async fn list(
     api: &Api,
     request: Request<wire::ListRequest>,
 ) -> RpcResult<wire::ListStacksResponse> {
+    let redactor = Redactor::for_request(&request)?;
     let request = request.into_inner();
     let filters = Filters::parse(&request.filters, &["id", "name"])?;
     let view = api.view(request.stale).await?;
@@ -55,7 +57,7 @@ pub(super) async fn list(
     };
     let stacks = view.state.stacks().filter(is_match);
     let stacks = stacks.map(|stack| wire::StackRow {
-        stack: Some(stack.as_ref().into()),
+        stack: Some(redactor.stack(&view.state, stack)),
         services: view.state.live_services(stack.id).len() as u64,
         health: Some(view.status().stack(stack).into()),
     });
@@ -64,10 +66,11 @@ pub(super) async fn list(
 }
 
 pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::Stack> {
+    let redactor = Redactor::for_request(&request)?;
     let request = request.into_inner();
     let view = api.view(request.stale).await?;
     let stack = refs::stack_or_removed(&view.state, &request.r#ref)?;
-    Ok(view.respond(stack.as_ref().into()))
+    Ok(view.respond(redactor.stack(&view.state, &stack)))
 }
 
 pub(super) async fn deploy(

@@ -106,7 +106,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
                 row.name
             )))
         }
-        None => Ok(()),
+        None => check_no_backup(state, &row.name, node),
     };
     check_no_task_or_move(&api.state())?;
     check_no_container(&row)?;
@@ -250,4 +250,14 @@ fn check_no_container(row: &wire::VolumeRow) -> Result<(), Status> {
         None => Ok(()),
         Some(user) => Err(in_use(row, &format!("container {}", user.container))),
     }
+}
+
+/// Fails while a backup has stopped the tasks of this volume, which then only appears to be unused.
+fn check_no_backup(state: &State, name: &str, node: NodeId) -> Result<(), Status> {
+    if state.backup_series(name).and_then(|series| series.held_node()) != Some(node) {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "volume {name} is being backed up: wait until `shoal backup status` shows the result"
+    )))
 }

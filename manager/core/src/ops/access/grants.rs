@@ -23,6 +23,7 @@ use shoal_proto::spec::container::MountKind;
 use shoal_proto::spec::placeholder::{Segment, parse_segments};
 use shoal_proto::spec::route::Route;
 
+use super::backup::target_grant;
 use super::facts::{ExistingVolume, volumes_of};
 use super::owner::Owner;
 use super::{Permissions, describe, name_of};
@@ -45,7 +46,7 @@ const CLUSTER_PORTS: [u16; 10] = [
 ];
 
 impl Permissions<'_> {
-    /// Returns the grants required for a service's ingress ports, labels and routes.
+    /// Returns the grants required for a service's ingress ports, labels, backups and routes.
     pub(super) fn grants_for_settings(
         &self,
         service: &Service,
@@ -55,6 +56,7 @@ impl Permissions<'_> {
         ports
             .filter_map(|port| self.grant_for_port(port.published_port))
             .chain(self.grant_for_stack_label(&settings.labels))
+            .chain(settings.backups.iter().map(|backup| target_grant(&backup.target)))
             .chain(
                 settings
                     .routes
@@ -328,7 +330,11 @@ fn grant_for(object: &Object, why: &str) -> Option<RequiredGrant> {
         | Object::Registry(_)
         | Object::Operator(_)
         | Object::Ingress(_)
-        | Object::Certificate(_) => return None,
+        | Object::Certificate(_)
+        | Object::BackupTarget(_)
+        | Object::BackupSeries(_)
+        | Object::Notifier(_)
+        | Object::Outbox(_) => return None,
     };
     Some(RequiredGrant::new(
         format!("{} (it {why})", describe(object)),

@@ -11,6 +11,7 @@
 //! On the nodes, the volume `shop_host` binds `/srv`, the removed stack `shop_eu` has left `shop_eu_data`, and a
 //! manager serves metrics on port 9601.
 
+mod backups;
 mod sequences;
 
 use std::collections::BTreeMap;

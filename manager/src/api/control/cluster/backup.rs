@@ -2,18 +2,17 @@
 //! [`shoal_proto::cluster_backup`] for the format.
 
 use futures::StreamExt as _;
-use shoal_core::state::State;
-use shoal_proto::cluster_backup::Manifest;
 use shoal_proto::limits::CHUNK_BYTES_MAX;
 use shoal_proto::time::Timestamp;
-use shoal_proto::{level, wire};
-use tonic::{Request, Response, Status};
+use shoal_proto::wire;
+use tonic::{Request, Response};
 
 use crate::api::Api;
 use crate::api::control::cluster;
 use crate::api::read::require_cluster;
 use crate::api::write::split_request;
 use crate::commit::WriteContext;
+use crate::controllers::backups::snapshot::manifest;
 use crate::rpc::{ResponseStream, RpcResult, error};
 
 /// Maximum number of concurrent backups. Each holds an encoded copy of the state in memory.
@@ -32,7 +31,7 @@ pub(crate) async fn stream(
     api.auditor
         .record_access(&caller, "cluster backup", "cluster")
         .await;
-    let manifest = manifest(&state, created_at)?.to_line();
+    let manifest = manifest(&state, require_cluster(&state)?.id, created_at).to_line();
     let snapshot = tokio::task::spawn_blocking(move || state.to_snapshot()).await;
     let snapshot = snapshot.map_err(error::internal)?;
     let snapshot = snapshot.map_err(error::from_encode_error)?;
@@ -70,31 +69,3 @@ async fn record_backup_time(api: Api, created_at: Timestamp) {
     }
 }
 
-/// Builds the backup's header: its origin, its time, and the number of objects of each kind.
-fn manifest(state: &State, created_at: Timestamp) -> Result<Manifest, Status> {
-    let stacks = state.stacks().filter(|stack| stack.removed_at.is_none());
-    let stacks: Vec<String> = stacks.map(|stack| stack.name.clone()).collect();
-    let services = state.services().filter(|service| service.removed_at.is_none());
-    let contents = [
-        ("nodes", state.node_count()),
-        ("stacks", stacks.len()),
-        ("services", services.count()),
-        ("tasks", state.tasks().count()),
-        ("networks", state.networks().count()),
-        ("secrets", state.secrets().count()),
-        ("configs", state.configs().count()),
-        ("registries", state.registries().count()),
-        ("volume records", state.volumes().count()),
-    ];
-    Ok(Manifest {
-        version: level::VERSION.to_owned(),
-        level: state.level(),
-        cluster: require_cluster(state)?.id,
-        created_at,
-        index: state.index(),
-        contents: contents
-            .map(|(kind, count)| (kind.to_owned(), count as u64))
-            .into(),
-        stacks,
-    })
-}

@@ -38,7 +38,7 @@ pub(crate) async fn get(
         template: Some(redactor.template(&view.state, &ObjectKey::Stack(stack.id), &spec.template)),
         ..spec.into()
     };
-    let detail = wire::StackRevisionDetail {
+    let mut detail = wire::StackRevisionDetail {
         name: stack.name.clone(),
         id: stack.id.to_string(),
         revision: Some(revision.into()),
@@ -47,5 +47,11 @@ pub(crate) async fn get(
         names: Some(response::names(names)),
         newest,
     };
+    let deployed = detail
+        .revision
+        .iter_mut()
+        .flat_map(|revision| revision.settings.values_mut());
+    let specs = detail.services.iter_mut().flat_map(|spec| &mut spec.settings);
+    redactor.settings(&view.state, &ObjectKey::Stack(stack.id), deployed.chain(specs));
     Ok(view.respond(detail))
 }

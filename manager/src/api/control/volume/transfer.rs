@@ -67,6 +67,7 @@ pub(crate) async fn restore(
     let action = format!("volume restore {}", start.name);
     let context = WriteContext::new(&caller, &start.request_id, action)?;
     let node = target_node(api, &start).await?;
+    super::check_no_backup(&api.state(), &start.name, node)?;
     let hostname = node_name(&api.state(), node);
     // The data changes before the write below, which may never happen.
     let action = format!("volume upload --node {hostname} {}", start.name);
@@ -134,8 +135,17 @@ fn mounting_service(state: &State, name: &str) -> Option<ServiceId> {
 /// with an agent.
 async fn target_node(api: &Api, start: &wire::RestoreVolumeStart) -> Result<NodeId, Status> {
     let not_found = match resolve(api, &start.name, &start.node).await {
+        Ok(row) if api.state().node(node_of(&row)?).is_none() => {
+            Status::not_found(format!("the node of volume {} was removed", row.name))
+        }
         Ok(row) => return node_of(&row),
         Err(status) if status.code() == tonic::Code::NotFound => status,
+        Err(status) if status.code() == tonic::Code::FailedPrecondition && start.node.is_empty() => {
+            return Err(Status::failed_precondition(format!(
+                "{}; pass --node to restore it on another node",
+                status.message()
+            )));
+        }
         Err(status) => return Err(status),
     };
     let state = api.state();

@@ -1,0 +1,194 @@
+//! Plans the requests of operators: changes of targets and of backup settings, and runs by command.
+
+use std::sync::Arc;
+
+use shoal_proto::object::backup::{BackupTarget, SeriesSubject};
+use shoal_proto::object::service::Service;
+use shoal_proto::spec::backup::VolumeBackup;
+use shoal_proto::time::Timestamp;
+
+use super::run::enqueue;
+use crate::ops::ErrorKind::{AlreadyInUse, FailedPrecondition, Invalid, NotFound, Transient};
+use crate::ops::PlanError;
+use crate::state::{Guard, ObjectKey, State, Transaction};
+
+pub fn find_target<'s>(state: &'s State, name: &str) -> Result<&'s Arc<BackupTarget>, PlanError> {
+    state.backup_target(name).ok_or_else(|| {
+        NotFound.error(format!(
+            "backup target {name} does not exist: see `shoal backup target ls`, or add it with `shoal backup target add`"
+        ))
+    })
+}
+
+/// Stores a target. Its version is that of the target to replace, or zero.
+pub fn put_target(state: &State, target: &BackupTarget) -> Result<Transaction, PlanError> {
+    let (name, secret_name) = (&target.name, &target.spec.credentials_secret);
+    let meta = match target.meta.version {
+        0 if state.backup_target(name).is_some() => {
+            return Err(AlreadyInUse.error(format!(
+                "backup target {name} already exists: change it with `shoal backup target update`"
+            )));
+        }
+        0 => target.meta.clone(),
+        _ => find_target(state, name)?.meta.clone(),
+    };
+    if meta.version != target.meta.version {
+        return Err(Transient.error(format!("backup target {name} changed in the meantime: try again")));
+    }
+    let secret = state.secret_named(secret_name).ok_or_else(|| {
+        NotFound.error(format!(
+            "secret {secret_name} does not exist: create it with `shoal secret create`"
+        ))
+    })?;
+    if secret.stack.is_some() {
+        return Err(FailedPrecondition.error(format!(
+            "secret {secret_name} belongs to a stack: create one for the target with `shoal secret create`"
+        )));
+    }
+    let place = |target: &BackupTarget| {
+        let location = &target.spec.location;
+        format!(
+            "{}/{}/{}",
+            location.endpoint.trim_end_matches('/'),
+            location.bucket,
+            location.prefix
+        )
+    };
+    if let Some(other) = state
+        .backup_targets()
+        .find(|other| other.name != *name && place(other) == place(target))
+    {
+        return Err(AlreadyInUse.error(format!(
+            "backup target {} has the same bucket and prefix, and each would delete the other's backups: choose another prefix",
+            other.name
+        )));
+    }
+    let mut transaction = Transaction::new();
+    transaction.rely_on(secret.clone()).put(BackupTarget {
+        meta,
+        ..target.clone()
+    });
+    Ok(transaction)
+}
+
+pub fn remove_target(state: &State, name: &str) -> Result<Transaction, PlanError> {
+    let target = find_target(state, name)?;
+    if let Some((service, backup)) = state.volume_backups().find(|(_, backup)| backup.target == name) {
+        let (service, volume) = (&service.name, &backup.volume);
+        return Err(FailedPrecondition.error(format!(
+            "backup target {name} is in use by volume {volume}: remove the backup from the stack's file, or run \
+             `shoal service update --backup-rm {volume} {service}`"
+        )));
+    }
+    let mut transaction = Transaction::new();
+    transaction
+        .guard(Guard::Unreferenced(ObjectKey::BackupTarget(name.to_owned())))
+        .delete(target.clone());
+    Ok(transaction)
+}
+
+/// Fails if a write adds a backup to an unknown target, or of a volume that another service backs up.
+///
+/// The write also stores the volume's series. The second of two concurrent claims is therefore planned again.
+pub fn admit(state: &State, transaction: &mut Transaction) -> Result<(), PlanError> {
+    let mut added = Vec::new();
+    for service in transaction.services() {
+        let stored = state
+            .service(service.id)
+            .map(|stored| live_backups(stored))
+            .unwrap_or_default();
+        for backup in live_backups(service)
+            .iter()
+            .filter(|backup| !stored.contains(backup))
+        {
+            check_claim(state, transaction, service, &backup.volume)?;
+            added.push((
+                find_target(state, &backup.target)?,
+                SeriesSubject::Volume(backup.volume.clone()),
+            ));
+        }
+    }
+    for (target, subject) in added {
+        transaction
+            .rely_on(target.clone())
+            .put(state.backup_series_or_new(&subject));
+    }
+    Ok(())
+}
+
+fn live_backups(service: &Service) -> &[VolumeBackup] {
+    if service.removed_at.is_some() {
+        &[]
+    } else {
+        &service.settings.backups
+    }
+}
+
+fn check_claim(
+    state: &State,
+    transaction: &Transaction,
+    service: &Service,
+    volume: &str,
+) -> Result<(), PlanError> {
+    let unchanged = state
+        .service_backing_up(volume)
+        .filter(|stored| transaction.services().all(|written| written.id != stored.id));
+    let rival = transaction.services().chain(unchanged).find(|other| {
+        other.id != service.id && live_backups(other).iter().any(|backup| backup.volume == volume)
+    });
+    rival.map_or(Ok(()), |rival| {
+        Err(AlreadyInUse.error(format!(
+            "services {} and {} would both back up volume {volume}: remove one of the two settings",
+            rival.name, service.name
+        )))
+    })
+}
+
+/// Returns the subject and the target of `shoal backup run`. An empty `volume` selects the cluster's state, and an
+/// empty `target` the default.
+pub fn resolve(state: &State, volume: &str, target: &str) -> Result<(SeriesSubject, String), PlanError> {
+    let mut targets = state.backup_targets();
+    let subject = match (targets.next(), targets.next()) {
+        _ if !volume.is_empty() => SeriesSubject::Volume(volume.to_owned()),
+        _ if !target.is_empty() => SeriesSubject::Cluster(find_target(state, target)?.name.clone()),
+        (Some(only), None) => SeriesSubject::Cluster(only.name.clone()),
+        (Some(_), Some(_)) => {
+            return Err(Invalid.error("there are several backup targets: choose one with --to".to_owned()));
+        }
+        (None, _) => {
+            return Err(NotFound
+                .error("there is no backup target: add one with `shoal backup target add`".to_owned()));
+        }
+    };
+    let policy = state.backup_policy(&subject).ok_or_else(|| {
+        NotFound.error(format!(
+            "{subject} has no backup setting: add `x-shoal.backup` to the volume, or use `shoal service update --backup-add`"
+        ))
+    })?;
+    let target = if target.is_empty() { policy.target } else { target };
+    Ok((subject, find_target(state, target)?.name.clone()))
+}
+
+/// Queues a run, and returns its number.
+pub fn start(
+    state: &State,
+    subject: &SeriesSubject,
+    target: &str,
+    now: Timestamp,
+) -> Result<(Transaction, u64), PlanError> {
+    if state.is_paused() {
+        return Err(FailedPrecondition
+            .error("backups are paused after a restore: run `shoal cluster resume` first".to_owned()));
+    }
+    let mut series = state.backup_series_or_new(subject);
+    // A run in progress may lack the latest writes, so it does not stand in for the requested one.
+    if series.run.is_some() {
+        return Err(FailedPrecondition.error(format!(
+            "a backup of {subject} is already in progress: wait until `shoal backup status` shows its result"
+        )));
+    }
+    enqueue(&mut series, target, now).is_manual = true;
+    let (mut transaction, number) = (Transaction::new(), series.runs);
+    transaction.put(series);
+    Ok((transaction, number))
+}
