@@ -10,6 +10,7 @@ pub(crate) mod certificates;
 mod housekeeping;
 mod image_prune;
 pub(crate) mod notifications;
+mod scheduled_jobs;
 mod volume_move;
 
 use std::sync::Arc;
@@ -35,6 +36,7 @@ pub(crate) async fn run(context: ControllerContext) {
         tasks.spawn(housekeeping::run(context.clone()));
         tasks.spawn(image_prune::run(context.clone()));
         tasks.spawn(notifications::run(context.clone()));
+        tasks.spawn(scheduled_jobs::run(context.clone()));
         tasks.spawn(volume_move::run(context.clone()));
     })
     .await;

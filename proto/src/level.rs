@@ -148,6 +148,7 @@ pub const ADDITIONS: &[Addition] = &[
     added(3, "ServiceSettings", "routes", "a route"),
     added(3, "ViewService", "routes", "a route"),
     added(3, "ServiceSettings", "schedule", "a schedule"),
+    added(3, "Service", "runs", "a schedule"),
     added(3, "ServiceSettings", "backups", BACKUPS),
     added(3, "GrantKind", "BackupTarget", BACKUPS),
     added(3, "Obstacle", "VolumeBackup", BACKUPS),

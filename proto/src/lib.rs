@@ -15,6 +15,8 @@ pub mod time;
 pub mod unlock_key;
 pub mod usage;
 
+#[cfg(feature = "calendar")]
+pub mod calendar;
 #[cfg(feature = "backup")]
 pub mod cluster_backup;
 #[cfg(feature = "template")]

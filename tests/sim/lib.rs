@@ -19,6 +19,7 @@
 //! 2. Injects faults while simulated operators change services, nodes and, in some seeds, a stack.
 //! 3. Heals all faults and checks that the cluster converges.
 //! 4. If it has a stack, powers hosts off permanently and checks that a deploy still completes.
+//! 5. Follows a scheduled job through elections and clock steps, in a small cluster of its own.
 //!
 //! Invariants are checked throughout: after each log entry, leader step and agent action. Most are listed by
 //! number in `manager/core/README.md`. `Coverage` counts the faults and decision branches that were exercised,
@@ -42,6 +43,7 @@ mod outage;
 mod params;
 mod queue;
 mod runner;
+mod schedules;
 mod secrets;
 mod services;
 mod stacks;

@@ -15,7 +15,7 @@ pub(crate) struct Mutant {
 }
 
 /// All mutants. A mutant's number is its index.
-pub(crate) static MUTANTS: [Mutant; 21] = [
+pub(crate) static MUTANTS: [Mutant; 26] = [
     Mutant {
         name: "a guard is not checked",
         file: "manager/core/src/state/apply.rs",
@@ -147,5 +147,35 @@ pub(crate) static MUTANTS: [Mutant; 21] = [
         file: "manager/core/src/orchestrator/update/undo.rs",
         from: "restorable(draft.state, &service, *earlier, &older.template, &mut kept)",
         to: "service.settings.clone()",
+    },
+    Mutant {
+        name: "a run does not use up its scheduled instant",
+        file: "manager/core/src/ops/service/scheduled.rs",
+        from: "schedule::mark_handled(calendar, cron, &mut runs.handled, instant)",
+        to: "()",
+    },
+    Mutant {
+        name: "a run in the future silences a schedule",
+        file: "manager/core/src/schedule.rs",
+        from: "(*first..=*last).contains(&instant)",
+        to: "instant <= *last",
+    },
+    Mutant {
+        name: "the timetable ignores a clock that steps back",
+        file: "manager/core/src/ops/service/scheduled.rs",
+        from: "wall < self.last_wall",
+        to: "false",
+    },
+    Mutant {
+        name: "a new schedule runs its previous instant",
+        file: "manager/core/src/ops/service/scheduled.rs",
+        from: "schedule::skip_past(calendar, cron, &mut runs.handled, enabled_at)",
+        to: "()",
+    },
+    Mutant {
+        name: "a missed run starts after its deadline",
+        file: "manager/core/src/ops/service/scheduled.rs",
+        from: "wall.ms_since(instant) > policy.deadline_ms",
+        to: "false",
     },
 ];

@@ -9,6 +9,7 @@ use std::thread;
 
 use crate::chaos::{self, RunResult};
 use crate::coverage::Coverage;
+use crate::schedules;
 use crate::trace::TraceMode;
 
 /// A seed that failed.
@@ -23,7 +24,11 @@ pub struct Failure {
 ///
 /// Returns the failure if a check fails or the code under test panics.
 pub fn run(seed: u64, trace_mode: TraceMode) -> Result<RunResult, Failure> {
-    let result = catch_unwind(AssertUnwindSafe(|| chaos::run(seed, trace_mode)));
+    let result = catch_unwind(AssertUnwindSafe(|| {
+        let result = chaos::run(seed, trace_mode);
+        schedules::run(seed);
+        result
+    }));
     result.map_err(|panic| Failure {
         seed,
         message: panic_message(&*panic),

@@ -72,6 +72,8 @@ pub enum Phase {
     RolledBack,
     /// Completed, for a job.
     Completed,
+    /// Left to its schedule, for a job.
+    Scheduled,
     /// Stopped, for a removed service.
     Stopped,
     /// Moved to another node, for a drain.
@@ -86,6 +88,7 @@ impl Phase {
             Self::Updated => "updated",
             Self::RolledBack => "rolled back",
             Self::Completed => "completed",
+            Self::Scheduled => "scheduled",
             Self::Stopped => "stopped",
             Self::Moved => "moved away",
         }

@@ -170,6 +170,7 @@ impl From<ReviseError> for PlanError {
             | ReviseError::SameTemplate { .. }
             | ReviseError::RolloutAction(_)
             | ReviseError::Release(_)
+            | ReviseError::Job(_)
             | ReviseError::NotReplicated(_) => ErrorKind::FailedPrecondition,
         };
         kind.error(error.to_string())

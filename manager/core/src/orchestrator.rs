@@ -34,6 +34,7 @@ pub mod depends;
 pub mod evict;
 mod global;
 pub mod job;
+pub(crate) mod job_run;
 mod min_available;
 pub mod moves;
 pub mod reaper;
@@ -138,6 +139,9 @@ fn reconcile_live(
         }
         SchedulingMode::Global => global::desired_slots(&scope, &slots),
         SchedulingMode::ReplicatedJob { .. } | SchedulingMode::GlobalJob => {
+            if !job_run::prepare(draft, service, tasks) {
+                return state.slots_of(service.id).map(|slot| slot.key).collect();
+            }
             return job::reconcile(draft, &scope, &slots);
         }
     };

@@ -24,6 +24,7 @@ mod docker;
 mod handler;
 mod image;
 mod ingress;
+mod job;
 mod member;
 mod network;
 mod node;

@@ -207,6 +207,7 @@ pub const ACCESS_RULES: &[AccessRule] = &[
     operators("/shoal.v1.Control/SendImage", Deployer, "image send"),
     operators("/shoal.v1.Control/Simulate", Viewer, "simulate"),
     operators("/shoal.v1.Control/StartBackup", Deployer, "backup run"),
+    operators("/shoal.v1.Control/SteerJob", Deployer, "job run"),
     operators("/shoal.v1.Control/SteerService", Deployer, "service update"),
     operators("/shoal.v1.Control/StopStack", Deployer, "stack stop"),
     operators("/shoal.v1.Control/TestNotifier", Admin, "notify test"),

@@ -346,11 +346,8 @@ impl fmt::Display for Reason {
             Self::NodeDrained(node) => write!(f, "node {node} is drained"),
             Self::Rebalanced(node) => write!(f, "moving to node {node} to rebalance load"),
             Self::NodeUnsuitable(node, obstacle) => {
-                write!(
-                    f,
-                    "node {node} is no longer suitable: {}",
-                    obstacle.sentence("it", 1)
-                )
+                let cause = obstacle.sentence("it", 1);
+                write!(f, "node {node} is no longer suitable: {cause}")
             }
             Self::HostRebooted => write!(f, "host was rebooted"),
             Self::EngineRestarted => write!(f, "engine restarted without live-restore"),

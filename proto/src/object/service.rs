@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::digest::Digest;
 use crate::id::{NetworkId, NodeId, RevisionId, ServiceId, StackId};
 use crate::object::Meta;
-use crate::object::job::JobStatus;
+use crate::object::job::{JobRun, JobRuns, JobStatus};
 use crate::object::reason::Reason;
 use crate::object::registry::{ServiceCredential, registry_of};
 use crate::object::release::{CHECK_SLOT, Release, ReleasePolicy};
@@ -83,6 +83,19 @@ pub struct ServiceSettings {
 }
 
 impl ServiceSettings {
+    /// Returns the restart policy in effect. A run of a scheduled job must end, so its tasks are retried only up to
+    /// an explicit limit, and their attempts never expire.
+    pub fn effective_restart(&self) -> RestartPolicy {
+        let mut policy = self.restart.clone();
+        if self.schedule.is_some() {
+            policy.window_ms = 0;
+            if policy.max_attempts == 0 {
+                policy.condition = RestartCondition::None;
+            }
+        }
+        policy
+    }
+
     /// Returns whether any node may forward connections from outside the cluster to the tasks.
     pub fn is_exposed(&self) -> bool {
         !self.ingress_ports.is_empty() || !self.routes.is_empty()
@@ -409,7 +422,8 @@ pub struct Service {
     /// no entry.
     #[serde(default)]
     pub settings_changed_at: BTreeMap<String, Timestamp>,
-    /// The replica set that serves the traffic. Only a canary or blue-green release changes it.
+    /// The replica set that serves the traffic. A canary or blue-green release changes it, and so does each run
+    /// of a scheduled job.
     #[serde(default)]
     pub live_set: u64,
     /// The state of a canary or blue-green release, from its start until its old set is stopped.
@@ -428,9 +442,23 @@ pub struct Service {
     /// The last write through the Docker API.
     #[serde(default)]
     pub docker_write: Option<Arc<DockerWrite>>,
+    /// Present exactly if the settings have a schedule.
+    #[serde(default)]
+    pub runs: Option<Box<JobRuns>>,
 }
 
 impl Service {
+    /// Returns the run of a scheduled job that has not ended.
+    pub fn active_run(&self) -> Option<&JobRun> {
+        self.runs.as_ref()?.latest().filter(|run| run.state.is_active())
+    }
+
+    /// Returns the revision for new tasks. A run of a scheduled job keeps the one that it started with.
+    pub fn task_revision(&self) -> RevisionId {
+        let run = self.active_run().and(self.job.as_ref());
+        run.map_or(self.revision, |job| job.iteration)
+    }
+
     /// Returns the service's own credential for the registry of `image`.
     pub fn credential_for(&self, image: &str) -> Option<&ServiceCredential> {
         let mut credentials = self.registry_credentials.iter();

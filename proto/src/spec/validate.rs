@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::limits::{LIST_ENTRIES_MAX, REPLICAS_MAX, SERVICE_NAME_MAX};
+use crate::object::backup;
 use crate::object::service::{
     EndpointMode, HostPort, IngressPort, NetworkTarget, Placement, SLOT_ATTEMPTS_MAX, SchedulingMode,
     Service, ServiceSettings, ServiceSpec, TaskTemplate, addresses_overlap,
@@ -14,6 +15,7 @@ use crate::object::service::{
 use crate::object::update::{FailureAction, UpdatePolicy};
 use crate::spec::container::{ContainerSpec, FileTarget, MountKind};
 
+use crate::spec::backup::BackupSpecError;
 use crate::spec::constraint::{self, ConstraintError, SpreadError};
 use crate::spec::placeholder::{UnknownPlaceholder, parse_segments};
 use crate::spec::release::{self, ReleaseError};
@@ -158,6 +160,12 @@ pub enum SpecError {
     Environment(String),
     #[error(transparent)]
     Route(#[from] RouteError),
+    #[error(transparent)]
+    Backup(#[from] BackupSpecError),
+    #[error("service {0:?} has a schedule but is not a job: set its mode to replicated-job or global-job")]
+    ScheduleWithoutJob(String),
+    #[error("the schedule's {0} is too short: set at least {1}s, or leave it out")]
+    ScheduleTimeTooShort(&'static str, u64),
 }
 
 /// Validates a spec without reference to the cluster state.
@@ -182,7 +190,28 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     check_resources(&spec.template)?;
     check_ports(spec)?;
     check_routes(spec)?;
+    check_schedule(spec)?;
+    backup::validate(spec)?;
     check_container(&spec.template)
+}
+
+fn check_schedule(spec: &ServiceSpec) -> Result<(), SpecError> {
+    let Some(schedule) = &spec.settings.schedule else {
+        return Ok(());
+    };
+    if !spec.settings.mode.is_job() {
+        return Err(SpecError::ScheduleWithoutJob(spec.name.clone()));
+    }
+    // A healthy leader can be a moment late, so a shorter deadline would miss runs.
+    for (name, ms, min_seconds) in [
+        ("timeout", schedule.timeout_ms, 1),
+        ("deadline", Some(schedule.deadline_ms), 5),
+    ] {
+        if ms.is_some_and(|ms| ms < min_seconds * 1_000) {
+            return Err(SpecError::ScheduleTimeTooShort(name, min_seconds));
+        }
+    }
+    Ok(())
 }
 
 fn check_routes(spec: &ServiceSpec) -> Result<(), RouteError> {

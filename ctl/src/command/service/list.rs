@@ -2,18 +2,22 @@
 
 use clap::Args;
 use serde_json::json;
+use shoal_proto::calendar::SystemCalendar;
 use shoal_proto::id::RevisionId;
+use shoal_proto::object::job::JobRuns;
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::service::{Revision, SchedulingMode};
+use shoal_proto::object::service::{Revision, SchedulingMode, Service};
 use shoal_proto::object::update::{RolloutDirection, RolloutState};
+use shoal_proto::spec::schedule::Calendar as _;
+use shoal_proto::time::Timestamp;
 
 use crate::client::ServiceRow;
 use crate::exit::Exit;
-use crate::inspect;
 use crate::render::output::{ListArgs, ListItem, PrintArgs, print_list};
 use crate::render::ports;
-use crate::render::table::{natural_cmp, time_ago};
+use crate::render::table::{format_age, natural_cmp, time_ago};
 use crate::session::Session;
+use crate::{clock, inspect};
 
 /// Offset of the short ID within a full ID.
 const SHORT_ID_OFFSET: usize = 13;
@@ -44,7 +48,16 @@ pub(crate) fn print_services(args: &ListArgs, mut rows: Vec<ServiceRow>) -> anyh
 fn list_item(row: &ServiceRow) -> ListItem {
     let service = &row.service;
     let tasks = format!("{}/{}", row.running, row.desired);
-    let job_progress = |total: u64| format!("{tasks} ({}/{total} completed)", row.completed);
+    let now = clock::now();
+    let next_run = next_run(service, now);
+    let last_run = service.runs.as_ref().and_then(|runs| runs.latest());
+    let job_progress = |total: u64| match &service.runs {
+        Some(runs) => format!(
+            "{tasks} ({})",
+            schedule_status(runs, next_run.map(|at| at.ms_since(now)))
+        ),
+        None => format!("{tasks} ({}/{total} completed)", row.completed),
+    };
     let (mode, replicas) = match service.settings.mode {
         SchedulingMode::Replicated { .. } => ("replicated", tasks),
         SchedulingMode::Global => ("global", tasks),
@@ -75,6 +88,8 @@ fn list_item(row: &ServiceRow) -> ListItem {
             "Running": row.running,
             "Desired": row.desired,
             "Completed": row.completed,
+            "LastRun": last_run.map(|run| run.state.to_string()),
+            "NextRun": next_run.map(inspect::time),
             "Image": row.image,
             "Ports": published,
             "Stack": row.stack,
@@ -83,6 +98,27 @@ fn list_item(row: &ServiceRow) -> ListItem {
             "Update": update_status(row),
             "Release": service.release.as_ref().map(|release| inspect::release::status(release, row.release_left_ms)),
         }),
+    }
+}
+
+fn next_run(service: &Service, now: Timestamp) -> Option<Timestamp> {
+    let (policy, runs) = (service.settings.schedule.as_ref()?, service.runs.as_ref()?);
+    SystemCalendar
+        .next_after(&policy.schedule, now)
+        .filter(|_| runs.is_enabled())
+}
+
+/// Formats the last result and the next time of a scheduled job, such as `last failed, next in 3 hours`.
+fn schedule_status(runs: &JobRuns, next_in_ms: Option<u64>) -> String {
+    let last = match runs.latest() {
+        Some(run) if run.state.is_active() => run.state.to_string(),
+        Some(run) => format!("last {}", run.state),
+        None => "no runs".to_owned(),
+    };
+    match next_in_ms {
+        Some(ms) => format!("{last}, next in {}", format_age(ms)),
+        None if runs.is_stopped => format!("{last}, stopped"),
+        None => format!("{last}, suspended"),
     }
 }
 

@@ -112,7 +112,7 @@ pub(super) fn select_services(
     requested.iter().map(resolve).collect()
 }
 
-async fn print_logs(
+pub(crate) async fn print_logs(
     mut cluster: ClusterClient,
     requested: Vec<String>,
     flags: LogFlags,

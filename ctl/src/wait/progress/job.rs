@@ -11,6 +11,23 @@ use crate::wait::progress::{Phase, Progress, ProgressState, SlotStatus, last_fai
 /// Computes the progress of a job's current iteration. `tasks` may include earlier iterations. An
 /// iteration is one run of the job, and is identified by its revision.
 pub(crate) fn for_job(row: &ServiceRow, job: &JobStatus, tasks: &[TaskRow]) -> Progress {
+    if let Some(runs) = &row.service.runs {
+        // A change neither starts a run nor waits for one. Only a stop of the stack has tasks to wait for.
+        let is_done = !runs.is_stopped || row.running == 0;
+        return Progress {
+            id: row.service.id.to_string(),
+            name: row.service.name.clone(),
+            done: u64::from(is_done),
+            total: 1,
+            phase: if runs.is_stopped {
+                Phase::Stopped
+            } else {
+                Phase::Scheduled
+            },
+            state: ProgressState::converged_if(is_done),
+            ..Progress::default()
+        };
+    }
     let current = tasks.iter().filter(|row| row.task.plan.revision == job.iteration);
     let newest = per_slot(current.clone(), |row| {
         (row.task.plan.desired.wants_to_run(), row.task.id)

@@ -497,3 +497,12 @@ fn drain_that_waits_on_a_volume_names_the_command_that_moves_it() {
         "{summary}"
     );
 }
+
+#[test]
+fn does_not_wait_for_the_run_of_a_scheduled_job() {
+    let mut row = service(1, None);
+    row.service.job = Some(JobStatus::started(revision(1), Default::default()));
+    assert!(for_service(&row, &[]).state.is_pending());
+    row.service.runs = Some(Box::default());
+    assert_eq!(for_service(&row, &[]).state, ProgressState::Converged);
+}

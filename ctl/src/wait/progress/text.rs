@@ -64,6 +64,7 @@ impl Progress {
             Phase::Completed => slot.state != TaskState::Complete,
             Phase::Stopped => !slot.state.is_terminal(),
             Phase::Moved => true,
+            Phase::Scheduled => false,
         })
     }
 

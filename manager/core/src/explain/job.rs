@@ -4,7 +4,7 @@
 //! restart policy allows it no more tasks.
 
 use shoal_proto::object::job::{JobState, JobStatus};
-use shoal_proto::object::service::SchedulingMode;
+use shoal_proto::object::service::{SchedulingMode, Service};
 
 use super::ExplainContext;
 use crate::orchestrator::context::ServiceContext;
@@ -16,7 +16,10 @@ use crate::text;
 pub(super) fn progress(ctx: &ExplainContext<'_>, service_ctx: &ServiceContext<'_>, running: u64) -> String {
     let slots = slot::classify_slots(
         service_ctx,
-        &slot::tasks_by_slot(service_ctx.state, service_ctx.service.id),
+        &slot::live_tasks(
+            service_ctx.service,
+            &slot::tasks_by_slot(service_ctx.state, service_ctx.service.id),
+        ),
     );
     let stages: Vec<JobSlotStage> = slots
         .values()
@@ -41,8 +44,23 @@ pub(super) fn progress(ctx: &ExplainContext<'_>, service_ctx: &ServiceContext<'_
     progress
 }
 
-/// Describes the state of the newest run of the job called `name`.
-pub(super) fn run_status(ctx: &ExplainContext<'_>, name: &str, job: &JobStatus) -> String {
+/// Describes the state of the newest run of a job.
+pub(super) fn run_status(ctx: &ExplainContext<'_>, service: &Service, job: &JobStatus) -> String {
+    let name = &service.name;
+    match &service.runs {
+        Some(runs) if runs.is_stopped => {
+            return "the schedule starts no run until `shoal stack start`".to_owned();
+        }
+        Some(runs) if runs.is_suspended => {
+            return format!("the schedule is suspended until `shoal job resume {name}`");
+        }
+        Some(_) => {
+            return format!(
+                "`shoal job history {name}` lists the runs, and `shoal job run {name}` starts one"
+            );
+        }
+        None => {}
+    }
     let since = text::since(ctx.now, job.since);
     let reason = text::because(ctx.state, job.reason.as_ref());
     let rerun = format!("to run the whole job again, use `shoal service update --force {name}`");

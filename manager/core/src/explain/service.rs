@@ -50,12 +50,7 @@ impl ExplainContext<'_> {
                 .map(|rollout| describe_rollout(self, rollout)),
         );
         facts.extend(self.status().describe_release(service));
-        facts.extend(
-            service
-                .job
-                .iter()
-                .map(|job| job::run_status(self, &service.name, job)),
-        );
+        facts.extend(service.job.iter().map(|job| job::run_status(self, service, job)));
         if service.removed_at.is_some() {
             return Some(explanation);
         }
@@ -94,7 +89,10 @@ fn summary(ctx: &ExplainContext<'_>, service: &Arc<Service>, status: &ServiceSta
         return format!("removed; waiting for {} to stop", text::count(unfinished, "task"));
     }
     let ServiceStatus { running, desired, .. } = status;
-    let revision = ctx.revision_number(service.revision);
+    let revision = ctx.revision_number(service.task_revision());
+    if let (Some(policy), None) = (&service.settings.schedule, service.active_run()) {
+        return format!("no run is active; the schedule is {}", policy.schedule);
+    }
     if let Some(service_ctx) =
         ServiceContext::new(ctx.state, service).filter(|_| service.settings.mode.is_job())
     {
@@ -158,6 +156,7 @@ fn issues(ctx: &ExplainContext<'_>, service_ctx: &ServiceContext<'_>) -> Vec<Iss
                 reason: format!("the leader has yet to create {missing}"),
             });
         }
+        _ if service.runs.is_some() && service.active_run().is_none() => {}
         SchedulingMode::Global | SchedulingMode::GlobalJob => {
             let nodes = ctx.state.nodes();
             let skipped = nodes.filter(|node| !slots.contains_key(&SlotKey::Node(node.id)));
@@ -223,7 +222,7 @@ fn empty_slot_issue(
     slot: &SlotTasks<'_>,
 ) -> Option<Issue> {
     let record = ctx.state.slot(service_ctx.service.id, slot.key)?;
-    let is_exhausted = restart::is_exhausted(&service_ctx.service.settings.restart, record);
+    let is_exhausted = restart::is_exhausted(&service_ctx.service.settings.effective_restart(), record);
     let exhausted = ctx.reason(record.exhausted.as_ref().filter(|_| is_exhausted)?);
     let last = slot.all.last();
     let reason = match last.map(|last| task::issue(ctx, last).reason) {

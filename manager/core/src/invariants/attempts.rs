@@ -6,6 +6,7 @@
 //! A slot is one replica's position in a service, which successive tasks fill. Its record counts the
 //! attempts, and is *exhausted* once the restart policy allows no more.
 
+use shoal_proto::object::job::JobRunState;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::Slot;
 use shoal_proto::object::task::{Fault, Task};
@@ -29,8 +30,13 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
                 after.key, after.service
             ));
         }
-        // The count resets for a new revision, or when a policy change revives an exhausted slot.
-        let continued = previous.filter(|slot| slot.exhausted.is_none());
+        // The count resets for a new revision or run, or when a policy change revives an exhausted slot.
+        let run = transition
+            .before
+            .service(after.service)
+            .and_then(|service| service.active_run());
+        let is_new_run = run.is_some_and(|run| run.state == JobRunState::Starting);
+        let continued = previous.filter(|slot| slot.exhausted.is_none() && !is_new_run);
         let previous_total = continued.map_or(0, |slot| slot.attempts_total);
         if previous_total > after.attempts_total {
             violations.push(format!(

@@ -55,16 +55,23 @@ fn active_slots(state: &State, service: &Service) -> BTreeSet<SlotKey> {
 pub(super) fn is_completion_record(state: &State, task: &Task) -> bool {
     let service = state.service(task.plan.service);
     let job = service.filter(|service| service.settings.mode.is_job());
-    job.is_some_and(|job| task.plan.revision == job.revision) && task.status.state == TaskState::Complete
+    job.is_some_and(|job| (task.plan.revision, task.plan.replica_set) == (job.task_revision(), job.live_set))
+        && task.status.state == TaskState::Complete
 }
 
 /// Checks that a job in a settled cluster has completed all its slots, has failed with a reason, or has a
 /// task that runs or waits with a reason.
 pub(super) fn check_converged(state: &State, service: &Service, violations: &mut Vec<String>) {
+    if service.runs.is_some() && service.active_run().is_none() {
+        if !active_slots(state, service).is_empty() {
+            violations.push(format!("job {} has active tasks between its runs", service.name));
+        }
+        return;
+    }
     let Some(job) = service
         .job
         .as_ref()
-        .filter(|job| job.iteration == service.revision)
+        .filter(|job| job.iteration == service.task_revision())
     else {
         violations.push(format!(
             "job {} has no status for its latest iteration",

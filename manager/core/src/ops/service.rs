@@ -21,6 +21,7 @@ pub mod resolve;
 pub mod retry;
 pub mod revise;
 pub mod rollout_action;
+pub mod scheduled;
 pub mod stop;
 mod warnings;
 

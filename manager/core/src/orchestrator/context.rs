@@ -58,7 +58,7 @@ impl TaskNodeState {
 impl<'a> ServiceContext<'a> {
     /// Creates the context for a service. Returns `None` if its desired revision is missing from the state.
     pub fn new(state: &'a State, service: &'a Arc<Service>) -> Option<Self> {
-        let desired = state.revision(service.revision)?;
+        let desired = state.revision(service.task_revision())?;
         Some(Self {
             state,
             service,
@@ -118,7 +118,7 @@ impl<'a> ServiceContext<'a> {
     /// Returns the stored record of a slot if it must stay empty under the restart policy.
     pub fn exhausted_slot(&self, key: SlotKey) -> Option<&'a Arc<Slot>> {
         let slot = self.state.slot(self.service.id, key);
-        slot.filter(|slot| restart::is_exhausted(&self.service.settings.restart, slot))
+        slot.filter(|slot| restart::is_exhausted(&self.service.settings.effective_restart(), slot))
     }
 
     /// Returns whether the service has one task per node.

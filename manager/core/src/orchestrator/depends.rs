@@ -154,6 +154,10 @@ fn evaluate(state: &State, waiting: &Service, dependency: &Dependency) -> Depend
             DependencyState::Met
         };
     };
+    // A deploy starts no run of a scheduled job, so it would wait until the schedule does.
+    if target.runs.is_some() {
+        return DependencyState::Met;
+    }
     // The blue-green services of a stack switch together, so none of them can wait for another's promotion.
     let release = target.release.as_deref();
     if let Some(release) = release.filter(|release| release.policy.strategy == Strategy::BlueGreen) {

@@ -23,7 +23,7 @@ use super::global::ineligible_reason;
 use super::slot::{SlotMap, SlotTasks, stop_timeout_ms};
 use super::slot_reconciler::SlotReconciler;
 use super::update::RolloutPlan;
-use super::{DesiredSlots, SlotRemoval, remove_slot, restart};
+use super::{DesiredSlots, SlotRemoval, job_run, remove_slot, restart};
 use crate::draft::{Draft, step_budget};
 use crate::scheduler::filter;
 use crate::state::State;
@@ -70,7 +70,9 @@ pub fn is_completion_record(state: &State, task: &Task) -> bool {
             .filter(|service| service.settings.mode.is_job())
     };
     task.status.state == TaskState::Complete
-        && job_service().is_some_and(|service| is_done(task, service.revision))
+        && job_service().is_some_and(|service| {
+            task.plan.replica_set == service.live_set && is_done(task, service.task_revision())
+        })
 }
 
 /// Returns the progress of a slot in the current iteration.
@@ -128,7 +130,10 @@ pub(super) fn reconcile<'a>(
         }
     }
     update_status(draft, scope, slots, &stages, &job_plan);
-    reconcile_slots(draft, scope, slots, &stages, &job_plan.desired);
+    // A scheduled run that has just ended, or changed its revision, gets no tasks from this plan.
+    if scope.service.runs.is_none() || !draft.services.contains_key(&scope.service.id) {
+        reconcile_slots(draft, scope, slots, &stages, &job_plan.desired);
+    }
     let removed: BTreeSet<&SlotKey> = job_plan.desired.surplus.iter().map(|(key, _)| key).collect();
     let remaining = slots.keys().filter(|key| !removed.contains(key));
     let mut keys: Vec<SlotKey> = remaining.chain(&job_plan.desired.create).copied().collect();
@@ -301,7 +306,12 @@ fn update_status(
     let failed = kept_in_stage(JobSlotStage::Exhausted).count();
     // A global job without any suitable node has not run yet, so it is not complete.
     let has_no_nodes = scope.is_global() && job_plan.desired.kept.is_empty();
+    let is_scheduled = scope.service.runs.is_some();
     let (state, reason) = match failed {
+        _ if has_no_nodes && unfinished == 0 && is_scheduled => (
+            JobState::Failed,
+            Some(Reason::Other("no node is eligible".to_owned())),
+        ),
         _ if unfinished > 0 || has_no_nodes => (JobState::Running, None),
         0 => (JobState::Complete, None),
         failed => {
@@ -313,7 +323,11 @@ fn update_status(
             (JobState::Failed, Some(reason))
         }
     };
-    write_status(draft, scope, state, reason);
+    if is_scheduled {
+        job_run::update(draft, scope, slots, state, reason);
+    } else {
+        write_status(draft, scope, state, reason);
+    }
 }
 
 /// Writes the job status to the service if it has changed.

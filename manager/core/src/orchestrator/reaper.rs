@@ -111,6 +111,7 @@ fn reap_revisions(draft: &mut Draft<'_>, service: &Arc<Service>, limit: usize) {
         let rollout = service.rollout.as_ref().map(|rollout| [rollout.from, rollout.to]);
         let referenced = [
             Some(service.revision),
+            Some(service.task_revision()),
             service.previous_revision,
             service.good_revision,
         ];

@@ -53,6 +53,8 @@ pub(crate) struct Indexes {
     pub(crate) ports: MultiIndex<(Protocol, u16), ServiceId>,
     /// The services that are not removed, by the hosts of their routes.
     pub(crate) routed_hosts: MultiIndex<String, ServiceId>,
+    /// The services that are not removed, by the volumes that they back up.
+    pub(crate) services_with_backups: MultiIndex<String, ServiceId>,
     /// The names of issued certificates, by the DNS names in them.
     pub(crate) certified_hosts: MultiIndex<String, String>,
     pub(crate) stack_members: MultiIndex<StackId, ObjectKey>,
@@ -220,6 +222,9 @@ impl Indexes {
         }
         for route in service.settings.routes.iter().filter(|_| live) {
             edit.apply_to_multi(&mut self.routed_hosts, route.host.clone(), service.id);
+        }
+        for backup in service.settings.backups.iter().filter(|_| live) {
+            edit.apply_to_multi(&mut self.services_with_backups, backup.volume.clone(), service.id);
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Paused, Unknown, Updating};
 use shoal_proto::object::health::{Health, ServiceHealth};
-use shoal_proto::object::job::{JobState, JobStatus};
+use shoal_proto::object::job::{JobRuns, JobState, JobStatus};
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::{SchedulingMode, Service, SlotKey};
 use shoal_proto::object::task::{Task, TaskState};
@@ -68,9 +68,10 @@ impl StatusEvaluator<'_> {
         }
         let available = slot_health.iter().filter(|slot| slot.state == Healthy).count() as u64;
         let canaries = self.serving_canaries(service);
-        let health = match &service.job {
-            Some(job) => self.job_health(job, &slot_health),
-            None => self.combined_health(&scope, &slot_health, (available, canaries), desired),
+        let health = match (&service.job, &service.runs) {
+            (Some(job), Some(runs)) => self.scheduled_health(job, runs, &slot_health),
+            (Some(job), None) => self.job_health(job, &slot_health),
+            (None, _) => self.combined_health(&scope, &slot_health, (available, canaries), desired),
         };
         let with_canaries = |live: u64| live + canaries.min(desired.saturating_sub(live));
         ServiceStatus {
@@ -164,6 +165,24 @@ impl StatusEvaluator<'_> {
                 let reason = text::because(self.state, job.reason.as_ref());
                 Down.with_reason(format!("the job failed{reason}"), job.since)
             }
+        }
+    }
+
+    /// Returns the health of a scheduled job. A run is routine, and a failure counts until a run completes.
+    fn scheduled_health(&self, job: &JobStatus, runs: &JobRuns, slots: &[Health]) -> Health {
+        if let Some(run) = runs.failure() {
+            let (number, reason) = (
+                run.number.unwrap_or_default(),
+                text::because(self.state, run.reason.as_ref()),
+            );
+            return Degraded.with_reason(format!("run {number} failed{reason}"), job.since);
+        }
+        match slots
+            .iter()
+            .find(|slot| slot.state == Down && job.state == JobState::Running)
+        {
+            Some(slot) => Degraded.with_reason(&slot.reason, slot.since),
+            None => Healthy.with_reason("", job.since),
         }
     }
 

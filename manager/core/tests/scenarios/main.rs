@@ -5,6 +5,7 @@ mod chaos;
 mod conflicts;
 mod explain;
 mod properties;
+mod schedules;
 mod scripts;
 mod simulate;
 mod world;

@@ -16,7 +16,7 @@ use super::task::usage;
 use super::volume::{relocate, transfer};
 use super::{
     ControlService, audit, backup, backup_target, certificate, cluster, config, content, docker, image,
-    ingress, network, node, notifier, operator, rebalance, registry, release, secret, service, simulate,
+    ingress, job, network, node, notifier, operator, rebalance, registry, release, secret, service, simulate,
     stack, task, volume, why,
 };
 use crate::api::{blob, exec, logs, watch};
@@ -75,6 +75,7 @@ routes! {
     update_service(wire::UpdateServiceRequest) -> wire::ServiceWritten = service::update;
     scale_services(wire::ScaleServicesRequest) -> wire::Done = service::scale;
     rollback_service(wire::RollbackServiceRequest) -> wire::ServiceWritten = service::rollback;
+    steer_job(wire::SteerJobRequest) -> wire::JobSteered = job::steer;
     steer_service(wire::SteerServiceRequest) -> wire::ServiceWritten = service::control_rollout;
     control_service_release(wire::ControlReleaseRequest) -> wire::ControlReleaseResponse = release::control_service;
     control_stack_release(wire::ControlReleaseRequest) -> wire::ControlReleaseResponse = release::control_stack;

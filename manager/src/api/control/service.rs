@@ -49,9 +49,13 @@ pub(super) async fn list(
     api: &Api,
     request: Request<wire::ListRequest>,
 ) -> RpcResult<wire::ListServicesResponse> {
+    let redactor = Redactor::for_request(&request)?;
     let (view, services) = select(api, request.into_inner(), LeaderCheck::Quorum).await?;
     Ok(view.respond(wire::ListServicesResponse {
-        services: services.iter().map(|service| row(&view, service)).collect(),
+        services: services
+            .iter()
+            .map(|service| row(&view, service, redactor.service(&view.state, service)))
+            .collect(),
         index: view.index(),
     }))
 }
@@ -89,7 +93,7 @@ const fn mode_name(mode: &SchedulingMode) -> &'static str {
 }
 
 /// Builds the row of a service for a listing, with its image, task counts and health.
-fn row(view: &ReadView, service: &Arc<Service>) -> wire::ServiceRow {
+fn row(view: &ReadView, service: &Arc<Service>, redacted: wire::Service) -> wire::ServiceRow {
     let state = &view.state;
     let status = view.status().service(service);
     let template = state
@@ -104,7 +108,7 @@ fn row(view: &ReadView, service: &Arc<Service>) -> wire::ServiceRow {
     });
     wire::ServiceRow {
         ipv6_addresses: ipv6.collect(),
-        service: Some(service.as_ref().into()),
+        service: Some(redacted),
         running_tasks: status.running,
         desired_tasks: status.desired,
         completed_tasks: status.completed,
@@ -134,7 +138,7 @@ fn detail(view: &ReadView, redactor: &Redactor, service: &Arc<Service>) -> wire:
             .map(|revision| redactor.revision(&view.state, revision))
     };
     wire::ServiceDetail {
-        row: Some(row(view, service)),
+        row: Some(row(view, service, redactor.service(&view.state, service))),
         revision: revision(service.revision),
         previous_revision: service.previous_revision.and_then(revision),
         index: view.index(),

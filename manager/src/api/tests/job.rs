@@ -1,4 +1,5 @@
-//! Tests a replicated job through the API, from creation to completion, with two tasks at a time.
+//! Tests a replicated job through the API, from creation to completion, with two tasks at a time, and a
+//! scheduled job.
 //!
 //! `TestManager` is a real manager, and `operator` returns an admin's client. A `FakeAgent` is a worker node
 //! that the test drives.
@@ -96,5 +97,33 @@ async fn job_respects_max_concurrent_and_completes() {
         1,
         "scaling up by one starts one more task"
     );
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn a_retried_request_starts_one_run_of_a_scheduled_job() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent = FakeAgent::join(&fixture, "host1").await;
+    let mut spec = batch_job_spec();
+    spec.settings.as_mut().unwrap().schedule = Some(wire::JobSchedule {
+        schedule: Some(wire::Schedule {
+            cron: "0 0 29 2 *".to_owned(),
+            time_zone: None,
+        }),
+        ..Default::default()
+    });
+    control.create_service(create_request(1, spec)).await.unwrap();
+    let run = |number| wire::SteerJobRequest {
+        request_id: request_id(number),
+        r#ref: "batch".to_owned(),
+        action: wire::JobAction::Run.into(),
+    };
+    for _ in 0..2 {
+        assert_eq!(control.steer_job(run(2)).await.unwrap().into_inner().run, 1);
+    }
+    start_new_tasks(&mut agent, &mut Vec::new(), 2).await;
+    let refused = control.steer_job(run(3)).await.unwrap_err();
+    assert!(refused.message().contains("still running"), "{refused}");
     fixture.manager.stop().await;
 }

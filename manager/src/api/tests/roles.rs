@@ -375,6 +375,29 @@ async fn deployer_can_control_only_the_releases_of_its_own_stacks() {
     fixture.manager.stop().await;
 }
 
+#[tokio::test]
+async fn deployer_can_run_only_the_jobs_of_its_own_stacks() {
+    let fixture = TestManager::init().await;
+    deploy_shop_and_billing(&mut local_admin(&fixture).await).await;
+    let mut deployer = named_operator(&fixture, "ann", "deployer", &["shop"]).await;
+    for (name, code, message) in [
+        (
+            "billing_web",
+            Code::PermissionDenied,
+            "deployer role for stack billing",
+        ),
+        ("shop_web", Code::FailedPrecondition, "has no schedule"),
+    ] {
+        let run = wire::SteerJobRequest {
+            request_id: new_request_id(),
+            r#ref: name.to_owned(),
+            action: wire::JobAction::Run.into(),
+        };
+        assert_fails(deployer.steer_job(run).await, code, &[message]);
+    }
+    fixture.manager.stop().await;
+}
+
 /// A local volume with `o=bind,device=/` exposes the host's root directory. Mounting it by name must need the
 /// same grant as a bind mount of `/`.
 #[tokio::test]

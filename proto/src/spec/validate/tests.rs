@@ -6,6 +6,7 @@ use crate::object::service::{
 };
 use crate::object::update::FailureAction;
 use crate::spec::container::{ConfigUse, FileTarget, Mount, MountKind, SecretUse};
+use crate::spec::schedule::{JobSchedule, Overlap, Schedule};
 
 use super::{SpecError, validate};
 
@@ -351,4 +352,28 @@ fn rejects_unknown_placeholders() {
     };
     let expected = "unknown placeholder {{.Node.Hostnme}}; did you mean .Node.Hostname?";
     assert_eq!(error_for_env("HOST={{.Node.Hostnme}}"), expected);
+}
+
+#[test]
+fn a_schedule_needs_a_job_and_time_to_run() {
+    for (mode, timeout_ms, deadline_ms, expected) in [
+        (SchedulingMode::Global, None, 5_000, "is not a job"),
+        (SchedulingMode::GlobalJob, Some(0), 5_000, "timeout is too short"),
+        (SchedulingMode::GlobalJob, None, 0, "deadline is too short"),
+    ] {
+        let schedule = Schedule {
+            cron: "@daily".to_owned(),
+            time_zone: None,
+        };
+        let error = validation_error(|spec| {
+            spec.settings.mode = mode;
+            spec.settings.schedule = Some(Box::new(JobSchedule {
+                schedule,
+                overlap: Overlap::Skip,
+                timeout_ms,
+                deadline_ms,
+            }));
+        });
+        assert!(error.contains(expected), "{error}");
+    }
 }

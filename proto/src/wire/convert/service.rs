@@ -72,7 +72,7 @@ messages! {
         addresses, job, stopped_replicas, waits_for,
         settings_changed_at as settings_changed_at_ms,
         live_set, release,
-        docker_write,
+        docker_write, runs,
     } withholding(rollback_settings, retried_at, registry_credentials);
     DockerWrite = DockerWrite {
         form, previous_form, is_rollback,

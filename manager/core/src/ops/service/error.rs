@@ -6,6 +6,7 @@ use super::depends::DependencyError;
 use super::release::ReleaseActionError;
 use super::resolve::ResolveError;
 use super::rollout_action::RolloutActionError;
+use super::scheduled::JobActionError;
 use crate::allocator::NetworkFull;
 use crate::allocator::port::PortError;
 use shoal_proto::spec::validate::SpecError;
@@ -70,6 +71,8 @@ pub enum ReviseError {
     /// A release cannot start, or its state does not allow the requested action.
     #[error(transparent)]
     Release(#[from] ReleaseActionError),
+    #[error(transparent)]
+    Job(#[from] JobActionError),
     /// The service's mode has no replica count.
     #[error("service {0:?} is not replicated and cannot be scaled")]
     NotReplicated(String),

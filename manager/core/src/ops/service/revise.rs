@@ -108,6 +108,7 @@ pub fn create(
         release: None,
         rollback_settings: None,
         retried_at: None,
+        runs: None,
         registry_credentials: Vec::new(),
     };
     job::reset_status(&mut service, None, request.now);

@@ -4,7 +4,7 @@ use shoal_proto::id::ServiceId;
 use shoal_proto::object::service::SchedulingMode;
 
 use super::revise::{ReviseError, ReviseRequest, finish_plan, live_service, scale};
-use super::{ServiceEffect, ServicePlan};
+use super::{ServiceEffect, ServicePlan, scheduled};
 use crate::state::Transaction;
 
 /// Whether to stop or start a service.
@@ -19,13 +19,17 @@ pub enum RunState {
 /// Plans to stop a service and save its replica count, or to restore that count. A count that was set while
 /// the service was stopped is kept.
 ///
-/// Fails if the service is not in replicated mode.
+/// Fails if the service is neither replicated nor a scheduled job.
 pub fn set_run_state(
     request: &mut ReviseRequest<'_>,
     id: ServiceId,
     run_state: RunState,
 ) -> Result<ServicePlan, ReviseError> {
     let before = live_service(request.state, id)?;
+    if before.runs.is_some() {
+        let service = scheduled::with_stopped(before, run_state == RunState::Stopped, request.now);
+        return Ok(finish_plan(before, service, Transaction::new()));
+    }
     let SchedulingMode::Replicated { replicas } = before.settings.mode else {
         return Err(ReviseError::NotReplicated(before.name.clone()));
     };

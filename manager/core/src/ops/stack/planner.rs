@@ -170,7 +170,11 @@ impl<'a> StackPlanner<'a> {
             .filter(|service| service.removed_at.is_none());
         let after = live.and_then(|live| self.scratch.spec_of(live));
         if let Some(change) = self.changes.last_mut() {
-            change.replaces_tasks = effect == ServiceEffect::Rollout && before.is_some() && after.is_some();
+            change.replaces_tasks = effect == ServiceEffect::Rollout
+                && before.is_some()
+                && after
+                    .as_ref()
+                    .is_some_and(|after| after.settings.schedule.is_none());
             change.starts_release =
                 change.replaces_tasks && live.is_some_and(|live| live.unpromoted_release().is_some());
             change.reverts_release = stored

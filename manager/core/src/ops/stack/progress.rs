@@ -87,6 +87,10 @@ fn evaluate_service(
     now: Timestamp,
     rule: ConvergenceRule,
 ) -> DeployProgress {
+    // A deployment neither starts a run of a scheduled job nor waits for one.
+    if service.runs.is_some() {
+        return DeployProgress::Converged;
+    }
     let failed = |reason: Reason| DeployProgress::Failed(service.name.clone(), reason);
     if let Some(operator) = rolled_back_by(state, revision, service) {
         return failed(Reason::Operator(format!("{ROLLED_BACK_BY}{operator}")));

@@ -171,7 +171,9 @@ impl StackRestorer<'_> {
         planner.check_owner("service", name, live.stack)?;
         let newest = self.stack.revisions.last();
         let declared = newest.and_then(|newest| newest.settings.get(&live.id));
-        let skip_job = self.cause == RollbackCause::Failure && live.settings.mode.is_job();
+        // Rolling back a job runs it again, unless it is scheduled.
+        let is_scheduled = live.settings.schedule.is_some() && settings.schedule.is_some();
+        let skip_job = self.cause == RollbackCause::Failure && live.settings.mode.is_job() && !is_scheduled;
         // `declared` holds the settings of the newest deployment. `new_settings` is `None` if the service
         // keeps its current ones.
         let (new_settings, baseline) = match (self.cause, declared) {

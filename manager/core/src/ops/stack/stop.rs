@@ -10,8 +10,8 @@ use super::rollback::select_services;
 use crate::ops::service::stop::{self, RunState};
 use crate::ops::{ChangeKind, PlanContext, PlanError};
 
-/// Stops or starts the named services, or all services if `services` is empty. Skips services that are not
-/// replicated, and warns that a stop leaves them running.
+/// Stops or starts the named services, or all services if `services` is empty. Skips services that are neither
+/// replicated nor scheduled, and warns that a stop leaves them running.
 ///
 /// Fails if a name matches no service of the stack.
 pub fn set_run_state(
@@ -28,7 +28,7 @@ pub fn set_run_state(
         RunState::Started => ChangeKind::Started,
     };
     for service in live.iter().filter(|service| selected.contains(&service.id)) {
-        if !matches!(service.settings.mode, SchedulingMode::Replicated { .. }) {
+        if service.runs.is_none() && !matches!(service.settings.mode, SchedulingMode::Replicated { .. }) {
             if run_state == RunState::Stopped {
                 planner.warnings.push(format!(
                     "skipping service {}, which is not replicated: use `shoal service rm` to remove it",

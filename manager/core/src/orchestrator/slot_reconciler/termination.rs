@@ -64,7 +64,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
                 slot.update_failed_at = Some(now);
             }
         }
-        let policy = &self.scope.service.settings.restart;
+        let policy = &self.scope.service.settings.effective_restart();
         let decision = restart::decide(policy, self.draft.slot(service, key), task, now);
         if let RestartDecision::DoNotRestart(stop_reason) = &decision {
             let slot = self.draft.slot_mut(service, key, revision);

@@ -63,6 +63,10 @@ fn new_global_service_desires_one_task_per_active_node() {
         now,
         seen: None,
     };
-    let service_row = row(&view, view.state.service_named("agent").unwrap());
+    let service_row = row(
+        &view,
+        view.state.service_named("agent").unwrap(),
+        Default::default(),
+    );
     assert_eq!((service_row.running_tasks, service_row.desired_tasks), (0, 2));
 }
