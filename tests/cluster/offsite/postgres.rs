@@ -1,0 +1,127 @@
+//! PostgreSQL is backed up on a schedule while it takes writes, and then loses its host. As in the guide, h1 is the
+//! manager, h2 is lost, and h3 takes over.
+
+use shoal_tests::bed::{Bed, Result, rootfs};
+use shoal_tests::cluster::Cluster;
+use shoal_tests::guide;
+use shoal_tests::stacks::copy_stack;
+
+use super::fixture::{Offsite, TIMEOUT};
+use crate::deploys;
+use crate::notifications::receiver::Receiver;
+use crate::schedules::cron_for_one_instant_soon;
+
+const STACK: &str = r"
+services:
+  db:
+    image: notes/postgres:1
+    stop_grace_period: 1m
+    environment: {PGHOST: /tmp, PGPASSWORD: made-up-password, POSTGRES_PASSWORD_FILE: /run/secrets/password}
+    secrets: [password]
+    configs: [{source: schema, target: /docker-entrypoint-initdb.d/schema.sql}]
+    volumes: ['data:/var/lib/postgresql/data']
+    deploy: {QUICK}
+  writer:
+    image: notes/postgres:1
+    environment: {PGHOST: db, PGPASSWORD: made-up-password}
+    configs: [{source: writes, target: /writes.sql}]
+    command: sh -c 'while sleep 1; do psql -q -f /writes.sql; done'
+    deploy: {QUICK, ON_H2}
+volumes:
+  data: {x-shoal: {backup: {to: offsite, FIELDS}}}
+secrets:
+  password: {file: ./db_password.txt}
+configs:
+  schema: {file: ./schema.sql}
+  writes: {content: 'INSERT INTO notes (body) VALUES (random()) \watch 0.1'}
+";
+/// Prints the rows, and fails if there are none.
+const READ_ROWS: &str = "shoal exec notes_db psql -Atc 'SELECT * FROM notes ORDER BY id' | grep .";
+
+#[test]
+fn command_from_why_restores_the_files_on_another_node() -> Result<()> {
+    survives_the_loss_of_its_host("stop: true", |site, why| {
+        let command = why
+            .lines()
+            .find_map(|line| line.find("shoal backup restore").map(|start| &line[start..]));
+        let command = command.unwrap_or_else(|| panic!("no restore command in {why}"));
+        assert!(
+            guide::page("backup.md").contains(command),
+            "the guide lacks `{command}`"
+        );
+        site.sh(command)?;
+        // After a copy of live files, PostgreSQL would log that it was interrupted.
+        site.wait_sh(READ_ROWS)?;
+        let log = site
+            .host(3)
+            .sh("docker logs $(docker ps -q --filter volume=notes_data) 2>&1")?;
+        assert!(log.contains("database system was shut down at"), "{log}");
+        Ok(())
+    })
+}
+
+#[test]
+fn dump_loads_on_another_node_as_the_guide_shows() -> Result<()> {
+    let method = "command: pg_dump -U postgres --clean --if-exists postgres";
+    assert!(guide::page("backup.md").contains(method));
+    survives_the_loss_of_its_host(method, |site, why| {
+        assert!(why.contains("shoal backup download notes_data"), "{why}");
+        guide::run_section(&site.cluster.bed, "backup.md", "Load a dump")
+    })
+}
+
+/// `recover` receives the output of `shoal why`.
+fn survives_the_loss_of_its_host(method: &str, recover: fn(&Offsite, &str) -> Result<()>) -> Result<()> {
+    let site = Offsite::new(cluster_with_image()?)?;
+    site.sh("cp backup.key /root/")?;
+    site.sh("shoal node update --availability drain h1 && shoal node update --availability pause h3")?;
+    deploy(&site, method)?;
+    site.sh("shoal node update --availability active h3")?;
+    let before_backup = site.wait_sh(READ_ROWS)?;
+
+    let receiver = Receiver::start(&site.cluster.bed)?;
+    site.sh(&format!("shoal notify add ops {}", receiver.url("ops")))?;
+    deploy(
+        &site,
+        &format!("{method}, schedule: '{}'", cron_for_one_instant_soon()?),
+    )?;
+    let status = site.wait_for_result("notes_data")?;
+    assert!(status["LastFailure"].is_null(), "{status}");
+    let after_backup = site.wait_sh(READ_ROWS)?;
+
+    site.host(2).power_off()?;
+    let message = receiver.wait_message("ops", "node.down")?;
+    assert!(
+        ["h2", "notes_db"]
+            .iter()
+            .all(|name| message.to_string().contains(name)),
+        "{message}"
+    );
+    let why = site.exec("shoal why notes_db")?.text();
+    assert!(why.contains("ago in target offsite"), "{why}");
+    assert_eq!(receiver.messages("ops"), [message]);
+
+    recover(&site, &why)?;
+    let restored = site.wait_sh(READ_ROWS)?;
+    assert!(
+        restored.len() > before_backup.len() && after_backup.starts_with(&restored),
+        "before the backup:\n{before_backup}\nafter it:\n{after_backup}\nrestored:\n{restored}"
+    );
+    guide::run_section(&site.cluster.bed, "backup.md", "Check the backups")
+}
+
+fn cluster_with_image() -> Result<Cluster> {
+    let apps = rootfs::build("apps")?.join("apps");
+    let bed = Bed::new(3)?;
+    bed.on_all(|host| {
+        copy_stack(host, "notes")?;
+        let build = format!("sh notes/build-postgres {} 'h[23]'", apps.display());
+        host.exec_with_timeout(TIMEOUT, &build)?.ok().map(drop)
+    })?;
+    Cluster::form(bed, 1)
+}
+
+fn deploy(site: &Offsite, backup: &str) -> Result<()> {
+    deploys::write(&site.cluster, "notes", &STACK.replace("FIELDS", backup))?;
+    deploys::run(&site.cluster, "notes", "deploy")?.ok().map(drop)
+}
