@@ -14,12 +14,19 @@ mod scheduled_jobs;
 mod volume_move;
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use shoal_core::state::{State, Transaction};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 
-use crate::commit::Store;
+use crate::commit::{Store, WriteContext};
 use crate::dispatcher::Dispatcher;
+
+/// Minimum interval between two looks at the state, so that a burst of writes is handled in one.
+const MIN_INTERVAL: Duration = Duration::from_millis(200);
+const COMMIT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The argument of every controller.
 #[derive(Clone)]
@@ -51,6 +58,36 @@ async fn in_each_term(mut terms: watch::Receiver<Option<u64>>, start: impl Fn(&m
             return;
         }
         tasks.shutdown().await;
+    }
+}
+
+/// Waits until the cluster is paused or resumed, or until `differs` finds a change since `seen`.
+async fn wait_for_change(store: &Store, mut seen: Arc<State>, differs: fn(&State, &State) -> bool) {
+    let mut applied = store.machine.applied();
+    loop {
+        sleep(MIN_INTERVAL).await;
+        let state = store.state();
+        if state.is_paused() != seen.is_paused() || differs(&state, &seen) {
+            return;
+        }
+        seen = state;
+        applied.changed().await.ok();
+    }
+}
+
+/// Retries a write until it succeeds. A lost result would repeat an effect, or leave a service stopped.
+async fn commit(store: &Store, action: &str, plan: impl Fn(&State) -> Transaction + Sync) {
+    let context = WriteContext::for_leader(store, action.to_owned());
+    while let Err(status) = store
+        .write(&context, None, &mut |planning| Ok(plan(planning.state)))
+        .await
+    {
+        tracing::warn!(
+            action,
+            error = status.message(),
+            "cannot store the progress; retrying"
+        );
+        sleep(COMMIT_RETRY_DELAY).await;
     }
 }
 

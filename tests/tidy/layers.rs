@@ -35,7 +35,7 @@ const LAYERINGS: &[Layering] = &[
             ],
             &["id"],
             &["cluster_backup", "net", "spec"],
-            &["object"],
+            &["calendar", "object"],
             &[
                 "ingress",
                 "net::view",
@@ -91,10 +91,15 @@ const LAYERINGS: &[Layering] = &[
         ],
     },
     Layering {
+        directory: "proto/remote/src",
+        module: "crate",
+        layers: &[&["http_client", "layout"], &["bucket"]],
+    },
+    Layering {
         directory: "manager/core/src",
         module: "crate",
         layers: &[
-            &["ids", "vec_map"],
+            &["ids", "schedule", "vec_map"],
             &["state"],
             &["seen", "settings", "step", "text"],
             &["allocator"],
@@ -112,8 +117,8 @@ const LAYERINGS: &[Layering] = &[
         directory: "manager/src",
         module: "crate",
         layers: &[
-            &["clock", "http_client", "names", "raft", "x509"],
-            &["ca", "state_machine"],
+            &["clock", "names", "raft", "x509"],
+            &["ca", "manager_health", "state_machine"],
             &["leader", "peers", "rpc"],
             &["commit"],
             &["dispatcher"],
@@ -205,7 +210,7 @@ const LAYERINGS: &[Layering] = &[
                 "stacks",
                 "transcript",
             ],
-            &["cluster", "live_swarm"],
+            &["cluster", "live_swarm", "s3"],
             &["bin"],
         ],
     },
@@ -231,6 +236,7 @@ const LAYERINGS: &[Layering] = &[
                 "traffic",
             ],
             &["runner", "stacks"],
+            &["schedules"],
             &["mutation", "scenarios"],
         ],
     },

@@ -28,10 +28,11 @@ const TOP_LEVEL: [&str; 10] = [
 ];
 
 /// Each crate's directory, and the workspace crates that it may depend on outside its tests.
-const DEPENDENCIES: [(&str, &[&str]); 9] = [
+const DEPENDENCIES: [(&str, &[&str]); 10] = [
     ("proto", &[]),
     ("proto/identity", &["shoal-proto"]),
     ("proto/daemon", &["shoal-proto", "shoal-identity"]),
+    ("proto/remote", &["shoal-proto"]),
     ("manager/core", &["shoal-proto"]),
     ("proto/docker-api", &["shoal-proto"]),
     (
@@ -42,6 +43,7 @@ const DEPENDENCIES: [(&str, &[&str]); 9] = [
             "shoal-daemon",
             "shoal-core",
             "shoal-docker-api",
+            "shoal-remote",
         ],
     ),
     (
@@ -51,10 +53,19 @@ const DEPENDENCIES: [(&str, &[&str]); 9] = [
             "shoal-identity",
             "shoal-daemon",
             "shoal-docker-api",
+            "shoal-remote",
         ],
     ),
     ("agent/ingress", &["shoal-proto"]),
-    ("ctl", &["shoal-proto", "shoal-identity", "shoal-docker-api"]),
+    (
+        "ctl",
+        &[
+            "shoal-proto",
+            "shoal-identity",
+            "shoal-docker-api",
+            "shoal-remote",
+        ],
+    ),
 ];
 
 /// Crates that `shoal-core` must not depend on. It is pure logic, with no wire format, I/O or clock.
@@ -79,7 +90,7 @@ const RESTRICTED_NAMES: [(&str, &[&str]); 8] = [
             "proto/identity/src",
             "manager/src/ca",
             "manager/src/controllers/certificates",
-            "manager/src/http_client.rs",
+            "proto/remote/src/http_client.rs",
             "manager/src/x509.rs",
         ],
     ),

@@ -9,7 +9,6 @@ pub(crate) mod target;
 mod transfer;
 mod upload;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::ops::backup::agenda::{self, AgendaClock, BackupBatch};
@@ -19,15 +18,12 @@ use shoal_proto::time::Timestamp;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
-use super::ControllerContext;
+use super::{ControllerContext, wait_for_change};
 use crate::clock::system_now;
-use crate::commit::{Store, WriteContext};
+use crate::commit::Store;
 
-/// Minimum interval between two looks at the state, so that a burst of writes is handled in one.
-const MIN_INTERVAL: Duration = Duration::from_millis(200);
 /// Longest sleep before an instant, because the wall clock may jump.
 const SLEEP_MAX: Duration = Duration::from_secs(10);
-const COMMIT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(context: ControllerContext) {
     let store = &context.store;
@@ -54,7 +50,7 @@ pub(super) async fn run(context: ControllerContext) {
         let next_instant = agenda::next_instant(&state, clock);
         tokio::select! {
             Some(_) = tasks.join_next() => {}
-            () = wait_for_change(store, state) => {}
+            () = wait_for_change(store, state, State::backups_changed_since) => {}
             () = sleep_between(clock.wall_now, next_instant) => {}
         }
     }
@@ -68,20 +64,6 @@ fn read_clock(store: &Store) -> AgendaClock<'static> {
     }
 }
 
-/// Waits until the state may have another agenda than `seen`.
-async fn wait_for_change(store: &Store, mut seen: Arc<State>) {
-    let mut applied = store.machine.applied();
-    loop {
-        sleep(MIN_INTERVAL).await;
-        let state = store.state();
-        if state.is_paused() != seen.is_paused() || state.backups_changed_since(&seen) {
-            return;
-        }
-        seen = state;
-        applied.changed().await.ok();
-    }
-}
-
 /// Sleeps until the wall clock reaches `end`, or is set back before `start`.
 async fn sleep_between(start: Timestamp, end: Option<Timestamp>) {
     let Some(end) = end else {
@@ -92,17 +74,6 @@ async fn sleep_between(start: Timestamp, end: Option<Timestamp>) {
     }
 }
 
-/// Retries a write until it succeeds, because a lost write could leave a service stopped.
 async fn commit(store: &Store, plan: impl Fn(&State) -> Transaction + Sync) {
-    let context = WriteContext::for_leader(store, "backup".to_owned());
-    while let Err(status) = store
-        .write(&context, None, &mut |planning| Ok(plan(planning.state)))
-        .await
-    {
-        tracing::warn!(
-            error = status.message(),
-            "cannot store the progress of a backup; retrying"
-        );
-        sleep(COMMIT_RETRY_DELAY).await;
-    }
+    super::commit(store, "backup", plan).await;
 }

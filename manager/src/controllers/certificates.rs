@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::ops::certificate::{AcmeJob, active_ca, agenda, is_acme_unused};
-use shoal_core::state::{State, Transaction};
+use shoal_core::state::State;
 use shoal_proto::object::ingress::AcmeSettings;
 use shoal_proto::time::Timestamp;
 use tokio::task::{AbortHandle, JoinSet};
@@ -22,17 +22,14 @@ use tokio::time::sleep;
 use self::account::CaSession;
 use self::job::HostJob;
 use self::transport::AcmeTransport;
-use super::ControllerContext;
+use super::{ControllerContext, MIN_INTERVAL, commit, wait_for_change};
 use crate::clock::system_now;
-use crate::commit::{Store, WriteContext};
+use crate::commit::Store;
 
 /// Maximum number of hosts whose jobs run at once.
 const JOBS_MAX: usize = 8;
-/// Minimum interval between two looks at the state, so that a burst of writes is handled in one.
-const MIN_INTERVAL: Duration = Duration::from_millis(200);
 /// Longest sleep before a due time, because the wall clock may jump.
 const SLEEP_MAX: Duration = Duration::from_secs(60);
-const COMMIT_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Checks that the leader can fetch the CA's directory. It registers no account.
 pub(crate) async fn check_directory(settings: &AcmeSettings) -> Result<(), String> {
@@ -70,7 +67,7 @@ pub(super) async fn run(context: ControllerContext) {
         sleep(MIN_INTERVAL).await;
         tokio::select! {
             Some(_) = jobs.tasks.join_next() => {}
-            () = wait_for_change(store, state) => {}
+            () = wait_for_change(store, state, State::ingress_changed_since) => {}
             () = sleep_until(due.wake_at) => {}
         }
     }
@@ -119,40 +116,10 @@ impl RunningJobs {
     }
 }
 
-/// Waits until the state may have another agenda than `seen`.
-async fn wait_for_change(store: &Store, mut seen: Arc<State>) {
-    let mut applied = store.machine.applied();
-    loop {
-        let state = store.state();
-        if state.is_paused() != seen.is_paused() || state.ingress_changed_since(&seen) {
-            return;
-        }
-        seen = state;
-        sleep(MIN_INTERVAL).await;
-        applied.changed().await.ok();
-    }
-}
-
 async fn sleep_until(wall_time: Option<Timestamp>) {
     match wall_time {
         Some(at) => sleep(Duration::from_millis(at.ms_since(system_now())).min(SLEEP_MAX)).await,
         None => std::future::pending().await,
-    }
-}
-
-/// Retries a write until it succeeds, because a lost result would repeat a request to the CA.
-async fn commit(store: &Store, action: &str, plan: impl Fn(&State) -> Transaction + Sync) {
-    let context = WriteContext::for_leader(store, action.to_owned());
-    while let Err(status) = store
-        .write(&context, None, &mut |planning| Ok(plan(planning.state)))
-        .await
-    {
-        tracing::warn!(
-            action,
-            error = status.message(),
-            "cannot store ACME progress; retrying"
-        );
-        sleep(COMMIT_RETRY_DELAY).await;
     }
 }
 

@@ -22,7 +22,7 @@ use tokio::time::sleep;
 pub(crate) use self::format::new_signing_secret;
 use self::sender::send;
 pub(crate) use self::sender::{check_url, send_test};
-use super::ControllerContext;
+use super::{COMMIT_RETRY_DELAY, ControllerContext, commit};
 use crate::clock::system_now;
 use crate::commit::Store;
 use crate::manager_health;
@@ -32,7 +32,6 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// Slack accepts one message a second.
 const MESSAGE_INTERVAL: Duration = Duration::from_secs(1);
-const COMMIT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(ControllerContext { store, .. }: ControllerContext) {
     loop {
@@ -40,8 +39,12 @@ pub(super) async fn run(ControllerContext { store, .. }: ControllerContext) {
         let (mut tracker, mut tasks) = (IncidentTracker::default(), NotifierTasks::default());
         while is_active(&store.state()) {
             tasks.follow(&store);
-            if let Some(transaction) = survey(&store, &mut tracker) {
-                commit(&store, transaction).await;
+            if let Some(transaction) = survey(&store, &mut tracker)
+                && let Err(status) = store
+                    .commit(new_cause(Actor::Leader, "notify"), transaction)
+                    .await
+            {
+                tracing::warn!(error = status.message(), "cannot queue notifications; retrying");
             }
             sleep(SURVEY_INTERVAL).await;
         }
@@ -141,32 +144,14 @@ async fn send_messages(store: Store, notifier: Arc<Notifier>) {
     }
 }
 
-/// Retries the write until it succeeds, because a lost result would repeat the message.
 async fn record(store: &Store, notifier: &Notifier, result: DeliveryResult) {
-    let plan = || {
-        Some(record_delivery(
-            current(&store.state(), notifier)?,
-            &result,
-            system_now(),
-        ))
-    };
-    while let Some(transaction) = plan().filter(|transaction| !transaction.is_empty()) {
-        if commit(store, transaction).await {
-            if let Some(error) = &result.error {
-                tracing::warn!(notifier = notifier.name, error, "a notifier is failing");
-            }
-            return;
-        }
-        sleep(COMMIT_RETRY_DELAY).await;
+    if let Some(error) = &result.error {
+        tracing::warn!(notifier = notifier.name, error, "a notifier is failing");
     }
-}
-
-async fn commit(store: &Store, transaction: Transaction) -> bool {
-    let result = store
-        .commit(new_cause(Actor::Leader, "notify"), transaction)
-        .await;
-    if let Err(status) = &result {
-        tracing::warn!(error = status.message(), "cannot store notifications; retrying");
-    }
-    result.is_ok()
+    commit(store, "notify", |state| {
+        current(state, notifier)
+            .map(|stored| record_delivery(stored, &result, system_now()))
+            .unwrap_or_default()
+    })
+    .await;
 }

@@ -11,15 +11,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use shoal_core::ops::{PlanContext, volume_move};
+use shoal_core::ops::volume_move;
 use shoal_proto::id::{TaskId, VolumeId};
 use shoal_proto::object::volume::{Relocation, RelocationState, Volume};
 use shoal_proto::wire::{self, bulk_down};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use super::ControllerContext;
-use crate::commit::WriteContext;
+use super::{ControllerContext, commit};
 use crate::dispatcher::Pipe;
 use crate::dispatcher::volumes::{LIST_TIMEOUT, losing_attributes};
 use crate::names::with_names;
@@ -57,23 +56,10 @@ async fn run_step(context: ControllerContext, volume: Arc<Volume>, relocation: R
         result = with_retries(&context, &volume, &relocation) => result,
         error = store.wait_for(|state| volume_move::lost_node_error(state, &relocation)) => Err(error),
     };
-    let write = WriteContext::for_leader(store, format!("volume move {}", volume.name));
-    let mut plan = |plan: &mut PlanContext<'_>| {
-        Ok(volume_move::finish_step(
-            plan.state,
-            &volume,
-            &relocation,
-            result.clone(),
-        ))
-    };
-    while let Err(status) = store.write(&write, None, &mut plan).await {
-        tracing::warn!(
-            volume = volume.name,
-            error = status.message(),
-            "cannot record the step of a volume move; retrying"
-        );
-        tokio::time::sleep(RETRY_INTERVAL).await;
-    }
+    commit(store, &format!("volume move {}", volume.name), |state| {
+        volume_move::finish_step(state, &volume, &relocation, result.clone())
+    })
+    .await;
 }
 
 /// Copies the volume or deletes its source, depending on the step. Makes up to `ATTEMPTS_MAX` attempts.

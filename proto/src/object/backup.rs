@@ -69,6 +69,8 @@ pub struct BackupSeries {
     /// The number of the newest run.
     pub runs: u64,
     pub run: Option<BackupRun>,
+    /// The end of the last hold, in cluster time.
+    pub released_at: Option<Timestamp>,
     /// The uploads that are neither completed nor aborted, oldest first.
     pub uploads: Vec<OpenUpload>,
     pub last_success: Option<BackupSuccess>,
@@ -86,6 +88,7 @@ impl BackupSeries {
             due_at: None,
             runs: 0,
             run: None,
+            released_at: None,
             uploads: Vec::new(),
             last_success: None,
             last_failure: None,
@@ -98,6 +101,13 @@ impl BackupSeries {
         self.last_failure
             .as_ref()
             .filter(|failure| Some(failure.run) > succeeded)
+    }
+
+    /// Lets the volume's tasks start again.
+    pub fn release(&mut self, now: Timestamp) {
+        if self.run.as_mut().and_then(|run| run.hold.take()).is_some() {
+            self.released_at = Some(now);
+        }
     }
 
     /// Returns the node on which no task may use the volume.

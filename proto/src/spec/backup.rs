@@ -70,4 +70,3 @@ pub struct BackupSpecError {
     pub volume: String,
     pub problem: String,
 }
-

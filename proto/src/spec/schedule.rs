@@ -16,7 +16,12 @@ pub struct Schedule {
 
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.cron, self.time_zone.as_deref().unwrap_or("UTC"))
+        write!(
+            f,
+            "{} ({})",
+            self.cron,
+            self.time_zone.as_deref().unwrap_or("UTC")
+        )
     }
 }
 

@@ -31,12 +31,12 @@ pub(super) async fn execute(context: ControllerContext, names: Vec<String>) {
         .iter()
         .filter_map(|upload| upload.attempt.volume_to_hold())
         .collect();
-    commit(store, |state| run::set_holds(state, &held, true)).await;
+    commit(store, |state| run::hold(state, &held)).await;
     let mut results = Vec::new();
     for upload in &uploads {
         results.push(upload.send().await);
     }
-    commit(store, |state| run::set_holds(state, &held, false)).await;
+    commit(store, |state| run::release(state, &held, store.leader.now())).await;
 
     for (upload, sent) in uploads.iter().zip(results) {
         let result = match sent {

@@ -10,12 +10,14 @@ use rcgen::{CertificateParams, CertificateSigningRequestParams, Issuer, KeyPair}
 use serde_json::{Value, json};
 use shoal_core::ops::PlanContext;
 use shoal_core::ops::service::revise;
+use shoal_core::state::Transaction;
 use shoal_proto::object::certificate::{AcmeFailure, AcmeFailureCause, AcmeProgress, Certificate};
 use shoal_proto::object::ingress::Ingress;
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::spec::route::Route;
 
 use super::*;
+use crate::commit::WriteContext;
 use crate::raft::tests::bed::eventually;
 use crate::tests::fixture::TestManager;
 

@@ -11,6 +11,7 @@ use shoal_compat::sampler::Sampler;
 use shoal_proto::net::view::ViewChange;
 use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::object::config::Config;
+use shoal_proto::object::job::JobRuns;
 use shoal_proto::object::network::Network;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::Reason;
@@ -59,6 +60,14 @@ fn objects_round_trip() {
         rollback_settings: None,
         retried_at: None,
         registry_credentials: Vec::new(),
+        runs: service.runs.map(|runs| {
+            Box::new(JobRuns {
+                handled: Default::default(),
+                last_missed: None,
+                enabled_at: None,
+                ..*runs
+            })
+        }),
         ..service
     });
     assert_round_trips::<Revision, wire::Revision>(20);

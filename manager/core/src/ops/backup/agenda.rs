@@ -51,7 +51,8 @@ pub fn records(state: &State, clock: AgendaClock<'_>, running: &[BackupBatch]) -
     for subject in subjects {
         let mut series = state.backup_series_or_new(&subject);
         if let Some(run) = series.run.as_mut().filter(|_| !is_running(running, &series.name)) {
-            (run.deadline, run.hold) = (None, None);
+            run.deadline = None;
+            series.release(clock.now);
         }
         let policy = state.backup_policy(&subject);
         if let Some(policy) = policy {

@@ -138,7 +138,8 @@ fn check_claim(
     });
     rival.map_or(Ok(()), |rival| {
         Err(AlreadyInUse.error(format!(
-            "services {} and {} would both back up volume {volume}: remove one of the two settings",
+            "services {} and {} would both back up volume {volume}: remove one setting with `shoal service update --backup-rm`, \
+             or deploy with --prune after renaming a service",
             rival.name, service.name
         )))
     })

@@ -115,14 +115,24 @@ pub(super) fn enqueue<'s>(series: &'s mut BackupSeries, target: &str, now: Times
     })
 }
 
-/// Stops the tasks that mount the volumes, or lets them start again.
-pub fn set_holds(state: &State, volumes: &[&Volume], is_held: bool) -> Transaction {
+/// Stops the tasks that mount the volumes.
+pub fn hold(state: &State, volumes: &[&Volume]) -> Transaction {
     let mut transaction = Transaction::new();
     for volume in volumes {
         edit(state, &mut transaction, &volume.name, |series| {
             if let Some(run) = &mut series.run {
-                run.hold = is_held.then_some(volume.node);
+                run.hold = Some(volume.node);
             }
+        });
+    }
+    transaction
+}
+
+pub fn release(state: &State, volumes: &[&Volume], now: Timestamp) -> Transaction {
+    let mut transaction = Transaction::new();
+    for volume in volumes {
+        edit(state, &mut transaction, &volume.name, |series| {
+            series.release(now)
         });
     }
     transaction

@@ -8,6 +8,7 @@ use shoal_proto::object::cluster::{Cluster, Restore};
 use shoal_proto::object::health::HealthState::{self, Degraded, Down, Healthy, Updating};
 use shoal_proto::object::node::Node;
 use shoal_proto::object::service::{SchedulingMode, Service, ServiceSpec, TaskTemplate};
+use shoal_proto::object::update::RolloutState;
 use shoal_proto::object::volume::Volume;
 use shoal_proto::spec::backup::{BackupMethod, VolumeBackup};
 use shoal_proto::spec::schedule::Schedule;
@@ -111,7 +112,7 @@ impl BackupScenario {
         self.commit(attempt.begin(self.state(), &OpenUpload::default()));
         let volume = attempt.volume_to_hold().unwrap();
         assert_eq!(source::ended_users(self.state(), volume), None);
-        self.commit(run::set_holds(self.state(), &[volume], true));
+        self.commit(run::hold(self.state(), &[volume]));
         volume.clone()
     }
 
@@ -423,4 +424,28 @@ fn settings_that_cannot_work_are_invalid() {
     assert!(error("data", |spec| spec.settings.mode = SchedulingMode::Global).contains("global"));
     assert!(error("data", |spec| spec.settings.backups.push(hourly("data"))).contains("several"));
     assert!(error("data", |spec| spec.settings.backups[0].keep = 0).contains("keep"));
+}
+
+#[test]
+fn hold_does_not_count_against_the_deadline_of_an_update() {
+    let mut scenario = BackupScenario::new();
+    let (volume, db) = (scenario.hold(), scenario.db);
+    let service = |scenario: &BackupScenario| scenario.state().service(db).unwrap().clone();
+    let mut template = scenario.state().spec_of(&service(&scenario)).unwrap().template;
+    template.force_update += 1;
+    let revision = scenario.fixture.revision(db, 2, template);
+    scenario
+        .fixture
+        .edit_service(db, |db| db.settings.update.progress_deadline_ms = 60_000);
+    scenario.fixture.begin_rollout(db, revision);
+    for _ in 0..2 {
+        scenario.fixture.settle(&mut scenario.leader);
+        scenario.fixture.now = scenario.fixture.now + HOUR / 4;
+    }
+    scenario.commit(run::release(scenario.state(), &[&volume], scenario.fixture.now));
+    assert_ne!(
+        service(&scenario).rollout.as_ref().unwrap().state,
+        RolloutState::Paused
+    );
+    assert_eq!(scenario.fixture.running_on(), [volume.node]);
 }

@@ -2,7 +2,10 @@
 
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::backup::{BackupFailure, BackupSeries, SeriesSubject};
+use shoal_proto::object::certificate::{AcmeFailureCause, Certificate, CertificatePem, IssuedCertificate};
+use shoal_proto::object::cluster::{Cluster, Restore};
 use shoal_proto::object::health::HealthState::Down;
+use shoal_proto::object::ingress::{AcmeSettings, Ingress};
 use shoal_proto::object::job::{JobRun, JobRunState, JobState, JobStatus};
 use shoal_proto::object::node::NodeState;
 use shoal_proto::object::reason::Reason;
@@ -11,12 +14,14 @@ use shoal_proto::object::stack::{DeployOutcome, DeployState};
 use shoal_proto::object::task::TaskState;
 use shoal_proto::object::update::RolloutState;
 use shoal_proto::spec::backup::{BackupMethod, VolumeBackup};
+use shoal_proto::spec::route::Route;
 
 use super::redact::{ConfidentialValues, summarize};
 use super::*;
 use crate::fixture::{Fixture, TestService, volume_mount};
 use crate::ids::IdSource;
 use crate::leader::Leader;
+use crate::ops::certificate::{AcmeErrorKind, record_failure, record_issued};
 use crate::ops::stack::fixture::fixture_with_shop;
 use crate::seen::Seen;
 use crate::state::{Change, ObjectKey};
@@ -531,4 +536,62 @@ fn refuses_a_url_as_a_name_a_duplicate_and_too_many_notifiers() {
         };
         assert_eq!(add(&watched.fixture.state, notifier).unwrap_err().kind, kind);
     }
+}
+
+#[test]
+fn failed_renewal_is_reported_with_its_cause() {
+    let (mut watched, _) = Watched::with_database();
+    let (fixture, host) = (&mut watched.fixture, "shop.test".to_owned());
+    let (now, web) = (fixture.now, fixture.state.service_named("web").unwrap().id);
+    fixture.edit_service(web, |web| web.settings.routes.push(Route::new(&host, 80)));
+    let mut ingress = Ingress::default();
+    ingress.settings.acme = Some(AcmeSettings {
+        directory: String::new(),
+        email: None,
+        roots_pem: None,
+    });
+    fixture.put(ingress);
+    let issued = IssuedCertificate {
+        hosts: vec![host.clone()],
+        issuer: String::new(),
+        not_before: now,
+        not_after: now + 3_600_000,
+        pem: CertificatePem {
+            chain: String::new(),
+            key: Default::default(),
+        },
+    };
+    let mut record = Certificate {
+        name: host,
+        ..Certificate::default()
+    };
+    record_issued(&mut record, issued, "", now);
+    record_failure(
+        &mut record,
+        &AcmeErrorKind::Refused.error(AcmeFailureCause::NoDnsRecord, ""),
+        now,
+    );
+    fixture.put(record);
+    assert_eq!(watched.pass(60), ["route shop.test degraded"]);
+    assert!(
+        watched.outbox().queue[0].items[0]
+            .reason
+            .contains("has no DNS record")
+    );
+}
+
+#[test]
+fn restored_cluster_is_silent_while_it_is_paused() {
+    let Watched { mut fixture, .. } = Watched::new();
+    assert!(is_active(&fixture.state));
+    let restore = Some(Restore {
+        backup_at: fixture.now,
+        restored_at: fixture.now,
+        paused: true,
+    });
+    fixture.put(Cluster {
+        restore,
+        ..Cluster::clone(fixture.state.cluster().unwrap())
+    });
+    assert!(!is_active(&fixture.state));
 }

@@ -13,6 +13,7 @@ use super::super::depends;
 use super::super::slot::SlotTasks;
 use super::RolloutProgress;
 use crate::draft::Draft;
+use crate::scheduler::volumes::{held_volume, node_bound};
 use crate::state::predicates::{is_starting, is_unfinished};
 use crate::text::duration;
 
@@ -32,14 +33,16 @@ impl<'a> RolloutProgress<'_, 'a> {
     }
 
     /// Returns the time by which the slot's new task must be running. Returns `None` if no deadline applies,
-    /// or while a dependency or `min_available` holds the task back.
+    /// or while a dependency, a backup or `min_available` holds the task back.
     fn deadline(&self, slot_tasks: &SlotTasks<'a>, draft: &Draft<'_>) -> Option<Timestamp> {
         let rollout = self.scope.running_rollout()?;
         let deadline_ms = Some(self.scope.policy().progress_deadline_ms).filter(|ms| *ms > 0)?;
         let task = self.starting_task(slot_tasks)?;
         let waits_for_dependency =
             depends::blocks_revision(self.scope.state, self.scope.service.id, task.plan.revision);
-        if waits_for_dependency || min_available_wait(slot_tasks).is_some() {
+        let (state, template) = (self.scope.state, self.scope.state.template_of(task)?);
+        let waits_for_backup = held_volume(state, template, task.plan.node).is_some();
+        if waits_for_dependency || waits_for_backup || min_available_wait(slot_tasks).is_some() {
             return None;
         }
         let predecessor = task.plan.replaces();
@@ -56,6 +59,9 @@ impl<'a> RolloutProgress<'_, 'a> {
                 .filter(|predecessor| !is_unfinished(predecessor))
                 .map(|predecessor| predecessor.status.since),
             last_progress_at(draft, task),
+            node_bound(template)
+                .filter_map(|name| state.backup_series(name)?.released_at)
+                .max(),
         ];
         Some(start_times.into_iter().flatten().max()? + deadline_ms)
     }

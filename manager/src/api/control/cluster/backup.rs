@@ -68,4 +68,3 @@ async fn record_backup_time(api: Api, created_at: Timestamp) {
         tracing::warn!(error = status.message(), "failed to record the backup time");
     }
 }
-
