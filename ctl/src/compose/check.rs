@@ -19,8 +19,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::LazyLock;
 
 use shoal_proto::limits::TRANSACTION_OBJECTS_MAX;
+use shoal_proto::object::backup;
 use shoal_proto::object::stack::StackSpec;
-use shoal_proto::spec::{backup, release, validate};
+use shoal_proto::spec::{release, validate};
 
 use super::finding::{Finding, Findings};
 use super::keys::{self, KeySupport};

@@ -13,8 +13,9 @@ use shoal_core::ops::service::revise;
 use shoal_core::seen::Seen;
 use shoal_core::state::{Change, Transaction};
 use shoal_proto::id::TaskId;
-use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
+use shoal_proto::object::service::{SchedulingMode, ServiceSpec, TaskTemplate};
 use shoal_proto::object::task::{Task, TaskState, TaskStatus};
+use shoal_proto::spec::schedule::{JobSchedule, Overlap, Schedule};
 
 use crate::bench::Bench;
 use crate::placement::{REPLICAS, SERVICES, small_template};
@@ -86,6 +87,43 @@ pub(crate) fn measure_leader(nodes: usize) -> Vec<Row> {
     cluster.leader = Leader::new(IdSource::from_seed(3));
     let tasks = cluster.bench.state.tasks().count();
     rows.push(Row::time(Metric::NewLeader, tasks, cluster.settle()));
+    rows
+}
+
+/// Measures an idle step with a growing number of scheduled jobs.
+pub(crate) fn measure_schedules(nodes: usize) -> Vec<Row> {
+    let mut cluster = LeaderBench::new(nodes);
+    let mut spec = ServiceSpec {
+        name: String::new(),
+        settings: Default::default(),
+        template: small_template(0),
+    };
+    spec.template.container.image = "report:1".to_owned();
+    spec.settings.mode = SchedulingMode::GlobalJob;
+    spec.settings.schedule = Some(Box::new(JobSchedule {
+        schedule: Schedule {
+            cron: "@daily".to_owned(),
+            time_zone: None,
+        },
+        overlap: Overlap::Skip,
+        timeout_ms: None,
+        deadline_ms: HOUR_MS,
+    }));
+    let mut rows = Vec::new();
+    for count in 1..=SERVICES {
+        spec.name = format!("job{count}");
+        cluster
+            .bench
+            .submit(|request| revise::create(request, spec.clone(), None));
+        if count == 1 || count == SERVICES {
+            cluster.settle();
+            rows.push(Row::time(
+                Metric::IdleSchedules,
+                count as usize,
+                cluster.median(|_, _| {}),
+            ));
+        }
+    }
     rows
 }
 

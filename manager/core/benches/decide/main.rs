@@ -29,8 +29,9 @@ const RUNS: usize = 3;
 /// A benchmark's name, and the function that runs it for a given number of nodes.
 type Benchmark = (&'static str, fn(usize) -> Vec<Row>);
 
-const BENCHMARKS: [Benchmark; 6] = [
+const BENCHMARKS: [Benchmark; 7] = [
     ("lead", leader::measure_leader),
+    ("schedules", leader::measure_schedules),
     ("one-off", placement::one_off),
     ("grouped", placement::grouped),
     ("full", placement::nearly_full),

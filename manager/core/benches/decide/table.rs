@@ -23,6 +23,7 @@ pub(crate) enum Metric {
     NewLeader,
     ScaleUp,
     NoChange,
+    IdleSchedules,
     Report,
     Session,
     SessionWithGlobal,
@@ -60,6 +61,7 @@ impl Metric {
             Self::EndToEnd => "1,000 services: created, placed, committed",
             Self::NewLeader => "a new leader's first reconcile pass",
             Self::ScaleUp => "one service scaled up by one, committed",
+            Self::IdleSchedules => "an idle step with this many scheduled jobs",
             Self::NoChange => "a step without a change",
             Self::Report => "a step after one task's report",
             Self::Session => "a step after one node's new session",
@@ -73,6 +75,7 @@ impl Metric {
             Self::ScaleUp
             | Self::NewLeader
             | Self::NoChange
+            | Self::IdleSchedules
             | Self::Report
             | Self::Session
             | Self::SessionWithGlobal => Unit::Milliseconds,

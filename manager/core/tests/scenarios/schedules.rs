@@ -2,6 +2,7 @@
 //! every minute.
 
 use shoal_core::ops::PlanContext;
+use shoal_core::ops::service::revise;
 use shoal_core::ops::service::scheduled::{self, Timetable};
 use shoal_core::ops::service::stop::{self, RunState};
 use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
@@ -15,6 +16,7 @@ use shoal_proto::object::health::HealthState;
 use shoal_proto::object::job::JobAction;
 use shoal_proto::object::service::{SchedulingMode, Service, ServiceSpec};
 use shoal_proto::object::stack::{DeployState, StackSpec};
+use shoal_proto::spec::dependency::{Condition, Dependency};
 use shoal_proto::spec::resources::Resources;
 use shoal_proto::spec::schedule::{JobSchedule, Overlap, Schedule};
 
@@ -278,4 +280,36 @@ fn a_lost_node_does_not_block_the_later_runs_of_a_global_job() {
     assert_eq!(job.running(), [1, 1]);
     job.world.disconnect("n2");
     assert_eq!(job.after(70), "failed complete");
+}
+
+#[test]
+fn a_job_that_loses_its_schedule_runs_unless_it_has_completed() {
+    for (seconds, started) in [(1, 1), (70, 0)] {
+        let mut job = ScheduledJob::new(CompleteAfter(5_000), |_, _| {});
+        job.after(seconds);
+        let service = job.service();
+        let mut spec = job.world.state.spec_of(&service).unwrap();
+        spec.settings.schedule = None;
+        job.world
+            .operator(|request| revise::update(request, service.id, spec))
+            .unwrap();
+        job.world.advance(1_000);
+        assert_eq!(job.running().len(), started, "after {seconds} s");
+    }
+}
+
+#[test]
+fn a_service_does_not_wait_for_a_scheduled_job() {
+    let ScheduledJob {
+        mut world, mut spec, ..
+    } = ScheduledJob::new(CompleteAfter(5_000), |_, _| {});
+    (spec.name, spec.settings) = ("web".to_owned(), Default::default());
+    spec.settings
+        .depends_on
+        .push(Dependency::on("report", Condition::Completed));
+    world
+        .operator(|request| revise::create(request, spec, None))
+        .unwrap();
+    world.advance(1_000);
+    assert_eq!(world.running(world.service_named("web").id).len(), 1);
 }
