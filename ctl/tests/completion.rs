@@ -163,10 +163,10 @@ fn queries_the_host_on_the_command_line() {
 #[test]
 fn bash_completes_the_word_up_to_the_cursor() {
     let fixture = Fixture::new(FakeManager::Populated);
-    // The cursor is after `shoal no`. Prints the reply (`node`), directly followed by the registration that
+    // The cursor is after `shoal nod`. Prints the reply (`node`), directly followed by the registration that
     // `complete -p` lists.
     let text = "source <(shoal completion bash)
-         COMP_LINE='shoal nodes ls' COMP_POINT=8 COMP_WORDS=(shoal nodes ls) COMP_CWORD=1
+         COMP_LINE='shoal nodes ls' COMP_POINT=9 COMP_WORDS=(shoal nodes ls) COMP_CWORD=1
          _shoal shoal; printf '%s' \"${COMPREPLY[*]}\"; complete -p shoal";
     let out = fixture.run(Path::new("bash"), &["--norc", "--noprofile", "-c", text]);
     assert_eq!(

@@ -104,7 +104,9 @@ services:
 ";
     deploys::write(cluster, "shop", file)?;
     let deploy = |code: u8| deploys::run(cluster, "shop", &format!("export CODE={code}; deploy"));
-    assert_exit(&deploy(3)?, SUCCESS, &["next runs: ", "02:30"]);
+    let plan = deploys::run(cluster, "shop", "export CODE=3; deploy --dry-run")?;
+    assert_exit(&plan, SUCCESS, &["next runs: ", "02:30"]);
+    deploy(3)?.ok()?;
     assert_exit(
         &cluster.shoal("job logs shop_report")?,
         FAILURE,

@@ -57,15 +57,19 @@ impl PartWriter {
 }
 
 impl Write for PartWriter {
+    /// Takes all bytes, because age fails on a short write of its header.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let mut rest = bytes;
         // A full part waits for more data, so the last part is never empty.
-        if self.buffer.len() == self.part_bytes && !bytes.is_empty() {
+        while rest.len() > self.part_bytes - self.buffer.len() {
+            let (head, tail) = rest.split_at(self.part_bytes - self.buffer.len());
+            self.buffer.extend_from_slice(head);
             self.send(false)?;
             self.buffer.reserve(BUFFER_BYTES);
+            rest = tail;
         }
-        let length = bytes.len().min(self.part_bytes - self.buffer.len());
-        self.buffer.extend_from_slice(&bytes[..length]);
-        Ok(length)
+        self.buffer.extend_from_slice(rest);
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

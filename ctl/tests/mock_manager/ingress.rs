@@ -68,7 +68,7 @@ async fn commands_show_routes_and_settings() {
         ),
         (
             "route ls --stale",
-            "https://shop.test   shop_web   1       none          down: no certificate\n",
+            "https://shop.test   shop_web   1       open     none          down: no certificate\n",
         ),
         ("route ls --format {{.Host}}={{.Health}}", "shop.test=down\n"),
         ("ingress status", "Constraints:     node.role == worker\n"),

@@ -151,10 +151,10 @@ fn expected_role(name: &str) -> OperatorRole {
     let is_about = |nouns: &[&str]| nouns.iter().any(|noun| name.contains(noun));
     let is_read = name.starts_with("Get") || name.starts_with("List");
     match name {
-        _ if is_about(&["Operator", "Audit", "Token"]) => OperatorRole::Admin,
+        _ if is_about(&["Operator", "Audit", "Token", "BackupUrl"]) => OperatorRole::Admin,
         _ if is_read => OperatorRole::Viewer,
         "DiagnoseNetwork" | "MeasureTasks" | "Simulate" | "Watch" | "WhoAmI" => OperatorRole::Viewer,
-        "Exec" | "RemoveVolume" | "UploadBlob" => OperatorRole::Deployer,
+        "Exec" | "RemoveVolume" | "StartBackup" | "SteerJob" | "UploadBlob" => OperatorRole::Deployer,
         _ if is_about(&["Service", "Stack", "Secret", "Config", "Network", "Image"]) => {
             OperatorRole::Deployer
         }
