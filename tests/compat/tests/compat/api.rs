@@ -117,6 +117,10 @@ fn unreadable_values(old: &DescriptorPool, message: &DynamicMessage) -> Vec<Stri
             rejected.extend(is_in_old_oneof.then(|| field.full_name().to_owned()));
             continue;
         };
+        // A release that has this field falls back to the text beside it for a reason that it does not know.
+        if field.full_name() == "shoal.v1.Reason.exact" && message.has_field_by_name("other") {
+            continue;
+        }
         let values: Vec<&Value> = match value {
             Value::List(items) => items.iter().collect(),
             Value::Map(entries) => entries.values().collect(),
