@@ -46,7 +46,10 @@ fn restores_the_chosen_backup_and_refuses_a_bad_one(site: &Offsite) -> Result<()
     assert_eq!(site.sh("shoal backup ls -q files")?, format!("{second}\n{first}"));
     let restore = "shoal backup restore files --identity backup.key";
     assert_exit(&site.exec(restore)?, FAILURE, &["--replace"]);
-    site.sh(&format!("{restore} --replace --id {first}"))?;
+    site.sh("shoal service update -d --no-resolve-image --constraint-add node.hostname==lost files")?;
+    let restored = site.exec(&format!("{restore} --replace --id {first}"))?;
+    assert_exit(&restored, SUCCESS, &["files cannot run on node h1"]);
+    site.sh("shoal service update -d --no-resolve-image --constraint-rm node.hostname==lost files")?;
     refuses_a_wrong_key_and_damaged_objects(site, &latest)?;
     site.sh("shoal service scale files=1")?;
     assert_eq!(site.read_file("files")?, "first");
@@ -177,6 +180,16 @@ fn unusable_targets_are_refused(site: &Offsite) -> Result<()> {
         assert_exit(&site.exec(&add)?, FAILURE, &[message]);
     }
     assert_eq!(site.sh("shoal backup target ls -q")?, "offsite");
+    let add = format!(
+        "shoal backup target add new s3://backups/new --credentials offsite-keys --endpoint {} --recipient {} && \
+         shoal backup target rm new",
+        site.s3.endpoint, site.s3.recipient
+    );
+    assert_exit(
+        &site.exec(&add)?,
+        SUCCESS,
+        &["shoal backup run --cluster --to new"],
+    );
     assert_exit(
         &site.exec("shoal secret rm offsite-keys")?,
         FAILURE,

@@ -100,6 +100,8 @@ fn survives_the_loss_of_its_host(method: &str, recover: fn(&Offsite, &str) -> Re
     let why = site.exec("shoal why notes_db")?.text();
     assert!(why.contains("ago in target offsite"), "{why}");
     assert_eq!(receiver.messages("ops"), [message]);
+    let refusal = site.exec("shoal node rm h2")?.text();
+    assert!(refusal.contains("restore the backup"), "{refusal}");
 
     recover(&site, &why)?;
     let restored = site.wait_sh(READ_ROWS)?;

@@ -45,7 +45,7 @@ impl S3ServerArgs {
         }
         if !location.endpoint.contains("://") {
             return Err(usage_error(
-                "the bucket needs its server's URL: pass --endpoint https://HOST",
+                "the bucket needs its server's URL, with http:// or https://: pass --endpoint https://HOST",
             ));
         }
         if self.region.is_some() || location.region.is_empty() {

@@ -90,6 +90,9 @@ pub(super) async fn put(api: &Api, request: Request<wire::PutBackupTargetRequest
                 .map_err(Status::failed_precondition)?,
         );
     }
+    if verb == "add" && spec.cluster_schedule.is_some() {
+        warnings.push(format!("the target has no backup of the cluster's state yet: take one with `shoal backup run --cluster --to {}`", target.name));
+    }
     let outcome = api
         .write(&context, |plan| {
             put_target(plan.state, &target).map_err(from_rejection)

@@ -92,9 +92,18 @@ fn check_volumes(state: &State, node: &Node) -> Result<(), Status> {
     let (target, mut commands) = volume_move::suggest_destination(state, node.id, &users);
     commands.push(format!(
         "shoal volume move --from {name} --to {target} {}",
-        needed.into_keys().collect::<Vec<_>>().join(" ")
+        needed.keys().copied().collect::<Vec<_>>().join(" ")
     ));
-    let remedy = if is_lost(node) {
+    let backed_up = needed.keys().find_map(|volume| {
+        state.backup_series(volume)?.last_success.as_ref()?;
+        state.service_backing_up(volume)
+    });
+    let remedy = if let Some(service) = backed_up.filter(|_| is_lost(node)) {
+        format!(
+            "Bring the node back, or restore the backup as `shoal why {}` shows",
+            service.name
+        )
+    } else if is_lost(node) {
         "Bring the node back to keep the data".to_owned()
     } else {
         format!("To keep the data, first run `{}`", commands.join(" && "))

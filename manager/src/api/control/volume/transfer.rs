@@ -6,6 +6,7 @@ use futures::StreamExt as _;
 use shoal_core::state::{State, Transaction};
 use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::object::volume::Volume;
+use shoal_proto::spec::constraint;
 use shoal_proto::wire::{self, bulk_down, restore_volume_up as up};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -115,7 +116,29 @@ pub(crate) async fn restore(
         .await?;
     let mut done = outcome.to_done();
     done.warnings.extend(warnings);
+    done.warnings
+        .extend(placement_warning(&outcome.state, &name, node));
     Ok(Response::new(done))
+}
+
+/// Returns a warning if a constraint keeps the volume's service off the node.
+fn placement_warning(state: &State, volume: &str, node: NodeId) -> Option<String> {
+    let (service, node) = (
+        state.service(mounting_service(state, volume)?)?,
+        state.node(node)?,
+    );
+    let mut constraints = state
+        .revision(service.revision)?
+        .template
+        .placement
+        .constraints
+        .iter();
+    let unmet = constraints.find(|text| constraint::parse(text).is_ok_and(|parsed| !parsed.matches(node)))?;
+    Some(format!(
+        "service {} cannot run on node {}: change its constraint {unmet:?}, also in its Compose file",
+        service.name,
+        node.name()
+    ))
 }
 
 /// Returns a service that mounts the volume in its current revision.
