@@ -284,6 +284,7 @@ fn refuses_a_release_without_capacity_or_a_free_port(cluster: &Cluster) -> Resul
         "Strategy": "blue-green",
         "Steps": [{"Weight": 0, "Pause": second}],
         "KeepOld": 3_600 * second,
+        "ErrorRate": null,
         "Check": {"Command": ["/bin/sh", "-c", "true"], "Image": "shoal/idle:1", "Interval": 2 * second, "Timeout": 180 * second},
     });
     assert_eq!(before[0]["Spec"]["ReleaseConfig"], policy);
