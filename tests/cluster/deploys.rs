@@ -391,7 +391,8 @@ fn compose_accepts_the_output_of_stack_config(cluster: &Cluster) -> Result<()> {
         docker-compose -f - config --quiet </root/printed.yaml || { echo "refused: $case"; exit 1; }
         echo "$case"
     done"#;
-    let output = host.exec_with_timeout(TIMEOUT, script)?;
+    // The script starts three programs for each case.
+    let output = host.exec_with_timeout(TIMEOUT * 3, script)?;
     assert_exit(&output, SUCCESS, &[]);
     assert!(output.stdout.lines().count() >= 30, "{}", output.text());
     Ok(())
