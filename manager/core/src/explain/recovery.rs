@@ -8,7 +8,7 @@ use shoal_proto::spec::backup::BackupMethod;
 
 use super::remedy::SuggestedChange;
 use super::{ExplainContext, Explanation, Fix};
-use crate::ops::volume_move::{suggest_destination, unpin_command};
+use crate::ops::volume_move::{destinations, suggest_destination, unpin_command};
 use crate::orchestrator::context::ServiceContext;
 use crate::scheduler::volumes;
 use crate::state::predicates::{is_drained, is_global, is_lost, lost_since};
@@ -118,7 +118,8 @@ fn move_fix(ctx: &ExplainContext<'_>, service: &Service, data_node: NodeId, name
         "move {} to a node that satisfies the constraints",
         text::volumes(names)
     );
-    (!removes_constraints).then(|| volume_fix(description, commands))
+    let has_destination = destinations(ctx.state, data_node).next().is_some();
+    (has_destination && !removes_constraints).then(|| volume_fix(description, commands))
 }
 
 /// Suggests restoring or discarding the volumes on a node that is down or removed.

@@ -93,16 +93,20 @@ pub fn begin(
     Ok(transaction)
 }
 
+/// Returns the nodes that are available to volumes that leave `from`.
+pub(crate) fn destinations(state: &State, from: NodeId) -> impl Iterator<Item = &Arc<Node>> {
+    state
+        .nodes()
+        .filter(move |node| node.id != from && availability_obstacle(node).is_none())
+}
+
 /// Suggests a destination for volumes that leave `from`: the available node where the fewest of `services`
 /// have failing constraints.
 ///
 /// Returns the node's name for use in a command line, and the commands that remove those constraints. The
 /// name is the placeholder `NODE` if no other node is available.
 pub fn suggest_destination(state: &State, from: NodeId, services: &[&Service]) -> (String, Vec<String>) {
-    let candidates = state
-        .nodes()
-        .filter(|node| node.id != from && availability_obstacle(node).is_none());
-    let suggestions = candidates.map(|node| {
+    let suggestions = destinations(state, from).map(|node| {
         let commands = services
             .iter()
             .filter_map(|service| unpin_command(state, service, node));

@@ -4,7 +4,7 @@
 //! `volume_node`. A slot never starts with an empty volume on another node unless an operator requests it.
 //! This module only reads; volume records are created when a task is placed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::object::service::{Slot, SlotKey, TaskTemplate};
@@ -67,14 +67,14 @@ pub fn volume_node_of(state: &State, slot: &Slot, template: &TaskTemplate) -> Op
         .or((!is_abandoned).then_some(volume_node))
 }
 
-/// Returns the volumes on a node that a replicated service or job still needs, mapped to the name of that
-/// service.
-pub fn needed_volumes_on(state: &State, node: NodeId) -> BTreeMap<&str, &str> {
+/// Returns the volumes on a node that replicated services or jobs still need, as pairs of a volume's and a
+/// service's name.
+pub fn needed_volumes_on(state: &State, node: NodeId) -> BTreeSet<(&str, &str)> {
     let held: BTreeSet<&str> = state
         .volumes_on_node(node)
         .map(|volume| volume.name.as_str())
         .collect();
-    let mut needed = BTreeMap::new();
+    let mut needed = BTreeSet::new();
     for service in state
         .services()
         .filter(|service| service.removed_at.is_none() && service.settings.mode.scale().is_some())

@@ -13,6 +13,7 @@ use super::{explain_task, pending_task, service};
 use crate::explain::{ExplainContext, Explanation};
 use crate::fixture::{Fixture, discard, volume_mount};
 use crate::ids::IdSource;
+use crate::scheduler::volumes::needed_volumes_on;
 use crate::text;
 
 const BRING_BACK: &str = "bring node n1 back (check its host, shoal-agent and Docker Engine)";
@@ -190,4 +191,37 @@ fn drained_node_and_its_pinned_task_suggest_a_volume_move() {
             ["shoal volume move --from n1 --to n2 data"]
         );
     }
+}
+
+#[test]
+fn suggests_no_volume_move_without_another_node() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let db = service(&mut fixture, "db", |template| {
+        template.container.mounts = vec![volume_mount("data")];
+        template.placement.constraints = vec!["node.hostname!=n1".to_owned()];
+    });
+    fixture.pin_slot(db, 1, node);
+    let task = pending_task(&mut fixture, db);
+    let suggests_move = |fixture: &Fixture| {
+        descriptions(&explain_task(fixture, task))
+            .iter()
+            .any(|text| text.starts_with("move "))
+    };
+    assert!(!suggests_move(&fixture));
+    fixture.node();
+    assert!(suggests_move(&fixture));
+}
+
+#[test]
+fn lists_every_service_that_needs_a_volume() {
+    let mut fixture = Fixture::new();
+    let (node, ..) = lost_volume(&mut fixture, true);
+    service(&mut fixture, "report", |template| {
+        template.container.mounts = vec![volume_mount("data")]
+    });
+    assert_eq!(
+        needed_volumes_on(&fixture.state, node),
+        [("data", "db"), ("data", "report")].into()
+    );
 }

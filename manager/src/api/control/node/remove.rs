@@ -84,7 +84,7 @@ fn check_volumes(state: &State, node: &Node) -> Result<(), Status> {
         .map(|(volume, service)| format!("volume {volume} of service {service}"))
         .collect();
     // Build the commands that would move the volumes to another node, for the error message.
-    let users: BTreeSet<&str> = needed.values().copied().collect();
+    let (volumes, users): (BTreeSet<&str>, BTreeSet<&str>) = needed.into_iter().unzip();
     let users: Vec<_> = users
         .into_iter()
         .filter_map(|name| Some(&**state.service_named(name)?))
@@ -92,9 +92,9 @@ fn check_volumes(state: &State, node: &Node) -> Result<(), Status> {
     let (target, mut commands) = volume_move::suggest_destination(state, node.id, &users);
     commands.push(format!(
         "shoal volume move --from {name} --to {target} {}",
-        needed.keys().copied().collect::<Vec<_>>().join(" ")
+        volumes.iter().copied().collect::<Vec<_>>().join(" ")
     ));
-    let backed_up = needed.keys().find_map(|volume| {
+    let backed_up = volumes.iter().find_map(|volume| {
         state.backup_series(volume)?.last_success.as_ref()?;
         state.service_backing_up(volume)
     });
