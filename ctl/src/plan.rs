@@ -184,11 +184,16 @@ fn notes(change: &StackChange) -> Vec<String> {
             placements.collect::<Vec<_>>().join(", ")
         ));
     }
+    let rest = if change.placements.is_empty() {
+        "tasks"
+    } else {
+        "the other tasks"
+    };
     notes.extend(
         change
             .pending_reasons
             .iter()
-            .map(|reason| format!("DOES NOT FIT, tasks would stay pending: {reason}")),
+            .map(|reason| format!("DOES NOT FIT, {rest} would stay pending: {reason}")),
     );
     notes
 }

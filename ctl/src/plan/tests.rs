@@ -328,7 +328,7 @@ fn notes_predicted_placement_and_pending_tasks() {
     let text = render::text(&from_deployment(&deployed(vec![scaled], SpecNames::default())));
     for note in [
         "note: tasks would be placed on h1 (2), h2\n",
-        "note: DOES NOT FIT, tasks would stay pending: 2 nodes need more memory\n",
+        "note: DOES NOT FIT, the other tasks would stay pending: 2 nodes need more memory\n",
     ] {
         assert!(text.contains(note), "{text}");
     }
