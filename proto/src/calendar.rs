@@ -74,9 +74,7 @@ fn parse(cron: &str) -> Result<Cron, ScheduleError> {
     let parsed = if cron.len() > CRON_BYTES_MAX {
         Err(format!("it is longer than {CRON_BYTES_MAX} bytes"))
     } else if fields == 5 || NICKNAMES.contains(&cron) {
-        parser
-            .parse(cron)
-            .map_err(|error| error.to_string().trim_end_matches('.').to_owned())
+        parser.parse(cron).map_err(|_| invalid_field(&parser, cron))
     } else if cron.starts_with('@') {
         Err("the nickname is unknown".to_owned())
     } else {
@@ -86,6 +84,25 @@ fn parse(cron: &str) -> Result<Cron, ScheduleError> {
         cron: cron.to_owned(),
         problem,
     })
+}
+
+/// Names the first field that the parser also rejects on its own.
+fn invalid_field(parser: &CronParser, cron: &str) -> String {
+    const FIELDS: [&str; 5] = [
+        "minute (0-59)",
+        "hour (0-23)",
+        "day (1-31)",
+        "month (1-12)",
+        "weekday (0-7)",
+    ];
+    for (index, (text, name)) in cron.split_whitespace().zip(FIELDS).enumerate() {
+        let mut alone = ["*"; 5];
+        alone[index] = text;
+        if parser.parse(&alone.join(" ")).is_err() {
+            return format!("{text:?} is not a valid {name}");
+        }
+    }
+    "its fields cannot be combined".to_owned()
 }
 
 fn time_zone(schedule: &Schedule) -> Result<TimeZone, ScheduleError> {

@@ -19,6 +19,7 @@ shoal_tests::scenarios!(
     [
         deploy_starts_no_run_and_each_run_keeps_its_result_and_logs,
         timeout_stops_a_run,
+        history_shows_why_a_run_is_pending,
         manual_run_replaces_an_active_one_only_on_request,
         schedule_starts_a_run_unless_it_is_suspended,
     ]
@@ -142,6 +143,23 @@ services:
     assert_eq!(cluster.ok("job logs --raw --run 1 shop_report")?, "result 3");
     assert_eq!(cluster.ok("job logs --raw shop_report")?, "result 0");
     Ok(())
+}
+
+fn history_shows_why_a_run_is_pending(cluster: &Cluster) -> Result<()> {
+    create_job(
+        cluster,
+        "unplaced",
+        &format!("{ON_LEAP_DAYS} --constraint node.labels.gpu==yes"),
+        "true",
+    )?;
+    cluster.ok("job run --detach unplaced")?;
+    wait_for("the reason", TIMEOUT, || {
+        match history(cluster, "unplaced", "Detail") {
+            Ok(details) if details.concat().contains("constraint") => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })?;
+    cluster.ok("service rm unplaced").map(drop)
 }
 
 fn timeout_stops_a_run(cluster: &Cluster) -> Result<()> {

@@ -127,15 +127,21 @@ async fn wait_for_end(cluster: &mut ClusterClient, id: &str, number: u64) -> any
         if !run.state.is_active() {
             return Ok(run.clone());
         }
-        let tasks = cluster.tasks(vec![format!("service={id}")]).await?;
-        let mut reason = text_or_empty(tasks.iter().find_map(|row| row.task.plan.pending.as_deref()));
-        cluster.name_nodes(&mut reason).await;
+        let reason = pending_reason(cluster, &service).await?;
         if !reason.is_empty() && reason != printed {
             anstream::eprintln!("waiting: {}", escape::line(&reason));
             printed = reason;
         }
         changes.next(cluster).await;
     }
+}
+
+/// Returns the reason why a task of the job is pending, or an empty string.
+async fn pending_reason(cluster: &mut ClusterClient, job: &Service) -> anyhow::Result<String> {
+    let tasks = cluster.tasks(vec![format!("service={}", job.id)]).await?;
+    let mut reason = text_or_empty(tasks.iter().find_map(|row| row.task.plan.pending.as_deref()));
+    cluster.name_nodes(&mut reason).await;
+    Ok(reason)
 }
 
 async fn history(mut cluster: ClusterClient, name: &str, print: &PrintArgs) -> anyhow::Result<Exit> {
@@ -145,7 +151,11 @@ async fn history(mut cluster: ClusterClient, name: &str, print: &PrintArgs) -> a
     for run in &runs.history {
         let number = or_dash(&text_or_empty(run.number.as_ref())).to_owned();
         let trigger = if run.instants == 0 { "manual" } else { "schedule" };
-        let detail = detail(&mut cluster, run).await;
+        let detail = if run.state.is_active() {
+            pending_reason(&mut cluster, &service).await?
+        } else {
+            detail(&mut cluster, run).await
+        };
         items.push(ListItem {
             id: number.clone(),
             data: json!({

@@ -160,7 +160,8 @@ fn refuses_schedules_that_cannot_run() {
     }
     for (cron, zone, expected) in [
         ("0 30 2 * * *", "UTC", "fields is 6"),
-        ("61 * * * *", "UTC", "invalid cron expression"),
+        ("61 * * * *", "UTC", "is not a valid minute (0-59)"),
+        ("0 0 * * someday", "UTC", "is not a valid weekday"),
         ("@reboot", "UTC", "nickname is unknown"),
         ("0 0 30 2 *", "UTC", "never fires"),
         ("@daily", "Europe/Atlantis", "unknown time zone"),
