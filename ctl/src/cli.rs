@@ -16,15 +16,20 @@ use crate::command::network::NetworkCommand;
 use crate::command::node::NodeCommand;
 use crate::command::notify::NotifyCommand;
 use crate::command::operator::OperatorCommand;
+use crate::command::project::ProjectArgs;
 use crate::command::service::ServiceCommand;
+use crate::command::service::logs::LogFlags;
 use crate::command::stack::StackCommand;
+use crate::command::stack::deploy::{self, StackDeployArgs};
+use crate::command::task::{FILTERS_HELP, PsFlags};
 use crate::command::volume::VolumeCommand;
 use crate::command::{
-    audit, completion, context, docker_api, events, exec, migrate, rebalance, registry, run, simulate, top,
-    version, why,
+    audit, completion, context, docker_api, events, exec, migrate, project, rebalance, registry, run,
+    simulate, top, version, why,
 };
 use crate::exit::{Exit, usage_error};
 use crate::session::Session;
+use crate::ui;
 
 /// Shoal: a cluster scheduler for Docker Engines
 #[derive(Debug, Parser)]
@@ -53,6 +58,22 @@ pub struct Cli {
 /// The top-level subcommands.
 #[derive(Debug, Subcommand)]
 pub enum TopLevelCommand {
+    /// Deploy the Compose project in this directory and wait for the result
+    #[command(
+        after_help = project::DEPLOY_HELP,
+        mut_arg("stack", project::as_project_option),
+        mut_arg("only", project::as_service_list)
+    )]
+    Deploy(Box<StackDeployArgs>),
+    /// List the tasks of the Compose project in this directory
+    #[command(after_help = format!("{FILTERS_HELP}\n\n{}", project::PS_HELP))]
+    Ps(ProjectArgs<PsFlags>),
+    /// Fetch the logs of the Compose project in this directory, in time order
+    #[command(after_help = project::LOGS_HELP)]
+    Logs(ProjectArgs<LogFlags>),
+    /// Open a dashboard of the cluster in the browser
+    #[command(after_help = ui::HELP)]
+    Ui(ui::UiArgs),
     /// Manage the cluster: creation, status, join tokens, upgrades, backups
     #[command(subcommand)]
     Cluster(ClusterCommand),
@@ -190,6 +211,10 @@ impl Cli {
             freshness,
         };
         match self.command {
+            TopLevelCommand::Deploy(args) => deploy::run(&session, *args).await,
+            TopLevelCommand::Ps(args) => project::ps(&session, args).await,
+            TopLevelCommand::Logs(args) => project::logs(&session, args).await,
+            TopLevelCommand::Ui(args) => ui::run(&session, args).await,
             TopLevelCommand::Cluster(command) => command.run(&session).await,
             TopLevelCommand::Node(command) => command.run(&session).await,
             TopLevelCommand::Service(command) => command.run(&session).await,
@@ -248,6 +273,7 @@ impl TopLevelCommand {
                 | Self::Job(JobCommand::History { .. })
                 | Self::Backup(BackupCommand::Status(_) | BackupCommand::Target(TargetCommand::Ls(_)))
                 | Self::Notify(NotifyCommand::Ls(_))
+                | Self::Ps(_)
                 | Self::Why(_)
                 | Self::Operator(OperatorCommand::Ls(_))
                 | Self::Audit(_)

@@ -28,6 +28,7 @@ pub mod node;
 pub mod notify;
 pub mod operator;
 mod output_file;
+pub mod project;
 pub mod rebalance;
 pub mod registry;
 pub mod release;

@@ -26,6 +26,7 @@ use tokio::time::timeout;
 use self::line::PartialCommandLine;
 use self::value_source::{NameSet, ValueSource};
 use crate::client::{ClusterClient, ConnectTarget, Freshness, NameQuery, ObjectName};
+use crate::compose::load::{ComposeInput, LoadOptions, find_stack_name, process_env};
 use crate::context::ContextStore;
 use crate::render::table::natural_cmp;
 
@@ -93,7 +94,7 @@ pub async fn complete(command: Command, words: &[String], env: &CompletionEnv) -
     let line = PartialCommandLine::parse(&command, words);
     let mut candidates = line.static_candidates();
     let mut directive = Directive::None;
-    match line.value_source() {
+    match line.value_source(project_name) {
         ValueSource::None => {}
         ValueSource::Files => directive = Directive::Files,
         ValueSource::Directories => directive = Directive::Directories,
@@ -105,6 +106,16 @@ pub async fn complete(command: Command, words: &[String], env: &CompletionEnv) -
         }
     }
     render(&candidates, directive)
+}
+
+fn project_name(mut options: LoadOptions) -> Option<String> {
+    options.env = process_env();
+    // Reading `/dev/stdin` would block the shell.
+    options.env_files.retain(|path| path.is_file());
+    options
+        .files
+        .retain(|file| matches!(file, ComposeInput::File(path) if path.is_file()));
+    find_stack_name(&options).ok()?
 }
 
 fn render(candidates: &[Candidate], directive: Directive) -> String {

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
 use shoal_identity::IdentityDir;
+use shoal_proto::suggest::suggest_names;
 
 const CURRENT_FILE: &str = "current";
 const PENDING_DIR: &str = "pending";
@@ -95,7 +96,8 @@ impl ContextStore {
     pub(crate) fn existing(&self, name: &str) -> anyhow::Result<IdentityDir> {
         let folder = self.folder(name)?;
         if !folder.path().exists() {
-            bail!("context {name} not found: list contexts with `shoal context ls`");
+            let suggestion = suggest_names(name, self.names().unwrap_or_default());
+            bail!("context {name} not found: list contexts with `shoal context ls`{suggestion}");
         }
         Ok(folder)
     }

@@ -7,6 +7,7 @@ use clap::{Arg, ArgAction, Command};
 
 use super::Candidate;
 use super::value_source::{self, ValueSource};
+use crate::compose::{ComposeInput, LoadOptions};
 
 /// The kind of argument that is expected at the cursor.
 enum CursorContext<'a> {
@@ -35,6 +36,8 @@ pub(super) struct PartialCommandLine<'a> {
     /// The values of `--host` and `--context`, which select the cluster to fetch names from.
     host: Option<String>,
     context: Option<String>,
+    /// The options so far that select a Compose project.
+    project: LoadOptions,
 }
 
 impl<'a> PartialCommandLine<'a> {
@@ -51,6 +54,7 @@ impl<'a> PartialCommandLine<'a> {
             positional_only: false,
             host: None,
             context: None,
+            project: LoadOptions::default(),
         };
         let Some((partial, finished_words)) = words.split_last() else {
             return line;
@@ -121,6 +125,13 @@ impl<'a> PartialCommandLine<'a> {
             "context" => self.context = Some(value.to_owned()),
             // After a subcommand, `--host` is an `/etc/hosts` entry and not the manager's address.
             "host" if self.path.is_empty() => self.host = Some(value.to_owned()),
+            "stack" => self.project.stack_name = Some(value.to_owned()),
+            "files" => self
+                .project
+                .files
+                .extend(value.split(',').map(|path| ComposeInput::File(path.into()))),
+            "env_files" => self.project.env_files.push(value.into()),
+            "project_directory" => self.project.project_dir = Some(value.into()),
             _ => {}
         }
     }
@@ -182,12 +193,15 @@ impl<'a> PartialCommandLine<'a> {
     }
 
     /// Returns where to find the values for the argument at the cursor that clap does not know: files,
-    /// directories or object names.
-    pub(super) fn value_source(&self) -> ValueSource {
-        // Only `stack` subcommands use this value. Their first positional argument is the stack name.
-        let stack = self.positionals.first().map(String::as_str);
+    /// directories or object names. `project_name` reads the stack's name from a Compose project.
+    pub(super) fn value_source(&self, project_name: fn(LoadOptions) -> Option<String>) -> ValueSource {
+        let stack = match self.path[..] {
+            ["deploy" | "ps" | "logs"] => project_name(self.project.clone()),
+            ["stack", ..] => self.positionals.first().cloned(),
+            _ => None,
+        };
         self.arg_at_cursor().map_or(ValueSource::None, |arg| {
-            value_source::for_arg(&self.path, arg, stack)
+            value_source::for_arg(&self.path, arg, stack.as_deref())
         })
     }
 

@@ -50,8 +50,8 @@ impl NameSet {
     }
 }
 
-/// Returns the source of candidates for `arg` of the subcommand at `path`. `stack` is the stack name that
-/// precedes the argument on the command line, if any.
+/// Returns the source of candidates for `arg` of the subcommand at `path`. `stack` is the stack that the
+/// command line or the current directory selects, if any.
 pub(super) fn for_arg(path: &[&str], arg: &Arg, stack: Option<&str>) -> ValueSource {
     match arg.get_value_hint() {
         ValueHint::AnyPath | ValueHint::FilePath => return ValueSource::Files,
@@ -72,6 +72,8 @@ pub(super) fn for_arg(path: &[&str], arg: &Arg, stack: Option<&str>) -> ValueSou
         }
         "service" => for_service_arg(verb, id),
         "stack" => for_stack_arg(verb, id, stack),
+        "ps" | "logs" if id == "services" && stack.is_none() => names_of(NameQuery::Services),
+        "deploy" | "ps" | "logs" => for_stack_arg(noun, id, stack),
         "node" if ["node", "nodes", "names"].contains(&id) => names_of(NameQuery::Nodes),
         "simulate" if ["kill", "drain"].contains(&id) => names_of(NameQuery::Nodes),
         "exec" if id == "task" => ValueSource::Names(NameSet::ServicesAndTasks),

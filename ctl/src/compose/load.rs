@@ -157,6 +157,35 @@ pub fn load(options: &LoadOptions) -> Result<LoadedStack, Box<LoadReport>> {
     }
 }
 
+/// Returns the stack name that [`load`] would choose, or `None` if there is no project. It does not interpolate or
+/// validate the services, and ignores errors in environment files.
+///
+/// Returns the report if the name depends on a Compose file that cannot be parsed.
+pub fn find_stack_name(options: &LoadOptions) -> Result<Option<String>, Box<LoadReport>> {
+    let mut report = LoadReport::default();
+    let inputs = find_inputs(
+        options,
+        &mut LoadState::new(&mut report.sources, &mut Findings::default()),
+    );
+    let explicit = explicit_name(options, &inputs.variables);
+    if explicit.is_some() || inputs.files.is_empty() {
+        return Ok(explicit);
+    }
+    let mut state = LoadState::new(&mut report.sources, &mut report.findings);
+    let documents = project::parse_files(&mut state, &inputs.files);
+    if !report.findings.can_deploy() {
+        return Err(Box::new(report));
+    }
+    Ok(Some(inputs.default_name(&documents)))
+}
+
+/// Returns the process environment for [`LoadOptions::env`], without the variables that are not valid UTF-8.
+pub fn process_env() -> Variables {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect()
+}
+
 /// Runs the pipeline and collects findings in `report`. The result has an empty report, which the caller
 /// replaces.
 fn load_into(options: &LoadOptions, report: &mut LoadReport) -> Option<LoadedStack> {
@@ -264,6 +293,13 @@ struct ProjectInputs {
     variables: Variables,
 }
 
+impl ProjectInputs {
+    /// Returns `name:` from the files, or else the directory's name.
+    fn default_name(&self, documents: &[project::RawDocument]) -> String {
+        project::name(documents, &self.variables).unwrap_or_else(|| name_from_dir(&self.base))
+    }
+}
+
 /// Locates the Compose files and reads the environment files. If the caller gives no files, variables such as
 /// `COMPOSE_FILE` may select them.
 ///
@@ -328,7 +364,7 @@ struct MergedProject {
 fn merge_project(options: &LoadOptions, inputs: &ProjectInputs, state: &mut LoadState<'_>) -> MergedProject {
     let mut variables = inputs.variables.clone();
     let documents = project::parse_files(state, &inputs.files);
-    let default_name = project::name(&documents, &variables).unwrap_or_else(|| name_from_dir(&inputs.base));
+    let default_name = inputs.default_name(&documents);
     let name = explicit_name(options, &variables).unwrap_or_else(|| default_name.clone());
     variables.insert(PROJECT_NAME_VAR.to_owned(), name);
     let project = Project {

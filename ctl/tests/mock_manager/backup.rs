@@ -170,7 +170,7 @@ struct RestoreMessages {
     pieces: Vec<Vec<u8>>,
 }
 
-fn received<M: prost::Message + Default>(folder: &TempDir, method: &str) -> Option<M> {
+pub(super) fn received<M: prost::Message + Default>(folder: &TempDir, method: &str) -> Option<M> {
     let bytes = std::fs::read(folder.path().join(method)).ok()?;
     Some(M::decode(bytes.as_slice()).expect("the request is valid"))
 }
@@ -195,7 +195,7 @@ fn archive() -> Vec<u8> {
 
 /// Returns all that the command printed.
 #[track_caller]
-fn assert_exit(output: &Output, code: i32, expected: &str) -> String {
+pub(super) fn assert_exit(output: &Output, code: i32, expected: &str) -> String {
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(text.contains(expected), "{text}");
     assert_eq!(output.status.code(), Some(code), "{text}");
@@ -435,4 +435,17 @@ async fn run_reports_its_own_result_and_not_an_earlier_one() {
             expected,
         );
     }
+}
+
+#[tokio::test]
+async fn volume_without_its_stack_prefix_gets_a_suggestion() {
+    let mut stored = name(BackupKind::Files, 1);
+    stored.volume = "shop_db".to_owned();
+    let bucket = MockBucket::start(&[stored], &archive(), Fault::None).await;
+    assert_exit(
+        &bucket.run("verify db -i key").await,
+        FAILURE,
+        "did you mean shop_db?",
+    );
+    assert_exit(&bucket.restore().await.1, FAILURE, "did you mean shop_db?");
 }

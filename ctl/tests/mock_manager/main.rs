@@ -9,6 +9,7 @@
 mod backup;
 mod ingress;
 mod messages;
+mod project;
 mod responses;
 mod server;
 
@@ -74,6 +75,14 @@ where
     std::fs::write(folder.path().join("new.env"), "COMPOSE_PROJECT_NAME=new").expect("a file is written");
     let routed = "services:\n  web:\n    image: nginx\n    x-shoal: {routes: ['shop.test:80']}";
     std::fs::write(folder.path().join("routed.yaml"), routed).expect("a file is written");
+    start_in(folder, args, responder)
+}
+
+/// Like [`start`], in a directory that the test has prepared.
+fn start_in<A>(folder: tempfile::TempDir, args: &str, responder: A) -> (tempfile::TempDir, Child)
+where
+    A: Fn(&str) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
+{
     let socket = folder.path().join("sock");
     let incoming = UnixListenerStream::new(UnixListener::bind(&socket).expect("the socket is free"));
     let manager = MockManager {

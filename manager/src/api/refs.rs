@@ -3,6 +3,9 @@
 //!
 //! Suffixes match because tables show the end of an id. An id starts with its creation time, so objects that
 //! were created together share a prefix.
+//!
+//! The error for an unknown name suggests similar ones. That reveals nothing: every role may list every kind of object
+//! except operators, which only an admin's calls look up.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -17,8 +20,10 @@ use shoal_proto::object::operator::Operator;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::stack::Stack;
 use shoal_proto::object::task::Task;
-use shoal_proto::suggest::did_you_mean;
-use tonic::Status;
+use shoal_proto::suggest::{format_suggestion, near_names, suggest_names};
+use tonic::{Code, Status};
+
+use crate::names::task_name;
 
 /// Maximum number of matches listed in an ambiguity error.
 const LISTED_MAX: usize = 10;
@@ -55,16 +60,14 @@ fn find<T, I: AsRef<str>>(
     {
         return Ok(exact.object.clone());
     }
-    let suggestion = did_you_mean(
-        reference,
-        candidates
-            .iter()
-            .filter_map(|candidate| candidate.name.as_deref()),
-    );
     let partial_matches = candidates
         .iter()
         .filter(|candidate| is_partial_id(candidate.id.as_ref(), reference));
     unique_match(kind, reference, partial_matches.collect())?.ok_or_else(|| {
+        let names = candidates
+            .iter()
+            .filter_map(|candidate| candidate.name.as_deref());
+        let suggestion = suggest_names(reference, names);
         let list_command = match kind {
             "task" => "service ps SERVICE".to_owned(),
             other => format!("{other} ls"),
@@ -119,7 +122,7 @@ macro_rules! finders {
 finders! {
     scan_nodes(nodes) -> Node, "node", |node| Some(node.name());
     scan_services(services) -> Service, "service", |service| service.removed_at.is_none().then_some(service.name.as_str().into());
-    task(tasks) -> Task, "task", |_| None;
+    scan_tasks(tasks) -> Task, "task", |_| None;
     network(networks) -> Network, "network", |network| Some(network.spec.name.as_str().into());
     stack_or_removed(stacks) -> Stack, "stack", |stack| stack.removed_at.is_none().then_some(stack.name.as_str().into());
 }
@@ -210,14 +213,57 @@ pub(crate) fn service(state: &State, reference: &str) -> Result<Arc<Service>, St
     }
 }
 
-/// Returns a "did you mean" suffix for an unknown service or task name, or an empty string if no service name
-/// is similar.
+/// Resolves a task's id or partial id.
+pub(crate) fn task(state: &State, reference: &str) -> Result<Arc<Task>, Status> {
+    scan_tasks(state, reference).map_err(|status| match status.code() {
+        Code::NotFound if reference.contains('.') => Status::not_found(format!(
+            "{}{}",
+            status.message(),
+            suggest_service(state, reference)
+        )),
+        _ => status,
+    })
+}
+
+/// Returns a "did you mean" suffix for an unknown service or task name, or an empty string.
 pub(crate) fn suggest_service(state: &State, reference: &str) -> String {
-    let name = reference
-        .split_once('.')
-        .map_or(reference, |(service, _)| service);
+    format_suggestion(&near_services(state, reference))
+}
+
+/// Like [`suggest_service`], for a command that also accepts nodes and the names in `others`.
+pub(crate) fn suggest_service_or_node(state: &State, reference: &str, others: &[&str]) -> String {
+    let nodes = state.nodes().map(|node| node.name());
+    let mut near = near_services(state, reference);
+    near.extend(near_names(
+        reference,
+        nodes.chain(others.iter().copied().map(Cow::Borrowed)),
+    ));
+    near.sort();
+    near.dedup();
+    format_suggestion(&near)
+}
+
+/// Returns the similar service names. For a task's name, such as `web.2`, returns their tasks in that slot if they exist.
+fn near_services(state: &State, reference: &str) -> Vec<String> {
+    let (name, slot) = reference.split_once('.').unwrap_or((reference, ""));
+    let with_slot = |name: String| {
+        let wanted = format!("{name}.{slot}");
+        let has_task = |service: &Arc<Service>| {
+            state
+                .tasks_of_service(service.id)
+                .any(|task| task_name(state, task) == wanted)
+        };
+        if !slot.is_empty() && state.service_named(&name).is_some_and(has_task) {
+            wanted
+        } else {
+            name
+        }
+    };
     let live = state.services().filter(|service| service.removed_at.is_none());
-    did_you_mean(name, live.map(|service| service.name.as_str()))
+    near_names(name, live.map(|service| &service.name))
+        .into_iter()
+        .map(with_slot)
+        .collect()
 }
 
 /// Resolves a reference to a stack. Fails with `NotFound` if the stack was removed.
@@ -292,6 +338,8 @@ mod tests {
                 .unwrap_err()
                 .ends_with("list them with `shoal service ls`; did you mean web?")
         );
+        let error = resolve("web", &[("1", Some("shop_web")), ("2", Some("blog_web"))]).unwrap_err();
+        assert!(error.ends_with("did you mean blog_web or shop_web?"), "{error}");
         assert!(resolve("", ALL).unwrap_err().contains("give a name"));
     }
 }

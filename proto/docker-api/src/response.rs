@@ -7,6 +7,7 @@ use http::{HeaderValue, StatusCode};
 use http_body::Frame;
 use http_body_util::{Full, StreamBody};
 use serde::Serialize;
+use shoal_proto::suggest::without_suggestion;
 use shoal_proto::wire::InvalidField;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -69,7 +70,8 @@ impl From<Status> for ApiError {
             }
             Code::Unauthenticated => StatusCode::UNAUTHORIZED,
             Code::PermissionDenied => StatusCode::FORBIDDEN,
-            Code::NotFound => StatusCode::NOT_FOUND,
+            // Docker names no other object in this error, and its clients match on the text.
+            Code::NotFound => return Self::not_found(without_suggestion(status.message())),
             Code::AlreadyExists => StatusCode::CONFLICT,
             Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
             Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
@@ -123,4 +125,23 @@ fn with_body(status: StatusCode, content_type: &'static str, body: Body) -> Resp
     let content_type = HeaderValue::from_static(content_type);
     response.headers_mut().insert(CONTENT_TYPE, content_type);
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::suggest::suggest_names;
+
+    use super::{ApiError, Status};
+
+    #[test]
+    fn not_found_has_no_suggestion() {
+        let status = Status::not_found(format!(
+            "service web not found{}",
+            suggest_names("web", ["shop_web"])
+        ));
+        assert_eq!(
+            ApiError::from(status),
+            ApiError::not_found("service web not found")
+        );
+    }
 }

@@ -8,7 +8,7 @@ use shoal_tests::bed::{Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
 use super::{TIMEOUT, expect_output, interrupted_after};
-use crate::exit_code::{FAILURE, INTERRUPTED, STALE_PLAN, SUCCESS, USAGE};
+use crate::exit_code::{EXEC_FAILED, FAILURE, INTERRUPTED, STALE_PLAN, SUCCESS, USAGE};
 
 shoal_tests::scenarios!(
     one_node,
@@ -67,7 +67,45 @@ fn everyday_stack_commands_work(cluster: &Cluster) -> Result<()> {
     expect_output(cluster, "shoal stack rollback day", SUCCESS, &["converged"])?;
     expect_output(cluster, print_configs, SUCCESS, &["anna:one:1\nanna:one:2"])?;
     expect_output(cluster, "shoal secret ls", SUCCESS, &["day_web (version 1)"])?;
+    check_short_names(cluster)?;
     check_stop_pull_and_start(cluster)
+}
+
+/// Checks that a name without the prefix `day_` works in the project, and gets a suggestion elsewhere.
+fn check_short_names(cluster: &Cluster) -> Result<()> {
+    let in_project = "mkdir -p /root/day && cd /root/day && cp ../day.yaml compose.yaml && shoal logs web.2 && shoal ps web";
+    expect_output(cluster, in_project, SUCCESS, &["day_web.2"])?;
+    expect_output(
+        cluster,
+        "shoal exec web.2 true",
+        EXEC_FAILED,
+        &["did you mean day_web.2?"],
+    )?;
+    cluster.bed.host(1).sh("docker volume create day_orders")?;
+    for (command, name) in [
+        ("ps web", "day_web"),
+        ("logs wbe", "day_web"),
+        ("why web.9", "day_web"),
+        ("why --kind task web.1", "day_web.1"),
+        ("why h11", "h1"),
+        ("top web", "day_web"),
+        ("stack ps dya", "day"),
+        ("config inspect site", "day_site"),
+        (
+            "service create --name other --no-resolve-image --secret key shoal/idle:1",
+            "day_key",
+        ),
+        ("volume inspect orders", "day_orders"),
+    ] {
+        let expected = format!("did you mean {name}?");
+        expect_output(
+            cluster,
+            &format!("cd / && shoal {command}"),
+            FAILURE,
+            &[&expected],
+        )?;
+    }
+    Ok(())
 }
 
 /// Stops and starts the running stack `day`, and checks the events that this causes.

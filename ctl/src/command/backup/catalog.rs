@@ -8,6 +8,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use shoal_proto::id::ClusterId;
 use shoal_proto::spec::backup::BucketLocation;
+use shoal_proto::suggest::suggest_names;
 use shoal_remote::bucket::{self, Bucket, Credentials};
 use shoal_remote::http_client::{Download, HttpClient};
 use shoal_remote::layout::{self, BackupName};
@@ -155,11 +156,18 @@ impl BackupCatalog {
                 Vec::from_iter(clusters).join(", ")
             )));
         }
+        if let Some(backup) = backups.into_iter().next() {
+            return Ok(backup);
+        }
         let id = id.map(|id| format!(" {id}")).unwrap_or_default();
-        backups
-            .into_iter()
-            .next()
-            .with_context(|| format!("{subject} has no backup{id}: see `shoal backup ls`"))
+        let suggestion = self.suggest_volumes(volume).await;
+        bail!("{subject} has no backup{id}: see `shoal backup ls`{suggestion}")
+    }
+
+    /// Returns a "did you mean" suffix with the similar volumes that have backups, or an empty string.
+    pub(super) async fn suggest_volumes(&mut self, volume: &str) -> String {
+        let (backups, _) = self.list(None).await.unwrap_or_default();
+        suggest_names(volume, backups.iter().map(|backup| &backup.name.volume))
     }
 
     pub(super) async fn download(&mut self, backup: &ListedBackup) -> anyhow::Result<Download> {

@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use clap::Args;
 use futures::StreamExt as _;
 use shoal_proto::object::service::SlotKey;
+use shoal_proto::suggest::suggest_names;
 
 use crate::client::{ClusterClient, LogLine, LogOptions, LogsUnreachable, TaskRow};
 use crate::clock;
@@ -65,7 +66,7 @@ pub struct StackLogsArgs {
     flags: LogFlags,
     /// Stack name
     stack: String,
-    /// Only these services of the stack, such as web or shop_web
+    /// Only these services or tasks of the stack, such as web, shop_web or web.2
     services: Vec<String>,
 }
 
@@ -79,33 +80,45 @@ pub(crate) async fn run(session: &Session, args: ServiceLogsArgs) -> anyhow::Res
 /// Fails if the stack or a service does not exist, or if no manager responds.
 pub(crate) async fn stack(session: &Session, args: StackLogsArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
-    let stack = cluster.stack(&args.stack).await?.name;
-    let rows = cluster.services(vec![format!("stack={stack}")]).await?;
-    let names: Vec<String> = rows.into_iter().map(|row| row.service.name).collect();
-    let selected = select_services(&stack, names, &args.services)?;
-    if selected.is_empty() {
-        return Ok(Exit::Success);
-    }
+    let selected = stack_services(&mut cluster, &args.stack, &args.services).await?;
     print_logs(cluster, selected, args.flags).await
 }
 
-/// Resolves `requested` to full service names. The stack prefix is optional, and an empty list selects all of
-/// `names`.
-pub(super) fn select_services(
+/// Fetches the services of a stack, and applies [`select_services`].
+pub(crate) async fn stack_services(
+    cluster: &mut ClusterClient,
     stack: &str,
-    names: Vec<String>,
     requested: &[String],
 ) -> anyhow::Result<Vec<String>> {
+    let stack = cluster.stack(stack).await?.name;
+    let rows = cluster.services(vec![format!("stack={stack}")]).await?;
+    select_services(
+        &stack,
+        rows.into_iter().map(|row| row.service.name).collect(),
+        requested,
+    )
+}
+
+/// Resolves `requested` to the full names of services or tasks. The stack prefix is optional, and an empty list
+/// selects all of `names`.
+fn select_services(stack: &str, names: Vec<String>, requested: &[String]) -> anyhow::Result<Vec<String>> {
     if requested.is_empty() {
         return Ok(names);
     }
+    let find = |service: &str| {
+        let full = format!("{stack}_{service}");
+        names.iter().find(|name| *name == service || **name == full)
+    };
     let resolve = |requested: &String| {
-        let full = format!("{stack}_{requested}");
-        let matched = names.iter().find(|name| *name == requested || **name == full);
-        matched.cloned().ok_or_else(|| {
+        let (service, slot) = requested.split_at(requested.find('.').unwrap_or(requested.len()));
+        let matched = find(requested)
+            .cloned()
+            .or_else(|| Some(format!("{}{slot}", find(service)?)));
+        matched.ok_or_else(|| {
             anyhow::anyhow!(
-                "stack {stack} has no service {requested:?}: it has {}",
-                names.join(", ")
+                "stack {stack} has no service {requested:?}: it has {}{}",
+                names.join(", "),
+                suggest_names(service, &names)
             )
         })
     };
@@ -117,6 +130,9 @@ pub(crate) async fn print_logs(
     requested: Vec<String>,
     flags: LogFlags,
 ) -> anyhow::Result<Exit> {
+    if requested.is_empty() {
+        return Ok(Exit::Success);
+    }
     let now_ms = clock::now().as_ms();
     let mut options = log_options(&flags, now_ms).map_err(usage_error)?;
     let until_ns = flags.filter.until.map(|until| until.to_unix_ns(now_ms));

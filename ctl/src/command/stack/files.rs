@@ -6,10 +6,12 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueHint};
 
+use crate::command::warn;
 use crate::compose::build::ImageSource;
 use crate::compose::finding::Severity;
 use crate::compose::load::interpolate::UnsetPolicy;
 use crate::compose::load::state::ExternalIncludes;
+use crate::compose::load::{find_stack_name, process_env};
 use crate::compose::{self, ComposeInput, LoadOptions, LoadReport, LoadedStack};
 use crate::exit::{Exit, usage_error};
 use crate::render::count_of;
@@ -20,9 +22,9 @@ use crate::render::output::{Format, FormatArgs, print_line, write_stdout};
 /// Maximum number of bytes read from standard input.
 const STDIN_BYTES_MAX: u64 = 4 << 20;
 
-/// Flags that select and load Compose files.
+/// Flags that locate the files of a Compose project.
 #[derive(Debug, Clone, Args)]
-pub struct ComposeFileArgs {
+pub struct ProjectFileArgs {
     /// Compose file, or - for standard input; multiple files are merged in order. Defaults to COMPOSE_FILE,
     /// or else compose.yaml, docker-compose.yml or docker-stack.yml in the current directory
     #[arg(
@@ -39,6 +41,13 @@ pub struct ComposeFileArgs {
     /// Base directory for relative paths; defaults to the directory of the first Compose file
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     project_directory: Option<PathBuf>,
+}
+
+/// Flags that select and load Compose files.
+#[derive(Debug, Clone, Args)]
+pub struct ComposeFileArgs {
+    #[command(flatten)]
+    project: ProjectFileArgs,
     /// Profile to enable, in addition to those in COMPOSE_PROFILES
     #[arg(long = "profile", value_name = "NAME")]
     profiles: Vec<String>,
@@ -64,6 +73,40 @@ pub struct StackCheckArgs {
     stack: Option<String>,
 }
 
+impl ProjectFileArgs {
+    /// Returns `stack` or the name that a deploy would choose without it, or `None` outside a project.
+    pub(crate) fn stack_name(&self, stack: Option<String>) -> anyhow::Result<Option<String>> {
+        for path in self.env_files.iter().filter(|path| !path.exists()) {
+            warn(&[format!(
+                "--env-file {} does not exist, and is ignored",
+                path.display()
+            )]);
+        }
+        find_stack_name(&self.load_options(stack)?).map_err(|report| {
+            print_report(&report);
+            usage_error("cannot read the stack's name: fix the errors above, or pass it with -p")
+        })
+    }
+
+    fn load_options(&self, stack: Option<String>) -> anyhow::Result<LoadOptions> {
+        let files = self.files.iter();
+        if files.clone().filter(|file| file.as_os_str() == "-").count() > 1 {
+            return Err(usage_error(
+                "standard input can only be read once: do not repeat -c -",
+            ));
+        }
+        let files = files.map(|path| input(path)).collect::<anyhow::Result<_>>()?;
+        Ok(LoadOptions {
+            files,
+            project_dir: self.project_directory.clone(),
+            env: process_env(),
+            env_files: self.env_files.clone(),
+            stack_name: stack,
+            ..LoadOptions::default()
+        })
+    }
+}
+
 impl ComposeFileArgs {
     /// Loads the files and prints their diagnostics to standard error.
     ///
@@ -74,10 +117,7 @@ impl ComposeFileArgs {
             Ok(loaded) => &loaded.report,
             Err(report) => report,
         };
-        anstream::eprint!(
-            "{}",
-            diagnostic::text(&report.sources, &report.findings, color_mode())
-        );
+        print_report(report);
         let loaded = result.map_err(|_| usage_error("the file cannot be deployed; fix the errors above"))?;
         for note in super::notes::collect(&loaded.model) {
             anstream::eprintln!("note: {}", escape::line(&note));
@@ -105,7 +145,7 @@ impl ComposeFileArgs {
 
     /// Returns whether any file was given with `-c`.
     pub(crate) fn has_files(&self) -> bool {
-        !self.files.is_empty()
+        !self.project.files.is_empty()
     }
 
     /// Rejects the flags that only apply to Compose files. For commands that can run without a file and would
@@ -114,8 +154,8 @@ impl ComposeFileArgs {
     /// Returns a usage error that names the first such flag.
     pub(crate) fn reject_file_flags(&self) -> anyhow::Result<()> {
         let flags = [
-            ("--env-file", !self.env_files.is_empty()),
-            ("--project-directory", self.project_directory.is_some()),
+            ("--env-file", !self.project.env_files.is_empty()),
+            ("--project-directory", self.project.project_directory.is_some()),
             ("--profile", !self.profiles.is_empty()),
             ("--include-outside", self.include_outside),
             ("--build", self.build),
@@ -126,22 +166,7 @@ impl ComposeFileArgs {
     }
 
     fn load_options(&self, stack: Option<String>) -> anyhow::Result<LoadOptions> {
-        let files = self.files.iter();
-        if files.clone().filter(|file| file.as_os_str() == "-").count() > 1 {
-            return Err(usage_error(
-                "standard input can only be read once: do not repeat -c -",
-            ));
-        }
-        let files = files.map(|path| input(path)).collect::<anyhow::Result<_>>()?;
         Ok(LoadOptions {
-            files,
-            project_dir: self.project_directory.clone(),
-            // Skip variables that are not valid UTF-8, because they cannot be interpolated into the file.
-            env: std::env::vars_os()
-                .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-                .collect(),
-            env_files: self.env_files.clone(),
-            stack_name: stack,
             profiles: self.profiles.clone(),
             unset: if self.strict {
                 UnsetPolicy::Error
@@ -158,6 +183,7 @@ impl ComposeFileArgs {
             } else {
                 ExternalIncludes::Deny
             },
+            ..self.project.load_options(stack)?
         })
     }
 }
@@ -183,6 +209,13 @@ fn input(path: &Path) -> anyhow::Result<ComposeInput> {
             "cannot read a file from standard input: {error}"
         ))),
     }
+}
+
+fn print_report(report: &LoadReport) {
+    anstream::eprint!(
+        "{}",
+        diagnostic::text(&report.sources, &report.findings, color_mode())
+    );
 }
 
 fn color_mode() -> ColorMode {

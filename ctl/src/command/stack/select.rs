@@ -7,6 +7,7 @@ use clap::Args;
 use shoal_proto::object::service::{NetworkTarget, SchedulingMode};
 use shoal_proto::object::stack::StackSpec;
 use shoal_proto::spec::container::MountKind;
+use shoal_proto::suggest::suggest_names;
 
 use super::files::requires_file_error;
 use crate::compose::ConvertedStack;
@@ -100,9 +101,9 @@ fn service_index(spec: &StackSpec, requested: &str) -> anyhow::Result<usize> {
 fn find_name(names: &[&str], stack: &str, requested: &str, source: &str) -> anyhow::Result<usize> {
     let index = names.iter().position(|name| matches_name(requested, stack, name));
     index.ok_or_else(|| {
-        let names = names.join(", ");
+        let (suggestion, names) = (suggest_names(requested, names), names.join(", "));
         usage_error(format!(
-            "service {requested:?} not found in {source}; available services: {names}"
+            "service {requested:?} not found in {source}; available services: {names}{suggestion}"
         ))
     })
 }
@@ -306,7 +307,7 @@ configs: { conf: { content: x } }
             (
                 &["wbe"][..],
                 &[][..],
-                "service \"wbe\" not found in the file; available services: shop_db, shop_web",
+                "service \"wbe\" not found in the file; available services: shop_db, shop_web; did you mean shop_web?",
             ),
             (
                 &[],

@@ -68,6 +68,7 @@ const FREE_FORM_ARGS: &[&str] = &[
     "object",
     "options",
     "overlay_subnet",
+    "port",
     "profiles",
     "recipient",
     "region",

@@ -247,3 +247,24 @@ async fn completion_does_not_modify_the_context() {
     assert_eq!(candidates(&env, &line).await, ["billing"]);
     assert_eq!(snapshot(), before);
 }
+
+#[tokio::test]
+async fn project_commands_complete_short_names_in_a_project() {
+    let dir = tempfile::tempdir().unwrap();
+    let (socket, file) = (dir.path().join("sock"), dir.path().join("compose.yaml"));
+    FakeManager::Populated.listen(&socket);
+    std::fs::write(&file, "name: shop").unwrap();
+    let env = workstation(dir.path(), Some(&socket));
+    for command in ["deploy", "ps", "logs"] {
+        assert_eq!(
+            candidates(&env, &[command, "-c", file.to_str().unwrap(), ""]).await,
+            ["api", "web"]
+        );
+        assert_eq!(
+            candidates(&env, &[command, "-p", "shop", "api", ""]).await,
+            ["web"]
+        );
+        assert_eq!(candidates(&env, &[command, "-p", ""]).await, ["shop"]);
+        assert_eq!(candidates(&env, &[command, "shop_w"]).await, ["shop_web"]);
+    }
+}

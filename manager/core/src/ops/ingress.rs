@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use shoal_proto::object::certificate::{Certificate, IssuedCertificate, wildcard_of};
 use shoal_proto::object::ingress::{Ingress, IngressSettings};
+use shoal_proto::suggest::suggest_names;
 use shoal_proto::time::Timestamp;
 
 use super::{ErrorKind, PlanError};
@@ -178,7 +179,8 @@ pub fn remove_certificate(state: &State, name: &str) -> Result<Transaction, Plan
 fn find_certificate<'s>(state: &'s State, name: &str) -> Result<&'s Arc<Certificate>, PlanError> {
     let missing = || {
         ErrorKind::NotFound.error(format!(
-            "certificate {name:?} not found: list them with `shoal cert ls`"
+            "certificate {name:?} not found: list them with `shoal cert ls`{}",
+            suggest_names(name, state.certificates().map(|certificate| &certificate.name))
         ))
     };
     state.certificate(name).ok_or_else(missing)

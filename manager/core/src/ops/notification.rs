@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use shoal_proto::limits::SERVICE_NAME_MAX;
 use shoal_proto::object::notification::{DeliveryFailure, Notification, Notifier, NotifierKind, Outbox};
+use shoal_proto::suggest::suggest_names;
 use shoal_proto::time::Timestamp;
 
 pub use self::finding::Survey;
@@ -45,7 +46,8 @@ pub fn check_name(name: &str) -> Result<(), PlanError> {
 pub fn find<'s>(state: &'s State, name: &str) -> Result<&'s Arc<Notifier>, PlanError> {
     state.notifier(name).ok_or_else(|| {
         ErrorKind::NotFound.error(format!(
-            "notifier {name:?} not found: list them with `shoal notify ls`"
+            "notifier {name:?} not found: list them with `shoal notify ls`{}",
+            suggest_names(name, state.notifiers().map(|notifier| &notifier.name))
         ))
     })
 }

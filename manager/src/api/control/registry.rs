@@ -11,6 +11,7 @@ use shoal_proto::object::operator::Operator;
 use shoal_proto::object::registry::{Registry, registry_of};
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::spec::container::without_tag;
+use shoal_proto::suggest::suggest_names;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
@@ -74,7 +75,10 @@ pub(super) async fn logout(api: &Api, request: Request<wire::RemoveRequest>) -> 
         .write(&context, |plan| {
             let stored = plan.state.registry(&host);
             let stored = stored.ok_or_else(|| {
-                Status::not_found(format!("no credentials are stored for registry {host:?}"))
+                let suggestion = suggest_names(&host, plan.state.registries().map(|registry| &registry.host));
+                Status::not_found(format!(
+                    "no credentials are stored for registry {host:?}{suggestion}"
+                ))
             })?;
             let mut transaction = Transaction::new();
             transaction.delete(stored.clone());

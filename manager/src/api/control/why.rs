@@ -70,6 +70,12 @@ fn add_routes(explanation: &mut Explanation, view: &ReadView, id: ServiceId, ref
     }
 }
 
+fn routed_hosts(state: &State) -> Vec<&str> {
+    let live = state.services().filter(|service| service.removed_at.is_none());
+    let routes = live.flat_map(|service| &service.settings.routes);
+    routes.map(|route| route.host.as_str()).collect()
+}
+
 impl ExplainTarget {
     fn resolve(api: &Api, state: &State, request: &wire::GetExplanationRequest) -> Result<Self, Status> {
         let reference = request.r#ref.as_str();
@@ -92,7 +98,7 @@ impl ExplainTarget {
             [] => Err(Status::not_found(format!(
                 "service, node or task {reference:?} not found: list them with `shoal service ls`, `shoal \
                  node ls` and `shoal service ps SERVICE`{}",
-                refs::suggest_service(state, reference)
+                refs::suggest_service_or_node(state, reference, &routed_hosts(state))
             ))),
             several => {
                 let kinds: Vec<&str> = several.iter().map(|candidate| candidate.kind()).collect();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use shoal_proto::object::backup::{BackupTarget, SeriesSubject};
 use shoal_proto::object::service::Service;
 use shoal_proto::spec::backup::VolumeBackup;
+use shoal_proto::suggest::suggest_names;
 use shoal_proto::time::Timestamp;
 
 use super::run::enqueue;
@@ -15,7 +16,8 @@ use crate::state::{Guard, ObjectKey, State, Transaction};
 pub fn find_target<'s>(state: &'s State, name: &str) -> Result<&'s Arc<BackupTarget>, PlanError> {
     state.backup_target(name).ok_or_else(|| {
         NotFound.error(format!(
-            "backup target {name} does not exist: see `shoal backup target ls`, or add it with `shoal backup target add`"
+            "backup target {name} does not exist: see `shoal backup target ls`, or add it with `shoal backup target add`{}",
+            suggest_names(name, state.backup_targets().map(|target| &target.name))
         ))
     })
 }
@@ -36,8 +38,10 @@ pub fn put_target(state: &State, target: &BackupTarget) -> Result<Transaction, P
         return Err(Transient.error(format!("backup target {name} changed in the meantime: try again")));
     }
     let secret = state.secret_named(secret_name).ok_or_else(|| {
+        let unowned = state.secrets().filter(|secret| secret.stack.is_none());
         NotFound.error(format!(
-            "secret {secret_name} does not exist: create it with `shoal secret create`"
+            "secret {secret_name} does not exist: create it with `shoal secret create`{}",
+            suggest_names(secret_name, unowned.map(|secret| &secret.name))
         ))
     })?;
     if secret.stack.is_some() {
@@ -162,8 +166,9 @@ pub fn resolve(state: &State, volume: &str, target: &str) -> Result<(SeriesSubje
         }
     };
     let policy = state.backup_policy(&subject).ok_or_else(|| {
+        let suggestion = suggest_names(volume, state.volume_backups().map(|(_, backup)| &backup.volume));
         NotFound.error(format!(
-            "{subject} has no backup setting: add `x-shoal.backup` to the volume, or use `shoal service update --backup-add`"
+            "{subject} has no backup setting: add `x-shoal.backup` to the volume, or use `shoal service update --backup-add`{suggestion}"
         ))
     })?;
     let target = if target.is_empty() { policy.target } else { target };

@@ -449,3 +449,18 @@ fn hold_does_not_count_against_the_deadline_of_an_update() {
     );
     assert_eq!(scenario.fixture.running_on(), [volume.node]);
 }
+
+#[test]
+fn unknown_volumes_and_targets_suggest_similar_ones() {
+    let mut scenario = BackupScenario::new();
+    add_service(&mut scenario.fixture, "shop_db", &["shop_orders"]);
+    for (volume, target, expected) in [("orders", "", "shop_orders"), ("data", "ofsite", "offsite")] {
+        let message = request::resolve(scenario.state(), volume, target)
+            .unwrap_err()
+            .message;
+        assert!(
+            message.ends_with(&format!("did you mean {expected}?")),
+            "{message}"
+        );
+    }
+}

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use shoal_proto::object::service::{Service, ServiceSettings, ServiceSpec};
 use shoal_proto::object::update::{Approval, RolloutState};
 use shoal_proto::spec::dependency::{DEPENDENCIES_MAX, Dependency};
+use shoal_proto::suggest::suggest_names;
 
 use crate::orchestrator::depends::find_cycle_through;
 use crate::state::{State, fold_name};
@@ -17,8 +18,8 @@ use crate::state::{State, fold_name};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DependencyError {
     /// A required dependency does not exist.
-    #[error("dependency {0} does not exist: create it first, or make the dependency optional")]
-    Missing(String),
+    #[error("dependency {name} does not exist: create it first, or make the dependency optional{suggestion}")]
+    Missing { name: String, suggestion: String },
     /// A dependency is listed twice.
     #[error("duplicate dependency {0}: list it once, with one condition")]
     Duplicate(String),
@@ -54,7 +55,13 @@ pub fn validate(state: &State, before: Option<&Service>, spec: &ServiceSpec) -> 
             && !same_name(&dependency.service, name)
             && state.service_named(&dependency.service).is_none()
         {
-            return Err(DependencyError::Missing(dependency.service.clone()));
+            let others = state
+                .services()
+                .filter(|other| other.removed_at.is_none() && other.name != *name);
+            return Err(DependencyError::Missing {
+                name: dependency.service.clone(),
+                suggestion: suggest_names(&dependency.service, others.map(|other| &other.name)),
+            });
         }
     }
     match find_cycle_through(state, name, dependencies) {

@@ -6,6 +6,7 @@
 
 use shoal_proto::object::network::INGRESS_NAME;
 use shoal_proto::object::service::{NetworkTarget, ServiceSettings, TaskTemplate};
+use shoal_proto::suggest::suggest_names;
 
 use crate::allocator::address::update_ingress_attachment;
 use crate::state::{Guard, State, Transaction, fold_name, used_by};
@@ -13,18 +14,26 @@ use crate::state::{Guard, State, Transaction, fold_name, used_by};
 /// A reference in a template that cannot be resolved.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ResolveError {
-    #[error("network {0:?} does not exist: create it first, or name another")]
-    Network(String),
+    #[error("{kind} {name:?} does not exist: create it first, or name another{suggestion}")]
+    Missing {
+        kind: &'static str,
+        name: String,
+        suggestion: String,
+    },
     /// The ingress network was named explicitly. Services are attached to it automatically.
     #[error(
         "network {INGRESS_NAME} is reserved, and services are attached to it automatically when needed: \
          remove it from the service's networks"
     )]
     Ingress,
-    #[error("secret {0:?} does not exist: create it first, or name another")]
-    Secret(String),
-    #[error("config {0:?} does not exist: create it first, or name another")]
-    Config(String),
+}
+
+fn missing<'a>(kind: &'static str, name: &str, known: impl Iterator<Item = &'a String>) -> ResolveError {
+    ResolveError::Missing {
+        kind,
+        name: name.to_owned(),
+        suggestion: suggest_names(name, known),
+    }
 }
 
 /// Resolves each network, secret and config in a template to its id, and pins secrets and configs to their
@@ -43,7 +52,7 @@ pub fn resolve(
             }
             let network = state
                 .network_named(name)
-                .ok_or_else(|| ResolveError::Network(name.clone()))?;
+                .ok_or_else(|| missing("network", name, state.networks().map(|known| &known.spec.name)))?;
             attachment.network = NetworkTarget::Cluster(network.id);
         }
     }
@@ -54,9 +63,13 @@ pub fn resolve(
         .iter_mut()
         .filter(|reference| reference.version.is_none())
     {
-        let stored = state
-            .secret_named(&reference.name)
-            .ok_or_else(|| ResolveError::Secret(reference.name.clone()))?;
+        let stored = state.secret_named(&reference.name).ok_or_else(|| {
+            missing(
+                "secret",
+                &reference.name,
+                state.secrets().map(|known| &known.name),
+            )
+        })?;
         reference.secret = Some(stored.id);
         reference.version = stored.versions.last().map(|version| version.id);
     }
@@ -65,9 +78,13 @@ pub fn resolve(
         .iter_mut()
         .filter(|reference| reference.version.is_none())
     {
-        let stored = state
-            .config_named(&reference.name)
-            .ok_or_else(|| ResolveError::Config(reference.name.clone()))?;
+        let stored = state.config_named(&reference.name).ok_or_else(|| {
+            missing(
+                "config",
+                &reference.name,
+                state.configs().map(|known| &known.name),
+            )
+        })?;
         reference.config = Some(stored.id);
         reference.version = stored.versions.last().map(|version| version.id);
     }

@@ -14,6 +14,7 @@ use shoal_proto::object::content::ContentVersion;
 use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::service::{NetworkTarget, Service, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_proto::object::stack::{DeployState, Stack, StackFailureAction, StackRevision};
+use shoal_proto::suggest::suggest_names;
 
 use super::deploy::sort_by_dependencies;
 use super::planner::{StackCaller, StackPlan, StackPlanner, plan_services};
@@ -284,9 +285,9 @@ pub(super) fn select_services(
             .find(|service| spellings.contains(&fold_name(&service.name)));
         found.map(|service| service.id).ok_or_else(|| {
             let names: Vec<&str> = live.iter().map(|service| service.name.as_str()).collect();
-            let names = names.join(", ");
+            let (suggestion, names) = (suggest_names(name, &names), names.join(", "));
             ErrorKind::NotFound.error(format!(
-                "stack {stack} has no service {name:?}; available services: {names}"
+                "stack {stack} has no service {name:?}; available services: {names}{suggestion}"
             ))
         })
     };

@@ -86,7 +86,7 @@ fn select_tasks(api: &Api, state: &State, refs: &[String]) -> Result<Vec<Arc<Tas
             return Err(Status::not_found(format!(
                 "service, node or task {reference:?} not found: list them with `shoal service ls` and \
                  `shoal node ls`{}",
-                refs::suggest_service(state, reference)
+                refs::suggest_service_or_node(state, reference, &[])
             )));
         }
     }

@@ -25,6 +25,7 @@ use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::service::{SchedulingMode, ServiceSpec, TaskTemplate};
 use shoal_proto::object::volume::Volume;
 use shoal_proto::spec::container::MountKind;
+use shoal_proto::suggest::suggest_names;
 use shoal_proto::wire;
 use tonic::Status;
 
@@ -393,7 +394,15 @@ impl VolumeInventory {
             )));
         }
         if is_external {
-            return Err(missing_external_error(name, &node_names(state, lost.into_iter())));
+            let suggestion = suggest_names(
+                name,
+                self.0.values().flat_map(reported).map(|volume| &volume.name),
+            );
+            return Err(missing_external_error(
+                name,
+                &node_names(state, lost.into_iter()),
+                &suggestion,
+            ));
         }
         Ok(())
     }
@@ -414,7 +423,7 @@ fn node_names<'n>(state: &State, nodes: impl Iterator<Item = &'n NodeId>) -> Str
     node_names.join(", ")
 }
 
-fn missing_external_error(name: &str, lost: &str) -> Status {
+fn missing_external_error(name: &str, lost: &str, suggestion: &str) -> Status {
     let lost_note = if lost.is_empty() {
         String::new()
     } else {
@@ -423,7 +432,7 @@ fn missing_external_error(name: &str, lost: &str) -> Status {
     Status::failed_precondition(format!(
         "external volume {name} not found on any node{lost_note}: restore its data with `shoal volume \
          restore`, create it with `docker volume create` on the intended node, or remove `external:` to \
-         start with an empty volume"
+         start with an empty volume{suggestion}"
     ))
 }
 

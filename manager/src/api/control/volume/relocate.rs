@@ -10,6 +10,7 @@ use shoal_proto::id::{NodeId, VolumeId};
 use shoal_proto::level;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::volume::{RelocationState, Volume};
+use shoal_proto::suggest::suggest_names;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
@@ -141,7 +142,8 @@ fn find(
             Err(match reported.find(|reported| !is_plain_directory(reported)) {
                 Some(reported) => Status::failed_precondition(driver_backed_message(reported)),
                 None => Status::not_found(format!(
-                    "no service has used a local volume {name:?} on a node of the cluster: `shoal volume ls` lists the volumes and their nodes"
+                    "no service has used a local volume {name:?} on a node of the cluster: `shoal volume ls` lists the volumes and their nodes{}",
+                    suggest_names(name, state.volumes().map(|volume| &volume.name))
                 )),
             })
         }

@@ -10,7 +10,7 @@ use shoal_core::state::{State, fold_name};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::stack::NAMESPACE_LABEL;
 use shoal_proto::object::task::Task;
-use shoal_proto::suggest::did_you_mean;
+use shoal_proto::suggest::suggest_names;
 use shoal_proto::wire;
 use tonic::Status;
 
@@ -131,7 +131,7 @@ pub(crate) fn select_one(
             Err(Status::invalid_argument(text))
         }
         (None, _) => {
-            let suggestion = did_you_mean(name, names.iter().map(String::as_str));
+            let suggestion = suggest_names(name, &names);
             let mut text =
                 format!("volume {name:?} not found: list volumes with `shoal volume ls`{suggestion}");
             for node in unresponsive {

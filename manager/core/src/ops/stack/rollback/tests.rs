@@ -358,7 +358,8 @@ fn restart_is_not_reverted_by_the_next_deploy() {
         2
     );
     let error = fixture.restart(&["wbe"]).unwrap_err();
-    let expected = "stack shop has no service \"wbe\"; available services: shop_web, shop_api";
+    let expected =
+        "stack shop has no service \"wbe\"; available services: shop_web, shop_api; did you mean shop_web?";
     assert_eq!(
         (error.kind, error.message.as_str()),
         (ErrorKind::NotFound, expected)

@@ -1,0 +1,105 @@
+//! `shoal deploy`, `shoal ps` and `shoal logs`: the stack commands in the form of `docker compose`. The stack is the
+//! current directory's project or `-p`, and the positional arguments are services.
+
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Arg, Args};
+
+use super::service::logs::{LogFlags, print_logs, stack_services};
+use super::stack::files::ProjectFileArgs;
+use super::task::{PsFlags, print_stack_tasks};
+use crate::client::{ClusterClient, NotFound};
+use crate::exit::{Exit, usage_error};
+use crate::session::Session;
+
+pub(crate) const DEPLOY_HELP: &str = "\
+Examples:
+  shoal deploy
+  shoal deploy web
+  shoal deploy -c compose.prod.yaml -p shop";
+
+pub(crate) const PS_HELP: &str = "\
+Outside a project, it lists the tasks of the whole cluster, and takes full service names.
+
+Examples:
+  shoal ps
+  shoal ps -p shop web";
+
+pub(crate) const LOGS_HELP: &str = "\
+Outside a project, it takes full service names.
+
+Examples:
+  shoal logs -f
+  shoal logs -p shop --tail 20 web api.2";
+
+/// Turns an argument for the stack's name into the option `-p`.
+pub(crate) fn as_project_option(stack: Arg) -> Arg {
+    stack
+        .short('p')
+        .long("project-name")
+        .value_parser(NonEmptyStringValueParser::new())
+        .help("Stack name; defaults to COMPOSE_PROJECT_NAME, name: in the file, or the directory name")
+}
+
+/// Turns `--only` of `stack deploy` into the positional arguments. If they named the stack, `shoal deploy web` would
+/// start a second copy of the whole project.
+pub(crate) fn as_service_list(only: Arg) -> Arg {
+    only.long(None)
+        .num_args(1..)
+        .conflicts_with("prune")
+        .help("Deploy only these services, with the networks, secrets and configs that they use")
+}
+
+/// Arguments that select the services of a project, and a command's own flags.
+#[derive(Debug, Args)]
+#[command(mut_arg("stack", as_project_option))]
+pub struct ProjectArgs<F: Args> {
+    #[command(flatten)]
+    flags: F,
+    #[command(flatten)]
+    files: ProjectFileArgs,
+    stack: Option<String>,
+    /// Only these services, such as web or shop_web
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+}
+
+pub(crate) async fn ps(session: &Session, args: ProjectArgs<PsFlags>) -> anyhow::Result<Exit> {
+    let Some(stack) = args.files.stack_name(args.stack)? else {
+        return print_stack_tasks(session, args.flags, None, &args.services).await;
+    };
+    let mut services = project_services(&mut session.cluster().await?, &stack, &args.services).await?;
+    if args.services.is_empty() {
+        // Filter by stack alone, so that `--watch` shows the services of a later deploy.
+        services.clear();
+    }
+    print_stack_tasks(session, args.flags, Some(&stack), &services).await
+}
+
+pub(crate) async fn logs(session: &Session, args: ProjectArgs<LogFlags>) -> anyhow::Result<Exit> {
+    let stack = args.files.stack_name(args.stack)?;
+    if stack.is_none() && args.services.is_empty() {
+        return Err(usage_error(
+            "this directory has no Compose file: name a service from `shoal service ls`, or a stack with -p",
+        ));
+    }
+    let mut cluster = session.cluster().await?;
+    let services = match stack {
+        Some(stack) => project_services(&mut cluster, &stack, &args.services).await?,
+        None => args.services,
+    };
+    print_logs(cluster, services, args.flags).await
+}
+
+/// Like [`stack_services`], but explains a missing stack, whose name the user may never have typed.
+async fn project_services(
+    cluster: &mut ClusterClient,
+    stack: &str,
+    requested: &[String],
+) -> anyhow::Result<Vec<String>> {
+    match stack_services(cluster, stack, requested).await {
+        Err(error) if error.is::<NotFound>() => anyhow::bail!(
+            "{error}\ndeploy the project with `shoal deploy`, or pass the name of its stack with -p"
+        ),
+        result => result,
+    }
+}

@@ -1,0 +1,117 @@
+//! Tests of `shoal deploy`, `shoal ps` and `shoal logs`.
+
+use tempfile::TempDir;
+
+use super::backup::{assert_exit, received};
+use super::*;
+
+/// A file's name and content.
+type ProjectFile = (&'static str, &'static str);
+
+const VALID: ProjectFile = (
+    "compose.yaml",
+    "name: shop\nservices: {api: {image: a}, db: {image: b}}",
+);
+const UNDEPLOYABLE: ProjectFile = (
+    "compose.yaml",
+    "name: shop\nservices: {api: {image: '${NO_IMAGE:?}', env_file: absent.env}}",
+);
+const MALFORMED: ProjectFile = ("compose.yaml", "services: {");
+
+async fn run_in(files: &[ProjectFile], args: &str) -> (TempDir, Output) {
+    let folder = tempfile::tempdir().expect("the directory is created");
+    for (name, content) in files {
+        std::fs::write(folder.path().join(name), content).expect("a file is written");
+    }
+    let is_deployed = !args.starts_with("deploy");
+    let (folder, child) = start_in(folder, args, move |method| match method {
+        "DeployStack" => Ok(deployed_network()),
+        "GetStack" => Ok(stack(&[revision(2, 2)])),
+        "ListServices" if is_deployed => Ok(services()),
+        _ => Ok(Vec::new()),
+    });
+    (folder, wait_for_exit(child).await)
+}
+
+#[tokio::test]
+async fn deploy_takes_services_and_a_project_name() {
+    for (args, expected) in [
+        ("", "shop_api shop_db"),
+        (" db", "shop_db"),
+        (" -p blog api db", "blog_api blog_db"),
+    ] {
+        let (folder, output) = run_in(&[VALID], &format!("deploy --pull never --detach{args}")).await;
+        assert_exit(&output, 0, "");
+        let request: wire::DeployStackRequest = received(&folder, "DeployStack").unwrap();
+        let names: Vec<_> = request
+            .spec
+            .unwrap()
+            .services
+            .into_iter()
+            .map(|spec| spec.name)
+            .collect();
+        assert_eq!(names.join(" "), expected);
+    }
+}
+
+#[tokio::test]
+async fn ps_selects_the_project_or_else_the_cluster() {
+    for (files, args, expected) in [
+        (&[UNDEPLOYABLE][..], "ps", "stack=shop"),
+        (
+            &[UNDEPLOYABLE],
+            "ps --stale --env-file absent.env api",
+            "service=shop_api stack=shop",
+        ),
+        (
+            &[("compose.yml", "services: {}")],
+            "ps --project-directory Shop",
+            "stack=shop",
+        ),
+        (
+            &[MALFORMED, (".env", "COMPOSE_PROJECT_NAME=shop")],
+            "ps",
+            "stack=shop",
+        ),
+        (&[MALFORMED], "ps -p shop", "stack=shop"),
+        (&[], "ps", ""),
+        (&[], "ps blog_web", "service=blog_web"),
+    ] {
+        let (folder, output) = run_in(files, args).await;
+        assert_exit(&output, 0, "DESIRED STATE");
+        let mut request: wire::ListTasksRequest = received(&folder, "ListTaskPages").unwrap();
+        request.filters.sort();
+        assert_eq!(request.filters.join(" "), expected, "{args}");
+    }
+}
+
+#[tokio::test]
+async fn logs_take_short_names_in_a_project() {
+    for (files, args, expected) in [
+        (&[UNDEPLOYABLE][..], "logs", "shop_api"),
+        (&[UNDEPLOYABLE], "logs api.2", "shop_api.2"),
+        (&[], "logs blog_web", "blog_web"),
+    ] {
+        let (folder, _) = run_in(files, args).await;
+        let request: wire::ReadServiceLogsRequest = received(&folder, "ReadServiceLogs").unwrap();
+        assert_eq!(request.refs, [expected]);
+    }
+}
+
+#[tokio::test]
+async fn errors_name_the_remedy() {
+    for (files, args, code, expected) in [
+        (&[][..], "deploy", USAGE, "specify one with -c"),
+        (&[], "logs", USAGE, "or a stack with -p"),
+        (&[MALFORMED], "ps", USAGE, "or pass it with -p"),
+        (&[VALID], "deploy aip", USAGE, "did you mean shop_api?"),
+        (&[VALID], "ps aip", FAILURE, "did you mean shop_api?"),
+    ] {
+        assert_exit(&run_in(files, args).await.1, code, expected);
+    }
+    let output = run("ps", |method| match method {
+        "GetStack" => Err(Status::not_found("stack not found")),
+        _ => Ok(Vec::new()),
+    });
+    assert_exit(&output.await, FAILURE, "deploy the project with `shoal deploy`");
+}
