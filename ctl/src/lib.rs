@@ -21,5 +21,6 @@ pub mod session;
 mod setup;
 mod ssh;
 mod terminal;
+mod ui;
 pub mod values;
 pub mod wait;

@@ -148,7 +148,22 @@ const LAYERINGS: &[Layering] = &[
             &["plan", "setup", "wait"],
             &["migrate"],
             &["command"],
+            &["ui"],
             &["cli"],
+        ],
+    },
+    Layering {
+        directory: "ctl/src/ui",
+        module: "crate::ui",
+        layers: &[
+            &["model"],
+            &["usage"],
+            &["plot"],
+            &["action"],
+            &["page"],
+            &["assets", "auth", "logs"],
+            &["browser", "guard", "stream"],
+            &["server"],
         ],
     },
     Layering {
