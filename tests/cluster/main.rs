@@ -11,6 +11,7 @@ mod bed;
 mod command_line;
 mod compat;
 mod context;
+mod dashboard;
 mod deploys;
 mod dns;
 mod docker_api;

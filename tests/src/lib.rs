@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 
 pub mod bed;
+pub mod browser;
 pub mod certificate;
 pub mod cluster;
 pub mod guide;

@@ -6,6 +6,7 @@
 
 mod access;
 mod agents;
+mod dashboard;
 mod etcd;
 mod growth;
 mod managers;
@@ -19,6 +20,7 @@ use anyhow::Result;
 use clap::Parser;
 use mimalloc::MiMalloc;
 use shoal_tests::bed::package;
+use shoal_tests::browser;
 
 /// Thousands of agents share this process's heap.
 #[global_allocator]
@@ -44,6 +46,8 @@ enum Benchmark {
     },
     /// Measure a manager's memory with 250 MiB of configs
     Configs,
+    /// Measure `shoal ui` in Chromium on a large cluster, beside the CLI's lists
+    Dashboard(dashboard::DashboardArguments),
     #[command(hide = true)]
     Agents(agents::AgentsArguments),
 }
@@ -51,6 +55,10 @@ enum Benchmark {
 fn main() -> Result<()> {
     let benchmark = Benchmark::parse();
     if std::env::var_os(ISOLATED).is_none() {
+        if matches!(benchmark, Benchmark::Dashboard(_)) {
+            // The new network namespace cannot reach npm's registry.
+            browser::install()?;
+        }
         return isolate();
     }
     tokio::runtime::Runtime::new()?.block_on(async {
@@ -60,6 +68,7 @@ fn main() -> Result<()> {
             Benchmark::Access(arguments) => access::measure(&arguments).await,
             Benchmark::Pending { replicas } => growth::measure_pending(replicas).await,
             Benchmark::Configs => growth::measure_configs().await,
+            Benchmark::Dashboard(arguments) => dashboard::measure(&arguments).await,
             Benchmark::Agents(arguments) => agents::run(&arguments).await,
         }
     })

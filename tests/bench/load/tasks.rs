@@ -48,19 +48,9 @@ pub(crate) async fn measure(arguments: &TasksArguments) -> Result<()> {
         arguments.heartbeat_ms
     ))?;
     let identities = tempfile::tempdir_in("/dev/shm")?;
-    let agents = start_agents(&managers, identities.path(), arguments).await?;
+    let flag = arguments.no_overlay.then_some("--no-overlay");
+    let agents = start_agents(&managers, identities.path(), arguments.agents, flag).await?;
     let mut client = managers.client(0).await?;
-    let have_joined = async || {
-        ensure!(
-            agents.iter().all(|agents| agents.resident_mib() > 0.0),
-            "the agents have exited"
-        );
-        Ok(ready_nodes(&mut client).await?.len() == arguments.agents)
-    };
-    settle(&managers.hosts[0], have_joined).await?;
-    // Wait for the last main loop, with a margin for late timers.
-    tokio::time::sleep(START_INTERVAL.mul_f64(1.2 * arguments.agents.min(AGENTS_PER_PROCESS) as f64)).await;
-    wait_until_idle(&agents).await;
     println!(
         "{} agents: the leader uses {:.0} MiB",
         arguments.agents,
@@ -106,14 +96,16 @@ fn grace_period(arguments: &TasksArguments) -> Duration {
     Duration::from_millis(GRACE_PERIODS * HeartbeatPolicy::new(&spec, arguments.agents).period_ms)
 }
 
-async fn start_agents(
+/// Starts `count` agents, and waits until they are ready and idle. `flag` is passed to the `agents` subcommand.
+pub(crate) async fn start_agents(
     managers: &Managers,
     directory: &std::path::Path,
-    arguments: &TasksArguments,
+    count: usize,
+    flag: Option<&str>,
 ) -> Result<Vec<Process>> {
     let token = managers.token("worker").await?;
     let start = |first: usize| {
-        let end = arguments.agents.min(first + AGENTS_PER_PROCESS);
+        let end = count.min(first + AGENTS_PER_PROCESS);
         // Run the agents at a lower priority, because their threads share this machine with the managers' Raft
         // heartbeats. At the lowest priority, busy managers would starve them until their connections time out.
         let mut command = Command::new("nice");
@@ -128,18 +120,29 @@ async fn start_agents(
             first.to_string(),
             end.to_string(),
         ]);
-        Ok(Process::spawn(
-            command.args(arguments.no_overlay.then_some("--no-overlay")),
-        )?)
+        Ok(Process::spawn(command.args(flag))?)
     };
-    (0..arguments.agents)
+    let agents: Vec<Process> = (0..count)
         .step_by(AGENTS_PER_PROCESS)
         .map(start)
-        .collect()
+        .collect::<Result<_>>()?;
+    let mut client = managers.client(0).await?;
+    let have_joined = async || {
+        ensure!(
+            agents.iter().all(|agents| agents.resident_mib() > 0.0),
+            "the agents have exited"
+        );
+        Ok(ready_nodes(&mut client).await?.len() == count)
+    };
+    settle(&managers.hosts[0], have_joined).await?;
+    // Wait for the last main loop, with a margin for late timers.
+    tokio::time::sleep(START_INTERVAL.mul_f64(1.2 * count.min(AGENTS_PER_PROCESS) as f64)).await;
+    wait_until_idle(&agents).await;
+    Ok(agents)
 }
 
 /// Waits up to a minute until the agents have processed each other's joins and use less than half a core.
-async fn wait_until_idle(agents: &[Process]) {
+pub(crate) async fn wait_until_idle(agents: &[Process]) {
     let cpu_s = || agents.iter().map(Process::cpu_s).sum::<f64>();
     for _ in 0..60 {
         let before = cpu_s();

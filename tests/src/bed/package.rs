@@ -105,7 +105,7 @@ pub fn install_shared(host: &Host) -> Result<()> {
 
 /// Extracts the tarball, once, into a directory that all hosts see, and returns its path. Extracting it on
 /// every host would take about a sixth of the total work.
-fn extract_once() -> Result<String> {
+pub(crate) fn extract_once() -> Result<String> {
     // Under a lock, extracts into a subdirectory named after the tarball's size and modification time, unless
     // it exists. Also deletes extractions that are over two hours old.
     const UNPACK: &str = r#"set -e; mkdir -p "$2"; exec 9<"$2"; flock 9

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use clap::{Parser, Subcommand};
 use shoal_tests::bed::{Bed, Layout, Output, clean_up_orphans, image, package};
+use shoal_tests::browser;
 
 #[derive(Parser)]
 #[command(
@@ -63,6 +64,8 @@ enum Command {
     EngineStart { host: usize },
     /// Show the status of all hosts
     Status,
+    /// Write deploy/guide/dashboard.png, from a cluster on a temporary bed
+    Picture,
     /// Power off all hosts and remove the namespaces; add --purge to delete the disks too
     Down {
         #[arg(long)]
@@ -91,6 +94,7 @@ fn main() -> anyhow::Result<ExitCode> {
         Command::EngineKill { host } => Ok(get_host(&bed()?, host)?.engine_kill().map(done)?),
         Command::EngineStart { host } => Ok(get_host(&bed()?, host)?.engine_start().map(done)?),
         Command::Status => status(&bed()?).map(done),
+        Command::Picture => picture().map(done),
         Command::Down { purge } => down(&name, purge).map(done),
     }
 }
@@ -148,6 +152,13 @@ fn status(bed: &Bed) -> anyhow::Result<()> {
         println!("{name:<6} {address:<14} {power:<6} {engine:<9} {manager:<14} {agent:<14}");
     }
     println!("bed {} in {}", bed.name(), bed.dir().display());
+    Ok(())
+}
+
+fn picture() -> anyhow::Result<()> {
+    let cluster = browser::shop_cluster(3, 3)?;
+    browser::run_scenario(&cluster, &std::env::current_exe()?, "picture")?;
+    println!("wrote deploy/guide/dashboard.png");
     Ok(())
 }
 

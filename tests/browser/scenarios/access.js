@@ -1,0 +1,92 @@
+// Sessions and roles.
+
+/** @import { Workstation } from "../workstation.js" */
+import assert from "node:assert/strict";
+import { createService, shoal } from "../cluster.js";
+import { statusOf } from "../workstation.js";
+
+const RESTART = "action=restart&service=shop_worker";
+
+/** @param {Workstation} workstation */
+export async function requestsNeedASessionAndTheOwnOrigin(workstation) {
+  const { tab, dashboard } = await workstation.signIn("admin");
+  const { hash, port } = new URL(tab.page.url());
+  assert.equal(hash, "", "the token stays in the address bar");
+  assert.deepEqual(await tab.page.context().cookies(), []);
+
+  // The run has no plan, so it is a conflict once it passes the guards.
+  for (const { path, body, accepted } of [
+    { path: "/api/stream?page=/", body: "", accepted: 200 },
+    { path: "/api/plan", body: RESTART, accepted: 200 },
+    { path: "/api/run", body: RESTART, accepted: 409 },
+  ]) {
+    const statuses = {
+      path,
+      accepted: await statusOf(tab, path, body),
+      noKey: await statusOf(tab, path, body, { authorization: null }),
+      wrongKey: await statusOf(tab, path, body, { authorization: "Bearer wrong" }),
+      wrongHost: await statusOf(tab, path, body, {
+        host: `other.test:${port}`,
+        origin: `http://other.test:${port}`,
+      }),
+      wrongOrigin: await statusOf(tab, path, body, { origin: "http://127.0.0.1" }),
+    };
+    assert.deepEqual(statuses, {
+      path,
+      accepted,
+      noKey: 401,
+      wrongKey: 401,
+      wrongHost: 403,
+      wrongOrigin: 403,
+    });
+  }
+  assert.equal(await statusOf(tab, "/api/plan", RESTART, { origin: null }), 403);
+
+  // Another browser cannot use the same link, and a new link admits it.
+  const other = await workstation.newTab();
+  other.expectedError = /status of 401/;
+  await other.page.goto(await dashboard.firstLink);
+  await other.sees("#signed-out", "press Enter");
+  await other.page.goto(await dashboard.newLink());
+  await other.sees("#nodes", "h1");
+
+  other.expectedError = /Content Security Policy/;
+  const title = await other.page.evaluate(() => {
+    const script = document.createElement("script");
+    script.append("document.title = 'ran'");
+    document.head.append(script);
+    return document.title;
+  });
+  assert.notEqual(title, "ran", "the content security policy allows inline scripts");
+}
+
+/** @param {Workstation} workstation */
+export async function rolesLimitTheActions(workstation) {
+  const { tab: viewer } = await workstation.signIn("viewer");
+  for (const path of ["/stacks/shop", "/nodes/h2", "/services/shop_worker"]) {
+    await viewer.visit(path);
+    await viewer.sees(".facts");
+    await viewer.seesCount("form[data-post]", 0);
+  }
+  await viewer.sees("#log-note", "Logs are not available");
+  await viewer.visit("/audit");
+  await viewer.sees("#audit", "needs the admin role");
+  assert.equal(await statusOf(viewer, "/api/plan", RESTART), 403);
+  assert.equal(await statusOf(viewer, "/api/run", RESTART), 403);
+
+  await createService("billing", "--replicas 0 shoal/idle:1");
+  const { tab: deployer } = await workstation.signIn("deployer", { flags: "--stack shop" });
+  for (const [path, action] of [
+    ["/services/billing", "action=scale&service=billing&replicas=1"],
+    ["/nodes/h2", "action=drain&node=h2"],
+  ]) {
+    await deployer.visit(path);
+    await deployer.sees(".facts");
+    await deployer.seesCount("form[data-post]", 0);
+    assert.equal(await statusOf(deployer, "/api/run", action), 403);
+  }
+  await deployer.visit("/services/shop_report");
+  await deployer.plan("Run now", "job run shop_report");
+  await deployer.confirm();
+  await shoal("service rm billing");
+}
