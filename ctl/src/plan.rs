@@ -9,6 +9,7 @@
 
 mod container;
 mod fields;
+pub(crate) mod interruption;
 mod release;
 pub mod render;
 mod schedule;

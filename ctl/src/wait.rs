@@ -17,10 +17,12 @@
 
 mod args;
 pub mod display;
+mod leader;
 mod poll;
 pub mod progress;
 mod report;
 mod stall;
+mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,8 +30,10 @@ use std::time::Duration;
 pub use args::WaitArgs;
 pub use report::CrashLoop;
 pub(crate) use report::without_advice;
+pub(crate) use summary::WaitSummary;
 use tokio::time::Instant;
 
+use self::leader::LeaderTracker;
 use self::progress::{Progress, ProgressState, ReleaseStatus, TaskFailure};
 use self::stall::StallDetector;
 use crate::client::{ChangeWatcher, ClusterClient};
@@ -37,8 +41,8 @@ use crate::exit::{self, Exit, ExitError};
 use crate::render::output::Format;
 use crate::wait::display::{ProgressDisplay, ProgressMode};
 
-/// Time without progress after which a "still waiting" line is printed.
-const STILL_WAITING_AFTER: Duration = Duration::from_secs(10);
+/// The final status of a deploy or update that succeeded.
+pub(crate) const CONVERGED: &str = "converged";
 
 /// The condition to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,9 +78,12 @@ pub async fn services(
 ///
 /// Fails like [`all`].
 pub async fn aborted(cluster: &mut ClusterClient, ids: Vec<String>, args: WaitArgs) -> anyhow::Result<Exit> {
-    let exit = until_complete(cluster, same_goal(ids, Goal::Settled), args, async |_| false).await?;
-    args.print_done((exit == Exit::Success).then_some("aborted: the previous version has all traffic"));
-    Ok(exit)
+    let mut summary = WaitSummary::start(args);
+    let result = follow(cluster, same_goal(ids, Goal::Settled), &mut summary, async |_| {
+        false
+    })
+    .await;
+    summary.finish(Some("aborted: the previous version has all traffic"), result)
 }
 
 /// Assigns the same goal to each id.
@@ -93,7 +100,12 @@ pub async fn all(
     args: WaitArgs,
 ) -> anyhow::Result<Exit> {
     let label = success_label(&goals);
-    let exit = until_complete(cluster, goals, args, async |_| false).await?;
+    let mut summary = WaitSummary::start(args);
+    let result = follow(cluster, goals, &mut summary, async |_| false).await;
+    if label == Some(CONVERGED) {
+        return summary.finish(label, result);
+    }
+    let exit = result?;
     args.print_done(label.filter(|_| exit == Exit::Success));
     Ok(exit)
 }
@@ -108,7 +120,7 @@ pub fn success_label(goals: &BTreeMap<String, Goal>) -> Option<&'static str> {
     } else if all(Goal::Drained) {
         Some("drained")
     } else {
-        Some("converged")
+        Some(CONVERGED)
     }
 }
 
@@ -125,6 +137,17 @@ pub async fn until_complete<F>(
 where
     F: AsyncFn(&mut ClusterClient) -> bool,
 {
+    follow(cluster, goals, &mut WaitSummary::start(args), is_complete).await
+}
+
+/// Like [`until_complete`], and records the replaced tasks in `summary`.
+pub(crate) async fn follow(
+    cluster: &mut ClusterClient,
+    goals: BTreeMap<String, Goal>,
+    summary: &mut WaitSummary,
+    is_complete: impl AsyncFn(&mut ClusterClient) -> bool,
+) -> anyhow::Result<Exit> {
+    let args = summary.args;
     if cluster.is_paused() && !goals.is_empty() {
         let message = "the change is saved, but scheduling is paused after a restore; it takes effect after `shoal cluster resume`";
         if !args.detach {
@@ -154,15 +177,16 @@ where
         Duration::from_millis(args.timeout_ms()),
         args.crash_timeout(),
     );
-    if args.quiet {
+    // The client's notice of a slow call would break the live display, which shows its own.
+    if args.quiet || waiting.display.is_live() {
         cluster.set_quiet();
     }
     let interrupted = tokio::signal::ctrl_c();
     tokio::pin!(interrupted);
     loop {
         let step = async {
-            cluster.learn_manager_names().await?;
-            let mut snapshots = poll::poll(cluster, &waiting.goals).await?;
+            let mut snapshots = waiting.poll(cluster).await?;
+            summary.record(&snapshots);
             // Once the managers report the request as complete, stop waiting for unchanged services that are
             // unhealthy.
             if snapshots
@@ -239,7 +263,7 @@ struct WaitState {
     stall_detector: StallDetector,
     last_progress_at: Instant,
     timeout: Duration,
-    printed_still_waiting: bool,
+    leader: LeaderTracker,
     /// When each service was first seen in its monitor period, in which new tasks are watched for failures.
     monitored_since: BTreeMap<String, Instant>,
     /// Unhealthy services that are no longer waited for.
@@ -269,7 +293,7 @@ impl WaitState {
             stall_detector: StallDetector::default(),
             last_progress_at: Instant::now(),
             timeout,
-            printed_still_waiting: false,
+            leader: LeaderTracker::default(),
             monitored_since: BTreeMap::new(),
             skipped: BTreeSet::new(),
             down_nodes: BTreeSet::new(),
@@ -278,6 +302,21 @@ impl WaitState {
             printed_failures: BTreeSet::new(),
             printed_decisions: BTreeSet::new(),
         }
+    }
+
+    /// Fetches the progress towards each goal, and prints a change of leader.
+    async fn poll(&mut self, cluster: &mut ClusterClient) -> anyhow::Result<Vec<Progress>> {
+        let read = async {
+            cluster.learn_manager_names().await?;
+            let snapshots = poll::poll(cluster, &self.goals).await?;
+            if self.display.is_text()
+                && let Some(change) = self.leader.check(cluster).await?
+            {
+                self.display.print(&change);
+            }
+            anyhow::Ok(snapshots)
+        };
+        self.display.while_reading(&self.snapshots, read).await
     }
 
     /// Returns true if the service is unhealthy but the request did not change its tasks.
@@ -319,16 +358,11 @@ impl WaitState {
                 |progress: &Progress| progress.release.as_ref().is_some_and(ReleaseStatus::is_timed);
             if self.stall_detector.record(&self.snapshots) || self.snapshots.iter().any(is_counting_down) {
                 self.last_progress_at = Instant::now();
-                self.printed_still_waiting = false;
             }
-            self.display.show(&self.snapshots);
         }
+        self.display.show(&self.snapshots);
         let outcome = self.outcome().or_else(|| self.crash_loop());
-        if outcome.is_none()
-            && self.last_progress_at.elapsed() > STILL_WAITING_AFTER
-            && !self.printed_still_waiting
-        {
-            self.printed_still_waiting = true;
+        if outcome.is_none() {
             self.display.print_still_waiting(&self.snapshots);
         }
         outcome

@@ -31,7 +31,7 @@ pub fn text(changes: &[PlannedChange]) -> String {
     out
 }
 
-const fn sign(change_kind: ChangeKind) -> char {
+pub(crate) const fn sign(change_kind: ChangeKind) -> char {
     match change_kind {
         ChangeKind::Created => '+',
         ChangeKind::Removed => '-',
@@ -45,7 +45,7 @@ const fn sign(change_kind: ChangeKind) -> char {
 }
 
 /// Formats a field change. For a rolling update, marks the fields that cause tasks to be replaced.
-fn line(field: &FieldChange, change_kind: ChangeKind) -> String {
+pub(crate) fn line(field: &FieldChange, change_kind: ChangeKind) -> String {
     let format_value = |value: &String| match value.as_str() {
         // The marker for a variable without a value. JSON keeps it, as in 0.1.0.
         "(taken out)" => "(unset)".to_owned(),
@@ -73,7 +73,7 @@ fn line(field: &FieldChange, change_kind: ChangeKind) -> String {
 }
 
 /// Formats a summary such as `1 created, 1 rolling update, 4 unchanged`, omitting zero counts.
-fn summary(changes: &[PlannedChange]) -> String {
+pub(crate) fn summary(changes: &[PlannedChange]) -> String {
     let order = [
         ChangeKind::Created,
         ChangeKind::Rolled,

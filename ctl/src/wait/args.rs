@@ -63,10 +63,15 @@ impl WaitArgs {
         Duration::from_millis(self.crash_timeout)
     }
 
-    /// Prints the final status of a successful wait, such as `converged`.
+    pub(super) fn prints_status(&self) -> bool {
+        !self.detach && !self.quiet && self.format == Format::Table
+    }
+
+    /// Prints the final status of a successful wait, such as `removed`.
     pub fn print_done(&self, label: Option<&str>) {
-        let prints_status = !self.detach && !self.quiet && self.format == Format::Table;
-        if prints_status && let Some(label) = label {
+        if self.prints_status()
+            && let Some(label) = label
+        {
             anstream::eprintln!("{label}");
         }
     }

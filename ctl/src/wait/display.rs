@@ -5,10 +5,12 @@
 mod layout;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use serde_json::{Value, json};
+use tokio::time::{Instant, timeout};
 
 use self::layout::{Screen, lines};
 use crate::clock;
@@ -16,10 +18,16 @@ use crate::inspect;
 use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::print_line;
 use crate::render::table::local_time;
-use crate::wait::progress::{Progress, SlotStatus};
+use crate::wait::progress::{Progress, ProgressState, SlotStatus};
 
 /// Maximum number of lines remembered per service for deduplication.
 const MAX_LINES: usize = 1_000;
+/// Time without output after which the line mode prints a "still waiting" line. It doubles with each such line.
+const FIRST_REMINDER: Duration = Duration::from_secs(15);
+/// The longest time without output, which is below the limits of CI systems.
+const MAX_SILENCE: Duration = Duration::from_secs(240);
+/// Duration of a read after which the live display marks itself as out of date.
+const SLOW_READ: Duration = Duration::from_secs(2);
 
 /// How progress is displayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +36,7 @@ pub enum ProgressMode {
     Quiet,
     /// One line per change, for pipes and logs.
     Lines,
-    /// All services and slots, redrawn in place.
+    /// A bar per service and a row per changing task, redrawn in place.
     Live,
     /// One JSON object per change, on standard output.
     Json,
@@ -52,6 +60,8 @@ pub struct ProgressDisplay {
     bar: ProgressBar,
     /// The lines already printed, by service or node id.
     printed: BTreeMap<String, PrintedLines>,
+    last_line_at: Instant,
+    remind_after: Duration,
 }
 
 /// The lines printed for a service since its slot count last changed. Used to suppress repeats, such as
@@ -65,7 +75,7 @@ struct PrintedLines {
 }
 
 impl PrintedLines {
-    /// Returns true if the line for `progress` is new. A tick of a countdown does not make it new.
+    /// Returns true if the line for `progress` is new. A tick of a countdown or byte count does not make it new.
     fn record(&mut self, progress: &Progress) -> bool {
         let step = progress.release.as_ref().map(|release| release.state.to_string());
         let count = progress.count_text() + &step.unwrap_or_default();
@@ -74,12 +84,18 @@ impl PrintedLines {
             self.lines.clear();
         }
         self.lines
-            .insert(progress.slot_summaries().map(without_countdown).collect())
+            .insert(progress.slot_summaries().map(without_counters).collect())
     }
 }
 
-/// Strips the countdown from the managers' crash loop message.
-fn without_countdown(mut summary: String) -> String {
+/// Strips the countdown from the managers' crash loop message, and the bytes from an agent's pull message.
+fn without_counters(mut summary: String) -> String {
+    if let Some((pull, layers)) = summary.split_once(" MiB, ")
+        && let Some((image, _bytes)) = pull.rsplit_once(' ')
+        && image.contains(" pulling ")
+    {
+        return format!("{image} {layers}");
+    }
     summary.truncate(summary.find(", next start in ").unwrap_or(summary.len()));
     summary
 }
@@ -102,6 +118,8 @@ impl ProgressDisplay {
             mode,
             bar,
             printed: BTreeMap::new(),
+            last_line_at: Instant::now(),
+            remind_after: FIRST_REMINDER,
         }
     }
 
@@ -109,13 +127,26 @@ impl ProgressDisplay {
     pub fn show(&mut self, services: &[Progress]) {
         match self.mode {
             ProgressMode::Quiet => {}
-            ProgressMode::Live => {
-                self.bar
-                    .set_message(lines(services, Screen::current()).join("\n"));
-                self.bar.tick();
-            }
+            ProgressMode::Live => self.draw(services, None),
             ProgressMode::Lines | ProgressMode::Json => self.show_lines(services),
         }
+    }
+
+    fn draw(&self, services: &[Progress], notice: Option<&str>) {
+        self.bar
+            .set_message(lines(services, notice, Screen::current()).join("\n"));
+    }
+
+    /// Awaits a read from the cluster. If it is slow, as in an election, the live display adds a notice to `services`.
+    pub(super) async fn while_reading<T>(&self, services: &[Progress], read: impl Future<Output = T>) -> T {
+        let mut read = Box::pin(read);
+        if let Ok(result) = timeout(SLOW_READ, &mut read).await {
+            return result;
+        }
+        if self.is_live() {
+            self.draw(services, Some("waiting for the managers to respond"));
+        }
+        read.await
     }
 
     fn show_lines(&mut self, services: &[Progress]) {
@@ -124,6 +155,7 @@ impl ProgressDisplay {
             if !printed.record(progress) {
                 continue;
             }
+            self.last_line_at = Instant::now();
             if self.mode == ProgressMode::Json {
                 print_line(to_json(progress));
             } else {
@@ -132,16 +164,28 @@ impl ProgressDisplay {
         }
     }
 
-    /// Prints a "still waiting" line for each unfinished service.
-    pub fn print_still_waiting(&self, services: &[Progress]) {
-        if !self.is_text() {
-            return;
+    /// Prints one line for all unfinished services, if the line mode has been silent for long.
+    pub fn print_still_waiting(&mut self, services: &[Progress]) {
+        if let Some(line) = self.reminder(services, Instant::now()) {
+            self.print(&line);
         }
-        // Filter by state rather than by count, because all slots can be up to date while old tasks are still
-        // stopping.
-        for progress in services.iter().filter(|p| p.state.is_pending()) {
-            self.print(&format!("still waiting for {}", progress.summary()));
+    }
+
+    fn reminder(&mut self, services: &[Progress], now: Instant) -> Option<String> {
+        if self.mode != ProgressMode::Lines || now < self.last_line_at + self.remind_after {
+            return None;
         }
+        self.last_line_at = now;
+        self.remind_after = MAX_SILENCE.min(self.remind_after * 2);
+        let pending = services.iter().filter(|progress| progress.state.is_pending());
+        // A blocked service only waits for another one.
+        let first = pending
+            .clone()
+            .min_by_key(|progress| progress.state != ProgressState::InProgress)?;
+        Some(match pending.count() {
+            1 => format!("still waiting for {}", first.summary()),
+            count => format!("still waiting for {count} services, such as {}", first.summary()),
+        })
     }
 
     /// Prints a warning, even in quiet mode.
@@ -151,7 +195,12 @@ impl ProgressDisplay {
 
     /// Stops redrawing and leaves the last frame on the screen.
     pub fn finish(&self) {
-        self.bar.abandon();
+        // The bar's own frame has no final newline, and would be redrawn below every later line.
+        let frame = self.bar.message();
+        self.bar.finish_and_clear();
+        if !frame.is_empty() {
+            anstream::eprintln!("{frame}");
+        }
     }
 
     /// Prints a line above the live display. In other modes, the line is prefixed with the time.
@@ -161,6 +210,10 @@ impl ProgressDisplay {
             _ => format!("{} ", local_time(clock::now(), "%H:%M:%S")),
         };
         self.bar.suspend(|| anstream::eprintln!("{stamp}{line}"));
+    }
+
+    pub(super) fn is_live(&self) -> bool {
+        self.mode == ProgressMode::Live
     }
 
     /// Returns true if progress is shown as text.
@@ -196,8 +249,33 @@ fn to_json(progress: &Progress) -> Value {
 mod tests {
     use shoal_proto::object::task::TaskState;
 
-    use super::{PrintedLines, to_json};
+    use super::{Duration, PrintedLines, ProgressDisplay, ProgressMode, to_json};
     use crate::wait::progress::{Progress, ProgressState, SlotStatus};
+
+    #[test]
+    fn ten_silent_minutes_of_fifty_services_print_five_lines() {
+        let services = vec![snapshot(0, TaskState::Starting); 50];
+        let mut display = ProgressDisplay::new(ProgressMode::Lines);
+        let start = display.last_line_at;
+        let lines = (0..600).filter_map(|s| display.reminder(&services, start + Duration::from_secs(s)));
+        let expected = "still waiting for 50 services, such as web: 0/2 running; web.1 starting";
+        assert_eq!(lines.collect::<Vec<_>>(), [expected; 5]);
+    }
+
+    #[test]
+    fn pull_is_printed_once_per_layer_and_only_json_has_the_whole_digest() {
+        let digest = "a".repeat(64);
+        let pull = |mib: u64, layers: u64| {
+            let mut progress = snapshot(0, TaskState::Preparing);
+            progress.slots[0].note =
+                format!("pulling web@sha256:{digest}: {mib}.0/9.0 MiB, {layers} of 2 layers");
+            progress
+        };
+        let mut printed = PrintedLines::default();
+        assert!(printed.record(&pull(1, 0)) && !printed.record(&pull(2, 0)) && printed.record(&pull(3, 1)));
+        assert!(!pull(1, 0).summary().contains(&digest));
+        assert!(to_json(&pull(1, 0)).to_string().contains(&digest));
+    }
 
     #[test]
     fn repeated_failure_is_printed_once() {

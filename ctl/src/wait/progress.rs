@@ -9,6 +9,7 @@
 //! one. A rollout is an update or rollback to another revision. A release is a canary or blue-green rollout,
 //! which runs the new tasks alongside the old ones until it is promoted.
 
+mod changing;
 mod drain;
 mod job;
 mod release;
@@ -25,6 +26,7 @@ use shoal_proto::object::update::{RolloutDirection, RolloutState};
 use crate::client::{ServiceRow, TaskRow};
 use crate::render::{escape, text_or_empty};
 
+pub use changing::ChangingTask;
 pub use drain::for_drain;
 pub use release::ReleaseStatus;
 
@@ -58,6 +60,12 @@ pub struct Progress {
     pub down_nodes: BTreeSet<String>,
     /// The canary or blue-green release, until it is promoted.
     pub release: Option<ReleaseStatus>,
+    /// The tasks that are changing, failed ones first.
+    pub changing: Vec<ChangingTask>,
+    /// The slots that the latest rollout has replaced.
+    pub replaced: BTreeSet<SlotKey>,
+    /// Whether the rollout is waiting out the delay between two batches.
+    pub is_between_batches: bool,
 }
 
 /// The state that the slots must reach.
@@ -166,12 +174,16 @@ impl ProgressState {
 
 /// Computes the progress of a service from all of its tasks.
 pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
-    if let Some(job) = &row.service.job {
-        return job::for_job(row, job, tasks);
-    }
-    if let Some(release) = row.service.unpromoted_release() {
-        return release::for_release(row, release, tasks);
-    }
+    let progress = match (&row.service.job, row.service.unpromoted_release()) {
+        (Some(job), _) => job::for_job(row, job, tasks),
+        (None, Some(release)) => release::for_release(row, release, tasks),
+        (None, None) => for_replicas(row, tasks),
+    };
+    changing::with_rows(progress, tasks)
+}
+
+/// Computes the progress of a service that is neither a job nor in an unpromoted release.
+fn for_replicas(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
     let failed = release::failed_check(row, tasks).or_else(|| relevant_failure(row, tasks));
     // Ignore the tasks that run a release's check, and the old tasks of a promoted release, which keep
     // running after the update is complete.
@@ -191,11 +203,8 @@ pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
     shown.extend(&newest);
     shown.extend(release::retiring(tasks));
     let slots = shown.values().map(|t| slot_status(t)).collect();
-    let rollout = row
-        .service
-        .rollout
-        .as_ref()
-        .filter(|rollout| rollout.state != RolloutState::Completed);
+    let latest = row.service.rollout.as_ref();
+    let rollout = latest.filter(|rollout| rollout.state != RolloutState::Completed);
     // Outside a rollout, a slot also counts as running while a task waits there for its replacement.
     let running = per_slot(tasks.iter().filter(is_ready), |row| row.task.id).len() as u64;
     Progress {
@@ -217,6 +226,11 @@ pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
         state,
         failed,
         release: None,
+        changing: Vec::new(),
+        replaced: latest
+            .map(|rollout| changing::replaced_slots(rollout, tasks))
+            .unwrap_or_default(),
+        is_between_batches: rollout.is_some_and(|rollout| rollout.batch_done_at.is_some()),
         is_crashing: row.status.crashing > 0 && rollout.is_none(),
         decision: decision(row),
         down_nodes: down_nodes(tasks.iter()),
@@ -344,7 +358,7 @@ pub fn for_removal(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
     let total = task_by_slot.len() as u64;
     // A task that never got a node has nothing to stop.
     let assigned = task_by_slot.values().filter(|row| row.task.plan.node.is_some());
-    Some(Progress {
+    let progress = Progress {
         id: id.to_owned(),
         name: tasks.first()?.service.clone(),
         done: total - remaining,
@@ -354,7 +368,8 @@ pub fn for_removal(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
         state: ProgressState::converged_if(remaining == 0),
         down_nodes: down_nodes(tasks.iter()),
         ..Progress::default()
-    })
+    };
+    Some(changing::with_rows(progress, tasks))
 }
 
 /// Returns true if the task is running as desired, or has completed and will not be restarted.

@@ -9,6 +9,7 @@ use super::{WaitOutcome, WaitState};
 use crate::client::{ClusterClient, LogOptions};
 use crate::exit::{Exit, ExitError};
 use crate::render::escape;
+use crate::render::table::short_digests;
 use crate::values::format_duration;
 use crate::wait::display::ProgressDisplay;
 use crate::wait::progress::{Progress, ProgressState, TaskFailure};
@@ -65,14 +66,14 @@ async fn report(cluster: &mut ClusterClient, waiting: &mut WaitState, failures: 
     }
     for decision in waiting.snapshots.iter().flat_map(|progress| &progress.decision) {
         if waiting.printed_decisions.insert(decision.clone()) {
-            waiting.display.print(decision);
+            waiting.display.print(&short_digests(decision));
         }
     }
 }
 
 /// Prints a failure and the end of the task's log. The log is skipped if it cannot be fetched in time.
 async fn print_failure(cluster: &mut ClusterClient, display: &ProgressDisplay, failure: &TaskFailure) {
-    display.print(&failure.message);
+    display.print(&short_digests(&failure.message));
     let options = LogOptions {
         tail: Some(LOG_LINES),
         ..LogOptions::default()

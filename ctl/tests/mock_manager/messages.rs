@@ -232,12 +232,43 @@ async fn abort_ends_with_its_outcome() {
         _ => Ok(Vec::new()),
     })
     .await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let last = stderr.lines().last().unwrap();
     assert!(
-        output
-            .stderr
-            .ends_with(b"aborted: the previous version has all traffic\n"),
-        "{output:?}"
+        last.starts_with("aborted: the previous version has all traffic after "),
+        "{stderr}"
     );
+}
+
+#[tokio::test]
+async fn deploy_names_a_change_of_leader() {
+    // The leader is h1 at the first check of the wait, and h2 later. The task runs after the second check.
+    let (polls, checks) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let output = run(DEPLOY, move |method| {
+        Ok(match method {
+            "GetClusterStatus" if polls.load(Ordering::Relaxed) > 0 => {
+                let managers = vec![wire::ManagerStatus {
+                    hostname: format!("h{}", checks.fetch_add(1, Ordering::Relaxed).min(1) + 1),
+                    leader: true,
+                    ..Default::default()
+                }];
+                wire::ClusterStatus {
+                    managers,
+                    ..Default::default()
+                }
+                .encode_to_vec()
+            }
+            "ListTasks" if checks.load(Ordering::Relaxed) > 1 => tasks(TaskState::Running),
+            "GetStack" => stack(&[revision(2, 2)]),
+            _ => {
+                polls.fetch_add(usize::from(method == "ListTasks"), Ordering::Relaxed);
+                stuck_deploy(method, || ())
+            }
+        })
+    })
+    .await;
+    assert_prints(&output, "the leader changed from h1 to h2");
+    assert_prints(&output, "\nconverged after ");
 }
 
 #[tokio::test]

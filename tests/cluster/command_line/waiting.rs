@@ -14,6 +14,7 @@ shoal_tests::scenarios!(
     cluster,
     [
         progress_is_live_on_a_terminal_and_line_based_otherwise,
+        update_on_a_terminal_shows_changing_tasks_and_ends_with_totals,
         services_start_in_dependency_order,
         task_failure_shows_its_reason_and_log_tail,
     ]
@@ -36,7 +37,7 @@ fn progress_is_live_on_a_terminal_and_line_based_otherwise(cluster: &Cluster) ->
     let output = expect_output(cluster, &deploy_on_terminal("xterm"), SUCCESS, &["converged"])?;
     for number in 1..=8 {
         assert!(
-            output.contains(&format!("many_svc{number}  2/2 running")),
+            output.contains(&format!("many_svc{number}  ████████  2/2 running")),
             "svc{number}: {output}"
         );
     }
@@ -52,7 +53,7 @@ fn progress_is_live_on_a_terminal_and_line_based_otherwise(cluster: &Cluster) ->
     assert_eq!(out.stdout.lines().count(), 1, "{}", out.text());
     let monitoring = "single: 1/1 running; monitoring for failures, 5 s left\n";
     assert!(
-        out.stderr.contains(monitoring) && out.stderr.trim().ends_with("converged"),
+        out.stderr.contains(monitoring) && last_line(&out.stderr).starts_with("converged after "),
         "{}",
         out.stderr
     );
@@ -71,6 +72,55 @@ fn progress_is_live_on_a_terminal_and_line_based_otherwise(cluster: &Cluster) ->
     cluster.ok("stack rm many")?;
     assert!(cluster.running("many_svc1").is_empty());
     Ok(())
+}
+
+fn update_on_a_terminal_shows_changing_tasks_and_ends_with_totals(cluster: &Cluster) -> Result<()> {
+    let deploy = "stack deploy --resolve-image never -c /root/solo.yaml solo";
+    let write_version = |version: u32| {
+        let policies =
+            "update_config: {monitor: 1s, failure_action: rollback}, rollback_config: {monitor: 1s}";
+        let file = format!("services: {{web: {{image: 'shoal/web:{version}', deploy: {{{policies}}}}}}}");
+        cluster.bed.host(1).put("/root/solo.yaml", file)
+    };
+    let on_terminal =
+        |command: &str| format!("TERM=xterm script -qec 'stty cols 80 rows 24; shoal {command}' /dev/null");
+    write_version(1)?;
+    cluster.ok(deploy)?;
+
+    write_version(2)?;
+    let warning = "warning: the update interrupts solo_web: its only task stops";
+    let plan = cluster.shoal(&format!("{deploy} --dry-run"))?;
+    assert!(
+        plan.stderr.contains(warning) && !plan.stdout.contains("interrupts"),
+        "{}",
+        plan.text()
+    );
+    let expected = [
+        warning,
+        "░  0/1 updated",
+        "  solo_web.1  h1  web:1 → 2  ",
+        "█  1/1 running",
+    ];
+    let screen = expect_output(cluster, &on_terminal(deploy), SUCCESS, &expected)?;
+    let last = last_line(&screen);
+    assert!(
+        last.contains("converged after ") && last.ends_with(", 1 task replaced"),
+        "{screen}"
+    );
+
+    // `shoal/web:3` fails its health check.
+    let update = on_terminal("service update --no-resolve-image --image shoal/web:3 solo_web");
+    let screen = expect_output(cluster, &update, ROLLED_BACK, &[warning, "web:2 → 3"])?;
+    let last = last_line(&screen);
+    assert!(
+        last.contains("was rolled back") && last.ends_with(", 1 task replaced)"),
+        "{screen}"
+    );
+    cluster.ok("stack rm solo").map(drop)
+}
+
+fn last_line(output: &str) -> &str {
+    output.trim_end().lines().last().unwrap_or_default()
 }
 
 #[track_caller]

@@ -7,6 +7,7 @@ use bollard::models::{CreateImageInfo, ImageInspect};
 use bollard::query_parameters::{CreateImageOptionsBuilder, ImportImageOptionsBuilder};
 use futures::StreamExt;
 use shoal_proto::object::service::Platform;
+use tokio::time::Instant;
 
 use super::DockerEngine;
 use super::auth::to_engine;
@@ -14,6 +15,8 @@ use crate::engine::{EngineError, EngineResult, RegistryCredentials, ResolvedImag
 
 /// A pull fails after this long without progress.
 const PULL_STALL_S: u64 = 300;
+/// Minimum time between two reports of a pull that differ only in their bytes.
+const BYTES_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for resolving a reference in the registry.
 const RESOLVE_TIMEOUT_S: u64 = 60;
 /// Timeout for loading an image archive that an operator uploads.
@@ -40,8 +43,7 @@ pub(super) async fn pull(
     let tagged = with_tag(reference);
     let options = CreateImageOptionsBuilder::new().from_image(&tagged).build();
     let mut stream = Box::pin(client.create_image(Some(options), None, credentials.map(to_engine)));
-    let mut layers = BTreeMap::new();
-    let mut last_message = String::new();
+    let mut state = PullProgress::default();
     loop {
         let next = tokio::time::timeout(stall, stream.next()).await;
         let next = next.map_err(|_| {
@@ -53,10 +55,8 @@ pub(super) async fn pull(
             return Ok(());
         };
         let line = item.map_err(|error| with_reference(reference, engine.convert_error(error)))?;
-        let message = progress_message(reference, &mut layers, line);
-        if message != last_message {
-            progress(message.clone());
-            last_message = message;
+        if let Some(amount) = state.record(line, Instant::now()) {
+            progress(format!("pulling {reference}{amount}"));
         }
     }
 }
@@ -93,18 +93,53 @@ fn pull_error(reference: &str, message: &str) -> String {
     )
 }
 
-/// Records one line of pull output and returns the status message. `layers` holds, by layer id, whether the
-/// layer is complete.
-fn progress_message(reference: &str, layers: &mut BTreeMap<String, bool>, line: CreateImageInfo) -> String {
-    let status = line.status.unwrap_or_default();
-    if let Some(id) = line.id.filter(|_| !status.starts_with("Pulling from")) {
-        let done = status == "Pull complete" || status == "Already exists";
-        layers.insert(id, done);
-    }
-    let done = layers.values().filter(|done| **done).count();
-    match layers.len() {
-        0 => format!("pulling {reference}"),
-        total => format!("pulling {reference}: {done} of {total} layers"),
+/// The state of a pull, from the Engine's output.
+#[derive(Default)]
+struct PullProgress {
+    layers: BTreeMap<String, LayerProgress>,
+    /// The layer counts in the last report, and its time.
+    reported: Option<((usize, usize), Instant)>,
+}
+
+#[derive(Default)]
+struct LayerProgress {
+    downloaded: i64,
+    /// Zero until the download starts, so the total of a pull grows while layers are queued.
+    size: i64,
+    is_complete: bool,
+}
+
+impl PullProgress {
+    /// Records one line of output. If a report is due, returns the text that follows the image's name in it.
+    fn record(&mut self, line: CreateImageInfo, now: Instant) -> Option<String> {
+        let status = line.status.unwrap_or_default();
+        if let Some(id) = line.id.filter(|_| !status.starts_with("Pulling from")) {
+            let layer = self.layers.entry(id).or_default();
+            layer.is_complete = status == "Pull complete" || status == "Already exists";
+            if let Some(detail) = line.progress_detail.filter(|_| status == "Downloading") {
+                layer.downloaded = detail.current.unwrap_or_default();
+                layer.size = detail.total.unwrap_or_default().max(layer.downloaded);
+            } else if layer.is_complete || status == "Download complete" || status == "Extracting" {
+                layer.downloaded = layer.size;
+            }
+        }
+        let done = self.layers.values().filter(|layer| layer.is_complete).count();
+        let total = self.layers.len();
+        if self
+            .reported
+            .is_some_and(|(counts, at)| counts == (done, total) && now < at + BYTES_INTERVAL)
+        {
+            return None;
+        }
+        self.reported = Some(((done, total), now));
+        let mib = |bytes: i64| bytes as f64 / 1_048_576.0;
+        let downloaded: f64 = self.layers.values().map(|layer| mib(layer.downloaded)).sum();
+        let size: f64 = self.layers.values().map(|layer| mib(layer.size)).sum();
+        Some(match total {
+            0 => String::new(),
+            _ if size > 0.0 => format!(": {downloaded:.1}/{size:.1} MiB, {done} of {total} layers"),
+            _ => format!(": {done} of {total} layers"),
+        })
     }
 }
 
@@ -142,7 +177,37 @@ fn with_tag(reference: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{pull_error, with_tag};
+    use bollard::models::ProgressDetail;
+
+    use super::{CreateImageInfo, Duration, Instant, PullProgress, pull_error, with_tag};
+
+    #[test]
+    fn pull_reports_each_layer_and_its_bytes_once_a_second() {
+        let (mut pull, start) = (PullProgress::default(), Instant::now());
+        for (second, id, status, mib, expected) in [
+            (0, "1", "Pulling from app", 0, Some("")),
+            (0, "a", "Already exists", 0, Some(": 1 of 1 layers")),
+            (0, "b", "Downloading", 1, Some(": 1.0/8.0 MiB, 1 of 2 layers")),
+            (0, "b", "Downloading", 2, None),
+            (1, "b", "Downloading", 3, Some(": 3.0/8.0 MiB, 1 of 2 layers")),
+            (2, "b", "Extracting", 1, Some(": 8.0/8.0 MiB, 1 of 2 layers")),
+            (2, "b", "Pull complete", 0, Some(": 8.0/8.0 MiB, 2 of 2 layers")),
+        ] {
+            let line = CreateImageInfo {
+                id: Some(id.to_owned()),
+                status: Some(status.to_owned()),
+                progress_detail: Some(ProgressDetail {
+                    current: Some(mib << 20),
+                    total: Some(8 << 20),
+                }),
+                ..CreateImageInfo::default()
+            };
+            assert_eq!(
+                pull.record(line, start + Duration::from_secs(second)).as_deref(),
+                expected
+            );
+        }
+    }
 
     #[test]
     fn pull_errors_of_both_image_stores_name_the_image_once() {

@@ -11,13 +11,14 @@ use shoal_proto::object::registry::registry_of;
 use shoal_proto::object::service::{NetworkTarget, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_proto::object::update::{Rollout, RolloutAction, RolloutDirection};
 
-use crate::client::{ClusterClient, RegistryCredential, RollbackOptions, ServiceDetail};
+use crate::client::{ClusterClient, RegistryCredential, RollbackOptions, ServiceDetail, ServiceRow};
 use crate::command::images::{self, ImageResolver};
 use crate::command::warn;
-use crate::exit::{Exit, usage_error};
+use crate::exit::{self, Exit, usage_error};
 use crate::flags::{self, FlagScope};
+use crate::plan::interruption;
 use crate::session::Session;
-use crate::wait::{self, Goal, WaitArgs};
+use crate::wait::{self, Goal, WaitArgs, WaitSummary};
 use crate::{image, registry_auth};
 
 /// Arguments of `service create`.
@@ -163,9 +164,13 @@ pub(crate) async fn create(session: &Session, args: ServiceCreateArgs) -> anyhow
     let created = cluster.create_service(&spec, credential).await?;
     warn(&created.warnings);
     args.wait.print_accepted(&format!("{}\n", created.id));
-    let exit = wait::services(&mut cluster, vec![created.id], Goal::Converged, args.wait).await?;
-    images::warn_about_anonymous_volumes(&mut cluster, [&spec].into_iter()).await;
-    Ok(exit)
+    let mut summary = WaitSummary::start(args.wait);
+    let goals = wait::same_goal(vec![created.id], Goal::Converged);
+    let result = wait::follow(&mut cluster, goals, &mut summary, async |_| false).await;
+    if result.is_ok() {
+        images::warn_about_anonymous_volumes(&mut cluster, [&spec].into_iter()).await;
+    }
+    summary.finish(Some(wait::CONVERGED), result)
 }
 
 /// Pins the image to a digest, and returns the registry credentials if `--with-registry-auth` is set.
@@ -253,9 +258,18 @@ pub(crate) async fn update(session: &Session, args: ServiceUpdateArgs) -> anyhow
     let goal = if spec.template == *detail.revision.template {
         Goal::Settled
     } else {
+        warn_about_interruption(&mut cluster, &detail.row).await;
         Goal::Converged
     };
     wait::services(&mut cluster, vec![id], goal, args.wait).await
+}
+
+/// Warns if the rollout that has just started interrupts the service. The change is committed, so a failed read is
+/// not an error.
+async fn warn_about_interruption(cluster: &mut ClusterClient, before: &ServiceRow) {
+    if let Ok(after) = cluster.service(&before.service.id.text()).await {
+        warn(interruption::for_started(before, &after).as_slice());
+    }
 }
 
 /// Replaces the network IDs in a template with names, so that flags can match them. The cluster resolves the
@@ -284,9 +298,17 @@ pub(crate) async fn rollback(session: &Session, args: ServiceRollbackArgs) -> an
         to_revision: args.to,
         settings: args.settings,
     };
+    // The rollback reports other errors itself, so that a denied attempt is audited as a rollback.
+    let before = match cluster.service(&args.service).await {
+        Err(error) if exit::from_error(&error) == Exit::NoManager => return Err(error),
+        result => result.ok(),
+    };
     let response = cluster.rollback_service(&args.service, options).await?;
     warn(&response.warnings);
     args.wait.print_accepted(&format!("{}\n", args.service));
+    if let Some(before) = before {
+        warn_about_interruption(&mut cluster, &before.row).await;
+    }
     wait::services(&mut cluster, vec![response.id], Goal::Settled, args.wait).await
 }
 

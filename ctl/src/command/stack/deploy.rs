@@ -10,6 +10,7 @@
 //! service's existing problems.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::IsTerminal as _;
 
 use clap::{Args, ValueEnum};
 use serde_json::json;
@@ -35,8 +36,9 @@ use crate::exit::{Exit, usage_error};
 use crate::plan::{self, PlannedChange};
 use crate::registry_auth;
 use crate::render::output::{Format, print_line, write_stdout};
+use crate::render::table::short_digests;
 use crate::session::Session;
-use crate::wait::{Goal, WaitArgs, suggest_stack_wait};
+use crate::wait::{Goal, WaitArgs, WaitSummary, success_label, suggest_stack_wait};
 
 /// Arguments of `stack deploy`.
 #[derive(Debug, Args)]
@@ -123,6 +125,7 @@ impl PreparedStack {
         let result = self.cluster.deploy_stack(&self.converted.spec, options).await;
         let mut result = result.map_err(|error| self.locations.add_to(error))?;
         replicas::record_kept(&mut result, &self.before, &self.converted.spec.services);
+        replicas::record_planned_interruptions(&mut result, &self.before);
         Ok(result)
     }
 }
@@ -209,7 +212,7 @@ async fn warn_about_duplicate_stack(cluster: &mut ClusterClient, loaded: &Loaded
     {
         warn(&[format!(
             "COMPOSE_PROJECT_NAME creates a new stack {stack_name}, although stack {default_name} already \
-             exists: to update the existing stack, pass its name as the last argument"
+             exists: to update the existing stack, pass its name as the last argument of `shoal stack deploy`"
         )]);
     }
     Ok(())
@@ -257,7 +260,17 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
     if args.dry_run {
         return dry_run(prepared, deploy_options, args.wait.format).await;
     }
-    // Apply. The blobs are the data of the secrets and configs.
+    apply(prepared, deploy_options, args.wait).await
+}
+
+/// Submits the stack, and waits for the outcome.
+async fn apply(
+    mut prepared: PreparedStack,
+    deploy_options: DeployOptions,
+    wait: WaitArgs,
+) -> anyhow::Result<Exit> {
+    let mut summary = WaitSummary::start(wait);
+    // The blobs are the data of the secrets and configs.
     for blob in &prepared.converted.blobs {
         prepared.cluster.upload(&blob.bytes).await?;
     }
@@ -275,15 +288,19 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
         &prepared.before,
         after.as_deref().unwrap_or_default(),
     );
+    replicas::record_interruptions(&mut cluster, &mut deployed, &prepared.before).await;
     warn(&deployed.warnings);
-    print_result(&stack, &deployed, args.wait.format);
-    // Wait for the outcome.
-    let mut exit = Exit::Success;
-    if !args.wait.detach {
+    print_result(&stack, &deployed, wait.format);
+    let (mut label, mut result) = (None, Ok(Exit::Success));
+    if !wait.detach {
         let after = after.map_err(|error| suggest_stack_wait(error, &stack))?;
         let goals = goals(&deployed, &prepared.before, &after);
-        exit = outcome::wait_and_report(&mut cluster, &stack, &deployed, goals, args.wait).await?;
-        route::print_deployed(&mut cluster, &converted.spec, args.wait.format).await;
+        label = success_label(&goals);
+        result = outcome::follow(&mut cluster, &stack, &deployed, goals, &mut summary).await;
+        if result.is_err() {
+            return summary.finish(label, result);
+        }
+        route::print_deployed(&mut cluster, &converted.spec, wait.format).await;
     }
     // Warn about anonymous volumes last, because only images that a node already has can be inspected.
     let changes = deployed.changes.iter();
@@ -295,7 +312,7 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
         .iter()
         .filter(|spec| changed.contains(&spec.name));
     images::warn_about_anonymous_volumes(&mut cluster, specs).await;
-    Ok(exit)
+    summary.finish(label, result)
 }
 
 /// Prints the plan of a dry run and the stack revision it is based on.
@@ -342,6 +359,9 @@ fn print_lines(lines: impl IntoIterator<Item: std::fmt::Display>) {
 /// Prints a plan or a diff.
 pub(super) fn print_plan(changes: &[PlannedChange], format: Format) {
     match format {
+        Format::Table if std::io::stdout().is_terminal() => {
+            write_stdout(&short_digests(&plan::render::text(changes)));
+        }
         Format::Table => drop(write_stdout(&plan::render::text(changes))),
         Format::Json => print_lines(plan::render::json(changes)),
     }
@@ -466,7 +486,7 @@ pub(super) fn print_result(stack: &str, deployed: &DeployResult, format: Format)
     }
     for change in changes {
         for note in &change.notes {
-            anstream::eprintln!("note: {} {}: {note}", change.kind, change.name);
+            anstream::eprintln!("note: {} {}: {}", change.kind, change.name, short_digests(note));
         }
     }
 }

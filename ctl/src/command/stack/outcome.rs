@@ -20,7 +20,7 @@ use crate::client::{ChangeWatcher, ClusterClient, DeployResult, StackChange};
 use crate::command::warn;
 use crate::exit::{self, Exit, ExitError};
 use crate::render::escape;
-use crate::wait::{self, CrashLoop, Goal, WaitArgs};
+use crate::wait::{self, CrashLoop, Goal, WaitArgs, WaitSummary};
 
 /// How long to wait for the managers to record a failure that the CLI has already observed.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,15 +36,26 @@ pub(crate) async fn wait_and_report(
     wait: WaitArgs,
 ) -> anyhow::Result<Exit> {
     let label = wait::success_label(&goals);
+    let mut summary = WaitSummary::start(wait);
+    let result = follow(cluster, stack, deployed, goals, &mut summary).await;
+    summary.finish(label, result)
+}
+
+/// Like [`wait_and_report`], but leaves the last line to the caller.
+pub(super) async fn follow(
+    cluster: &mut ClusterClient,
+    stack: &str,
+    deployed: &DeployResult,
+    goals: BTreeMap<String, Goal>,
+    summary: &mut WaitSummary,
+) -> anyhow::Result<Exit> {
     let result = tokio::select! {
         // Poll the wait first, so that its own Ctrl-C message takes precedence.
         biased;
-        result = wait_for_outcome(cluster, deployed, goals, wait) => result,
+        result = wait_for_outcome(cluster, deployed, goals, summary) => result,
         _ = tokio::signal::ctrl_c() => Err(exit::interrupted()),
     };
-    let exit = result.map_err(|error| wait::suggest_stack_wait(error, stack))?;
-    wait.print_done(label.filter(|_| exit == Exit::Success));
-    Ok(exit)
+    result.map_err(|error| wait::suggest_stack_wait(error, stack))
 }
 
 /// Waits for the services, and then checks the result against the outcome that the managers recorded.
@@ -52,14 +63,14 @@ async fn wait_for_outcome(
     cluster: &mut ClusterClient,
     deployed: &DeployResult,
     goals: BTreeMap<String, Goal>,
-    wait: WaitArgs,
+    summary: &mut WaitSummary,
 ) -> anyhow::Result<Exit> {
-    let observed = wait::until_complete(cluster, goals, wait, async |cluster| {
+    let observed = wait::follow(cluster, goals, summary, async |cluster| {
         let stack = cluster.stack(&deployed.id).await;
         stack.is_ok_and(|stack| is_finished(&stack, deployed))
     });
     let observed = observed.await;
-    resolve_outcome(cluster, deployed, observed, wait).await
+    resolve_outcome(cluster, deployed, observed, summary).await
 }
 
 /// Combines `observed`, the result of waiting for the services, with the outcome that the managers recorded.
@@ -68,7 +79,7 @@ async fn resolve_outcome(
     cluster: &mut ClusterClient,
     deployed: &DeployResult,
     observed: anyhow::Result<Exit>,
-    wait: WaitArgs,
+    summary: &mut WaitSummary,
 ) -> anyhow::Result<Exit> {
     let exit = observed.as_ref().map_or_else(exit::from_error, |exit| *exit);
     let failed = matches!(exit, Exit::RolloutFailed | Exit::RolledBack | Exit::Failure);
@@ -80,7 +91,7 @@ async fn resolve_outcome(
     }
     // The record may lag behind the services, so reread the stack on each change until its outcome is final.
     let mut changes = ChangeWatcher::new(Vec::new());
-    let (start, timeout) = (Instant::now(), Duration::from_millis(wait.timeout_ms()));
+    let (start, timeout) = (Instant::now(), Duration::from_millis(summary.args.timeout_ms()));
     loop {
         let stack = match cluster.stack(&deployed.id).await {
             Ok(stack) => stack,
@@ -100,7 +111,7 @@ async fn resolve_outcome(
         };
         // Return if the outcome is final. Otherwise wait for the next change, until this deadline.
         let deadline = match outcome.state {
-            DeployState::RolledBack => return wait_for_rollback(cluster, &stack, outcome, wait).await,
+            DeployState::RolledBack => return wait_for_rollback(cluster, &stack, outcome, summary).await,
             // The managers are about to add the revision that rolls the stack back.
             DeployState::RollingBack => start + timeout,
             _ if superseded_error.is_none() && has_converged(&equivalent) => {
@@ -201,7 +212,7 @@ async fn wait_for_rollback(
     cluster: &mut ClusterClient,
     stack: &Stack,
     outcome: &DeployOutcome,
-    wait: WaitArgs,
+    summary: &mut WaitSummary,
 ) -> anyhow::Result<Exit> {
     let failure = failure_message(cluster, Some(outcome)).await;
     let Some(newest) = stack.revisions.last() else {
@@ -213,7 +224,7 @@ async fn wait_for_rollback(
         cluster,
         &rollback,
         wait::same_goal(services, Goal::Unchanged),
-        wait,
+        summary,
     ))
     .await?;
     let to = newest.restores.unwrap_or(newest.number);

@@ -1,4 +1,4 @@
-//! Adds replica counts to the result of a stack request, for its notes.
+//! Adds replica counts to the result of a stack request, for its notes, and warnings about interrupted services.
 //!
 //! The counts come from service listings before and after the request, which managers of every release serve.
 
@@ -6,6 +6,7 @@ use shoal_proto::object::service::ServiceSpec;
 
 use super::deploy::stack_services;
 use crate::client::{ClusterClient, DeployResult, ServiceRow};
+use crate::plan::interruption;
 
 /// Sends `request`, and records the replica counts that it changed.
 pub(super) async fn track_changes(
@@ -18,7 +19,42 @@ pub(super) async fn track_changes(
     // The request is committed, so its result is printed even if this listing fails.
     let after = stack_services(cluster, stack).await.unwrap_or_default();
     record_changes(&mut result, &before, &after);
+    record_interruptions(cluster, &mut result, &before).await;
     Ok(result)
+}
+
+/// Adds a warning for each running service that the committed request interrupts.
+pub(super) async fn record_interruptions(
+    cluster: &mut ClusterClient,
+    result: &mut DeployResult,
+    before: &[ServiceRow],
+) {
+    for change in &result.changes {
+        let may_roll = matches!(change.action.as_str(), "updated" | "rolled back" | "restarted");
+        let Some(old) = running(before, &change.id).filter(|_| may_roll) else {
+            continue;
+        };
+        let Ok(new) = cluster.service(&change.id).await else {
+            return;
+        };
+        result.warnings.extend(interruption::for_started(old, &new));
+    }
+}
+
+/// Adds a warning for each running service that the plan of a dry run would interrupt.
+pub(super) fn record_planned_interruptions(result: &mut DeployResult, current: &[ServiceRow]) {
+    let changes = result
+        .changes
+        .iter()
+        .filter(|change| running(current, &change.id).is_some());
+    result
+        .warnings
+        .extend(changes.filter_map(interruption::for_planned));
+}
+
+fn running<'r>(rows: &'r [ServiceRow], id: &str) -> Option<&'r ServiceRow> {
+    rows.iter()
+        .find(|row| row.running > 0 && row.service.id.text() == *id)
 }
 
 /// Records the old and the new count of each service that the request scaled.

@@ -2,7 +2,7 @@
 
 use shoal_proto::object::reason::{Obstacle, Reason};
 
-use super::{Phase, Progress, ProgressState, down_nodes, is_alive, is_status_known, slot_status};
+use super::{Phase, Progress, ProgressState, changing, down_nodes, is_alive, is_status_known, slot_status};
 use crate::client::TaskRow;
 
 /// Computes the progress of a node drain. `tasks` must contain every task of the affected services, because
@@ -29,7 +29,7 @@ pub fn for_drain(id: &str, node: &str, tasks: &[TaskRow]) -> Progress {
         }
         status
     });
-    Progress {
+    let progress = Progress {
         id: id.to_owned(),
         name: node.to_owned(),
         total: remaining.len() as u64,
@@ -38,7 +38,8 @@ pub fn for_drain(id: &str, node: &str, tasks: &[TaskRow]) -> Progress {
         state: ProgressState::converged_if(remaining.is_empty()),
         down_nodes: down_nodes(tasks.iter().filter(is_on_node)),
         ..Progress::default()
-    }
+    };
+    changing::with_rows(progress, tasks)
 }
 
 /// Returns the remedy for a task that cannot leave its node because of a local volume.

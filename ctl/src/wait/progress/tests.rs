@@ -16,6 +16,7 @@ use shoal_proto::time::Timestamp;
 
 use super::{ProgressState, for_service};
 use crate::client::{ServiceRow, TaskRow};
+use crate::wait::{WaitArgs, WaitSummary};
 
 /// The number of an outdated revision.
 const OLD: u128 = 1;
@@ -505,4 +506,68 @@ fn does_not_wait_for_the_run_of_a_scheduled_job() {
     assert!(for_service(&row, &[]).state.is_pending());
     row.service.runs = Some(Box::default());
     assert_eq!(for_service(&row, &[]).state, ProgressState::Converged);
+}
+
+/// Returns the tasks of an update from `web:1` to `web:2`. Slot 1 is done, and slot 3 has not begun. The last two
+/// tasks are the old and the new one of slot 2.
+fn update_in_slot_two(old: DesiredState, new: TaskState) -> [TaskRow; 4] {
+    let mut tasks = [
+        task(4, 1, NEW, DesiredState::Running, TaskState::Running),
+        task(3, 3, OLD, DesiredState::Running, TaskState::Running),
+        task(2, 2, OLD, old, TaskState::Running),
+        task(5, 2, NEW, DesiredState::Running, new),
+    ];
+    for row in &mut tasks {
+        row.revision += u64::from(row.up_to_date);
+        row.image = format!("r.example:5000/web:{}", row.revision);
+    }
+    for (index, old) in [(0, 1), (3, 2)] {
+        tasks[index].task.plan.replaces =
+            Some(Box::new((TaskId::new(Timestamp::ZERO, old), Reason::Updated)));
+    }
+    tasks
+}
+
+#[test]
+fn only_changing_tasks_get_a_row() {
+    let updating = service(3, Some((RolloutDirection::Update, RolloutState::Running)));
+    let rows = |tasks: &[TaskRow]| -> Vec<[String; 4]> {
+        let rows = for_service(&updating, tasks).changing.into_iter();
+        rows.map(|row| [row.name, row.node, row.version, row.waits_for])
+            .collect()
+    };
+    let mut tasks = update_in_slot_two(DesiredState::Running, TaskState::Assigned);
+    tasks[3].progress = "preparing: pulling r.example:5000/web:2: 1.0/9.0 MiB, 0 of 2 layers".to_owned();
+    assert_eq!(
+        rows(&tasks),
+        [["web.2", "h1", "web:1 → 2", "pulling 1.0/9.0 MiB, 0 of 2 layers"]]
+    );
+    let mut tasks = update_in_slot_two(DesiredState::Shutdown, TaskState::Running);
+    (tasks[3].node, tasks[3].image) = ("h2".to_owned(), tasks[2].image.clone());
+    assert_eq!(
+        rows(&tasks),
+        [[
+            "web.2",
+            "h1 → h2",
+            "revision 1 → 2",
+            "waiting for the old task to stop"
+        ]]
+    );
+}
+
+#[test]
+fn summary_counts_only_the_replacements_of_a_followed_rollout() {
+    let mut summary = WaitSummary::start(WaitArgs::with_timeouts(std::time::Duration::ZERO));
+    let mut totals = |state, tasks: &[TaskRow]| {
+        summary.record(&[for_service(
+            &service(3, Some((RolloutDirection::Update, state))),
+            tasks,
+        )]);
+        summary.totals()
+    };
+    let mut tasks = update_in_slot_two(DesiredState::Shutdown, TaskState::Running);
+    assert!(!totals(RolloutState::Completed, &tasks).contains("replaced"));
+    assert!(totals(RolloutState::Running, &tasks).ends_with(", 1 task replaced"));
+    tasks[2].task.status.state = TaskState::Shutdown;
+    assert!(totals(RolloutState::Completed, &tasks).ends_with(", 2 tasks replaced"));
 }

@@ -4,6 +4,7 @@ use shoal_proto::object::task::TaskState;
 
 use super::{Phase, Progress, ProgressState, SlotStatus};
 use crate::render::escape;
+use crate::render::table::short_digests;
 
 impl SlotStatus {
     /// Formats the state and the note as one line.
@@ -93,7 +94,12 @@ impl Progress {
         };
         let failure = self.failed.as_mut().map(|failure| &mut failure.message);
         let notes = self.slots.iter_mut().map(|slot| &mut slot.note);
-        notes.chain(state).chain(failure).chain(&mut self.decision)
+        let steps = self.changing.iter_mut().map(|task| &mut task.waits_for);
+        notes
+            .chain(steps)
+            .chain(state)
+            .chain(failure)
+            .chain(&mut self.decision)
     }
 
     /// Formats the step of a release or the remaining monitor period, if there is either.
@@ -110,6 +116,6 @@ impl Progress {
         let mut parts = vec![self.count_text()];
         parts.extend(self.stage());
         parts.extend(self.slot_summaries());
-        format!("{}: {}", self.title(), parts.join("; "))
+        short_digests(&format!("{}: {}", self.title(), parts.join("; ")))
     }
 }

@@ -1,0 +1,76 @@
+//! The last line of a command that waits: the result, the time taken and the number of tasks replaced.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_proto::object::service::SlotKey;
+use tokio::time::Instant;
+
+use super::WaitArgs;
+use super::progress::{Phase, Progress};
+use crate::exit::{self, Exit, ExitError};
+use crate::render::count_of;
+use crate::render::table::short_digests;
+use crate::values::format_duration;
+
+/// The totals of a command, which may wait twice: for a deploy, and then for its rollback.
+pub(crate) struct WaitSummary {
+    pub(crate) args: WaitArgs,
+    started_at: Instant,
+    /// The replaced slots of each service that was seen in a rollout. A slot that is rolled back counts once.
+    replaced: BTreeMap<String, BTreeSet<SlotKey>>,
+}
+
+impl WaitSummary {
+    pub(crate) fn start(args: WaitArgs) -> Self {
+        Self {
+            args,
+            started_at: Instant::now(),
+            replaced: BTreeMap::new(),
+        }
+    }
+
+    /// Adds the replacements in one poll. Ignores rollouts that ended before the wait.
+    pub(super) fn record(&mut self, snapshots: &[Progress]) {
+        for progress in snapshots {
+            let is_rolling =
+                matches!(progress.phase, Phase::Updated | Phase::RolledBack) && progress.state.is_pending();
+            if is_rolling || self.replaced.contains_key(&progress.id) {
+                self.replaced
+                    .entry(progress.id.clone())
+                    .or_default()
+                    .extend(&progress.replaced);
+            }
+        }
+    }
+
+    /// Prints the last line, which starts with `label` after a success. An error is itself the last line, so the
+    /// totals are added to its message.
+    pub(crate) fn finish(&self, label: Option<&str>, result: anyhow::Result<Exit>) -> anyhow::Result<Exit> {
+        if !self.args.prints_status() {
+            return result;
+        }
+        let totals = self.totals();
+        let exit = result.map_err(|error| {
+            ExitError::with(
+                exit::from_error(&error),
+                short_digests(&format!("{error:#} (after {totals})")),
+            )
+        })?;
+        match (exit, label) {
+            (Exit::Success, Some(label)) => anstream::eprintln!("{label} after {totals}"),
+            (Exit::AwaitingPromotion, _) => anstream::eprintln!("paused for promotion after {totals}"),
+            _ => {}
+        }
+        Ok(exit)
+    }
+
+    /// Formats the time and, if there was a rollout, the count: `14s, 3 tasks replaced`.
+    pub(super) fn totals(&self) -> String {
+        let time = format_duration(self.started_at.elapsed().as_secs().max(1) * 1_000);
+        if self.replaced.is_empty() {
+            return time;
+        }
+        let count: usize = self.replaced.values().map(BTreeSet::len).sum();
+        format!("{time}, {} replaced", count_of(count as u64, "task"))
+    }
+}
