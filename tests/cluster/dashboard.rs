@@ -1,9 +1,9 @@
-//! `shoal ui` in Chromium. Each test runs the function of the same name in `tests/browser/scenarios/`.
+//! `shoal ui` in Chromium. Each scenario runs the function of the same name in `tests/browser/scenarios/`.
 
 use std::path::Path;
 
-use shoal_tests::bed::Result;
-use shoal_tests::browser::{run_scenario, shop_cluster};
+use shoal_tests::bed::{Result, run_checked};
+use shoal_tests::browser::{SCRIPTS, install, run_scenario, shop_cluster};
 use shoal_tests::cluster::Cluster;
 
 macro_rules! browser_scenarios {
@@ -43,6 +43,12 @@ browser_scenarios!(
         dead_node_appears_with_its_fix,
     ]
 );
+
+#[test]
+fn scripts_work_against_a_mock_server() -> Result<()> {
+    let modules = format!("NODE_PATH={}", install()?);
+    run_checked("env", &[&modules, "node", &format!("{SCRIPTS}/scripts.js")]).map(drop)
+}
 
 fn two_nodes() -> Result<Cluster> {
     shop_cluster(2, 1)
