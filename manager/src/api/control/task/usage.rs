@@ -42,6 +42,15 @@ pub(crate) async fn measure(
             by_node.entry(node).or_default().insert(task.id, task);
         }
     }
+    if refs.is_empty() {
+        // A node without tasks may still run a proxy.
+        for node in state
+            .nodes()
+            .filter(|node| api.dispatcher.ingress.is_serving(node.id))
+        {
+            by_node.entry(node.id).or_default();
+        }
+    }
     let responses = join_all(
         by_node
             .keys()
@@ -54,8 +63,15 @@ pub(crate) async fn measure(
         let error = match response {
             Ok(AgentResponse::Usage(usage)) => {
                 measured.tasks.extend(measured_rows(state, tasks, usage.tasks));
+                if refs.is_empty() && !usage.ingress_requests.is_empty() {
+                    measured.proxies.push(wire::ProxyRequests {
+                        node_name: node_name(state, *node),
+                        requests: usage.ingress_requests,
+                    });
+                }
                 continue;
             }
+            _ if tasks.is_empty() => continue,
             Ok(_) => "its agent sent an unexpected response".to_owned(),
             Err(error) => error,
         };
