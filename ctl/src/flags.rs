@@ -29,6 +29,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 pub(crate) use container::{set_env, set_env_from_file};
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::spec::option::{OptionKind, PLAIN_OPTIONS};
+use shoal_proto::suggest::suggest_names;
 
 use crate::exit::{Exit, ExitError};
 
@@ -290,6 +291,7 @@ fn push(list: &mut Vec<String>, value: &str) -> anyhow::Result<()> {
 /// Removes the items of `list` whose key is `value`. If there are none, returns an error that names `kind`.
 fn remove_by<T>(list: &mut Vec<T>, kind: &str, value: &str, key: fn(&T) -> &str) -> anyhow::Result<()> {
     remove_if(list, kind, value, |item| key(item) == value)
+        .map_err(|error| anyhow::anyhow!("{error}{}", suggest_names(value, list.iter().map(key))))
 }
 
 /// Like [`remove_by`], but takes a predicate.

@@ -5,7 +5,10 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use anyhow::{Context as _, anyhow, bail};
-use shoal_proto::object::service::{IngressPort, Protocol, RoutingPreference, ServiceSpec, TaskNetwork};
+use shoal_proto::object::service::{
+    IngressPort, NetworkTarget, Protocol, RoutingPreference, ServiceSpec, TaskNetwork,
+};
+use shoal_proto::suggest::suggest_names;
 
 use super::FlagAction::Set;
 use super::container::container;
@@ -24,10 +27,7 @@ pub(super) static FLAGS: &[Flag] = &[
         "network-rm",
         ("NAME", "back"),
         "Detach the tasks from a network",
-        Set(|s, v| {
-            let target = network_target(v);
-            remove_if(&mut s.template.networks, "network", v, |n| n.network == target)
-        }),
+        Set(|s, v| remove_network(&mut s.template.networks, v)),
     ),
     Flag::create(
         "network",
@@ -132,6 +132,17 @@ fn network_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
         driver_options,
     });
     Ok(())
+}
+
+fn remove_network(networks: &mut Vec<TaskNetwork>, name: &str) -> anyhow::Result<()> {
+    let target = network_target(name);
+    remove_if(networks, "network", name, |attached| attached.network == target).map_err(|error| {
+        let names = networks.iter().filter_map(|attached| match &attached.network {
+            NetworkTarget::Named(name) => Some(name),
+            _ => None,
+        });
+        anyhow!("{error}{}", suggest_names(name, names))
+    })
 }
 
 /// Converts `NAME:IP` to the hosts file format, `IP NAME`.

@@ -8,6 +8,7 @@
 
 mod backup;
 mod ingress;
+mod lists;
 mod messages;
 mod project;
 mod responses;

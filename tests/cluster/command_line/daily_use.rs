@@ -81,6 +81,10 @@ fn check_short_names(cluster: &Cluster) -> Result<()> {
         EXEC_FAILED,
         &["did you mean day_web.2?"],
     )?;
+    for (flag, name) in [("--secret-rm", "key"), ("--network-rm", "default")] {
+        let command = format!("shoal service update {flag} {name} day_web");
+        expect_output(cluster, &command, USAGE, &[&format!("did you mean day_{name}?")])?;
+    }
     cluster.bed.host(1).sh("docker volume create day_orders")?;
     for (command, name) in [
         ("ps web", "day_web"),

@@ -246,7 +246,7 @@ fn stacks() -> wire::ListStacksResponse {
     let stacks = vec![wire::StackRow {
         stack: Some(stack),
         services: 2,
-        health: None,
+        ..wire::StackRow::default()
     }];
     wire::ListStacksResponse { stacks }
 }
