@@ -19,6 +19,7 @@ mod store;
 mod supervisor;
 mod systemd;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -116,6 +117,11 @@ impl IngressHandle {
     /// Renders the routes' traffic in Prometheus's text format.
     pub(crate) fn metrics(&self) -> String {
         self.0.borrow().metrics.to_string()
+    }
+
+    /// Returns the number of requests to each routed service, by name.
+    pub(crate) fn requests(&self) -> BTreeMap<String, u64> {
+        self.0.borrow().metrics.requests()
     }
 
     /// Returns the reports for a new session.

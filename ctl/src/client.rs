@@ -121,6 +121,8 @@ pub struct ClusterClient {
     has_responded: bool,
     /// Suppresses the notice about slow calls.
     is_quiet: bool,
+    /// Whether each call is attempted once, and prints nothing.
+    is_single_attempt: bool,
     /// The names of all nodes, once a message has needed one.
     node_names: Option<BTreeMap<NodeId, String>>,
 }
@@ -175,6 +177,7 @@ impl ClusterClient {
             paused: false,
             has_responded: false,
             is_quiet: false,
+            is_single_attempt: false,
             node_names: None,
         })
     }
@@ -199,6 +202,28 @@ impl ClusterClient {
     /// Stops reporting slow calls on standard error.
     pub const fn set_quiet(&mut self) {
         self.is_quiet = true;
+    }
+
+    /// Returns a client on the same connection that neither retries nor prints, for a caller that handles outages.
+    pub(crate) fn single_attempt(&self, freshness: Freshness) -> Self {
+        Self {
+            freshness,
+            is_single_attempt: true,
+            ..self.clone()
+        }
+    }
+
+    /// Replaces the connection without prompts or warnings, and prefers another manager.
+    pub(crate) async fn switch_manager(&mut self) -> anyhow::Result<()> {
+        self.reconnect(ConnectMode::Fast).await
+    }
+
+    async fn reconnect(&mut self, mode: ConnectMode) -> anyhow::Result<()> {
+        let connection = self.target.connect(self.address.as_deref(), mode).await?;
+        self.control = control_client(connection.channel.clone());
+        self.channel = connection.channel;
+        self.address = connection.address;
+        Ok(())
     }
 
     /// Calls an RPC with retries. `method` receives the gRPC client and the request, which callers name `c`

@@ -37,6 +37,19 @@ impl RouteMetrics {
         sum.duration_sum_us = sum.duration_sum_us.saturating_add(traffic.duration_sum_us);
     }
 
+    /// Returns the number of requests to each routed service.
+    pub(super) fn requests(&self) -> BTreeMap<String, u64> {
+        let mut totals = BTreeMap::<String, u64>::new();
+        for ((service, _), sum) in &self.0 {
+            let total = totals.entry(service.clone()).or_default();
+            *total = sum
+                .iter()
+                .flat_map(|sum| sum.responses)
+                .fold(*total, u64::saturating_add);
+        }
+        totals
+    }
+
     fn series(&self) -> impl Iterator<Item = (String, &RouteTraffic)> {
         self.0.iter().filter_map(|((service, route), sum)| {
             sum.as_ref()

@@ -267,6 +267,7 @@ async fn only_known_routes_and_tasks_count_and_lines_are_bounded() {
     let (agent, mut worker) = host.serving_agent().await;
     let mut reports = agent.handle().reports();
     reports.next().await;
+    assert_eq!(agent.handle().requests()["web"], 0);
     let routes = ["a.test", "a.test", "unknown.test"].map(|route| RouteTraffic {
         service: "web".into(),
         route: route.into(),
@@ -288,6 +289,7 @@ async fn only_known_routes_and_tasks_count_and_lines_are_bounded() {
         })
         .await;
     assert_eq!(reports.next().await.responses, tasks[..1]);
+    assert_eq!(agent.handle().requests()["web"], u64::MAX);
     let page = agent.handle().metrics();
     for line in [
         r#"_total{service="web",route="a.test",code="2xx"} 22"#,

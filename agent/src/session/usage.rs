@@ -37,7 +37,7 @@ async fn measure_all(engine: &dyn Engine, cluster: ClusterId) -> EngineResult<Ve
     Ok(measured.into_iter().flatten().collect())
 }
 
-/// Serves a usage request of `shoal top`.
+/// Serves a usage request of `shoal top` or the dashboard.
 pub(super) async fn measure(context: &SessionContext, out: &Responder) -> Result<()> {
     let measured = measure_all(&*context.engine, context.node_info.cluster).await?;
     let request = out.request;
@@ -45,7 +45,13 @@ pub(super) async fn measure(context: &SessionContext, out: &Responder) -> Result
         .into_iter()
         .map(|(container, usage)| wire::TaskUsage::new(container.task, usage))
         .collect();
-    out.send(Up::Usage(wire::NodeUsage { request, tasks })).await
+    let ingress_requests = context.agent.ingress.requests();
+    out.send(Up::Usage(wire::NodeUsage {
+        request,
+        tasks,
+        ingress_requests,
+    }))
+    .await
 }
 
 /// Adds the usage of this node's tasks, and the traffic of its ingress proxy, to `/metrics` until `stop` is cancelled.

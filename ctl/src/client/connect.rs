@@ -52,7 +52,7 @@ pub enum ConnectTarget {
 pub(super) enum ConnectMode {
     /// Also renews the certificate if it is due.
     Full,
-    /// Connects as fast as possible, for shell completion. Prints no warnings and does not modify the context.
+    /// Connects as fast as possible. Prints no warnings or prompts, and does not modify the context.
     Fast,
 }
 

@@ -30,9 +30,18 @@ impl ClusterClient {
     ///
     /// Fails if no manager responds.
     pub async fn status(&mut self) -> anyhow::Result<ClusterStatus> {
+        self.read_status(false).await
+    }
+
+    /// Like [`Self::status`], without the parts that are costly to compute: health, problems and spare capacity.
+    pub(crate) async fn status_without_health(&mut self) -> anyhow::Result<ClusterStatus> {
+        self.read_status(true).await
+    }
+
+    async fn read_status(&mut self, brief: bool) -> anyhow::Result<ClusterStatus> {
         let request = wire::GetClusterStatusRequest {
             stale: self.freshness.is_stale(),
-            brief: false,
+            brief,
         };
         let response = self
             .call(request, async |c, r| c.get_cluster_status(r).await)

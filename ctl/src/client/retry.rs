@@ -8,10 +8,7 @@ use tokio::time::{Instant, sleep};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use super::{
-    AGE_METADATA, ClusterClient, ConnectMode, Control, Freshness, control_client, is_retryable,
-    status_to_error,
-};
+use super::{AGE_METADATA, ClusterClient, ConnectMode, Control, Freshness, is_retryable, status_to_error};
 use crate::render::split_words;
 use crate::values::format_duration;
 
@@ -41,6 +38,16 @@ impl ClusterClient {
         if self.freshness == Freshness::BestEffort {
             let response = method(&mut self.control, request).await;
             return Ok(response.map_err(status_to_error)?.into_inner());
+        }
+        if self.is_single_attempt {
+            let response = method(&mut self.control, request)
+                .await
+                .map_err(status_to_error)?;
+            // A manager that is cut off may have an outdated list.
+            if !self.freshness.is_stale() {
+                self.update_managers(response.metadata());
+            }
+            return Ok(response.into_inner());
         }
         let is_quiet = self.is_quiet;
         let mut call = Box::pin(self.retry(request, is_write, method));
@@ -100,16 +107,8 @@ impl ClusterClient {
                 });
             }
             sleep(RETRY_DELAY).await;
-            let connected = self
-                .target
-                .connect(self.address.as_deref(), ConnectMode::Full)
-                .await;
-            reconnect_error = connected.as_ref().err().map(ToString::to_string);
-            if let Ok(connection) = connected {
-                self.control = control_client(connection.channel.clone());
-                self.channel = connection.channel;
-                self.address = connection.address;
-            }
+            let connected = self.reconnect(ConnectMode::Full).await;
+            reconnect_error = connected.err().map(|error| error.to_string());
         }
     }
 }

@@ -12,6 +12,8 @@ pub struct UsageSnapshot {
     pub tasks: Vec<TaskUsage>,
     /// One message for each node that did not respond, with the reason.
     pub missing: Vec<String>,
+    /// The request counters of the ingress proxies, if all tasks were selected.
+    pub proxies: Vec<wire::ProxyRequests>,
 }
 
 /// The resource usage of one task.
@@ -40,6 +42,7 @@ impl ClusterClient {
         Ok(UsageSnapshot {
             tasks: response.tasks.into_iter().map(task_usage).collect(),
             missing: response.missing,
+            proxies: response.proxies,
         })
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! If the connection is lost, the command resumes after the last Raft index that it printed in full.
 
+mod describe;
 mod format;
 
 use std::collections::BTreeMap;
@@ -12,7 +13,8 @@ use clap::Args;
 use serde_json::json;
 use shoal_proto::time::Timestamp;
 
-use self::format::{EventRow, events_for_change};
+pub(crate) use self::describe::EventDescriber;
+pub(crate) use self::format::EventRow;
 use super::log_filter::{TimeArg, parse_time};
 use super::warn;
 use crate::client::{ClusterClient, WatchItem, WatchStart, WatchedObject};
@@ -65,10 +67,7 @@ struct EventPrinter {
     until: Option<Timestamp>,
     filters: BTreeMap<String, Vec<String>>,
     format: ListFormat,
-    /// Node names by ID. Used to replace IDs in messages and to name the removed node of a task.
-    nodes: BTreeMap<String, String>,
-    /// Service names by ID, learned from events. The manager omits the name for a task of a removed service.
-    services: BTreeMap<String, String>,
+    describer: EventDescriber,
     /// The time of the last event, used for events without a timestamp.
     last_at: Timestamp,
     /// The cluster's Raft index when the command started.
@@ -86,16 +85,13 @@ pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<E
     let now = clock::now();
     let to_timestamp = |time: TimeArg| Timestamp::from_ms(time.to_unix_ns(now.as_ms()) / 1_000_000);
     let mut cluster = session.cluster().await?;
-    let nodes = cluster.nodes(Vec::new()).await?.into_iter();
+    let nodes = cluster.nodes(Vec::new()).await?;
     let mut printer = EventPrinter {
         since: args.since.map(to_timestamp),
         until: args.until.map(to_timestamp),
         filters: parse_filters(&args.filters)?,
         format: args.format,
-        nodes: nodes
-            .map(|row| (row.node.id.to_string(), row.node.name().into_owned()))
-            .collect(),
-        services: BTreeMap::new(),
+        describer: EventDescriber::new(&nodes),
         last_at: now,
         start_index: cluster.latest_index().await?,
     };
@@ -139,13 +135,7 @@ async fn follow(
                     pending.changes.push((before, after));
                 }
                 WatchItem::Notice(notice) => {
-                    // A notice is a leader election or a health change, and changes no object.
-                    let kind = match notice.kind.as_str() {
-                        "service" => "service",
-                        "route" => "route",
-                        _ => "cluster",
-                    };
-                    let row = EventRow::new(kind, &notice.name, at, (notice.event, notice.message));
+                    let row = EventRow::from_notice(notice, at);
                     if printer.print_rows(index, vec![row])? == EventFlow::Stop {
                         return Ok(Exit::Success);
                     }
@@ -202,46 +192,10 @@ impl EventBatch {
 }
 
 impl EventPrinter {
-    fn cache_names<'a>(&mut self, objects: impl Iterator<Item = &'a WatchedObject>) {
-        for object in objects {
-            match object {
-                WatchedObject::Service(service) => {
-                    self.services.insert(service.id.to_string(), service.name.clone());
-                }
-                WatchedObject::Node(node) => {
-                    self.nodes.insert(node.id.to_string(), node.name().into_owned());
-                }
-                _ => {}
-            }
-        }
-    }
-
-    /// Fills in a task's service and node name from the caches. The manager omits the names of removed
-    /// objects.
-    fn fill_in_names(&self, object: Option<&mut WatchedObject>) {
-        let Some(WatchedObject::Task(row)) = object else {
-            return;
-        };
-        if row.service.is_empty() {
-            let id = row.task.plan.service.to_string();
-            row.service = self.services.get(&id).cloned().unwrap_or(id);
-        }
-        if let Some(node) = row.task.plan.node.filter(|_| row.node.is_empty()) {
-            let id = node.to_string();
-            row.node = self.nodes.get(&id).cloned().unwrap_or(id);
-        }
-    }
-
     fn print_batch(&mut self, batch: EventBatch) -> anyhow::Result<EventFlow> {
-        for (before, mut after) in batch.changes {
+        for (before, after) in batch.changes {
             self.last_at = batch.at.unwrap_or(self.last_at);
-            self.cache_names(before.iter().chain(&after));
-            self.fill_in_names(after.as_mut());
-            let mut rows = events_for_change(before.as_ref(), after.as_ref());
-            // An object's own times are cluster time, which may be ahead of the clock.
-            for row in &mut rows {
-                row.at = row.at.into_iter().chain(batch.at).min();
-            }
+            let rows = self.describer.describe(before.as_ref(), after, batch.at);
             if self.print_rows(batch.index, rows)? == EventFlow::Stop {
                 return Ok(EventFlow::Stop);
             }
@@ -260,9 +214,7 @@ impl EventPrinter {
             if self.since.is_some_and(|since| at < since) {
                 continue;
             }
-            for (id, node_name) in &self.nodes {
-                row.message = row.message.replace(id, node_name);
-            }
+            self.describer.replace_node_ids(&mut row);
             if self.matches_filters(&row)
                 && write_stdout(&self.format_line(index, &row)?) == PipeState::Closed
             {
@@ -338,26 +290,9 @@ fn parse_filters(filters: &[String]) -> anyhow::Result<BTreeMap<String, Vec<Stri
     Ok(parsed)
 }
 
-/// Returns whether an event indicates a problem and is highlighted.
-fn is_problem(event: &str) -> bool {
-    [
-        "failed",
-        "rejected",
-        "orphaned",
-        "down",
-        "unhealthy",
-        "pending",
-        "degraded",
-        "no quorum",
-        "paused",
-    ]
-    .iter()
-    .any(|keyword| event.contains(keyword))
-}
-
 fn format_text(row: &EventRow) -> String {
     let at = row.at.map(format_time).unwrap_or_default();
-    let style = if is_problem(&row.event) {
+    let style = if row.is_problem() {
         AnsiColor::Red.on_default()
     } else {
         anstyle::Style::new()
@@ -418,8 +353,7 @@ mod tests {
             until: None,
             filters: parse_filters(&filters).unwrap(),
             format: ListFormat::Table,
-            nodes: Default::default(),
-            services: Default::default(),
+            describer: Default::default(),
             last_at: Default::default(),
             start_index: 0,
         };

@@ -170,7 +170,7 @@ fn usage_row(before: Option<&TaskUsage>, now: &TaskUsage) -> UsageRow {
 }
 
 fn table(rows: &[UsageRow]) -> String {
-    table::render(&HEADERS, rows.iter().map(cells))
+    table::render_full(&HEADERS, rows.iter().map(cells))
 }
 
 fn list_item(row: &UsageRow) -> ListItem {
@@ -248,7 +248,7 @@ mod tests {
     fn sample(tasks: Vec<TaskUsage>) -> UsageSnapshot {
         UsageSnapshot {
             tasks,
-            missing: Vec::new(),
+            ..UsageSnapshot::default()
         }
     }
 

@@ -10,6 +10,7 @@ use shoal_proto::object::task::TaskState;
 use shoal_proto::object::update::{RolloutDirection, RolloutState};
 use shoal_proto::object::{Actor, Meta};
 use shoal_proto::time::Timestamp;
+use shoal_proto::wire;
 
 use crate::client::{ContentRow, TaskRow, WatchedObject};
 use crate::inspect;
@@ -22,21 +23,21 @@ type Event = (String, String);
 
 /// One line of event output.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct EventRow {
+pub(crate) struct EventRow {
     /// Time of the event. `None` if the change leaves no timestamp, as with a deleted object.
-    pub(super) at: Option<Timestamp>,
+    pub(crate) at: Option<Timestamp>,
     /// Object type, such as `node`, `service` or `task`.
-    pub(super) kind: &'static str,
+    pub(crate) kind: &'static str,
     /// Object name, such as `web.2` or `h3`.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// Name of the service that the event concerns, or empty.
-    pub(super) service: String,
+    pub(crate) service: String,
     /// Name of the node that the event concerns, or empty.
-    pub(super) node: String,
+    pub(crate) node: String,
     /// Event name for filters, such as `failed`, `down` or `updated`.
-    pub(super) event: String,
+    pub(crate) event: String,
     /// Human-readable description, including the reason.
-    pub(super) message: String,
+    pub(crate) message: String,
 }
 
 impl EventRow {
@@ -56,6 +57,33 @@ impl EventRow {
             event,
             message,
         }
+    }
+
+    /// Describes a leader election or a health change, which changes no object.
+    pub(crate) fn from_notice(notice: wire::Notice, at: Option<Timestamp>) -> Self {
+        let kind = match notice.kind.as_str() {
+            "service" => "service",
+            "route" => "route",
+            _ => "cluster",
+        };
+        Self::new(kind, &notice.name, at, (notice.event, notice.message))
+    }
+
+    /// Returns whether the event indicates a problem and is highlighted.
+    pub(crate) fn is_problem(&self) -> bool {
+        [
+            "failed",
+            "rejected",
+            "orphaned",
+            "down",
+            "unhealthy",
+            "pending",
+            "degraded",
+            "no quorum",
+            "paused",
+        ]
+        .iter()
+        .any(|keyword| self.event.contains(keyword))
     }
 
     /// Converts the event to JSON. `index` is the Raft index of the change.

@@ -45,7 +45,13 @@ async fn serve_usage(mut agent: FakeAgent, task: String) {
         let request = command.request;
         let error = String::new();
         let tasks = vec![usage(&task), usage("0000000000000000000000000")];
-        send(Up::Usage(wire::NodeUsage { request, tasks })).await;
+        let ingress_requests = [("web".to_owned(), 9)].into();
+        send(Up::Usage(wire::NodeUsage {
+            request,
+            tasks,
+            ingress_requests,
+        }))
+        .await;
         send(Up::End(wire::BulkEnd { request, error })).await;
     }
 }
@@ -108,6 +114,9 @@ async fn measures_tasks_and_reports_unreachable_nodes() {
             "{reference}"
         );
     }
+    let all = control.measure_tasks(wire::MeasureTasksRequest::default()).await;
+    let proxy = all.unwrap().into_inner().proxies.remove(0);
+    assert_eq!((proxy.node_name.as_str(), proxy.requests["web"]), ("host1", 9));
     let error = control.measure_tasks(measure_request("wbe")).await.unwrap_err();
     assert_eq!(error.code(), Code::NotFound);
     assert!(error.message().ends_with("did you mean web?"), "{error}");
