@@ -1,12 +1,16 @@
 //! RPCs for operators and the audit log.
 
+use std::path::Path;
+
 use shoal_identity::{Applicant, JoinToken, LiveCredentials, PortableCredential, Role, join_over_channel};
 use shoal_proto::object::audit::AuditRecord;
 use shoal_proto::{level, wire};
 
 use super::route::{is_ssh, redeem_token};
 use super::types::decode;
-use super::{AuditQuery, ClusterClient, Done, IssuedToken, NewOperator, OperatorRow, OperatorUpdate};
+use super::{
+    AuditQuery, ClusterClient, ConnectTarget, Done, IssuedToken, NewOperator, OperatorRow, OperatorUpdate,
+};
 use crate::clock::request_id;
 use crate::exit::{Exit, ExitError};
 
@@ -26,6 +30,26 @@ impl ClusterClient {
     pub async fn who_am_i(&mut self) -> anyhow::Result<OperatorRow> {
         self.call(wire::WhoAmIRequest {}, async |c, r| c.who_am_i(r).await)
             .await
+    }
+
+    /// Returns the global flags with which another `shoal` command reaches this cluster as the same operator. A
+    /// context is always named, because the current one may change.
+    pub(crate) fn target_flags(&self) -> Vec<String> {
+        let is_default = |path: &Path| matches!(ConnectTarget::find(None, None), Ok(ConnectTarget::Socket(default)) if default == path);
+        let (host, context) = match &self.target {
+            ConnectTarget::Context {
+                name, host_address, ..
+            } => (host_address.clone(), Some(name.clone())),
+            ConnectTarget::Socket(path) if !is_default(path) => {
+                (Some(format!("unix://{}", path.display())), None)
+            }
+            ConnectTarget::Socket(_) | ConnectTarget::Credential(_) => (None, None),
+        };
+        let flags = [("--host", host), ("--context", context)].into_iter();
+        flags
+            .filter_map(|(flag, value)| Some([flag.to_owned(), value?]))
+            .flatten()
+            .collect()
     }
 
     /// Fails unless the caller is an admin. For commands that change hosts before they make the call that needs the role.

@@ -14,7 +14,7 @@ use super::Control;
 use super::types::{
     ServiceDetail, ServiceRow, TaskRow, decode, decode_all, decode_required, service_row, task_row,
 };
-use super::{ClusterClient, LogOptions, RegistryCredential, status_to_error};
+use super::{ClusterClient, ContentKind, LogOptions, RegistryCredential, SpecNames, status_to_error};
 use crate::clock::request_id;
 
 /// The target and scope of a rollback.
@@ -65,6 +65,17 @@ pub enum ReleaseTarget<'a> {
     Service(&'a str),
     /// All services of a stack.
     Stack(&'a str),
+}
+
+impl ServiceDetail {
+    /// Returns the service's current spec.
+    pub(crate) fn spec(&self) -> ServiceSpec {
+        ServiceSpec {
+            name: self.row.service.name.clone(),
+            settings: self.row.service.settings.clone(),
+            template: (*self.revision.template).clone(),
+        }
+    }
 }
 
 impl ClusterClient {
@@ -281,6 +292,25 @@ impl ClusterClient {
         let request = self.get_request(service);
         let response = self.call(request, async |c, r| c.list_revisions(r).await).await?;
         decode_all(response.revisions)
+    }
+
+    /// Returns the names of all networks and the numbers of all secret and config versions, which a spec refers
+    /// to by id.
+    pub(crate) async fn spec_names(&mut self) -> anyhow::Result<SpecNames> {
+        let mut names = SpecNames::default();
+        for row in self.networks(Vec::new()).await? {
+            names
+                .networks
+                .insert(row.network.id.to_string(), row.network.spec.name);
+        }
+        for kind in [ContentKind::Secret, ContentKind::Config] {
+            let rows = self.contents(kind, Vec::new()).await?;
+            let versions = rows.iter().flat_map(|row| &row.versions);
+            names
+                .versions
+                .extend(versions.map(|version| (version.id.to_string(), version.number)));
+        }
+        Ok(names)
     }
 
     /// Lists tasks.

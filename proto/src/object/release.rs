@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::RevisionId;
+use crate::id::{RevisionId, StackId};
 use crate::object::service::{Service, SlotKey};
 use crate::object::task::TaskPlan;
 use crate::object::update::Approval;
@@ -237,6 +237,26 @@ impl Service {
     pub fn awaits_promotion(&self) -> bool {
         let approval = self.rollout.as_ref().map(|rollout| rollout.approval);
         self.release.is_some() && approval == Some(Approval::Pending)
+    }
+
+    /// Returns the revision of a release's old set.
+    pub fn old_set_revision(&self) -> Option<RevisionId> {
+        let rollout = self.release.as_ref().and(self.rollout.as_ref());
+        rollout.map(|rollout| rollout.from)
+    }
+
+    /// Returns the stack of a blue-green release, and the time of its promotion if it is promoted. Services with
+    /// the same value switch together.
+    pub fn switch_group(&self) -> Option<(StackId, Option<Timestamp>)> {
+        let release = self.release.as_deref()?;
+        let promoted_at = release.is_promoted().then_some(release.since);
+        (release.policy.strategy == Strategy::BlueGreen).then_some((self.stack?, promoted_at))
+    }
+
+    /// Returns whether a promotion or an abort of this service applies to `other`.
+    pub fn switches_with(&self, other: &Self) -> bool {
+        let group = self.switch_group();
+        self.id == other.id || (group.is_some() && group == other.switch_group())
     }
 
     pub fn role_of(&self, task: &TaskPlan) -> TaskRole {

@@ -459,6 +459,21 @@ impl Service {
         run.map_or(self.revision, |job| job.iteration)
     }
 
+    /// Returns the last good revision if it `differs`, and otherwise the previous one. A revision differs if it is
+    /// still stored and its template is not the current one.
+    pub fn default_rollback_target(&self, differs: impl Fn(RevisionId) -> bool) -> Option<RevisionId> {
+        // During a release, the old set is the target even if an earlier revision was the last to be marked good.
+        let good = self.old_set_revision().or(self.good_revision);
+        good.filter(|id| differs(*id)).or(self.previous_revision)
+    }
+
+    /// Returns the revision that the abort of a rolling update restores: the last good one if it `differs`, or else
+    /// the one from which the update started.
+    pub fn abort_target(&self, differs: impl Fn(RevisionId) -> bool) -> Option<RevisionId> {
+        let from = self.rollout.as_ref().map(|rollout| rollout.from);
+        self.good_revision.into_iter().chain(from).find(|id| differs(*id))
+    }
+
     /// Returns the service's own credential for the registry of `image`.
     pub fn credential_for(&self, image: &str) -> Option<&ServiceCredential> {
         let mut credentials = self.registry_credentials.iter();

@@ -108,6 +108,29 @@ pub struct Stack {
     pub removed_at: Option<Timestamp>,
 }
 
+impl Stack {
+    /// Returns the newest earlier revision that did not fail and is not an unfinished release.
+    pub fn default_rollback_target(&self) -> Option<&StackRevision> {
+        let mut older = self.revisions.iter().rev().skip(1);
+        older.find(|revision| !has_failed(revision) && !is_unfinished_release(revision))
+    }
+}
+
+fn has_failed(revision: &StackRevision) -> bool {
+    let state = revision.outcome.as_ref().map(|outcome| outcome.state);
+    matches!(
+        state,
+        Some(DeployState::Failed | DeployState::RollingBack | DeployState::RolledBack)
+    )
+}
+
+/// Returns whether a revision with a canary or blue-green service was superseded before it converged. Its version
+/// may never have been promoted, and a rollback must not put it live.
+fn is_unfinished_release(revision: &StackRevision) -> bool {
+    let state = revision.outcome.as_ref().map(|outcome| outcome.state);
+    state == Some(DeployState::InProgress) && revision.settings.values().any(|it| it.release.is_some())
+}
+
 /// The prefix of the failure reason for a deployment that an operator abandoned with `service rollback`. The
 /// operator's name follows.
 pub const ROLLED_BACK_BY: &str = "rolled back by ";

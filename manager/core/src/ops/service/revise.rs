@@ -370,9 +370,10 @@ fn rollback_target(state: &State, service: &Service, to: Option<u64>) -> Result<
             .revisions_of(service.id)
             .find(|revision| revision.number == number)
             .ok_or_else(|| ReviseError::RevisionNotFound { name: name(), number })?,
-        None => {
-            default_rollback_target(state, service).ok_or_else(|| ReviseError::NoPreviousRevision(name()))?
-        }
+        None => service
+            .default_rollback_target(|id| differs(state, service, id))
+            .and_then(|id| state.revision(id))
+            .ok_or_else(|| ReviseError::NoPreviousRevision(name()))?,
     };
     if has_current_template(state, service, older) {
         return Err(ReviseError::SameTemplate {
@@ -406,20 +407,10 @@ fn failed_rollout(service: &Service) -> Option<&Rollout> {
     })
 }
 
-/// Returns the default rollback target: the last good revision if its template differs from the current one,
-/// and otherwise the previous revision.
-fn default_rollback_target<'s>(state: &'s State, service: &Service) -> Option<&'s Arc<Revision>> {
-    // During a release, the old set is the target even if an earlier revision was the last to be marked good.
-    let old_set = service
-        .release
-        .as_ref()
-        .and(service.rollout.as_ref())
-        .map(|rollout| rollout.from);
-    let good = old_set
-        .or(service.good_revision)
-        .and_then(|id| state.revision(id));
-    let good = good.filter(|good| !has_current_template(state, service, good));
-    good.or_else(|| state.revision(service.previous_revision?))
+/// Returns whether a revision is still stored, and has another template than the service's current one.
+pub(super) fn differs(state: &State, service: &Service, id: RevisionId) -> bool {
+    let revision = state.revision(id);
+    revision.is_some_and(|revision| !has_current_template(state, service, revision))
 }
 
 fn has_current_template(state: &State, service: &Service, revision: &Revision) -> bool {

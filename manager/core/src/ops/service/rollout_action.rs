@@ -9,7 +9,9 @@ use shoal_proto::object::service::{Revision, Service, TaskTemplate};
 use shoal_proto::object::update::{Approval, Rollout, RolloutAction, RolloutDirection, RolloutState};
 use shoal_proto::time::Timestamp;
 
-use super::revise::{ReviseError, ReviseRequest, RollbackTrigger, finish_plan, live_service, plan_rollback};
+use super::revise::{
+    ReviseError, ReviseRequest, RollbackTrigger, differs, finish_plan, live_service, plan_rollback,
+};
 use super::{ServiceEffect, ServicePlan, release};
 use crate::state::Transaction;
 
@@ -175,13 +177,8 @@ fn abort(
     if rollout.direction == RolloutDirection::Rollback {
         return Err(RolloutActionError::AlreadyRollingBack { name: name() }.into());
     }
-    let current_digest = request
-        .state
-        .revision(before.revision)
-        .map(|revision| revision.digest);
-    let ids = [before.good_revision, Some(rollout.from)].into_iter().flatten();
-    let mut candidates = ids.filter_map(|id| request.state.revision(id));
-    let target = candidates.find(|revision| Some(revision.digest) != current_digest);
+    let target = before.abort_target(|id| differs(request.state, before, id));
+    let target = target.and_then(|id| request.state.revision(id));
     let target: &Arc<Revision> = target.ok_or_else(|| ReviseError::NoPreviousRevision(name()))?;
     let template = TaskTemplate::clone(&target.template);
     let service = Service::clone(before);

@@ -43,36 +43,17 @@ pub(super) fn rollback_target(stack: &Stack, number: u64) -> Result<&StackRevisi
         return find(stack, number);
     }
     let newest = find(stack, 0)?.number;
-    let mut older = stack.revisions.iter().rev().skip(1);
-    if let Some(found) = older
-        .clone()
-        .find(|revision| !has_failed(revision) && !is_unfinished_release(revision))
-    {
+    if let Some(found) = stack.default_rollback_target() {
         return Ok(found);
     }
     let name = &stack.name;
-    Err(ErrorKind::FailedPrecondition.error(match older.next() {
-        None => format!("stack {name} has no revision before revision {newest} to roll back to"),
-        Some(_) => format!(
+    Err(ErrorKind::FailedPrecondition.error(match stack.revisions.len() {
+        1 => format!("stack {name} has no revision before revision {newest} to roll back to"),
+        _ => format!(
             "all revisions of stack {name} before revision {newest} failed or were never promoted: choose one \
              with `--to`; see `shoal stack history {name}`"
         ),
     }))
-}
-
-fn has_failed(revision: &StackRevision) -> bool {
-    let state = revision.outcome.as_ref().map(|outcome| outcome.state);
-    matches!(
-        state,
-        Some(DeployState::Failed | DeployState::RollingBack | DeployState::RolledBack)
-    )
-}
-
-/// Returns whether a revision with a canary or blue-green service was superseded before it converged. Its version
-/// may never have been promoted, and a rollback must not put it live.
-fn is_unfinished_release(revision: &StackRevision) -> bool {
-    let state = revision.outcome.as_ref().map(|outcome| outcome.state);
-    state == Some(DeployState::InProgress) && revision.settings.values().any(|it| it.release.is_some())
 }
 
 pub(super) fn next_number(stack: &Stack) -> u64 {

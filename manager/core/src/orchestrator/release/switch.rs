@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use shoal_proto::digest::Digest;
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::release::{ReleasePhase, Strategy, TaskRole};
+use shoal_proto::object::release::{ReleasePhase, TaskRole};
 use shoal_proto::object::service::Service;
 
 use super::super::update::undo::Undo;
@@ -19,18 +19,11 @@ use crate::state::State;
 /// Returns the services that switch together with `service`, including itself: the stack's blue-green services
 /// that await promotion, or that were promoted with it.
 pub fn members(state: &State, service: &Arc<Service>) -> Vec<Arc<Service>> {
-    // `None` without a blue-green release, `Some(None)` before its promotion, and `Some(Some(time))` after
-    // it. Members have the same value.
-    let promoted_at = |service: &Service| {
-        let release = service.release.as_deref()?;
-        (release.policy.strategy == Strategy::BlueGreen)
-            .then(|| release.is_promoted().then_some(release.since))
-    };
-    let Some((stack, at)) = service.stack.zip(promoted_at(service)) else {
+    let Some((stack, _)) = service.switch_group() else {
         return vec![Arc::clone(service)];
     };
     let mut members = state.live_services(stack);
-    members.retain(|member| promoted_at(member) == Some(at));
+    members.retain(|member| service.switches_with(member));
     members
 }
 
