@@ -5,8 +5,11 @@
 
 pub mod diagnostic;
 pub mod escape;
+mod fit;
 pub mod format;
 pub(crate) mod legacy;
+pub mod listing;
+pub(crate) mod live_list;
 pub mod output;
 pub mod ports;
 pub mod pretty;

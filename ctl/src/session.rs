@@ -1,5 +1,7 @@
 //! Connection settings shared by all commands of one invocation.
 
+mod list;
+
 use crate::client::{ClusterClient, ConnectTarget, Freshness};
 
 /// Selects the target cluster. The connection is opened on demand, so that file errors are reported without a

@@ -1,9 +1,12 @@
-//! Local terminal handling for interactive remote commands: raw mode, window size and signals.
+//! The local terminal: raw mode, window size and signals.
 
-use std::io::stdin;
+use std::io::{stdin, stdout};
+use std::os::fd::AsFd as _;
 
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use shoal_proto::spec::command::TerminalSize;
+use tokio::io::Interest;
+use tokio::net::unix::pipe;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Fallback when the terminal size is unavailable.
@@ -17,6 +20,28 @@ pub(crate) fn size() -> TerminalSize {
     let size = console::Term::stdout().size_checked();
     let size = size.filter(|(rows, columns)| *rows > 0 && *columns > 0);
     size.map_or(DEFAULT_SIZE, |(rows, columns)| TerminalSize { rows, columns })
+}
+
+/// Returns the width of standard output, if it is a terminal that reports one. Unit tests ignore the terminal that
+/// runs them.
+pub(crate) fn width() -> Option<usize> {
+    let (_, columns) = console::Term::stdout().size_checked()?;
+    (columns > 0 && !cfg!(test)).then_some(columns.into())
+}
+
+/// Completes when standard output is a pipe whose reader has exited. Linux reports that as an error condition.
+/// Other systems may report it only at the next write.
+pub(crate) async fn stdout_closed() {
+    // The checked constructor would make standard output non-blocking.
+    let descriptor = stdout().as_fd().try_clone_to_owned();
+    if let Ok(pipe) = descriptor.and_then(pipe::Sender::from_owned_fd_unchecked) {
+        while let Ok(ready) = pipe.ready(Interest::ERROR).await {
+            if ready.is_error() {
+                return;
+            }
+        }
+    }
+    std::future::pending().await
 }
 
 /// Keeps the terminal in raw mode, so that every key is forwarded. Restores the previous settings on

@@ -4,6 +4,7 @@
 mod across_nodes;
 mod bad_input;
 mod daily_use;
+mod tables;
 mod waiting;
 
 use std::time::Duration;

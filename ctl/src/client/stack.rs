@@ -162,6 +162,7 @@ impl ClusterClient {
             Ok(StackRow {
                 stack: decode_required(r.stack, "stack")?,
                 services: r.services,
+                drifted_services: r.drifted_services,
                 health: r.health.unwrap_or_default().into(),
             })
         };

@@ -202,6 +202,8 @@ pub struct StackRow {
     pub services: u64,
     /// The health of the stack's least healthy service.
     pub health: Health,
+    /// The services that were changed by hand since the last deploy, sorted by name.
+    pub drifted_services: Vec<String>,
 }
 
 /// Distinguishes secrets from configs, which differ only in who may read their data.

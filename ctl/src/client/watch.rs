@@ -14,9 +14,13 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Window in which a burst of changes is merged into one notification.
 const DEBOUNCE_WINDOW: Duration = Duration::from_millis(100);
 
-/// Watches a set of services and their tasks for changes.
+/// Watches a set of services and their tasks, or the whole cluster, for changes.
 pub struct ChangeWatcher {
+    /// Empty selects all kinds.
+    kinds: &'static [&'static str],
     services: Vec<String>,
+    /// The address of the manager that serves the stream.
+    address: Option<String>,
     stream: Option<Streaming<wire::WatchEvent>>,
 }
 
@@ -24,16 +28,26 @@ impl ChangeWatcher {
     /// Creates a watcher for the services with these IDs, or for all services if the list is empty.
     pub const fn new(services: Vec<String>) -> Self {
         Self {
+            kinds: &["service", "task"],
             services,
+            address: None,
             stream: None,
+        }
+    }
+
+    pub(crate) fn for_all_objects() -> Self {
+        Self {
+            kinds: &[],
+            ..Self::new(Vec::new())
         }
     }
 
     /// Waits until the state may have changed. A broken watch is reopened on the next call, through another
     /// manager if necessary.
     pub async fn next(&mut self, cluster: &mut ClusterClient) {
-        if self.stream.is_none() {
+        if self.stream.is_none() || self.address != cluster.address {
             self.stream = self.open(cluster).await;
+            self.address.clone_from(&cluster.address);
         }
         match self.stream.as_mut() {
             // The watch could not be opened, so fall back to faster polling.
@@ -48,11 +62,37 @@ impl ChangeWatcher {
 
     async fn open(&self, cluster: &mut ClusterClient) -> Option<Streaming<wire::WatchEvent>> {
         let request = wire::WatchRequest {
-            kinds: ["service", "task"].map(str::to_owned).to_vec(),
+            kinds: self.kinds.iter().map(|kind| (*kind).to_owned()).collect(),
             service_ids: self.services.clone(),
             ..wire::WatchRequest::default()
         };
         cluster.call(request, async |c, r| c.watch(r).await).await.ok()
+    }
+}
+
+impl ClusterClient {
+    /// Returns the leader's hostname, with the client's freshness. The stream's notices are no substitute, because
+    /// a watch through the old leader ends before the election.
+    pub(crate) async fn watched_leader(&mut self) -> anyhow::Result<Option<String>> {
+        let request = wire::GetClusterStatusRequest {
+            stale: self.freshness.is_stale(),
+            brief: true,
+        };
+        // Skips the compatibility check: a manager that ignores `brief` only sends more.
+        let status = self.call_with_retries(request, wire::schema::is_write, async |c, r| {
+            c.get_cluster_status(r).await
+        });
+        let status: wire::ClusterStatus = status.await?;
+        let leader = status
+            .managers
+            .into_iter()
+            .find(|manager| manager.leader && !status.quorum_lost);
+        Ok(leader.map(|manager| manager.hostname))
+    }
+
+    /// Drops the cached node names, so that messages can name nodes that joined since.
+    pub(crate) fn forget_node_names(&mut self) {
+        self.node_names = None;
     }
 }
 

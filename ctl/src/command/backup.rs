@@ -19,7 +19,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 
 use crate::exit::Exit;
-use crate::render::output::PrintArgs;
+use crate::render::listing::ViewArgs;
 use crate::session::Session;
 
 /// Subcommands of `shoal backup`.
@@ -34,7 +34,7 @@ pub enum BackupCommand {
     )]
     Run(series::BackupRunArgs),
     /// Show the backup schedules and their last results
-    Status(PrintArgs),
+    Status(ViewArgs),
     /// List the backups in the buckets, newest first
     #[command(
         visible_alias = "list",
@@ -60,7 +60,7 @@ impl BackupCommand {
         match self {
             Self::Target(command) => command.run(session).await,
             Self::Run(args) => series::run(session, args).await,
-            Self::Status(print) => series::status(session, &print).await,
+            Self::Status(view) => session.list(&view, series::status).await,
             Self::Ls(args) => list::run(session, &args).await,
             Self::Restore(args) => retrieve::restore(session, *args).await,
             Self::Verify(args) => retrieve::verify(session, *args).await,

@@ -12,12 +12,13 @@ use shoal_proto::object::secret::SECRET_BYTES_MAX;
 use shoal_proto::object::stack::ContentSpec;
 
 use super::{InspectArgs, NamesArgs, inspect_each, warn, write_each};
-use crate::client::{ContentKind, ContentRow, ContentUser};
+use crate::client::{ClusterClient, ContentKind, ContentRow, ContentUser};
 use crate::content_template;
 use crate::exit::Exit;
 use crate::flags;
 use crate::inspect;
-use crate::render::output::{ListArgs, ListItem, print_line, print_list};
+use crate::render::listing::Listing;
+use crate::render::output::{ListArgs, ListItem, print_line};
 use crate::render::table::{natural_cmp, time_ago};
 use crate::session::Session;
 
@@ -137,10 +138,13 @@ async fn create(session: &Session, kind: ContentKind, args: &ContentCreateArgs) 
 }
 
 async fn list(session: &Session, kind: ContentKind, args: ListArgs) -> anyhow::Result<Exit> {
-    let mut rows = session.cluster().await?.contents(kind, args.filters).await?;
-    rows.sort_by(|a, b| natural_cmp(&a.name, &b.name));
-    let headers = ["ID", "NAME", "VERSIONS", "USED BY", "CREATED", "UPDATED"];
-    print_list(&args.print, &headers, rows.iter().map(list_item).collect())
+    let read = async |cluster: &mut ClusterClient| {
+        let mut rows = cluster.contents(kind, args.filters.clone()).await?;
+        rows.sort_by(|a, b| natural_cmp(&a.name, &b.name));
+        let headers = ["ID", "NAME", "VERSIONS", "USED BY", "CREATED", "UPDATED"];
+        Ok(Listing::new(&headers, rows.iter().map(list_item)).optional(&["ID", "CREATED", "VERSIONS"]))
+    };
+    session.list(&args.view, read).await
 }
 
 fn list_item(row: &ContentRow) -> ListItem {

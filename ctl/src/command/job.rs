@@ -13,7 +13,8 @@ use super::timeout::WithTimeout;
 use crate::client::{ChangeWatcher, ClusterClient};
 use crate::exit::{Exit, ExitError};
 use crate::inspect;
-use crate::render::output::{ListItem, PrintArgs, print_line, print_list};
+use crate::render::listing::{Listing, ViewArgs};
+use crate::render::output::{ListItem, print_line};
 use crate::render::table::or_dash;
 use crate::render::{count_of, escape, text_or_empty};
 use crate::session::Session;
@@ -43,7 +44,7 @@ pub enum JobCommand {
     #[command(after_help = "Example:\n  shoal job history shop_report")]
     History {
         #[command(flatten)]
-        print: PrintArgs,
+        view: ViewArgs,
         /// Name of the scheduled job
         service: String,
     },
@@ -75,13 +76,19 @@ pub struct JobRunArgs {
 
 impl JobCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
-        let cluster = session.cluster().await?;
         match self {
-            Self::Run(args) => args.run(|args| run_now(cluster, args)).await,
-            Self::Suspend { service } => steer(cluster, &service, JobAction::Suspend).await,
-            Self::Resume { service } => steer(cluster, &service, JobAction::Resume).await,
-            Self::History { print, service } => history(cluster, &service, &print).await,
-            Self::Logs { run, flags, service } => logs(cluster, &service, run, flags).await,
+            Self::Run(args) => {
+                let cluster = session.cluster().await?;
+                args.run(|args| run_now(cluster, args)).await
+            }
+            Self::Suspend { service } => steer(session.cluster().await?, &service, JobAction::Suspend).await,
+            Self::Resume { service } => steer(session.cluster().await?, &service, JobAction::Resume).await,
+            Self::History { view, service } => {
+                session
+                    .list(&view, async |cluster| history(cluster, &service).await)
+                    .await
+            }
+            Self::Logs { run, flags, service } => logs(session.cluster().await?, &service, run, flags).await,
         }
     }
 }
@@ -144,7 +151,7 @@ async fn pending_reason(cluster: &mut ClusterClient, job: &Service) -> anyhow::R
     Ok(reason)
 }
 
-async fn history(mut cluster: ClusterClient, name: &str, print: &PrintArgs) -> anyhow::Result<Exit> {
+async fn history(cluster: &mut ClusterClient, name: &str) -> anyhow::Result<Listing> {
     let service = cluster.service(name).await?.row.service;
     let (schedule, runs) = scheduled(&service)?;
     let mut items = Vec::new();
@@ -152,9 +159,9 @@ async fn history(mut cluster: ClusterClient, name: &str, print: &PrintArgs) -> a
         let number = or_dash(&text_or_empty(run.number.as_ref())).to_owned();
         let trigger = if run.instants == 0 { "manual" } else { "schedule" };
         let detail = if run.state.is_active() {
-            pending_reason(&mut cluster, &service).await?
+            pending_reason(cluster, &service).await?
         } else {
-            detail(&mut cluster, run).await
+            detail(cluster, run).await
         };
         items.push(ListItem {
             id: number.clone(),
@@ -176,11 +183,8 @@ async fn history(mut cluster: ClusterClient, name: &str, print: &PrintArgs) -> a
             ],
         });
     }
-    print_list(
-        print,
-        &["RUN", "TIME", "TRIGGER", "STATE", "DURATION", "DETAIL"],
-        items,
-    )
+    let header = ["RUN", "TIME", "TRIGGER", "STATE", "DURATION", "DETAIL"];
+    Ok(Listing::new(&header, items).optional(&["TRIGGER", "DURATION"]))
 }
 
 async fn logs(

@@ -10,11 +10,12 @@ use shoal_proto::object::network::NetworkSpec;
 
 use self::doctor::DoctorArgs;
 use super::{InspectArgs, NamesArgs, inspect_each, warn, write_each};
-use crate::client::NetworkRow;
+use crate::client::{ClusterClient, NetworkRow};
 use crate::exit::Exit;
 use crate::flags;
 use crate::inspect;
-use crate::render::output::{ListArgs, ListItem, print_line, print_list};
+use crate::render::listing::Listing;
+use crate::render::output::{ListArgs, ListItem, print_line};
 use crate::render::table::natural_cmp;
 use crate::session::Session;
 
@@ -126,13 +127,16 @@ async fn create(session: &Session, args: NetworkCreateArgs) -> anyhow::Result<Ex
 }
 
 async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
-    let mut rows = session.cluster().await?.networks(args.filters).await?;
-    rows.sort_by(|a, b| natural_cmp(&a.network.spec.name, &b.network.spec.name));
-    print_list(
-        &args.print,
-        &["ID", "NAME", "DRIVER", "SCOPE", "SUBNET", "ADDRESSES"],
-        rows.iter().map(list_item).collect(),
-    )
+    let read = async |cluster: &mut ClusterClient| {
+        let mut rows = cluster.networks(args.filters.clone()).await?;
+        rows.sort_by(|a, b| natural_cmp(&a.network.spec.name, &b.network.spec.name));
+        Ok(Listing::new(
+            &["ID", "NAME", "DRIVER", "SCOPE", "SUBNET", "ADDRESSES"],
+            rows.iter().map(list_item),
+        )
+        .optional(&["SCOPE", "ID", "DRIVER"]))
+    };
+    session.list(&args.view, read).await
 }
 
 fn list_item(row: &NetworkRow) -> ListItem {

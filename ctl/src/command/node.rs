@@ -1,7 +1,7 @@
 //! `shoal node`: add, list, inspect, update, promote, demote and remove nodes.
 
 mod add;
-mod list;
+pub(crate) mod list;
 mod rm;
 
 use std::time::Duration;

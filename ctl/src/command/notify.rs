@@ -10,11 +10,13 @@ use shoal_proto::sensitive::Sensitive;
 
 use super::ingress::read_pem;
 use super::write_each;
+use crate::client::ClusterClient;
 use crate::client::notifier::NotifierRow;
 use crate::exit::{Exit, usage_error};
 use crate::inspect;
 use crate::render::escape;
-use crate::render::output::{ListArgs, ListItem, print_line, print_list};
+use crate::render::listing::Listing;
+use crate::render::output::{ListArgs, ListItem, print_line};
 use crate::render::table::time_ago;
 use crate::session::Session;
 
@@ -78,9 +80,12 @@ impl NotifyCommand {
         match self {
             Self::Add(args) => add(session, args).await,
             Self::Ls(args) => {
-                let rows = session.cluster().await?.notifiers(args.filters).await?;
-                let header = ["NAME", "TYPE", "QUEUED", "DROPPED", "LAST MESSAGE", "STATUS"];
-                print_list(&args.print, &header, rows.iter().map(list_item).collect())
+                let read = async |cluster: &mut ClusterClient| {
+                    let rows = cluster.notifiers(args.filters.clone()).await?;
+                    let header = ["NAME", "TYPE", "QUEUED", "DROPPED", "LAST MESSAGE", "STATUS"];
+                    Ok(Listing::new(&header, rows.iter().map(list_item)).optional(&["TYPE", "LAST MESSAGE"]))
+                };
+                session.list(&args.view, read).await
             }
             Self::Test { notifier } => {
                 session.cluster().await?.test_notifier(&notifier).await?;

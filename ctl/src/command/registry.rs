@@ -8,10 +8,11 @@ use serde_json::json;
 use shoal_proto::time::Timestamp;
 
 use super::warn;
-use crate::client::{RegistryCredential, RegistryRow};
+use crate::client::{ClusterClient, RegistryCredential, RegistryRow};
 use crate::exit::Exit;
 use crate::inspect;
-use crate::render::output::{ListItem, PrintArgs, print_line, print_list};
+use crate::render::listing::{Listing, ViewArgs};
+use crate::render::output::{ListItem, print_line};
 use crate::render::table::time_ago;
 use crate::session::Session;
 
@@ -31,7 +32,7 @@ pub enum RegistryCommand {
     },
     /// List registries with stored credentials
     #[command(visible_alias = "list")]
-    Ls(PrintArgs),
+    Ls(ViewArgs),
 }
 
 /// Arguments of `registry login`.
@@ -58,7 +59,7 @@ impl RegistryCommand {
                 print_line(registry);
                 Ok(Exit::Success)
             }
-            Self::Ls(print) => list(session, &print).await,
+            Self::Ls(view) => list(session, &view).await,
         }
     }
 }
@@ -87,19 +88,21 @@ async fn login(session: &Session, args: LoginArgs) -> anyhow::Result<Exit> {
     Ok(Exit::Success)
 }
 
-async fn list(session: &Session, print: &PrintArgs) -> anyhow::Result<Exit> {
-    let rows = session.cluster().await?.registries().await?;
-    let item = |r: &RegistryRow| {
-        let updated_at = Timestamp::from_ms(r.updated_at_ms);
-        ListItem {
-            id: r.host.clone(),
-            cells: vec![r.host.clone(), r.username.clone(), time_ago(updated_at)],
-            data: json!({"Registry": r.host, "Username": r.username, "UpdatedAt": inspect::time(updated_at)}),
-        }
+async fn list(session: &Session, view: &ViewArgs) -> anyhow::Result<Exit> {
+    let read = async |cluster: &mut ClusterClient| {
+        let rows = cluster.registries().await?;
+        let item = |r: &RegistryRow| {
+            let updated_at = Timestamp::from_ms(r.updated_at_ms);
+            ListItem {
+                id: r.host.clone(),
+                cells: vec![r.host.clone(), r.username.clone(), time_ago(updated_at)],
+                data: json!({"Registry": r.host, "Username": r.username, "UpdatedAt": inspect::time(updated_at)}),
+            }
+        };
+        Ok(Listing::new(
+            &["REGISTRY", "USERNAME", "UPDATED"],
+            rows.iter().map(item),
+        ))
     };
-    print_list(
-        print,
-        &["REGISTRY", "USERNAME", "UPDATED"],
-        rows.iter().map(item).collect(),
-    )
+    session.list(view, read).await
 }

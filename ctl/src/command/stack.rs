@@ -9,7 +9,7 @@ pub mod files;
 pub mod history;
 mod locations;
 mod notes;
-pub(super) mod outcome;
+pub(crate) mod outcome;
 pub mod pull;
 mod replicas;
 pub mod restart;
@@ -22,17 +22,18 @@ mod volumes;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::service::list::print_services;
+use super::service::list::read_services;
 use super::service::logs;
 use super::timeout::WithTimeout;
 use super::{attach, task};
 use crate::client::ReleaseTarget;
-use crate::client::{StackRow, StackRunState};
+use crate::client::{ClusterClient, StackRow, StackRunState};
 use crate::command::release;
 use crate::exit::Exit;
 use crate::inspect;
 use crate::render::legacy::{Output, with_old_keys};
-use crate::render::output::{ListArgs, ListItem, print_list};
+use crate::render::listing::Listing;
+use crate::render::output::{ListArgs, ListItem};
 use crate::render::table::natural_cmp;
 use crate::session::Session;
 use crate::wait::WaitArgs;
@@ -141,7 +142,11 @@ impl StackCommand {
             Self::Deploy(args) => deploy::run(session, *args).await,
             Self::Check(args) => files::check(&args),
             Self::Config(args) => config::run(session, args).await,
-            Self::Ls(args) => list(session, args).await,
+            Self::Ls(args) => {
+                session
+                    .list(&args.view, async |cluster| list(cluster, &args).await)
+                    .await
+            }
             Self::Ps(args) => task::stack_ps(session, args).await,
             Self::Services(args) => services(session, args).await,
             Self::History(args) => history::history(session, args).await,
@@ -163,8 +168,8 @@ impl StackCommand {
     }
 }
 
-async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
-    let mut rows = session.cluster().await?.stacks(args.filters).await?;
+async fn list(cluster: &mut ClusterClient, args: &ListArgs) -> anyhow::Result<Listing> {
+    let mut rows = cluster.stacks(args.filters.clone()).await?;
     rows.sort_by(|a, b| natural_cmp(&a.stack.name, &b.stack.name));
     let item = |row: &StackRow| {
         let latest = row.stack.revisions.last();
@@ -179,6 +184,7 @@ async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
             "Services": row.services,
             "Status": status,
             "Health": inspect::health(&row.health),
+            "DriftedServices": row.drifted_services,
         });
         ListItem {
             id: row.stack.id.to_string(),
@@ -187,22 +193,23 @@ async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
                 row.services.to_string(),
                 status,
                 row.health.state.to_string(),
+                row.drifted_services.join(", "),
             ],
             data: with_old_keys(Output::Stack, data),
         }
     };
-    print_list(
-        &args.print,
-        &["NAME", "SERVICES", "STATUS", "HEALTH"],
-        rows.iter().map(item).collect(),
-    )
+    let header = ["NAME", "SERVICES", "STATUS", "HEALTH", "CHANGED BY HAND"];
+    let has_drift = rows.iter().any(|row| !row.drifted_services.is_empty());
+    let listing = Listing::new(&header, rows.iter().map(item)).optional(&["SERVICES"]);
+    Ok(listing.last_column_if(has_drift && args.view.is_terminal_table()))
 }
 
 async fn services(session: &Session, mut args: StackServicesArgs) -> anyhow::Result<Exit> {
-    let mut cluster = session.cluster().await?;
-    // Fail if the stack does not exist, instead of printing an empty list.
-    cluster.stack(&args.stack).await?;
     args.list.filters.push(format!("stack={}", args.stack));
-    let rows = cluster.services(args.list.filters.clone()).await?;
-    print_services(&args.list, rows)
+    let read = async |cluster: &mut ClusterClient| {
+        // Fail if the stack does not exist, instead of printing an empty list.
+        cluster.stack(&args.stack).await?;
+        read_services(cluster, &args.list.filters).await
+    };
+    session.list(&args.list.view, read).await
 }

@@ -13,14 +13,14 @@ use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::TaskState;
 
-use crate::client::TaskRow;
+use crate::client::{ClusterClient, TaskRow};
 use crate::exit::Exit;
 use crate::inspect;
-use crate::render::format::ListFormat;
 use crate::render::legacy::{Output, with_old_keys};
-use crate::render::output::{ListArgs, ListItem, print_list};
+use crate::render::listing::Listing;
+use crate::render::output::{ListArgs, ListItem};
 use crate::render::ports;
-use crate::render::table::{natural_cmp, time_ago, truncate};
+use crate::render::table::{natural_cmp, short_digests, time_ago, truncate};
 use crate::session::Session;
 use crate::wait::progress::note;
 
@@ -37,22 +37,22 @@ const HEADERS: [&str; 8] = [
     "ERROR",
     "PORTS",
 ];
+const OPTIONAL: [&str; 4] = ["ID", "PORTS", "DESIRED STATE", "IMAGE"];
 const NAME_COLUMN: usize = 1;
 const ERROR_COLUMN: usize = 6;
 /// Length at which the `ERROR` column is truncated.
 const ERROR_CHARACTERS_MAX: usize = 60;
+/// The same limit on a terminal, where the column wraps.
+const WRAPPED_ERROR_CHARACTERS_MAX: usize = 240;
 
 /// Length at which a progress message in the `CURRENT STATE` column is truncated.
 const PROGRESS_CHARACTERS_MAX: usize = 40;
 
 /// Flags of all task listings.
 #[derive(Debug, Args)]
-struct PsFlags {
+pub struct PsFlags {
     #[command(flatten)]
     list: ListArgs,
-    /// Do not truncate errors and IDs
-    #[arg(long)]
-    no_trunc: bool,
 }
 
 /// Arguments of `service ps`.
@@ -109,17 +109,43 @@ pub(crate) async fn node_ps(session: &Session, mut args: NodePsArgs) -> anyhow::
 }
 
 pub(crate) async fn stack_ps(session: &Session, args: StackPsArgs) -> anyhow::Result<Exit> {
-    // Fail if the stack does not exist. Otherwise a typo would print an empty list and look like an outage.
-    session.cluster().await?.stack(&args.stack).await?;
-    print_tasks(session, args.flags, "stack", &[args.stack]).await
+    print_stack_tasks(session, args.flags, Some(&args.stack), &[]).await
+}
+
+/// Prints the tasks of a stack, or of the whole cluster. `services` holds full names, and selects all if empty.
+pub(crate) async fn print_stack_tasks(
+    session: &Session,
+    flags: PsFlags,
+    stack: Option<&str>,
+    services: &[String],
+) -> anyhow::Result<Exit> {
+    let mut list = flags.list;
+    list.filters.extend(stack.map(|name| format!("stack={name}")));
+    list.filters
+        .extend(services.iter().map(|name| format!("service={name}")));
+    let read = async |cluster: &mut ClusterClient| {
+        // Fail if the stack does not exist. Otherwise a typo would print an empty list and look like an outage.
+        if let Some(stack) = stack {
+            cluster.stack(stack).await?;
+        }
+        read_tasks(cluster, &list).await
+    };
+    session.list(&list.view, read).await
 }
 
 /// Prints the tasks whose `key`, such as `node`, is one of `names`.
 async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[String]) -> anyhow::Result<Exit> {
-    let PsFlags { mut list, no_trunc } = flags;
+    let mut list = flags.list;
     list.filters
         .extend(names.iter().map(|name| format!("{key}={name}")));
-    let needs_json = !list.print.quiet && !matches!(list.print.format, ListFormat::Table);
+    session
+        .list(&list.view, async |cluster| read_tasks(cluster, &list).await)
+        .await
+}
+
+async fn read_tasks(cluster: &mut ClusterClient, list: &ListArgs) -> anyhow::Result<Listing> {
+    let (no_trunc, wraps) = (list.view.no_trunc, list.view.is_terminal_table());
+    let needs_json = !list.view.print.quiet && !list.view.is_table();
     let to_sortable_row = |row: TaskRow| {
         let item = ListItem {
             id: row.task.id.to_string(),
@@ -141,8 +167,7 @@ async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[Stri
             item,
         }
     };
-    let mut cluster = session.cluster().await?;
-    let mut rows = cluster.map_tasks(list.filters, to_sortable_row).await?;
+    let mut rows = cluster.map_tasks(list.filters.clone(), to_sortable_row).await?;
     // Sort by service and slot, with a slot's active tasks first, and then the newest. Task ids are ordered by creation time.
     rows.sort_unstable_by(|a, b| {
         let by_service = if a.service == b.service {
@@ -170,23 +195,26 @@ async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[Stri
         let error = &mut cells[ERROR_COLUMN];
         cluster.name_nodes(error).await;
         if !no_trunc {
-            *error = truncate(error, ERROR_CHARACTERS_MAX);
+            *error = match wraps {
+                true => truncate(&short_digests(error), WRAPPED_ERROR_CHARACTERS_MAX),
+                false => truncate(error, ERROR_CHARACTERS_MAX),
+            };
         }
         cluster.name_nodes_at(data, &["/Error", "/Replaces/Reason"]).await;
     }
-    let exit = print_list(&list.print, &HEADERS, items)?;
+    let mut listing = Listing::new(&HEADERS, items).optional(&OPTIONAL);
     // Below the default table, print the state of each canary or blue-green release that has a listed task.
-    if !list.print.quiet && !needs_json && !releasing.is_empty() {
+    if list.view.is_table() && !releasing.is_empty() {
         for row in cluster
             .services(releasing.iter().map(|id| format!("id={id}")).collect())
             .await?
         {
             if let Some(release) = row.release_status() {
-                anstream::eprintln!("{}: {release}", row.service.name);
+                listing.notes.push(format!("{}: {release}", row.service.name));
             }
         }
     }
-    Ok(exit)
+    Ok(listing)
 }
 
 fn cells(row: &TaskRow, no_trunc: bool) -> Vec<String> {
@@ -255,7 +283,7 @@ fn to_json(row: &TaskRow) -> Value {
 ///
 /// Progress and startup messages of an unfinished task are omitted, because the state column covers them. The
 /// status message of a running task is kept, because it reports a problem.
-fn error_text(row: &TaskRow) -> String {
+pub(crate) fn error_text(row: &TaskRow) -> String {
     let status = &row.task.status;
     let error = note(row);
     let is_startup_message = status.state != TaskState::Running && error == status.message;

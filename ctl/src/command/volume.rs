@@ -6,17 +6,20 @@ mod relocate;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use shoal_proto::object::volume::{RelocationState, Volume};
+use shoal_proto::suggest::suggest_names;
 
 use self::backup::{BackupArgs, RestoreArgs};
 use self::relocate::MoveArgs;
 use super::timeout::WithTimeout;
 use super::{InspectFormatArgs, for_each, warn};
+use crate::client::ClusterClient;
 use crate::client::volume::{VolumeList, VolumeRow, VolumeSizes};
 use crate::confirm::ConfirmArgs;
 use crate::exit::Exit;
 use crate::inspect;
 use crate::render::legacy::{Output, with_old_keys};
-use crate::render::output::{ListArgs, ListItem, print_line, print_list, write_stdout};
+use crate::render::listing::Listing;
+use crate::render::output::{ListArgs, ListItem, print_line, write_stdout};
 use crate::render::table;
 use crate::session::Session;
 use crate::values::format_bytes;
@@ -113,21 +116,29 @@ async fn list(session: &Session, args: VolumeLsArgs) -> anyhow::Result<Exit> {
     } else {
         VolumeSizes::Skip
     };
-    let listing = session.cluster().await?.volumes(args.list.filters, sizes).await?;
-    warn_unresponsive_nodes(&listing);
-    let mut headers = vec!["VOLUME NAME", "NODE", "DRIVER", "SERVICE", "USED BY", "STATUS"];
-    if args.size {
-        headers.insert(SIZE_COLUMN, "SIZE");
-    }
-    let items = listing.rows.iter().map(|row| list_item(row, sizes)).collect();
-    print_list(&args.list.print, &headers, items)
+    let read = async |cluster: &mut ClusterClient| {
+        let listing = cluster.volumes(args.list.filters.clone(), sizes).await?;
+        let mut headers = vec!["VOLUME NAME", "NODE", "DRIVER", "SERVICE", "USED BY", "STATUS"];
+        if args.size {
+            headers.insert(SIZE_COLUMN, "SIZE");
+        }
+        let items = listing.rows.iter().map(|row| list_item(row, sizes));
+        Ok(Listing::new(&headers, items)
+            .optional(&["DRIVER", "USED BY", "SERVICE"])
+            .warnings(&unresponsive_nodes(&listing)))
+    };
+    session.list(&args.list.view, read).await
 }
 
 /// Prints a warning for each node that did not report its volumes.
 pub(super) fn warn_unresponsive_nodes(listing: &VolumeList) {
+    warn(&unresponsive_nodes(listing));
+}
+
+fn unresponsive_nodes(listing: &VolumeList) -> Vec<String> {
     let missing =
         |(node, reason): &(String, String)| format!("cannot list the volumes on node {node}: {reason}");
-    warn(&listing.unresponsive.iter().map(missing).collect::<Vec<_>>());
+    listing.unresponsive.iter().map(missing).collect()
 }
 
 fn list_item(row: &VolumeRow, sizes: VolumeSizes) -> ListItem {
@@ -201,7 +212,12 @@ async fn inspect_volumes(session: &Session, args: &VolumeInspectArgs) -> anyhow:
             .volumes(vec![format!("name={name}")], VolumeSizes::Compute)
             .await?;
         warn_unresponsive_nodes(&listing);
-        objects.extend(find_by_name(&listing, name)?.into_iter().map(to_json));
+        objects.extend(
+            find_by_name(&mut cluster, &listing, name)
+                .await?
+                .into_iter()
+                .map(to_json),
+        );
         Ok(())
     })
     .await;
@@ -210,10 +226,16 @@ async fn inspect_volumes(session: &Session, args: &VolumeInspectArgs) -> anyhow:
 }
 
 /// Returns the volumes with exactly this name, or an error if there are none.
-fn find_by_name<'a>(listing: &'a VolumeList, name: &str) -> anyhow::Result<Vec<&'a VolumeRow>> {
+async fn find_by_name<'a>(
+    cluster: &mut ClusterClient,
+    listing: &'a VolumeList,
+    name: &str,
+) -> anyhow::Result<Vec<&'a VolumeRow>> {
     let rows: Vec<&VolumeRow> = listing.rows.iter().filter(|row| row.name == name).collect();
     if rows.is_empty() {
-        anyhow::bail!("volume {name:?} not found; list volumes with `shoal volume ls`");
+        let all = cluster.volumes(Vec::new(), VolumeSizes::Skip).await;
+        let suggestion = suggest_names(name, all.iter().flat_map(|all| &all.rows).map(|row| &row.name));
+        anyhow::bail!("volume {name:?} not found; list volumes with `shoal volume ls`{suggestion}");
     }
     Ok(rows)
 }
@@ -232,7 +254,7 @@ async fn remove(session: &Session, args: VolumeRmArgs) -> anyhow::Result<Exit> {
     warn_unresponsive_nodes(&listing);
     let mut targets = Vec::new();
     for name in &args.volumes {
-        let rows = find_by_name(&listing, name)?;
+        let rows = find_by_name(&mut cluster, &listing, name).await?;
         let describe = |row: &&VolumeRow| format!("{} on node {}", row.name, row.node);
         targets.extend(rows.iter().map(describe));
     }

@@ -118,7 +118,7 @@ pub(super) fn columns(template: &FormatTemplate, items: &[ListItem]) -> anyhow::
         cells.resize(header.len(), String::new());
         rows.push(cells);
     }
-    Ok(table::render(&header, rows))
+    Ok(table::render_full(&header, rows))
 }
 
 /// Replaces each field's value with its column header, such as `CURRENT STATE` for `CurrentState`.

@@ -8,6 +8,7 @@ use clap::{Args, ValueEnum};
 use serde_json::Value;
 
 use super::format::{ListFormat, ListFormatParser};
+use super::listing::ViewArgs;
 use super::table;
 use crate::exit::Exit;
 
@@ -18,8 +19,7 @@ pub struct ListArgs {
     #[arg(short = 'f', long = "filter", value_name = "KEY=VALUE")]
     pub filters: Vec<String>,
     #[command(flatten)]
-    /// Output format options.
-    pub print: PrintArgs,
+    pub view: ViewArgs,
 }
 
 /// Output format options.
@@ -74,18 +74,24 @@ pub struct ListItem {
     pub data: Value,
 }
 
-/// Prints a listing to standard output.
+/// Prints a list that cannot be watched. The others use `Session::list`.
 ///
 /// Fails if a template refers to an unknown field.
 pub fn print_list(print: &PrintArgs, header: &[&str], items: Vec<ListItem>) -> anyhow::Result<Exit> {
-    write_stdout(&format_list(print, header, items)?);
+    write_stdout(&format_list(print, header, &items, crate::terminal::width())?);
     Ok(Exit::Success)
 }
 
-fn format_list(print: &PrintArgs, header: &[&str], items: Vec<ListItem>) -> anyhow::Result<String> {
+/// Formats a list. `width` limits only the default table.
+pub(super) fn format_list(
+    print: &PrintArgs,
+    header: &[&str],
+    items: &[ListItem],
+    width: Option<usize>,
+) -> anyhow::Result<String> {
     let line = |text: String| format!("{text}\n");
     if print.quiet {
-        return Ok(items.into_iter().map(|item| line(item.id)).collect());
+        return Ok(items.iter().map(|item| line(item.id.clone())).collect());
     }
     match &print.format {
         ListFormat::Json => Ok(items.iter().map(|item| line(item.data.to_string())).collect()),
@@ -93,8 +99,12 @@ fn format_list(print: &PrintArgs, header: &[&str], items: Vec<ListItem>) -> anyh
             .iter()
             .map(|item| Ok(line(template.render(&item.data)?)))
             .collect(),
-        ListFormat::Columns(template) => super::format::columns(template, &items),
-        ListFormat::Table => Ok(table::render(header, items.into_iter().map(|item| item.cells))),
+        ListFormat::Columns(template) => super::format::columns(template, items),
+        ListFormat::Table => Ok(table::render_within(
+            header,
+            items.iter().map(|item| &item.cells),
+            width,
+        )),
     }
 }
 

@@ -4,9 +4,28 @@ use std::cmp::Ordering;
 
 use shoal_proto::time::Timestamp;
 
-/// Renders a table with a header row. Each row must have one cell per column. Cells are escaped, padded to the
-/// widest of their column and separated by three spaces.
+/// Renders a table for standard output. On a terminal it fits the width, without hiding any content.
 pub fn render<R: AsRef<[C]>, C: AsRef<str>>(header: &[&str], rows: impl IntoIterator<Item = R>) -> String {
+    render_within(header, rows, crate::terminal::width())
+}
+
+pub(super) fn render_within<R: AsRef<[C]>, C: AsRef<str>>(
+    header: &[&str],
+    rows: impl IntoIterator<Item = R>,
+    width: Option<usize>,
+) -> String {
+    match width {
+        Some(width) => super::fit::render(header, &Vec::from_iter(rows), &[], width).text,
+        None => render_full(header, rows),
+    }
+}
+
+/// Renders a table with a header, and one line for each row. Each row must have one cell per column. Cells are
+/// escaped, padded to the widest of their column and separated by three spaces.
+pub fn render_full<R: AsRef<[C]>, C: AsRef<str>>(
+    header: &[&str],
+    rows: impl IntoIterator<Item = R>,
+) -> String {
     let mut table: Vec<Vec<String>> = vec![header.iter().map(|name| (*name).to_owned()).collect()];
     let escape = |cell: &C| super::escape::line(cell.as_ref());
     for row in rows {
@@ -24,6 +43,17 @@ pub fn render<R: AsRef<[C]>, C: AsRef<str>>(header: &[&str], rows: impl IntoIter
         }
         out.truncate(start + out[start..].trim_end().len());
         out.push('\n');
+    }
+    out
+}
+
+/// Shortens each `sha256:` digest in the text to 12 characters.
+pub fn short_digests(text: &str) -> String {
+    let mut parts = text.split("sha256:");
+    let mut out = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let digits = part.bytes().take_while(u8::is_ascii_hexdigit).count();
+        out.extend(["sha256:", &part[..digits.min(12)], &part[digits..]]);
     }
     out
 }

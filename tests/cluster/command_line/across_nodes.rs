@@ -8,6 +8,7 @@ use shoal_tests::bed::registry::{Access, PASSWORD, Registry, USER};
 use shoal_tests::bed::{Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
+use super::tables::lists_fit_the_terminal_and_follow_changes;
 use super::{TIMEOUT, expect_output, interrupted_after};
 use crate::exit_code::{EXEC_FAILED, FAILURE, INTERRUPTED, SUCCESS, USAGE};
 
@@ -18,6 +19,7 @@ shoal_tests::scenarios!(
         volume_survives_backup_and_restore,
         exec_works_in_a_task_on_another_node,
         stored_credentials_are_used_after_a_reschedule,
+        lists_fit_the_terminal_and_follow_changes,
     ]
 );
 

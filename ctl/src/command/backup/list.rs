@@ -44,6 +44,15 @@ pub(super) async fn run(session: &Session, args: &BackupLsArgs) -> anyhow::Resul
     if is_bucket && backups.is_empty() {
         warn(&["no backup found: check that --bucket has the same prefix as the target had".to_owned()]);
     }
+    if let Some(volume) = &args.volume
+        && backups.is_empty()
+        && errors.is_empty()
+    {
+        let suggestion = catalog.suggest_volumes(volume).await;
+        if !suggestion.is_empty() {
+            warn(&[format!("volume {volume} has no backup{suggestion}")]);
+        }
+    }
     ensure!(errors.is_empty(), "the list is incomplete: {}", errors.join("; "));
     Ok(Exit::Success)
 }

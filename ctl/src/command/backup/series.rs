@@ -14,7 +14,8 @@ use crate::client::backup_target::{BackupSeriesRow, BackupStarted};
 use crate::command::timeout::with_timeout;
 use crate::command::warn;
 use crate::exit::{Exit, ExitError};
-use crate::render::output::{ListItem, PrintArgs, print_line, print_list};
+use crate::render::listing::Listing;
+use crate::render::output::{ListItem, print_line};
 use crate::render::table::{format_age, or_dash, time_ago};
 use crate::render::{escape, text_or_empty};
 use crate::session::Session;
@@ -121,8 +122,8 @@ fn prune_warning(volume: &str, success: &BackupSuccess) -> Option<String> {
     ))
 }
 
-pub(super) async fn status(session: &Session, print: &PrintArgs) -> anyhow::Result<Exit> {
-    let rows = session.cluster().await?.backup_series().await?;
+pub(super) async fn status(cluster: &mut ClusterClient) -> anyhow::Result<Listing> {
+    let rows = cluster.backup_series().await?;
     let header = [
         "VOLUME",
         "TARGET",
@@ -132,26 +133,28 @@ pub(super) async fn status(session: &Session, print: &PrintArgs) -> anyhow::Resu
         "NEXT",
         "STATUS",
     ];
-    print_list(print, &header, rows.iter().map(list_item).collect())?;
+    let listing = Listing::new(&header, rows.iter().map(list_item));
+    let mut warnings = Vec::new();
     for row in rows {
         let succeeded_run = row.last_success.as_ref().map(|success| success.run);
         if let Some(failure) = row
             .last_failure
             .filter(|failure| Some(failure.run) > succeeded_run && !failure.output.is_empty())
         {
-            warn(&[format!(
+            warnings.push(format!(
                 "the backup command of {} printed: {}",
                 describe(&row.volume),
                 failure.output
-            )]);
+            ));
         }
-        warn(
+        warnings.extend(
             row.last_success
-                .and_then(|success| prune_warning(&row.volume, &success))
-                .as_slice(),
+                .and_then(|success| prune_warning(&row.volume, &success)),
         );
     }
-    Ok(Exit::Success)
+    Ok(listing
+        .optional(&["METHOD", "TARGET", "SCHEDULE", "NEXT"])
+        .warnings(&warnings))
 }
 
 fn list_item(row: &BackupSeriesRow) -> ListItem {

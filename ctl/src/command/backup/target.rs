@@ -7,13 +7,16 @@ use shoal_proto::calendar;
 use shoal_proto::cluster_backup::Encryption;
 use shoal_proto::spec::backup::{BackupTargetSpec, DEFAULT_KEEP, KEEP_MAX};
 use shoal_proto::spec::schedule::Schedule;
+use shoal_proto::suggest::suggest_names;
 
 use super::has_private_key;
 use super::location::{S3ServerArgs, bucket_url};
+use crate::client::ClusterClient;
 use crate::client::backup_target::BackupTargetRow;
 use crate::command::write_each;
 use crate::exit::{Exit, usage_error};
-use crate::render::output::{ListItem, PrintArgs, print_list};
+use crate::render::listing::{Listing, ViewArgs};
+use crate::render::output::ListItem;
 use crate::render::table::or_dash;
 use crate::render::text_or_empty;
 use crate::session::Session;
@@ -53,7 +56,7 @@ pub enum TargetCommand {
     },
     /// List targets
     #[command(visible_alias = "list")]
-    Ls(PrintArgs),
+    Ls(ViewArgs),
     /// Remove targets; their backups stay in the buckets
     #[command(
         visible_alias = "remove",
@@ -117,8 +120,10 @@ impl TargetCommand {
             } => {
                 write_each(session, &[target], async |cluster, name| {
                     let rows = cluster.backup_targets().await?;
-                    let not_found =
-                        || format!("backup target {name} not found: see `shoal backup target ls`");
+                    let suggestion = suggest_names(name, rows.iter().map(|row| &row.name));
+                    let not_found = || {
+                        format!("backup target {name} not found: see `shoal backup target ls`{suggestion}")
+                    };
                     let mut row = rows
                         .into_iter()
                         .find(|row| row.name == name)
@@ -130,10 +135,14 @@ impl TargetCommand {
                 })
                 .await
             }
-            Self::Ls(print) => {
-                let rows = session.cluster().await?.backup_targets().await?;
-                let header = ["NAME", "BUCKET", "ENDPOINT", "CLUSTER SCHEDULE", "VOLUMES"];
-                print_list(&print, &header, rows.iter().map(list_item).collect())
+            Self::Ls(view) => {
+                let read = async |cluster: &mut ClusterClient| {
+                    let rows = cluster.backup_targets().await?;
+                    let header = ["NAME", "BUCKET", "ENDPOINT", "CLUSTER SCHEDULE", "VOLUMES"];
+                    Ok(Listing::new(&header, rows.iter().map(list_item))
+                        .optional(&["ENDPOINT", "CLUSTER SCHEDULE"]))
+                };
+                session.list(&view, read).await
             }
             Self::Rm { targets } => {
                 write_each(session, &targets, async |cluster, name| {

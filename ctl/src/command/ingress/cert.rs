@@ -17,7 +17,8 @@ use crate::command::timeout::with_timeout;
 use crate::command::{warn, write_each};
 use crate::exit::Exit;
 use crate::render::escape;
-use crate::render::output::{ListArgs, ListItem, print_line, print_list};
+use crate::render::listing::Listing;
+use crate::render::output::{ListArgs, ListItem, print_line};
 use crate::render::table::{format_age, natural_cmp, or_dash, time_ago, truncate};
 use crate::session::Session;
 use crate::values::parse_duration_ms;
@@ -77,10 +78,14 @@ impl CertCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
             Self::Ls(args) => {
-                let mut rows = session.cluster().await?.certificates(args.filters).await?;
-                rows.sort_by(|a, b| natural_cmp(&a.name, &b.name));
-                let header = ["NAME", "SOURCE", "ISSUER", "VALIDITY", "IN USE", "STATUS"];
-                print_list(&args.print, &header, rows.iter().map(list_item).collect())
+                let read = async |cluster: &mut ClusterClient| {
+                    let mut rows = cluster.certificates(args.filters.clone()).await?;
+                    rows.sort_by(|a, b| natural_cmp(&a.name, &b.name));
+                    let header = ["NAME", "SOURCE", "ISSUER", "VALIDITY", "IN USE", "STATUS"];
+                    Ok(Listing::new(&header, rows.iter().map(list_item))
+                        .optional(&["ISSUER", "SOURCE", "IN USE"]))
+                };
+                session.list(&args.view, read).await
             }
             Self::Add { cert, key } => {
                 let pem = CertificatePem {

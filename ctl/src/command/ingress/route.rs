@@ -11,7 +11,8 @@ use crate::client::ingress::RouteRow;
 use crate::command::warn;
 use crate::exit::Exit;
 use crate::render::escape;
-use crate::render::output::{Format, ListArgs, ListItem, print_line, print_list};
+use crate::render::listing::Listing;
+use crate::render::output::{Format, ListArgs, ListItem, print_line};
 use crate::render::table::natural_cmp;
 use crate::session::Session;
 
@@ -33,10 +34,15 @@ pub enum RouteCommand {
 impl RouteCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         let Self::Ls(args) = self;
-        let mut rows = session.cluster().await?.routes(args.filters).await?;
-        rows.sort_by(|a, b| natural_cmp(&a.route.host, &b.route.host).then_with(|| a.route.cmp(&b.route)));
-        let header = ["URL", "SERVICE", "TASKS", "ACCESS", "CERTIFICATE", "STATUS"];
-        print_list(&args.print, &header, rows.iter().map(list_item).collect())
+        let read = async |cluster: &mut ClusterClient| {
+            let mut rows = cluster.routes(args.filters.clone()).await?;
+            rows.sort_by(|a, b| {
+                natural_cmp(&a.route.host, &b.route.host).then_with(|| a.route.cmp(&b.route))
+            });
+            let header = ["URL", "SERVICE", "TASKS", "ACCESS", "CERTIFICATE", "STATUS"];
+            Ok(Listing::new(&header, rows.iter().map(list_item)).optional(&["ACCESS", "CERTIFICATE"]))
+        };
+        session.list(&args.view, read).await
     }
 }
 

@@ -38,15 +38,40 @@ pub(super) async fn run(session: &Session, args: DoctorArgs) -> anyhow::Result<E
     })
 }
 
+/// Renders the connectivity matrix, as several tables if its columns need more than `width`.
+fn render_matrix(diagnosis: &NetworkDiagnosis, width: usize) -> String {
+    let render = |columns: std::ops::Range<usize>| {
+        let targets = &diagnosis.nodes[columns];
+        let names = targets.iter().map(|node| node.name.as_str());
+        let headers: Vec<&str> = std::iter::once("FROM \\ TO").chain(names).collect();
+        let rows = diagnosis.nodes.iter().map(|from| {
+            let cells = targets.iter().map(|to| matrix_cell(from, to.id));
+            Vec::from_iter(std::iter::once(from.name.clone()).chain(cells))
+        });
+        table::render_full(&headers, rows)
+    };
+    let fits = |text: &str| {
+        text.lines()
+            .all(|line| console::measure_text_width(line) <= width)
+    };
+    let count = diagnosis.nodes.len();
+    let whole = render(0..count);
+    if fits(&whole) {
+        return whole;
+    }
+    let (mut tables, mut start) = (Vec::new(), 0);
+    for end in 1..=count {
+        if end == count || !fits(&render(start..end + 1)) {
+            tables.push(render(start..end));
+            start = end;
+        }
+    }
+    tables.join("\n")
+}
+
 /// Renders the report: the connectivity matrix, the node table and the findings.
 fn render_text(diagnosis: &NetworkDiagnosis) -> String {
-    let names: Vec<&str> = diagnosis.nodes.iter().map(|node| node.name.as_str()).collect();
-    let headers: Vec<&str> = ["FROM \\ TO"].into_iter().chain(names.iter().copied()).collect();
-    let matrix = diagnosis.nodes.iter().map(|from| {
-        let cells = diagnosis.nodes.iter().map(|to| matrix_cell(from, to.id));
-        Vec::from_iter(std::iter::once(from.name.clone()).chain(cells))
-    });
-    let matrix = table::render(&headers, matrix);
+    let matrix = render_matrix(diagnosis, crate::terminal::width().unwrap_or(usize::MAX));
     let nodes = diagnosis.nodes.iter().map(|node| {
         let mtu = match node.tunnel_mtu {
             0 => "-".to_owned(),

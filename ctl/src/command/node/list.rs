@@ -5,42 +5,65 @@ use shoal_proto::object::health::HealthState;
 use shoal_proto::object::node::{HOST_SHUTDOWN, NodeState};
 use shoal_proto::object::reason::Reason;
 
-use crate::client::{ManagerRow, NodeRow};
+use crate::client::{ClusterClient, ManagerRow, NodeRow};
 use crate::command::version;
 use crate::exit::Exit;
 use crate::inspect;
 use crate::render::legacy::{Output, with_old_keys};
-use crate::render::output::{ListArgs, ListItem, print_list};
+use crate::render::listing::Listing;
+use crate::render::output::{ListArgs, ListItem};
 use crate::render::table::{format_age, natural_cmp, time_ago};
 use crate::render::text_or_empty;
 use crate::session::Session;
 
+const HEADERS: [&str; 12] = [
+    "ID",
+    "HOSTNAME",
+    "STATUS",
+    "AVAILABILITY",
+    "MANAGER STATUS",
+    "ENGINE VERSION",
+    "SHOAL VERSION",
+    "ADDRESS",
+    "CPU FREE",
+    "MEMORY FREE",
+    "LAST SEEN",
+    "RESOURCES",
+];
+const LAST_SEEN_COLUMN: usize = 10;
+const OPTIONAL: [&str; 9] = [
+    "ID",
+    "ENGINE VERSION",
+    "SHOAL VERSION",
+    "LAST SEEN",
+    "RESOURCES",
+    "CPU FREE",
+    "MEMORY FREE",
+    "ADDRESS",
+    "MANAGER STATUS",
+];
+
 pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
-    let mut rows = session.cluster().await?.nodes(args.filters).await?;
-    rows.sort_by(|a, b| natural_cmp(&a.node.name(), &b.node.name()));
-    let mut headers = vec![
-        "ID",
-        "HOSTNAME",
-        "STATUS",
-        "AVAILABILITY",
-        "MANAGER STATUS",
-        "ENGINE VERSION",
-        "SHOAL VERSION",
-        "ADDRESS",
-        "CPU FREE",
-        "MEMORY FREE",
-        "LAST SEEN",
-    ];
-    let mut items: Vec<ListItem> = rows.iter().map(list_item).collect();
-    // Most clusters have no generic resources, so hide the column when it is empty.
-    if rows.iter().any(|row| !generic_resources(row).is_empty()) {
-        headers.push("RESOURCES");
+    // A constant width keeps the choice of columns from changing with every heartbeat.
+    let age_width = if args.view.is_terminal_table() {
+        "59 seconds ago".len()
     } else {
-        for item in &mut items {
-            item.cells.pop();
-        }
-    }
-    print_list(&args.print, &headers, items)
+        0
+    };
+    let padded_item = |row: &NodeRow| {
+        let mut item = list_item(row);
+        item.cells[LAST_SEEN_COLUMN] = format!("{:age_width$}", item.cells[LAST_SEEN_COLUMN]);
+        item
+    };
+    let read = async |cluster: &mut ClusterClient| {
+        let mut rows = cluster.nodes(args.filters.clone()).await?;
+        rows.sort_by(|a, b| natural_cmp(&a.node.name(), &b.node.name()));
+        // Most clusters have no generic resources, so hide the column when it is empty.
+        let has_resources = rows.iter().any(|row| !generic_resources(row).is_empty());
+        let listing = Listing::new(&HEADERS, rows.iter().map(padded_item));
+        Ok(listing.optional(&OPTIONAL).last_column_if(has_resources))
+    };
+    session.list(&args.view, read).await
 }
 
 /// Formats the generic resources that the node advertises, such as `gpu=2 licence=4`.
@@ -56,7 +79,7 @@ fn generic_resources(row: &NodeRow) -> String {
 
 /// Returns a node's table cells and JSON object. The last cell is the optional RESOURCES column. `node.plan`
 /// is what the managers decided for the node, and `node.status` is its observed state.
-fn list_item(row: &NodeRow) -> ListItem {
+pub(crate) fn list_item(row: &NodeRow) -> ListItem {
     let node = &row.node;
     let star = if row.is_self { " *" } else { "" };
     let manager = row.manager.as_ref().map_or("", manager_status);
@@ -139,7 +162,7 @@ const fn manager_status(manager: &ManagerRow) -> &'static str {
 }
 
 /// Formats the CPU FREE and MEMORY FREE columns as unreserved/total.
-fn capacity(row: &NodeRow) -> (String, String) {
+pub(crate) fn capacity(row: &NodeRow) -> (String, String) {
     let description = row.node.status.description.as_ref();
     let total = description.map(|description| &description.resources);
     let (Some(free), Some(total)) = (row.unreserved.as_ref(), total) else {

@@ -3,11 +3,12 @@
 use serde_json::{Value, json};
 use shoal_proto::time::Timestamp;
 
-use crate::client::OperatorRow;
+use crate::client::{ClusterClient, OperatorRow};
 use crate::exit::Exit;
 use crate::inspect;
 use crate::render::escape;
-use crate::render::output::{Format, FormatArgs, ListArgs, ListItem, print_line, print_list};
+use crate::render::listing::Listing;
+use crate::render::output::{Format, FormatArgs, ListArgs, ListItem, print_line};
 use crate::render::table::{local_time, natural_cmp, or_dash, time_ago};
 use crate::session::Session;
 
@@ -23,20 +24,23 @@ const HEADER: [&str; 8] = [
 ];
 
 pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
-    let mut rows = session.cluster().await?.operators(args.filters).await?;
-    // Sort by name, with the unnamed operators last.
-    rows.sort_by(|a, b| {
-        a.name
-            .is_empty()
-            .cmp(&b.name.is_empty())
-            .then_with(|| natural_cmp(&a.name, &b.name))
-    });
-    let item = |row: &OperatorRow| ListItem {
-        id: row.id.clone(),
-        cells: cells(row).into(),
-        data: to_json(row),
+    let read = async |cluster: &mut ClusterClient| {
+        let mut rows = cluster.operators(args.filters.clone()).await?;
+        // Sort by name, with the unnamed operators last.
+        rows.sort_by(|a, b| {
+            a.name
+                .is_empty()
+                .cmp(&b.name.is_empty())
+                .then_with(|| natural_cmp(&a.name, &b.name))
+        });
+        let item = |row: &OperatorRow| ListItem {
+            id: row.id.clone(),
+            cells: cells(row).into(),
+            data: to_json(row),
+        };
+        Ok(Listing::new(&HEADER, rows.iter().map(item)).optional(&["LAST USED", "EXPIRES", "ID"]))
     };
-    print_list(&args.print, &HEADER, rows.iter().map(item).collect())
+    session.list(&args.view, read).await
 }
 
 pub(super) async fn who_am_i(session: &Session, args: FormatArgs) -> anyhow::Result<Exit> {

@@ -11,9 +11,10 @@ use shoal_proto::object::update::{RolloutDirection, RolloutState};
 use shoal_proto::spec::schedule::Calendar as _;
 use shoal_proto::time::Timestamp;
 
-use crate::client::ServiceRow;
+use crate::client::{ClusterClient, ServiceRow};
 use crate::exit::Exit;
-use crate::render::output::{ListArgs, ListItem, PrintArgs, print_list};
+use crate::render::listing::{Listing, ViewArgs};
+use crate::render::output::{ListArgs, ListItem};
 use crate::render::ports;
 use crate::render::table::{format_age, natural_cmp, time_ago};
 use crate::session::Session;
@@ -26,26 +27,33 @@ const SHORT_ID_OFFSET: usize = 13;
 #[derive(Debug, Args)]
 pub struct ServiceHistoryArgs {
     #[command(flatten)]
-    print: PrintArgs,
+    view: ViewArgs,
     /// Service name, ID or unique prefix
     service: String,
 }
 
 pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
-    let rows = session.cluster().await?.services(args.filters.clone()).await?;
-    print_services(&args, rows)
+    session
+        .list(&args.view, async |cluster| {
+            read_services(cluster, &args.filters).await
+        })
+        .await
 }
 
-/// Prints services in the format of `service ls`.
-pub(crate) fn print_services(args: &ListArgs, mut rows: Vec<ServiceRow>) -> anyhow::Result<Exit> {
+/// Reads services in the format of `service ls`.
+pub(crate) async fn read_services(
+    cluster: &mut ClusterClient,
+    filters: &[String],
+) -> anyhow::Result<Listing> {
+    let mut rows = cluster.services(filters.to_vec()).await?;
     rows.sort_by(|a, b| natural_cmp(&a.service.name, &b.service.name));
     let headers = [
         "ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS", "HEALTH", "UPDATE",
     ];
-    print_list(&args.print, &headers, rows.iter().map(list_item).collect())
+    Ok(Listing::new(&headers, rows.iter().map(list_item)).optional(&["ID", "MODE", "PORTS", "IMAGE"]))
 }
 
-fn list_item(row: &ServiceRow) -> ListItem {
+pub(crate) fn list_item(row: &ServiceRow) -> ListItem {
     let service = &row.service;
     let tasks = format!("{}/{}", row.running, row.desired);
     let now = clock::now();
@@ -101,7 +109,7 @@ fn list_item(row: &ServiceRow) -> ListItem {
     }
 }
 
-fn next_run(service: &Service, now: Timestamp) -> Option<Timestamp> {
+pub(crate) fn next_run(service: &Service, now: Timestamp) -> Option<Timestamp> {
     let (policy, runs) = (service.settings.schedule.as_ref()?, service.runs.as_ref()?);
     SystemCalendar
         .next_after(&policy.schedule, now)
@@ -123,7 +131,7 @@ fn schedule_status(runs: &JobRuns, next_in_ms: Option<u64>) -> String {
 }
 
 /// Formats the state of the last update. Returns an empty string if it completed.
-fn update_status(row: &ServiceRow) -> String {
+pub(crate) fn update_status(row: &ServiceRow) -> String {
     if let Some(release) = row.release_status() {
         return release;
     }
@@ -143,8 +151,15 @@ fn update_status(row: &ServiceRow) -> String {
 
 /// Prints a service's revisions, the numbered versions of its task template, newest first.
 pub(super) async fn history(session: &Session, args: ServiceHistoryArgs) -> anyhow::Result<Exit> {
-    let mut cluster = session.cluster().await?;
-    let row = cluster.service(&args.service).await?.row;
+    session
+        .list(&args.view, async |cluster| {
+            read_history(cluster, &args.service).await
+        })
+        .await
+}
+
+async fn read_history(cluster: &mut ClusterClient, service: &str) -> anyhow::Result<Listing> {
+    let row = cluster.service(service).await?.row;
     let item = |revision: &Revision| {
         let is_current = revision.id == row.service.revision;
         let state = revision_state(&row, revision.id);
@@ -171,9 +186,9 @@ pub(super) async fn history(session: &Session, args: ServiceHistoryArgs) -> anyh
             }),
         }
     };
-    let revisions = cluster.revisions(&args.service).await?;
+    let revisions = cluster.revisions(service).await?;
     let headers = ["REVISION", "CREATED", "BY", "IMAGE", "STATE"];
-    print_list(&args.print, &headers, revisions.iter().rev().map(item).collect())
+    Ok(Listing::new(&headers, revisions.iter().rev().map(item)).optional(&["BY", "CREATED"]))
 }
 
 /// Formats a revision's part in the service's latest rollout. Returns an empty string if it has none.

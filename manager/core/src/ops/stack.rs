@@ -24,4 +24,5 @@ pub mod rollback;
 mod settings;
 pub mod stop;
 
+pub use drift::drifted_services;
 pub use planner::{RequestMode, StackCaller, StackPlan};

@@ -60,6 +60,7 @@ pub(super) async fn list(
         stack: Some(redactor.stack(&view.state, stack)),
         services: view.state.live_services(stack.id).len() as u64,
         health: Some(view.status().stack(stack).into()),
+        drifted_services: stack::drifted_services(&view.state, stack),
     });
     let stacks = stacks.collect();
     Ok(view.respond(wire::ListStacksResponse { stacks }))

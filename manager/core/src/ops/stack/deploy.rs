@@ -100,7 +100,9 @@ pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result
     }
     let settings = declared_settings(&planner, spec, last);
     // Nothing changed, so the stack gets no new revision.
-    if let Some(last) = last.filter(|last| planner.transaction.is_empty() && last.settings == settings) {
+    if let Some(last) = last.filter(|last| planner.transaction.is_empty() && last.settings == settings)
+        && !drift::is_adopted(plan.state, spec, last)
+    {
         retry_failing_services(&mut planner, plan, spec);
         return Ok(planner.finish(last.number));
     }

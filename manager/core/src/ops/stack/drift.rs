@@ -3,14 +3,75 @@
 
 use serde_json::{Map, Value};
 use shoal_proto::id::RevisionId;
-use shoal_proto::object::Meta;
 use shoal_proto::object::service::{Service, ServiceSettings, TaskTemplate};
-use shoal_proto::object::stack::StackRevision;
+use shoal_proto::object::stack::{DeployState, Stack, StackRevision, StackSpec};
+use shoal_proto::object::update::RolloutDirection;
+use shoal_proto::object::{Actor, Meta};
 
+use super::detail::service_name;
 use super::response::{SettingDrift, StackChange};
 use super::settings::overwritten;
 use crate::settings::was_rolled_back;
 use crate::state::State;
+
+/// Returns the sorted names of the services that were changed, scaled or removed since the last deployment.
+pub fn drifted_services(state: &State, stack: &Stack) -> Vec<String> {
+    let Some(last) = stack.revisions.last() else {
+        return Vec::new();
+    };
+    let drifted = last.services.keys().filter(|id| match state.service(**id) {
+        Some(service) if service.removed_at.is_none() => {
+            has_template_drift(state, service, last) || has_settings_drift(service, last)
+        }
+        // A service that no file declared is not missing.
+        _ => last.settings.contains_key(id),
+    });
+    let mut names: Vec<String> = drifted.map(|id| service_name(state, last, *id)).collect();
+    names.sort();
+    names
+}
+
+/// Returns whether a file that changes no service contains a template that was set by hand. Its deployment needs a
+/// stack revision, or the template would remain drift.
+pub(super) fn is_adopted(state: &State, spec: &StackSpec, last: &StackRevision) -> bool {
+    let mut services = spec
+        .services
+        .iter()
+        .filter_map(|desired| state.service_named(&desired.name));
+    services.any(|service| has_template_drift(state, service, last))
+}
+
+/// Returns whether repeating the `last` deployment would revert a manual change of the service's template.
+fn has_template_drift(state: &State, service: &Service, last: &StackRevision) -> bool {
+    let Some(&deployed) = last.services.get(&service.id) else {
+        return false;
+    };
+    let Some(meta) = reverted_revision_meta(state, service, deployed, deployed) else {
+        return false;
+    };
+    // The rollback of a failed or aborted deployment belongs to that deployment's outcome.
+    let rollout = service.rollout.as_ref();
+    let is_undone =
+        rollout.is_some_and(|it| it.direction == RolloutDirection::Rollback && it.from == deployed);
+    let has_converged = last
+        .outcome
+        .as_ref()
+        .is_some_and(|it| it.state == DeployState::Converged);
+    !is_undone || (has_converged && meta.cause.actor != Actor::Leader)
+}
+
+fn has_settings_drift(service: &Service, last: &StackRevision) -> bool {
+    let Some(declared) = last.settings.get(&service.id) else {
+        return false;
+    };
+    // `stack stop` saves the replica count, and `stack start` restores it.
+    let is_only_stopped =
+        service.stopped_replicas.is_some() && service.stopped_replicas == declared.mode.scale();
+    let is_exempt = |name: &str| was_rolled_back(service, name) || (name == "replicas" && is_only_stopped);
+    !overwritten(&service.settings, declared, declared)
+        .into_iter()
+        .all(is_exempt)
+}
 
 /// Records in `change` which drift since the `last` deployment is kept and which is reverted.
 ///
@@ -96,4 +157,78 @@ fn reverts(deployed: &Value, current: &Value, next: &Value) -> bool {
 
 fn field<'v>(fields: &'v Map<String, Value>, name: &str) -> &'v Value {
     fields.get(name).unwrap_or(&Value::Null)
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::object::service::Service;
+    use shoal_proto::object::update::RolloutDirection;
+    use shoal_proto::time::Timestamp;
+
+    use crate::ops::service::stop::RunState;
+    use crate::ops::stack::deploy::Prune;
+    use crate::ops::stack::fixture::{StackFixture, fixture_with_shop};
+    use crate::state::Transaction;
+
+    fn drifted(fixture: &StackFixture) -> Vec<String> {
+        super::drifted_services(&fixture.state, fixture.stack())
+    }
+
+    fn edit_stored_web(fixture: &mut StackFixture, edit: impl FnOnce(&mut Service)) {
+        let mut web = Service::clone(fixture.state.service_named("shop_web").unwrap());
+        edit(&mut web);
+        let mut transaction = Transaction::new();
+        transaction.put(web);
+        fixture.apply(transaction);
+    }
+
+    #[test]
+    fn lists_manual_changes_until_they_are_reverted() {
+        let (mut fixture, spec) = fixture_with_shop();
+        fixture.scale("shop_web", 7);
+        fixture.edit("shop_api", |api| {
+            api.template.container.image = "nginx:2".to_owned()
+        });
+        assert_eq!(drifted(&fixture), ["shop_api", "shop_web"]);
+        fixture.deploy(&spec, Prune::Nothing).unwrap();
+        assert_eq!(drifted(&fixture), ["shop_web"], "a deployment keeps the count");
+        fixture.scale("shop_web", 1);
+        assert_eq!(drifted(&fixture), [""; 0]);
+        edit_stored_web(&mut fixture, |web| web.removed_at = Some(Timestamp::ZERO));
+        assert_eq!(drifted(&fixture), ["shop_web"]);
+    }
+
+    #[test]
+    fn file_that_adopts_a_manual_change_ends_the_drift() {
+        let (mut fixture, mut spec) = fixture_with_shop();
+        fixture.edit("shop_api", |api| {
+            api.template.container.image = "nginx:2".to_owned()
+        });
+        spec.services[1].template.container.image = "nginx:2".to_owned();
+        for _ in 0..2 {
+            fixture.deploy(&spec, Prune::Nothing).unwrap();
+            assert_eq!(drifted(&fixture), [""; 0]);
+            assert_eq!(fixture.stack().revisions.len(), 2);
+        }
+    }
+
+    #[test]
+    fn restart_and_stop_are_not_drift() {
+        let (mut fixture, _) = fixture_with_shop();
+        fixture.restart(&[]).unwrap();
+        fixture.stop(&[], RunState::Stopped).unwrap();
+        assert_eq!(drifted(&fixture), [""; 0]);
+    }
+
+    #[test]
+    fn rollback_of_a_failed_deployment_is_not_drift() {
+        let (mut fixture, _) = fixture_with_shop();
+        fixture.edit("shop_web", |web| {
+            web.template.container.image = "nginx:0".to_owned()
+        });
+        edit_stored_web(&mut fixture, |web| {
+            web.rollout.as_mut().unwrap().direction = RolloutDirection::Rollback
+        });
+        assert_eq!(drifted(&fixture), [""; 0]);
+    }
 }
