@@ -6,7 +6,7 @@ use shoal_proto::wire;
 use super::ClusterClient;
 
 /// One sample of the resource usage of a set of tasks.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct UsageSnapshot {
     /// The usage of each running task.
     pub tasks: Vec<TaskUsage>,
