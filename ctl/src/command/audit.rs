@@ -63,13 +63,10 @@ pub(crate) async fn run(session: &Session, args: AuditArgs) -> anyhow::Result<Ex
     let filters = filters
         .iter()
         .flat_map(|(key, values)| values.iter().map(move |value| format!("{key}={value}")));
-    let now_ms = crate::clock::now().as_ms();
-    // In the query, zero means no bound, so a given time is at least 1.
-    let to_ms = |time: Option<TimeArg>| time.map_or(0, |time| (time.to_unix_ns(now_ms) / 1_000_000).max(1));
     let query = AuditQuery {
         filters: filters.collect(),
-        since_ms: to_ms(args.since),
-        until_ms: to_ms(args.until),
+        since_ms: args.since.map_or(0, bound_ms),
+        until_ms: args.until.map_or(0, bound_ms),
         tail: args.tail.unwrap_or_default(),
         ..AuditQuery::default()
     };
@@ -82,11 +79,25 @@ pub(crate) async fn run(session: &Session, args: AuditArgs) -> anyhow::Result<Ex
     print_list(&print, &header, records.iter().map(list_item).collect())
 }
 
-fn list_item(record: &AuditRecord) -> ListItem {
-    let result = match record.count {
+/// Converts a time for a query. There, zero means no bound, so the result is at least 1.
+fn bound_ms(time: TimeArg) -> u64 {
+    (time.to_unix_ns(crate::clock::now().as_ms()) / 1_000_000).max(1)
+}
+
+/// Parses a value of `--since` or `--until` for a query.
+pub(crate) fn parse_bound_ms(text: &str) -> Result<u64, String> {
+    parse_time(text).map(bound_ms)
+}
+
+pub(crate) fn result_text(record: &AuditRecord) -> String {
+    match record.count {
         1 => record.result.as_str().to_owned(),
         count => format!("{} ({count} times)", record.result.as_str()),
-    };
+    }
+}
+
+fn list_item(record: &AuditRecord) -> ListItem {
+    let result = result_text(record);
     let time = local_time(record.at, "%Y-%m-%d %H:%M:%S");
     let cells = [
         &time,

@@ -68,16 +68,21 @@ pub(super) fn table(outcomes: &[TaskOutcome]) -> String {
     let has_reasons = outcomes.iter().any(|outcome| !outcome.reason.is_empty());
     let columns = if has_reasons { 4 } else { 3 };
     let rows = outcomes.iter().map(|task| {
-        let to = match task.result.as_str() {
-            "moves" => task.to.clone(),
-            result => format!("({result})"),
-        };
+        let to = destination(task);
         [task.name.clone(), task.from.clone(), to, task.reason.clone()][..columns].to_vec()
     });
     table::render(&["TASK", "FROM", "TO", "REASON"][..columns], rows) + "\n"
 }
 
-fn summary(simulation: &Simulation) -> String {
+/// Returns the node that a task moves to, or else its result in parentheses.
+pub(crate) fn destination(task: &TaskOutcome) -> String {
+    match task.result.as_str() {
+        "moves" => task.to.clone(),
+        result => format!("({result})"),
+    }
+}
+
+pub(crate) fn summary(simulation: &Simulation) -> String {
     let moves = simulation.tasks.iter().filter(|task| task.result == "moves");
     let moved = count_of(moves.count() as u64, "task");
     let time = match simulation.duration_ms {

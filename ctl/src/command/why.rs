@@ -80,8 +80,12 @@ fn render_text(explanation: &Explanation) -> String {
     out
 }
 
-/// Renders the issues, and shortens each long run of tasks that have the same one.
 fn issues_table(issues: &[Issue]) -> String {
+    table::render(&["TASK", "NODE", "STATE", "REASON"], issue_rows(issues))
+}
+
+/// Returns the task, node, state and reason of each issue. A long run of tasks with the same issue shares a row.
+pub(crate) fn issue_rows(issues: &[Issue]) -> Vec<[String; 4]> {
     let is_same = |a: &Issue, b: &Issue| (&a.node, &a.status, &a.reason) == (&b.node, &b.status, &b.reason);
     let row = |name: &str, issue: &Issue| {
         [name, or_dash(&issue.node), &issue.status, &issue.reason].map(str::to_owned)
@@ -96,7 +100,7 @@ fn issues_table(issues: &[Issue]) -> String {
             rows.extend(run.iter().map(|issue| row(&issue.name, issue)));
         }
     }
-    table::render(&["TASK", "NODE", "STATE", "REASON"], rows)
+    rows
 }
 
 /// Renders the per-node scheduling results. Each obstacle gets its own row, so that a second one is not
@@ -111,13 +115,18 @@ fn node_results_table(results: &[NodeFilterResult]) -> String {
     table::render(&["NODE", "RESULT"], rows)
 }
 
+pub(crate) const fn fixes_heading(fixes: &[Fix]) -> &'static str {
+    match fixes {
+        [_] => "Suggested fix",
+        _ => "Suggested fixes, closest fit first (any one is enough)",
+    }
+}
+
 fn render_fixes(fixes: &[Fix]) -> String {
-    let heading = match fixes {
-        [] => return String::new(),
-        [_] => "\nSuggested fix:\n",
-        _ => "\nSuggested fixes, closest fit first (any one is enough):\n",
-    };
-    let mut out = heading.to_owned();
+    if fixes.is_empty() {
+        return String::new();
+    }
+    let mut out = format!("\n{}:\n", fixes_heading(fixes));
     for (index, fix) in fixes.iter().enumerate() {
         out.push_str(&format!("  {}. {}\n", index + 1, escape::line(&fix.description)));
         for command in &fix.commands {

@@ -6,18 +6,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::Args;
 use serde_json::json;
 use shoal_proto::id::ServiceId;
-use shoal_proto::object::stack::{DeployState, Stack};
+use shoal_proto::object::stack::{DeployState, Stack, StackRevision};
 use shoal_proto::object::update::RolloutDirection;
 
 use super::deploy::{print_plan, print_result};
 use super::{outcome, replicas};
-use crate::client::{DeployResult, RollbackOptions, ServiceRow};
+use crate::client::{ClusterClient, DeployResult, RollbackOptions, ServiceRow};
 use crate::command::{InspectFormatArgs, warn};
 use crate::exit::Exit;
 use crate::inspect;
 use crate::plan;
 use crate::render::legacy::{Output, with_old_keys};
-use crate::render::output::{ListItem, PrintArgs, print_list, write_stdout};
+use crate::render::listing::{Listing, ViewArgs};
+use crate::render::output::{ListItem, write_stdout};
 use crate::render::table::time_ago;
 use crate::session::Session;
 use crate::wait::{Goal, WaitArgs};
@@ -26,7 +27,7 @@ use crate::wait::{Goal, WaitArgs};
 #[derive(Debug, Args)]
 pub struct StackHistoryArgs {
     #[command(flatten)]
-    print: PrintArgs,
+    view: ViewArgs,
     /// Stack name
     stack: String,
 }
@@ -62,8 +63,15 @@ pub struct StackRollbackArgs {
 }
 
 pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow::Result<Exit> {
-    let mut cluster = session.cluster().await?;
-    let stack = cluster.stack(&args.stack).await?;
+    session
+        .list(&args.view, async |cluster| {
+            read_history(cluster, &args.stack).await
+        })
+        .await
+}
+
+async fn read_history(cluster: &mut ClusterClient, name: &str) -> anyhow::Result<Listing> {
+    let stack = cluster.stack(name).await?;
     let services = cluster.services(vec![format!("stack={}", stack.name)]).await?;
     // Describe the canary and blue-green releases in progress. They are shown with the newest revision.
     let releases = services
@@ -73,7 +81,6 @@ pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow
     let mut items = Vec::new();
     let running = running_revision(&stack, &services);
     for revision in stack.revisions.iter().rev() {
-        let action = revision.restores.map(|number| format!("rollback to {number}"));
         let is_newest = items.is_empty();
         let marker = match running {
             Some(number) if number == revision.number => "current",
@@ -81,7 +88,7 @@ pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow
             _ => "",
         };
         let status = outcome::status_label(&stack, revision);
-        let failure = outcome::failure_message(&mut cluster, revision.outcome.as_ref()).await;
+        let failure = outcome::failure_message(cluster, revision.outcome.as_ref()).await;
         let data = json!({
             "Revision": revision.number,
             "CreatedAt": inspect::time(revision.created_at),
@@ -100,7 +107,7 @@ pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow
                 time_ago(revision.created_at),
                 revision.deployed_by.clone(),
                 revision.services.len().to_string(),
-                action.unwrap_or_else(|| "deployed".to_owned()),
+                action_label(revision),
                 marker.to_owned(),
                 match is_newest && !releases.is_empty() {
                     true => format!("{status} ({})", releases.join("; ")),
@@ -114,12 +121,19 @@ pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow
     let headers = [
         "REVISION", "CREATED", "BY", "SERVICES", "ACTION", "CURRENT", "STATUS", "FAILURE",
     ];
-    print_list(&args.print, &headers, items)
+    Ok(Listing::new(&headers, items).optional(&["SERVICES", "ACTION", "BY", "CREATED"]))
+}
+
+pub(crate) fn action_label(revision: &StackRevision) -> String {
+    match revision.restores {
+        Some(number) => format!("rollback to {number}"),
+        None => "deployed".to_owned(),
+    }
 }
 
 /// Returns the number of the revision that the services run. That is the newest, unless services were rolled back
 /// from it, as by an abort. Returns `None` if only a part of it was undone.
-fn running_revision(stack: &Stack, services: &[ServiceRow]) -> Option<u64> {
+pub(crate) fn running_revision(stack: &Stack, services: &[ServiceRow]) -> Option<u64> {
     let (newest, older) = stack.revisions.split_last()?;
     let undone = services.iter().filter_map(|row| {
         let (id, rollout) = (row.service.id, row.service.rollout.as_ref()?);
@@ -165,6 +179,7 @@ async fn rollback_and_wait(session: &Session, args: StackRollbackArgs) -> anyhow
     if args.dry_run {
         let planned = cluster.rollback_stack(&args.stack, options, true).await?;
         warn(&planned.warnings);
+        warn(&plan::interruption::in_plan(&planned));
         print_plan(&plan::from_deployment(&planned), args.wait.format);
         return Ok(Exit::Success);
     }
