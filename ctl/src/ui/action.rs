@@ -123,5 +123,6 @@ async fn in_time<T>(calls: impl Future<Output = anyhow::Result<T>>, remedy: &str
         })?
 }
 
-#[cfg(all(test, unix))]
+#[cfg(test)]
+#[cfg(unix)]
 mod tests;
