@@ -12,9 +12,9 @@ use shoal_proto::object::node::Node;
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::{SchedulingMode, Service, SlotKey};
 use shoal_proto::object::task::TaskState;
-use shoal_proto::object::update::{Rollout, RolloutState};
+use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 
-use super::{ExplainContext, Explanation, Issue, job, task, timeline};
+use super::{ExplainContext, Explanation, Fix, Issue, job, task, timeline};
 use crate::ops::service::hostname::hostname_warning;
 use crate::orchestrator::context::{ServiceContext, TaskNodeState};
 use crate::orchestrator::restart;
@@ -77,8 +77,22 @@ impl ExplainContext<'_> {
                 break;
             }
         }
+        explanation.fixes.extend(rollback_fix(service));
         Some(explanation)
     }
+}
+
+/// Suggests undoing an update that is paused with failures.
+fn rollback_fix(service: &Service) -> Option<Fix> {
+    let rollout = service
+        .rollout
+        .as_ref()
+        .filter(|rollout| rollout.direction == RolloutDirection::Update)?;
+    (rollout.state == RolloutState::Paused && rollout.failed_slots > 0).then(|| Fix {
+        changes: Vec::new(),
+        description: "roll back the failed update".to_owned(),
+        commands: vec![format!("shoal service rollback {}", service.name)],
+    })
 }
 
 /// Returns the first line of the explanation, such as `2 of 3 tasks running; desired service revision is 4`.

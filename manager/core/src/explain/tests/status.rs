@@ -187,6 +187,10 @@ fn service_reports_its_rollout_and_slot_issues() {
         commands(&explanation),
         ["shoal node update --label-add zone=a n1"]
     );
+    assert_eq!(
+        explanation.fixes.last().unwrap().commands,
+        ["shoal service rollback web"]
+    );
 }
 
 #[test]
