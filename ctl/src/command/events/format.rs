@@ -83,7 +83,7 @@ impl EventRow {
             "paused",
         ]
         .iter()
-        .any(|keyword| self.event.contains(keyword))
+        .any(|keyword| self.event.contains(keyword) && self.event != "shutdown")
     }
 
     /// Converts the event to JSON. `index` is the Raft index of the change.

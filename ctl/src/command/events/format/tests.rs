@@ -165,3 +165,10 @@ fn reports_service_scaling_and_removal() {
         "the removal was already reported"
     );
 }
+
+#[test]
+fn a_shutdown_is_not_a_problem() {
+    let running = object(&task(TaskState::Running));
+    let is_problem = |state| events_for_change(Some(&running), Some(&object(&task(state))))[0].is_problem();
+    assert!(is_problem(TaskState::Failed) && !is_problem(TaskState::Shutdown));
+}
