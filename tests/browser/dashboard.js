@@ -11,8 +11,8 @@ export class Dashboard {
   #lines;
 
   /** @param {Record<string, string>} variables Added to the environment of `shoal ui`. */
-  constructor(variables = {}) {
-    this.process = spawn(requiredVariable("SHOAL_PROGRAM"), ["ui", "--no-open"], {
+  constructor(variables = {}, flags = ["--no-open"]) {
+    this.process = spawn(requiredVariable("SHOAL_PROGRAM"), ["ui", ...flags], {
       env: { ...process.env, ...variables },
       stdio: ["pipe", "pipe", "inherit"],
     });

@@ -22,6 +22,7 @@ browser_scenarios!(
     two_nodes,
     [
         requests_need_a_session_and_the_own_origin,
+        command_opens_the_browser_and_cleans_up_at_ctrl_c,
         plots_fill_over_one_stream_without_list_calls,
         roles_limit_the_actions,
         stack_shows_a_diff_and_rolls_back,

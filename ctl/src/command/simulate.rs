@@ -89,7 +89,7 @@ pub(crate) fn summary(simulation: &Simulation) -> String {
         0 => String::new(),
         ms => format!(
             " within {}, excluding image pulls and container starts",
-            format_duration(ms)
+            format_duration(ms.next_multiple_of(1_000))
         ),
     };
     let schedulability = match simulation.unschedulable {

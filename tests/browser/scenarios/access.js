@@ -2,7 +2,12 @@
 
 /** @import { Workstation } from "../workstation.js" */
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
 import { createService, shoal } from "../cluster.js";
+import { Dashboard } from "../dashboard.js";
+import { eventually } from "../tools.js";
 import { statusOf } from "../workstation.js";
 
 const RESTART = "action=restart&service=shop_worker";
@@ -89,4 +94,32 @@ export async function rolesLimitTheActions(workstation) {
   await deployer.plan("Run now", "job run shop_report");
   await deployer.confirm();
   await shoal("service rm billing");
+}
+
+/** @param {Workstation} workstation */
+export async function commandOpensTheBrowserAndCleansUpAtCtrlC(workstation) {
+  const directory = mkdtempSync(`${tmpdir()}/shoal-opener-`);
+  process.once("exit", () => rmSync(directory, { recursive: true }));
+  const opener = `${directory}/open`;
+  writeFileSync(opener, '#!/bin/sh\nprintf %s "$*" >"$0.new" && mv "$0.new" "$0.args"\n', { mode: 0o755 });
+  const credential = await shoal("operator add opener --role viewer --credential");
+  const dashboard = new Dashboard({ SHOAL_CREDENTIAL: credential, BROWSER: opener }, []);
+  await eventually(async () => assert(existsSync(`${opener}.args`), "no browser was started"));
+  const redirect = readFileSync(`${opener}.args`, "utf8");
+  for (const address of [`file://${redirect}`, await dashboard.firstLink]) {
+    const tab = await workstation.newTab();
+    await tab.page.goto(address, { waitUntil: "commit" });
+    await tab.sees("#identity", "opener");
+    await tab.page.goto("about:blank");
+  }
+  dashboard.process.kill("SIGINT");
+  assert.deepEqual(await once(dashboard.process, "exit"), [0, null]);
+  assert(!existsSync(redirect), "the file with the token remains");
+
+  const unreachable = new Dashboard({ SHOAL_HOST: `unix://${directory}/none.sock` });
+  const [[code]] = await Promise.all([
+    once(unreachable.process, "exit"),
+    assert.rejects(unreachable.firstLink),
+  ]);
+  assert.equal(code, 6);
 }

@@ -105,14 +105,15 @@ pub(super) fn stack_calls(stack: &Stack, services: &[ServiceRow]) -> Vec<ActionC
     let can_restart = !stack.revisions.is_empty()
         && any(|service| service_calls(service).contains(&ActionCall::Restart))
         && !any(|service| service.unpromoted_release().is_some());
+    let restored = stack.revisions.last().and_then(|newest| newest.restores);
+    let can_roll_back = stack
+        .default_rollback_target()
+        .is_some_and(|target| Some(target.number) != restored);
     let calls = [
         (any(can_promote), ActionCall::PromoteStack),
         (any(is_releasing), ActionCall::AbortStack),
         (can_restart, ActionCall::RestartStack),
-        (
-            stack.default_rollback_target().is_some(),
-            ActionCall::RollBackStack(0),
-        ),
+        (can_roll_back, ActionCall::RollBackStack(0)),
     ];
     applicable(stack.removed_at.is_none(), &calls)
 }

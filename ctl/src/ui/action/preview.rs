@@ -309,6 +309,15 @@ impl ActionPlan {
         let (from, to) = (detail.revision.number, target.number);
         self.effects
             .push(format!("{name} returns from revision {from} to revision {to}."));
+        if service
+            .rollout
+            .as_ref()
+            .is_some_and(|last| last.direction == RolloutDirection::Rollback && last.from == target.id)
+        {
+            self.warnings.push(format!(
+                "Revision {to} is the version that the last rollback removed. This brings it back."
+            ));
+        }
         if service.settings.mode.is_job() && service.settings.schedule.is_none() {
             self.warnings.push(format!("{name} is a job, so it runs again."));
         } else if !reverts_release && row.running > 0 {

@@ -7,6 +7,7 @@ use regex::Regex;
 use shoal_proto::object::node::Availability;
 use shoal_proto::object::release::ReleasePhase;
 use shoal_proto::object::service::SchedulingMode;
+use shoal_proto::object::update::RolloutDirection;
 use tonic::Status;
 
 use self::fixture::{MockCluster, MockState, revision_id};
@@ -113,6 +114,22 @@ async fn every_action_sends_the_same_request_as_its_command() {
         run_command(plan.call.command(&mock.client.target_flags(), &plan.name) + " --detach").await;
         assert_eq!(mock.take_request(plan.call.method()), sent, "{action}");
     }
+}
+
+#[tokio::test]
+async fn a_second_rollback_warns_or_is_not_offered() {
+    let mut mock = MockCluster::start(|state| {
+        state.update();
+        state.service.rollout.as_mut().unwrap().direction = RolloutDirection::Rollback;
+    })
+    .await;
+    let dialog = mock.show("rollback&service=shop_api").await.unwrap();
+    assert!(dialog.contains("the last rollback removed"), "{dialog}");
+
+    let mut stack = mock.client.stack("shop").await.unwrap();
+    assert_eq!(offer::stack_calls(&stack, &[]), [ActionCall::RollBackStack(0)]);
+    stack.revisions[1].restores = Some(1);
+    assert_eq!(offer::stack_calls(&stack, &[]), []);
 }
 
 #[test]

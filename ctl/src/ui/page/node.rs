@@ -170,12 +170,15 @@ pub(super) fn volume_table(
 }
 
 async fn read_failure_simulation(live: &LiveCluster, row: &NodeRow) -> TableSection {
-    let table = TableSection::new("failure", "If this node failed");
+    let mut table = TableSection::new("failure", "If this node failed");
     if row.node.status.state == NodeState::Down {
         return table.if_empty("The node is already down.");
     }
     if live.staleness().is_some() {
         return table.if_empty("The simulation needs a connection to managers that have a quorum.");
+    }
+    if row.manager.is_some() && live.snapshot().status.tolerated_manager_failures > 0 {
+        table = table.with_notice("lead", "The other managers would keep the quorum.");
     }
     let id = row.node.id;
     let key = format!("simulate {id}");

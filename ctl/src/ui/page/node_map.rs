@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use askama::Template;
 use askama::filters::HtmlSafe;
 use shoal_proto::object::health::HealthState;
-use shoal_proto::object::node::Availability;
+use shoal_proto::object::node::{Availability, NodeState};
 
 use super::cell::{Cell, path_of};
 use super::tasks::task_state;
@@ -133,7 +133,10 @@ fn task_groups(snapshot: &Snapshot, row: &NodeRow) -> Vec<TaskGroup> {
 }
 
 fn gauges(row: &NodeRow) -> Vec<CapacityGauge> {
-    let (Some(free), Some(description)) = (row.unreserved, &row.node.status.description) else {
+    let unreserved = row
+        .unreserved
+        .filter(|_| row.node.status.state != NodeState::Down);
+    let (Some(free), Some(description)) = (unreserved, &row.node.status.description) else {
         return Vec::new();
     };
     let gauge = |resource, text, free: u64, total: u64| CapacityGauge {

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use askama::Template;
 use futures::future::join_all;
 use shoal_proto::object::health::{HealthState, Problem};
+use shoal_proto::object::update::Approval;
 
 use super::cell::{Cell, name_nodes, path_of};
 use super::node_map::NodeMap;
@@ -28,6 +29,8 @@ pub(super) struct OverviewPage<'a> {
     totals: [(&'static str, Cell); 4],
     problems: Vec<ProblemCard>,
     more_problems: TableSection,
+    /// The services whose rollout continues only on an operator's command.
+    awaiting_approval: Vec<Cell>,
     nodes: NodeMap,
     /// The name and health of the least healthy stacks.
     stacks: Vec<(Cell, Cell)>,
@@ -62,6 +65,13 @@ impl<'a> OverviewPage<'a> {
                 Cell::state(row.health.state),
             )
         });
+        let services = snapshot.services.iter().map(|row| &row.service);
+        let waiting = services.filter(|service| {
+            service
+                .rollout
+                .as_ref()
+                .is_some_and(|rollout| rollout.approval == Approval::Pending)
+        });
         let events = snapshot.events.iter().take(EVENTS_MAX);
         Self {
             status,
@@ -74,6 +84,9 @@ impl<'a> OverviewPage<'a> {
             totals: totals(status),
             more_problems: problem_table(&status.problems[cards.len()..]),
             problems: cluster_problem(status).into_iter().chain(cards).collect(),
+            awaiting_approval: waiting
+                .map(|service| Cell::object("service", &service.name))
+                .collect(),
             nodes: NodeMap::new(snapshot),
             stacks: stacks.collect(),
             stack_count: snapshot.stacks.len(),

@@ -82,7 +82,10 @@ impl ProblemCard {
         };
         let mut issues = issue_rows(&why.issues)
             .into_iter()
-            .map(|[task, _, state, reason]| short_digests(&format!("{task} ({state}): {reason}")));
+            .map(|[task, _, state, reason]| match short_digests(&reason) {
+                reason if self.reason.contains(&reason) => format!("{task} ({state})"),
+                reason => format!("{task} ({state}): {reason}"),
+            });
         let open_issues = issues.by_ref().take(OPEN_ISSUES_MAX).collect();
         let rejections = why
             .filter_results

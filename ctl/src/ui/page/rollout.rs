@@ -7,7 +7,7 @@ use askama::filters::HtmlSafe;
 use shoal_proto::object::health::HealthState;
 use shoal_proto::object::release::Release;
 use shoal_proto::object::task::TaskState;
-use shoal_proto::object::update::RolloutState;
+use shoal_proto::object::update::{Approval, RolloutState};
 
 use super::cell::{Cell, name_nodes};
 use crate::client::ServiceRow;
@@ -55,22 +55,25 @@ impl RolloutSection {
             }
         });
         let version = |label, revision, traffic_percent| {
-            let tasks: Vec<_> = snapshot
-                .tasks_of(service.id)
-                .filter(|row| row.task.plan.revision == revision)
+            // After a rollback, the tasks of one version can have several revisions.
+            let is_new = revision == rollout.to;
+            let tasks = || {
+                snapshot
+                    .tasks_of(service.id)
+                    .filter(|row| row.up_to_date == is_new)
+            };
+            let running: Vec<_> = tasks()
+                .filter(|row| row.task.status.state == TaskState::Running && row.unknown_since.is_none())
                 .collect();
-            let running = tasks
-                .iter()
-                .filter(|row| row.task.status.state == TaskState::Running && row.unknown_since.is_none());
-            let number = text_or_empty(tasks.first().map(|row| format!("revision {}, ", row.revision)));
+            let sample = tasks()
+                .find(|row| row.task.plan.revision == revision)
+                .or(running.first().copied());
+            let number = text_or_empty(sample.map(|row| format!("revision {}, ", row.revision)));
             RolloutVersion {
                 label,
                 traffic_percent,
-                tasks: format!("{number}{} running", count_of(running.count() as u64, "task")),
-                image: tasks
-                    .first()
-                    .map(|row| Cell::code(&row.image))
-                    .unwrap_or_default(),
+                tasks: format!("{number}{} running", count_of(running.len() as u64, "task")),
+                image: sample.map(|row| Cell::code(&row.image)).unwrap_or_default(),
             }
         };
         let mut versions = Vec::new();
@@ -82,7 +85,12 @@ impl RolloutSection {
                 weight.map(|weight| 100_u64.saturating_sub(weight)),
             ));
         }
-        let reason = name_nodes(snapshot, text_or_empty(rollout.reason.as_ref()));
+        // A release's status already names the wait for promotion.
+        let reason = rollout
+            .reason
+            .as_ref()
+            .filter(|_| release.is_none() || rollout.approval != Approval::Pending);
+        let reason = name_nodes(snapshot, text_or_empty(reason));
         Some(Self {
             title: if release.is_some() { "Release" } else { "Rollout" },
             status: Cell::text(status).with_note(&reason),

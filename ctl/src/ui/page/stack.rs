@@ -62,7 +62,11 @@ fn header(snapshot: &Snapshot, row: &StackRow) -> PageHeader {
         facts.push(("Deployed", Cell::time(latest.created_at)));
         facts.push(("By", Cell::text(&latest.deployed_by)));
     }
-    facts.push(("Changed by hand", Cell::text(row.drifted_services.join(", "))));
+    let drift = Cell::text(row.drifted_services.join(", "));
+    facts.push((
+        "Changed by hand",
+        drift.with_note("`shoal deploy --dry-run` shows the changes and their authors"),
+    ));
     PageHeader {
         kind: "Stack",
         name: row.stack.name.clone(),

@@ -12,6 +12,7 @@ use shoal_proto::object::node::{Node, NodeDescription};
 use shoal_proto::object::release::{Release, ReleasePhase, ReleasePolicy, ReleaseStep, Strategy};
 use shoal_proto::object::service::{ServiceSettings, SlotKey};
 use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
+use shoal_proto::object::update::Approval;
 use shoal_proto::time::Timestamp;
 
 use super::cell::path_of;
@@ -284,7 +285,10 @@ fn a_canary_shows_its_traffic_shares_and_steps() {
         check_revision: None,
         check_passed_at: None,
     }));
-    let html = RolloutSection::new(&cluster(1, 1), &row).unwrap().to_string();
+    let (mut snapshot, mut kept) = (cluster(1, 1), task_row(0, 0));
+    kept.task.plan.revision = RevisionId::new(EPOCH, 0);
+    snapshot.put_task(kept);
+    let html = RolloutSection::new(&snapshot, &row).unwrap().to_string();
     assert_in_order(
         &html,
         &[
@@ -345,4 +349,11 @@ fn audit_filters_skip_empty_fields_and_reject_a_bad_time() {
     assert_eq!(valid.filters, ["action=service rm"]);
     assert_eq!((valid.since_ms, valid.until_ms), (0, 5_000));
     assert!(query("/audit?since=soon").is_err());
+}
+
+#[test]
+fn the_overview_links_a_rollout_that_waits_for_an_operator() {
+    let mut snapshot = cluster(1, 2);
+    snapshot.services[1].service.rollout.as_mut().unwrap().approval = Approval::Pending;
+    assert_in_order(&overview(&snapshot), &[">web1</a>", "waits for approval"]);
 }
