@@ -21,7 +21,7 @@ use crate::command::service::ServiceCommand;
 use crate::command::service::logs::LogFlags;
 use crate::command::stack::StackCommand;
 use crate::command::stack::deploy::{self, StackDeployArgs};
-use crate::command::task::{FILTERS_HELP, PsFlags};
+use crate::command::task::{FILTERS_HELP, ProjectPsFlags};
 use crate::command::volume::VolumeCommand;
 use crate::command::{
     audit, completion, context, docker_api, events, exec, migrate, project, rebalance, registry, run,
@@ -60,6 +60,7 @@ pub struct Cli {
 pub enum TopLevelCommand {
     /// Deploy the Compose project in this directory and wait for the result
     #[command(
+        visible_alias = "up",
         after_help = project::DEPLOY_HELP,
         mut_arg("stack", project::as_project_option),
         mut_arg("only", project::as_service_list)
@@ -67,7 +68,7 @@ pub enum TopLevelCommand {
     Deploy(Box<StackDeployArgs>),
     /// List the tasks of the Compose project in this directory
     #[command(after_help = format!("{FILTERS_HELP}\n\n{}", project::PS_HELP))]
-    Ps(ProjectArgs<PsFlags>),
+    Ps(ProjectArgs<ProjectPsFlags>),
     /// Fetch the logs of the Compose project in this directory, in time order
     #[command(after_help = project::LOGS_HELP)]
     Logs(ProjectArgs<LogFlags>),

@@ -6,7 +6,7 @@ use clap::{Arg, Args};
 
 use super::service::logs::{LogFlags, print_logs, stack_services};
 use super::stack::files::ProjectFileArgs;
-use super::task::{PsFlags, print_stack_tasks};
+use super::task::{ProjectPsFlags, print_stack_tasks};
 use crate::client::{ClusterClient, NotFound};
 use crate::exit::{Exit, usage_error};
 use crate::session::Session;
@@ -63,7 +63,7 @@ pub struct ProjectArgs<F: Args> {
     services: Vec<String>,
 }
 
-pub(crate) async fn ps(session: &Session, args: ProjectArgs<PsFlags>) -> anyhow::Result<Exit> {
+pub(crate) async fn ps(session: &Session, args: ProjectArgs<ProjectPsFlags>) -> anyhow::Result<Exit> {
     let Some(stack) = args.files.stack_name(args.stack)? else {
         return print_stack_tasks(session, args.flags, None, &args.services).await;
     };

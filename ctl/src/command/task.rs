@@ -19,8 +19,8 @@ use crate::inspect;
 use crate::render::legacy::{Output, with_old_keys};
 use crate::render::listing::Listing;
 use crate::render::output::{ListArgs, ListItem};
-use crate::render::ports;
 use crate::render::table::{natural_cmp, short_digests, time_ago, truncate};
+use crate::render::{count_of, ports};
 use crate::session::Session;
 use crate::wait::progress::note;
 
@@ -51,6 +51,16 @@ const PROGRESS_CHARACTERS_MAX: usize = 40;
 /// Flags of all task listings.
 #[derive(Debug, Args)]
 pub struct PsFlags {
+    #[command(flatten)]
+    list: ListArgs,
+}
+
+/// Flags of `shoal ps`, which leaves out ended tasks as Compose does.
+#[derive(Debug, Args)]
+pub struct ProjectPsFlags {
+    /// Also list the tasks that have ended
+    #[arg(short, long)]
+    all: bool,
     #[command(flatten)]
     list: ListArgs,
 }
@@ -91,6 +101,7 @@ struct SortableRow {
     item: ListItem,
     /// Whether the task should run and has not ended.
     is_active: bool,
+    has_ended: bool,
     /// Whether the task is left over from a canary or blue-green release that aborted or replaced it.
     is_retired: bool,
     /// The task's service, if the task is part of a canary or blue-green release.
@@ -109,17 +120,21 @@ pub(crate) async fn node_ps(session: &Session, mut args: NodePsArgs) -> anyhow::
 }
 
 pub(crate) async fn stack_ps(session: &Session, args: StackPsArgs) -> anyhow::Result<Exit> {
-    print_stack_tasks(session, args.flags, Some(&args.stack), &[]).await
+    let flags = ProjectPsFlags {
+        all: true,
+        list: args.flags.list,
+    };
+    print_stack_tasks(session, flags, Some(&args.stack), &[]).await
 }
 
 /// Prints the tasks of a stack, or of the whole cluster. `services` holds full names, and selects all if empty.
 pub(crate) async fn print_stack_tasks(
     session: &Session,
-    flags: PsFlags,
+    flags: ProjectPsFlags,
     stack: Option<&str>,
     services: &[String],
 ) -> anyhow::Result<Exit> {
-    let mut list = flags.list;
+    let ProjectPsFlags { all, mut list } = flags;
     list.filters.extend(stack.map(|name| format!("stack={name}")));
     list.filters
         .extend(services.iter().map(|name| format!("service={name}")));
@@ -128,7 +143,7 @@ pub(crate) async fn print_stack_tasks(
         if let Some(stack) = stack {
             cluster.stack(stack).await?;
         }
-        read_tasks(cluster, &list).await
+        read_tasks(cluster, &list, all).await
     };
     session.list(&list.view, read).await
 }
@@ -139,11 +154,15 @@ async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[Stri
     list.filters
         .extend(names.iter().map(|name| format!("{key}={name}")));
     session
-        .list(&list.view, async |cluster| read_tasks(cluster, &list).await)
+        .list(&list.view, async |cluster| read_tasks(cluster, &list, true).await)
         .await
 }
 
-async fn read_tasks(cluster: &mut ClusterClient, list: &ListArgs) -> anyhow::Result<Listing> {
+async fn read_tasks(
+    cluster: &mut ClusterClient,
+    list: &ListArgs,
+    with_ended: bool,
+) -> anyhow::Result<Listing> {
     let (no_trunc, wraps) = (list.view.no_trunc, list.view.is_terminal_table());
     let needs_json = !list.view.print.quiet && !list.view.is_table();
     let to_sortable_row = |row: TaskRow| {
@@ -159,6 +178,7 @@ async fn read_tasks(cluster: &mut ClusterClient, list: &ListArgs) -> anyhow::Res
         };
         SortableRow {
             is_active: row.task.plan.desired.wants_to_run() && !row.task.status.state.is_terminal(),
+            has_ended: row.task.status.state.is_terminal(),
             is_retired: row.role == TaskRole::Retired,
             releasing: matches!(row.role, TaskRole::Preview | TaskRole::Standby)
                 .then_some(row.task.plan.service),
@@ -168,6 +188,45 @@ async fn read_tasks(cluster: &mut ClusterClient, list: &ListArgs) -> anyhow::Res
         }
     };
     let mut rows = cluster.map_tasks(list.filters.clone(), to_sortable_row).await?;
+    let total = rows.len();
+    rows.retain(|row| with_ended || !row.has_ended);
+    let omitted = (total - rows.len()) as u64;
+    group_by_slot(&mut rows);
+    let releasing: BTreeSet<ServiceId> = rows.iter().filter_map(|row| row.releasing).collect();
+    let mut items: Vec<ListItem> = rows.into_iter().map(|row| row.item).collect();
+    // Replace the node ids in errors with names before the errors are truncated.
+    for ListItem { cells, data, .. } in &mut items {
+        let error = &mut cells[ERROR_COLUMN];
+        cluster.name_nodes(error).await;
+        if !no_trunc {
+            *error = match wraps {
+                true => truncate(&short_digests(error), WRAPPED_ERROR_CHARACTERS_MAX),
+                false => truncate(error, ERROR_CHARACTERS_MAX),
+            };
+        }
+        cluster.name_nodes_at(data, &["/Error", "/Replaces/Reason"]).await;
+    }
+    let mut listing = Listing::new(&HEADERS, items).optional(&OPTIONAL);
+    if omitted > 0 && list.view.is_terminal_table() {
+        listing
+            .notes
+            .push(format!("(--all adds {})", count_of(omitted, "ended task")));
+    }
+    // Below the default table, print the state of each canary or blue-green release that has a listed task.
+    if list.view.is_table() && !releasing.is_empty() {
+        for row in cluster
+            .services(releasing.iter().map(|id| format!("id={id}")).collect())
+            .await?
+        {
+            if let Some(release) = row.release_status() {
+                listing.notes.push(format!("{}: {release}", row.service.name));
+            }
+        }
+    }
+    Ok(listing)
+}
+
+fn group_by_slot(rows: &mut [SortableRow]) {
     // Sort by service and slot, with a slot's active tasks first, and then the newest. Task ids are ordered by creation time.
     rows.sort_unstable_by(|a, b| {
         let by_service = if a.service == b.service {
@@ -188,33 +247,6 @@ async fn read_tasks(cluster: &mut ClusterClient, list: &ListArgs) -> anyhow::Res
             older.item.cells[NAME_COLUMN].insert_str(0, " \\_ ");
         }
     }
-    let releasing: BTreeSet<ServiceId> = rows.iter().filter_map(|row| row.releasing).collect();
-    let mut items: Vec<ListItem> = rows.into_iter().map(|row| row.item).collect();
-    // Replace the node ids in errors with names before the errors are truncated.
-    for ListItem { cells, data, .. } in &mut items {
-        let error = &mut cells[ERROR_COLUMN];
-        cluster.name_nodes(error).await;
-        if !no_trunc {
-            *error = match wraps {
-                true => truncate(&short_digests(error), WRAPPED_ERROR_CHARACTERS_MAX),
-                false => truncate(error, ERROR_CHARACTERS_MAX),
-            };
-        }
-        cluster.name_nodes_at(data, &["/Error", "/Replaces/Reason"]).await;
-    }
-    let mut listing = Listing::new(&HEADERS, items).optional(&OPTIONAL);
-    // Below the default table, print the state of each canary or blue-green release that has a listed task.
-    if list.view.is_table() && !releasing.is_empty() {
-        for row in cluster
-            .services(releasing.iter().map(|id| format!("id={id}")).collect())
-            .await?
-        {
-            if let Some(release) = row.release_status() {
-                listing.notes.push(format!("{}: {release}", row.service.name));
-            }
-        }
-    }
-    Ok(listing)
 }
 
 fn cells(row: &TaskRow, no_trunc: bool) -> Vec<String> {

@@ -31,7 +31,8 @@ async fn watch_appends_changes_and_survives_an_outage() {
         move |method| match method {
             "GetClusterStatus" if reads.load(Ordering::Relaxed) < 3 => Ok(led_by("h1")),
             "GetClusterStatus" => Ok(led_by("h2")),
-            "ListTasks" => match reads.fetch_add(1, Ordering::Relaxed) {
+            "ListTasks" => Err(Status::unimplemented("")),
+            "ListTaskPages" => match reads.fetch_add(1, Ordering::Relaxed) {
                 0 | 1 => Ok(tasks(TaskState::Pending)),
                 // The response of a manager that has restarted and is locked.
                 2 => Err(Status::unimplemented("")),

@@ -115,3 +115,24 @@ async fn errors_name_the_remedy() {
     });
     assert_exit(&output.await, FAILURE, "deploy the project with `shoal deploy`");
 }
+
+#[tokio::test]
+async fn ps_lists_ended_tasks_only_with_all() {
+    for (args, state, expected) in [
+        ("ps -q", TaskState::Running, 1),
+        ("ps -q", TaskState::Failed, 0),
+        ("ps -qa", TaskState::Failed, 1),
+    ] {
+        let output = run(args, move |method| match method {
+            "ListTaskPages" => Ok(tasks(state)),
+            _ => Ok(Vec::new()),
+        })
+        .await;
+        assert_exit(&output, 0, "");
+        assert_eq!(
+            String::from_utf8_lossy(&output.stdout).lines().count(),
+            expected,
+            "{args}"
+        );
+    }
+}

@@ -1,5 +1,7 @@
 //! `shoal stack diff`: compares two revisions of a stack, or Compose files with the running stack.
 
+use std::io::IsTerminal as _;
+
 use clap::Args;
 
 use super::build::BuildMode;
@@ -101,6 +103,11 @@ async fn diff_revisions(session: &Session, args: &StackDiffArgs) -> anyhow::Resu
         None => previous_revision(&cluster.stack(stack).await?)?,
     };
     let from = cluster.stack_revision(stack, from_number).await?;
+    if args.from.is_none() && std::io::stderr().is_terminal() {
+        anstream::eprintln!(
+            "from revision {from_number} to the latest; -c FILE also shows changes made by hand"
+        );
+    }
     args.select
         .filter_diff(&to.name, plan::between_revisions(&from, &to))
 }
