@@ -60,7 +60,7 @@ use shoal_proto::level;
 use shoal_proto::wire::{self, control_client::ControlClient};
 pub use shoal_proto::wire::{
     AddOperatorRequest as NewOperator, Done, JoinToken as IssuedToken, ListAuditRecordsRequest as AuditQuery,
-    LogOptions, Operator as OperatorRow, PausedRestore, RegistryRow, SpecNames, StringList,
+    LogOptions, Notice, Operator as OperatorRow, PausedRestore, RegistryRow, SpecNames, StringList,
     UpdateNodeRequest as NodeUpdate, UpdateOperatorRequest as OperatorUpdate, VolumePin,
     autolock_request::Change as AutolockChange,
 };

@@ -226,6 +226,7 @@ const LAYERINGS: &[Layering] = &[
                 "transcript",
             ],
             &["cluster", "live_swarm", "s3"],
+            &["browser"],
             &["bin"],
         ],
     },

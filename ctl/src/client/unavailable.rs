@@ -18,19 +18,6 @@ impl ClusterClient {
         Ok(())
     }
 
-    /// Returns the leader's hostname, or `None` for a client that reads without a leader.
-    ///
-    /// Fails if there is no leader.
-    pub(crate) async fn leader_name(&mut self) -> anyhow::Result<Option<String>> {
-        if self.freshness.is_stale() {
-            return Ok(None);
-        }
-        let mut managers = self.brief_status().await?.managers.into_iter();
-        Ok(managers
-            .find(|manager| manager.leader)
-            .map(|leader| leader.hostname))
-    }
-
     /// Returns the error for a connection that broke and could not be replaced.
     pub(super) fn connection_lost_error(&self, cause: &str) -> anyhow::Error {
         let manager = match &self.address {

@@ -73,7 +73,7 @@ impl ChangeWatcher {
 impl ClusterClient {
     /// Returns the leader's hostname, with the client's freshness. The stream's notices are no substitute, because
     /// a watch through the old leader ends before the election.
-    pub(crate) async fn watched_leader(&mut self) -> anyhow::Result<Option<String>> {
+    pub(crate) async fn leader_name(&mut self) -> anyhow::Result<Option<String>> {
         let request = wire::GetClusterStatusRequest {
             stale: self.freshness.is_stale(),
             brief: true,

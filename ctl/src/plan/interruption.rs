@@ -52,13 +52,8 @@ pub(crate) fn for_started(before: &ServiceRow, after: &ServiceDetail) -> Option<
     if keeps_tasks || before.running == 0 {
         return None;
     }
-    let spec = ServiceSpec {
-        name: service.name.clone(),
-        settings: service.settings.clone(),
-        template: TaskTemplate::clone(&after.revision.template),
-    };
     warning(
-        &spec,
+        &after.spec(),
         before.desired.min(after.row.desired),
         service.rollout.as_ref()?.direction,
     )

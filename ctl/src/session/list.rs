@@ -69,7 +69,7 @@ impl ListWatch<'_> {
     where
         F: AsyncFn(&mut ClusterClient) -> anyhow::Result<Listing>,
     {
-        self.leader = cluster.watched_leader().await?;
+        self.leader = cluster.leader_name().await?;
         cluster.set_quiet();
         let mut changes = ChangeWatcher::for_all_objects();
         let mut pause = Duration::ZERO;
@@ -77,7 +77,7 @@ impl ListWatch<'_> {
             let refresh = async {
                 sleep(std::mem::replace(&mut pause, PAUSE_MIN)).await;
                 changes.next(&mut cluster).await;
-                let leader = cluster.watched_leader().await?;
+                let leader = cluster.leader_name().await?;
                 let started = Instant::now();
                 cluster.forget_node_names();
                 let listing = read(&mut cluster).await?;

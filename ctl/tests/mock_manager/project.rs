@@ -124,6 +124,8 @@ async fn ps_lists_ended_tasks_only_with_all() {
         ("ps -qa", TaskState::Failed, 1),
     ] {
         let output = run(args, move |method| match method {
+            "GetStack" => Ok(stack(&[revision(2, 2)])),
+            "ListServices" => Ok(services()),
             "ListTaskPages" => Ok(tasks(state)),
             _ => Ok(Vec::new()),
         })

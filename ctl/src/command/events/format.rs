@@ -10,9 +10,8 @@ use shoal_proto::object::task::TaskState;
 use shoal_proto::object::update::{RolloutDirection, RolloutState};
 use shoal_proto::object::{Actor, Meta};
 use shoal_proto::time::Timestamp;
-use shoal_proto::wire;
 
-use crate::client::{ContentRow, TaskRow, WatchedObject};
+use crate::client::{ContentRow, Notice, TaskRow, WatchedObject};
 use crate::inspect;
 use crate::render::legacy::{Output, with_old_keys};
 use crate::render::text_or_empty;
@@ -60,7 +59,7 @@ impl EventRow {
     }
 
     /// Describes a leader election or a health change, which changes no object.
-    pub(crate) fn from_notice(notice: wire::Notice, at: Option<Timestamp>) -> Self {
+    pub(crate) fn from_notice(notice: Notice, at: Option<Timestamp>) -> Self {
         let kind = match notice.kind.as_str() {
             "service" => "service",
             "route" => "route",
