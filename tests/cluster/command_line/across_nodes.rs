@@ -18,8 +18,8 @@ shoal_tests::scenarios!(
     [
         volume_survives_backup_and_restore,
         exec_works_in_a_task_on_another_node,
-        stored_credentials_are_used_after_a_reschedule,
         lists_fit_the_terminal_and_follow_changes,
+        stored_credentials_are_used_after_a_reschedule,
     ]
 );
 
