@@ -9,8 +9,8 @@ import { callsBetween, execute, launchChromium, requiredVariable, TIMEOUT_MS } f
 
 const ROUNDS = 5;
 const IDLE_S = 60;
-/** The commands that print the overview's data, apart from the tasks. */
-const LISTS = ["cluster status", "node ls", "stack ls", "service ls"];
+/** The commands that print the overview's data. */
+const LISTS = ["cluster status", "node ls", "stack ls", "service ls", "ps"];
 
 /** @type {Map<string, number[]>} */
 const samples = new Map();
@@ -111,12 +111,10 @@ async function measureIdle(tab, dashboard) {
   record("the tab's elements", await tab.page.locator("*").count());
 }
 
-const nodes = (await shoal("node ls --quiet")).replaceAll("\n", " ");
 const browser = await launchChromium();
 for (let round = 1; round <= ROUNDS; round++) {
   await time("CLI: all lists", async () => {
     for (const list of LISTS) await time(`CLI: ${list}`, () => shoal(list));
-    await time("CLI: node ps, of every node", () => shoal(`node ps ${nodes}`));
   });
   const tab = await Tab.open(browser);
   const dashboard = await measureStart(tab);
