@@ -263,6 +263,7 @@ impl ClusterClient {
         let request = wire::GetClusterStatusRequest {
             stale: false,
             brief: true,
+            without_spare: false,
         };
         let status = self.call_with_retries(request, wire::schema::is_write, async |c, r| {
             c.get_cluster_status(r).await

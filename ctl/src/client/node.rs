@@ -25,26 +25,42 @@ pub enum TokenKind {
     },
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StatusDetail {
+    Brief,
+    Health,
+    Full,
+}
+
 impl ClusterClient {
     /// Returns the status of the cluster and its managers.
     ///
     /// Fails if no manager responds.
     pub async fn status(&mut self) -> anyhow::Result<ClusterStatus> {
-        self.read_status(false).await
+        self.read_status(StatusDetail::Full).await
+    }
+
+    /// Like [`Self::status`], without the spare capacity, for which the leader simulates the loss of each node.
+    pub(crate) async fn status_without_spare(&mut self) -> anyhow::Result<ClusterStatus> {
+        self.read_status(StatusDetail::Health).await
     }
 
     /// Like [`Self::status`], without the parts that are costly to compute: health, problems and spare capacity.
     pub(crate) async fn status_without_health(&mut self) -> anyhow::Result<ClusterStatus> {
-        self.read_status(true).await
+        self.read_status(StatusDetail::Brief).await
     }
 
-    async fn read_status(&mut self, brief: bool) -> anyhow::Result<ClusterStatus> {
+    async fn read_status(&mut self, detail: StatusDetail) -> anyhow::Result<ClusterStatus> {
         let request = wire::GetClusterStatusRequest {
             stale: self.freshness.is_stale(),
-            brief,
+            brief: detail == StatusDetail::Brief,
+            without_spare: detail == StatusDetail::Health,
         };
-        let response = self
-            .call(request, async |c, r| c.get_cluster_status(r).await)
+        // Skips the compatibility check: a manager that ignores `without_spare` only sends more.
+        let response: wire::ClusterStatus = self
+            .call_with_retries(request, wire::schema::is_write, async |c, r| {
+                c.get_cluster_status(r).await
+            })
             .await?;
         let spec: ClusterSpec = decode_required(response.spec, "cluster spec")?;
         Ok(ClusterStatus {

@@ -77,6 +77,7 @@ impl ClusterClient {
         let request = wire::GetClusterStatusRequest {
             stale: self.freshness.is_stale(),
             brief: true,
+            without_spare: false,
         };
         // Skips the compatibility check: a manager that ignores `brief` only sends more.
         let status = self.call_with_retries(request, wire::schema::is_write, async |c, r| {

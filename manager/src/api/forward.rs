@@ -510,6 +510,7 @@ mod tests {
         let status = frame(&wire::GetClusterStatusRequest {
             stale: true,
             brief: false,
+            without_spare: false,
         });
         assert!(allows_stale(ForwardRule::LeaderUnlessStaleField1, &status));
         let tasks = frame(&wire::ListTasksRequest {

@@ -52,6 +52,7 @@ impl Cluster {
         let request = wire::GetClusterStatusRequest {
             stale: true,
             brief: true,
+            without_spare: false,
         };
         self.retry(|mut client| async move { client.get_cluster_status(request).await })
             .await

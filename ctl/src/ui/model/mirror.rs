@@ -79,7 +79,7 @@ impl ClusterMirror {
         let confirmed_at = clock::now();
         // The watch opens first, so that it starts no later than the lists.
         let stream = client.events(WatchStart::Oldest).await?;
-        let mut snapshot = Snapshot::new(client.status().await?, operator);
+        let mut snapshot = Snapshot::new(client.status_without_spare().await?, operator);
         read_rows(&mut client, &mut snapshot, OutdatedRows::all_lists()).await?;
         let now = Instant::now();
         Ok(Self {
@@ -209,7 +209,7 @@ impl ClusterMirror {
     async fn refresh(&mut self) -> Result<()> {
         let mut outdated = std::mem::take(&mut self.outdated);
         if outdated.status {
-            let status = self.client.status().await?;
+            let status = self.client.status_without_spare().await?;
             outdated.mark_status(&self.snapshot, &status);
             self.snapshot.operator = read_operator(&mut self.client, &status).await?;
             (self.snapshot.status, self.status_read_at) = (status, Instant::now());

@@ -54,7 +54,7 @@ pub(super) async fn status(
     let redactor = Redactor::for_request(&request)?;
     let request = request.into_inner();
     let view = api.view(request.stale).await?;
-    let spare = if request.brief {
+    let spare = if request.brief || request.without_spare {
         None
     } else {
         Some(spare_capacity::check(api, &view).await?)

@@ -87,6 +87,7 @@ async fn age_of_a_stale_read_includes_the_downtime() {
     let request = wire::GetClusterStatusRequest {
         stale: true,
         brief: true,
+        without_spare: false,
     };
     // The manager needs a moment to notice that its last leader is gone.
     let mut age_ms = 0;

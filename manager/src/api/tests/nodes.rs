@@ -68,6 +68,7 @@ async fn follower_forwards_requests_with_the_original_caller() {
         .get_cluster_status(wire::GetClusterStatusRequest {
             stale: true,
             brief: true,
+            without_spare: false,
         })
         .await
         .unwrap()

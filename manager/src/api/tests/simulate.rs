@@ -64,6 +64,7 @@ async fn simulates_a_node_failure_without_writing() {
     let brief = wire::GetClusterStatusRequest {
         stale: false,
         brief: true,
+        without_spare: false,
     };
     let status = control.get_cluster_status(brief).await.unwrap();
     assert_eq!(
@@ -187,4 +188,20 @@ async fn rejects_invalid_simulations() {
         "{kill_and_drain:?}"
     );
     fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn status_reports_health_without_the_simulation() {
+    let fixture = TestManager::init().await;
+    let request = wire::GetClusterStatusRequest {
+        without_spare: true,
+        ..Default::default()
+    };
+    let status = operator(&fixture)
+        .await
+        .get_cluster_status(request)
+        .await
+        .unwrap()
+        .into_inner();
+    assert!(status.health.is_some() && status.spare.is_none(), "{status:?}");
 }

@@ -230,7 +230,8 @@ async fn status(cluster: &Cluster) -> ApiResult<wire::ClusterStatus> {
         get_cluster_status,
         wire::GetClusterStatusRequest {
             stale: false,
-            brief: true
+            brief: true,
+            without_spare: false
         }
     )
 }
