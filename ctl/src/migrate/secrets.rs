@@ -14,7 +14,7 @@ use http::Request;
 use serde_json::{Value, json};
 use shoal_proto::object::secret::SECRET_BYTES_MAX;
 
-use super::engine::{Engine, text};
+use super::engine::{Engine, encoded, text};
 use super::group::{MovedContent, SharedObjects};
 use super::hosts::OriginHost;
 use super::swarm::{READER_SERVICE, control};
@@ -22,7 +22,7 @@ use crate::client::ContentKind;
 use crate::exit::usage_error;
 use crate::setup::retry;
 
-const START_TIMEOUT: Duration = Duration::from_secs(90);
+const READER_TIMEOUT: Duration = Duration::from_secs(90);
 /// The task ends by itself after this many seconds, in case this process is killed.
 const READER_LIFETIME: &str = "600";
 const STDOUT_STREAM: u8 = 1;
@@ -141,6 +141,17 @@ pub(super) async fn remove_reader(engine: &Engine) -> anyhow::Result<()> {
         return Ok(());
     }
     engine.delete(&format!("/services/{READER_SERVICE}")).await?;
+    // Swarm stops the container in the background, and the secrets stay mounted until then.
+    let filters = encoded(json!({"label": [format!("com.docker.swarm.service.name={READER_SERVICE}")]}));
+    retry(READER_TIMEOUT, async || {
+        let running: Vec<Value> = engine.get(&format!("/containers/json?filters={filters}")).await?;
+        ensure!(
+            running.is_empty(),
+            "the container of {READER_SERVICE} still runs: remove it with `docker rm --force`"
+        );
+        Ok(())
+    })
+    .await?;
     engine
         .delete(&format!("/images/{READER_SERVICE}?force=true"))
         .await
@@ -174,7 +185,7 @@ async fn start_reader(engine: &Engine, objects: &SharedObjects) -> anyhow::Resul
         "Placement": {"Constraints": [format!("node.id=={}", engine.swarm_node())]},
     }});
     let created = engine.post("/services/create", &spec).await?;
-    let task = retry(START_TIMEOUT, async || {
+    let task = retry(READER_TIMEOUT, async || {
         let task = control::tasks_of(engine, text(&created["ID"]))
             .await?
             .pop()
