@@ -9,6 +9,7 @@
 //! Everything runs on one thread, because the client's futures are not `Send`. The design is described in
 //! `deploy/guide/architecture/dashboard.md`.
 
+mod access;
 mod action;
 mod assets;
 mod auth;

@@ -156,7 +156,7 @@ const LAYERINGS: &[Layering] = &[
         directory: "ctl/src/ui",
         module: "crate::ui",
         layers: &[
-            &["model"],
+            &["access", "model"],
             &["usage"],
             &["plot"],
             &["action"],

@@ -50,18 +50,32 @@ impl ClusterClient {
         self.read_status(StatusDetail::Brief).await
     }
 
-    async fn read_status(&mut self, detail: StatusDetail) -> anyhow::Result<ClusterStatus> {
+    /// Returns the leader's hostname, with the client's freshness. A watch's notices are no substitute, because
+    /// a watch through the old leader ends before the election.
+    pub(crate) async fn leader_name(&mut self) -> anyhow::Result<Option<String>> {
+        let status = self.request_status(StatusDetail::Brief).await?;
+        let leader = status
+            .managers
+            .into_iter()
+            .find(|manager| manager.leader && !status.quorum_lost);
+        Ok(leader.map(|manager| manager.hostname))
+    }
+
+    async fn request_status(&mut self, detail: StatusDetail) -> anyhow::Result<wire::ClusterStatus> {
         let request = wire::GetClusterStatusRequest {
             stale: self.freshness.is_stale(),
             brief: detail == StatusDetail::Brief,
             without_spare: detail == StatusDetail::Health,
         };
-        // Skips the compatibility check: a manager that ignores `without_spare` only sends more.
-        let response: wire::ClusterStatus = self
-            .call_with_retries(request, wire::schema::is_write, async |c, r| {
-                c.get_cluster_status(r).await
-            })
-            .await?;
+        // Skips the compatibility check: a manager that ignores `brief` or `without_spare` only sends more.
+        self.call_with_retries(request, wire::schema::is_write, async |c, r| {
+            c.get_cluster_status(r).await
+        })
+        .await
+    }
+
+    async fn read_status(&mut self, detail: StatusDetail) -> anyhow::Result<ClusterStatus> {
+        let response = self.request_status(detail).await?;
         let spec: ClusterSpec = decode_required(response.spec, "cluster spec")?;
         Ok(ClusterStatus {
             id: response.cluster_id,

@@ -71,26 +71,6 @@ impl ChangeWatcher {
 }
 
 impl ClusterClient {
-    /// Returns the leader's hostname, with the client's freshness. The stream's notices are no substitute, because
-    /// a watch through the old leader ends before the election.
-    pub(crate) async fn leader_name(&mut self) -> anyhow::Result<Option<String>> {
-        let request = wire::GetClusterStatusRequest {
-            stale: self.freshness.is_stale(),
-            brief: true,
-            without_spare: false,
-        };
-        // Skips the compatibility check: a manager that ignores `brief` only sends more.
-        let status = self.call_with_retries(request, wire::schema::is_write, async |c, r| {
-            c.get_cluster_status(r).await
-        });
-        let status: wire::ClusterStatus = status.await?;
-        let leader = status
-            .managers
-            .into_iter()
-            .find(|manager| manager.leader && !status.quorum_lost);
-        Ok(leader.map(|manager| manager.hostname))
-    }
-
     /// Drops the cached node names, so that messages can name nodes that joined since.
     pub(crate) fn forget_node_names(&mut self) {
         self.node_names = None;

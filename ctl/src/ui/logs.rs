@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use shoal_proto::id::ServiceId;
 use shoal_proto::object::service::SlotKey;
 
+use super::access::missing_role;
 use super::model::{LiveCluster, Snapshot};
 use crate::client::{LogLine, LogOptions};
 use crate::exit::{self, Exit};
@@ -52,8 +53,11 @@ impl LogAccess {
 
     /// Returns why the managers would deny the request, if that is known.
     fn denial(&self, denials: &LogDenials) -> Option<String> {
-        if self.role == "viewer" {
-            return Some("a viewer may not read them; ask an admin for the deployer role".to_owned());
+        if let Some(needed) = missing_role(&self.role, "ReadServiceLogs") {
+            return Some(format!(
+                "a {} may not read them; ask an admin for the {needed} role",
+                self.role
+            ));
         }
         denials.borrow().get(self).cloned()
     }

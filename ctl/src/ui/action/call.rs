@@ -1,7 +1,6 @@
 //! The write behind each action: its RPC, the rights that it needs, and the command that makes the same call.
 
 use anyhow::Context as _;
-use shoal_identity::find_rule;
 use shoal_proto::object::job::JobAction;
 use shoal_proto::object::operator::{OperatorRole, Rights};
 use shoal_proto::object::release::ReleaseAction;
@@ -11,6 +10,7 @@ use shoal_proto::object::update::RolloutAction;
 use super::request::Verb;
 use crate::client::{ClusterClient, NodeUpdate, OperatorRow, ReleaseTarget, RollbackOptions, ServiceDetail};
 use crate::exit::{Exit, ExitError};
+use crate::ui::access::control_rule;
 
 /// A write to one service, stack or node. The number of a rollback is its revision, or zero until a plan has
 /// selected one.
@@ -74,8 +74,8 @@ impl ActionCall {
 
     /// Predicts the manager's authorization from its call table. `stack` is empty for an object outside any stack.
     pub(super) fn check_rights(self, operator: &OperatorRow, stack: &str) -> anyhow::Result<()> {
-        let method = format!("/shoal.v1.Control/{}", self.method());
-        let rule = find_rule(&method).with_context(|| format!("{method} has no access rule"))?;
+        let method = self.method();
+        let rule = control_rule(method).with_context(|| format!("{method} has no access rule"))?;
         let rights = Rights {
             stacks: operator.stacks.iter().cloned().collect(),
             ..Rights::for_role(operator.role.parse().unwrap_or(OperatorRole::Viewer))

@@ -9,6 +9,7 @@ use super::cell::{Cell, full_time};
 use super::table::{ROWS_MAX, TableSection};
 use crate::client::AuditQuery;
 use crate::command::audit::{parse_bound_ms, result_text};
+use crate::ui::access::missing_role;
 use crate::ui::model::LiveCluster;
 
 /// The label, the parameter and the placeholder of each text field.
@@ -25,7 +26,7 @@ const FIELDS: [(&str, &str, &str); 6] = [
 #[template(path = "audit.html")]
 struct AuditPage<'a> {
     query: &'a PageQuery,
-    is_admin: bool,
+    may_read: bool,
     records: TableSection,
 }
 
@@ -41,10 +42,10 @@ impl AuditPage<'_> {
 
 pub(super) async fn render(live: &LiveCluster, query: &PageQuery) -> askama::Result<String> {
     let role = live.snapshot().operator.role.clone();
-    let is_admin = role == "admin";
+    let missing = missing_role(&role, "ListAuditRecords");
+    let may_read = missing.is_none() && !role.is_empty();
     let table = TableSection::new("audit", "Records");
-    // A denied read would itself be written to the log.
-    let records = if is_admin {
+    let records = if may_read {
         let key = format!("audit {query:?}");
         let request = audit_query(query);
         let records = live.cached(&key, async move |client| client.audit_records(request?).await);
@@ -52,16 +53,16 @@ pub(super) async fn render(live: &LiveCluster, query: &PageQuery) -> askama::Res
             Ok(records) => record_table(table, &records),
             Err(error) => table.with_error("the audit log", &error),
         }
-    } else if role.is_empty() {
+    } else if missing.is_some() {
+        table.if_empty("The audit log needs the admin role. Ask an admin.")
+    } else {
         table.if_empty(
             "Your role is unknown until the managers have a quorum. `shoal audit --stale` needs none.",
         )
-    } else {
-        table.if_empty("The audit log needs the admin role. Ask an admin.")
     };
     AuditPage {
         query,
-        is_admin,
+        may_read,
         records,
     }
     .render()
