@@ -5,7 +5,7 @@
 
 pub mod diagnostic;
 pub mod escape;
-mod fit;
+pub(crate) mod fit;
 pub mod format;
 pub(crate) mod legacy;
 pub mod listing;

@@ -14,9 +14,10 @@ use super::warn;
 use crate::client::ClusterClient;
 use crate::client::usage::{TaskUsage, UsageSnapshot};
 use crate::exit::Exit;
+use crate::render::fit;
 use crate::render::format::{ListFormat, ListFormatParser};
 use crate::render::output::{ListItem, PipeState, PrintArgs, print_line, print_list};
-use crate::render::table::{self, natural_cmp, truncate};
+use crate::render::table::{natural_cmp, truncate};
 use crate::session::Session;
 use crate::values::format_bytes;
 
@@ -41,6 +42,7 @@ const HEADERS: [&str; 8] = [
     "SENT/S",
     "PROCESSES",
 ];
+const OPTIONAL: [&str; 5] = ["PROCESSES", "LIMIT", "SENT/S", "RECEIVED/S", "NODE"];
 
 /// Arguments of `top`.
 #[derive(Debug, Args)]
@@ -122,19 +124,20 @@ async fn run_live(
 /// Returns the lines that fit the terminal: the header, the busiest tasks, the number of omitted tasks, and
 /// warnings about missing data.
 fn screen_lines(before: &UsageSnapshot, now: &UsageSnapshot, height: usize, width: usize) -> Vec<String> {
-    let rows = rows(before, now);
+    let mut rows = rows(before, now);
     let missing = now.missing.iter().map(|message| format!("warning: {message}"));
     let mut footer: Vec<String> = missing.collect();
     // Reserve one line for the header and one for the cursor.
-    let max_rows = height.saturating_sub(2 + footer.len()).max(1);
-    let mut shown = rows.len();
-    if shown > max_rows {
-        shown = max_rows.saturating_sub(1).max(1);
-        footer.insert(0, format!("and {} more", rows.len() - shown));
+    let mut max_rows = height.saturating_sub(2 + footer.len()).max(1);
+    if rows.len() > max_rows {
+        max_rows = max_rows.saturating_sub(1).max(1);
+        footer.insert(0, format!("and {} more", rows.len() - max_rows));
+        rows.truncate(max_rows);
     }
-    let table = table(&rows[..shown]);
     let width = width.saturating_sub(1).max(20);
-    let lines = table.lines().map(str::to_owned).chain(footer);
+    let table = table(&rows, width);
+    // On a very narrow terminal, a row takes several lines.
+    let lines = table.lines().take(1 + max_rows).map(str::to_owned).chain(footer);
     lines.map(|line| truncate(&line, width)).collect()
 }
 
@@ -169,8 +172,9 @@ fn usage_row(before: Option<&TaskUsage>, now: &TaskUsage) -> UsageRow {
     }
 }
 
-fn table(rows: &[UsageRow]) -> String {
-    table::render_full(&HEADERS, rows.iter().map(cells))
+fn table(rows: &[UsageRow], width: usize) -> String {
+    let rows: Vec<Vec<String>> = rows.iter().map(cells).collect();
+    fit::render(&HEADERS, &rows, &OPTIONAL, width).text
 }
 
 fn list_item(row: &UsageRow) -> ListItem {
@@ -258,7 +262,7 @@ mod tests {
         let before = sample(vec![task(1, 10, 500), task(2, 10, 0)]);
         let now = sample(vec![task(1, 12, 600), task(2, 12, 3_000), task(3, 12, 900)]);
         let rows = rows(&before, &now);
-        let shown = table(&rows);
+        let shown = table(&rows, 80);
         let expected = "NAME    NODE   CPU %   MEMORY   LIMIT   RECEIVED/S   SENT/S   PROCESSES\n\
                         web.2   h1     150.0   3MiB     1GiB    2KiB         0B       2\n\
                         web.1   h1     5.0     3MiB     1GiB    2KiB         0B       2\n\
@@ -286,10 +290,8 @@ mod tests {
         assert_eq!(lines.len(), 7, "{lines:?}");
         assert!(lines[1].starts_with("web.20 "), "{lines:?}");
         assert_eq!(lines[5..], ["and 16 more", "warning: node h3 did not respond"]);
-        assert!(
-            screen_lines(&before, &now, 40, 30)
-                .iter()
-                .all(|line| line.chars().count() < 30)
-        );
+        let narrow = screen_lines(&before, &now, 40, 30);
+        assert_eq!(narrow[0], "NAME    NODE  CPU %  MEMORY");
+        assert!(narrow.iter().all(|line| line.chars().count() < 30));
     }
 }

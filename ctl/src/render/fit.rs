@@ -29,10 +29,10 @@ const NARROWEST_WIDTH: usize = 12;
 /// A cell with this many words is a sentence, in which a long word such as a URL may be split.
 const SENTENCE_WORDS: usize = 5;
 
-pub(super) struct FittedTable {
-    pub(super) text: String,
+pub(crate) struct FittedTable {
+    pub(crate) text: String,
     /// The headers of the columns that have content but no room.
-    pub(super) hidden: Vec<String>,
+    pub(crate) hidden: Vec<String>,
 }
 
 struct TableColumn {
@@ -82,7 +82,7 @@ fn unbreakable_width(cell: &str) -> usize {
 
 /// Renders a table in at most `width` terminal columns. `optional` lists the headers of the columns that may be
 /// hidden, the least useful first.
-pub(super) fn render<R: AsRef<[C]>, C: AsRef<str>>(
+pub(crate) fn render<R: AsRef<[C]>, C: AsRef<str>>(
     header: &[&str],
     rows: &[R],
     optional: &[&str],
@@ -161,7 +161,7 @@ fn row_block(columns: &[TableColumn], row: usize, width: usize) -> String {
 }
 
 /// Splits text into lines of at most `width` terminal columns, at spaces where possible.
-pub(super) fn wrap(text: &str, width: usize) -> Vec<&str> {
+pub(crate) fn wrap(text: &str, width: usize) -> Vec<&str> {
     let mut lines = Vec::new();
     let mut rest = text.trim_end();
     while !rest.is_empty() {
