@@ -16,12 +16,12 @@ use crate::command::network::NetworkCommand;
 use crate::command::node::NodeCommand;
 use crate::command::notify::NotifyCommand;
 use crate::command::operator::OperatorCommand;
-use crate::command::project::ProjectArgs;
+use crate::command::project::{ProjectArgs, ProjectPsFlags};
 use crate::command::service::ServiceCommand;
 use crate::command::service::logs::LogFlags;
 use crate::command::stack::StackCommand;
 use crate::command::stack::deploy::{self, StackDeployArgs};
-use crate::command::task::{FILTERS_HELP, ProjectPsFlags};
+use crate::command::task::FILTERS_HELP;
 use crate::command::volume::VolumeCommand;
 use crate::command::{
     audit, completion, context, docker_api, events, exec, migrate, project, rebalance, registry, run,

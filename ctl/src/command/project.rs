@@ -6,9 +6,10 @@ use clap::{Arg, Args};
 
 use super::service::logs::{LogFlags, print_logs, stack_services};
 use super::stack::files::ProjectFileArgs;
-use super::task::{ProjectPsFlags, print_stack_tasks};
+use super::task::read_tasks;
 use crate::client::{ClusterClient, NotFound};
 use crate::exit::{Exit, usage_error};
+use crate::render::output::ListArgs;
 use crate::session::Session;
 
 pub(crate) const DEPLOY_HELP: &str = "\
@@ -63,16 +64,31 @@ pub struct ProjectArgs<F: Args> {
     services: Vec<String>,
 }
 
+/// Flags of `shoal ps`, which leaves out ended tasks as Compose does.
+#[derive(Debug, Args)]
+pub struct ProjectPsFlags {
+    /// Also list the tasks that have ended
+    #[arg(short, long)]
+    all: bool,
+    #[command(flatten)]
+    list: ListArgs,
+}
+
 pub(crate) async fn ps(session: &Session, args: ProjectArgs<ProjectPsFlags>) -> anyhow::Result<Exit> {
-    let Some(stack) = args.files.stack_name(args.stack)? else {
-        return print_stack_tasks(session, args.flags, None, &args.services).await;
+    let stack = args.files.stack_name(args.stack)?;
+    let ProjectPsFlags { all, list } = args.flags;
+    let read = async |cluster: &mut ClusterClient| {
+        let services = match &stack {
+            Some(stack) => project_services(cluster, stack, &args.services).await?,
+            None => args.services.clone(),
+        };
+        let mut scope: Vec<String> = stack.iter().map(|name| format!("stack={name}")).collect();
+        if !args.services.is_empty() {
+            scope.extend(services.iter().map(|name| format!("service={name}")));
+        }
+        read_tasks(cluster, &list, &scope, all).await
     };
-    let mut services = project_services(&mut session.cluster().await?, &stack, &args.services).await?;
-    if args.services.is_empty() {
-        // Filter by stack alone, so that `--watch` shows the services of a later deploy.
-        services.clear();
-    }
-    print_stack_tasks(session, args.flags, Some(&stack), &services).await
+    session.list(&list.view, read).await
 }
 
 pub(crate) async fn logs(session: &Session, args: ProjectArgs<LogFlags>) -> anyhow::Result<Exit> {

@@ -55,16 +55,6 @@ pub struct PsFlags {
     list: ListArgs,
 }
 
-/// Flags of `shoal ps`, which leaves out ended tasks as Compose does.
-#[derive(Debug, Args)]
-pub struct ProjectPsFlags {
-    /// Also list the tasks that have ended
-    #[arg(short, long)]
-    all: bool,
-    #[command(flatten)]
-    list: ListArgs,
-}
-
 /// Arguments of `service ps`.
 #[derive(Debug, Args)]
 pub struct ServicePsArgs {
@@ -120,47 +110,27 @@ pub(crate) async fn node_ps(session: &Session, mut args: NodePsArgs) -> anyhow::
 }
 
 pub(crate) async fn stack_ps(session: &Session, args: StackPsArgs) -> anyhow::Result<Exit> {
-    let flags = ProjectPsFlags {
-        all: true,
-        list: args.flags.list,
-    };
-    print_stack_tasks(session, flags, Some(&args.stack), &[]).await
-}
-
-/// Prints the tasks of a stack, or of the whole cluster. `services` holds full names, and selects all if empty.
-pub(crate) async fn print_stack_tasks(
-    session: &Session,
-    flags: ProjectPsFlags,
-    stack: Option<&str>,
-    services: &[String],
-) -> anyhow::Result<Exit> {
-    let ProjectPsFlags { all, mut list } = flags;
-    list.filters.extend(stack.map(|name| format!("stack={name}")));
-    list.filters
-        .extend(services.iter().map(|name| format!("service={name}")));
+    let list = args.flags.list;
     let read = async |cluster: &mut ClusterClient| {
         // Fail if the stack does not exist. Otherwise a typo would print an empty list and look like an outage.
-        if let Some(stack) = stack {
-            cluster.stack(stack).await?;
-        }
-        read_tasks(cluster, &list, all).await
+        cluster.stack(&args.stack).await?;
+        read_tasks(cluster, &list, &[format!("stack={}", args.stack)], true).await
     };
     session.list(&list.view, read).await
 }
 
 /// Prints the tasks whose `key`, such as `node`, is one of `names`.
 async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[String]) -> anyhow::Result<Exit> {
-    let mut list = flags.list;
-    list.filters
-        .extend(names.iter().map(|name| format!("{key}={name}")));
-    session
-        .list(&list.view, async |cluster| read_tasks(cluster, &list, true).await)
-        .await
+    let scope: Vec<String> = names.iter().map(|name| format!("{key}={name}")).collect();
+    let read = async |cluster: &mut ClusterClient| read_tasks(cluster, &flags.list, &scope, true).await;
+    session.list(&flags.list.view, read).await
 }
 
-async fn read_tasks(
+/// Lists the tasks that match the user's filters and those in `scope`.
+pub(super) async fn read_tasks(
     cluster: &mut ClusterClient,
     list: &ListArgs,
+    scope: &[String],
     with_ended: bool,
 ) -> anyhow::Result<Listing> {
     let (no_trunc, wraps) = (list.view.no_trunc, list.view.is_terminal_table());
@@ -187,7 +157,8 @@ async fn read_tasks(
             item,
         }
     };
-    let mut rows = cluster.map_tasks(list.filters.clone(), to_sortable_row).await?;
+    let filters = [list.filters.as_slice(), scope].concat();
+    let mut rows = cluster.map_tasks(filters, to_sortable_row).await?;
     let total = rows.len();
     rows.retain(|row| with_ended || !row.has_ended);
     let omitted = (total - rows.len()) as u64;
