@@ -3,14 +3,14 @@
 Usage: client.py websocket|grpc HOSTNAME ADDRESS
 """
 
+import asyncio
 import queue
-import socket
 import ssl
 import sys
 from pathlib import Path
 
 import grpc
-from websockets.sync.client import connect
+from websockets.asyncio.client import connect
 
 MESSAGES = [b"first", bytes(range(256)) * 2000, b"last"]
 ROOTS = Path("roots.pem")
@@ -18,12 +18,17 @@ TIMEOUT = 60
 
 
 def check_websocket(hostname, address):
+    # The library's synchronous client shares a TLS socket between two threads, and fails one connection in a hundred.
+    asyncio.run(asyncio.wait_for(echo_over_websocket(hostname, address), TIMEOUT))
+
+
+async def echo_over_websocket(hostname, address):
     context = ssl.create_default_context(cafile=ROOTS)
-    stream = socket.create_connection((address, 443))
-    with connect(f"wss://{hostname}/socket", sock=stream, ssl=context, open_timeout=TIMEOUT) as connection:
+    url = f"wss://{hostname}/socket"
+    async with connect(url, host=address, ssl=context, proxy=None, open_timeout=None) as connection:
         for message in MESSAGES:
-            connection.send(message)
-            assert connection.recv(TIMEOUT) == message
+            await connection.send(message)
+            assert await connection.recv() == message
     assert connection.close_code == 1000, connection.close_code
 
 
