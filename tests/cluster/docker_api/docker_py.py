@@ -23,6 +23,23 @@ def is_updating(service):
     return service.attrs.get("UpdateStatus", {}).get("State") in ("updating", "rollback_started")
 
 
+def wait_for_version(service, version):
+    for _ in range(600):
+        service.reload()
+        if service.version == version:
+            return
+        time.sleep(0.2)
+    raise TimeoutError(service.version)
+
+
+def assert_stale(service, version):
+    try:
+        client.api.update_service(service.id, version, fetch_current_spec=True)
+        raise AssertionError("a stale version was accepted")
+    except docker.errors.APIError as error:
+        assert error.explanation.endswith("update out of sequence"), error
+
+
 secret = client.secrets.create(name="py-key", data=b"hunter2")
 service = client.services.create(
     "shoal/web:1",
@@ -37,18 +54,19 @@ service = client.services.create(
 wait_running(service, "shoal/web:1", 2)
 assert service.attrs["Spec"]["RollbackConfig"]["Order"] == "start-first"
 
+# The leader's write at the end of the monitoring period does not make the client's copy stale. Another client's does.
+wait_for_version(service, 2)
+client.api.update_service(service.id, 1, labels={"tier": "web"}, fetch_current_spec=True)
+assert_stale(service, 2)
+
+service.reload()
 service.scale(1)
 wait_running(service, "shoal/web:1", 1)
 stale_version = service.version
 service.update(image="shoal/web:2", fetch_current_spec=True)
 wait_running(service, "shoal/web:2", 1)
 assert service.attrs["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"] == ["A=1"]
-
-try:
-    client.api.update_service(service.id, stale_version, fetch_current_spec=True)
-    raise AssertionError("a stale version was accepted")
-except docker.errors.APIError as error:
-    assert error.explanation.endswith("update out of sequence"), error
+assert_stale(service, stale_version)
 
 # docker-py has no call for a rollback, so its users send the previous spec.
 previous = service.attrs["PreviousSpec"]["TaskTemplate"]

@@ -77,7 +77,10 @@ pub(super) async fn create(cluster: &Cluster, request: &ApiRequest) -> ApiResult
 pub(super) async fn update(cluster: &Cluster, request: &ApiRequest, name_or_id: &str) -> ApiResult<Response> {
     let stored = StoredService::fetch(cluster, name_or_id).await?;
     let service = &stored.service;
-    request.check_object_version(&format!("service {}", service.name), service.meta.version)?;
+    let object = format!("service {}", service.name);
+    request
+        .check_object_version(&object, stored.oldest_current_version())
+        .or_else(|_| request.check_object_version(&object, service.meta.version))?;
     let warnings = match request.query.get("rollback") {
         None | Some("none") => {
             let mut requested = spec::from_json(&request.body, Some(&stored.spec()))?;

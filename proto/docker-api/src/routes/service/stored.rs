@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use serde_json::{Value, json};
-use shoal_proto::object::Actor;
 use shoal_proto::object::service::{Revision, SchedulingMode, Service, ServiceSettings, ServiceSpec};
 use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
+use shoal_proto::object::{Actor, Cause};
 use shoal_proto::spec::docker_api::DockerWrite;
 use shoal_proto::time::Timestamp;
 
@@ -135,6 +135,17 @@ impl StoredService {
             Some(write) => &write.form,
             None => "",
         }
+    }
+
+    /// Returns the oldest version on which a client may base an update.
+    ///
+    /// The leader raises the version when it marks the first revision as good, some seconds after the tasks have
+    /// started. Swarm makes no such write, so its clients do not expect one.
+    pub(super) fn oldest_current_version(&self) -> u64 {
+        let Service { meta, rollout, .. } = &*self.service;
+        // A reconcile step has the default cause, and changes the spec only in a rollout.
+        let has_kept_spec = *meta.cause == Cause::default() && rollout.is_none();
+        meta.version.saturating_sub(has_kept_spec.into())
     }
 
     /// Returns whether the leader created the current revision, to undo a failed update.
