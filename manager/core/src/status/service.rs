@@ -199,14 +199,11 @@ impl StatusEvaluator<'_> {
         let is_broken = |slot: &&Health| {
             slot.state == Down || (slot.state == Unknown && (!scope.is_global() || desired == 0))
         };
-        let broken = slots
-            .iter()
-            .filter(is_broken)
-            .min_by_key(|slot| slot.since)
-            .filter(|_| lacks_replicas);
+        let broken = slots.iter().filter(|slot| lacks_replicas && is_broken(slot));
+        let first_broken = broken.clone().min_by_key(|slot| slot.since);
         let update = self.rollout_health(scope).filter(|_| desired > 0);
         // In order of precedence: down, paused rollout, degraded, running rollout, starting, healthy.
-        match (broken, update) {
+        match (first_broken, update) {
             (Some(slot), _) if canaries > 0 => Degraded.with_reason(
                 format!(
                     "the canary serves, and {available} of {desired} old tasks are available: {}",
@@ -214,7 +211,11 @@ impl StatusEvaluator<'_> {
                 ),
                 slot.since,
             ),
-            (Some(slot), _) if available == 0 => Down.with_reason(&slot.reason, slot.since),
+            (Some(slot), _) if available == 0 => {
+                // The service was only degraded until its last slot broke.
+                let since = broken.map(|slot| slot.since).fold(slot.since, Ord::max);
+                Down.with_reason(&slot.reason, since)
+            }
             (_, Some(update)) if update.state == Paused => update,
             (Some(slot), _) => Degraded.with_reason(
                 format!("{available} of {desired} tasks are available: {}", slot.reason),

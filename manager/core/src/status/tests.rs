@@ -84,6 +84,21 @@ fn node_loss_takes_down_a_volume_bound_service_and_degrades_others() {
 }
 
 #[test]
+fn service_is_degraded_since_its_first_loss_and_down_since_its_last() {
+    let mut fixture = Fixture::new();
+    let nodes = [fixture.node(), fixture.node()];
+    let web = fixture.service("web", 2);
+    fixture.task(web, 1, Some(nodes[0]), TaskState::Running);
+    fixture.task(web, 2, Some(nodes[1]), TaskState::Running);
+    for (node, state) in nodes.into_iter().zip([Degraded, Down]) {
+        fixture.now = fixture.now + 60_000;
+        fixture.mark_down(node);
+        let health = status(&fixture, web.id).health.health;
+        assert_eq!((health.state, health.since), (state, fixture.now));
+    }
+}
+
+#[test]
 fn crash_looping_service_is_down_until_a_task_stays_running() {
     let mut fixture = Fixture::new();
     let node = fixture.node();

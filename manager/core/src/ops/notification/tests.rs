@@ -317,10 +317,12 @@ fn worsening_is_reported_and_removal_is_not() {
     watched.set_slot(web, 1, TaskState::Ready);
     watched.set_slot(web, 2, TaskState::Running);
     assert_eq!(watched.pass(60), ["service web degraded"]);
+    let began = watched.outbox().reported[0].since;
     watched.set_slot(web, 2, TaskState::Ready);
     // A write that is lost is planned again.
     assert!((0..30).any(|_| watched.step().is_some()));
     assert_eq!(watched.pass(2), ["service web down"]);
+    assert_eq!(watched.outbox().reported[0].since, began);
     watched.assert_no_output();
     watched
         .fixture

@@ -251,6 +251,10 @@ fn recovery_delay_ms(incident: &Incident) -> u64 {
 
 /// Opens or updates the incident of a finding. Returns `false` if there is no room for it.
 fn record(incidents: &mut Incidents, finding: &Finding, now: Timestamp) -> bool {
+    let is_down = finding.severity == Severity::Down;
+    // An incident that gets worse keeps its start.
+    let worsened = open(incidents, &finding.subject).filter(|_| is_down);
+    let since = worsened.map_or(finding.since, |incident| incident.since);
     let earlier = incidents.remove(&finding.subject);
     let limit = INCIDENTS_MAX + usize::from(finding.is_dead_node()) * NODE_INCIDENTS_MAX;
     if earlier.is_none() && incidents.len() >= limit {
@@ -266,8 +270,8 @@ fn record(incidents: &mut Incidents, finding: &Finding, now: Timestamp) -> bool 
     });
     let incident = Incident {
         subject: finding.subject.clone(),
-        is_down: finding.severity == Severity::Down,
-        since: finding.since,
+        is_down,
+        since,
         node: finding.node.clone(),
         relapses,
         resolved_at: None,
