@@ -33,6 +33,17 @@ pub enum ParseValueError {
     Cpus(String),
 }
 
+/// Returns the text of an environment file without its byte order mark.
+///
+/// Fails if the lines end with CR alone. Such a file would be read as one line, which loses its variables.
+pub(crate) fn env_file_text(content: &str) -> anyhow::Result<&str> {
+    anyhow::ensure!(
+        content.contains('\n') || !content.trim_end().contains('\r'),
+        "the file's lines end with CR alone; save it with LF or CRLF line endings"
+    );
+    Ok(content.strip_prefix('\u{feff}').unwrap_or(content))
+}
+
 /// Parses a Go-style duration (`1m30s`, `500ms`, `1.5h`, `0`) into milliseconds, rounding up.
 ///
 /// Fails if the text is malformed or negative.

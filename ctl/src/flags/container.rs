@@ -7,7 +7,7 @@ use shoal_proto::spec::docker_api::DockerApi;
 
 use super::FlagAction::{Set, Switch, Unsupported};
 use super::{Flag, insert, parse_key_value, remove, remove_by, remove_key, set};
-use crate::values::{normalize_capability, parse_duration_ms};
+use crate::values::{env_file_text, normalize_capability, parse_duration_ms};
 
 pub(super) fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {
     &mut spec.template.container
@@ -272,7 +272,9 @@ pub(crate) fn set_env(list: &mut Vec<String>, entry: &str) -> anyhow::Result<()>
 
 /// Applies [`set_env`] to each line of a file, skipping blank lines and comments.
 pub(crate) fn set_env_from_file(list: &mut Vec<String>, path: &str) -> anyhow::Result<()> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;
+    let cannot_read = || format!("cannot read {path}");
+    let content = std::fs::read_to_string(path).with_context(cannot_read)?;
+    let text = env_file_text(&content).with_context(cannot_read)?;
     for line in text
         .lines()
         .map(str::trim_start)

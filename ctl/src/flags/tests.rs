@@ -282,11 +282,26 @@ fn publish_accepts_host_ip_and_prefer_local() {
 }
 
 #[test]
-fn reads_an_env_file_and_skips_comments() {
+fn reads_an_env_file_or_rejects_its_line_endings() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), "# colours\nCOLOR=blue\n\nSIZE=big\n").unwrap();
-    let spec = parse_flags(FlagScope::Create, &["--env-file", file.path().to_str().unwrap()]).unwrap();
-    assert_eq!(spec.template.container.env, ["COLOR=blue", "SIZE=big"]);
+    let read = |text: &str| {
+        std::fs::write(file.path(), text).unwrap();
+        parse_flags(FlagScope::Create, &["--env-file", file.path().to_str().unwrap()])
+    };
+    for text in [
+        "# colours\nCOLOR=blue\n\nSIZE=big\n",
+        "\u{feff}COLOR=blue\r\nSIZE=big\r\n",
+    ] {
+        assert_eq!(
+            read(text).unwrap().template.container.env,
+            ["COLOR=blue", "SIZE=big"]
+        );
+    }
+    let error = read("# colours\rCOLOR=blue\r").unwrap_err();
+    assert!(
+        format!("{error:#}").contains("save it with LF or CRLF"),
+        "{error:#}"
+    );
 }
 
 #[test]

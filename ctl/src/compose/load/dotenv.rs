@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use super::interpolate::{InterpolationError, Lookup, MAX_TOTAL_BYTES, expand};
 use crate::compose::finding::{Finding, Findings};
 use crate::compose::source::{FileId, SourceSpan, Sources};
+use crate::values::env_file_text;
 
 /// Error message for a value with a malformed variable reference.
 const STRAY_DOLLAR_MESSAGE: &str = "the value contains a $ that does not start a valid variable; for a literal $, put the value in single \
@@ -28,8 +29,7 @@ pub struct EnvEntry {
 
 /// Parses a file in Compose syntax. Variables from `lookup` take precedence over those from earlier lines.
 pub fn parse(sources: &Sources, file: FileId, lookup: Lookup<'_>, findings: &mut Findings) -> Vec<EnvEntry> {
-    let text = &sources.get(file).text;
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let text = checked_text(sources, file, findings);
     let mut parser = DotenvParser {
         chars: text.chars().collect(),
         offset: 0,
@@ -62,8 +62,7 @@ pub fn parse(sources: &Sources, file: FileId, lookup: Lookup<'_>, findings: &mut
 
 /// Parses a file in `docker run --env-file` syntax: no quoting, trailing comments or interpolation.
 pub fn parse_raw(sources: &Sources, file: FileId, findings: &mut Findings) -> Vec<EnvEntry> {
-    let text = &sources.get(file).text;
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let text = checked_text(sources, file, findings);
     let mut out = Vec::new();
     for (index, line) in text.lines().enumerate() {
         let content = line.trim_start();
@@ -94,6 +93,20 @@ pub fn parse_raw(sources: &Sources, file: FileId, findings: &mut Findings) -> Ve
         });
     }
     out
+}
+
+/// Returns the text to parse, which is empty if the whole file is rejected.
+fn checked_text<'a>(sources: &'a Sources, file: FileId, findings: &mut Findings) -> &'a str {
+    env_file_text(&sources.get(file).text).unwrap_or_else(|error| {
+        let span = SourceSpan {
+            file,
+            line: 1,
+            column: 1,
+            width: 1,
+        };
+        findings.error(span, "", error.to_string());
+        ""
+    })
 }
 
 /// A cursor over a file in Compose syntax. `line` and `column` start at 1.

@@ -89,6 +89,18 @@ fn reports_error_locations_and_continues() {
 }
 
 #[test]
+fn rejects_lines_that_end_with_cr_alone() {
+    for text in ["# tags\rA=1\r", "A=1\rB=2"] {
+        let (list, messages) = read(text);
+        assert_eq!(list, []);
+        assert!(messages[0].contains("save it with LF or CRLF"), "{messages:?}");
+    }
+    assert_eq!(value("# tags\r\nA=1\r\n"), "1");
+    assert_eq!(value("A=1\r"), "1");
+    assert_eq!(value("A='1\r2'\n"), "1\r2");
+}
+
+#[test]
 fn raw_format_keeps_values_verbatim() {
     let mut sources = Sources::default();
     let file = sources.add("app.env", "# c\nQ=\"q\"\n  I=x # no\nT=v  \nP\nbad name=1\n");
