@@ -29,6 +29,7 @@ pub(super) struct OverviewPage<'a> {
     totals: [(&'static str, Cell); 4],
     problems: Vec<ProblemCard>,
     more_problems: TableSection,
+    problem_count: usize,
     /// The services whose rollout continues only on an operator's command.
     awaiting_approval: Vec<Cell>,
     nodes: NodeMap,
@@ -47,14 +48,16 @@ struct EventItem {
 
 pub(super) async fn render(live: &LiveCluster) -> askama::Result<String> {
     let snapshot = live.snapshot();
-    let explained = snapshot.status.problems.iter().take(EXPLAINED_MAX);
+    let explained = distinct_problems(&snapshot.status)
+        .into_iter()
+        .take(EXPLAINED_MAX);
     let cards =
         join_all(explained.map(|Problem { kind, name, health }| ProblemCard::read(live, kind, name, health)));
     OverviewPage::new(&snapshot, cards.await.into_iter().flatten().collect()).render()
 }
 
 impl<'a> OverviewPage<'a> {
-    /// `cards` are those of the first problems in the cluster's status.
+    /// `cards` are those of the first [`distinct_problems`].
     pub(super) fn new(snapshot: &'a Snapshot, cards: Vec<ProblemCard>) -> Self {
         let status = &snapshot.status;
         let mut stacks: Vec<_> = snapshot.stacks.iter().collect();
@@ -72,6 +75,7 @@ impl<'a> OverviewPage<'a> {
                 .as_ref()
                 .is_some_and(|rollout| rollout.approval == Approval::Pending)
         });
+        let problems = distinct_problems(status);
         let events = snapshot.events.iter().take(EVENTS_MAX);
         Self {
             status,
@@ -82,7 +86,8 @@ impl<'a> OverviewPage<'a> {
                     .map_or(HealthState::Unknown, |health| health.state),
             ),
             totals: totals(status),
-            more_problems: problem_table(&status.problems[cards.len()..]),
+            more_problems: problem_table(&problems[cards.len()..]),
+            problem_count: problems.len(),
             problems: cluster_problem(status).into_iter().chain(cards).collect(),
             awaiting_approval: waiting
                 .map(|service| Cell::object("service", &service.name))
@@ -95,6 +100,18 @@ impl<'a> OverviewPage<'a> {
     }
 }
 
+/// Leaves out a manager whose node is down. The node's card has the cause and the fixes.
+fn distinct_problems(status: &ClusterStatus) -> Vec<&Problem> {
+    let is_node_down = |name: &str| {
+        let mut nodes = status.problems.iter().filter(|problem| problem.kind == "node");
+        nodes.any(|node| node.name == name && node.health.state == HealthState::Down)
+    };
+    let problems = status.problems.iter();
+    problems
+        .filter(|problem| problem.kind != "manager" || !is_node_down(&problem.name))
+        .collect()
+}
+
 /// Returns the problem of the cluster as a whole, which the status does not list with those of its objects.
 fn cluster_problem(status: &ClusterStatus) -> Option<ProblemCard> {
     let health = status
@@ -105,7 +122,7 @@ fn cluster_problem(status: &ClusterStatus) -> Option<ProblemCard> {
     has_own_cause.then(|| ProblemCard::new("cluster", "", health))
 }
 
-fn problem_table(problems: &[Problem]) -> TableSection {
+fn problem_table(problems: &[&Problem]) -> TableSection {
     let row = |Problem { kind, name, health }: &Problem| {
         let cells = [
             Cell::object(kind, name).with_note(kind),
@@ -115,7 +132,7 @@ fn problem_table(problems: &[Problem]) -> TableSection {
         (format!("{kind} {name}"), cells)
     };
     TableSection::new("more-problems", "More problems")
-        .with_rows(["Object", "Health", "Since"], problems.iter().map(row))
+        .with_rows(["Object", "Health", "Since"], problems.iter().copied().map(row))
         .if_cut("`shoal cluster status` lists them all.")
 }
 

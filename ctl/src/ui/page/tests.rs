@@ -224,6 +224,20 @@ fn a_lost_quorum_is_a_problem() {
 }
 
 #[test]
+fn a_dead_manager_is_one_problem() {
+    let mut snapshot = cluster(2, 0);
+    let problems = [("manager", "h0"), ("manager", "h1"), ("node", "h0")].map(|(kind, name)| Problem {
+        kind: kind.to_owned(),
+        name: name.to_owned(),
+        health: down(&format!("{kind} {name} failed")),
+    });
+    snapshot.status.problems = problems.into();
+    let html = overview(&snapshot);
+    assert_in_order(&html, &["manager h1 failed", "node h0 failed"]);
+    assert!(!html.contains("manager h0 failed"), "{html}");
+}
+
+#[test]
 fn a_large_cluster_has_small_pages_with_the_worst_first() {
     let mut snapshot = cluster(200, 1_000);
     snapshot.nodes[150].health = down("");
