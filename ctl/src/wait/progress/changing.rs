@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::SlotKey;
-use shoal_proto::object::task::{DesiredState, TaskState};
+use shoal_proto::object::task::TaskState;
 use shoal_proto::object::update::Rollout;
 
 use super::{Phase, Progress, SlotStatus, is_alive, is_status_known, per_slot};
@@ -63,14 +63,15 @@ pub(super) fn with_rows(mut progress: Progress, tasks: &[TaskRow]) -> Progress {
     progress
 }
 
-/// Returns the slots in which a task of this rollout has taken the place of an older one.
+/// Returns the slots in which a task of this rollout has taken the place of an older one, and has not failed.
 pub(super) fn replaced_slots(rollout: &Rollout, tasks: &[TaskRow]) -> BTreeSet<SlotKey> {
     let is_old = |row: &TaskRow| row.task.meta.created_at < rollout.started_at || !row.up_to_date;
     let is_replacement = |row: &&TaskRow| {
         let plan = &row.task.plan;
         // The tasks of a release have no predecessor. Their set has the number of their revision.
         let succeeds = plan.replaces.is_some() || plan.replica_set == row.revision;
-        succeeds && !is_old(row) && row.role == TaskRole::Live && plan.desired != DesiredState::Ready
+        let has_taken_over = matches!(row.task.status.state, TaskState::Running | TaskState::Complete);
+        succeeds && has_taken_over && !is_old(row) && row.role == TaskRole::Live
     };
     let slot = |row: &TaskRow| row.task.plan.slot;
     let kept: BTreeSet<SlotKey> = tasks

@@ -569,5 +569,10 @@ fn summary_counts_only_the_replacements_of_a_followed_rollout() {
     assert!(!totals(RolloutState::Completed, &tasks).contains("replaced"));
     assert!(totals(RolloutState::Running, &tasks).ends_with(", 1 task replaced"));
     tasks[2].task.status.state = TaskState::Shutdown;
+    for state in [TaskState::Starting, TaskState::Failed] {
+        tasks[3].task.status.state = state;
+        assert!(totals(RolloutState::Running, &tasks).ends_with(", 1 task replaced"));
+    }
+    tasks[3].task.status.state = TaskState::Running;
     assert!(totals(RolloutState::Completed, &tasks).ends_with(", 2 tasks replaced"));
 }
