@@ -32,7 +32,7 @@ const SENTENCE_WORDS: usize = 5;
 pub(crate) struct FittedTable {
     pub(crate) text: String,
     /// The headers of the columns that have content but no room.
-    pub(crate) hidden: Vec<String>,
+    pub(super) hidden: Vec<String>,
 }
 
 struct TableColumn {
@@ -161,7 +161,7 @@ fn row_block(columns: &[TableColumn], row: usize, width: usize) -> String {
 }
 
 /// Splits text into lines of at most `width` terminal columns, at spaces where possible.
-pub(crate) fn wrap(text: &str, width: usize) -> Vec<&str> {
+pub(super) fn wrap(text: &str, width: usize) -> Vec<&str> {
     let mut lines = Vec::new();
     let mut rest = text.trim_end();
     while !rest.is_empty() {
