@@ -8,28 +8,27 @@ from docker.types import EndpointSpec, RollbackConfig, SecretReference, ServiceM
 client = docker.from_env()
 
 
-def wait_running(service, image, count):
+def wait_for(expected, read):
     for _ in range(600):
+        actual = read()
+        if actual == expected:
+            return
+        time.sleep(0.2)
+    raise TimeoutError(actual)
+
+
+def wait_running(service, image, count):
+    def read():
         tasks = service.tasks(filters={"desired-state": "running"})
         states = [(task["Spec"]["ContainerSpec"]["Image"], task["Status"]["State"]) for task in tasks]
         service.reload()
-        if states == [(image, "running")] * count and not is_updating(service):
-            return
-        time.sleep(0.2)
-    raise TimeoutError(states)
+        return states, is_updating(service)
+
+    wait_for(([(image, "running")] * count, False), read)
 
 
 def is_updating(service):
     return service.attrs.get("UpdateStatus", {}).get("State") in ("updating", "rollback_started")
-
-
-def wait_for_version(service, version):
-    for _ in range(600):
-        service.reload()
-        if service.version == version:
-            return
-        time.sleep(0.2)
-    raise TimeoutError(service.version)
 
 
 def assert_stale(service, version):
@@ -55,7 +54,7 @@ wait_running(service, "shoal/web:1", 2)
 assert service.attrs["Spec"]["RollbackConfig"]["Order"] == "start-first"
 
 # The leader's write at the end of the monitoring period does not make the client's copy stale. Another client's does.
-wait_for_version(service, 2)
+wait_for(2, lambda: client.services.get(service.id).version)
 client.api.update_service(service.id, 1, labels={"tier": "web"}, fetch_current_spec=True)
 assert_stale(service, 2)
 
