@@ -115,7 +115,7 @@ fn project_name(mut options: LoadOptions) -> Option<String> {
     options
         .files
         .retain(|file| matches!(file, ComposeInput::File(path) if path.is_file()));
-    find_stack_name(&options).ok()?
+    find_stack_name(&options, &mut Vec::new()).ok()?
 }
 
 fn render(candidates: &[Candidate], directive: Directive) -> String {

@@ -28,7 +28,7 @@ use self::relocate::{mapping_values, relocate};
 use self::state::{ExternalIncludes, LoadState, Variables};
 use self::unset::UnsetUse;
 use super::build::{self, ImageBuild, ImageSource};
-use super::finding::{Finding, Findings};
+use super::finding::{Finding, Findings, Severity};
 use super::model::ComposeModel;
 use super::source::Sources;
 use super::yaml::tree::{Entry, Node, Value};
@@ -158,15 +158,27 @@ pub fn load(options: &LoadOptions) -> Result<LoadedStack, Box<LoadReport>> {
 }
 
 /// Returns the stack name that [`load`] would choose, or `None` if there is no project. It does not interpolate or
-/// validate the services, and ignores errors in environment files.
+/// validate the services. An error in an environment file may hide the name, and is added to `warnings`.
 ///
 /// Returns the report if the name depends on a Compose file that cannot be parsed.
-pub fn find_stack_name(options: &LoadOptions) -> Result<Option<String>, Box<LoadReport>> {
+pub fn find_stack_name(
+    options: &LoadOptions,
+    warnings: &mut Vec<String>,
+) -> Result<Option<String>, Box<LoadReport>> {
     let mut report = LoadReport::default();
+    let mut env_findings = Findings::default();
     let inputs = find_inputs(
         options,
-        &mut LoadState::new(&mut report.sources, &mut Findings::default()),
+        &mut LoadState::new(&mut report.sources, &mut env_findings),
     );
+    let errors = env_findings
+        .sorted()
+        .into_iter()
+        .filter(|finding| finding.level == Severity::Error);
+    warnings.extend(errors.map(|error| match error.span {
+        Some(span) => format!("{}: {}", report.sources.location(span), error.message),
+        None => error.message.clone(),
+    }));
     let explicit = explicit_name(options, &inputs.variables);
     if explicit.is_some() || inputs.files.is_empty() {
         return Ok(explicit);

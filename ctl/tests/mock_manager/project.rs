@@ -86,6 +86,21 @@ async fn ps_selects_the_project_or_else_the_cluster() {
 }
 
 #[tokio::test]
+async fn ps_warns_about_an_environment_file_that_may_hide_the_name() {
+    for (env, args, expected) in [
+        ("# name\rCOMPOSE_PROJECT_NAME=blog\r", "ps", "warning: .env:1:1: "),
+        (
+            "A='open\nCOMPOSE_PROJECT_NAME=blog\n",
+            "ps",
+            "warning: .env:1:3: ",
+        ),
+        ("", "ps --env-file absent.env", "absent.env"),
+    ] {
+        assert_exit(&run_in(&[VALID, (".env", env)], args).await.1, 0, expected);
+    }
+}
+
+#[tokio::test]
 async fn logs_take_short_names_in_a_project() {
     for (files, args, expected) in [
         (&[UNDEPLOYABLE][..], "logs", "shop_api"),

@@ -76,13 +76,10 @@ pub struct StackCheckArgs {
 impl ProjectFileArgs {
     /// Returns `stack` or the name that a deploy would choose without it, or `None` outside a project.
     pub(crate) fn stack_name(&self, stack: Option<String>) -> anyhow::Result<Option<String>> {
-        for path in self.env_files.iter().filter(|path| !path.exists()) {
-            warn(&[format!(
-                "--env-file {} does not exist, and is ignored",
-                path.display()
-            )]);
-        }
-        find_stack_name(&self.load_options(stack)?).map_err(|report| {
+        let mut warnings = Vec::new();
+        let name = find_stack_name(&self.load_options(stack)?, &mut warnings);
+        warn(&warnings);
+        name.map_err(|report| {
             print_report(&report);
             usage_error("cannot read the stack's name: fix the errors above, or pass it with -p")
         })
