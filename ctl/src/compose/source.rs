@@ -23,6 +23,18 @@ pub struct SourceSpan {
     pub width: usize,
 }
 
+impl SourceSpan {
+    /// Returns the span of a file's first character, which stands for the whole file.
+    pub(super) const fn start_of(file: FileId) -> Self {
+        Self {
+            file,
+            line: 1,
+            column: 1,
+            width: 1,
+        }
+    }
+}
+
 /// The content and display name of a file.
 #[derive(Debug, Clone)]
 pub struct Source {

@@ -98,12 +98,7 @@ pub fn parse_raw(sources: &Sources, file: FileId, findings: &mut Findings) -> Ve
 /// Returns the text to parse, which is empty if the whole file is rejected.
 fn checked_text<'a>(sources: &'a Sources, file: FileId, findings: &mut Findings) -> &'a str {
     env_file_text(&sources.get(file).text).unwrap_or_else(|error| {
-        let span = SourceSpan {
-            file,
-            line: 1,
-            column: 1,
-            width: 1,
-        };
+        let span = SourceSpan::start_of(file);
         findings.error(span, "", error.to_string());
         ""
     })

@@ -25,12 +25,7 @@ pub fn to_yaml(tree: &Node) -> String {
 
 /// Serialises a Compose file that was built as JSON. The keys that identify an entry come first.
 pub(crate) fn json_to_yaml(file: &Json) -> String {
-    let span = SourceSpan {
-        file: Sources::default().add("", ""),
-        line: 1,
-        column: 1,
-        width: 1,
-    };
+    let span = SourceSpan::start_of(Sources::default().add("", ""));
     to_yaml(&from_json(file, span))
 }
 

@@ -8,12 +8,7 @@ use crate::compose::source::{FileId, MAX_FILE_BYTES, SourceSpan};
 
 /// Returns an error if the input is empty, too large or not text. Call this before parsing.
 pub fn check_input(text: &str, file: FileId) -> Option<Finding> {
-    let start = SourceSpan {
-        file,
-        line: 1,
-        column: 1,
-        width: 1,
-    };
+    let start = SourceSpan::start_of(file);
     if text.len() > MAX_FILE_BYTES {
         let message = format!("the file has {} bytes, the limit is {MAX_FILE_BYTES}", text.len());
         return Some(Finding::error("", message).at(start));
@@ -45,12 +40,7 @@ pub fn check_input(text: &str, file: FileId) -> Option<Finding> {
 
 /// Returns the error for a file that is empty or contains only comments.
 pub fn empty_file_error(file: FileId) -> Finding {
-    let start = SourceSpan {
-        file,
-        line: 1,
-        column: 1,
-        width: 1,
-    };
+    let start = SourceSpan::start_of(file);
     Finding::error("", "the file is empty; expected a mapping with services:").at(start)
 }
 
