@@ -1,6 +1,6 @@
 //! Compatibility levels.
 //!
-//! A level names a set of stored and transmitted fields. Release 0.1.0 is level 1, release 0.2.0 is level 2,
+//! A level names a set of stored and transmitted fields. Releases 0.1.0 to 0.3.0 have levels 1 to 3,
 //! and everything added until the next release shares [`CURRENT`]. The cluster stores its level, and managers
 //! write only the fields of that level, so that older managers can read every entry.
 //!
@@ -21,8 +21,11 @@ pub const FIRST: u32 = 1;
 /// The level of release 0.3.0.
 pub const THIRD: u32 = 3;
 
+/// The level of release 0.4.0.
+pub const FOURTH: u32 = 4;
+
 /// The newest level that this build supports.
-pub const CURRENT: u32 = THIRD;
+pub const CURRENT: u32 = FOURTH;
 
 /// The version of a peer that announces none.
 pub const FIRST_VERSION: &str = "0.1.0";
