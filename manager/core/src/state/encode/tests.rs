@@ -108,7 +108,10 @@ fn rejects_newer_formats_and_levels() {
     let level = LEVEL + 1;
     let bytes = Proposal { level, ..proposal() }.to_bytes().unwrap();
     let error = Proposal::from_bytes(&bytes).unwrap_err().to_string();
-    assert!(error.contains("level 4") && error.contains("up to 3"), "{error}");
+    assert!(
+        error.contains(&format!("level {level}")) && error.contains(&format!("up to {LEVEL}")),
+        "{error}"
+    );
 }
 
 #[test]
