@@ -26,6 +26,7 @@
 //! limited number of changes. When it is full, the service requests another step. New tasks have no node:
 //! the scheduler assigns one later in the same step.
 
+pub mod blame;
 pub mod capacity;
 pub mod connection_drain;
 pub mod context;

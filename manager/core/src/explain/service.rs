@@ -225,6 +225,9 @@ fn slot_issue(
             (true, _) => return None,
         };
     }
+    issue
+        .reason
+        .extend(task::failed_start(ctx, slot.next.unwrap_or(main)));
     Some(issue)
 }
 

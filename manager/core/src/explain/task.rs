@@ -8,11 +8,12 @@ use shoal_proto::time::Timestamp;
 
 use super::{ExplainContext, Explanation, Issue, timeline};
 use crate::ops::service::hostname::hostname_warning;
+use crate::orchestrator::blame::{self, Blame};
+use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::{crash_loop, restart};
 use crate::scheduler::needs_node;
 use crate::state::State;
-use crate::state::predicates::is_unfinished;
-use crate::state::predicates::lost_since;
+use crate::state::predicates::{is_starting, is_unfinished, lost_since};
 use crate::text;
 
 impl ExplainContext<'_> {
@@ -149,8 +150,31 @@ fn end_reason(ctx: &ExplainContext<'_>, task: &Task) -> String {
             format!("{reported}; {stop}")
         }
         Some(stop) if task.status.state == TaskState::Shutdown => ctx.reason(stop),
-        _ => reported,
+        _ => reported + &outside_retry(ctx, task).unwrap_or_default(),
     }
+}
+
+/// Describes the next try after a failure of the task's node or registry, as a suffix for the error.
+fn outside_retry(ctx: &ExplainContext<'_>, task: &Task) -> Option<String> {
+    let scope = ServiceContext::for_live_set(ctx.state, ctx.state.service(task.plan.service)?)?;
+    let retry_at = crash_loop::outside_retry_at(ctx.state, task);
+    let is_waiting = task.plan.desired.wants_to_run() && retry_at > ctx.now;
+    (is_waiting && blame::classify(&scope, task) == Blame::Outside).then(|| {
+        let left = text::since(retry_at, ctx.now);
+        format!("; this version has run before, so check the node and the registry; next try in {left}")
+    })
+}
+
+/// Describes the slot's last ended task if it could not start and the row of `shown` would hide that, as a suffix.
+pub(super) fn failed_start(ctx: &ExplainContext<'_>, shown: &Task) -> Option<String> {
+    let tasks = ctx.state.tasks_of_slot(shown.plan.service, shown.plan.slot);
+    let last = tasks
+        .filter(|task| !is_unfinished(task))
+        .max_by_key(|task| task.id)?;
+    let is_retried = is_starting(shown) && last.plan.revision == shown.plan.revision;
+    let node = ctx.node_name(last.plan.node?);
+    (blame::could_not_start(last) && (is_retried || last.id > shown.id))
+        .then(|| format!("; the last try failed on node {node}: {}", end_reason(ctx, last)))
 }
 
 /// Describes the task's replacement, its health check, and the restart history and data node of its slot.

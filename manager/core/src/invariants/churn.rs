@@ -9,11 +9,13 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::RestartPolicy;
 use shoal_proto::object::task::{Fault, Task};
 
-use super::rules::is_promoted;
+use super::rules::{is_promoted, never_started};
 use super::{Transition, changed_tasks};
 
 /// Upper limit of the crash loop backoff.
 const BACKOFF_MAX_MS: u64 = 300_000;
+/// Lower limit of the backoff after a failure that uses no attempt.
+const OUTSIDE_BACKOFF_MIN_MS: u64 = 1_000;
 
 /// Checks the tasks that one log entry creates or allows to start.
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
@@ -48,6 +50,16 @@ fn check_new(transition: &Transition<'_>, task: &Task, violations: &mut Vec<Stri
     if ended.status.fault != Fault::Own || !ended.status.state.is_terminal() {
         return;
     }
+    let slot = transition.after.slot(task.plan.service, task.plan.slot);
+    let last_attempt = slot.and_then(|slot| slot.attempts.last());
+    if never_started(ended)
+        && slot.is_some()
+        && last_attempt.is_none_or(|at| *at <= ended.meta.created_at)
+        && task.meta.created_at >= ended.status.since + OUTSIDE_BACKOFF_MIN_MS
+    {
+        // A failure of the node or the registry used no attempt, and its backoff has already passed.
+        return;
+    }
     let policy = &service.settings.restart;
     if policy.delay_ms > 0 && task.plan.start_after.is_none() {
         violations.push(format!(
@@ -55,7 +67,6 @@ fn check_new(transition: &Transition<'_>, task: &Task, violations: &mut Vec<Stri
             task.id, ended.id
         ));
     }
-    let slot = transition.after.slot(task.plan.service, task.plan.slot);
     let crashes = slot
         .and_then(|slot| slot.crashes)
         .map_or(0, |crashes| crashes.count);

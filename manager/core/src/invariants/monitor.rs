@@ -15,10 +15,10 @@ use shoal_proto::object::node::NodeState;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{RestartCondition, Service, Slot};
 use shoal_proto::object::task::{Fault, Task, TaskState};
-use shoal_proto::object::update::{Rollout, RolloutState};
+use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 use shoal_proto::time::Timestamp;
 
-use super::rules::{digest, is_live, is_stop_requested, policy, replaces, running_rollout};
+use super::rules::{digest, is_live, is_stop_requested, never_started, policy, replaces, running_rollout};
 use super::{Transition, changed_services, changed_slots, changed_tasks};
 use crate::orchestrator::up_to_date::differs_only_in_placement;
 use crate::state::State;
@@ -148,6 +148,13 @@ fn check_not_missed(transition: &Transition<'_>, task: &Task, violations: &mut V
         return;
     };
     let state = transition.before;
+    // A return to an earlier template waits for its node or registry.
+    let good = service.and_then(|service| digest(state, service.good_revision?));
+    if never_started(task)
+        && (rollout.direction == RolloutDirection::Rollback || good == digest(state, rollout.to))
+    {
+        return;
+    }
     let mut others = state.tasks_of_slot(task.plan.service, task.plan.slot);
     let replaced = others.any(|other| replaces(other, task));
     let slot = transition.after.slot(task.plan.service, task.plan.slot);

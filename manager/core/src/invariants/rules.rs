@@ -80,3 +80,8 @@ pub(super) fn is_live(state: &State, task: &Task) -> bool {
 pub(super) fn replica_set(task: &Task) -> (u64, bool) {
     (task.plan.replica_set, task.plan.slot == SlotKey::Number(0))
 }
+
+/// Returns whether an ended task never had a process.
+pub(super) fn never_started(task: &Task) -> bool {
+    task.status.running_since.is_none() && task.status.exit_code.is_none()
+}

@@ -4,8 +4,8 @@
 //! A *revision* is one version of the service's task template, and a *slot* is one replica. The context lasts
 //! for one *step*, which is one reconcile pass of the leader.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::cell::{OnceCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_proto::id::{NodeId, RevisionId};
@@ -14,7 +14,7 @@ use shoal_proto::object::service::{Revision, Service, Slot, SlotKey};
 use shoal_proto::object::task::Task;
 use shoal_proto::object::update::{Rollout, RolloutState, UpdatePolicy};
 
-use super::{restart, up_to_date};
+use super::{blame, restart, up_to_date};
 use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
 use crate::scheduler::{generic, volumes};
 use crate::state::State;
@@ -33,6 +33,7 @@ pub struct ServiceContext<'a> {
     requests: RefCell<BTreeMap<RevisionId, Option<Arc<PlacementRequest<'a>>>>>,
     /// Cache of whether each revision differs from the desired one only in its placement.
     placement_only_diffs: RefCell<BTreeMap<RevisionId, bool>>,
+    started_revisions: OnceCell<BTreeSet<RevisionId>>,
 }
 
 /// Whether a task can remain on its node.
@@ -65,6 +66,7 @@ impl<'a> ServiceContext<'a> {
             desired,
             requests: RefCell::default(),
             placement_only_diffs: RefCell::default(),
+            started_revisions: OnceCell::new(),
         })
     }
 
@@ -113,6 +115,15 @@ impl<'a> ServiceContext<'a> {
                 .state
                 .revision(revision)
                 .is_some_and(|stored| stored.digest == self.desired.digest)
+    }
+
+    /// Returns the revisions of the stored tasks whose process has started.
+    pub(super) fn started_revisions(&self) -> &BTreeSet<RevisionId> {
+        self.started_revisions.get_or_init(|| {
+            let tasks = self.state.tasks_of_service(self.service.id);
+            let started = tasks.filter(|task| blame::has_started(task));
+            started.map(|task| task.plan.revision).collect()
+        })
     }
 
     /// Returns the stored record of a slot if it must stay empty under the restart policy.

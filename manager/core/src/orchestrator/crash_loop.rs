@@ -1,7 +1,9 @@
 //! Exponential backoff for crash loops, in which the tasks of a slot fail repeatedly. It keeps a broken image
 //! from loading a node and a registry indefinitely.
 //!
-//! The failure count is stored in the slot, so it survives a leader change.
+//! The failure count is stored in the slot, so it survives a leader change. A streak holds either the tasks' own
+//! failures, or *outside* failures, which `blame` attributes to a node or a registry. Those record no attempt, so a
+//! streak that is newer than the slot's last attempt is an outside one.
 
 use shoal_proto::object::service::{CrashStreak, RestartPolicy, Service, Slot};
 use shoal_proto::object::task::{Task, TaskState};
@@ -22,7 +24,44 @@ pub const STABLE_RUN_MS: u64 = 60_000;
 /// Minimum base of the backoff, so that a zero delay also grows.
 const DELAY_MIN_MS: u64 = 500;
 
-/// Records a termination that was the task's own fault. A successful exit or a stable run resets the failure
+/// The backoff after the first outside failure, which doubles with each further one.
+const OUTSIDE_DELAY_MIN_MS: u64 = 1_000;
+
+/// Maximum backoff after an outside failure. It bounds the time that a service stays down after the fault has ended.
+const OUTSIDE_DELAY_MAX_MS: u64 = 30_000;
+
+/// Records an outside failure.
+pub(super) fn record_outside(slot: &mut Slot, ended: &Task, at: Timestamp) {
+    if slot.revision != ended.plan.revision {
+        super::restart::reset_attempts(slot, ended.plan.revision);
+    }
+    slot.crashes = outside_streak(slot);
+    record(slot, ended, at);
+}
+
+/// Returns the slot's streak if it consists of outside failures.
+pub fn outside_streak(slot: &Slot) -> Option<CrashStreak> {
+    slot.crashes
+        .filter(|streak| slot.attempts.last().is_none_or(|last| *last < streak.since))
+}
+
+/// Returns the streak of outside failures that led to the creation of `task`.
+pub fn outside_streak_of(state: &State, task: &Task) -> Option<CrashStreak> {
+    let slot = state.slot(task.plan.service, task.plan.slot)?;
+    outside_streak(slot)
+        .filter(|streak| slot.revision == task.plan.revision && streak.since <= task.meta.created_at)
+}
+
+/// Returns the time at which a task that ended with an outside failure is replaced. The task stays in its slot until
+/// then, so its error is visible even without a task history.
+pub fn outside_retry_at(state: &State, ended: &Task) -> Timestamp {
+    let failures = outside_streak_of(state, ended).map_or(0, |streak| streak.count);
+    let backoff_end =
+        ended.status.since + (OUTSIDE_DELAY_MIN_MS << failures.min(32)).min(OUTSIDE_DELAY_MAX_MS);
+    super::restart::delayed_until(ended, backoff_end).unwrap_or(backoff_end)
+}
+
+/// Adds a termination to the slot's streak. A successful exit or a stable run resets the failure
 /// count.
 pub fn record(slot: &mut Slot, ended: &Task, at: Timestamp) {
     let status = &ended.status;
@@ -46,7 +85,8 @@ pub fn detect(slot: &Slot) -> Option<CrashStreak> {
 /// Returns the restart delay after a task of the slot ended by its own fault. There is no backoff if the
 /// policy limits the attempts, because that limit ends the loop.
 pub fn delay_ms(policy: &RestartPolicy, slot: &Slot) -> u64 {
-    let Some(crashes) = detect(slot).filter(|_| policy.max_attempts == 0) else {
+    let Some(crashes) = detect(slot).filter(|_| policy.max_attempts == 0 && outside_streak(slot).is_none())
+    else {
         return policy.delay_ms;
     };
     let doublings = (crashes.count - CRASH_LOOP_THRESHOLD + 1).min(32);
@@ -57,7 +97,7 @@ pub fn delay_ms(policy: &RestartPolicy, slot: &Slot) -> u64 {
 /// Returns whether the slot is in a crash loop, and its next task waits for the end of a delay.
 pub fn is_backing_off(state: &State, slot: &Slot, now: Timestamp) -> bool {
     let mut tasks = state.tasks_of_slot(slot.service, slot.key);
-    detect(slot).is_some() && tasks.any(|task| is_held(task, now))
+    detect(slot).is_some() && (outside_streak(slot).is_some() || tasks.any(|task| is_held(task, now)))
 }
 
 fn is_held(task: &Task, now: Timestamp) -> bool {
@@ -74,7 +114,10 @@ pub(super) fn retry(draft: &mut Draft<'_>, service: &Service) -> bool {
     };
     let mut has_retried = false;
     for slot in state.slots_of(service.id) {
-        let failed_before = slot.attempts.last().is_some_and(|last| *last <= retried_at);
+        let failed_before = match outside_streak(slot) {
+            Some(_) => slot.meta.updated_at <= retried_at,
+            None => slot.attempts.last().is_some_and(|last| *last <= retried_at),
+        };
         let Some(crashes) = detect(slot).filter(|_| failed_before && !draft.is_full()) else {
             continue;
         };

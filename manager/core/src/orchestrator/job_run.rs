@@ -76,7 +76,10 @@ fn retire(draft: &mut Draft<'_>, service: &Service, task: &Task) -> bool {
 fn reset_slots(draft: &mut Draft<'_>, service: &Service) -> bool {
     let state = draft.state;
     let mut is_reset = true;
-    for slot in state.slots_of(service.id).filter(|slot| slot.attempts_total > 0) {
+    for slot in state
+        .slots_of(service.id)
+        .filter(|slot| slot.attempts_total > 0 || slot.crashes.is_some())
+    {
         is_reset = false;
         if draft.is_full() {
             draft.wake_by(draft.now);

@@ -5,7 +5,7 @@
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{RestartCondition, RestartPolicy, SLOT_ATTEMPTS_MAX, Slot};
-use shoal_proto::object::task::{Fault, Task, TaskState};
+use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::time::Timestamp;
 
 use super::crash_loop;
@@ -19,14 +19,8 @@ pub enum RestartDecision {
     DoNotRestart(Reason),
 }
 
-/// Decides whether to replace an ended task. If the exit counts as an attempt, the caller must first record
-/// it in `slot`.
+/// Decides whether to replace a task that caused its own end. The caller must first record the attempt in `slot`.
 pub fn decide(policy: &RestartPolicy, slot: Option<&Slot>, ended: &Task, now: Timestamp) -> RestartDecision {
-    // The policy covers only exits that the task caused. A task ended by its host, the Engine or an operator
-    // is always replaced, like a task on a lost node.
-    if ended.status.fault == Fault::None {
-        return RestartDecision::Restart;
-    }
     let should_restart = match policy.condition {
         RestartCondition::None => false,
         RestartCondition::OnFailure => ended.status.state != TaskState::Complete,
@@ -65,6 +59,9 @@ fn count_attempts(policy: &RestartPolicy, slot: &Slot, at: Timestamp) -> u64 {
 pub fn record_attempt(slot: &mut Slot, revision: RevisionId, at: Timestamp) {
     if slot.revision != revision {
         reset_attempts(slot, revision);
+    }
+    if crash_loop::outside_streak(slot).is_some() {
+        slot.crashes = None;
     }
     if slot.attempts.len() == SLOT_ATTEMPTS_MAX {
         slot.attempts.remove(0);

@@ -188,6 +188,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
     /// Reconciles a slot whose only active task is `main`: restarts, evicts, moves, updates or promotes it.
     fn reconcile_single(&mut self, slot_tasks: &SlotTasks<'a>, main: &'a Arc<Task>) {
         self.pin_volumes(main);
+        self.end_outside_streak(main);
         if !is_unfinished(main) {
             return self.handle_termination(main);
         }

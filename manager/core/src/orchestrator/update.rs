@@ -37,7 +37,7 @@ use std::sync::Arc;
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{RestartCondition, Service, Slot, SlotKey};
-use shoal_proto::object::task::{Fault, Task, TaskState};
+use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::update::{Approval, Rollout, RolloutDirection, RolloutState};
 use shoal_proto::time::Timestamp;
 
@@ -88,7 +88,7 @@ pub fn counts_as_failure(scope: &ServiceContext<'_>, task: &Task) -> bool {
     // A run-once task that completed has not failed.
     let ran_once = task.status.state == TaskState::Complete
         && scope.service.settings.restart.condition != RestartCondition::Any;
-    task.status.fault == Fault::Own
+    super::blame::is_against_rollout(scope, task)
         && belongs_to_rollout
         && ended_early
         && !ran_once
@@ -294,6 +294,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
                 && !self.on_lost_node(task)
         });
         is_replacing
+            || super::blame::holds_rollout(scope, slot_tasks)
             || self
                 .old_task_deadline(slot_tasks)
                 .is_some_and(|until| until > now)

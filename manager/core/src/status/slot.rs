@@ -132,7 +132,10 @@ impl StatusEvaluator<'_> {
         let Some(crashes) = self.crash_loop(task) else {
             return self.reported_health(scope, task);
         };
-        let last_failure = task.plan.replaces().map(|(_, reason)| reason);
+        let own_end = (!is_unfinished(task)).then(|| restart::end_reason(task));
+        let last_failure = own_end
+            .as_ref()
+            .or(task.plan.replaces().map(|(_, reason)| reason));
         // Without an exit code, the container may never have started, as after a failed pull.
         let verb = match last_failure {
             Some(Reason::TaskEnded { exit_code: None, .. }) => "failed",

@@ -1,13 +1,11 @@
 //! Unit tests for the restart policy. Times are in milliseconds.
-//!
-//! `Fault::Own` marks a task that caused its own end, which counts as an attempt. `Fault::None` marks an
-//! external cause, such as a reboot. A `max_attempts` of 0 means no limit.
+//! A `max_attempts` of 0 means no limit.
 
 use shoal_proto::id::{RevisionId, ServiceId, TaskId};
 use shoal_proto::object::Meta;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{RestartCondition, RestartPolicy, Slot, SlotKey};
-use shoal_proto::object::task::{DesiredState, Fault, Task, TaskPlan, TaskState, TaskStatus};
+use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
 use super::{RestartDecision, decide, is_exhausted, record_attempt, restart_delay};
@@ -35,12 +33,11 @@ fn slot() -> Slot {
     }
 }
 
-fn ended(state: TaskState, fault: Fault, ms: u64) -> Task {
+fn ended(state: TaskState, ms: u64) -> Task {
     let service = ServiceId::new(at(0), 1);
     let plan = TaskPlan::new(service, SlotKey::Number(1), revision(1), DesiredState::Running);
     let status = TaskStatus {
         state,
-        fault,
         since: at(ms),
         ..TaskStatus::default()
     };
@@ -57,12 +54,7 @@ fn restarts(policy: &RestartPolicy, ends_ms: &[u64]) -> Vec<bool> {
     let mut slot = slot();
     let decisions = ends_ms.iter().map(|ms| {
         record_attempt(&mut slot, revision(1), at(*ms));
-        decide(
-            policy,
-            Some(&slot),
-            &ended(TaskState::Failed, Fault::Own, *ms),
-            at(*ms),
-        ) == RestartDecision::Restart
+        decide(policy, Some(&slot), &ended(TaskState::Failed, *ms), at(*ms)) == RestartDecision::Restart
     });
     decisions.collect()
 }
@@ -74,19 +66,13 @@ fn restart_condition_is_checked_first() {
             condition,
             ..RestartPolicy::default()
         };
-        decide(&policy, None, &ended(state, Fault::Own, 0), at(0)) == RestartDecision::Restart
+        decide(&policy, None, &ended(state, 0), at(0)) == RestartDecision::Restart
     };
     assert!(should_restart(RestartCondition::Any, TaskState::Complete));
     assert!(should_restart(RestartCondition::OnFailure, TaskState::Failed));
     assert!(should_restart(RestartCondition::OnFailure, TaskState::Rejected));
     assert!(!should_restart(RestartCondition::OnFailure, TaskState::Complete));
     assert!(!should_restart(RestartCondition::None, TaskState::Failed));
-    let policy = RestartPolicy {
-        condition: RestartCondition::None,
-        ..RestartPolicy::default()
-    };
-    let rebooted = ended(TaskState::Failed, Fault::None, 0);
-    assert_eq!(decide(&policy, None, &rebooted, at(0)), RestartDecision::Restart);
 }
 
 #[test]
@@ -129,22 +115,6 @@ fn slot_stays_exhausted_until_max_attempts_is_raised() {
 }
 
 #[test]
-fn external_failure_uses_no_attempt() {
-    let policy = RestartPolicy {
-        max_attempts: 1,
-        ..RestartPolicy::default()
-    };
-    let mut slot = slot();
-    record_attempt(&mut slot, revision(1), at(0));
-    record_attempt(&mut slot, revision(1), at(1));
-    let lost = ended(TaskState::Failed, Fault::None, 2);
-    assert_eq!(
-        decide(&policy, Some(&slot), &lost, at(2)),
-        RestartDecision::Restart
-    );
-}
-
-#[test]
 fn new_revision_resets_attempts() {
     let policy = RestartPolicy {
         max_attempts: 1,
@@ -153,12 +123,7 @@ fn new_revision_resets_attempts() {
     let mut slot = slot();
     record_attempt(&mut slot, revision(1), at(0));
     record_attempt(&mut slot, revision(1), at(1));
-    let decision = decide(
-        &policy,
-        Some(&slot),
-        &ended(TaskState::Failed, Fault::Own, 1),
-        at(1),
-    );
+    let decision = decide(&policy, Some(&slot), &ended(TaskState::Failed, 1), at(1));
     assert_eq!(
         decision,
         RestartDecision::DoNotRestart(Reason::AttemptsExhausted {

@@ -6,8 +6,9 @@
 use std::sync::Arc;
 
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::task::{DesiredState, Fault, Task};
+use shoal_proto::object::task::{DesiredState, Task};
 
+use super::super::blame::{self, Blame};
 use super::super::crash_loop;
 use super::super::restart::{self, RestartDecision};
 use super::super::update;
@@ -32,22 +33,32 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         let policy = &self.scope.service.settings.restart;
         let slot = self.draft.slot(main.plan.service, main.plan.slot);
         // Only a task that ended by its own fault delays its replacement.
-        let slot_at_fault = slot.filter(|_| main.status.fault == Fault::Own);
+        let slot_at_fault = slot.filter(|_| blame::classify(self.scope, main) == Blame::Task);
         let start_after = restart::restart_delay(policy, slot_at_fault, self.draft.now);
         let replaces = Some((main.id, reason));
         let start = StartMode::Now.or_delayed(start_after);
         self.create(main.plan.slot, self.revision_for(main), replaces, start);
     }
 
-    /// Returns whether `task` failed before its own restart delay ended, and if so schedules a wake-up for
-    /// the end of the delay. This keeps restarts from looping faster than the policy allows.
+    /// Returns whether the ended `task` must stay in its slot for the rest of its own restart delay or of a backoff,
+    /// and if so schedules a wake-up. This keeps restarts from looping.
     pub(super) fn defer_until_delay_ends(&mut self, task: &Task) -> bool {
-        let own_fault = task.status.fault == Fault::Own;
-        let until = restart::delayed_until(task, self.draft.now).filter(|_| own_fault);
-        if let Some(until) = until {
-            self.draft.wake_by(until);
+        let until = match blame::classify(self.scope, task) {
+            Blame::Task => restart::delayed_until(task, self.draft.now),
+            Blame::Outside => Some(crash_loop::outside_retry_at(self.scope.state, task)),
+            Blame::Interruption => None,
+        };
+        until.is_some_and(|until| !self.draft.is_due(until))
+    }
+
+    /// Ends the slot's streak of outside failures once a retry has started.
+    pub(super) fn end_outside_streak(&mut self, main: &Task) {
+        if blame::has_started(main) && crash_loop::outside_streak_of(self.scope.state, main).is_some() {
+            let plan = &main.plan;
+            self.draft
+                .slot_mut(plan.service, plan.slot, plan.revision)
+                .crashes = None;
         }
-        until.is_some()
     }
 
     /// Counts an attempt if the task was at fault, and returns the restart policy's decision. Marks the slot
@@ -55,23 +66,24 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
     pub(super) fn decide_restart(&mut self, task: &Task) -> RestartDecision {
         let (service, key, revision) = (task.plan.service, task.plan.slot, task.plan.revision);
         let now = self.draft.now;
-        if task.status.fault == Fault::Own {
-            let fails_update = update::counts_as_failure(self.scope, task);
-            let slot = self.draft.slot_mut(service, key, revision);
-            restart::record_attempt(slot, revision, now);
-            crash_loop::record(slot, task, now);
-            if fails_update {
-                slot.update_failed_at = Some(now);
-            }
+        let blame = blame::classify(self.scope, task);
+        if blame == Blame::Interruption {
+            return RestartDecision::Restart;
         }
+        let fails_update = update::counts_as_failure(self.scope, task);
+        let slot = self.draft.slot_mut(service, key, revision);
+        if fails_update {
+            slot.update_failed_at = Some(now);
+        }
+        if blame == Blame::Outside {
+            crash_loop::record_outside(slot, task, now);
+            return RestartDecision::Restart;
+        }
+        restart::record_attempt(slot, revision, now);
+        crash_loop::record(slot, task, now);
         let policy = &self.scope.service.settings.effective_restart();
-        let decision = restart::decide(policy, self.draft.slot(service, key), task, now);
+        let decision = restart::decide(policy, Some(slot), task, now);
         if let RestartDecision::DoNotRestart(stop_reason) = &decision {
-            let slot = self.draft.slot_mut(service, key, revision);
-            if slot.revision != revision {
-                // Attempts of another revision do not count against this one.
-                restart::reset_attempts(slot, revision);
-            }
             slot.exhausted = Some(stop_reason.clone());
         }
         decision

@@ -9,8 +9,8 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
-use super::super::depends;
 use super::super::slot::SlotTasks;
+use super::super::{blame, depends};
 use super::RolloutProgress;
 use crate::draft::Draft;
 use crate::scheduler::volumes::{held_volume, node_bound};
@@ -45,6 +45,10 @@ impl<'a> RolloutProgress<'_, 'a> {
         if waits_for_dependency || waits_for_backup || min_available_wait(slot_tasks).is_some() {
             return None;
         }
+        let is_restoring = blame::is_restoring(self.scope, task);
+        if is_restoring && blame::waits_for_node_or_registry(task) {
+            return None;
+        }
         let predecessor = task.plan.replaces();
         let predecessor = predecessor.and_then(|(predecessor, _)| self.scope.state.task(predecessor));
         // The deadline counts from the latest of these times.
@@ -52,6 +56,7 @@ impl<'a> RolloutProgress<'_, 'a> {
             Some(task.meta.created_at),
             Some(rollout.started_at),
             rollout.resumed_at,
+            is_restoring.then_some(task.status.since),
             task.plan.start_after().map(|(since, delay_ms)| since + delay_ms),
             // The time that the old task takes to stop does not count.
             self.old_task_deadline(slot_tasks),

@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 
+use shoal_core::explain::ExplainContext;
 use shoal_core::ops::PlanContext;
 use shoal_core::ops::rebalance;
 use shoal_core::ops::service::revise::{self, ReviseError, RollbackScope};
@@ -142,6 +143,7 @@ impl Scenario {
             "leader-change" => self.world.change_leader(),
             "image" => self.set_image_behavior(first, &rest[1..]),
             "show" => self.show(first),
+            "issues" => self.show_issues(first),
             "show-settings" => self.show_settings(first),
             "network" => drop(
                 self.world
@@ -413,6 +415,7 @@ impl Scenario {
     fn set_image_behavior(&mut self, image: &str, rest: &[&str]) {
         let behavior = match rest {
             ["no-pull"] => Some(ImageBehavior::PullFails),
+            ["no-start"] => Some(ImageBehavior::StartFails),
             ["slow-pull"] => Some(ImageBehavior::SlowPull),
             ["crash"] => Some(ImageBehavior::Crash),
             ["never-stops"] => Some(ImageBehavior::NeverStops),
@@ -457,6 +460,24 @@ impl Scenario {
         self.world
             .log
             .push(format!("{replicas} replicas, ports {ports:?}, labels {labels:?}"));
+    }
+
+    /// Logs the rows that `shoal why` prints for the service's slots.
+    fn show_issues(&mut self, name: &str) {
+        let ctx = ExplainContext::new(&self.world.state, self.world.now);
+        let explanation = ctx.explain_service(self.service_id(name)).expect("a service");
+        for issue in explanation.issues {
+            // Task ids depend on the leader's seed.
+            let reasons = issue
+                .reason
+                .split("; ")
+                .filter(|part| !part.starts_with("it replaces task"));
+            self.world.log.push(format!(
+                "{}: {}",
+                issue.status,
+                reasons.collect::<Vec<_>>().join("; ")
+            ));
+        }
     }
 
     /// Prints the service's non-terminal tasks, one line per node.

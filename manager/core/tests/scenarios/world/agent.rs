@@ -17,6 +17,8 @@ use super::World;
 pub(crate) enum ImageBehavior {
     /// The image cannot be pulled.
     PullFails,
+    /// The Engine creates the container, but cannot start it.
+    StartFails,
     /// The container fails as soon as it starts.
     Crash,
     /// The container fails after this many milliseconds.
@@ -145,6 +147,9 @@ impl World {
             .filter(|old| self.agents[&id].containers.contains(old));
         if task.plan.desired == DesiredState::Ready || running_predecessor.is_some() {
             return None;
+        }
+        if behavior == Some(ImageBehavior::StartFails) {
+            return Some(self.terminal_status(TaskState::Failed, Fault::Own, None, "port is taken"));
         }
         if behavior == Some(ImageBehavior::Crash) {
             return Some(self.terminal_status(TaskState::Failed, Fault::Own, Some(1), ""));
