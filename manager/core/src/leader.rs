@@ -200,6 +200,7 @@ impl Leader {
     /// Diffs `state` against the previous step's state and marks the changes as dirty.
     fn mark_changes(&mut self, state: &State) {
         let older = std::mem::replace(&mut self.last_state, state.clone());
+        let already_dirty = std::mem::take(&mut self.dirty_services);
         // Check that the last step's placements and stops, which the node cache assumes, were committed.
         for (task, node) in std::mem::take(&mut self.in_flight) {
             let task = state.task(task).filter(|task| task.plan.node == Some(node));
@@ -249,10 +250,22 @@ impl Leader {
         }
         self.mark_volume_changes(state, &older);
         self.mark_backup_holds(state, &older);
+        self.mark_claim_changes(state);
+        self.dirty_services.extend(already_dirty);
         self.nodes.refresh(state, &std::mem::take(&mut self.stale_nodes));
         if !self.dirty_services.is_empty() {
             self.dirty_services.extend(&self.dependent_services);
         }
+    }
+
+    /// Updates the claims of the dirty services, and offers any released capacity to the pending tasks.
+    fn mark_claim_changes(&mut self, state: &State) {
+        let changed = self
+            .nodes
+            .refresh_claims(state, self.dirty_services.iter().copied());
+        self.tasks_changed |= !changed.is_empty();
+        self.freed_nodes.extend(&changed);
+        self.stale_nodes.extend(changed);
     }
 
     /// Marks the tasks that a backup's new hold stops, and retries the pending tasks when a hold changes.
@@ -277,7 +290,8 @@ impl Leader {
         let lost = state.nodes().filter(|node| is_lost(node)).map(|node| node.id);
         let sources = state
             .volumes_since(older)
-            .filter_map(|(_, new)| Some(new?.copying()?.from));
+            .flat_map(|(old, new)| [old, new])
+            .filter_map(|volume| Some(volume?.copying()?.from));
         let tasks = lost.chain(sources).flat_map(|node| state.tasks_on_node(node));
         self.dirty_services.extend(tasks.map(|task| task.plan.service));
     }

@@ -1,7 +1,7 @@
 //! The scheduler assigns a node to each task that lacks one, or records why no node is suitable.
 //!
-//! Tasks of the same revision are placed as a batch. Each assignment is counted before the next task is
-//! placed:
+//! Tasks of the same revision are placed as a batch, and the services with the fewest choices go first
+//! (`scarcity`). Each assignment is counted before the next task is placed:
 //!
 //! 1. **Filter** (`filter`): exclude nodes that are unavailable, fail a constraint, or lack a required
 //!    volume, resource or host port.
@@ -14,14 +14,16 @@
 //! If no node passes the filters, `explain` stores the aggregated obstacles on the task. `retry` later
 //! selects the pending tasks that are worth retrying.
 //!
-//! A task holds its *reservation* (CPU, memory, PIDs, host ports and generic resources) until it is terminal.
-//! During an update, a replacement may share its predecessor's reservation, so an update also works on a full
-//! cluster.
+//! A *reservation* (CPU, memory, PIDs, host ports and generic resources) belongs to a slot. Its task holds it
+//! until it is terminal, and `claims` then keeps it for the slot's next task. During an update, a replacement
+//! may share its predecessor's reservation, so an update also works on a full cluster.
 //!
 //! `NodeCache` caches each node's usage between steps and indexes the nodes, so that most placements do not
 //! visit every node. The scheduler never moves an assigned task. To move one, the orchestrator creates a
 //! replacement.
 
+pub mod claims;
+mod crowding;
 pub mod explain;
 pub mod filter;
 pub mod generic;
@@ -29,9 +31,11 @@ mod node_cache;
 mod node_index;
 pub mod node_view;
 mod place;
+mod rejections;
 pub mod replacements;
 pub mod reservation_reuse;
 pub mod retry;
+mod scarcity;
 pub mod skew;
 pub mod spread;
 pub mod volumes;

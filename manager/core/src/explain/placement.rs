@@ -3,6 +3,8 @@
 //!
 //! A `NodeView` is the scheduler's record of a node and its current usage.
 
+use std::borrow::Cow;
+
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::reason::{Obstacle, Reason};
@@ -13,15 +15,19 @@ use super::resource::{RESOURCE_KINDS, ResourceKind, Shortfall};
 use super::{ExplainContext, Explanation, fix, generic};
 use crate::draft::Draft;
 use crate::ids::IdSource;
+use crate::scheduler::claims::{ClaimKind, SlotClaim};
 use crate::scheduler::filter::{PlacementRequest, VolumeBinding};
 use crate::scheduler::node_view::NodeView;
 use crate::scheduler::replacements::{self, PendingReplacements};
 use crate::scheduler::reservation_reuse::ReservationReuse;
-use crate::scheduler::{self, volumes};
+use crate::scheduler::{self, NodeCache, volumes};
 use crate::text;
 
 /// Maximum number of node results in an explanation.
 const NODE_RESULTS_MAX: usize = 200;
+
+/// Maximum number of claims that one message describes.
+const CLAIMS_MAX: usize = 3;
 
 /// The result of running the scheduler's filters for one task on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,6 +59,8 @@ pub(super) struct PlacementQuery<'a> {
     replacements: PendingReplacements,
     /// The node of the running predecessor, where the slot counts for spreading until this task is placed.
     previous_node: Option<NodeId>,
+    /// The nodes without the claims that this task may take.
+    nodes: Cow<'a, NodeCache>,
 }
 
 impl Explanation {
@@ -111,7 +119,11 @@ impl<'a> PlacementQuery<'a> {
             pending_count: pending.count().max(1) as u64,
             replacements: PendingReplacements::for_set_of(&draft, task, &[]),
             previous_node: replacements::vacated_node(&draft, task),
+            nodes: Cow::Borrowed(&ctx.nodes),
         };
+        if ctx.nodes.has_claims(service) {
+            query.nodes.to_mut().lift_claims(task);
+        }
         // Add the replica counts for `max_skew`, which need the other fields.
         query.request = query.request_for(template, None);
         Some(query)
@@ -135,7 +147,7 @@ impl<'a> PlacementQuery<'a> {
 
     /// Returns the candidate nodes: all nodes, or only the slot's own node for a global service.
     pub(super) fn candidate_nodes(&self) -> impl Iterator<Item = &NodeView> {
-        self.ctx.nodes.iter().filter(|view| match self.task.plan.slot {
+        self.nodes.iter().filter(|view| match self.task.plan.slot {
             SlotKey::Node(node) => view.id() == node,
             SlotKey::Number(_) => true,
         })
@@ -153,9 +165,15 @@ impl<'a> PlacementQuery<'a> {
     pub(super) fn node_result(&self, view: &NodeView) -> NodeFilterResult {
         let (obstacles, shortfalls) = (self.obstacles(view), self.shortfalls(view));
         let message = |obstacle: &Obstacle| {
-            generic::describe_obstacle(self, view, obstacle)
+            let text = generic::describe_obstacle(self, view, obstacle)
                 .or_else(|| describe_obstacle(self.ctx, &view.node, obstacle, &shortfalls))
-                .unwrap_or_else(|| obstacle.to_string())
+                .unwrap_or_else(|| obstacle.to_string());
+            let claims = view
+                .claims()
+                .filter_map(|claim| describe_claim(self.ctx, claim, obstacle));
+            claims
+                .take(CLAIMS_MAX)
+                .fold(text, |text, claim| format!("{text}; {claim}"))
         };
         NodeFilterResult {
             node: view.id(),
@@ -197,6 +215,38 @@ fn overridden<'v>(view: &'v NodeView, changed: Option<&'v NodeView>) -> &'v Node
     changed
         .filter(|changed| changed.id() == view.id())
         .unwrap_or(view)
+}
+
+/// Describes the part of a claim that contributes to `obstacle`, and how to release it.
+fn describe_claim(ctx: &ExplainContext<'_>, claim: &SlotClaim, obstacle: &Obstacle) -> Option<String> {
+    let amount = |kind: ResourceKind| {
+        let amount = kind.get(&claim.demand.resources);
+        (amount > 0).then(|| format!("{} {kind}", kind.format(amount)))
+    };
+    let kept = match obstacle {
+        Obstacle::Cpu { .. } => amount(ResourceKind::Cpus)?,
+        Obstacle::Memory { .. } => amount(ResourceKind::Memory)?,
+        Obstacle::Pids { .. } => amount(ResourceKind::Pids)?,
+        Obstacle::GenericResources { kind, .. } => generic::format_amount(kind, claim.generic.get(kind)?),
+        Obstacle::HostPort { holder, .. } | Obstacle::NamedResource { holder, .. }
+            if *holder == Some(claim.anchor.id) =>
+        {
+            "it".to_owned()
+        }
+        _ => return None,
+    };
+    let purpose = match claim.kind {
+        ClaimKind::Restart => "until it runs again",
+        ClaimKind::Move => "for the move of its volume",
+        ClaimKind::Rollback | ClaimKind::Spare | ClaimKind::Stalled => {
+            "for a rollback, until its update ends"
+        }
+    };
+    let service = &ctx.state.service(claim.anchor.plan.service)?.name;
+    Some(format!(
+        "{} keeps {kept} {purpose} (see `shoal why {service}`, or scale down or remove {service} to release it)",
+        ctx.task_name(&claim.anchor)
+    ))
 }
 
 /// Describes an obstacle with details from the state. Returns `None` if the obstacle's own text is complete.

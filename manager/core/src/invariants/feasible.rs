@@ -1,8 +1,8 @@
 //! Invariant 23: a task is pending for lack of a node only if no node can take it, according to a naive
 //! feasibility check.
 //!
-//! The check skips the cases that it cannot decide: tasks that use volumes or a log driver, and services with
-//! `max_skew`.
+//! The check skips the cases that it cannot decide: tasks that use volumes or a log driver, services with
+//! `max_skew`, and nodes on which another slot may claim capacity.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use shoal_proto::spec::generic::{Quantity, ResourceAmount, ResourceRequest};
 
 use super::capacity::{RESOURCE_KINDS, ResourceAccessor, active_tasks, limit, total_reserved};
 use super::placement::{is_schedulable, matches_platform};
-use super::rules::{is_active, meets_constraints};
+use super::rules::{has_reservation, is_active, may_return, meets_constraints};
 use crate::state::State;
 
 pub(super) fn check_unschedulable(state: &State, violations: &mut Vec<String>) {
@@ -43,7 +43,18 @@ pub(super) fn is_feasible(state: &State, task: &Task, node: &Node) -> bool {
     state.template_of(task).is_some_and(|template| {
         let has_skew = template.placement.max_skew > 0;
         slot_allows && !has_skew && is_eligible(template, node) && has_capacity(state, task, template, node)
-    })
+    }) && !may_be_claimed(state, task, node.id)
+}
+
+/// Returns whether another slot may keep capacity on `node` that `task` needs.
+pub(super) fn may_be_claimed(state: &State, task: &Task, node: NodeId) -> bool {
+    let slot = |task: &Task| (task.plan.service, task.plan.slot, task.plan.replica_set);
+    let may_claim = |other: &Arc<Task>| {
+        slot(other) != slot(task) && has_reservation(state, other) && may_return(state, other)
+    };
+    let mut moves = state.volumes().filter_map(|volume| volume.copying());
+    has_reservation(state, task)
+        && (state.tasks_on_node(node).any(may_claim) || moves.any(|relocation| relocation.to == node))
 }
 
 /// Returns whether `node` is certainly eligible for `template`, ignoring the tasks that are already on it.

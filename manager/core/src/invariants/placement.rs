@@ -2,7 +2,8 @@
 //! per-node replica limit. The node is also ready, active and not being removed.
 
 use shoal_proto::id::NodeId;
-use shoal_proto::object::node::Node;
+use shoal_proto::object::node::{Availability, Node, NodeState};
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Platform, TaskTemplate};
 use shoal_proto::object::task::Task;
 
@@ -87,13 +88,23 @@ fn count_replicas(transition: &Transition<'_>, task: &Task, node: NodeId) -> u64
     on_node.iter().filter(keeps_reservation).count() as u64
 }
 
-/// Invariant 22: the node of each newly assigned task accepts new tasks.
+/// Invariant 22: the node of each newly assigned task accepts new tasks. A paused node accepts only a slot that
+/// was stopped for a copy of its volume.
 pub(super) fn check_available(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for task in newly_placed(transition) {
         let Some(node) = task.plan.node.and_then(|node| transition.before.node(node)) else {
             continue;
         };
-        if !is_schedulable(node) {
+        let mut history = transition.before.tasks_of_slot(task.plan.service, task.plan.slot);
+        let returns_from_copy = node.plan.availability == Availability::Pause
+            && node.status.state == NodeState::Ready
+            && history.any(|old| {
+                matches!(
+                    old.plan.stop_reason.as_deref(),
+                    Some(Reason::VolumeBackup(_) | Reason::VolumeMoving(_))
+                )
+            });
+        if !is_schedulable(node) && !returns_from_copy {
             let (state, availability) = (node.status.state, node.plan.availability);
             violations.push(format!(
                 "task {} was placed on node {}: {state}, {availability}",

@@ -8,7 +8,7 @@ use shoal_proto::digest::Digest;
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::node::{Availability, Node, NodeState};
 use shoal_proto::object::service::{Service, SlotKey, TaskTemplate};
-use shoal_proto::object::task::{DesiredState, Task};
+use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState, UpdatePolicy};
 use shoal_proto::spec::constraint::parse;
 
@@ -68,6 +68,41 @@ pub(super) fn policy<'s>(service: &'s Service, rollout: &Rollout) -> &'s UpdateP
         RolloutDirection::Update => &service.settings.update,
         RolloutDirection::Rollback => &service.settings.rollback,
     }
+}
+
+/// Returns whether a task reserves resources, host ports or generic resources.
+pub(super) fn has_reservation(state: &State, task: &Task) -> bool {
+    state.template_of(task).is_some_and(|template| {
+        template.resources.reservations != Default::default()
+            || !template.host_ports.is_empty()
+            || !template.generic.is_empty()
+    })
+}
+
+/// Returns whether the slot of an ended task may still need that task's place: it should run and does not, or
+/// its rollout can still be rolled back.
+pub(super) fn may_return(state: &State, ended: &Task) -> bool {
+    let Some(service) = state.service(ended.plan.service) else {
+        return false;
+    };
+    let wanted = || {
+        state
+            .tasks_of_slot(service.id, ended.plan.slot)
+            .filter(|task| task.plan.desired.wants_to_run() && is_live(state, task))
+    };
+    let is_exhausted = state
+        .slot(service.id, ended.plan.slot)
+        .is_some_and(|slot| slot.exhausted.is_some());
+    let is_down = wanted().all(|task| task.status.state != TaskState::Running)
+        && (wanted().next().is_some() || !is_exhausted);
+    let is_rolling = service
+        .rollout
+        .as_ref()
+        .is_some_and(|rollout| rollout.state != RolloutState::Completed);
+    ended.status.state.is_terminal()
+        && ended.plan.desired != DesiredState::Remove
+        && !service.settings.mode.is_job()
+        && (is_down || is_rolling)
 }
 
 /// Returns whether a task is a replica in its service's live set.

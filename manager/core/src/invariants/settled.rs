@@ -15,8 +15,11 @@ use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::object::update::RolloutState;
 
 use super::job::is_completion_record;
-use super::rules::{digest, is_available, is_live, meets_constraints, replaces, running_rollout};
+use super::rules::{digest, is_available, is_live, may_return, meets_constraints, replaces, running_rollout};
 use crate::state::State;
+
+/// A slot may keep its latest task, the last one that ran, and one for a rollback.
+const ANCHORS_MAX: usize = 3;
 
 /// Invariants 16 and 23: each desired slot runs or has a stored reason.
 pub(super) fn check_converged(state: &State, violations: &mut Vec<String>) {
@@ -118,7 +121,8 @@ pub(super) fn is_running_or_explained(state: &State, task: &Task) -> bool {
     task.status.state == TaskState::Running || task.plan.pending.is_some() || lost
 }
 
-/// Invariant 18: no slot keeps more terminal tasks than the cluster's history limit.
+/// Invariant 18: no slot keeps more terminal tasks than the cluster's history limit, apart from those
+/// that mark a place to which it may return.
 pub(super) fn check_history_limit(state: &State, violations: &mut Vec<String>) {
     let limit = state.cluster_spec().task_history_limit as usize;
     let mut ended = BTreeMap::<_, usize>::new();
@@ -134,7 +138,10 @@ pub(super) fn check_history_limit(state: &State, violations: &mut Vec<String>) {
         }
     }
     for ((service, slot), count) in ended {
-        if count > limit {
+        let anchors = state
+            .tasks_of_slot(service, slot)
+            .filter(|task| may_return(state, task));
+        if count > limit + anchors.take(ANCHORS_MAX).count() {
             violations.push(format!(
                 "slot {slot} of service {service} retains {count} tasks, above the history limit of {limit}"
             ));

@@ -15,8 +15,8 @@ use shoal_proto::object::service::{SlotKey, TaskTemplate};
 use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::spec::constraint;
 
-use super::feasible::{is_eligible, is_feasible};
-use super::rules::{is_active, replica_set};
+use super::feasible::{is_eligible, is_feasible, may_be_claimed};
+use super::rules::{digest, has_reservation, is_active, may_return, replica_set};
 use super::{Transition, newly_placed};
 use crate::scheduler::spread::label_value;
 use crate::state::State;
@@ -64,7 +64,7 @@ pub(super) fn check_skew(transition: &Transition<'_>, violations: &mut Vec<Strin
 pub(super) fn check_even(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let (before, after) = (transition.before, transition.after);
     for (template, tasks) in placed_by_service(transition) {
-        if !tasks.iter().all(|task| is_placed_by_spread(task)) {
+        if !tasks.iter().all(|task| is_placed_by_spread(before, task)) {
             continue;
         }
         let service = tasks[0].plan.service;
@@ -91,6 +91,7 @@ pub(super) fn check_even(transition: &Transition<'_>, violations: &mut Vec<Strin
                 count(other) + 2 <= count(node)
                     && !has_failed(before, service, other.id)
                     && is_feasible(after, task, other)
+                    && !may_be_claimed(before, task, other.id)
             };
             if let Some(other) = before.nodes().find(is_better) {
                 violations.push(format!(
@@ -119,15 +120,27 @@ fn placed_by_service<'a>(transition: &Transition<'a>) -> Vec<(&'a TaskTemplate, 
 }
 
 /// Returns whether the scheduler placed `task` by spreading, rather than on a predetermined node such as its
-/// predecessor's.
-fn is_placed_by_spread(task: &Task) -> bool {
+/// predecessor's, one that its slot claims, or the next one after a rejection.
+fn is_placed_by_spread(before: &State, task: &Task) -> bool {
+    let follows_history = before
+        .tasks_of_slot(task.plan.service, task.plan.slot)
+        .any(|old| {
+            let is_claimed =
+                old.plan.node == task.plan.node && has_reservation(before, old) && may_return(before, old);
+            is_claimed
+                || (old.status.state == TaskState::Rejected
+                    && digest(before, old.plan.revision) == digest(before, task.plan.revision))
+        });
     let pinned = task.plan.replaces().is_some_and(|(_, reason)| {
         matches!(
             reason,
             Reason::Rebalanced(_) | Reason::HostRebooted | Reason::EngineRestarted | Reason::ContainerGone
         )
     });
-    matches!(task.plan.slot, SlotKey::Number(_)) && !pinned && task.plan.inherits_from.is_none()
+    matches!(task.plan.slot, SlotKey::Number(_))
+        && !pinned
+        && !follows_history
+        && task.plan.inherits_from.is_none()
 }
 
 /// Returns the active tasks in the replica set of the task `member`.

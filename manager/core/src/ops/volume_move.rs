@@ -9,19 +9,23 @@
 //!
 //! Until step 4 the source is unchanged, and [`fail`] lets the tasks start there again.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_proto::id::NodeId;
 use shoal_proto::object::node::Node;
+use shoal_proto::object::reason::Obstacle;
 use shoal_proto::object::service::{Service, Slot, TaskTemplate};
 use shoal_proto::object::task::Task;
 use shoal_proto::object::volume::{Relocation, RelocationState, Volume};
 use shoal_proto::spec::constraint;
 
 use crate::ops::{ErrorKind, PlanError};
-use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
+use crate::orchestrator::restart::is_exhausted;
+use crate::scheduler::filter::{PlacementRequest, VolumeBinding, availability_obstacle};
 use crate::scheduler::volumes::node_bound;
-use crate::state::predicates::{is_global, is_lost};
+use crate::scheduler::{NodeCache, generic};
+use crate::state::predicates::{is_global, is_lost, is_unfinished};
 use crate::state::{State, Transaction};
 use crate::text;
 
@@ -90,7 +94,57 @@ pub fn begin(
         };
         transaction.put(with_relocation(volume, Some(relocation)));
     }
-    Ok(transaction)
+    // A move that has begun already claims its room.
+    let starting = volumes.iter().filter(|volume| volume.copying().is_none());
+    match restart_error(state, starting.map(Arc::as_ref), to.id) {
+        Some(error) => reject(format!("{error}: resolve that first, or choose another node")),
+        None => Ok(transaction),
+    }
+}
+
+/// Returns why a task that stops for a copy of `volumes` could not start again on `node`.
+pub(super) fn restart_error<'s>(
+    state: &'s State,
+    volumes: impl Iterator<Item = &'s Volume>,
+    node: NodeId,
+) -> Option<String> {
+    let tasks = volumes.flat_map(|volume| users(state, volume));
+    let active = tasks.filter(|task| task.plan.desired.wants_to_run() && is_unfinished(task));
+    let slots: BTreeMap<_, _> = active
+        .map(|task| ((task.plan.service, task.plan.slot), task))
+        .collect();
+    let mut view = NodeCache::new(state).get(node)?.clone();
+    slots.into_values().find_map(|task| {
+        let service = state.service(task.plan.service)?;
+        let revision = state.revision(service.revision)?;
+        let request = PlacementRequest::new(service.id, revision.digest, &revision.template);
+        let is_lasting = |obstacle: &Obstacle| match obstacle {
+            // The orchestrator gives a global service no task on a paused node.
+            Obstacle::Paused => is_global(service),
+            // The copy itself waits for a node that reconnects.
+            Obstacle::NotReady => view.node.full_disk().is_some(),
+            _ => true,
+        };
+        let obstacles = request.obstacles(&view, &VolumeBinding::Free, Some(task.id));
+        let cause = match obstacles.into_iter().find(is_lasting) {
+            Some(Obstacle::NotReady) => "its disk is full".to_owned(),
+            Some(obstacle) => obstacle.to_string(),
+            None => {
+                let mut next = Task::clone(task);
+                next.plan.generic_resources =
+                    generic::allocate(&view, &revision.template.generic, Some(task.id)).unwrap_or_default();
+                view.add(&next, &request.demand);
+                let slot = state.slot(service.id, task.plan.slot)?;
+                is_exhausted(&service.settings.effective_restart(), slot)
+                    .then(|| "no restart attempts are left".to_owned())?
+            }
+        };
+        Some(format!(
+            "task {} could not start again on node {} ({cause})",
+            text::task_name(state, task),
+            view.node.name()
+        ))
+    })
 }
 
 /// Returns the nodes that are available to volumes that leave `from`.
@@ -252,7 +306,7 @@ mod tests {
     use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
     use shoal_proto::object::volume::Volume;
 
-    use super::{begin, complete, fail, users};
+    use super::{begin, complete, fail, finish_step, users};
     use crate::fixture::{Fixture, volume_mount};
     use crate::ids::IdSource;
     use crate::leader::Leader;
@@ -341,6 +395,48 @@ mod tests {
         scenario.fixture.put(failed);
         scenario.fixture.settle(&mut scenario.leader);
         assert_eq!(scenario.fixture.running_on(), [scenario.source]);
+    }
+
+    /// Returns a scenario in which `db` needs most of a node, and a function that adds a rival of the same size.
+    fn contested() -> (Scenario, impl Fn(&mut Scenario)) {
+        let reserve = |template: &mut TaskTemplate| template.resources.reservations.memory_bytes = 6 << 30;
+        let add_rival = move |scenario: &mut Scenario| {
+            let mut template = TaskTemplate::default();
+            reserve(&mut template);
+            scenario
+                .fixture
+                .service_with("rival", SchedulingMode::default(), template);
+            scenario.fixture.settle(&mut scenario.leader);
+        };
+        (Scenario::new(SchedulingMode::default(), reserve), add_rival)
+    }
+
+    #[test]
+    fn slot_claims_both_nodes_until_the_copy_ends() {
+        for result in [Ok(()), Err("the disk is full".to_owned())] {
+            let (mut scenario, add_rival) = contested();
+            scenario.fixture.transactions(vec![scenario.begin().unwrap()]);
+            add_rival(&mut scenario);
+            assert_eq!(scenario.fixture.running_on(), []);
+            let volume = scenario.volume();
+            let end = finish_step(
+                &scenario.fixture.state,
+                &volume,
+                volume.copying().unwrap(),
+                result,
+            );
+            scenario.fixture.transactions(vec![end]);
+            scenario.fixture.settle(&mut scenario.leader);
+            assert_eq!(scenario.fixture.running_on().len(), 2);
+        }
+    }
+
+    #[test]
+    fn rejects_a_move_to_a_full_node() {
+        let (mut scenario, add_rival) = contested();
+        add_rival(&mut scenario);
+        let error = scenario.begin().unwrap_err().message;
+        assert!(error.contains("db.1 could not start again on node n2"), "{error}");
     }
 
     #[test]

@@ -15,6 +15,7 @@ use shoal_proto::object::task::{DesiredState, Task};
 use super::job;
 use super::slot::tasks_in;
 use crate::draft::Draft;
+use crate::scheduler::claims;
 use crate::state::ObjectKey;
 use crate::state::predicates::is_unfinished;
 
@@ -51,7 +52,8 @@ pub fn reap(draft: &mut Draft<'_>, service: ServiceId, tasks: &[&Arc<Task>], des
     }
 }
 
-/// Deletes or orphans the stopped tasks of one slot, keeping at most `limit` terminal tasks as history.
+/// Deletes or orphans the stopped tasks of one slot, keeping `limit` terminal tasks as history, and any older
+/// one whose reservation the slot still claims.
 fn reap_slot(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize) {
     let mut history = Vec::new();
     // Skip building the history if the slot cannot exceed the limit.
@@ -80,7 +82,9 @@ fn reap_slot(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize) {
     history.sort_unstable();
     let surplus = history.len().saturating_sub(limit);
     for (_, id) in history.into_iter().take(surplus) {
-        draft.delete(ObjectKey::Task(id));
+        if !claims::is_anchor(draft.state, id) {
+            draft.delete(ObjectKey::Task(id));
+        }
     }
 }
 

@@ -4,13 +4,15 @@
 
 use std::collections::BTreeMap;
 
-use shoal_proto::id::NodeId;
 use shoal_proto::object::service::SlotKey;
+use shoal_proto::object::task::DesiredState;
 
 use super::context::ServiceContext;
 use super::slot::{SlotMap, SlotTasks};
 use super::{DesiredSlots, SlotRemoval};
 use crate::draft::Draft;
+use crate::scheduler::spread::{label_value, spread_labels};
+use crate::state::predicates::node_of;
 
 /// The order in which slots are removed on scale-down. Later variants are removed first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,8 +45,18 @@ pub(super) fn desired_slots(
     if kept.len() > wanted {
         kept = rank_for_keeping(scope, occupied);
         kept.truncate(wanted);
-        kept.sort_unstable();
     }
+    // A slot that was stopped but not removed, as for a backup, returns under its number to find its claim.
+    let is_interrupted = |slot: &&SlotTasks<'_>| {
+        !is_occupied(slot)
+            && slot
+                .all
+                .iter()
+                .any(|task| task.plan.desired == DesiredState::Shutdown)
+    };
+    let interrupted = slots.values().filter(is_interrupted).map(|slot| slot.key);
+    kept.extend(interrupted.take(wanted - kept.len()));
+    kept.sort_unstable();
     let missing = wanted - kept.len();
     let free = (1_u64..)
         .map(SlotKey::Number)
@@ -65,28 +77,44 @@ pub(super) fn desired_slots(
     }
 }
 
-/// Sorts slots so that those to keep come first: by task state, then by fewest replicas on the same node,
-/// then by lowest number. The primary of a stateful service tends to have a low slot number.
+/// Sorts slots so that those to keep come first: by task state, then evenly over the spread preferences and
+/// the nodes, then by lowest number. The primary of a stateful service tends to have a low slot number.
 fn rank_for_keeping<'s, 'a: 's>(
     scope: &ServiceContext<'_>,
     slots: impl Iterator<Item = &'s SlotTasks<'a>>,
 ) -> Vec<SlotKey> {
-    let mut by_priority: Vec<_> = slots.map(|slot| (removal_priority(scope, slot), slot)).collect();
-    by_priority.sort_by_key(|(priority, slot)| (*priority, slot.key));
-    // Number the slots on each node. Sorting by that number keeps every node's first replica before any
-    // second one.
-    let mut replicas_by_node: BTreeMap<NodeId, u64> = BTreeMap::new();
-    let mut ranked = Vec::new();
-    for (priority, slot) in by_priority {
-        let nth = slot.main.and_then(|main| main.plan.node).map_or(0, |node| {
-            let nth = replicas_by_node.entry(node).or_default();
-            *nth += 1;
-            *nth
+    let mut ranked: Vec<_> = slots.map(|slot| (removal_priority(scope, slot), slot)).collect();
+    ranked.sort_by_key(|(priority, slot)| (*priority, slot.key));
+    interleave(&mut ranked, |slot| slot.main?.plan.node);
+    let labels = spread_labels(&scope.desired.template.placement.spread);
+    for depth in (1..=labels.len()).rev() {
+        interleave(&mut ranked, |slot| {
+            let node = node_of(scope.state, slot.main?)?;
+            Some(
+                labels[..depth]
+                    .iter()
+                    .map(|label| label_value(label, node))
+                    .collect::<Vec<_>>(),
+            )
         });
-        ranked.push((priority, nth, slot.key));
     }
-    ranked.sort_unstable();
-    ranked.into_iter().map(|(_, _, key)| key).collect()
+    ranked.into_iter().map(|(_, slot)| slot.key).collect()
+}
+
+/// Reorders the slots of each priority so that every group's first slot comes before any second one, and so on.
+fn interleave<G: Ord>(
+    ranked: &mut [(RemovalPriority, &SlotTasks<'_>)],
+    group: impl Fn(&SlotTasks<'_>) -> Option<G>,
+) {
+    let (mut sizes, mut positions) = (BTreeMap::new(), BTreeMap::new());
+    for (_, slot) in ranked.iter() {
+        if let Some(group) = group(slot) {
+            let size = sizes.entry(group).or_insert(0_u64);
+            *size += 1;
+            positions.insert(slot.key, *size);
+        }
+    }
+    ranked.sort_by_cached_key(|(priority, slot)| (*priority, positions.get(&slot.key).copied()));
 }
 
 fn removal_priority(scope: &ServiceContext<'_>, slot_tasks: &SlotTasks<'_>) -> RemovalPriority {

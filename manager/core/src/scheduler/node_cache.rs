@@ -8,10 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_proto::id::NodeId;
+use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::task::Task;
 
+use super::claims::{ClaimTable, SlotClaim};
 use super::explain;
 use super::filter::{PlacementRequest, VolumeBinding};
 use super::node_index::{BucketPos, NodeIndex};
@@ -32,6 +33,7 @@ pub struct NodeCache {
     request_keys: BTreeMap<RequestKey, usize>,
     /// Cached suitability results, one entry per request key.
     suitability: Vec<SuitabilityCache>,
+    claims: ClaimTable,
 }
 
 #[derive(Debug, Clone)]
@@ -67,10 +69,57 @@ impl NodeCache {
     /// Builds the views of all nodes in `state`.
     pub fn new(state: &State) -> Self {
         let mut nodes = Self::default();
-        for node in state.nodes() {
-            nodes.insert(nodes.ids.len(), NodeView::new(state, node));
-        }
+        nodes.refresh_claims(state, state.services().map(|service| service.id));
+        nodes.refresh(state, &state.nodes().map(|node| node.id).collect());
         nodes
+    }
+
+    /// Derives the claims of `services` again. Returns the nodes that the caller must then `refresh`.
+    pub fn refresh_claims(
+        &mut self,
+        state: &State,
+        services: impl Iterator<Item = ServiceId>,
+    ) -> BTreeSet<NodeId> {
+        services
+            .flat_map(|service| self.claims.refresh(state, service))
+            .collect()
+    }
+
+    /// Returns whether any slot of the service has a claim.
+    pub fn has_claims(&self, service: ServiceId) -> bool {
+        !self.claims.of_service(service).is_empty()
+    }
+
+    /// Frees all claimed capacity that a task may take, until `restore_claims` receives the result.
+    pub fn lift_claims(&mut self, task: &Task) -> Vec<SlotClaim> {
+        let mut lifted = self.lift_slot_claims(task);
+        lifted.append(&mut self.lift_spare_claims(task.plan.service));
+        lifted
+    }
+
+    /// Like `lift_claims`, for the claims of the task's own slot.
+    pub(super) fn lift_slot_claims(&mut self, task: &Task) -> Vec<SlotClaim> {
+        self.lift(self.claims.of_slot(task))
+    }
+
+    /// Like `lift_claims`, for the claims that every slot of the service may take.
+    pub(super) fn lift_spare_claims(&mut self, service: ServiceId) -> Vec<SlotClaim> {
+        self.lift(self.claims.spare_for(service))
+    }
+
+    fn lift(&mut self, claims: Vec<(NodeId, TaskId)>) -> Vec<SlotClaim> {
+        let mut lifted = Vec::new();
+        for (node, anchor) in claims {
+            self.change(node, |view| lifted.extend(view.remove_claim(anchor)));
+        }
+        lifted
+    }
+
+    /// Counts lifted claims again, as far as they still fit.
+    pub fn restore_claims(&mut self, lifted: Vec<SlotClaim>) {
+        for claim in lifted {
+            self.change(claim.node, |view| view.add_claim(claim));
+        }
     }
 
     /// Inserts a view at node number `number`, and renumbers the nodes after it.
@@ -102,7 +151,14 @@ impl NodeCache {
     /// Rebuilds the views of the `changed` nodes from `state`, adding or removing nodes as needed.
     pub fn refresh(&mut self, state: &State, changed: &BTreeSet<NodeId>) {
         for id in changed {
-            let view = state.node(*id).map(|node| NodeView::new(state, node));
+            let view = state.node(*id).map(|node| {
+                let mut view = NodeView::new(state, node);
+                self.claims
+                    .on_node(*id)
+                    .into_iter()
+                    .for_each(|claim| view.add_claim(claim));
+                view
+            });
             match (self.ids.binary_search(id), view) {
                 (Ok(_), Some(view)) => self.change(*id, |cached| *cached = view),
                 (Ok(number), None) => self.remove(number),
@@ -169,6 +225,12 @@ impl NodeCache {
     /// Iterates over all nodes in id order.
     pub fn iter(&self) -> impl Iterator<Item = &NodeView> {
         self.views.iter().map(|entry| &entry.view)
+    }
+
+    /// Iterates over all nodes in id order, from the one after `last` round to `last`.
+    pub(super) fn iter_after(&self, last: NodeId) -> impl Iterator<Item = NodeId> {
+        let (before, after) = self.ids.split_at(self.ids.partition_point(|id| *id <= last));
+        after.iter().chain(before).copied()
     }
 
     /// Takes the suitability cache for `request`, with its index. The caller must return it with

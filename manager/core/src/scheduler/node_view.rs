@@ -4,7 +4,7 @@
 //! A task holds a *reservation* until it is terminal. A replacement may *inherit* its predecessor's
 //! reservation, because the two never run at once. They then share it, and it counts once under the id of its
 //! original *owner*. A task is *active* until it is requested to stop, and a reservation with an active task
-//! counts as one replica.
+//! counts as one replica. A slot's *claim* counts as used capacity, under the id of the claim's anchor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,10 +14,12 @@ use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::object::node::Node;
 use shoal_proto::object::service::{HostPort, TaskTemplate, addresses_overlap};
 use shoal_proto::object::task::{Fault, Task, TaskState};
-use shoal_proto::spec::generic::GenericResources;
+use shoal_proto::spec::generic::{GenericResources, Quantity, ResourceAmount};
 use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
 
+use super::claims::{ClaimKind, SlotClaim};
+use super::generic::{self, Inventory};
 use crate::state::State;
 use crate::vec_map::VecMap;
 
@@ -82,6 +84,8 @@ pub struct NodeView {
     ports: BTreeMap<TaskId, BTreeSet<HostPort>>,
     /// Has entries only for tasks with generic resources.
     generic_allocations: BTreeMap<TaskId, GenericResources>,
+    /// The claims that count on this node, by anchor.
+    claims: BTreeMap<TaskId, SlotClaim>,
 }
 
 impl TaskDemand {
@@ -99,17 +103,17 @@ impl TaskDemand {
     }
 }
 
-impl Reservation {
-    fn grow_to(&mut self, reserved: Resources) {
-        let resources = &mut self.resources;
-        resources.nano_cpus = resources.nano_cpus.max(reserved.nano_cpus);
-        resources.memory_bytes = resources.memory_bytes.max(reserved.memory_bytes);
-        resources.pids = resources.pids.max(reserved.pids);
+/// Applies `operation` to each resource of `a` and `b`.
+pub(super) fn combine(a: Resources, b: Resources, operation: impl Fn(u64, u64) -> u64) -> Resources {
+    Resources {
+        nano_cpus: operation(a.nano_cpus, b.nano_cpus),
+        memory_bytes: operation(a.memory_bytes, b.memory_bytes),
+        pids: operation(a.pids, b.pids),
     }
 }
 
 impl NodeView {
-    /// Builds the view of a node from its tasks in `state`.
+    /// Builds the view of a node from its tasks in `state`. `NodeCache` adds the claims.
     pub fn new(state: &State, node: &Arc<Node>) -> Self {
         let mut view = Self {
             node: Arc::clone(node),
@@ -121,6 +125,7 @@ impl NodeView {
             failures: BTreeMap::new(),
             ports: BTreeMap::new(),
             generic_allocations: BTreeMap::new(),
+            claims: BTreeMap::new(),
         };
         for task in state.tasks_on_node(node.id) {
             view.add_stored_task(state, task);
@@ -165,7 +170,7 @@ impl NodeView {
             active: false,
         };
         let reservation = self.reservations.or_insert(owner, empty);
-        reservation.grow_to(demand.resources);
+        reservation.resources = combine(reservation.resources, demand.resources, u64::max);
         if owner == task.id {
             reservation.active = active;
         } else {
@@ -179,6 +184,58 @@ impl NodeView {
                 .insert(task.id, task.plan.generic_resources.clone());
         }
         self.update_totals(service, before, self.usage_of(owner));
+    }
+
+    /// Counts a claim if it fits. Claims never overcommit a node, or they would block each other after the node
+    /// has lost capacity.
+    pub(super) fn add_claim(&mut self, mut claim: SlotClaim) {
+        if claim.kind >= ClaimKind::Spare {
+            // Keep the part that the service's other slots have left.
+            let missing = self.shortfall(&claim.demand, None);
+            claim.demand.resources = combine(claim.demand.resources, missing, u64::saturating_sub);
+        }
+        if claim.kind == ClaimKind::Move {
+            // The anchor's devices are those of another node.
+            claim.generic = generic::allocate(self, &claim.template.generic, None).unwrap_or_default();
+        }
+        if claim.is_empty() || !self.has_room_for(&claim) {
+            return;
+        }
+        let (id, resources) = (claim.anchor.id, claim.demand.resources);
+        self.used = combine(self.used, resources, u64::saturating_add);
+        if !claim.demand.ports.is_empty() {
+            self.ports.insert(id, claim.demand.ports.clone());
+        }
+        if !claim.generic.is_empty() {
+            self.generic_allocations.insert(id, claim.generic.clone());
+        }
+        self.claims.insert(id, claim);
+    }
+
+    fn has_room_for(&self, claim: &SlotClaim) -> bool {
+        let is_free = |(kind, amount): (&String, &ResourceAmount)| {
+            let quantity = match amount {
+                ResourceAmount::Count(count) => Quantity::Count(*count),
+                ResourceAmount::Named(names) => Quantity::Specific(names.clone()),
+            };
+            Inventory::new(self, kind, None).allocate(&quantity).is_ok()
+        };
+        self.shortfall(&claim.demand, None) == Resources::default()
+            && self.taken_ports(&claim.demand, None).next().is_none()
+            && claim.generic.iter().all(is_free)
+    }
+
+    pub(super) fn remove_claim(&mut self, anchor: TaskId) -> Option<SlotClaim> {
+        let claim = self.claims.remove(&anchor)?;
+        self.used = combine(self.used, claim.demand.resources, u64::saturating_sub);
+        self.ports.remove(&anchor);
+        self.generic_allocations.remove(&anchor);
+        Some(claim)
+    }
+
+    /// Returns the claims that count on this node.
+    pub fn claims(&self) -> impl Iterator<Item = &SlotClaim> {
+        self.claims.values()
     }
 
     /// Marks a task as stopping. It keeps its reservation until it is terminal, but no longer counts as a
@@ -326,19 +383,19 @@ impl NodeView {
             .unwrap_or_default()
     }
 
-    /// Returns the resources reserved by tasks of all other services.
+    /// Returns the resources that all other services reserve or claim.
     pub fn reserved_by_other_services(&self, service: ServiceId) -> Resources {
-        let mut total = Resources::default();
-        for reservation in self
+        let reserved = self
             .reservations
             .values()
-            .filter(|reservation| reservation.service != service)
-        {
-            total.nano_cpus += reservation.resources.nano_cpus;
-            total.memory_bytes += reservation.resources.memory_bytes;
-            total.pids += reservation.resources.pids;
-        }
-        total
+            .map(|reservation| (reservation.service, reservation.resources));
+        let claimed = self
+            .claims()
+            .map(|claim| (claim.anchor.plan.service, claim.demand.resources));
+        let others = reserved.chain(claimed).filter(|(owner, _)| *owner != service);
+        others.fold(Resources::default(), |total, (_, resources)| {
+            combine(total, resources, u64::saturating_add)
+        })
     }
 
     /// Returns each port of `demand` that is in use, with the task that holds it. Ports in the inherited
@@ -354,7 +411,7 @@ impl NodeView {
         let others = port_holders
             .into_iter()
             .flatten()
-            .filter(move |(task, _)| self.reservation(Some(**task)) != inherited);
+            .filter(move |(task, _)| inherited.is_none() || self.reservation(Some(**task)) != inherited);
         others.flat_map(move |(task, ports)| {
             let conflicts = move |port: &&HostPort| ports.iter().any(|held| ports_conflict(held, port));
             let conflicting = demand.ports.iter().filter(conflicts);

@@ -10,7 +10,7 @@
 //!   spread preferences or replacements in progress, while a node without a replica fits.
 //!
 //! A replacement may *inherit* (reuse) the reservation of its predecessor, so that an update works on a full
-//! node.
+//! node. The capacity that a slot *claims* counts as free only while that slot's task is being placed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -24,10 +24,14 @@ use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::spec::generic::GenericResources;
 
+use super::claims::{self, ClaimKind, SlotClaim};
+use super::crowding::Crowding;
 use super::filter::{PlacementRequest, VolumeBinding};
 use super::node_view::NodeView;
+use super::rejections::rejecting_nodes;
 use super::replacements::{self, PendingReplacements};
 use super::reservation_reuse::ReservationReuse;
+use super::scarcity::Choices;
 use super::spread::{SpreadSubject, SpreadTree};
 use super::{NodeCache, SuitabilityCache, explain, generic, volumes};
 use crate::allocator::address::networks_of;
@@ -48,8 +52,7 @@ pub fn place(draft: &mut Draft<'_>, nodes: &mut NodeCache, unplaced: &[TaskId]) 
     for task in tasks.iter().filter(|task| task.plan.replaces.is_some()) {
         successors.entry(task.plan.service).or_default().push(task.id);
     }
-    // Global tasks can run on only one node, so they reserve capacity before tasks that have a choice.
-    let batch_key = |task: &Task| (has_choice(task), task.plan.service, task.plan.revision);
+    let batch_key = |task: &Task| (task.plan.service, task.plan.revision);
     tasks.sort_by_key(|task| (batch_key(task), task.plan.slot, task.id));
     // Split the tasks into one batch per revision. Clone them, because placing a batch modifies the draft.
     let (state, draft_revisions) = (draft.state, draft.revisions.clone());
@@ -57,15 +60,42 @@ pub fn place(draft: &mut Draft<'_>, nodes: &mut NodeCache, unplaced: &[TaskId]) 
     let batches = tasks.chunk_by(|task, next| batch_key(task) == batch_key(next));
     let batches = batches.filter_map(|batch| Some((batch, revision(batch[0].plan.revision)?.as_ref())));
     let (batches, revisions): (Vec<_>, Vec<_>) = batches.unzip();
-    // The batches borrow the draft, so keep only their sizes and a flat list of their tasks.
-    let sizes: Vec<usize> = batches.iter().map(|batch| batch.len()).collect();
-    let tasks: Vec<Arc<Task>> = batches.into_iter().flatten().copied().cloned().collect();
-    let mut tasks = tasks.into_iter();
-    for (request, size) in PlacementRequest::for_revisions(&revisions).into_iter().zip(sizes) {
+    let requests = PlacementRequest::for_revisions(&revisions).into_iter();
+    let batches = batches
+        .into_iter()
+        .map(|batch| batch.iter().copied().cloned().collect());
+    let mut batches: Vec<(_, Vec<Arc<Task>>)> = requests.zip(batches).collect();
+    sort_by_choices(draft, nodes, &mut batches);
+    for (request, tasks) in batches {
         let successors = successors.get(&request.service).map_or(&[][..], Vec::as_slice);
-        let replacements = PendingReplacements::for_set_of(draft, &tasks.as_slice()[0], successors);
-        PlacementBatch::new(draft, nodes, request, replacements).run(tasks.by_ref().take(size));
+        let replacements = PendingReplacements::for_set_of(draft, &tasks[0], successors);
+        let spare = nodes.lift_spare_claims(request.service);
+        PlacementBatch::new(draft, nodes, request, replacements).run(tasks.into_iter());
+        nodes.restore_claims(spare);
     }
+}
+
+/// Puts global services first, and then the services with the fewest choices. The batches of one service keep
+/// their order.
+fn sort_by_choices(
+    draft: &Draft<'_>,
+    nodes: &mut NodeCache,
+    batches: &mut [(PlacementRequest<'_>, Vec<Arc<Task>>)],
+) {
+    if batches.len() < 2 {
+        return;
+    }
+    let mut fewest = BTreeMap::new();
+    for (request, tasks) in batches.iter().filter(|(_, tasks)| has_choice(&tasks[0])) {
+        let choices = Choices::count(
+            nodes,
+            request,
+            &volumes::binding(draft, request.template, &tasks[0]),
+        );
+        let least = fewest.entry(request.service).or_insert(choices);
+        *least = choices.min(*least);
+    }
+    batches.sort_by_cached_key(|(request, _)| fewest.get(&request.service).copied());
 }
 
 /// Returns whether a task is active and has no node.
@@ -81,6 +111,8 @@ struct PlacementBatch<'r, 'd> {
     networks: BTreeSet<NetworkId>,
     /// Built on first use, and dropped when its counts become stale.
     tree: Option<SpreadTree>,
+    /// Built for the first task of a forced update.
+    crowding: Option<Crowding>,
     replacements: PendingReplacements,
     subject: SpreadSubject,
     /// The request's suitability cache, taken from `nodes` on first use.
@@ -108,6 +140,7 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
             networks: networks_of(request.template),
             request,
             tree: None,
+            crowding: None,
             replacements,
             subject,
             suitability: None,
@@ -127,10 +160,16 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
             if let Some(node) = &previous_node {
                 self.request.remove_replica(node);
             }
+            let claims = self.nodes.lift_slot_claims(&task);
             // Tasks without requirements of their own fail for the same reason, so it is computed once.
-            let shares_reason =
-                binding == VolumeBinding::Free && reuse == ReservationReuse::Never && previous_node.is_none();
-            match self.find_node(&task, &binding, reuse) {
+            let shares_reason = binding == VolumeBinding::Free
+                && reuse == ReservationReuse::Never
+                && previous_node.is_none()
+                && claims.is_empty();
+            match self
+                .find_node(&task, &binding, reuse, &claims)
+                .or_else(|| self.return_to_volume(&task, &binding))
+            {
                 Some(placement) => self.allocate_and_assign(task, placement),
                 None if shares_reason && has_choice(&task) => {
                     let reason = shared_reason.get_or_insert_with(|| self.nodes.explain(&self.request));
@@ -141,6 +180,7 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
                     mark_pending(self.draft, &task, reason);
                 }
             }
+            self.restore_claims(id, claims);
             // If the task stays pending, its slot still counts on the previous node.
             if let Some(node) = previous_node
                 && self.draft.task(id).is_some_and(needs_node)
@@ -153,6 +193,22 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
         }
     }
 
+    /// Restores the claims of a task's slot, without the capacity that the task has taken.
+    fn restore_claims(&mut self, task: TaskId, mut claims: Vec<SlotClaim>) {
+        claims.retain_mut(|claim| {
+            let Some(task) = self
+                .draft
+                .task(task)
+                .filter(|task| task.plan.node == Some(claim.node))
+            else {
+                return true;
+            };
+            claim.reduce_by(task, self.request.template);
+            claim.kind != ClaimKind::Move
+        });
+        self.nodes.restore_claims(claims);
+    }
+
     /// Returns the node on which the task's slot counts until the task is placed. Returns `None` without a
     /// `max_skew` limit.
     fn vacated_node(&self, task: &Task) -> Option<Arc<Node>> {
@@ -162,13 +218,14 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
     }
 
     /// Returns the node for a task, and the task whose reservation it reuses, if any. Global and rebalanced
-    /// tasks have a fixed node. Other tasks try a preferred reservation, the predecessor's node, the best
-    /// ranked node and a fallback reservation, in that order.
+    /// tasks have a fixed node. Other tasks try the slot's own place, the best ranked node and a fallback
+    /// reservation, in that order. Nodes that rejected the slot come after all others.
     fn find_node(
         &mut self,
         task: &Task,
         binding: &VolumeBinding,
         reuse: ReservationReuse,
+        claims: &[SlotClaim],
     ) -> Option<(NodeId, Option<TaskId>)> {
         if let SlotKey::Node(node) = task.plan.slot {
             return match reuse {
@@ -183,25 +240,100 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
             self.tree = None;
             return self.try_node(*to, binding, None);
         }
-        if let ReservationReuse::Preferred(old, node) = reuse
-            && let Some(found) = self.try_node(node, binding, Some(old))
-        {
-            return Some(found);
+        let rejecting = rejecting_nodes(self.draft.state, task);
+        let history_limit = self.draft.state.cluster_spec().task_history_limit as usize;
+        if rejecting.len() < history_limit.max(1) {
+            if let Some(found) = self.own_place(task, binding, reuse, claims, &rejecting) {
+                self.tree = None;
+                return Some(found);
+            }
+            if let Some(node) = self.best_node(binding, &rejecting) {
+                return Some((node, None));
+            }
         }
-        if let Some(node) = self.preferred_node(task)
-            && let Some(found) = self.try_node(node, binding, None)
-        {
-            // This choice bypasses the tree, so its counts would be stale.
+        // The shared tree may have dropped a claimed node for another task.
+        let rotation = rejecting
+            .last()
+            .into_iter()
+            .flat_map(|last| self.nodes.iter_after(*last));
+        let found = rotation
+            .chain(claims.iter().map(|claim| claim.node))
+            .find_map(|node| match reuse {
+                ReservationReuse::Preferred(old, own) if own == node => {
+                    self.try_node(node, binding, Some(old))
+                }
+                _ => self.try_node(node, binding, None),
+            });
+        if found.is_some() {
             self.tree = None;
-            return Some(found);
-        }
-        if let Some(node) = self.best_node(binding) {
-            return Some((node, None));
         }
         match reuse {
-            ReservationReuse::Fallback(old, node) => self.try_node(node, binding, Some(old)),
-            _ => None,
+            ReservationReuse::Fallback(old, node) => {
+                found.or_else(|| self.try_node(node, binding, Some(old)))
+            }
+            _ => found,
         }
+    }
+
+    /// Returns the place that the slot already has: a preferred reservation, the predecessor's node, or a claim
+    /// on a node without repeated failures. A forced update exchanges a crowded place for a better one.
+    fn own_place(
+        &mut self,
+        task: &Task,
+        binding: &VolumeBinding,
+        reuse: ReservationReuse,
+        claims: &[SlotClaim],
+        rejecting: &[NodeId],
+    ) -> Option<(NodeId, Option<TaskId>)> {
+        if let ReservationReuse::Preferred(old, node) = reuse
+            && !rejecting.contains(&node)
+            && let Some(found) = self.try_node(node, binding, Some(old))
+        {
+            let may_move = rejecting.is_empty() && self.is_forced(old);
+            let emptier = may_move.then(|| self.emptier_node(node, binding)).flatten();
+            return Some(emptier.map_or(found, |node| (node, None)));
+        }
+        let is_reliable = |node: &NodeId| {
+            self.nodes
+                .get(*node)
+                .is_some_and(|view| self.subject.is_reliable(view))
+        };
+        let claimed = claims.iter().map(|claim| claim.node).filter(is_reliable);
+        let nodes = self.preferred_node(task).into_iter().chain(claimed);
+        nodes
+            .filter(|node| !rejecting.contains(node))
+            .find_map(|node| self.try_node(node, binding, None))
+    }
+
+    /// Returns whether `update --force` replaces the active task `old`.
+    fn is_forced(&self, old: TaskId) -> bool {
+        let old = self.draft.task(old).filter(|old| old.plan.desired.wants_to_run());
+        let template = old.and_then(|old| self.draft.state.template_of(old));
+        template.is_some_and(|old| old.force_update < self.request.template.force_update)
+    }
+
+    /// Returns a node on which a slot of `from` would make the service's spread more even.
+    fn emptier_node(&mut self, from: NodeId, binding: &VolumeBinding) -> Option<NodeId> {
+        let (request, nodes, subject) = (&self.request, &*self.nodes, self.subject);
+        let crowding = self
+            .crowding
+            .get_or_insert_with(|| Crowding::new(nodes, request, &self.replacements));
+        crowding.relieve(from, nodes, |view| {
+            subject.is_reliable(view) && request.obstacle(view, binding, None).is_none()
+        })
+    }
+
+    /// Returns the node of the task's volumes, if its only obstacles do not apply to a slot that returns there.
+    fn return_to_volume(&mut self, task: &Task, binding: &VolumeBinding) -> Option<(NodeId, Option<TaskId>)> {
+        let node = match (binding, task.plan.slot) {
+            (VolumeBinding::Pinned(volumes), _) => volumes.first()?.holder,
+            (_, SlotKey::Node(node)) => node,
+            _ => return None,
+        };
+        let obstacles = self.request.obstacles(self.nodes.get(node)?, binding, None);
+        let is_waived = |obstacle| claims::is_waived(self.draft.state, task, node, obstacle);
+        self.tree = None;
+        (!obstacles.is_empty() && obstacles.iter().all(is_waived)).then_some((node, None))
     }
 
     /// Returns `(node, old)` if the task fits on `node`. The reservation of the task `old` counts as free.
@@ -218,9 +350,10 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
             .then_some((node, old))
     }
 
-    /// Returns the best ranked node that fits. Searches the index if possible, and else the spread tree.
-    fn best_node(&mut self, binding: &VolumeBinding) -> Option<NodeId> {
-        let can_use_index = self.can_use_index();
+    /// Returns the best ranked node that fits and is not `skipped`. Searches the index if possible, and else
+    /// the spread tree.
+    fn best_node(&mut self, binding: &VolumeBinding, skipped: &[NodeId]) -> Option<NodeId> {
+        let can_use_index = self.can_use_index() && skipped.is_empty();
         if can_use_index && let Some(node) = self.least_loaded(binding) {
             return Some(node);
         }
@@ -245,11 +378,14 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
         // With a skew limit, the allowed nodes depend on where each task's slot was before.
         let filters_differ = request.has_skew_limit() && self.replacements.has_unplaced();
         if *binding == VolumeBinding::Free && !filters_differ {
-            return self.tree.get_or_insert_with(build_tree).choose(&mut fits);
+            return self
+                .tree
+                .get_or_insert_with(build_tree)
+                .choose_except(skipped, &mut fits);
         }
         // This task would drop nodes from the shared tree that suit other tasks, so it gets its own tree.
         self.tree = None;
-        build_tree().choose(&mut fits)
+        build_tree().choose_except(skipped, &mut fits)
     }
 
     /// Returns whether the index can be searched instead of building a tree. Without preferences or

@@ -45,7 +45,7 @@ pub fn tasks_to_retry(
 }
 
 /// Returns whether a task fits on one of the `freed_nodes`, ignoring volume bindings. Caches the result for
-/// identical requests.
+/// identical requests. Only the scheduler can tell if the task may take claimed capacity.
 fn may_fit(
     draft: &Draft<'_>,
     nodes: &NodeCache,
@@ -56,6 +56,9 @@ fn may_fit(
     let Some(revision) = draft.state.revision(task.plan.revision) else {
         return true;
     };
+    if nodes.has_claims(task.plan.service) {
+        return true;
+    }
     let old = ReservationReuse::for_task(draft, &revision.template, task).old();
     *cache.entry((revision.id, old)).or_insert_with(|| {
         let request = PlacementRequest::new(revision.service, revision.digest, &revision.template);

@@ -27,7 +27,12 @@ pub struct SpreadSubject {
 impl SpreadSubject {
     /// Returns whether the node has no replica of the service and no failure penalty.
     pub fn is_unused_node(&self, view: &NodeView) -> bool {
-        view.replicas(self.service) == 0 && view.failure_penalty(self.service, self.digest, self.now) == 0
+        view.replicas(self.service) == 0 && self.is_reliable(view)
+    }
+
+    /// Returns whether the node has no failure penalty.
+    pub fn is_reliable(&self, view: &NodeView) -> bool {
+        view.failure_penalty(self.service, self.digest, self.now) == 0
     }
 }
 
@@ -67,10 +72,7 @@ impl SpreadTree {
         views: impl Iterator<Item = &'v NodeView>,
         replacements: &PendingReplacements,
     ) -> Self {
-        let levels: Vec<NodeAttribute> = preferences
-            .iter()
-            .filter_map(|text| constraint::parse_spread(text).ok())
-            .collect();
+        let levels = spread_labels(preferences);
         let mut root = SpreadVertex::default();
         for view in views {
             root.insert(&levels, &view.node, NodeRank::new(subject, view, replacements));
@@ -81,7 +83,16 @@ impl SpreadTree {
     /// Returns the best node that `fits`, and counts one more replica on it. Nodes that do not fit are
     /// dropped from the tree.
     pub fn choose(&mut self, fits: &mut dyn FnMut(NodeId) -> bool) -> Option<NodeId> {
-        self.root.choose(fits)
+        self.choose_except(&[], fits)
+    }
+
+    /// Like `choose`, but passes over the `skipped` nodes, which stay in the tree.
+    pub fn choose_except(
+        &mut self,
+        skipped: &[NodeId],
+        fits: &mut dyn FnMut(NodeId) -> bool,
+    ) -> Option<NodeId> {
+        self.root.choose(skipped, fits)
     }
 }
 
@@ -108,43 +119,67 @@ impl SpreadVertex {
         self.branches.entry(value).or_default().insert(deeper, node, rank);
     }
 
-    fn choose(&mut self, fits: &mut dyn FnMut(NodeId) -> bool) -> Option<NodeId> {
+    fn choose(&mut self, skipped: &[NodeId], fits: &mut dyn FnMut(NodeId) -> bool) -> Option<NodeId> {
         let node = if self.branches.is_empty() {
-            self.choose_in_leaf(fits)
+            self.choose_in_leaf(skipped, fits)
         } else {
-            self.choose_in_branches(fits)
+            self.choose_in_branches(skipped, fits)
         };
         self.replicas += u32::from(node.is_some());
         node
     }
 
-    fn choose_in_leaf(&mut self, fits: &mut dyn FnMut(NodeId) -> bool) -> Option<NodeId> {
-        while let Some(Reverse(best)) = self.nodes.pop() {
-            if fits(best.node) {
+    fn choose_in_leaf(&mut self, skipped: &[NodeId], fits: &mut dyn FnMut(NodeId) -> bool) -> Option<NodeId> {
+        let (mut chosen, mut passed) = (None, Vec::new());
+        while chosen.is_none()
+            && let Some(Reverse(best)) = self.nodes.pop()
+        {
+            if skipped.contains(&best.node) {
+                passed.push(Reverse(best));
+            } else if fits(best.node) {
                 let after = NodeRank {
                     replicas: best.replicas + 1,
                     total_replicas: best.total_replicas + 1,
                     ..best
                 };
                 self.nodes.push(Reverse(after));
-                return Some(best.node);
+                chosen = Some(best.node);
             }
         }
-        None
+        self.nodes.extend(passed);
+        chosen
     }
 
     /// Chooses from the branch with the fewest replicas. Drops branches in which no node fits.
-    fn choose_in_branches(&mut self, fits: &mut dyn FnMut(NodeId) -> bool) -> Option<NodeId> {
-        loop {
-            let (value, _) = self.branches.iter().min_by_key(|(_, branch)| branch.replicas)?;
-            let value = value.clone();
-            let branch = self.branches.get_mut(&value)?;
-            if let Some(node) = branch.choose(fits) {
-                return Some(node);
+    fn choose_in_branches(
+        &mut self,
+        skipped: &[NodeId],
+        fits: &mut dyn FnMut(NodeId) -> bool,
+    ) -> Option<NodeId> {
+        let (mut chosen, mut passed) = (None, Vec::new());
+        while chosen.is_none()
+            && let Some((value, branch)) = self.branches.iter_mut().min_by_key(|(_, branch)| branch.replicas)
+        {
+            chosen = branch.choose(skipped, fits);
+            if chosen.is_none() {
+                let (value, has_skipped) = (
+                    value.clone(),
+                    !branch.nodes.is_empty() || !branch.branches.is_empty(),
+                );
+                passed.extend(self.branches.remove_entry(&value).filter(|_| has_skipped));
             }
-            self.branches.remove(&value);
         }
+        self.branches.extend(passed);
+        chosen
     }
+}
+
+/// Returns the labels of a template's spread preferences, widest first.
+pub(crate) fn spread_labels(preferences: &[String]) -> Vec<NodeAttribute> {
+    preferences
+        .iter()
+        .filter_map(|text| constraint::parse_spread(text).ok())
+        .collect()
 }
 
 /// Returns a node's value for a spread label, or the empty string if the label is not set.

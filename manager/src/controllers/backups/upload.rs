@@ -119,6 +119,7 @@ impl BackupUpload {
                 idle,
             )
             .await?;
+            source::check_restart(&store.state(), volume)?;
         }
         Ok(Self {
             attempt,

@@ -10,7 +10,7 @@ use shoal_proto::object::service::{Service, Slot};
 use shoal_proto::object::update::RolloutState;
 use shoal_proto::object::volume::Volume;
 
-use crate::ops::volume_move::users;
+use crate::ops::volume_move::{restart_error, users};
 use crate::scheduler::volumes::volume_node_of;
 use crate::state::State;
 use crate::state::predicates::{is_lost, is_running, is_unfinished, rollout_state};
@@ -108,6 +108,16 @@ pub fn obstacle(state: &State, volume: &Volume) -> Option<String> {
     });
     (!is_in_place).then(|| {
         format!("volume {name} is being moved or replaced: run `shoal backup run {name}` afterwards")
+    })
+}
+
+/// Fails if a task that mounts the volume could not start again after a stop.
+pub fn check_restart(state: &State, volume: &Volume) -> Result<(), String> {
+    restart_error(state, std::iter::once(volume), volume.node).map_or(Ok(()), |error| {
+        Err(format!(
+            "nothing was stopped, because {error}: resolve that, then run `shoal backup run {}`",
+            volume.name
+        ))
     })
 }
 

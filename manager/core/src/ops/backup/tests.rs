@@ -6,8 +6,9 @@ use shoal_proto::object::backup::{
 };
 use shoal_proto::object::cluster::{Cluster, Restore};
 use shoal_proto::object::health::HealthState::{self, Degraded, Down, Healthy, Updating};
-use shoal_proto::object::node::Node;
+use shoal_proto::object::node::{Availability, Node};
 use shoal_proto::object::service::{SchedulingMode, Service, ServiceSpec, TaskTemplate};
+use shoal_proto::object::task::TaskState;
 use shoal_proto::object::update::RolloutState;
 use shoal_proto::object::volume::Volume;
 use shoal_proto::spec::backup::{BackupMethod, VolumeBackup};
@@ -223,6 +224,68 @@ fn held_service_is_updating_and_starts_again_after_a_failure() {
     scenario.finish(&Err(BackupFailure::default()));
     assert_eq!(scenario.fixture.running_on(), [volume.node]);
     assert_eq!(scenario.db_health(), Healthy);
+}
+
+#[test]
+fn held_slot_keeps_its_number_and_its_room_without_a_task_history() {
+    let (mut fixture, leader) = (Fixture::new(), Leader::new(IdSource::from_seed(7)));
+    let node = fixture.node();
+    fixture.put(offsite("s3"));
+    let mut cluster = Cluster::clone(fixture.state.cluster().unwrap());
+    cluster.spec.task_history_limit = 0;
+    fixture.put(cluster);
+    let mut template = TaskTemplate::default();
+    template.resources.reservations.memory_bytes = 6 << 30;
+    fixture.service_with("rival", SchedulingMode::default(), template.clone());
+    template.container.mounts.push(volume_mount("data"));
+    let db = fixture.service_with("db", SchedulingMode::default(), template);
+    fixture.edit_service(db.id, |db| db.settings.backups = vec![hourly("data")]);
+    fixture.task(db, 2, Some(node), TaskState::Running);
+    fixture.pin_slot(db, 2, node);
+    let volume = Volume::new(fixture.ids.volume(fixture.now), "data", node, db.id);
+    fixture.put(volume);
+    let mut scenario = BackupScenario {
+        fixture,
+        leader,
+        db: db.id,
+        nodes: [node; 2],
+    };
+    scenario.tick(0, &[]);
+    scenario.hold();
+    assert_eq!(scenario.fixture.running_on(), []);
+    let rival = scenario
+        .state()
+        .tasks()
+        .find(|task| task.plan.service != db.id)
+        .unwrap();
+    let why = ExplainContext::new(scenario.state(), scenario.fixture.now)
+        .explain_task(rival.id)
+        .unwrap();
+    let message = &why.node_results[0].messages[0];
+    assert!(
+        message.contains("db.2 keeps 6 GiB memory until it runs again"),
+        "{message}"
+    );
+    scenario.leader = Leader::new(IdSource::from_seed(8));
+    scenario.finish(&Ok(BackupSuccess::default()));
+    assert_eq!(scenario.db_health(), Healthy);
+}
+
+#[test]
+fn held_service_returns_to_a_paused_node_and_is_not_stopped_on_a_drained_one() {
+    let mut scenario = BackupScenario::new();
+    let volume = scenario.hold();
+    scenario
+        .fixture
+        .edit_node(volume.node, |node| node.plan.availability = Availability::Pause);
+    scenario.finish(&Ok(BackupSuccess::default()));
+    assert_eq!(scenario.fixture.running_on(), [volume.node]);
+    assert_eq!(source::check_restart(scenario.state(), &volume), Ok(()));
+    scenario
+        .fixture
+        .edit_node(volume.node, |node| node.plan.availability = Availability::Drain);
+    let error = source::check_restart(scenario.state(), &volume).unwrap_err();
+    assert!(error.contains("db.1 could not start again on node n1"), "{error}");
 }
 
 #[test]

@@ -18,6 +18,7 @@ use super::super::slot::SlotTasks;
 use super::RolloutProgress;
 use crate::draft::Draft;
 use crate::orchestrator::context::TaskNodeState;
+use crate::scheduler::claims::SlotClaim;
 use crate::scheduler::filter::{PlacementRequest, VolumeBinding};
 use crate::scheduler::node_view::NodeView;
 use crate::scheduler::replacements::PendingReplacements;
@@ -39,7 +40,12 @@ impl<'a> RolloutProgress<'_, 'a> {
             // until then.
             return true;
         }
-        let falls_back = self.is_recovering(slot_tasks, main) && !self.try_reserve(slot_tasks, main, draft);
+        if !self.is_recovering(slot_tasks, main) {
+            return false;
+        }
+        let claims = self.capacity.nodes.lift_claims(main);
+        let falls_back = !self.try_reserve(slot_tasks, main, &claims, draft);
+        self.capacity.nodes.restore_claims(claims);
         self.has_fallback |= falls_back;
         falls_back
     }
@@ -68,7 +74,13 @@ impl<'a> RolloutProgress<'_, 'a> {
     /// tentatively.
     ///
     /// The check must agree with the scheduler's, or the two would keep undoing each other's work.
-    fn try_reserve(&mut self, slot_tasks: &SlotTasks<'a>, main: &'a Arc<Task>, draft: &Draft<'_>) -> bool {
+    fn try_reserve(
+        &mut self,
+        slot_tasks: &SlotTasks<'a>,
+        main: &'a Arc<Task>,
+        claims: &[SlotClaim],
+        draft: &Draft<'_>,
+    ) -> bool {
         let Some(mut request) = self.request(draft) else {
             return true;
         };
@@ -81,7 +93,7 @@ impl<'a> RolloutProgress<'_, 'a> {
         // If the main task is lost, the update replaces its substitute as well, so that reservation can be
         // reused.
         let old = if self.on_lost_node(main) { newest } else { main };
-        let Some((node, inherits)) = self.find_node(&request, slot_tasks.key, old, draft) else {
+        let Some((node, inherits)) = self.find_node(&request, slot_tasks.key, old, claims, draft) else {
             return false;
         };
         // Count the new task on that node, so that later slots cannot use the same capacity.
@@ -105,12 +117,13 @@ impl<'a> RolloutProgress<'_, 'a> {
     }
 
     /// Returns a node that fits the new template, and the task whose reservation it would reuse, if any.
-    /// Tries the reservation of `old` first.
+    /// Tries the reservation of `old` and the lifted `claims` first.
     fn find_node(
         &mut self,
         request: &PlacementRequest<'_>,
         slot: SlotKey,
         old: &Task,
+        claims: &[SlotClaim],
         draft: &Draft<'_>,
     ) -> Option<(NodeId, Option<TaskId>)> {
         let binding = volumes::binding(draft, request.template, old);
@@ -125,6 +138,10 @@ impl<'a> RolloutProgress<'_, 'a> {
         if let SlotKey::Node(node) = slot {
             let slot_node = nodes.get(node).filter(|view| fits(view, None));
             return slot_node.map(|view| (view.id(), None));
+        }
+        let mut claimed = claims.iter().filter_map(|claim| nodes.get(claim.node));
+        if let Some(view) = claimed.find(|view| fits(view, None)) {
+            return Some((view.id(), None));
         }
         let mut candidates = nodes.iter().enumerate().skip(self.skipped_nodes);
         let found = candidates.find(|(_, view)| fits(view, None));

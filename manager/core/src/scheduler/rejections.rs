@@ -1,0 +1,33 @@
+//! Finds the nodes that rejected a slot's recent tasks, for example for a failed pull or a missing bind source.
+//!
+//! The slot's next task goes to the best node that has not rejected it. Once there is none, or the task history
+//! is too short to tell, the slot visits the nodes in id order, so it reaches every node that fits.
+
+use std::sync::Arc;
+
+use shoal_proto::id::NodeId;
+use shoal_proto::object::task::{Task, TaskState};
+
+use crate::state::State;
+
+/// Returns the node of each task of this slot and template that was rejected since such a task last started,
+/// oldest first.
+pub(super) fn rejecting_nodes(state: &State, task: &Task) -> Vec<NodeId> {
+    if task.plan.replaces.is_none() {
+        return Vec::new();
+    }
+    let digest = |task: &Task| state.revision(task.plan.revision).map(|revision| revision.digest);
+    let tries = || {
+        let tasks = state.tasks_of_slot(task.plan.service, task.plan.slot);
+        tasks.filter(|other| digest(other) == digest(task))
+    };
+    let started = tries()
+        .filter_map(|other| Some((other.status.running_since?, other.id)))
+        .max();
+    let is_recent = |other: &&Arc<Task>| {
+        other.status.state == TaskState::Rejected && Some((other.status.since, other.id)) > started
+    };
+    let mut rejected: Vec<_> = tries().filter(is_recent).collect();
+    rejected.sort_by_key(|other| (other.status.since, other.id));
+    rejected.iter().filter_map(|other| other.plan.node).collect()
+}
