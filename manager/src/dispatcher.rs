@@ -39,6 +39,7 @@ use shoal_proto::id::{NodeId, SessionId};
 use shoal_proto::object::node::NodeState;
 pub(crate) use shoal_proto::wire::bulk_down::Message as AgentRequest;
 pub(crate) use shoal_proto::wire::bulk_up::Message as AgentResponse;
+use shoal_proto::{level, wire};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::assignments::credential;
@@ -66,7 +67,7 @@ pub(crate) struct Dispatcher {
 impl Dispatcher {
     /// Starts the queue of task reports. Cancelling `stop` ends it, and all sessions and streams.
     pub(crate) fn start(store: Store, stop: CancellationToken) -> Arc<Self> {
-        Arc::new(Self {
+        let dispatcher = Arc::new(Self {
             sessions: Sessions::default(),
             ingress: Proxies::new(store.leader.clone()),
             reports: ReportQueue::start(store.raft.clone(), store.leader.clone(), stop.clone()),
@@ -75,7 +76,32 @@ impl Dispatcher {
             log_pipes: ConcurrencyLimit::new(LOG_PIPES_MAX, "log streams from nodes"),
             store,
             stop,
-        })
+        });
+        tokio::spawn(
+            dispatcher
+                .stop
+                .clone()
+                .run_until_cancelled_owned(dispatcher.clone().send_roll_calls()),
+        );
+        dispatcher
+    }
+
+    /// Passes the leader's requests for a heartbeat to the agents that support them.
+    async fn send_roll_calls(self: Arc<Self>) {
+        loop {
+            let nodes = self.store.leader.heartbeat_requests().await;
+            let state = self.store.state();
+            let level_of = |id| Some(state.node(id)?.status.description.as_ref()?.level);
+            for node in nodes
+                .into_iter()
+                .filter(|node| level_of(*node) >= Some(level::FOURTH))
+            {
+                // If the request is lost, the next periodic heartbeat takes its place.
+                let _lost = self
+                    .sessions
+                    .send_command(node, wire::session_down::Message::RollCall(wire::RollCall {}));
+            }
+        }
     }
 
     /// Records a heartbeat and returns the heartbeat period in milliseconds. Returns `None` if the session is
@@ -87,17 +113,14 @@ impl Dispatcher {
         // `seen` is the leader's in-memory record of sessions, from which it decides whether a node is down.
         let recorded = self.store.leader.with_seen(|seen, now| {
             let entry = seen.node(node);
-            let advanced = entry.is_some_and(|entry| entry.applied_index < applied);
             let same_period = entry.is_some_and(|entry| entry.period_ms == Some(period_ms));
             seen.heartbeat(node, session, applied, now)?;
             seen.set_heartbeat_period(node, session, period_ms)?;
-            Ok::<_, SeenError>((advanced, same_period))
+            Ok::<_, SeenError>(same_period)
         });
         // `recorded` is `None` on a follower, and an error for a session that has been replaced.
-        let (advanced, same_period) = recorded?.ok()?;
-        if advanced {
-            self.store.leader.notify_ack();
-        }
+        let same_period = recorded?.ok()?;
+        self.store.leader.notify_ack();
         let ready = state
             .node(node)
             .is_some_and(|node| node.status.state == NodeState::Ready);

@@ -26,12 +26,14 @@
 
 pub mod watchdog;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use shoal_core::seen::Seen;
 use shoal_core::state::{EncodeError, Proposal, State, Transaction};
 use shoal_core::step::ReconcileStep;
+use shoal_proto::id::NodeId;
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 use tokio::sync::{Notify, watch};
@@ -82,9 +84,11 @@ struct LeaderState {
     active_term: watch::Sender<Option<u64>>,
     /// Wakes the loop after a change to `Seen`.
     dirty: Notify,
-    /// Signals that a node has applied its assignments. It is separate from `dirty`, because every node
-    /// acknowledges every entry and a step rarely waits for that.
+    /// Signals that a node has sent a heartbeat or applied its assignments. It is separate from `dirty`, because
+    /// every node acknowledges every entry and a step rarely waits for that.
     acknowledged: Notify,
+    /// The nodes from which the dispatcher has yet to request a heartbeat.
+    heartbeat_requests: watch::Sender<BTreeSet<NodeId>>,
 }
 
 impl LeaderHandle {
@@ -97,6 +101,7 @@ impl LeaderHandle {
             active_term,
             dirty: Notify::new(),
             acknowledged: Notify::new(),
+            heartbeat_requests: watch::Sender::default(),
         }))
     }
 
@@ -127,6 +132,14 @@ impl LeaderHandle {
         let term = term.as_mut()?;
         let now = term.clock.now();
         Some(f(&mut term.seen, now))
+    }
+
+    /// Waits until a step requests heartbeats, and takes the nodes.
+    pub(crate) async fn heartbeat_requests(&self) -> BTreeSet<NodeId> {
+        let requests = &self.0.heartbeat_requests;
+        // The wait cannot fail, because this handle holds the sender.
+        drop(requests.subscribe().wait_for(|nodes| !nodes.is_empty()).await);
+        requests.send_replace(BTreeSet::new())
     }
 
     /// Wakes the loop after a change to `Seen` that may need a decision.
@@ -234,6 +247,12 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, term: u64, runner: &mut 
                 continue;
             }
         };
+        if !step.heartbeat_requests.is_empty() {
+            handle
+                .0
+                .heartbeat_requests
+                .send_modify(|nodes| nodes.extend(&step.heartbeat_requests));
+        }
         for note in &step.notes {
             tracing::debug!(
                 "{}",

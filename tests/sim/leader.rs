@@ -443,17 +443,15 @@ impl World {
             return;
         };
         let cluster_now = leadership.now(now);
-        let before = leadership.seen.node(node).map(|seen| seen.applied_index);
         let is_known_session = leadership
             .seen
             .heartbeat(node, session, applied, cluster_now)
             .is_ok();
-        let advanced = is_known_session && before.is_some_and(|before| before < applied);
         let state = self.managers[leadership.manager]
             .state
             .node(node)
             .map(|node| node.status.state);
-        let is_awaited_ack = advanced && leadership.awaits_acks;
+        let is_awaited_ack = is_known_session && leadership.awaits_acks;
         if is_awaited_ack || (is_known_session && state != Some(NodeState::Ready)) {
             self.step_now();
         }

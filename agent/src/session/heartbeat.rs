@@ -1,15 +1,17 @@
 //! Sends heartbeats from a dedicated thread with its own runtime and connection, so that a busy agent cannot
-//! delay them. A heartbeat also carries the node's applied index, and is sent early when that index changes.
+//! delay them. A heartbeat also carries the node's applied index, and is sent early when that index changes
+//! or the leader requests it.
 //!
 //! The applied index is the Raft index of the newest assignment set for which the node's network is
 //! configured.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_identity::{ExpectedPeer, LiveCredentials, dial};
 use shoal_proto::wire::HeartbeatRequest;
 use shoal_proto::wire::dispatcher_client::DispatcherClient;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tonic::transport::Channel;
 
 use super::{SessionContext, status_error};
@@ -34,6 +36,15 @@ pub(super) struct HeartbeatHandle {
     pub(super) target: watch::Sender<Option<HeartbeatTarget>>,
     /// Publishes the reason each time a session's heartbeats fail.
     pub(super) failures: watch::Sender<String>,
+    /// Makes the next heartbeat due.
+    pub(super) roll_call: Arc<Notify>,
+}
+
+/// The events that cause an early heartbeat.
+#[derive(Clone)]
+struct HeartbeatTriggers {
+    applied: watch::Receiver<u64>,
+    roll_call: Arc<Notify>,
 }
 
 /// Starts the heartbeat thread. It exits when the returned handle is dropped.
@@ -42,27 +53,35 @@ pub(super) fn start(context: &SessionContext) -> HeartbeatHandle {
     let failures = watch::Sender::new(String::new());
     let credentials = context.credentials.clone();
     let peer = ExpectedPeer::manager(context.node_info.cluster);
-    let applied = context.agent.applied_index.clone();
+    let roll_call = Arc::new(Notify::new());
+    let triggers = HeartbeatTriggers {
+        applied: context.agent.applied_index.clone(),
+        roll_call: roll_call.clone(),
+    };
     let failures_tx = failures.clone();
     let thread = std::thread::Builder::new().name("heartbeat".to_owned());
     let started = thread.spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         match runtime {
-            Ok(runtime) => runtime.block_on(run(credentials, peer, applied, targets, failures_tx)),
+            Ok(runtime) => runtime.block_on(run(credentials, peer, triggers, targets, failures_tx)),
             Err(error) => tracing::error!(%error, "failed to start the heartbeat runtime"),
         }
     });
     if let Err(error) = started {
         tracing::error!(%error, "failed to start the heartbeat thread");
     }
-    HeartbeatHandle { target, failures }
+    HeartbeatHandle {
+        target,
+        failures,
+        roll_call,
+    }
 }
 
 /// Sends heartbeats for the current target. After a failure, publishes the reason and waits for a new target.
 async fn run(
     credentials: LiveCredentials,
     expected_peer: ExpectedPeer,
-    applied: watch::Receiver<u64>,
+    triggers: HeartbeatTriggers,
     mut targets: watch::Receiver<Option<HeartbeatTarget>>,
     failures: watch::Sender<String>,
 ) {
@@ -70,7 +89,7 @@ async fn run(
         let target = targets.borrow_and_update().clone();
         let heartbeats = async {
             if let Some(target) = &target {
-                let reason = send_heartbeats(&credentials, expected_peer, target, applied.clone()).await;
+                let reason = send_heartbeats(&credentials, expected_peer, target, triggers.clone()).await;
                 failures.send_replace(reason);
             }
             std::future::pending().await
@@ -90,13 +109,13 @@ async fn send_heartbeats(
     credentials: &LiveCredentials,
     expected_peer: ExpectedPeer,
     target: &HeartbeatTarget,
-    mut applied: watch::Receiver<u64>,
+    mut triggers: HeartbeatTriggers,
 ) -> String {
     let mut errors = 0;
     let mut period = target.period;
     let mut client: Option<DispatcherClient<Channel>> = None;
     loop {
-        let applied_index = *applied.borrow_and_update();
+        let applied_index = *triggers.applied.borrow_and_update();
         // After a leader change, the agent must notice the failure and reconnect before the new leader marks
         // the node down. So one period plus this timeout must fit in the deadline of the core's
         // `evaluate_without_session`.
@@ -135,17 +154,17 @@ async fn send_heartbeats(
             }
             Err(_) => return format!("heartbeat to {}: no response within {timeout:?}", target.address),
         }
-        wait(period, applied_index, &mut applied).await;
+        wait(period, applied_index, &mut triggers).await;
     }
 }
 
-/// Waits until the next heartbeat is due or the applied index changes.
-async fn wait(period: Duration, applied_index: u64, applied: &mut watch::Receiver<u64>) {
+/// Waits until the next heartbeat is due, the applied index changes, or the leader requests a heartbeat.
+async fn wait(period: Duration, applied_index: u64, triggers: &mut HeartbeatTriggers) {
     tokio::time::sleep(Duration::from_millis(INTERVAL_MIN_MS)).await;
-    let index_changed = applied.wait_for(|index| *index != applied_index);
     let remaining = period.saturating_sub(Duration::from_millis(INTERVAL_MIN_MS));
-    // `Ok(Err(_))` means that the agent loop has exited and dropped its sender. Sleep to avoid a busy loop.
-    if let Ok(Err(_)) = tokio::time::timeout(remaining, index_changed).await {
-        tokio::time::sleep(remaining).await;
+    tokio::select! {
+        Ok(_) = triggers.applied.wait_for(|index| *index != applied_index) => {}
+        () = triggers.roll_call.notified() => {}
+        () = tokio::time::sleep(remaining) => {}
     }
 }

@@ -209,6 +209,7 @@ impl SessionStream<'_> {
                 tokio::spawn(bulk::run(context, address, open.bulk_id));
             }
             Down::PruneImages(request) => self.start_pruning(request.keep),
+            Down::RollCall(_) => self.heartbeats.roll_call.notify_one(),
             Down::Renew(_) => self.context.renew.notify_one(),
             Down::Ingress(update) => match IngressUpdate::try_from(update) {
                 Ok(update) => {

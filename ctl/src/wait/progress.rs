@@ -232,9 +232,21 @@ fn for_replicas(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
             .unwrap_or_default(),
         is_between_batches: rollout.is_some_and(|rollout| rollout.batch_done_at.is_some()),
         is_crashing: row.status.crashing > 0 && rollout.is_none(),
-        decision: decision(row),
+        decision: safety_wait(tasks).or_else(|| decision(row)),
         down_nodes: down_nodes(tasks.iter()),
     }
+}
+
+/// Describes the first running task that the managers keep from being replaced.
+fn safety_wait(tasks: &[TaskRow]) -> Option<String> {
+    let held = tasks.iter().find(|row| {
+        is_settled(row)
+            && matches!(
+                row.task.plan.pending.as_deref(),
+                Some(Reason::Other(_) | Reason::MinAvailable { .. })
+            )
+    })?;
+    Some(escape::line(&format!("{}: {}", held.service, note(held))))
 }
 
 fn down_nodes<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> BTreeSet<String> {

@@ -24,7 +24,7 @@ use shoal_proto::time::Timestamp;
 
 use crate::allocator::pools::AddressPools;
 use crate::ids::IdSource;
-use crate::seen::Seen;
+use crate::seen::{RollCallSubject, RollCalls, Seen, Witnesses};
 use crate::state::{ObjectKey, State};
 
 /// Default limit on the objects that one step changes. A large service raises it: see [`step_budget`]. When a
@@ -71,6 +71,10 @@ pub struct Draft<'a> {
     pub(super) draining: BTreeSet<TaskId>,
     /// The draining tasks for which some node has not yet acknowledged the drain.
     pub(crate) unacked: BTreeSet<TaskId>,
+    /// The leader's open roll calls, which it lends to the step.
+    pub(crate) roll_calls: RollCalls,
+    /// The services with a task that waits for the tasks of other services.
+    pub(crate) waiting_services: BTreeSet<ServiceId>,
     /// Network address pools, including this step's allocations and releases.
     pub(crate) pools: AddressPools,
 
@@ -152,6 +156,8 @@ impl<'a> Draft<'a> {
             seen: None,
             draining: BTreeSet::new(),
             unacked: BTreeSet::new(),
+            roll_calls: RollCalls::default(),
+            waiting_services: BTreeSet::new(),
             pools: AddressPools::default(),
             stopped: Vec::new(),
             dependency_waits: BTreeMap::new(),
@@ -181,6 +187,17 @@ impl<'a> Draft<'a> {
             self.wake_by(at);
         }
         at <= self.now
+    }
+
+    /// Opens or continues a roll call. Returns the time of its opening until enough witnesses have responded.
+    pub(crate) fn roll_call(
+        &mut self,
+        service: ServiceId,
+        subject: RollCallSubject,
+        witnesses: &Witnesses,
+    ) -> Option<Timestamp> {
+        self.roll_calls
+            .pending_since((service, subject), witnesses, self.seen, self.now)
     }
 
     /// Returns and clears the earliest requested wake-up time.
@@ -312,7 +329,7 @@ impl<'a> Draft<'a> {
         id
     }
 
-    /// Stops a task without checking `min_available` or draining its connections.
+    /// Stops a task without passing the stop gate or draining its connections.
     pub fn stop_immediately(&mut self, id: TaskId, desired: DesiredState, reason: Reason) {
         let now = self.now;
         // Desired states are in lifecycle order and only move forward.

@@ -34,7 +34,7 @@ use crate::orchestrator::capacity::TentativeCapacity;
 use crate::orchestrator::{connection_drain, promote_placed, reconcile};
 use crate::scheduler::retry::{self, RetryTriggers};
 use crate::scheduler::{self, NodeCache};
-use crate::seen::Seen;
+use crate::seen::{RollCalls, Seen};
 use crate::state::predicates::{is_global, is_lost};
 use crate::state::{ObjectKey, State};
 use crate::step::ReconcileStep;
@@ -69,6 +69,9 @@ pub struct Leader {
     /// Services that wait for dependencies, or may wait for other services of a canary or blue-green release.
     /// They become dirty whenever any service does.
     dependent_services: BTreeSet<ServiceId>,
+    /// Services whose tasks wait for those of other services. The next change of any service makes them dirty.
+    waiting_services: BTreeSet<ServiceId>,
+    roll_calls: RollCalls,
     /// The scheduler's view of each node.
     nodes: NodeCache,
     /// Nodes without an overlay number.
@@ -127,6 +130,8 @@ impl Leader {
             retried_all_at: Timestamp::default(),
             service_timers: BTreeMap::new(),
             dependent_services: BTreeSet::new(),
+            waiting_services: BTreeSet::new(),
+            roll_calls: RollCalls::default(),
             nodes: NodeCache::default(),
             unnumbered_nodes: BTreeSet::new(),
             dirty_networks: BTreeSet::new(),
@@ -155,6 +160,8 @@ impl Leader {
             return step;
         }
         self.mark_acked_drains(state, seen);
+        self.dirty_services
+            .extend(self.roll_calls.answered_services(seen));
         self.dirty_services.extend(seen.responses.failing_services(state));
         let retry_scope = self.retry_scope(now);
         // Most wake-ups from heartbeats and timers find no change.
@@ -164,7 +171,8 @@ impl Leader {
         if let Some(at) = self.next_wake(now) {
             step.wake_by(at);
         }
-        step.awaits_acks = !self.unacked.is_empty();
+        step.awaits_acks = !self.unacked.is_empty() || !self.roll_calls.is_empty();
+        step.heartbeat_requests = self.roll_calls.take_requests();
         step
     }
 
@@ -255,6 +263,7 @@ impl Leader {
         self.nodes.refresh(state, &std::mem::take(&mut self.stale_nodes));
         if !self.dirty_services.is_empty() {
             self.dirty_services.extend(&self.dependent_services);
+            self.dirty_services.append(&mut self.waiting_services);
         }
     }
 
@@ -405,16 +414,20 @@ impl Leader {
     /// Reconciles dirty services until the step is full. The others stay dirty.
     fn orchestrate(&mut self, draft: &mut Draft<'_>) {
         let mut capacity = TentativeCapacity::new(std::mem::take(&mut self.nodes));
+        draft.roll_calls = std::mem::take(&mut self.roll_calls);
         while !draft.is_full()
             && let Some(service) = self.dirty_services.pop_first()
         {
             reconcile(draft, &mut capacity, service);
+            draft.roll_calls.close_unawaited(service);
             match draft.take_wake_time() {
                 Some(at) => self.service_timers.insert(service, at),
                 None => self.service_timers.remove(&service),
             };
         }
         self.nodes = capacity.into_nodes(draft.state);
+        self.roll_calls = std::mem::take(&mut draft.roll_calls);
+        self.waiting_services.append(&mut draft.waiting_services);
     }
 
     /// Returns which pending tasks this step should retry.

@@ -1,10 +1,11 @@
 //! The leader's in-memory record of agent sessions, heartbeats and task progress. It is not replicated: each
 //! leader starts empty and fills it from the agents' full reports.
 //!
-//! Only four decisions may depend on it: node liveness, progress deadlines, a release's error rate, and whether all
-//! nodes have acknowledged an index. If an entry is missing, the leader must wait.
+//! Only five decisions may depend on it: node liveness, roll calls, progress deadlines, a release's error rate, and
+//! whether all nodes have acknowledged an index. If an entry is missing, the leader must wait.
 
 mod responses;
+mod roll_call;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
@@ -14,6 +15,7 @@ use shoal_proto::object::task::TaskState;
 use shoal_proto::time::Timestamp;
 
 pub use self::responses::ReleaseResponses;
+pub(crate) use self::roll_call::{RollCallSubject, RollCalls, Witnesses};
 use crate::state::State;
 
 /// The agent data received since this leader was elected. All times are in the leader's cluster time, which
@@ -22,6 +24,8 @@ use crate::state::State;
 pub struct Seen {
     leader_since: Timestamp,
     last_reconnect_at: Timestamp,
+    /// The number of heartbeats received from all nodes.
+    heartbeats: u64,
     nodes: OrdMap<NodeId, SeenNode>,
     tasks: OrdMap<TaskId, TaskProgress>,
     unreachable_managers: Vec<NodeId>,
@@ -38,6 +42,8 @@ pub struct SeenNode {
     pub connection: SessionState,
     /// Time of the last heartbeat, or of the session's start.
     pub last_heartbeat_at: Timestamp,
+    /// The position of that heartbeat among those of all nodes. Zero before the session's first heartbeat.
+    last_heartbeat_number: u64,
     /// When the node's Engine stopped responding. `None` while it responds.
     pub engine_unresponsive_since: Option<Timestamp>,
     /// The agent reported in this session that its host is shutting down.
@@ -102,6 +108,7 @@ impl Seen {
         Self {
             leader_since: now,
             last_reconnect_at: now,
+            heartbeats: 0,
             nodes: OrdMap::new(),
             tasks: OrdMap::new(),
             unreachable_managers: Vec::new(),
@@ -167,6 +174,7 @@ impl Seen {
             epoch,
             connection,
             last_heartbeat_at: now,
+            last_heartbeat_number: 0,
             engine_unresponsive_since: None,
             shutting_down: false,
             agent_stopping: false,
@@ -198,8 +206,24 @@ impl Seen {
         applied_index: u64,
         now: Timestamp,
     ) -> Result<(), SeenError> {
+        let number = self.heartbeats + 1;
         let seen = self.current_session_mut(node, session)?;
         seen.last_heartbeat_at = seen.last_heartbeat_at.max(now);
+        seen.last_heartbeat_number = number;
+        self.heartbeats = number;
+        self.acknowledge(node, session, applied_index)
+    }
+
+    /// Records that a node's assignments are up to date at `applied_index`. This does not show that the node is alive.
+    ///
+    /// Fails if `session` is not the node's newest session.
+    pub fn acknowledge(
+        &mut self,
+        node: NodeId,
+        session: SessionId,
+        applied_index: u64,
+    ) -> Result<(), SeenError> {
+        let seen = self.current_session_mut(node, session)?;
         seen.applied_index = seen.applied_index.max(applied_index);
         Ok(())
     }

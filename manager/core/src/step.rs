@@ -1,6 +1,9 @@
 //! The output of one reconcile pass. The core only returns this value; the caller proposes the changes and
 //! schedules the next pass.
 
+use std::collections::BTreeSet;
+
+use shoal_proto::id::NodeId;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::time::Timestamp;
 
@@ -13,8 +16,10 @@ pub struct ReconcileStep {
     pub transactions: Vec<Transaction>,
     /// The time of the next pass if the state does not change. `None` if no timer is needed.
     pub wake_at: Option<Timestamp>,
-    /// Whether to also run a pass as soon as a node acknowledges newer assignments.
+    /// Whether to also run a pass as soon as a node sends a heartbeat or acknowledges newer assignments.
     pub awaits_acks: bool,
+    /// The nodes that should send their next heartbeat now, because a decision waits for it.
+    pub heartbeat_requests: BTreeSet<NodeId>,
     /// Diagnostics for operators. Reasons that must persist are stored on the objects instead.
     pub notes: Vec<StepNote>,
 }

@@ -469,8 +469,7 @@ impl AgentSession {
         // `seen` is the leader's in-memory record of each node's heartbeats and acknowledged index.
         let advanced = self.store().leader.with_seen(|seen, _| {
             let old_index = seen.node(node).map(|entry| entry.applied_index);
-            // This is not a real heartbeat. The zero timestamp leaves the node's last-seen time unchanged.
-            let recorded = seen.heartbeat(node, session, acknowledged, shoal_proto::time::Timestamp::ZERO);
+            let recorded = seen.acknowledge(node, session, acknowledged);
             recorded.is_ok() && old_index.is_some_and(|old_index| old_index < acknowledged)
         });
         if advanced == Some(true) {

@@ -65,7 +65,7 @@ struct RolloutActionArgs {
     /// Resume an update that was paused manually
     #[arg(long, group = "action")]
     resume: bool,
-    /// Continue an update that was paused by task failures, and reset the failure count
+    /// Retry an update that failures paused, or stop the tasks that wait for other replicas
     #[arg(long = "continue", group = "action")]
     proceed: bool,
     /// Abort the update and roll all tasks back to the last good revision

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use shoal_proto::id::ServiceId;
 use shoal_proto::object::health::{Health, HealthState};
 use shoal_proto::object::node::Node;
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::{SchedulingMode, Service, SlotKey};
 use shoal_proto::object::task::TaskState;
@@ -78,6 +79,7 @@ impl ExplainContext<'_> {
             }
         }
         explanation.fixes.extend(rollback_fix(service));
+        explanation.fixes.extend(min_available_fix(self, service));
         Some(explanation)
     }
 }
@@ -92,6 +94,22 @@ fn rollback_fix(service: &Service) -> Option<Fix> {
         changes: Vec::new(),
         description: "roll back the failed update".to_owned(),
         commands: vec![format!("shoal service rollback {}", service.name)],
+    })
+}
+
+/// Suggests lowering `min_available` if it holds back an update or a move.
+fn min_available_fix(ctx: &ExplainContext<'_>, service: &Service) -> Option<Fix> {
+    let mut tasks = ctx.state.tasks_of_service(service.id);
+    tasks.find_map(|task| match task.plan.pending.as_deref()? {
+        Reason::MinAvailable { running, .. } => Some(Fix {
+            changes: Vec::new(),
+            description: "proceed with fewer running replicas".to_owned(),
+            commands: vec![format!(
+                "shoal service update --min-available {running} {}",
+                service.name
+            )],
+        }),
+        _ => None,
     })
 }
 
@@ -209,7 +227,9 @@ fn slot_issue(
     let mut issue = task::issue(ctx, slot.next.unwrap_or(main));
     let is_running = main.status.state == TaskState::Running && ctx.status().unknown_task(main).is_none();
     if slot.next.is_some() {
-        issue.reason = format!("it replaces task {}; {}", text::short_id(main.id), issue.reason);
+        let wait = main.plan.pending.as_deref().filter(|_| is_running);
+        let reason = wait.map_or(issue.reason, |wait| ctx.reason(wait));
+        issue.reason = format!("it replaces task {}; {reason}", text::short_id(main.id));
     } else if is_running && main.plan.pending.is_none() {
         let revision = ctx.revision_number(main.plan.revision);
         issue.reason = match (service_ctx.is_up_to_date(main), service_ctx.task_node_state(main)) {

@@ -2,7 +2,7 @@
 //!
 //! The update completes, and its revision is marked good, only after every task has run for the monitor
 //! period. A failure counts against the update if and only if the task had not run yet or was still being
-//! monitored.
+//! monitored, or if it is at least the slot's third.
 //!
 //! A service's *good* revision is its rollback target. A failure is counted by setting `update_failed_at` on
 //! the task's slot, the record of that replica's position in the service.
@@ -117,13 +117,14 @@ fn check_good(state: &State, service: &Service, violations: &mut Vec<String>) {
 }
 
 /// Checks that a slot is marked as failed only if this entry handles a task of it that failed before it ran
-/// or during the monitor period.
+/// or during the monitor period, or for the third time.
 fn check_counted(transition: &Transition<'_>, slot: &Slot, violations: &mut Vec<String>) {
     let has_early_failure = changed_tasks(transition).any(|(before, task)| {
         let same_slot = (task.plan.service, task.plan.slot) == (slot.service, slot.key);
         same_slot
             && before.is_some_and(|before| is_stop_requested(before, task))
-            && failed_early(transition, task)
+            && (failed_early(transition, task)
+                || (task.status.fault == Fault::Own && slot.attempts_total >= 3))
     });
     if !has_early_failure {
         violations.push(format!(

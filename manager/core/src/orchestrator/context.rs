@@ -12,9 +12,9 @@ use shoal_proto::id::{NodeId, RevisionId};
 use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::service::{Revision, Service, Slot, SlotKey};
 use shoal_proto::object::task::Task;
-use shoal_proto::object::update::{Rollout, RolloutState, UpdatePolicy};
+use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState, UpdatePolicy};
 
-use super::{blame, restart, up_to_date};
+use super::{blame, probation, restart, up_to_date};
 use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
 use crate::scheduler::{generic, volumes};
 use crate::state::State;
@@ -148,6 +148,33 @@ impl<'a> ServiceContext<'a> {
     /// Returns whether the service's rollout is paused.
     pub fn is_paused(&self) -> bool {
         rollout_state(self.service) == RolloutState::Paused
+    }
+
+    /// Returns whether failures have paused the service's update.
+    pub fn has_failed_update(&self) -> bool {
+        self.is_paused()
+            && self
+                .unfinished_update()
+                .is_some_and(|update| update.reason.as_ref().is_some_and(Reason::is_rollout_failure))
+    }
+
+    /// Returns the service's rollout if it is a running or paused update.
+    pub fn unfinished_update(&self) -> Option<&'a Rollout> {
+        let rollout = self.service.rollout.as_ref();
+        rollout.filter(|rollout| {
+            rollout.direction == RolloutDirection::Update && rollout.state != RolloutState::Completed
+        })
+    }
+
+    /// Returns whether the desired template has yet to become the good one.
+    pub fn has_new_template(&self) -> bool {
+        !probation::is_good(self.state, self.service, self.desired.id)
+    }
+
+    /// Returns the revision that an unfinished update is replacing: the good one, or else the one that it started from.
+    pub fn revision_before_update(&self) -> Option<RevisionId> {
+        self.unfinished_update()
+            .map(|update| self.service.good_revision.unwrap_or(update.from))
     }
 
     /// Returns the update or rollback policy, according to the direction of the latest rollout.

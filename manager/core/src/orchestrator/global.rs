@@ -1,16 +1,19 @@
 //! Computes the desired slots of a global service. A *slot* is one replica, and a global service has one per
 //! suitable node. The caller creates and stops the tasks.
 
+use shoal_proto::id::RevisionId;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::service::SlotKey;
+use shoal_proto::object::service::{Service, SlotKey};
+use shoal_proto::object::update::FailureAction;
 
 use super::context::ServiceContext;
 use super::slot::SlotMap;
 use super::{DesiredSlots, SlotRemoval};
+use crate::scheduler::explain::tally;
 use crate::scheduler::filter;
 use crate::state::State;
-use crate::state::predicates::is_drained;
+use crate::state::predicates::{is_drained, is_reachable, node_of};
 
 /// Returns the desired slots of a global service.
 ///
@@ -18,11 +21,13 @@ use crate::state::predicates::is_drained;
 /// node.
 pub(super) fn desired_slots(scope: &ServiceContext<'_>, slots: &SlotMap<'_>) -> DesiredSlots {
     let mut desired = DesiredSlots::default();
+    let kept_revision = refused_placement(scope).and(scope.revision_before_update());
+    let revision = kept_revision.unwrap_or(scope.desired.id);
     for node in scope.state.nodes() {
         let key = SlotKey::Node(node.id);
         let slot_tasks = slots.get(&key);
         let is_active = slot_tasks.is_some_and(|slot_tasks| slot_tasks.main.is_some());
-        if let Some(reason) = ineligible_reason(scope, node) {
+        if let Some(reason) = ineligible_for(scope, revision, node) {
             desired
                 .surplus
                 .extend(slot_tasks.map(|_| (key, SlotRemoval::Stopped(reason))));
@@ -38,12 +43,49 @@ pub(super) fn desired_slots(scope: &ServiceContext<'_>, slots: &SlotMap<'_>) -> 
 
 /// Returns the reason why a node must not run a task of a global service or job.
 pub(super) fn ineligible_reason(scope: &ServiceContext<'_>, node: &Node) -> Option<Reason> {
+    ineligible_for(scope, scope.desired.id, node)
+}
+
+fn ineligible_for(scope: &ServiceContext<'_>, revision: RevisionId, node: &Node) -> Option<Reason> {
     if is_drained(node) {
         return Some(Reason::NodeDrained(node.id));
     }
-    let request = scope.request(scope.desired.id)?;
+    let request = scope.request(revision)?;
     let obstacle = request.suitability_obstacle(node)?;
     Some(Reason::NodeUnsuitable(node.id, Box::new(obstacle)))
+}
+
+/// Returns whether any node can start or keep a task of the desired revision.
+pub(super) fn has_node(scope: &ServiceContext<'_>) -> bool {
+    let available = scope
+        .state
+        .nodes()
+        .filter(|node| filter::availability_obstacle(node).is_none());
+    let mut nodes = available
+        .map(AsRef::as_ref)
+        .chain(nodes_in_use(scope.state, scope.service));
+    nodes.any(|node| ineligible_reason(scope, node).is_none())
+}
+
+/// Returns the obstacles if an update's placement would stop all tasks of a global service that has `min_available` or
+/// rolls back on failure. That update fails. Without these settings, it is the usual way to park a global service.
+pub(super) fn refused_placement(scope: &ServiceContext<'_>) -> Option<Reason> {
+    let settings = &scope.service.settings;
+    let is_guarded = settings.min_available > 0 || settings.update.failure_action == FailureAction::Rollback;
+    if !scope.is_global() || !is_guarded || scope.unfinished_update().is_none() || has_node(scope) {
+        return None;
+    }
+    let request = scope.request(scope.desired.id)?;
+    let obstacles =
+        tally(nodes_in_use(scope.state, scope.service).filter_map(|node| request.suitability_obstacle(node)));
+    (!obstacles.is_empty()).then_some(Reason::NoSuitableNode(obstacles))
+}
+
+/// Returns the node of each task that should run, unless the node is lost.
+pub(super) fn nodes_in_use<'a>(state: &'a State, service: &Service) -> impl Iterator<Item = &'a Node> {
+    let tasks = state.tasks_of_service(service.id);
+    let active = tasks.filter(|task| task.plan.desired.wants_to_run() && is_reachable(state, task));
+    active.filter_map(|task| node_of(state, task)).map(AsRef::as_ref)
 }
 
 impl DesiredSlots {

@@ -45,7 +45,8 @@ use super::context::ServiceContext;
 use super::update::deadline::last_progress_at;
 use super::{depends, restart};
 use crate::draft::Draft;
-use crate::state::predicates::{is_starting, is_unfinished, rollout_state};
+use crate::seen::{RollCallSubject, Witnesses};
+use crate::state::predicates::{is_serving, is_starting, is_unfinished, rollout_state};
 use crate::text;
 pub use sets::is_new_set_up;
 
@@ -308,11 +309,32 @@ impl<'r> ReleaseProgress<'r, '_, '_> {
         // This reconcile pass may already have changed a member.
         let mut latest = members.iter().filter_map(|member| self.draft.service(member.id));
         let Some(member) = latest.find(|member| !is_ready(member)) else {
-            return Next::Promote;
+            return self.promote_if_alive(members);
         };
         let message = format!("waiting for {}, which switches at the same time", member.name);
         self.rollout.reason = Some(Reason::Other(message));
         Next::Continue
+    }
+
+    /// Promotes the release once the nodes of all new tasks have responded to a roll call.
+    fn promote_if_alive(&mut self, members: &[Arc<Service>]) -> Next {
+        let state = self.scope.state;
+        let new_tasks = members.iter().flat_map(|member| {
+            let tasks = state.tasks_of_service(member.id);
+            tasks.filter(|task| member.role_of(&task.plan) == TaskRole::Preview && is_serving(state, task))
+        });
+        let nodes: Vec<_> = new_tasks.filter_map(|task| task.plan.node).collect();
+        let witnesses = Witnesses {
+            needed: nodes.len(),
+            nodes,
+        };
+        match self
+            .draft
+            .roll_call(self.scope.service.id, RollCallSubject::Promotion, &witnesses)
+        {
+            Some(_) => Next::Continue,
+            None => Next::Promote,
+        }
     }
 
     /// Completes the rollout after the monitor period, and ends the release after the old set's standby.

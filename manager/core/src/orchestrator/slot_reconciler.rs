@@ -96,6 +96,12 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         if self.stop_for_volume_copy(slot_tasks) {
             return;
         }
+        let exhausted = || self.scope.exhausted_slot(slot_tasks.key);
+        if self.plan.begin.contains(&slot_tasks.key)
+            && exhausted().is_some_and(|slot| self.scope.has_desired_template(slot.revision))
+        {
+            self.reset_attempts(slot_tasks.key, self.scope.desired.id);
+        }
         match (slot_tasks.main, slot_tasks.next) {
             (None, _) => self.fill(slot_tasks),
             (Some(main), None) => self.reconcile_single(slot_tasks, main),
@@ -149,16 +155,13 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         if exhausted && !is_updating {
             return;
         }
+        let older = self.revision_outside_rollout(slot_tasks).filter(|_| !is_updating);
+        let revision = older.unwrap_or(self.scope.desired.id);
         let start_after = self
-            .restart_delay(slot_tasks.key, self.scope.desired.id)
+            .restart_delay(slot_tasks.key, revision)
             .filter(|_| !is_updating);
         if slot.is_some_and(|slot| slot.exhausted.is_some()) {
-            let revision = self.scope.desired.id;
-            restart::reset_attempts(
-                self.draft
-                    .slot_mut(self.scope.service.id, slot_tasks.key, revision),
-                revision,
-            );
+            self.reset_attempts(slot_tasks.key, revision);
         }
         // Two tasks must never run the same job slot or write to the same data, even if the old task is
         // leaving its node.
@@ -182,7 +185,40 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             StartMode::Now
         };
         let start = start.or_delayed(start_after);
-        self.create(slot_tasks.key, self.scope.desired.id, replaces, start);
+        self.create(slot_tasks.key, revision, replaces, start);
+    }
+
+    /// Returns the revision for an empty slot if the rollout must not spread to it. A task that stopped for a copy of its
+    /// volume returns as it was, and a new slot does not get a template that is failing.
+    fn revision_outside_rollout(&self, slot_tasks: &SlotTasks<'a>) -> Option<RevisionId> {
+        let scope = self.scope;
+        if let Some(last) = slot_tasks
+            .all
+            .iter()
+            .rfind(|task| task.status.running_since.is_some())
+            && matches!(
+                last.plan.stop_reason.as_deref(),
+                Some(Reason::VolumeBackup(_) | Reason::VolumeMoving(_))
+            )
+        {
+            return Some(self.revision_for(last));
+        }
+        let is_failing = scope.has_failed_update() || self.plan.held.is_some();
+        let revision = scope.revision_before_update().filter(|_| is_failing)?;
+        let obstacle = match slot_tasks.key {
+            SlotKey::Node(node) => scope
+                .request(revision)?
+                .suitability_obstacle(scope.state.node(node)?),
+            SlotKey::Number(_) => None,
+        };
+        obstacle.is_none().then_some(revision)
+    }
+
+    fn reset_attempts(&mut self, key: SlotKey, revision: RevisionId) {
+        restart::reset_attempts(
+            self.draft.slot_mut(self.scope.service.id, key, revision),
+            revision,
+        );
     }
 
     /// Reconciles a slot whose only active task is `main`: restarts, evicts, moves, updates or promotes it.
@@ -391,13 +427,18 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         }
     }
 
-    /// Updates the pending reason of an assigned task, which can only be waiting for a dependency.
+    /// Updates the pending reason of an assigned task, which waits for a dependency or for a held rollout.
     fn update_pending_reason(&mut self, main: &'a Arc<Task>) {
         let wait_reason = match main.plan.desired {
             DesiredState::Ready => self
                 .draft
                 .dependency_wait_reason(main.plan.service, main.plan.revision),
-            _ => None,
+            _ => self
+                .plan
+                .held
+                .as_ref()
+                .filter(|(slot, _)| *slot == main.plan.slot)
+                .map(|(_, reason)| reason.clone()),
         };
         let current = self.draft.latest_task(main).plan.pending.as_deref();
         if main.plan.node.is_some() && current != wait_reason.as_ref() {

@@ -1,21 +1,132 @@
-//! Graceful stop of a task, subject to `min_available` and connection draining.
+//! The stop gate, which guarantees that Shoal does not stop a service's last serving replica.
+//!
+//! Every graceful stop of a live task calls `Draft::stop`, and repeats the call in each reconcile pass until the task
+//! has passed these stages:
+//!
+//! ```text
+//! turn ──► witnesses ──► roll call ──► connection drain ──► roll call ──► stop
+//! ```
+//!
+//! | stage | waits until |
+//! | --- | --- |
+//! | turn | the tasks that leave a node earlier have moved |
+//! | witnesses | enough other replicas serve: one, or `min_available` |
+//! | roll call | their nodes have proved to be alive |
+//!
+//! Each pass starts at the first stage, so a draining task returns to service if a witness fails. A task that waits
+//! stores the reason in `pending`.
+
+mod turn;
+mod witnesses;
 
 use shoal_proto::id::TaskId;
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::task::DesiredState;
+use shoal_proto::object::service::Service;
+use shoal_proto::object::task::{DesiredState, Task};
 
 use crate::draft::Draft;
+use crate::seen::{RollCallSubject, Witnesses};
+use crate::state::predicates::is_serving;
+
+/// The time by which a witness's periodic heartbeat may be late before the wait gets a reason.
+const HEARTBEAT_SLACK_MS: u64 = 1_000;
+
+/// A wait at the gate that `service update --continue` ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StopWait {
+    LastReplica,
+    SilentWitnesses,
+    EarlierMove,
+    OtherServices,
+}
+
+impl StopWait {
+    /// Returns the wait that is stored on a task.
+    pub(crate) fn of(service: &Service, task: &Task) -> Option<Self> {
+        let pending = task.plan.pending.as_deref()?;
+        let all = [
+            Self::LastReplica,
+            Self::SilentWitnesses,
+            Self::EarlierMove,
+            Self::OtherServices,
+        ];
+        all.into_iter().find(|wait| wait.reason(service) == *pending)
+    }
+
+    /// Returns the stored form. It is text, because the gate must also work during an upgrade, at any level.
+    fn reason(self, service: &Service) -> Reason {
+        let cause = match self {
+            Self::LastReplica => "the last serving replica keeps running until another one serves",
+            Self::SilentWitnesses => "the task keeps running until the nodes of the other replicas respond",
+            Self::EarlierMove => "the task moves once the other replicas serve",
+            Self::OtherServices => "a global task keeps running until the node's other tasks have moved",
+        };
+        let name = &service.name;
+        Reason::Other(format!(
+            "{cause}; to stop it now, run `shoal service update --continue {name}`"
+        ))
+    }
+}
 
 impl Draft<'_> {
-    /// Stops a task gracefully by raising its desired state to `desired`, which is `Shutdown` or `Remove`.
-    ///
-    /// The task keeps running while `min_available` requires it and while its connections drain, so the
-    /// caller must repeat the call in every reconcile pass. A task without a node becomes terminal
-    /// immediately.
+    /// Advances a task through the gate, and finally raises its desired state to `desired`, which is `Shutdown` or
+    /// `Remove`. A task without a node becomes terminal immediately.
     pub(super) fn stop(&mut self, id: TaskId, desired: DesiredState, reason: Reason) {
-        if !self.min_available_blocks_stop(id, &reason) && self.advance_drain(id) {
+        let state = self.state;
+        let serving = self.shared_task(id).filter(|task| is_serving(state, task));
+        let guarded = serving.and_then(|task| Some((state.service(task.plan.service)?, task.clone())));
+        let may_stop = match guarded.filter(|(service, _)| !service.settings.mode.is_job()) {
+            Some((service, task)) => self.pass_gate(service, &task, &reason).unwrap_or_else(|wait| {
+                self.set_pending(id, Some(wait));
+                self.cancel_drain(id);
+                false
+            }),
+            None => self.advance_drain(id),
+        };
+        if may_stop {
             self.stop_immediately(id, desired, reason);
         }
+    }
+
+    /// Returns whether a serving task has passed all stages. Fails with the reason if it must stay in service.
+    fn pass_gate(&mut self, service: &Service, task: &Task, reason: &Reason) -> Result<bool, Reason> {
+        turn::check(self, service, task, reason).map_err(|wait| wait.reason(service))?;
+        let witnesses = witnesses::find(self, service, task, reason)?;
+        if task.plan.connection_drain.is_none() && !self.have_responded(service, task, &witnesses)? {
+            return Ok(false);
+        }
+        self.set_pending(task.id, None);
+        if !self.advance_drain(task.id) {
+            return Ok(false);
+        }
+        let have_responded = self.have_responded(service, task, &witnesses)?;
+        if !have_responded {
+            self.draining.insert(task.id);
+        }
+        Ok(have_responded)
+    }
+
+    /// Returns whether the witnesses have responded to a roll call. Fails once they have missed a heartbeat.
+    fn have_responded(
+        &mut self,
+        service: &Service,
+        task: &Task,
+        witnesses: &Witnesses,
+    ) -> Result<bool, Reason> {
+        let Some(since) = self.roll_call(service.id, RollCallSubject::Stop(task.id), witnesses) else {
+            return Ok(true);
+        };
+        let periods = witnesses
+            .nodes
+            .iter()
+            .filter_map(|node| self.seen?.node(*node)?.period_ms);
+        let period_ms = periods
+            .max()
+            .unwrap_or(self.state.cluster_spec().heartbeat_period_ms);
+        if self.is_due(since + period_ms + HEARTBEAT_SLACK_MS) {
+            return Err(StopWait::SilentWitnesses.reason(service));
+        }
+        Ok(false)
     }
 }
 

@@ -11,16 +11,17 @@
 //!
 //! 1. It classifies the slots as outdated, in progress or failed. A slot is in progress from the creation of
 //!    its new task until that task runs and the old one has stopped. It has failed if the new task exited
-//!    before the end of the monitoring period, or missed the progress deadline.
+//!    before the end of the monitoring period, keeps crashing, or missed the progress deadline.
 //! 2. If the share of failed slots exceeds the policy's ratio, it applies the failure action: pause, continue
 //!    or roll back.
-//! 3. It selects the next outdated slots, subject to the parallelism, the delay between batches and any
-//!    required approval.
+//! 3. It selects the next outdated slots, subject to the failure budget, the parallelism, the delay between
+//!    batches and any required approval.
 //! 4. It completes the rollout once no slot is left and the newest task has passed the monitoring period.
 //!
 //! This module only selects slots. The `slot_reconciler` module replaces their tasks.
 
 mod approval;
+mod budget;
 pub(super) mod deadline;
 mod failure;
 mod fallback;
@@ -41,10 +42,11 @@ use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::update::{Approval, Rollout, RolloutDirection, RolloutState};
 use shoal_proto::time::Timestamp;
 
+pub(super) use self::budget::tolerates;
 pub(super) use self::origin::replaces_lost_outdated;
-use self::origin::{is_rollout_task, is_update_replacement};
+use self::origin::{has_rollout_template, is_rollout_task, is_update_replacement};
 use super::capacity::TentativeCapacity;
-use super::context::{ServiceContext, TaskNodeState};
+use super::context::ServiceContext;
 use super::depends;
 use super::slot::{SlotMap, SlotTasks, stop_timeout_ms};
 use super::{release, restart};
@@ -62,6 +64,10 @@ pub struct RolloutPlan {
     pub deferred: BTreeSet<SlotKey>,
     /// Slots in which the new task failed during this rollout. The restart policy retries them.
     pub retry: BTreeSet<SlotKey>,
+    /// Slots whose replacement is abandoned, so that the old task keeps serving.
+    pub withdrawn: BTreeSet<SlotKey>,
+    /// The slot that is next in turn, if the failure budget holds the rollout, and the reason.
+    pub held: Option<(SlotKey, Reason)>,
     /// Whether a failure action changed the service. If so, its slots are reconciled in the next step.
     pub service_changed: bool,
 }
@@ -69,7 +75,7 @@ pub struct RolloutPlan {
 /// Returns whether an ended task counts as a failure of the running rollout.
 ///
 /// The task must belong to the rollout, be up to date, and have failed through its own fault before it ran or
-/// during the monitoring period.
+/// during the monitoring period. A later crash counts if the slot keeps crashing.
 pub fn counts_as_failure(scope: &ServiceContext<'_>, task: &Task) -> bool {
     let Some(rollout) = scope
         .running_rollout()
@@ -89,8 +95,7 @@ pub fn counts_as_failure(scope: &ServiceContext<'_>, task: &Task) -> bool {
     let ran_once = task.status.state == TaskState::Complete
         && scope.service.settings.restart.condition != RestartCondition::Any;
     super::blame::is_against_rollout(scope, task)
-        && belongs_to_rollout
-        && ended_early
+        && ((belongs_to_rollout && ended_early) || budget::keeps_crashing(scope, task))
         && !ran_once
         && scope.is_up_to_date(task)
 }
@@ -111,13 +116,11 @@ pub fn plan<'a>(
 ) -> RolloutPlan {
     let mut plan = RolloutPlan::default();
     if scope.is_paused() || release::is_in_progress(scope.service) || depends::blocks_rollout(draft, scope) {
+        plan.withdrawn = budget::withdrawn_after_failure(scope, slots);
         return plan;
     }
     let progress = RolloutProgress::compute(draft, capacity, scope, slots);
-    if let Some(rollout) = scope.running_rollout()
-        && progress.too_many_failures()
-        && let Some(updated) = progress.apply_failure_action(draft, rollout)
-    {
+    if let Some(updated) = progress.apply_failure_action(draft) {
         draft.put_service(updated);
         draft.wake_by(draft.now);
         plan.service_changed = true;
@@ -125,14 +128,28 @@ pub fn plan<'a>(
     }
     let service = scope.service;
     let mut rollout = service.rollout.clone();
-    plan.begin = progress.select_next_slots(draft, rollout.as_mut());
+    let hold = progress.hold_reason();
+    if hold.is_none() {
+        plan.begin = progress.select_next_slots(draft, rollout.as_mut());
+    }
+    if plan.begin.is_empty() {
+        plan.withdrawn = progress.withdrawn(hold.is_some());
+    }
     progress.update_status(draft, rollout.as_mut(), plan.begin.is_empty());
     let good_revision = progress.good_revision(draft);
-    plan.deferred = progress
-        .outdated
-        .into_iter()
-        .filter(|key| !plan.begin.contains(key))
-        .collect();
+    // A drain must neither wait for the next batch nor start it early, so until then a task moves with its own revision.
+    let is_between_batches = rollout
+        .as_ref()
+        .is_some_and(|rollout| rollout.batch_done_at.is_some());
+    if hold.is_none() && !is_between_batches {
+        plan.deferred = progress
+            .outdated
+            .iter()
+            .copied()
+            .filter(|key| !plan.begin.contains(key))
+            .collect();
+    }
+    plan.held = progress.outdated.first().copied().zip(hold);
     plan.retry = progress.retry;
     if rollout != service.rollout || good_revision != service.good_revision {
         draft.put_service(Service {
@@ -164,11 +181,13 @@ struct RolloutProgress<'r, 'a> {
     stop_deadline: Option<Timestamp>,
     /// Slots that count against the failure ratio.
     failed: Vec<SlotKey>,
+    /// The other slots that count against the failure budget.
+    unproven: Vec<SlotKey>,
     /// The failed slots that missed the progress deadline.
     overdue: Vec<SlotKey>,
     /// The earliest progress deadline that is still in the future.
     next_deadline: Option<Timestamp>,
-    /// Whether this rollout has started to replace any slot.
+    /// Whether any slot has received the rollout's template, so that the next batch waits for the delay.
     begun: bool,
     /// End of the monitoring period of the most recently started new task.
     monitored_until: Option<Timestamp>,
@@ -183,7 +202,7 @@ struct RolloutProgress<'r, 'a> {
 
 impl<'r, 'a> RolloutProgress<'r, 'a> {
     fn compute(
-        draft: &Draft<'_>,
+        draft: &mut Draft<'_>,
         capacity: &'r mut TentativeCapacity,
         scope: &'r ServiceContext<'a>,
         slots: &'r SlotMap<'a>,
@@ -199,6 +218,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
             stop_deadline: None,
             may_be_placed: 0,
             failed: Vec::new(),
+            unproven: Vec::new(),
             overdue: Vec::new(),
             next_deadline: None,
             begun: false,
@@ -215,7 +235,8 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
     }
 
     /// Records whether a slot has failed, is in progress, is lagging or is outdated.
-    fn classify_slot(&mut self, slot_tasks: &SlotTasks<'a>, draft: &Draft<'_>) {
+    fn classify_slot(&mut self, slot_tasks: &SlotTasks<'a>, draft: &mut Draft<'_>) {
+        let is_unproven = self.scope.running_rollout().is_some() && self.is_unproven(slot_tasks, draft);
         let (slot, now) = (draft.slot(self.scope.service.id, slot_tasks.key), draft.now);
         // The slot has failed if it missed the deadline, or if a new task of this rollout failed now or
         // earlier.
@@ -224,13 +245,26 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         let failed_earlier =
             rollout_started_at.is_some() && slot.and_then(|slot| slot.update_failed_at) >= rollout_started_at;
         let has_failed = |task: &Arc<Task>| !is_unfinished(task) && counts_as_failure(self.scope, task);
-        let failed = overdue || failed_earlier || slot_tasks.live().any(has_failed);
+        let given_up = self.given_up_slot(slot_tasks);
+        let gave_up_now = given_up.is_some_and(|slot| slot.attempts.last().copied() >= rollout_started_at);
+        let failed = overdue || failed_earlier || gave_up_now || slot_tasks.live().any(has_failed);
+        // A retried rollout gives such a slot new attempts, because the operator may have removed the cause.
+        let is_revived = given_up.is_some() && !failed;
         if failed {
             self.failed.push(slot_tasks.key);
+        } else if is_revived && slot_tasks.main.is_none() {
+            self.retry.insert(slot_tasks.key);
+            self.unproven.push(slot_tasks.key);
+            return;
+        } else if is_unproven {
+            self.unproven.push(slot_tasks.key);
         }
         let is_new_task = |task: &&Arc<Task>| is_update_replacement(task) && self.scope.is_up_to_date(task);
         let new_task = slot_tasks.live().find(is_new_task);
-        self.begun |= failed || new_task.is_some_and(|task| Some(task.meta.created_at) >= rollout_started_at);
+        self.begun |= failed
+            || slot_tasks
+                .live()
+                .any(|task| has_rollout_template(self.scope, task));
         if !failed {
             self.extend_monitoring(slot_tasks);
         }
@@ -248,8 +282,10 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         self.lagging |= !overdue && (only_pending || self.is_restarting(slot_tasks));
         self.lagging |= (failed && slot_tasks.next.is_some()) || self.is_outdated_pair(slot_tasks);
         self.lagging |= self.has_lost_replacement(slot_tasks);
+        // An empty slot gets its first task in this step.
+        self.lagging |= slot_tasks.main.is_none() && self.scope.exhausted_slot(slot_tasks.key).is_none();
         // An outdated slot is retried, skipped for now, or queued for replacement.
-        if !self.is_outdated(slot_tasks, slot) {
+        if !self.is_outdated(slot_tasks, slot.filter(|_| !is_revived)) {
             return;
         }
         if failed {
@@ -404,21 +440,24 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
             draft.wake_by(draft.now);
             return BTreeSet::new();
         }
-        let is_batch_due = self.is_batch_due(draft, rollout);
+        if !self.is_batch_due(draft, rollout) {
+            return BTreeSet::new();
+        }
         let free_parallelism = usize::try_from(free_parallelism).unwrap_or(usize::MAX);
-        let next = self.outdated.iter().copied();
-        next.filter(|key| is_batch_due || self.is_on_drained_node(*key))
-            .take(free_parallelism)
-            .collect()
+        self.outdated.iter().copied().take(free_parallelism).collect()
     }
 
     /// Returns whether the delay since the last batch has passed, and updates the rollout's batch timer.
     fn is_batch_due(&self, draft: &mut Draft<'_>, rollout: Option<&mut Rollout>) -> bool {
         let delay_ms = self.scope.policy().delay_ms;
         let rollout = rollout.filter(|rollout| rollout.state == RolloutState::Running);
-        let Some(rollout) = rollout.filter(|_| delay_ms > 0 && self.begun) else {
+        let Some(rollout) = rollout else {
             return true;
         };
+        if delay_ms == 0 || !self.begun {
+            rollout.batch_done_at = None;
+            return true;
+        }
         if self.in_progress > 0 {
             rollout.batch_done_at = None;
             return false;
@@ -430,17 +469,6 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         }
         rollout.batch_done_at = None;
         true
-    }
-
-    /// Returns whether the slot's node is drained. Such a slot does not wait for the delay between batches.
-    fn is_on_drained_node(&self, key: SlotKey) -> bool {
-        let main = self.slots.get(&key).and_then(|slot_tasks| slot_tasks.main);
-        main.is_some_and(|main| {
-            matches!(
-                self.scope.task_node_state(main),
-                TaskNodeState::MustLeave(Reason::NodeDrained(_))
-            )
-        })
     }
 }
 

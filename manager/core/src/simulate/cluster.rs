@@ -130,7 +130,7 @@ impl DryRunCluster {
         let leader_wrote = self.apply(step.transactions);
         let reported = self.report();
         let is_due_again = self.wake_at.is_some_and(|at| at <= self.now);
-        leader_wrote || reported || is_due_again
+        leader_wrote || reported || is_due_again || !step.heartbeat_requests.is_empty()
     }
 
     /// Applies the transactions as one log entry. Returns whether there were any.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use shoal_proto::object::node::{Availability, Node, NodeState};
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{SchedulingMode, Service};
 use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::object::update::{RolloutDirection, RolloutState, UpdateOrder, UpdatePolicy};
@@ -61,6 +62,26 @@ pub fn would_accept_connections(task: &Task) -> bool {
     task.status.state == TaskState::Running
         && task.status.healthy != Some(false)
         && matches!(task.plan.desired, DesiredState::Running | DesiredState::Complete)
+}
+
+/// Returns whether `task` could take connections: it runs, is not unhealthy, and its node is not lost.
+pub fn is_serving(state: &State, task: &Task) -> bool {
+    would_accept_connections(task) && is_reachable(state, task)
+}
+
+/// Returns whether `task` waits to start after its predecessor exited with code 0, as in a periodic service.
+pub fn is_between_runs(task: &Task) -> bool {
+    is_starting(task)
+        && matches!(
+            task.plan.replaces(),
+            Some((
+                _,
+                Reason::TaskEnded {
+                    exit_code: Some(0),
+                    ..
+                }
+            ))
+        )
 }
 
 /// Returns whether a service has one task per node.

@@ -202,7 +202,15 @@ impl World {
 
     fn reconcile(&mut self) -> bool {
         self.heartbeats();
-        let step = self.leader.step(&self.state, &self.seen, self.now);
+        let mut step = self.leader.step(&self.state, &self.seen, self.now);
+        if step.transactions.is_empty() && !step.heartbeat_requests.is_empty() {
+            // The agents respond to a roll call at once.
+            self.heartbeats();
+            step = self.leader.step(&self.state, &self.seen, self.now);
+        }
+        if !step.heartbeat_requests.is_empty() {
+            step.wake_by(self.now);
+        }
         self.wake_at = step.wake_at;
         let has_changes = !step.transactions.is_empty();
         if self.contention > 0 {

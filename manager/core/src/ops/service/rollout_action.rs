@@ -1,4 +1,5 @@
 //! Plans operator actions on an unfinished rollout: pause, resume, continue despite failures, and abort.
+//! Without a pause, continuing overrides the waits of the stop gate, also those of a drain.
 
 use std::sync::Arc;
 
@@ -6,6 +7,7 @@ use shoal_proto::id::ServiceId;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::ReleaseAction;
 use shoal_proto::object::service::{Revision, Service, TaskTemplate};
+use shoal_proto::object::task::{DesiredState, Task};
 use shoal_proto::object::update::{Approval, Rollout, RolloutAction, RolloutDirection, RolloutState};
 use shoal_proto::time::Timestamp;
 
@@ -13,7 +15,9 @@ use super::revise::{
     ReviseError, ReviseRequest, RollbackTrigger, differs, finish_plan, live_service, plan_rollback,
 };
 use super::{ServiceEffect, ServicePlan, release};
+use crate::orchestrator::stop::StopWait;
 use crate::state::Transaction;
+use crate::state::predicates::rollout_state;
 
 /// The reason why a rollout action was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -71,6 +75,16 @@ pub fn apply_rollout_action(
     action: RolloutAction,
 ) -> Result<ServicePlan, ReviseError> {
     let before = live_service(request.state, id)?;
+    if action == RolloutAction::Continue && rollout_state(before) != RolloutState::Paused {
+        let transaction = stop_waiting_tasks(request, before);
+        if !transaction.is_empty() {
+            return Ok(ServicePlan {
+                service: Service::clone(before),
+                transaction,
+                effect: ServiceEffect::Rollout,
+            });
+        }
+    }
     let name = || before.name.clone();
     let current = before.rollout.as_ref();
     let rollout = current
@@ -122,6 +136,27 @@ pub fn apply_rollout_action(
         ..Service::clone(before)
     };
     Ok(finish_plan(before, service, Transaction::new()))
+}
+
+/// Stops the service's tasks that wait at the stop gate. Later stops pass the gate as usual.
+fn stop_waiting_tasks(request: &ReviseRequest<'_>, service: &Service) -> Transaction {
+    let mut transaction = Transaction::new();
+    let tasks = request.state.tasks_of_service(service.id);
+    for task in tasks.filter(|task| StopWait::of(service, task).is_some()) {
+        let mut slot = request.state.tasks_of_slot(service.id, task.plan.slot).rev();
+        let cause = slot.find_map(|next| next.plan.replaces().filter(|(old, _)| *old == task.id));
+        let reason = cause.map_or_else(
+            || Reason::Operator(format!("stopped by {}", request.writer)),
+            |(_, cause)| cause.clone(),
+        );
+        let mut task = Task::clone(task);
+        task.plan.desired = DesiredState::Shutdown;
+        task.plan.pending = None;
+        task.plan.stop_reason = Some(Box::new(reason));
+        task.plan.stop_since = Some(request.now);
+        transaction.put(task);
+    }
+    transaction
 }
 
 /// Returns the rollout running again, with its reason from before the pause. Grants a pending approval.

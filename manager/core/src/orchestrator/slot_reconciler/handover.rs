@@ -15,7 +15,7 @@ use super::super::slot::{blocking_predecessor, stop_timeout_ms};
 use super::super::surge;
 use super::SlotReconciler;
 use crate::orchestrator::context::TaskNodeState;
-use crate::state::predicates::is_unfinished;
+use crate::state::predicates::{is_serving, is_unfinished};
 
 impl<'a> SlotReconciler<'_, '_, 'a> {
     /// Abandons the replacement if it has ended or is no longer usable, and otherwise advances the handover.
@@ -38,6 +38,13 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
                 self.handle_ended_replacement(next);
             }
             return;
+        }
+        // A replacement that serves alone takes over, even if it is obsolete or must leave its node.
+        if is_serving(self.scope.state, next) && !is_serving(self.scope.state, main) {
+            return self.choose_active_task(main, next, cause);
+        }
+        if self.plan.withdrawn.contains(&main.plan.slot) {
+            return self.abandon_replacement(main, next, Reason::Superseded(main.id));
         }
         // The scheduler could not place the task on the target of the rebalance.
         if is_rebalance && next.plan.node.is_none() {
@@ -70,9 +77,6 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
                 pending_reason.unwrap_or(Reason::Superseded(main.id)),
             );
         }
-        if !is_unfinished(main) {
-            return self.handle_ended_main(main, next);
-        }
         self.choose_active_task(main, next, cause);
     }
 
@@ -97,8 +101,11 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
             && update_is_blocked
     }
 
-    /// Decides which task should run when neither has ended and the replacement's node is usable.
+    /// Decides which task should run when the replacement is usable.
     fn choose_active_task(&mut self, main: &'a Arc<Task>, next: &'a Arc<Task>, cause: Reason) {
+        if !is_unfinished(main) {
+            return self.handle_ended_main(main, next);
+        }
         let is_update = cause == Reason::Updated;
         let next_is_running = is_running(next);
         let is_rebalance = matches!(cause, Reason::Rebalanced(_)) && self.scope.move_target(main).is_some();
@@ -203,7 +210,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
             return self.keep_serving(main);
         }
         self.draft.stop(main.id, DesiredState::Shutdown, cause);
-        // `min_available` or a connection drain may have deferred the stop.
+        // The stop gate may have deferred the stop.
         if self
             .draft
             .task(main.id)
@@ -220,6 +227,10 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
     /// Keeps the old task in service until the new one is prepared. If the old task is itself waiting to
     /// restart, promotes it when it is due.
     fn keep_serving(&mut self, main: &'a Arc<Task>) {
+        if main.status.state == TaskState::Running {
+            // The task may have waited at the stop gate.
+            self.draft.set_pending(main.id, None);
+        }
         if main.plan.desired == DesiredState::Ready && !self.is_being_undone(main) {
             self.promote_when_due(main);
         }

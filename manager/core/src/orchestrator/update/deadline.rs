@@ -5,8 +5,7 @@
 //! report, which the leader keeps in memory in `draft.seen`. In a slot, `main` is the current task and `next`
 //! its replacement.
 
-use shoal_proto::object::reason::Reason;
-use shoal_proto::object::task::Task;
+use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::time::Timestamp;
 
 use super::super::slot::SlotTasks;
@@ -33,7 +32,7 @@ impl<'a> RolloutProgress<'_, 'a> {
     }
 
     /// Returns the time by which the slot's new task must be running. Returns `None` if no deadline applies,
-    /// or while a dependency, a backup or `min_available` holds the task back.
+    /// or while a dependency, a backup or the stop gate holds the task back.
     fn deadline(&self, slot_tasks: &SlotTasks<'a>, draft: &Draft<'_>) -> Option<Timestamp> {
         let rollout = self.scope.running_rollout()?;
         let deadline_ms = Some(self.scope.policy().progress_deadline_ms).filter(|ms| *ms > 0)?;
@@ -42,7 +41,8 @@ impl<'a> RolloutProgress<'_, 'a> {
             depends::blocks_revision(self.scope.state, self.scope.service.id, task.plan.revision);
         let (state, template) = (self.scope.state, self.scope.state.template_of(task)?);
         let waits_for_backup = held_volume(state, template, task.plan.node).is_some();
-        if waits_for_dependency || waits_for_backup || min_available_wait(slot_tasks).is_some() {
+        let is_prepared = task.plan.desired == DesiredState::Ready && task.status.state == TaskState::Ready;
+        if waits_for_dependency || waits_for_backup || (is_prepared && slot_tasks.is_running()) {
             return None;
         }
         let is_restoring = blame::is_restoring(self.scope, task);
@@ -97,13 +97,6 @@ impl<'a> RolloutProgress<'_, 'a> {
         let time = duration(self.scope.policy().progress_deadline_ms);
         Some(format!("no progress for {time}: {reason}"))
     }
-}
-
-/// Returns the pending reason if `min_available` keeps the old task running although its replacement is
-/// ready. That delay does not count against the replacement.
-pub(super) fn min_available_wait<'f>(slot_tasks: &SlotTasks<'f>) -> Option<&'f Reason> {
-    let pending = slot_tasks.main?.plan.pending.as_deref();
-    pending.filter(|reason| slot_tasks.next.is_some() && matches!(reason, Reason::MinAvailable { .. }))
 }
 
 /// Returns the time of the agent's last progress report for an assigned task. Reports are kept only in

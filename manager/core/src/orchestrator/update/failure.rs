@@ -10,36 +10,36 @@ use shoal_proto::object::service::Service;
 use shoal_proto::object::task::Fault;
 use shoal_proto::object::update::{FailureAction, Rollout, RolloutDirection, RolloutState};
 
-use super::super::restart;
-use super::RolloutProgress;
+use super::super::{global, restart};
 use super::undo::Undo;
+use super::{RolloutProgress, tolerates};
 use crate::draft::Draft;
 use crate::orchestrator::context::ServiceContext;
 use crate::state::predicates::is_unfinished;
 
-/// 100% in parts per million, the unit of `max_failure_ratio_ppm`.
-const WHOLE_PPM: u64 = 1_000_000;
-
 impl RolloutProgress<'_, '_> {
-    /// Returns whether the share of failed slots exceeds the policy's `max_failure_ratio_ppm`.
-    pub(super) fn too_many_failures(&self) -> bool {
-        let allowed_ppm = u64::from(self.scope.policy().max_failure_ratio_ppm) * self.slots.len() as u64;
-        self.failed.len() as u64 * WHOLE_PPM > allowed_ppm
-    }
-
-    /// Applies the failure action and returns the changed service, or `None` if the action is to continue.
-    pub(super) fn apply_failure_action(&self, draft: &mut Draft<'_>, rollout: &Rollout) -> Option<Service> {
+    /// Pauses or rolls back a running rollout that has failed, and returns the changed service.
+    pub(super) fn apply_failure_action(&self, draft: &mut Draft<'_>) -> Option<Service> {
+        let (rollout, policy, total) = (
+            self.scope.running_rollout()?,
+            self.scope.policy(),
+            self.slots.len(),
+        );
+        let (failed, last) = match global::refused_placement(self.scope) {
+            Some(obstacles) => (total as u64, obstacles.to_string()),
+            None if tolerates(policy, self.failed.len(), total) => return None,
+            None => (self.failed.len() as u64, self.last_error(draft)),
+        };
         let service = Service::clone(self.scope.service);
         let reason = Reason::TooManyFailures {
-            failed: self.failed.len() as u64,
-            total: self.slots.len() as u64,
-            last: self.last_error(draft),
+            failed,
+            total: total as u64,
+            last,
         };
-        let undo = match (self.scope.policy().failure_action, rollout.direction) {
-            (FailureAction::Continue, _) => return None,
+        let undo = match (policy.failure_action, rollout.direction) {
             (FailureAction::Rollback, RolloutDirection::Update) => plan_rollback(draft, self.scope, rollout),
             // A failed rollback pauses instead of starting another rollback.
-            (FailureAction::Rollback, RolloutDirection::Rollback) | (FailureAction::Pause, _) => None,
+            _ => None,
         };
         if let Some(undo) = undo {
             return Some(undo.start(draft, reason));
@@ -47,7 +47,7 @@ impl RolloutProgress<'_, '_> {
         let rollout = Some(Rollout {
             state: RolloutState::Paused,
             ended_at: Some(draft.now),
-            failed_slots: self.failed.len() as u64,
+            failed_slots: failed,
             reason: Some(reason),
             ..rollout.clone()
         });

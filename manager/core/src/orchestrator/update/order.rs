@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_proto::object::service::SlotKey;
 use shoal_proto::spec::constraint;
 
-use super::super::slot::SlotTasks;
+use super::super::probation;
 use super::RolloutProgress;
 use crate::scheduler::spread::label_value;
+use crate::state::predicates::is_running;
 
 impl RolloutProgress<'_, '_> {
-    /// Sorts the outdated slots: first those that are not running, then those that must leave their node.
-    /// Ties alternate between zones.
+    /// Sorts the outdated slots: first those that are not running, then those left by an unfinished update, then
+    /// those that must leave their node. Ties alternate between zones.
     pub(super) fn sort_outdated(&mut self) {
         let (scope, slots) = (self.scope, self.slots);
         let zone_positions = self.zone_positions();
@@ -21,7 +22,8 @@ impl RolloutProgress<'_, '_> {
             let main = slot_tasks.and_then(|slot_tasks| slot_tasks.main);
             let can_stay = main.is_some_and(|main| scope.task_node_state(main).is_valid());
             (
-                slot_tasks.is_some_and(SlotTasks::is_running),
+                main.is_some_and(|main| is_running(scope.state, main)),
+                main.is_some_and(|main| probation::is_good(scope.state, scope.service, main.plan.revision)),
                 can_stay,
                 zone_positions.get(key).copied(),
                 *key,

@@ -9,7 +9,6 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::object::task::TaskState;
 use shoal_proto::object::update::{Rollout, RolloutState};
 
-use super::deadline::min_available_wait;
 use super::fallback::CAPACITY_POLL_MS;
 use super::{RolloutProgress, is_update_replacement};
 use crate::draft::Draft;
@@ -25,12 +24,14 @@ impl RolloutProgress<'_, '_> {
         if let Some(rollout) = rollout.filter(|rollout| rollout.state == RolloutState::Running) {
             rollout.failed_slots = self.failed.len() as u64;
             let pinned = self.pinned_wait_reason(rollout);
-            self.update_wait_reason(rollout, pinned.as_ref());
+            let hold = self.hold_reason();
+            self.update_wait_reason(rollout, hold.as_ref().or(pinned.as_ref()));
             self.record_stop_first_reason(rollout);
             // The rollout completes once no slot has work left and the monitoring period is over.
             let monitoring = self.monitored_until.filter(|until| *until > draft.now);
             let is_done = no_slots_started && self.outdated.is_empty() && self.in_progress == 0;
             let is_done = is_done && self.retry.is_empty() && !self.lagging && pinned.is_none();
+            let is_done = is_done && hold.is_none();
             match monitoring {
                 Some(until) if is_done => draft.wake_by(until),
                 None if is_done => {
@@ -49,18 +50,21 @@ impl RolloutProgress<'_, '_> {
         }
     }
 
-    /// Sets the rollout's reason to the reason why a new task is waiting, or else to `pinned`. Other kinds of
+    /// Sets the rollout's reason to the reason why a new task is waiting, or else to `general`. Other kinds of
     /// reason are never overwritten.
-    fn update_wait_reason(&self, rollout: &mut Rollout, pinned: Option<&Reason>) {
+    fn update_wait_reason(&self, rollout: &mut Rollout, general: Option<&Reason>) {
         let newest = self.slots.values();
         let newest = newest.filter_map(|slot_tasks| Some((slot_tasks, slot_tasks.next.or(slot_tasks.main)?)));
         let mut replacements =
             newest.filter(|(_, task)| is_update_replacement(task) && self.scope.is_up_to_date(task));
         let wait_reason = replacements.find_map(|(slot_tasks, task)| {
             let pending = task.plan.pending.as_deref();
-            pending.or_else(|| min_available_wait(slot_tasks))
+            pending.or_else(|| slot_tasks.main?.plan.pending.as_deref())
         });
-        if wait_reason.is_none() && self.has_fallback {
+        if wait_reason.or(general).is_none()
+            && self.has_fallback
+            && !matches!(rollout.reason, Some(Reason::Other(_)))
+        {
             // Keep the previous reason. The new template still does not fit, but no pending task reports that
             // during the fallback.
             return;
@@ -72,9 +76,10 @@ impl RolloutProgress<'_, '_> {
                     | Reason::NetworkFull { .. }
                     | Reason::WaitsFor { .. }
                     | Reason::MinAvailable { .. }
+                    | Reason::Other(_)
             )
         ) {
-            rollout.reason = wait_reason.or(pinned).cloned();
+            rollout.reason = wait_reason.or(general).cloned();
         }
     }
 
@@ -83,7 +88,7 @@ impl RolloutProgress<'_, '_> {
     pub(super) fn good_revision(&self, draft: &mut Draft<'_>) -> Option<RevisionId> {
         let service = self.scope.service;
         let last_good = service.good_revision;
-        if last_good.is_some_and(|good| self.scope.has_desired_template(good)) {
+        if !self.scope.has_new_template() || !self.unproven.is_empty() {
             return last_good;
         }
         let monitor_ms = self.scope.policy().monitor_ms;

@@ -1,0 +1,69 @@
+//! Probation of a slot in which a new template has crashed.
+//!
+//! A version that crashes after ten seconds runs most of the time, so a running task proves little. The slot counts as
+//! serving again once a task has clearly outlasted the crashes, and has run for the monitor period. The template of the
+//! good revision has already proved itself, and is never on probation.
+
+use shoal_proto::id::RevisionId;
+use shoal_proto::object::service::Service;
+use shoal_proto::object::task::{Fault, Task, TaskState};
+
+use super::crash_loop::STABLE_RUN_MS;
+use crate::draft::Draft;
+use crate::state::State;
+use crate::state::predicates::{is_serving, is_unfinished, policy_of};
+
+/// The longest probation, unless the monitor period is longer.
+const PERIOD_MAX_MS: u64 = 600_000;
+
+/// Returns whether the task needs no probation or has passed it. Otherwise requests a reconcile at its end.
+pub(super) fn has_passed(draft: &mut Draft<'_>, service: &Service, task: &Task) -> bool {
+    let Some(ran_ms) = longest_crashed_run_ms(draft.state, service, task) else {
+        return true;
+    };
+    let period_ms = (ran_ms + ran_ms.min(STABLE_RUN_MS)).min(PERIOD_MAX_MS);
+    let since = task
+        .status
+        .running_since
+        .filter(|_| is_serving(draft.state, task));
+    since.is_some_and(|since| draft.is_due(since + period_ms.max(policy_of(service).monitor_ms)))
+}
+
+/// Returns the longest run that ended in a crash since the slot got the task's template.
+fn longest_crashed_run_ms(state: &State, service: &Service, task: &Task) -> Option<u64> {
+    if is_good(state, service, task.plan.revision) {
+        return None;
+    }
+    let history = state.tasks_of_slot(service.id, task.plan.slot).rev();
+    let crashed = history
+        .skip_while(|other| other.id != task.id)
+        .take_while(|other| is_same_template(state, other.plan.revision, task.plan.revision))
+        .filter(|other| has_crashed(other));
+    let ran_ms = |task: &Task| {
+        task.status
+            .running_since
+            .map_or(0, |since| task.status.since.ms_since(since))
+    };
+    crashed.map(|task| ran_ms(task)).max().or_else(|| {
+        // Without a task history, only the slot's streak of short runs is known.
+        let slot = state.slot(service.id, task.plan.slot)?;
+        (slot.revision == task.plan.revision && slot.crashes.is_some()).then_some(STABLE_RUN_MS / 2)
+    })
+}
+
+/// Returns whether a task has ended with an error of its own.
+pub(super) fn has_crashed(task: &Task) -> bool {
+    !is_unfinished(task) && task.status.fault == Fault::Own && task.status.state >= TaskState::Failed
+}
+
+/// Returns whether a revision has the template of the service's good revision.
+pub(super) fn is_good(state: &State, service: &Service, revision: RevisionId) -> bool {
+    service
+        .good_revision
+        .is_some_and(|good| is_same_template(state, good, revision))
+}
+
+fn is_same_template(state: &State, one: RevisionId, other: RevisionId) -> bool {
+    let digest = |id| state.revision(id).map(|revision| revision.digest);
+    one == other || digest(one) == digest(other)
+}

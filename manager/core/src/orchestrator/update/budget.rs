@@ -1,0 +1,150 @@
+//! The failure budget, which guarantees that a bad version replaces no more replicas than the policy allows.
+//!
+//! The budget counts the slots that have the new template and do not serve, whichever rollout gave it to them. A retry
+//! resets the count of failed slots, but these slots then count as *unproven*:
+//!
+//! ```text
+//!                                web.1                  web.2
+//! update to v2                   v2 crashes: failed     v1        the update pauses
+//! the same deploy again          v2 starts: unproven    v1        the update is held
+//!   either v2 crashes again      failed                 v1        the update pauses
+//!   or v2 passes its probation   serves                 v2
+//! ```
+//!
+//! A *held* rollout starts no slot, and withdraws the replacements of tasks that still serve.
+
+use std::collections::BTreeSet;
+
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::{Slot, SlotKey};
+use shoal_proto::object::task::{DesiredState, Task, TaskState};
+use shoal_proto::object::update::{FailureAction, UpdatePolicy};
+
+use super::{RolloutProgress, is_update_replacement};
+use crate::draft::Draft;
+use crate::orchestrator::blame::{self, Blame};
+use crate::orchestrator::context::ServiceContext;
+use crate::orchestrator::crash_loop::CRASH_LOOP_THRESHOLD;
+use crate::orchestrator::probation::{self, has_crashed};
+use crate::orchestrator::slot::{SlotMap, SlotTasks};
+use crate::state::predicates::{is_between_runs, is_running, is_serving, is_starting};
+use crate::text;
+
+/// 100% in parts per million, the unit of `max_failure_ratio_ppm`.
+const WHOLE_PPM: u64 = 1_000_000;
+
+/// Returns whether a rollout proceeds although `down` of its `total` slots do not serve.
+pub(in crate::orchestrator) fn tolerates(policy: &UpdatePolicy, down: usize, total: usize) -> bool {
+    policy.failure_action == FailureAction::Continue
+        || down as u64 * WHOLE_PPM <= u64::from(policy.max_failure_ratio_ppm) * total as u64
+}
+
+/// Returns whether an ended task has a new template that has now crashed too often in its slot, however long it ran.
+pub(super) fn keeps_crashing(scope: &ServiceContext<'_>, task: &Task) -> bool {
+    let slot = scope.state.slot(task.plan.service, task.plan.slot);
+    let slot = slot.filter(|slot| slot.revision == task.plan.revision);
+    has_crashed(task)
+        && scope.has_desired_template(task.plan.revision)
+        && scope.has_new_template()
+        && slot.is_some_and(|slot| slot.attempts_total + 1 >= CRASH_LOOP_THRESHOLD)
+        && blame::classify(scope, task) == Blame::Task
+}
+
+/// Returns the slots in which a failed update has started a task beside one that still serves.
+pub(super) fn withdrawn_after_failure(scope: &ServiceContext<'_>, slots: &SlotMap<'_>) -> BTreeSet<SlotKey> {
+    if !scope.has_failed_update() {
+        return BTreeSet::new();
+    }
+    let started = handovers(scope, slots).filter(|(_, next)| next.plan.desired != DesiredState::Ready);
+    started.map(|(main, _)| main.plan.slot).collect()
+}
+
+/// Returns each serving task that the rollout is replacing, with its replacement.
+fn handovers<'a>(
+    scope: &ServiceContext<'_>,
+    slots: &SlotMap<'a>,
+) -> impl Iterator<Item = (&'a Task, &'a Task)> {
+    let pairs = slots
+        .values()
+        .filter_map(|slot| Some((&**slot.main?, &**slot.next?)));
+    pairs.filter(|(main, next)| is_serving(scope.state, main) && is_update_replacement(next))
+}
+
+impl<'a> RolloutProgress<'_, 'a> {
+    /// Returns whether a slot can count against the budget. A return to the good template must not wait for a slot that
+    /// is down for another reason, so there a slot counts only if it has failed in that return.
+    fn is_on_trial(&self, slot: Option<&Slot>) -> bool {
+        let has_failed =
+            slot.and_then(|slot| slot.update_failed_at) > Some(self.scope.desired.meta.created_at);
+        self.scope.running_rollout().is_some() && (self.scope.has_new_template() || has_failed)
+    }
+
+    /// Returns the slot's record if the rollout's template has crashed there, and the restart policy has given up.
+    pub(super) fn given_up_slot(&self, slot_tasks: &SlotTasks<'a>) -> Option<&'a Slot> {
+        self.scope.running_rollout()?;
+        let slot: &Slot = self.scope.exhausted_slot(slot_tasks.key)?;
+        let has_crashed =
+            slot.crashes.is_some() || slot_tasks.all.last().is_some_and(|task| has_crashed(task));
+        let is_updated = slot_tasks.live().any(|task| self.scope.is_up_to_date(task));
+        let applies = self.scope.has_desired_template(slot.revision) && self.is_on_trial(Some(slot));
+        (applies && has_crashed && !is_updated).then_some(slot)
+    }
+
+    /// Returns whether a slot has the rollout's template, and is on probation or has stopped serving.
+    pub(super) fn is_unproven(&self, slot_tasks: &SlotTasks<'a>, draft: &mut Draft<'_>) -> bool {
+        let scope = self.scope;
+        let Some(main) = slot_tasks
+            .main
+            .filter(|main| scope.has_desired_template(main.plan.revision))
+        else {
+            return false;
+        };
+        let serving = slot_tasks.live().find(|task| is_serving(scope.state, task));
+        let task = serving.or(slot_tasks.next).unwrap_or(main);
+        let has_finished = task.status.state == TaskState::Complete || is_between_runs(task);
+        if has_finished || !self.is_on_trial(draft.slot(scope.service.id, slot_tasks.key)) {
+            return false;
+        }
+        // The parallelism covers a slot's first task. A slot without a usable node is no evidence against the template.
+        let is_first = is_starting(task) && (task.plan.replaces.is_none() || is_update_replacement(task));
+        let has_node = task.plan.node.is_some() && (!self.on_lost_node(task) || self.can_replace(task));
+        !probation::has_passed(draft, scope.service, task) || (serving.is_none() && !is_first && has_node)
+    }
+
+    /// Returns the reason to hold the rollout, if the slots that do not serve exceed the budget.
+    pub(super) fn hold_reason(&self) -> Option<Reason> {
+        let (scope, slot) = (self.scope, self.unproven.first()?);
+        if tolerates(
+            scope.policy(),
+            self.failed.len() + self.unproven.len(),
+            self.slots.len(),
+        ) {
+            return None;
+        }
+        let (slot, name) = (
+            text::slot_name(scope.state, scope.service.id, *slot),
+            &scope.service.name,
+        );
+        let kind = text::rollout_kind(scope.running_rollout()?.direction);
+        Some(Reason::Other(format!(
+            "waiting for {slot} to stay up; to proceed anyway, run `shoal service update --{kind}-failure-action \
+             continue {name}`"
+        )))
+    }
+
+    /// Returns the slots whose replacements a running rollout withdraws.
+    ///
+    /// Apart from a hold, a task that waits at the stop gate gives its turn to an outdated slot that is down. That slot
+    /// may need the new template before it can serve, so the two would wait for each other.
+    pub(super) fn withdrawn(&self, is_held: bool) -> BTreeSet<SlotKey> {
+        let first = self.outdated.first().and_then(|key| self.slots.get(key));
+        let is_first_down =
+            first.is_some_and(|slot| slot.main.is_none_or(|main| !is_running(self.scope.state, main)));
+        let withdrawn = handovers(self.scope, self.slots)
+            .filter(|(main, _)| is_held || (is_first_down && main.plan.pending.is_some()));
+        withdrawn
+            .map(|(main, _)| main.plan.slot)
+            .filter(|key| !self.failed.contains(key))
+            .collect()
+    }
+}
