@@ -156,6 +156,15 @@ impl Backend {
         refused_at.keys().map(|&port| ClosedPort { task, port }).collect()
     }
 
+    /// Connects to the closed ports again, so that their report stays true without further requests.
+    pub(crate) fn probe_closed_ports(self: &Arc<Self>) {
+        let state = lock(&self.state);
+        for &port in state.refused_at.keys().filter(|_| state.is_listed) {
+            let (backend, transport) = (self.clone(), Transport::Small);
+            tokio::spawn(async move { drop(backend.connect(PoolKey { port, transport }).await) });
+        }
+    }
+
     /// Skips the connections that are still finishing their previous request.
     pub(crate) fn take_idle(&self, key: PoolKey) -> Option<TaskConnection> {
         let pool = &mut lock(&self.state).idle;
@@ -243,6 +252,24 @@ impl Drop for Lease {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_probe_finds_that_a_port_has_opened() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let backend = Backend::new(RoutedTask {
+            id: "0".repeat(25).parse().unwrap(),
+            address: [127, 0, 0, 1].into(),
+        });
+        backend.set_listed(true);
+        lock(&backend.state)
+            .refused_at
+            .insert(listener.local_addr().unwrap().port(), Instant::now());
+        backend.probe_closed_ports();
+        while Arc::strong_count(&backend) > 1 {
+            tokio::task::yield_now().await;
+        }
+        assert!(backend.closed_ports().is_empty());
+    }
 
     #[tokio::test]
     async fn an_unlisted_task_pools_nothing() {

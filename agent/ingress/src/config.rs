@@ -193,6 +193,7 @@ impl Registry {
             .values()
             .flat_map(|backend| backend.closed_ports())
             .collect();
+        self.backends.values().for_each(Backend::probe_closed_ports);
         let had_closed_ports = std::mem::replace(&mut self.has_closed_ports, !closed_ports.is_empty());
         (!routes.is_empty() || !tasks.is_empty() || had_closed_ports).then_some(ProxyEvent::Traffic {
             routes,
