@@ -10,6 +10,7 @@
 
 mod cluster;
 mod compare;
+mod interruption;
 mod placement;
 mod release;
 pub mod spare;
@@ -113,6 +114,9 @@ pub fn simulate(state: &State, events: &BTreeSet<SimulatedEvent>, now: Timestamp
             HORIZON_MS / 60_000
         ));
     }
+    result
+        .warnings
+        .extend(cluster.interruptions.warnings(&cluster.state));
     result.duration_ms = cluster.settled_at.ms_since(started_at);
     let affected_nodes: BTreeSet<NodeId> = events.iter().map(SimulatedEvent::node).collect();
     result.tasks = compare::task_outcomes(&before, &cluster.state, &affected_nodes);

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! task ──► slot ──► service ──► stack
-//!                          └──► cluster ◄── node, manager, route
+//!          route ────┘     └──► cluster ◄── node, manager, route, backup, notifier
 //! ```
 //!
 //! - A task on a node that is down or removed is `unknown` and never counts as running.
@@ -11,10 +11,14 @@
 //!   task is starting normally. It is `down` after a lost node, a crash, a failure to find a suitable node,
 //!   or a missed progress deadline.
 //! - A service with a slot that is down is `degraded`, or `down` if no slot is available.
+//! - A service with a route that is down is `degraded`, or `down` if its tasks refuse the connections of every route.
 //! - On a manager that cannot confirm its state with a quorum, every object is `unknown`.
 
 mod backup;
 mod cluster;
+mod crash;
+mod job;
+mod notifier;
 mod route;
 mod service;
 mod slot;
@@ -77,6 +81,11 @@ impl<'a> StatusEvaluator<'a> {
     #[must_use]
     pub const fn with_wall_clock(self, wall_now: Timestamp) -> Self {
         Self { wall_now, ..self }
+    }
+
+    /// Converts a past time on the wall clock.
+    pub(crate) fn cluster_time(&self, wall: Timestamp) -> Timestamp {
+        Timestamp::from_ms(self.now.as_ms().saturating_sub(self.wall_now.ms_since(wall)))
     }
 
     /// Replaces `health` with `unknown` if the state cannot be confirmed.
@@ -147,10 +156,13 @@ impl<'a> StatusEvaluator<'a> {
         let all_down = service_health.iter().all(|(_, health)| health.state == Down);
         let worst = service_health
             .into_iter()
-            .max_by_key(|(_, health)| (health.state, health.since));
+            .max_by_key(|(_, health)| (health.state, !health.reason.is_empty(), health.since));
         self.unknown_if_stale(match worst {
             None => Healthy.with_reason("", stack.meta.updated_at),
-            Some((_, worst)) if worst.state == Healthy => Healthy.with_reason("", worst.since),
+            Some((_, worst)) if worst.state == Healthy && worst.reason.is_empty() => worst,
+            Some((name, worst)) if worst.state == Healthy => {
+                Healthy.with_reason(format!("{} for {name}", worst.reason), worst.since)
+            }
             Some((name, worst)) => {
                 let state = if all_down { Down } else { worst.state.min(Degraded) };
                 state.with_reason(format!("service {name} is {worst}"), worst.since)

@@ -10,6 +10,7 @@ use shoal_proto::object::release::CHECK_SLOT;
 use shoal_proto::object::task::{DesiredState, Fault, Task, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
+use super::interruption::InterruptionWatch;
 use super::{HORIZON_MS, STEPS_MAX};
 use crate::ids::IdSource;
 use crate::leader::Leader;
@@ -22,6 +23,7 @@ pub(super) struct DryRunCluster {
     pub(super) now: Timestamp,
     /// The time of the last change.
     pub(super) settled_at: Timestamp,
+    pub(super) interruptions: InterruptionWatch,
     /// The leader's in-memory record of sessions and heartbeats.
     seen: Seen,
     leader: Leader,
@@ -42,6 +44,7 @@ impl DryRunCluster {
             state: state.clone(),
             now,
             settled_at: now,
+            interruptions: InterruptionWatch::default(),
             seen: Seen::new(now),
             leader: Leader::new(ids),
             sessions,
@@ -87,6 +90,7 @@ impl DryRunCluster {
         let Some(node) = self.state.node(id) else {
             return;
         };
+        self.interruptions.add_node(&self.state, id);
         let mut node = Node::clone(node);
         node.plan.availability = Availability::Drain;
         let mut transaction = Transaction::new();
@@ -140,6 +144,7 @@ impl DryRunCluster {
         }
         let proposal = Proposal::new(self.now, Cause::default(), transactions);
         self.state.apply(self.state.index() + 1, &proposal);
+        self.interruptions.observe(&self.state);
         self.settled_at = self.now;
         true
     }

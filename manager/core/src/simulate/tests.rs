@@ -283,3 +283,18 @@ fn preview_reports_nodes_and_pending_reasons() {
         "{preview:?}"
     );
 }
+
+#[test]
+fn drain_warns_only_of_the_services_that_it_interrupts() {
+    let mut fixture = Fixture::new();
+    let nodes = [fixture.node(), fixture.node()];
+    let web = service(&mut fixture, "web", 1, |_| {});
+    add_running_tasks(&mut fixture, web, &nodes[..1]);
+    let mut template = TaskTemplate::default();
+    template.placement.constraints = vec!["node.hostname==n1".to_owned()];
+    fixture.service_with("log", SchedulingMode::Global, template);
+    assert_eq!(
+        what_if(&fixture, &[SimulatedEvent::Drain(nodes[0])]).warnings,
+        ["the drain interrupts log: its last task stops, and no other node can run one"]
+    );
+}

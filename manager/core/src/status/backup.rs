@@ -11,8 +11,24 @@ use crate::text;
 const OVERDUE_GRACE_MS: u64 = 3_600_000;
 
 impl StatusEvaluator<'_> {
-    /// A series is degraded from a failure until the next success, and while a run is overdue.
+    /// Returns the health of a series' runs or, if they work, of its pruning.
     pub fn backup(&self, series: &BackupSeries) -> Health {
+        let runs = self.backup_runs(series);
+        self.pruning_problem(series)
+            .filter(|_| runs.state == Healthy)
+            .unwrap_or(runs)
+    }
+
+    /// Returns a problem if the last successful run could not delete the expired backups.
+    pub(crate) fn pruning_problem(&self, series: &BackupSeries) -> Option<Health> {
+        self.state.backup_policy(&series.subject)?;
+        let success = series.last_success.as_ref()?;
+        let reason = format!("old backups were not deleted: {}", success.prune_error.as_ref()?);
+        Some(Degraded.with_reason(reason, success.ended_at))
+    }
+
+    /// Runs are degraded from a failure until the next success, and while one is overdue.
+    fn backup_runs(&self, series: &BackupSeries) -> Health {
         let last_at = series.last_success.as_ref().map(|success| success.ended_at);
         let healthy = Healthy.with_reason("", last_at.unwrap_or(series.meta.created_at));
         let Some(policy) = self.state.backup_policy(&series.subject) else {

@@ -1,4 +1,4 @@
-//! The health of the whole cluster: its quorum, managers, nodes, services, routes and backups.
+//! The health of the whole cluster: its quorum, managers, nodes, services, routes, backups and notifiers.
 
 use std::cmp::Reverse;
 
@@ -13,8 +13,15 @@ use crate::text;
 pub struct ManagerReport {
     /// The name of the manager's node.
     pub name: String,
-    /// The reason why the manager cannot store log entries. `None` if it is working.
+    /// `down` if the manager cannot store log entries, and `degraded` if its background work fails.
     pub failure: Option<Health>,
+}
+
+impl ManagerReport {
+    /// Returns whether the manager counts towards the quorum.
+    pub fn is_up(&self) -> bool {
+        self.failure.as_ref().is_none_or(|failure| failure.state != Down)
+    }
 }
 
 /// The number of voting managers, and how many of them can store log entries.
@@ -30,10 +37,7 @@ impl Quorum {
     /// Counts the working and voting managers.
     pub fn from_reports(managers: &[ManagerReport]) -> Self {
         Self {
-            working: managers
-                .iter()
-                .filter(|manager| manager.failure.is_none())
-                .count(),
+            working: managers.iter().filter(|manager| manager.is_up()).count(),
             voters: managers.len(),
         }
     }
@@ -74,12 +78,19 @@ impl StatusEvaluator<'_> {
                 .state
                 .services()
                 .filter(|service| service.removed_at.is_none());
-            entries.extend(
-                services.map(|service| entry("service", &service.name, self.service(service).health.health)),
-            );
+            entries.extend(services.map(|service| {
+                entry(
+                    "service",
+                    &service.name,
+                    self.service_without_routes(service).health.health,
+                )
+            }));
             entries.extend(self.hosts().map(|(host, health)| entry("route", host, health)));
             let series = self.state.all_backup_series();
             entries.extend(series.map(|series| entry("backup", &series.name, self.backup(series))));
+            let notifiers = self.state.notifiers();
+            entries
+                .extend(notifiers.map(|notifier| entry("notifier", &notifier.name, self.notifier(notifier))));
         }
         entries.sort_by_key(|entry| Reverse(entry.health.state));
         let health = self.summarize(Quorum::from_reports(managers), &entries);

@@ -53,6 +53,46 @@ impl<'a> StatusEvaluator<'a> {
         tasks.filter(|task| accepts_connections(task) && is_reachable(self.state, task))
     }
 
+    /// Describes the fault if all ready tasks refuse the route's connections.
+    fn refusal(&self, service: &Service, route: &Route, closed: &BTreeSet<ClosedPort>) -> Option<String> {
+        let (mut tasks, port) = (self.ready_tasks(service).peekable(), route.port);
+        let is_refused =
+            tasks.peek().is_some() && tasks.all(|task| closed.contains(&ClosedPort { task: task.id, port }));
+        is_refused.then(|| format!(
+                "the tasks of {} refuse connections on port {port}; correct the route's port, or listen on 0.0.0.0",
+                service.name
+        ))
+    }
+
+    /// Describes the fault if the service has routes, and its tasks refuse the connections of each.
+    pub(crate) fn refusal_of_all_routes(&self, service: &Service) -> Option<String> {
+        let (first, others) = service.settings.routes.split_first()?;
+        let closed = self.closed_ports();
+        let refusal = |route| self.refusal(service, route, &closed);
+        refusal(first).filter(|_| others.iter().all(|route| refusal(route).is_some()))
+    }
+
+    /// Returns the health that a route that is down gives its service.
+    pub(super) fn route_problem(&self, service: &Service) -> Option<Health> {
+        service.settings.routes.first()?;
+        // This runs for each routed service, so it stops at the first proxy that is not down.
+        let proxies = match self
+            .state
+            .ingress_nodes()
+            .all(|node| self.proxy(node).state == Down)
+        {
+            true => self.proxies(),
+            false => Healthy.with_reason("", self.now),
+        };
+        let (route, health) = self
+            .routes(service, &proxies)
+            .find(|(_, health)| health.state == Down)?;
+        Some(match self.refusal_of_all_routes(service) {
+            Some(reason) => Down.with_reason(reason, health.since),
+            None => Degraded.with_reason(format!("route {} is {health}", route.host), health.since),
+        })
+    }
+
     fn route(&self, service: &Service, route: &Route, closed: &BTreeSet<ClosedPort>) -> Health {
         let since = service
             .settings_changed_at
@@ -62,12 +102,7 @@ impl<'a> StatusEvaluator<'a> {
         if self.state.ingress_nodes().all(|node| is_lost(node)) {
             return Down.with_reason(NO_INGRESS_NODE, since);
         }
-        let (mut tasks, port) = (self.ready_tasks(service).peekable(), route.port);
-        if tasks.peek().is_some() && tasks.all(|task| closed.contains(&ClosedPort { task: task.id, port })) {
-            let reason = format!(
-                "the tasks of {} refuse connections on port {port}; correct the route's port, or listen on 0.0.0.0",
-                service.name
-            );
+        if let Some(reason) = self.refusal(service, route, closed) {
             return Down.with_reason(reason, since);
         }
         match self.certificate_of(route) {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Paused, Unknown, Updating};
 use shoal_proto::object::health::{Health, ServiceHealth};
-use shoal_proto::object::job::{JobRuns, JobState, JobStatus};
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::{SchedulingMode, Service, SlotKey};
 use shoal_proto::object::task::{Task, TaskState};
@@ -34,6 +33,18 @@ pub struct ServiceStatus {
 impl StatusEvaluator<'_> {
     /// Returns the task counts and the health of a service.
     pub fn service(&self, service: &Arc<Service>) -> ServiceStatus {
+        let mut status = self.service_without_routes(service);
+        if status.health.health.state == Healthy
+            && status.desired > 0
+            && let Some(problem) = self.route_problem(service)
+        {
+            status.health.health = problem;
+        }
+        status
+    }
+
+    /// Like [`Self::service`], for callers that report each route by itself.
+    pub(crate) fn service_without_routes(&self, service: &Arc<Service>) -> ServiceStatus {
         let Some(scope) = ServiceContext::new(self.state, service) else {
             return ServiceStatus::default();
         };
@@ -71,7 +82,10 @@ impl StatusEvaluator<'_> {
         let health = match (&service.job, &service.runs) {
             (Some(job), Some(runs)) => self.scheduled_health(job, runs, &slot_health),
             (Some(job), None) => self.job_health(job, &slot_health),
-            (None, _) => self.combined_health(&scope, &slot_health, (available, canaries), desired),
+            (None, _) => self.unless_unproven(
+                self.combined_health(&scope, &slot_health, (available, canaries), desired),
+                &tasks,
+            ),
         };
         let with_canaries = |live: u64| live + canaries.min(desired.saturating_sub(live));
         ServiceStatus {
@@ -89,6 +103,20 @@ impl StatusEvaluator<'_> {
                 crashing: count_slots(&|task| is_active_and_current(task) && self.crash_loop(task).is_some()),
             },
         }
+    }
+
+    /// Replaces `healthy` with `updating` while a task has yet to outlast a crashed one.
+    fn unless_unproven(&self, health: Health, tasks: &[&Arc<Task>]) -> Health {
+        let unproven = tasks
+            .iter()
+            .find(|task| health.state == Healthy && self.is_unproven(task));
+        unproven.map_or(health, |task| {
+            let name = text::task_name(self.state, task);
+            Updating.with_reason(
+                format!("{name} crashed, and its new task has yet to run for longer"),
+                task.status.since,
+            )
+        })
     }
 
     /// Counts the new tasks of a release that receive connections. They stand in for missing live tasks.
@@ -123,7 +151,7 @@ impl StatusEvaluator<'_> {
 
     /// Returns whether the service has the desired number of healthy tasks of its desired revision.
     pub fn is_converged(&self, service: &Arc<Service>) -> bool {
-        let status = self.service(service);
+        let status = self.service_without_routes(service);
         status.health.updated >= status.desired
     }
 
@@ -135,6 +163,12 @@ impl StatusEvaluator<'_> {
         tasks: &[&Arc<Task>],
         health: Option<&Health>,
     ) -> bool {
+        if tasks
+            .iter()
+            .any(|task| scope.is_up_to_date(task) && self.is_unproven(task))
+        {
+            return false;
+        }
         if tasks.iter().all(|task| scope.is_up_to_date(task)) {
             return health.is_some_and(|health| health.state == Healthy);
         }
@@ -153,37 +187,6 @@ impl StatusEvaluator<'_> {
         let mut slots: BTreeSet<SlotKey> = wanted.map(|task| task.plan.slot).collect();
         slots.extend(job::eligible_nodes(scope).map(|node| SlotKey::Node(node.id)));
         slots.len() as u64
-    }
-
-    /// Returns the health of a job from its state and the health of its slots.
-    fn job_health(&self, job: &JobStatus, slots: &[Health]) -> Health {
-        match (job.state, slots.iter().find(|slot| slot.state == Down)) {
-            (JobState::Complete, _) => Healthy.with_reason("", job.since),
-            (JobState::Running, None) => Updating.with_reason("the job is running", job.since),
-            (JobState::Running, Some(slot)) => Degraded.with_reason(&slot.reason, slot.since),
-            (JobState::Failed, _) => {
-                let reason = text::because(self.state, job.reason.as_ref());
-                Down.with_reason(format!("the job failed{reason}"), job.since)
-            }
-        }
-    }
-
-    /// Returns the health of a scheduled job. A run is routine, and a failure counts until a run completes.
-    fn scheduled_health(&self, job: &JobStatus, runs: &JobRuns, slots: &[Health]) -> Health {
-        if let Some(run) = runs.failure() {
-            let (number, reason) = (
-                run.number.unwrap_or_default(),
-                text::because(self.state, run.reason.as_ref()),
-            );
-            return Degraded.with_reason(format!("run {number} failed{reason}"), job.since);
-        }
-        match slots
-            .iter()
-            .find(|slot| slot.state == Down && job.state == JobState::Running)
-        {
-            Some(slot) => Degraded.with_reason(&slot.reason, slot.since),
-            None => Healthy.with_reason("", job.since),
-        }
     }
 
     /// Returns the health of a service that is not a job, from the health of its slots and its rollout.
@@ -227,6 +230,10 @@ impl StatusEvaluator<'_> {
                 starting.unwrap_or_else(|| {
                     Updating.with_reason("tasks are starting", scope.service.meta.updated_at)
                 })
+            }
+            // Operators park a global service with a constraint that no node meets.
+            (None, None) if scope.is_global() && desired == 0 && available == 0 => {
+                Healthy.with_reason("no eligible node", scope.service.meta.updated_at)
             }
             (None, None) => {
                 let since = slots.iter().map(|slot| slot.since).max();

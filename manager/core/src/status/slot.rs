@@ -5,18 +5,14 @@ use std::sync::Arc;
 use shoal_proto::object::health::Health;
 use shoal_proto::object::health::HealthState::{Down, Healthy, Unknown, Updating};
 use shoal_proto::object::reason::{Obstacle, Reason};
-use shoal_proto::object::service::CrashStreak;
 use shoal_proto::object::task::{Task, TaskState};
 
 use super::StatusEvaluator;
 use crate::orchestrator::context::ServiceContext;
-use crate::orchestrator::{crash_loop, restart};
+use crate::orchestrator::restart;
 use crate::state::predicates::is_lost;
 use crate::state::predicates::is_unfinished;
 use crate::text;
-
-/// A task in a crash loop counts as available once it has run for this long.
-const STABLE_MS: u64 = 10_000;
 
 impl StatusEvaluator<'_> {
     /// Returns `unknown`, with the reason, for an unfinished task whose node is down or removed. Returns
@@ -62,6 +58,9 @@ impl StatusEvaluator<'_> {
         let explain = |reason: &Reason| text::reason(self.state, reason);
         let deadline_ms = scope.policy().progress_deadline_ms;
         let replaced_for = task.plan.replaces().map(|(_, reason)| reason);
+        // A container that is stopped for a failed health check often exits 0.
+        let predecessor = task.plan.replaces().and_then(|(id, _)| self.state.task(id));
+        let follows_failure = predecessor.is_some_and(|old| old.status.state == TaskState::Failed);
         // The duration of a backup does not count against the deadline.
         let waiting_since = match replaced_for {
             Some(Reason::VolumeBackup(_)) => task.meta.updated_at,
@@ -84,7 +83,7 @@ impl StatusEvaluator<'_> {
                 Some(Reason::TaskEnded {
                     exit_code: Some(0), ..
                 }),
-            ) => Healthy.with_reason("", since),
+            ) if !follows_failure => Healthy.with_reason("", since),
             // The stored reason would state that the node is still down.
             (None, Some(Reason::NodeDown(id))) if self.state.node(*id).is_some_and(|node| !is_lost(node)) => {
                 let node = text::node_name(self.state, *id);
@@ -116,7 +115,13 @@ impl StatusEvaluator<'_> {
             let record = self.state.slot(last.plan.service, last.plan.slot)?;
             return restart::is_exhausted(&scope.service.settings.effective_restart(), record).then(|| {
                 self.unknown_task(last)
-                    .unwrap_or_else(|| self.reported_health(scope, last))
+                    .unwrap_or_else(|| match last.status.state {
+                        TaskState::Shutdown => Down.with_reason(
+                            "a task was stopped, and the restart policy allows no other",
+                            last.status.since,
+                        ),
+                        _ => self.reported_health(scope, last),
+                    })
             });
         }
         // An old task that still runs keeps the slot available. Otherwise the newest task explains it best.
@@ -146,13 +151,6 @@ impl StatusEvaluator<'_> {
             format!("{verb} {} times{}", crashes.count, detail.unwrap_or_default()),
             crashes.since,
         )
-    }
-
-    /// Returns the crash loop that a task is part of, unless the task has run for `STABLE_MS`.
-    pub(super) fn crash_loop(&self, task: &Task) -> Option<CrashStreak> {
-        let record = self.state.slot(task.plan.service, task.plan.slot)?;
-        let is_stable = task.status.state == TaskState::Running && task.status.since + STABLE_MS <= self.now;
-        crash_loop::detect(record).filter(|_| record.revision == task.plan.revision && !is_stable)
     }
 }
 

@@ -4,12 +4,14 @@
 //! instantly, until the state stops changing.
 
 use shoal_proto::id::{ServiceId, SessionId, TaskId};
+use shoal_proto::ingress::{ClosedPort, IngressReport};
 use shoal_proto::object::health::HealthState::{self, Degraded, Down, Healthy, Paused, Unknown, Updating};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::{Release, ReleasePhase, ReleasePolicy, Strategy};
 use shoal_proto::object::service::{CrashStreak, SchedulingMode, Slot, SlotKey, TaskTemplate};
-use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::object::update::RolloutState;
+use shoal_proto::spec::route::Route;
 
 use super::{ManagerReport, ServiceStatus, StatusEvaluator};
 use crate::fixture::{Fixture, volume_mount};
@@ -277,4 +279,109 @@ fn replacement_does_not_report_a_node_as_down_after_its_return() {
     assert!(reason(&fixture).ends_with("lost while node n1 was down"));
     fixture.mark_down(node);
     assert_eq!(reason(&fixture), "node n1 is down");
+}
+
+#[test]
+fn restarted_task_must_outlast_the_crashed_one() {
+    for (count, exit_code, expected) in [
+        (1, 137, Healthy),
+        (1, 1, Updating),
+        (2, 137, Updating),
+        (3, 1, Down),
+    ] {
+        let mut fixture = Fixture::new();
+        let (node, web, start) = (fixture.node(), fixture.service("web", 1), fixture.now);
+        let since = start + 20_000;
+        fixture.task_with(web, 1, Some(node), |task| {
+            task.plan.desired = DesiredState::Shutdown;
+            (task.status.state, task.status.exit_code) = (TaskState::Failed, Some(exit_code));
+            (task.status.running_since, task.status.since) = (Some(start), since);
+        });
+        fixture.now = since;
+        fixture.task(web, 1, Some(node), TaskState::Running);
+        fixture.pin_slot(web, 1, node);
+        let mut slot = Slot::clone(fixture.state.slot(web.id, SlotKey::Number(1)).unwrap());
+        slot.crashes = Some(CrashStreak { count, since });
+        fixture.put(slot);
+        for (run_ms, expected) in [(19_000, expected), (30_000, Healthy)] {
+            fixture.now = since + run_ms;
+            let health = status(&fixture, web.id).health;
+            assert_eq!(
+                (health.health.state, health.updated == 1),
+                (expected, expected == Healthy)
+            );
+        }
+    }
+}
+
+#[test]
+fn clean_exit_after_a_failed_health_check_is_no_periodic_run() {
+    for (state, expected) in [(TaskState::Complete, Healthy), (TaskState::Failed, Down)] {
+        let mut fixture = Fixture::new();
+        let (node, web) = (fixture.node(), fixture.service("web", 1));
+        let old = fixture.task_with(web, 1, Some(node), |task| {
+            (task.plan.desired, task.status.state) = (DesiredState::Shutdown, state);
+        });
+        let reason = Reason::TaskEnded {
+            exit_code: Some(0),
+            message: String::new(),
+        };
+        fixture.task_with(web, 1, Some(node), |task| {
+            task.plan.replaces = Some(Box::new((old, reason)))
+        });
+        assert_eq!(summary(&fixture, web.id), (expected, 0, 1));
+    }
+}
+
+#[test]
+fn route_that_is_down_shows_in_its_service_and_is_one_problem() {
+    let mut fixture = Fixture::new();
+    let (node, web) = (fixture.node(), fixture.service("web", 1));
+    let task = fixture.task(web, 1, Some(node), TaskState::Running);
+    fixture.edit_service(web.id, |web| {
+        web.settings.routes = vec![Route::new("shop.test", 80)]
+    });
+    // The route has no certificate.
+    assert_eq!(summary(&fixture, web.id), (Degraded, 1, 1));
+
+    let (mut seen, session) = (Seen::new(fixture.now), SessionId::new(fixture.now, 1));
+    seen.session_opened(node, session, 1, fixture.now);
+    let report = IngressReport {
+        closed_ports: vec![ClosedPort { task, port: 80 }],
+        ..IngressReport::default()
+    };
+    seen.set_proxy(&fixture.state, node, session, report).unwrap();
+    let status = StatusEvaluator::new(&fixture.state, fixture.now).with_sessions(Some(&seen));
+    assert_eq!(
+        status
+            .service(fixture.state.service(web.id).unwrap())
+            .health
+            .health
+            .state,
+        Down
+    );
+    assert_eq!(status.cluster(&managers(1, 1)).problems.len(), 1);
+}
+
+#[test]
+fn parked_global_service_has_a_reason() {
+    let mut fixture = Fixture::new();
+    let log = fixture.service_with("log", SchedulingMode::Global, TaskTemplate::default());
+    assert_eq!(
+        status(&fixture, log.id).health.health.to_string(),
+        "healthy: no eligible node"
+    );
+}
+
+#[test]
+fn degraded_manager_keeps_the_quorum() {
+    let (fixture, mut managers) = (Fixture::new(), managers(1, 1));
+    managers[0].failure = Some(Degraded.with_reason("a controller panicked", fixture.now));
+    assert_eq!(
+        StatusEvaluator::new(&fixture.state, fixture.now)
+            .cluster(&managers)
+            .health
+            .state,
+        Degraded
+    );
 }

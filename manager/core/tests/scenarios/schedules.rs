@@ -30,7 +30,7 @@ struct ScheduledJob {
 }
 
 impl ScheduledJob {
-    fn new(behavior: ImageBehavior, edit: fn(&mut ServiceSpec, &mut JobSchedule)) -> Self {
+    fn new(behavior: ImageBehavior, edit: impl FnOnce(&mut ServiceSpec, &mut JobSchedule)) -> Self {
         let mut world = World::new(1);
         world.add_node("n1", Resources::default());
         world.add_node("n2", Resources::default());
@@ -205,6 +205,17 @@ fn a_replacement_waits_until_the_old_task_has_stopped() {
         let mut job = ScheduledJob::new(behavior, |_, policy| policy.overlap = Overlap::Replace);
         assert_eq!(job.after(130), history);
         assert_eq!(job.running(), [run]);
+    }
+}
+
+#[test]
+fn a_job_that_hangs_is_degraded() {
+    for overlap in [Overlap::Skip, Overlap::Replace] {
+        let mut job = ScheduledJob::new(CompleteAfter(900_000), |_, policy| policy.overlap = overlap);
+        job.after(190);
+        assert_eq!(job.health(), HealthState::Healthy);
+        job.after(60);
+        assert_eq!(job.health(), HealthState::Degraded);
     }
 }
 

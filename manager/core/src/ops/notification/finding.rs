@@ -29,6 +29,8 @@ pub(super) const MANAGER: &str = "manager";
 pub(super) const SERVICE: &str = "service";
 pub(super) const ROUTE: &str = "route";
 pub(super) const BACKUP: &str = "backup";
+const PRUNING: &str = "pruning";
+const NOTIFIER: &str = "notifier";
 pub(super) const JOB: &str = "job";
 pub(super) const DEPLOY: &str = "deploy";
 pub(super) const UPDATE: &str = "update";
@@ -140,7 +142,7 @@ impl Survey<'_> {
             ROUTE if finding.reason == NO_INGRESS_NODE => {
                 finding.node = self.state.ingress_nodes().find_map(|node| self.dead(node.id));
             }
-            ROUTE => {}
+            ROUTE | NOTIFIER => {}
             BACKUP => self.examine_backup(&mut finding),
             _ => {
                 finding.reason = summarize(&finding.full_reason);
@@ -157,6 +159,11 @@ impl Survey<'_> {
         finding.severity = Severity::Failed;
         finding.node = self.dead_holder(self.state.volumes_named(name));
         let series = self.state.backup_series(name);
+        let pruning = series.and_then(|series| self.status().pruning_problem(series));
+        if pruning.is_some_and(|problem| problem.reason == finding.reason) {
+            // As an incident of the backup, it would suppress the message about a failed run.
+            (finding.subject.kind, finding.node) = (PRUNING.to_owned(), None);
+        }
         if let Some(failure) = series.and_then(|series| series.current_failure())
             && !failure.output.is_empty()
         {
@@ -173,6 +180,13 @@ impl Survey<'_> {
                 finding.node = self.blamed_by(reason).or(holder);
                 finding.reason = public_reason(self.state, reason);
                 finding.severity = Severity::Failed;
+                return;
+            }
+            let scheduled = service.job.as_ref().zip(service.runs.as_ref());
+            if let Some(problem) = scheduled.and_then(|(job, runs)| self.status().schedule_problem(job, runs))
+                && problem.reason == finding.full_reason
+            {
+                finding.reason = problem.reason;
                 return;
             }
         }
@@ -199,8 +213,7 @@ impl Survey<'_> {
     fn job_failure<'s>(&self, service: &'s Service) -> Option<(&'s Reason, Timestamp)> {
         // The status of a scheduled job changes with the start of the next run, which is no new failure.
         if let Some(run) = service.runs.as_ref().and_then(|runs| runs.failure()) {
-            let since_ms = self.now.as_ms().saturating_sub(self.wall_now.ms_since(run.at));
-            return Some((run.reason.as_ref()?, Timestamp::from_ms(since_ms)));
+            return Some((run.reason.as_ref()?, self.status().cluster_time(run.at)));
         }
         let job = service.job.as_ref().filter(|job| job.state == JobState::Failed)?;
         Some((job.reason.as_ref()?, job.since))
@@ -334,7 +347,7 @@ impl Survey<'_> {
                     .state
                     .service_named(name)
                     .filter(|service| service.removed_at.is_none());
-                service.map(|service| self.status().service(service).health.health.state)
+                service.map(|service| self.status().service_without_routes(service).health.health.state)
             }
             MANAGER => self
                 .managers
@@ -348,6 +361,11 @@ impl Survey<'_> {
                     .filter(|series| series.current_failure().is_none())
                     .map(|_| Healthy)
             }
+            PRUNING => self
+                .state
+                .backup_series(name)
+                .map(|series| self.status().backup(series).state),
+            NOTIFIER => self.state.notifier(name).map(|_| Healthy),
             _ => None,
         };
         match health {

@@ -18,7 +18,11 @@ const VALUE_BYTES_MIN: usize = 4;
 const FRAGMENT_BYTES: usize = 8;
 
 /// Words in a free-form reason, and the phrase that stands for them. The first match wins.
-const PHRASES: [(&str, &str); 13] = [
+const PHRASES: [(&str, &str); 14] = [
+    (
+        "refuse connections",
+        "the tasks refuse the connections of their routes",
+    ),
     ("unhealthy container", "a task failed its health check"),
     ("post_start hook", "a post_start hook failed"),
     ("out of memory", "a task ran out of memory"),

@@ -597,3 +597,59 @@ fn restored_cluster_is_silent_while_it_is_paused() {
     });
     assert!(!is_active(&fixture.state));
 }
+
+#[test]
+fn failing_notifier_is_reported() {
+    let mut watched = Watched::new();
+    for (error, expected) in [
+        (Some("404"), "notifier ops degraded"),
+        (None, "notifier ops recovered"),
+    ] {
+        let result = DeliveryResult {
+            finished: None,
+            error: error.map(str::to_owned),
+        };
+        watched.commit(record_delivery(
+            watched.fixture.state.notifier("ops").unwrap(),
+            &result,
+            watched.fixture.now,
+        ));
+        assert_eq!(watched.pass(60), [expected]);
+    }
+}
+
+#[test]
+fn failed_pruning_is_reported_and_hides_no_failed_backup() {
+    let (mut watched, _) = Watched::with_database();
+    watched.fail_backup();
+    for (failed_run, expected) in [(0, "pruning data failed"), (1, "backup data failed")] {
+        let mut series = BackupSeries::clone(watched.fixture.state.backup_series("data").unwrap());
+        series.last_success.get_or_insert_default().prune_error = Some("access denied".to_owned());
+        series.last_failure.get_or_insert_default().run = failed_run;
+        watched.fixture.put(series);
+        assert_eq!(watched.pass(60), [expected]);
+    }
+}
+
+#[test]
+fn missed_run_is_reported() {
+    let mut watched = Watched::new();
+    let job = watched
+        .fixture
+        .service_with("report", SchedulingMode::GlobalJob, TaskTemplate::default());
+    let at = watched.fixture.now;
+    let run = JobRun {
+        number: None,
+        at,
+        instants: 1,
+        state: JobRunState::Missed,
+        duration_ms: None,
+        reason: None,
+    };
+    watched.fixture.edit_service(job.id, |service| {
+        service.job = Some(JobStatus::started(job.revision, at));
+        service.runs.get_or_insert_default().history.push(run);
+    });
+    assert_eq!(watched.pass(60), ["job report degraded"]);
+    assert!(watched.outbox().queue[0].items[0].reason.contains("missed"));
+}

@@ -9,7 +9,7 @@ use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::release::Strategy;
 use shoal_proto::object::service::{SchedulingMode, Service, ServiceSettings, TaskTemplate};
-use shoal_proto::object::update::RolloutDirection;
+use shoal_proto::object::update::{FailureAction, RolloutDirection};
 
 use crate::ops::route;
 use crate::scheduler::explain::tally;
@@ -31,7 +31,16 @@ pub fn admission_warnings(state: &State, settings: &ServiceSettings, template: &
     let suitable = nodes.len() - obstacles.len();
     if suitable == 0 && !nodes.is_empty() {
         let reason = Reason::NoSuitableNode(tally(obstacles.into_iter()));
-        return vec![format!("tasks will stay pending: {reason}")];
+        let keeps_tasks =
+            settings.update.failure_action == FailureAction::Rollback || settings.min_available > 0;
+        let effect = match settings.mode {
+            SchedulingMode::Global if keeps_tasks => {
+                "no node is eligible, so no task starts, and an update that would stop all tasks fails"
+            }
+            SchedulingMode::Global => "no node is eligible, so all its tasks stop and none starts",
+            _ => "tasks will stay pending",
+        };
+        return vec![format!("{effect}: {reason}")];
     }
     let port_warning = host_port_warning(settings, template, suitable);
     let warnings = [
@@ -173,6 +182,11 @@ mod tests {
                 && message.contains("zone==mars"),
             "{message}"
         );
+        let parked = warnings_for(&fixture, |settings, template| {
+            settings.mode = SchedulingMode::Global;
+            template.placement.constraints = vec!["node.labels.zone==mars".to_owned()];
+        });
+        assert!(parked.contains("all its tasks stop"), "{parked}");
         let port_warning = warnings_for(&fixture, |settings, template| {
             settings.mode = SchedulingMode::Replicated { replicas: 5 };
             template.host_ports = vec![HostPort {

@@ -16,18 +16,30 @@ use shoal_proto::object::stack::{DeployOutcome, DeployState, Stack, StackFailure
 use shoal_proto::time::Timestamp;
 
 use super::planner::{RequestMode, StackCaller};
-use super::progress::{DeployProgress, evaluate, is_converged_unmonitored};
+use super::progress::{DeployProgress, evaluate, evaluate_routes, is_converged_unmonitored};
 use super::remove::clean_up;
 use super::rollback::{RollbackCause, StackRollbackRequest, rollback};
 use crate::ids::IdSource;
 use crate::ops::access::check_leaders_rollback;
 use crate::ops::{PlanContext, route};
+use crate::seen::Seen;
 use crate::settings::AUTOMATIC_WRITER;
 use crate::state::{State, Transaction};
 
 /// Returns the next change that the stack needs, if any, with a description in the form of a CLI command.
 pub fn reconcile_stack(
     state: &State,
+    ids: &mut IdSource,
+    now: Timestamp,
+    stack: &Stack,
+) -> Option<(Transaction, String)> {
+    reconcile_stack_with_proxies(state, None, ids, now, stack)
+}
+
+/// Like [`reconcile_stack`], and also heeds the reports of the ingress proxies in `seen`.
+pub fn reconcile_stack_with_proxies(
+    state: &State,
+    seen: Option<&Seen>,
     ids: &mut IdSource,
     now: Timestamp,
     stack: &Stack,
@@ -39,8 +51,12 @@ pub fn reconcile_stack(
     let newest = stack.revisions.last()?;
     let outcome = newest.outcome.as_ref()?;
     let transition = |state, failure| set_outcome(stack, state, failure, now);
+    let progress = || match evaluate(state, newest, now) {
+        DeployProgress::Converged => evaluate_routes(state, seen, newest, now),
+        unfinished => unfinished,
+    };
     match outcome.state {
-        DeployState::InProgress => match evaluate(state, newest, now) {
+        DeployState::InProgress => match progress() {
             DeployProgress::InProgress => None,
             DeployProgress::Converged => Some(transition(DeployState::Converged, None)),
             DeployProgress::Failed(service, reason) => {
@@ -68,7 +84,7 @@ pub fn reconcile_stack(
                 transition(DeployState::Failed, Some((service.unwrap_or_default(), combined)))
             }))
         }
-        DeployState::Failed => match evaluate(state, newest, now) {
+        DeployState::Failed => match progress() {
             // The failure was repaired.
             DeployProgress::Converged => Some(transition(DeployState::Converged, None)),
             // An operator rolled it back after the failure.

@@ -22,6 +22,7 @@ use crate::orchestrator::depends::{
     self, all_slots_match, is_condition_met, is_current_and_meets, last_exhausted_task,
 };
 use crate::orchestrator::{crash_loop, restart};
+use crate::seen::Seen;
 use crate::state::State;
 use crate::state::predicates::{is_starting, is_unfinished, lost_since};
 use crate::status::StatusEvaluator;
@@ -49,6 +50,29 @@ enum ConvergenceRule {
 /// Evaluates the newest revision of a stack. Services that were removed since the deployment are ignored.
 pub(super) fn evaluate(state: &State, revision: &StackRevision, now: Timestamp) -> DeployProgress {
     evaluate_stack(state, revision, now, ConvergenceRule::Monitored)
+}
+
+/// Evaluates the proxies' reports on the services that changed since the deployment began. A service whose tasks refuse
+/// the connections of all its routes delays the deployment, and fails it at the progress deadline.
+pub(super) fn evaluate_routes(
+    state: &State,
+    seen: Option<&Seen>,
+    revision: &StackRevision,
+    now: Timestamp,
+) -> DeployProgress {
+    let status = StatusEvaluator::new(state, now).with_sessions(seen);
+    let services = revision.services.keys().filter_map(|id| state.service(*id));
+    let mut changed = services.filter(|service| service.meta.updated_at >= revision.created_at);
+    let Some((service, reason)) =
+        changed.find_map(|service| Some((service, status.refusal_of_all_routes(service)?)))
+    else {
+        return DeployProgress::Converged;
+    };
+    let deadline_ms = service.settings.update.progress_deadline_ms;
+    if deadline_ms > 0 && service.meta.updated_at + deadline_ms <= now {
+        return DeployProgress::Failed(service.name.clone(), Reason::Other(reason));
+    }
+    DeployProgress::InProgress
 }
 
 /// Returns whether all services of a revision have converged, without requiring the monitoring period.
@@ -143,7 +167,8 @@ fn evaluate_service(
         && state
             .tasks_of_service(service.id)
             .any(|task| lost_since(state, task).is_some());
-    if (exhausted_task.is_some() || has_lost_node) && is_complete_or_monitored(&ctx, now) {
+    let is_converged = StatusEvaluator::new(state, now).is_converged(service);
+    if (exhausted_task.is_some() || has_lost_node) && is_converged && is_complete_or_monitored(&ctx, now) {
         return DeployProgress::Converged;
     }
     // A revision becomes the good one once all its tasks have passed the monitoring period.
@@ -152,7 +177,7 @@ fn evaluate_service(
         .is_some_and(|good| ctx.has_desired_template(good));
     let has_crashed = |slot: &Arc<Slot>| slot.crashes.is_some() && ctx.has_desired_template(slot.revision);
     let skips_monitoring = rule == ConvergenceRule::Immediate && !state.slots_of(service.id).any(has_crashed);
-    if (is_monitored || skips_monitoring) && StatusEvaluator::new(state, now).is_converged(service) {
+    if (is_monitored || skips_monitoring) && is_converged {
         return DeployProgress::Converged;
     }
     if let Some(reason) = stuck_reason(&preexisting, now) {

@@ -3,16 +3,20 @@
 //! The default progress deadline is 10 minutes, so a problem that counts against a deployment leaves it in
 //! progress at minute 0 and has failed it by minute 60.
 
+use shoal_proto::id::SessionId;
+use shoal_proto::ingress::{ClosedPort, IngressReport};
 use shoal_proto::object::Meta;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{CrashStreak, SchedulingMode, Slot, SlotKey, TaskTemplate};
 use shoal_proto::object::stack::StackRevision;
 use shoal_proto::object::task::TaskState;
 use shoal_proto::object::update::RolloutState;
+use shoal_proto::spec::route::Route;
 use shoal_proto::time::Timestamp;
 
-use super::{DeployProgress, evaluate};
+use super::{DeployProgress, evaluate, evaluate_routes};
 use crate::fixture::{Fixture, TestService};
+use crate::seen::Seen;
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -139,4 +143,35 @@ fn ignores_an_update_that_was_already_paused() {
         let deployed = deployment(&fixture, &[web]);
         assert_eq!(status_after(&fixture, &deployed, 0), "converged");
     }
+}
+
+#[test]
+fn refused_routes_fail_only_the_deployment_that_changed_the_service() {
+    let mut fixture = Fixture::new();
+    let (node, web) = (fixture.node(), fixture.service("web", 1));
+    let task = fixture.task(web, 1, Some(node), TaskState::Running);
+    fixture.edit_service(web.id, |web| {
+        web.settings.routes = vec![Route::new("shop.test", 80)]
+    });
+    let (mut seen, session) = (Seen::new(fixture.now), SessionId::new(fixture.now, 1));
+    seen.session_opened(node, session, 1, fixture.now);
+    let report = IngressReport {
+        closed_ports: vec![ClosedPort { task, port: 80 }],
+        ..IngressReport::default()
+    };
+    seen.set_proxy(&fixture.state, node, session, report).unwrap();
+    let progress = |fixture: &Fixture, deployed: &StackRevision| {
+        evaluate_routes(&fixture.state, Some(&seen), deployed, fixture.now)
+    };
+    let deployed = deployment(&fixture, &[web]);
+    assert_eq!(progress(&fixture, &deployed), DeployProgress::InProgress);
+    fixture.now = fixture.now + 60 * MINUTE_MS;
+    assert!(matches!(
+        progress(&fixture, &deployed),
+        DeployProgress::Failed(..)
+    ));
+    assert_eq!(
+        progress(&fixture, &deployment(&fixture, &[web])),
+        DeployProgress::Converged
+    );
 }
