@@ -3,7 +3,7 @@
 //! A controller is an async function that starts with each term of leadership, and is dropped when the term ends. It
 //! must therefore be safe to cancel at every `await`, and derive its work from the state, so that the next leader
 //! continues it. A pure function in `shoal_core::ops` decides what is due. The controller performs that, and commits
-//! the result.
+//! the result. A controller that panics starts again as it would in a new term.
 
 pub(crate) mod backups;
 pub(crate) mod certificates;
@@ -37,14 +37,19 @@ pub(crate) struct ControllerContext {
 
 /// Runs all controllers whenever this manager is the leader, until the future is dropped.
 pub(crate) async fn run(context: ControllerContext) {
+    let supervisor = context.store.leader.supervisor();
     in_each_term(context.store.leader.watch_term(), |tasks| {
-        tasks.spawn(backups::run(context.clone()));
-        tasks.spawn(certificates::run(context.clone()));
-        tasks.spawn(housekeeping::run(context.clone()));
-        tasks.spawn(image_prune::run(context.clone()));
-        tasks.spawn(notifications::run(context.clone()));
-        tasks.spawn(scheduled_jobs::run(context.clone()));
-        tasks.spawn(volume_move::run(context.clone()));
+        tasks.spawn(supervisor.keep_running("controller backups", context.clone(), backups::run));
+        tasks.spawn(supervisor.keep_running("controller certificates", context.clone(), certificates::run));
+        tasks.spawn(supervisor.keep_running("controller housekeeping", context.clone(), housekeeping::run));
+        tasks.spawn(supervisor.keep_running("controller image_prune", context.clone(), image_prune::run));
+        tasks.spawn(supervisor.keep_running("controller notifications", context.clone(), notifications::run));
+        tasks.spawn(supervisor.keep_running(
+            "controller scheduled_jobs",
+            context.clone(),
+            scheduled_jobs::run,
+        ));
+        tasks.spawn(supervisor.keep_running("controller volume_move", context.clone(), volume_move::run));
     })
     .await;
 }

@@ -77,12 +77,9 @@ impl Dispatcher {
             store,
             stop,
         });
-        tokio::spawn(
-            dispatcher
-                .stop
-                .clone()
-                .run_until_cancelled_owned(dispatcher.clone().send_roll_calls()),
-        );
+        let supervisor = dispatcher.store.leader.supervisor();
+        let roll_calls = supervisor.keep_running("the roll call", dispatcher.clone(), Self::send_roll_calls);
+        tokio::spawn(dispatcher.stop.clone().run_until_cancelled_owned(roll_calls));
         dispatcher
     }
 

@@ -44,6 +44,7 @@ use crate::clock::{ClusterClock, encode_entry};
 use crate::names::with_names;
 use crate::raft::{Leadership, RaftHandle, RequestError};
 use crate::state_machine::{ApplyReply, StateMachine};
+use crate::supervisor::Supervisor;
 
 /// Maximum number of changes in one proposal. A single transaction is never split.
 const CHUNK_CHANGES_MAX: usize = 250;
@@ -89,6 +90,7 @@ struct LeaderState {
     acknowledged: Notify,
     /// The nodes from which the dispatcher has yet to request a heartbeat.
     heartbeat_requests: watch::Sender<BTreeSet<NodeId>>,
+    supervisor: Supervisor,
 }
 
 impl LeaderHandle {
@@ -102,6 +104,7 @@ impl LeaderHandle {
             dirty: Notify::new(),
             acknowledged: Notify::new(),
             heartbeat_requests: watch::Sender::default(),
+            supervisor: Supervisor::default(),
         }))
     }
 
@@ -112,6 +115,10 @@ impl LeaderHandle {
             Some(term) => term.clock.now(),
             None => ClusterClock::start(self.0.machine.state().newest_time()).now(),
         }
+    }
+
+    pub(crate) fn supervisor(&self) -> &Supervisor {
+        &self.0.supervisor
     }
 
     /// Encodes a proposal at the cluster's level.
@@ -243,6 +250,9 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, term: u64, runner: &mut 
                 // Every manager would hit the same panic. Stay leader, so that an operator can remove the
                 // cause.
                 tracing::error!(%error, "reconcile step failed; retrying with a full resync");
+                handle
+                    .supervisor()
+                    .record("the reconcile step panicked".to_owned());
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }

@@ -14,6 +14,7 @@ pub mod peers;
 pub mod raft;
 mod rpc;
 pub mod state_machine;
+pub mod supervisor;
 mod x509;
 
 #[cfg(test)]

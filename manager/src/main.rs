@@ -17,6 +17,7 @@ use shoal_manager::daemon::address_ranges;
 use shoal_manager::daemon::config::{
     Cli, Command, InitArgs, JoinArgs, LeaveArgs, RecoverArgs, RestoreArgs, RunArgs, SocketArgs,
 };
+use shoal_manager::supervisor::essential_task_panicked;
 use shoal_proto::cluster_backup::{self, KeyFiles};
 use tikv_jemallocator::Jemalloc;
 
@@ -55,7 +56,16 @@ async fn run(args: RunArgs) -> ExitCode {
     // Make all files that the daemon creates private to its user.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let stop = stopped_by_signal("stopping");
-    exit_code(DaemonKind::Manager, daemon::run(args, stop).await)
+    // A graceful stop could wait for the task that has ended, so the daemon is not even dropped.
+    let daemon = std::pin::pin!(daemon::run(args, stop));
+    tokio::select! {
+        biased;
+        result = daemon => exit_code(DaemonKind::Manager, result),
+        () = essential_task_panicked() => {
+            tracing::error!("an essential task panicked; exiting, so that systemd restarts the manager");
+            std::process::exit(1)
+        }
+    }
 }
 
 async fn connect(socket: &SocketArgs) -> Result<DaemonClient, DaemonCallError> {

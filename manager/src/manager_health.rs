@@ -9,18 +9,25 @@ use shoal_proto::object::node::Node;
 use shoal_proto::time::Timestamp;
 
 use crate::raft::{RaftHandle, RaftMember};
+use crate::supervisor::Supervisor;
 
 pub(crate) fn node_of<'s>(state: &'s State, manager: &RaftMember) -> Option<&'s Node> {
     state.node(manager.node.parse().ok()?).map(AsRef::as_ref)
 }
 
-/// Returns a health report for each voter. A voter that cannot store log entries has the reason in `failure`.
-pub(crate) fn reports(raft: &RaftHandle, state: &State, now: Timestamp) -> Vec<ManagerReport> {
+/// Returns a health report for each voter. Only this manager's own report covers background tasks.
+pub(crate) fn reports(
+    raft: &RaftHandle,
+    supervisor: &Supervisor,
+    state: &State,
+    now: Timestamp,
+) -> Vec<ManagerReport> {
     let report = |manager: &RaftMember| {
         let (id, node) = (manager.raft_id, node_of(state, manager));
         let failure = if raft.is_reachable(id) {
             raft.is_disk_full(id)
                 .then(|| HealthState::Down.with_reason("its disk is full, so it accepts no log entries", now))
+                .or_else(|| supervisor.problem(now).filter(|_| id == raft.id()))
         } else {
             let unresponsive_ms = u64::try_from(raft.time_since_response(id).as_millis()).unwrap_or(u64::MAX);
             let since = Timestamp::from_ms(now.as_ms().saturating_sub(unresponsive_ms));

@@ -117,6 +117,7 @@ const LAYERINGS: &[Layering] = &[
         directory: "manager/src",
         module: "crate",
         layers: &[
+            &["supervisor"],
             &["clock", "names", "raft", "x509"],
             &["ca", "manager_health", "state_machine"],
             &["leader", "peers", "rpc"],

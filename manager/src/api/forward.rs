@@ -33,6 +33,7 @@ use crate::names::with_names;
 use crate::raft::{Dial, Leadership, RaftHandle, RaftMember};
 use crate::rpc::error;
 use crate::state_machine::StateMachine;
+use crate::supervisor::essential;
 
 /// How long a request waits for a leader to be known. Longer than an election takes.
 const LEADER_WAIT: Duration = Duration::from_secs(4);
@@ -136,7 +137,7 @@ impl Forwarder {
             behind_since: Mutex::new(Some(started_at)),
             started_at,
         });
-        tokio::spawn(track_lag(Arc::downgrade(&shared), leadership));
+        tokio::spawn(essential(track_lag(Arc::downgrade(&shared), leadership)));
         Self(shared)
     }
 

@@ -50,5 +50,10 @@ pub(super) fn rows(api: &Api, state: &State) -> Vec<wire::ManagerStatus> {
 }
 
 pub(super) fn reports(api: &Api, view: &ReadView) -> Vec<ManagerReport> {
-    manager_health::reports(&api.store.raft, &view.state, view.now)
+    manager_health::reports(
+        &api.store.raft,
+        api.store.leader.supervisor(),
+        &view.state,
+        view.now,
+    )
 }

@@ -68,8 +68,20 @@ pub(crate) fn render(
         "Whether a manager is reachable and has disk space.",
     );
     for manager in managers {
-        page.sample(&[("node", &manager.name)], u8::from(manager.failure.is_none()));
+        page.sample(&[("node", &manager.name)], u8::from(manager.is_up()));
     }
+    page.family(
+        "shoal_manager_degraded",
+        "Whether a background task of this manager has failed recently.",
+    )
+    .sample(
+        &[],
+        u8::from(
+            managers
+                .iter()
+                .any(|manager| manager.is_up() && manager.failure.is_some()),
+        ),
+    );
     let last_backup = state
         .cluster()
         .and_then(|cluster| cluster.last_backup_at)
@@ -87,6 +99,17 @@ pub(crate) fn render(
     }
     write_certificates(&mut page, state);
     write_backups(&mut page, state, status);
+    page.family(
+        "shoal_notifier_health",
+        "1 for the current health state of a notifier.",
+    );
+    for notifier in state.notifiers() {
+        write_health_states(
+            &mut page,
+            &[("name", &notifier.name)],
+            status.notifier(notifier).state,
+        );
+    }
     page.into_text()
 }
 

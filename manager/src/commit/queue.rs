@@ -24,6 +24,7 @@ use super::audit;
 use crate::raft::RaftHandle;
 use crate::rpc::error;
 use crate::state_machine::{ApplyReply, StateMachine};
+use crate::supervisor::essential;
 
 /// Maximum number of writes in the queue, and in one batch.
 const BATCH_MAX: usize = 256;
@@ -45,9 +46,9 @@ impl CommitQueue {
     /// Starts the queue of the manager on `node`.
     pub(crate) fn start(node: NodeId, raft: RaftHandle, machine: Arc<StateMachine>) -> Self {
         let (sender, receiver) = mpsc::channel(BATCH_MAX);
-        tokio::spawn(run_batches(receiver, move |writes| {
+        tokio::spawn(essential(run_batches(receiver, move |writes| {
             commit(node, raft.clone(), machine.state(), writes)
-        }));
+        })));
         Self(sender)
     }
 

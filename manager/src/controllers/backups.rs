@@ -43,7 +43,8 @@ pub(super) async fn run(context: ControllerContext) {
             continue;
         }
         while let Some(batch) = agenda::next_batch(&state, &running) {
-            let task = tasks.spawn(batch::execute(context.clone(), batch.series.clone()));
+            let work = batch::execute(context.clone(), batch.series.clone());
+            let task = tasks.spawn(store.leader.supervisor().run_once("a backup", work));
             running.push(batch.clone());
             batches.push((batch, task));
         }

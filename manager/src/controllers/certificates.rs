@@ -108,9 +108,13 @@ impl RunningJobs {
                 && !self.by_host.contains_key(host)
                 && let Some(record) = state.certificate(host)
             {
-                let job = HostJob::new(context, session, record);
-                self.by_host
-                    .insert(host.clone(), self.tasks.spawn(job.run(*kind)));
+                let job = HostJob::new(context, session, record).run(*kind);
+                let job = context
+                    .store
+                    .leader
+                    .supervisor()
+                    .run_once("a certificate order", job);
+                self.by_host.insert(host.clone(), self.tasks.spawn(job));
             }
         }
     }

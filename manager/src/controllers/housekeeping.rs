@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_core::ops::housekeeping::{DepartureStep, collect_garbage, demoted, departure_step};
-use shoal_core::ops::stack::outcome::reconcile_stack;
+use shoal_core::ops::stack::outcome::reconcile_stack_with_proxies;
 use shoal_core::state::{Proposal, State, Transaction};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::Actor;
 use shoal_proto::object::node::Node;
+use shoal_proto::object::stack::DeployState;
 
 use super::ControllerContext;
 use crate::ca::rotation;
@@ -20,15 +21,19 @@ use crate::state_machine::new_cause;
 
 /// Interval between passes while the state does not change. Blobs and tokens expire with time alone.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+/// The same during a deploy, whose outcome also depends on time and on the reports of proxies.
+const DEPLOY_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between passes. A pass visits every node and stack, so a burst of writes is handled in
 /// one.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
 /// Retry delay after a failed pass.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The number of consecutive failed passes that degrades the manager.
+const LASTING_FAILURES: u32 = 60;
 
 pub(super) async fn run(ControllerContext { store, .. }: ControllerContext) {
     let mut applied = store.machine.applied();
-    let mut last_error = String::new();
+    let (mut last_error, mut failures) = (String::new(), 0);
     loop {
         applied.mark_unchanged();
         if let Err(error) = run_pass(&store, &store.state()).await {
@@ -37,13 +42,33 @@ pub(super) async fn run(ControllerContext { store, .. }: ControllerContext) {
                 tracing::warn!(error, "housekeeping failed; retrying");
                 last_error = error;
             }
+            failures += 1;
+            if failures >= LASTING_FAILURES {
+                store
+                    .leader
+                    .supervisor()
+                    .record("housekeeping failed repeatedly".to_owned());
+            }
             tokio::time::sleep(RETRY_DELAY).await;
             continue;
         }
         last_error.clear();
+        failures = 0;
         tokio::time::sleep(MIN_INTERVAL).await;
-        tokio::time::timeout(IDLE_INTERVAL, applied.changed()).await.ok();
+        let interval = if is_deploying(&store.state()) {
+            DEPLOY_INTERVAL
+        } else {
+            IDLE_INTERVAL
+        };
+        tokio::time::timeout(interval, applied.changed()).await.ok();
     }
+}
+
+fn is_deploying(state: &State) -> bool {
+    let mut outcomes = state
+        .stacks()
+        .filter_map(|stack| stack.revisions.last()?.outcome.as_ref());
+    outcomes.any(|outcome| outcome.state == DeployState::InProgress)
 }
 
 /// Runs one pass. A failed job, such as a demotion that would lose quorum, does not block the others.
@@ -87,9 +112,12 @@ async fn run_pass(store: &Store, state: &State) -> Result<(), String> {
 /// Drives each stack deployment and removal to completion, even if the client that started it has
 /// disconnected.
 async fn reconcile_stacks(store: &Store, state: &State) -> Result<(), String> {
+    let seen = store.leader.with_seen(|seen, _| seen.clone());
     for stack in state.stacks() {
         let now = store.leader.now();
-        if let Some((transaction, action)) = store.with_ids(|ids| reconcile_stack(state, ids, now, stack)) {
+        if let Some((transaction, action)) =
+            store.with_ids(|ids| reconcile_stack_with_proxies(state, seen.as_ref(), ids, now, stack))
+        {
             propose(store, transaction, &action).await?;
         }
     }

@@ -57,7 +57,7 @@ fn survey(store: &Store, tracker: &mut IncidentTracker) -> Option<Transaction> {
     tracker.step(&Survey {
         state: &state,
         seen: Some(&seen),
-        managers: &manager_health::reports(&store.raft, &state, now),
+        managers: &manager_health::reports(&store.raft, store.leader.supervisor(), &state, now),
         now,
         wall_now: system_now(),
     })
@@ -83,12 +83,12 @@ impl NotifierTasks {
         });
         for notifier in state.notifiers() {
             self.by_name.entry(notifier.name.clone()).or_insert_with(|| {
-                let task = match notifier.spec.kind {
-                    NotifierKind::Heartbeat => {
-                        self.tasks.spawn(send_heartbeats(store.clone(), notifier.clone()))
-                    }
-                    _ => self.tasks.spawn(send_messages(store.clone(), notifier.clone())),
-                };
+                let input = (store.clone(), notifier.clone());
+                let task = self.tasks.spawn(store.leader.supervisor().keep_running(
+                    "a notifier",
+                    input,
+                    deliver,
+                ));
                 (notifier.clone(), task)
             });
         }
@@ -100,6 +100,13 @@ fn current<'s>(state: &'s State, notifier: &Notifier) -> Option<&'s Arc<Notifier
     state
         .notifier(&notifier.name)
         .filter(|stored| stored.meta.created_at == notifier.meta.created_at)
+}
+
+async fn deliver((store, notifier): (Store, Arc<Notifier>)) {
+    match notifier.spec.kind {
+        NotifierKind::Heartbeat => send_heartbeats(store, notifier).await,
+        _ => send_messages(store, notifier).await,
+    }
 }
 
 async fn send_heartbeats(store: Store, notifier: Arc<Notifier>) {

@@ -41,7 +41,12 @@ pub(super) async fn run(context: ControllerContext) {
         for (volume, relocation) in volume_move::in_progress(&context.store.state()) {
             let key = (volume.id, volume.meta.version);
             let job = previous.remove(&key).unwrap_or_else(|| {
-                let step = run_step(context.clone(), volume.clone(), relocation.clone());
+                let input = (context.clone(), volume.clone(), relocation.clone());
+                let step = context
+                    .store
+                    .leader
+                    .supervisor()
+                    .keep_running("a volume move", input, run_step);
                 AbortOnDropHandle::new(tokio::spawn(step))
             });
             jobs.insert(key, job);
@@ -50,7 +55,7 @@ pub(super) async fn run(context: ControllerContext) {
 }
 
 /// Executes the current step of a move and records its result.
-async fn run_step(context: ControllerContext, volume: Arc<Volume>, relocation: Relocation) {
+async fn run_step((context, volume, relocation): (ControllerContext, Arc<Volume>, Relocation)) {
     let store = &context.store;
     let result = tokio::select! {
         result = with_retries(&context, &volume, &relocation) => result,

@@ -45,6 +45,7 @@ use crate::names::with_names;
 use crate::peers::Peers;
 use crate::raft::{self, OpenError, RaftConfig, RaftRuntime, RequestError};
 use crate::state_machine::{StateMachine, new_cause};
+use crate::supervisor::essential;
 
 /// How long shutdown waits for each server or background task before it aborts it.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -269,35 +270,35 @@ impl Manager {
         let dispatcher = self.dispatcher.clone();
         let controllers = controllers::run(ControllerContext { store, dispatcher });
         self.spawn(stop.clone().run_until_cancelled_owned(controllers).map(drop));
-        self.spawn(self.auditor.clone().run(stop.clone()));
-        self.spawn(notices::observe(self.api.clone()));
-        let identity_store = self.config.identity_store.clone();
-        self.spawn(gauges::run(
-            self.store.raft.clone(),
-            self.store.machine.clone(),
-            self.live_credentials.clone(),
-            self.config.max_nodes,
-            stop.clone(),
-        ));
-        let next_key = NextKey::default();
-        self.spawn(autolock::run(
-            identity_store.clone(),
-            (self.live_credentials.clone(), next_key.clone()),
-            self.store.raft.clone(),
-            self.store.machine.clone(),
-            stop.clone(),
-        ));
-        self.spawn(run_renewal(
-            identity_store,
-            self.live_credentials.clone(),
-            next_key,
-            self.ca.clone(),
-            stop,
+        let (store, supervisor) = (self.store.clone(), self.store.leader.supervisor().clone());
+        let input = (self.auditor.clone(), stop.clone());
+        self.spawn(supervisor.keep_running("the audit writer", input, |(auditor, stop)| auditor.run(stop)));
+        self.spawn(supervisor.keep_running("the event recorder", self.api.clone(), notices::observe));
+
+        let (live, max_nodes) = (self.live_credentials.clone(), self.config.max_nodes);
+        let input = (store.clone(), live.clone(), stop.clone());
+        self.spawn(
+            supervisor.keep_running("the metrics sampler", input, move |(store, live, stop)| {
+                gauges::run(store.raft, store.machine, live, max_nodes, stop)
+            }),
+        );
+        let (files, keys) = (self.config.identity_store.clone(), (live, NextKey::default()));
+        let input = (files.clone(), keys.clone(), store, stop.clone());
+        self.spawn(
+            supervisor.keep_running("autolock", input, |(files, keys, store, stop)| {
+                autolock::run(files, keys, store.raft, store.machine, stop)
+            }),
+        );
+        let input = (files, keys, self.ca.clone(), stop);
+        self.spawn(supervisor.keep_running(
+            "certificate renewal",
+            input,
+            |(files, (live, next_key), ca, stop)| run_renewal(files, live, next_key, ca, stop),
         ));
     }
 
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.running.push(tokio::spawn(task));
+        self.tasks.running.push(tokio::spawn(essential(task)));
     }
 
     /// Initializes a new cluster with this manager as its only Raft member. The cluster exists once the first

@@ -18,6 +18,7 @@ use tonic::Status;
 use crate::leader::LeaderHandle;
 use crate::raft::{RaftHandle, RequestError};
 use crate::state_machine::new_cause;
+use crate::supervisor::essential;
 
 /// Capacity of the queue. Sessions block while it is full.
 const QUEUE_CAPACITY: usize = 10_000;
@@ -57,7 +58,9 @@ pub(crate) struct ReportQueue(mpsc::Sender<QueuedReport>);
 impl ReportQueue {
     pub(crate) fn start(raft: RaftHandle, leader: LeaderHandle, stop: CancellationToken) -> Self {
         let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        tokio::spawn(stop.run_until_cancelled_owned(async move { drain(receiver, &raft, &leader).await }));
+        tokio::spawn(essential(stop.run_until_cancelled_owned(async move {
+            drain(receiver, &raft, &leader).await
+        })));
         Self(queue)
     }
 

@@ -125,11 +125,12 @@ async fn resyncs_after_a_step_panics() {
             _ => create_ten_networks(Arc::default()),
         }
     });
-    let leader_loop = tokio::spawn(run(handle, raft.clone(), runner, stop.clone()));
+    let leader_loop = tokio::spawn(run(handle.clone(), raft.clone(), runner, stop.clone()));
     eventually("all ten networks exist", || {
         machine.state().networks().count() == 10
     })
     .await;
+    assert!(handle.supervisor().problem(handle.now()).is_some());
     stop.cancel();
     leader_loop.await.unwrap();
     raft.shutdown().await;

@@ -29,6 +29,7 @@ use super::transport::NetworkFactory;
 use super::transport::pool::{Dial, Links};
 use super::transport::server::RaftRpcService;
 use super::types::{Raft, Types};
+use crate::supervisor::essential;
 
 /// Interval for checking the free disk space between writes.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -195,7 +196,10 @@ async fn elect_if_sole_voter(handle: &RaftHandle) {
 /// Spawns a background task that is cancelled at shutdown.
 fn spawn(handle: &RaftHandle, task: impl Future<Output = ()> + Send + 'static) {
     let stop = handle.inner.stop.clone();
-    handle.inner.tasks.spawn(stop.run_until_cancelled_owned(task));
+    handle
+        .inner
+        .tasks
+        .spawn(essential(stop.run_until_cancelled_owned(task)));
 }
 
 /// Publishes each change of leadership in openraft's metrics.
