@@ -17,6 +17,16 @@ pub mod table;
 pub mod template;
 mod zero_values;
 
+use shoal_proto::object::health::{Health, HealthState};
+
+/// Formats a `HEALTH` cell. `healthy` has a reason only where the word alone would mislead.
+pub(crate) fn health_label(health: &Health) -> String {
+    match health.state {
+        HealthState::Healthy => health.to_string(),
+        state => state.to_string(),
+    }
+}
+
 /// Formats an optional value, with an empty string for `None`.
 pub(crate) fn text_or_empty(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()

@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub use args::WaitArgs;
-pub use report::CrashLoop;
+pub use report::LastingFault;
 pub(crate) use report::without_advice;
 pub(crate) use summary::WaitSummary;
 use tokio::time::Instant;
@@ -244,6 +244,8 @@ enum WaitOutcome {
     Failed(String),
     /// Tasks kept crashing for the whole crash timeout.
     Crashing(String),
+    /// Tasks refused the connections of their routes for the whole crash timeout.
+    Refusing(String),
     /// Another client removed the service or node.
     Deleted(String),
     /// There was no progress for the whole timeout.
@@ -473,15 +475,19 @@ impl WaitState {
         Some(WaitOutcome::Failed(failed.join("; ")))
     }
 
-    /// Ends the wait once only crash loops have remained for the crash timeout. The delay allows for programs
-    /// that crash until their database is up.
+    /// Ends the wait once only crash loops and refused routes have remained for the crash timeout. The delay allows for
+    /// programs that fail until their database is up.
     fn crash_loop(&mut self) -> Option<WaitOutcome> {
         let in_progress: Vec<&Progress> = self
             .snapshots
             .iter()
             .filter(|progress| progress.state == ProgressState::InProgress)
             .collect();
-        if in_progress.is_empty() || !in_progress.iter().all(|progress| progress.is_crashing) {
+        if in_progress.is_empty()
+            || !in_progress
+                .iter()
+                .all(|progress| progress.is_crashing || progress.is_refusing)
+        {
             self.crashing_since = None;
             return None;
         }
@@ -489,11 +495,15 @@ impl WaitState {
             progress
                 .failed
                 .as_ref()
+                .filter(|_| progress.is_crashing)
                 .map_or_else(|| progress.summary(), |failure| failure.message.clone())
         };
         let has_lasted = self.crashing_since.get_or_insert_with(Instant::now).elapsed() >= self.crash_timeout;
-        has_lasted
-            .then(|| WaitOutcome::Crashing(in_progress.iter().map(describe).collect::<Vec<_>>().join("; ")))
+        let outcome = match in_progress.iter().any(|progress| progress.is_crashing) {
+            true => WaitOutcome::Crashing,
+            false => WaitOutcome::Refusing,
+        };
+        has_lasted.then(|| outcome(in_progress.iter().map(describe).collect::<Vec<_>>().join("; ")))
     }
 
     /// Returns the failed services, each with its most recent failed task. That task may already have been

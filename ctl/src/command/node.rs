@@ -174,6 +174,10 @@ async fn update(session: &Session, args: NodeUpdateArgs) -> anyhow::Result<Exit>
         ));
     }
     let mut cluster = session.cluster().await?;
+    let is_drain = args.availability.as_deref() == Some(DRAIN);
+    if is_drain {
+        simulate::warn_before_drain(&mut cluster, &args.node).await;
+    }
     let result = cluster.update_node(&args.node, update).await?;
     if let Some(role) = &args.role {
         wait_for_role_change(&mut cluster, &args.node, role, &result.warnings).await?;
@@ -181,7 +185,7 @@ async fn update(session: &Session, args: NodeUpdateArgs) -> anyhow::Result<Exit>
         warn(&result.warnings);
     }
     args.wait.print_accepted(&format!("{}\n", args.node));
-    if args.availability.as_deref() != Some(DRAIN) {
+    if !is_drain {
         return Ok(Exit::Success);
     }
     let id = cluster.node(&args.node).await?.id.to_string();

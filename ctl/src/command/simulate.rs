@@ -1,9 +1,12 @@
 //! `shoal simulate`: shows which tasks would move, and which could not be rescheduled, if nodes failed or
 //! were drained.
 
+use std::time::Duration;
+
 use clap::Args;
 use serde_json::{Value, json};
 
+use crate::client::ClusterClient;
 use crate::client::simulate::{Simulation, TaskOutcome};
 use crate::exit::{Exit, usage_error};
 use crate::render::legacy::{Output, with_old_keys};
@@ -18,6 +21,9 @@ pub const HELP: &str = "Examples:\n  shoal simulate --kill h3                 # 
      h2 --format json\n\
      \n\
      Exits with code 1 if a task could not be rescheduled.";
+
+/// The longest time by which its simulation delays a drain.
+const PREVIEW_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Arguments of `simulate`.
 #[derive(Debug, Args)]
@@ -39,6 +45,19 @@ pub(crate) async fn run(session: &Session, args: SimulateArgs) -> anyhow::Result
     }
     let simulation = session.cluster().await?.simulate(&args.kill, &args.drain).await?;
     Ok(print_simulation(&simulation, args.output.format))
+}
+
+/// Warns of the services that draining a node will interrupt. A failed simulation does not prevent the drain.
+pub(super) async fn warn_before_drain(cluster: &mut ClusterClient, node: &str) {
+    let nodes = [node.to_owned()];
+    if let Ok(Ok(mut simulation)) = tokio::time::timeout(PREVIEW_TIMEOUT, cluster.simulate(&[], &nodes)).await
+    {
+        // The other warnings concern only the simulation.
+        simulation
+            .warnings
+            .retain(|warning| warning.starts_with("the drain interrupts"));
+        super::warn(&simulation.warnings);
+    }
 }
 
 /// Prints a simulation. Returns exit code 1 if any task could not be rescheduled.

@@ -31,6 +31,7 @@ use crate::client::{ClusterClient, StackRow, StackRunState};
 use crate::command::release;
 use crate::exit::Exit;
 use crate::inspect;
+use crate::render::health_label;
 use crate::render::legacy::{Output, with_old_keys};
 use crate::render::listing::Listing;
 use crate::render::output::{ListArgs, ListItem};
@@ -192,7 +193,7 @@ async fn list(cluster: &mut ClusterClient, args: &ListArgs) -> anyhow::Result<Li
                 row.stack.name.clone(),
                 row.services.to_string(),
                 status,
-                row.health.state.to_string(),
+                health_label(&row.health),
                 row.drifted_services.join(", "),
             ],
             data: with_old_keys(Output::Stack, data),

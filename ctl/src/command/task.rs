@@ -11,7 +11,7 @@ use shoal_proto::id::ServiceId;
 use shoal_proto::object::reason::short_id;
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::SlotKey;
-use shoal_proto::object::task::TaskState;
+use shoal_proto::object::task::{DesiredState, TaskState};
 
 use crate::client::{ClusterClient, TaskRow};
 use crate::exit::Exit;
@@ -22,7 +22,7 @@ use crate::render::output::{ListArgs, ListItem};
 use crate::render::table::{natural_cmp, short_digests, time_ago, truncate};
 use crate::render::{count_of, ports};
 use crate::session::Session;
-use crate::wait::progress::note;
+use crate::wait::progress::{final_stop_reason, note};
 
 /// Help text that lists the `--filter` keys for tasks.
 pub(crate) const FILTERS_HELP: &str =
@@ -92,6 +92,8 @@ struct SortableRow {
     /// Whether the task should run and has not ended.
     is_active: bool,
     has_ended: bool,
+    /// Whether the task did not complete, and the managers planned no replacement when it ended.
+    is_unreplaced: bool,
     /// Whether the task is left over from a canary or blue-green release that aborted or replaced it.
     is_retired: bool,
     /// The task's service, if the task is part of a canary or blue-green release.
@@ -141,6 +143,11 @@ pub(super) async fn read_tasks(
             cells: cells(&row, no_trunc),
             data: if needs_json { to_json(&row) } else { Value::Null },
         };
+        let plan = &row.task.plan;
+        let is_unreplaced = row.task.status.state != TaskState::Complete
+            && row.role != TaskRole::Retired
+            && plan.desired != DesiredState::Remove
+            && (plan.desired.wants_to_run() || final_stop_reason(&row).is_some());
         // Replicas sort by slot number, and global tasks by node name.
         let (number, node) = match row.task.plan.slot {
             SlotKey::Number(number) => (number, String::new()),
@@ -149,6 +156,7 @@ pub(super) async fn read_tasks(
         SortableRow {
             is_active: row.task.plan.desired.wants_to_run() && !row.task.status.state.is_terminal(),
             has_ended: row.task.status.state.is_terminal(),
+            is_unreplaced,
             is_retired: row.role == TaskRole::Retired,
             releasing: matches!(row.role, TaskRole::Preview | TaskRole::Standby)
                 .then_some(row.task.plan.service),
@@ -160,9 +168,8 @@ pub(super) async fn read_tasks(
     let filters = [list.filters.as_slice(), scope].concat();
     let mut rows = cluster.map_tasks(filters, to_sortable_row).await?;
     let total = rows.len();
-    rows.retain(|row| with_ended || !row.has_ended);
+    group_by_slot(&mut rows, with_ended);
     let omitted = (total - rows.len()) as u64;
-    group_by_slot(&mut rows);
     let releasing: BTreeSet<ServiceId> = rows.iter().filter_map(|row| row.releasing).collect();
     let mut items: Vec<ListItem> = rows.into_iter().map(|row| row.item).collect();
     // Replace the node ids in errors with names before the errors are truncated.
@@ -197,7 +204,8 @@ pub(super) async fn read_tasks(
     Ok(listing)
 }
 
-fn group_by_slot(rows: &mut [SortableRow]) {
+/// Without `with_ended`, an ended task stays only if its slot is down, so that a broken service does not vanish.
+fn group_by_slot(rows: &mut Vec<SortableRow>, with_ended: bool) {
     // Sort by service and slot, with a slot's active tasks first, and then the newest. Task ids are ordered by creation time.
     rows.sort_unstable_by(|a, b| {
         let by_service = if a.service == b.service {
@@ -212,6 +220,12 @@ fn group_by_slot(rows: &mut [SortableRow]) {
             .then_with(|| a.is_retired.cmp(&b.is_retired))
             .then_with(|| b.item.id.cmp(&a.item.id))
     });
+    if !with_ended {
+        rows.dedup_by(|older, first| {
+            older.has_ended && older.service == first.service && older.slot == first.slot
+        });
+        rows.retain(|row| !row.has_ended || row.is_unreplaced);
+    }
     // Indent the other tasks of each slot under the first, as `docker service ps` does.
     for slot_rows in rows.chunk_by_mut(|a, b| a.service == b.service && a.slot == b.slot) {
         for older in &mut slot_rows[1..] {
@@ -306,4 +320,30 @@ fn unacked_message(nodes: &[String]) -> Option<String> {
     let noun = if nodes.len() == 1 { "node" } else { "nodes" };
     let names = nodes.join(", ");
     (!nodes.is_empty()).then(|| format!("timed out waiting for {noun} {names} to stop routing to the task"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ended_task_stays_only_while_its_slot_has_no_other() {
+        let row = |(id, slot, has_ended): (&str, u64, bool)| SortableRow {
+            service: "web".to_owned(),
+            slot: (slot, String::new(), SlotKey::Number(slot)),
+            item: ListItem {
+                id: id.to_owned(),
+                cells: vec![String::new(); HEADERS.len()],
+                data: Value::Null,
+            },
+            is_active: !has_ended,
+            has_ended,
+            is_unreplaced: true,
+            is_retired: false,
+            releasing: None,
+        };
+        let mut rows = Vec::from([("a", 1, true), ("b", 1, false), ("c", 2, true), ("d", 2, true)].map(row));
+        group_by_slot(&mut rows, false);
+        assert_eq!(String::from_iter(rows.into_iter().map(|row| row.item.id)), "bd");
+    }
 }

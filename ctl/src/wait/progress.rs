@@ -11,6 +11,7 @@
 
 mod changing;
 mod drain;
+mod health;
 mod job;
 mod release;
 mod text;
@@ -66,6 +67,12 @@ pub struct Progress {
     pub replaced: BTreeSet<SlotKey>,
     /// Whether the rollout is waiting out the delay between two batches.
     pub is_between_batches: bool,
+    /// The reason for waiting although the tasks run.
+    pub hold: Option<String>,
+    /// Whether the service is down although all of its tasks run, because they refuse connections.
+    pub is_refusing: bool,
+    /// A clause that qualifies a success, such as `web is degraded`.
+    pub caveat: Option<String>,
 }
 
 /// The state that the slots must reach.
@@ -179,7 +186,7 @@ pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
         (None, Some(release)) => release::for_release(row, release, tasks),
         (None, None) => for_replicas(row, tasks),
     };
-    changing::with_rows(progress, tasks)
+    changing::with_rows(health::qualify(progress, row), tasks)
 }
 
 /// Computes the progress of a service that is neither a job nor in an unpromoted release.
@@ -225,8 +232,6 @@ fn for_replicas(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
         monitor_ms: monitor_ms.filter(|_| state == ProgressState::InProgress),
         state,
         failed,
-        release: None,
-        changing: Vec::new(),
         replaced: latest
             .map(|rollout| changing::replaced_slots(rollout, tasks))
             .unwrap_or_default(),
@@ -234,6 +239,7 @@ fn for_replicas(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
         is_crashing: row.status.crashing > 0 && rollout.is_none(),
         decision: safety_wait(tasks).or_else(|| decision(row)),
         down_nodes: down_nodes(tasks.iter()),
+        ..Progress::default()
     }
 }
 
@@ -515,7 +521,7 @@ const fn is_status_known(row: &TaskRow) -> bool {
 }
 
 /// Returns the reason that a terminated task will not be replaced, if there is one.
-fn final_stop_reason(row: &TaskRow) -> Option<&Reason> {
+pub(crate) fn final_stop_reason(row: &TaskRow) -> Option<&Reason> {
     let plan = &row.task.plan;
     let reason = plan.stop_reason.as_deref().or(plan.pending.as_deref())?;
     let is_final = matches!(

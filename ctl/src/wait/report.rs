@@ -22,10 +22,14 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_FAILURES: usize = 5;
 const CONTINUES: &str = "the operation continues in the background";
 
-/// Error context that marks a wait as ended by a crash loop.
+/// Error context that marks a wait as ended by the crash timeout, before the managers have decided an outcome.
 #[derive(Debug, thiserror::Error)]
-#[error("tasks keep crashing, and the cluster keeps restarting them")]
-pub struct CrashLoop;
+pub enum LastingFault {
+    #[error("tasks keep crashing, and the cluster keeps restarting them")]
+    CrashLoop,
+    #[error("tasks run, but serve none of their routes")]
+    RefusedRoutes,
+}
 
 /// Reduces the error of a wait to its cause, for a caller that ends the operation.
 pub(crate) fn without_advice(error: &anyhow::Error) -> anyhow::Error {
@@ -147,7 +151,10 @@ pub(super) async fn finish(
             return Ok(Exit::AwaitingPromotion);
         }
         WaitOutcome::Crashing(reason) => {
-            return Err(ExitError::with(Exit::RolloutFailed, reason).context(CrashLoop));
+            return Err(ExitError::with(Exit::RolloutFailed, reason).context(LastingFault::CrashLoop));
+        }
+        WaitOutcome::Refusing(reason) => {
+            return Err(ExitError::with(Exit::RolloutFailed, reason).context(LastingFault::RefusedRoutes));
         }
         WaitOutcome::RolledBack(reason) => (Exit::RolledBack, reason),
         WaitOutcome::Failed(reason) => (Exit::RolloutFailed, reason),

@@ -18,6 +18,8 @@ pub(crate) struct WaitSummary {
     started_at: Instant,
     /// The replaced slots of each service that was seen in a rollout. A slot that is rolled back counts once.
     replaced: BTreeMap<String, BTreeSet<SlotKey>>,
+    /// The caveats of the latest poll.
+    caveats: Vec<String>,
 }
 
 impl WaitSummary {
@@ -26,11 +28,16 @@ impl WaitSummary {
             args,
             started_at: Instant::now(),
             replaced: BTreeMap::new(),
+            caveats: Vec::new(),
         }
     }
 
     /// Adds the replacements in one poll. Ignores rollouts that ended before the wait.
     pub(super) fn record(&mut self, snapshots: &[Progress]) {
+        self.caveats = snapshots
+            .iter()
+            .filter_map(|progress| progress.caveat.clone())
+            .collect();
         for progress in snapshots {
             let is_rolling =
                 matches!(progress.phase, Phase::Updated | Phase::RolledBack) && progress.state.is_pending();
@@ -57,6 +64,9 @@ impl WaitSummary {
             )
         })?;
         match (exit, label) {
+            (Exit::Success, Some(label)) if !self.caveats.is_empty() => {
+                anstream::eprintln!("{label} after {totals}, but {}", self.caveats.join("; "))
+            }
             (Exit::Success, Some(label)) => anstream::eprintln!("{label} after {totals}"),
             (Exit::AwaitingPromotion, _) => anstream::eprintln!("paused for promotion after {totals}"),
             _ => {}

@@ -9,7 +9,7 @@ use clap::Args;
 use tokio::time::sleep;
 
 use crate::client::{ClusterClient, NodeUpdate};
-use crate::command::{for_each, timeout, warn};
+use crate::command::{for_each, simulate, timeout, warn};
 use crate::exit::{self, Exit, ExitError};
 use crate::render::escape;
 use crate::session::Session;
@@ -81,6 +81,9 @@ async fn cancel(cluster: &mut ClusterClient, node: &str) -> anyhow::Result<()> {
 async fn remove(cluster: &mut ClusterClient, node: &str, args: &NodeRmArgs) -> anyhow::Result<()> {
     let target = cluster.node(node).await?;
     let id = target.id.to_string();
+    if !args.force {
+        simulate::warn_before_drain(cluster, &id).await;
+    }
     let mut observer = cluster.clone();
     // The client's own notice about a slow call would not name the node.
     cluster.set_quiet();

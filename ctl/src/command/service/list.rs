@@ -15,8 +15,8 @@ use crate::client::{ClusterClient, ServiceRow};
 use crate::exit::Exit;
 use crate::render::listing::{Listing, ViewArgs};
 use crate::render::output::{ListArgs, ListItem};
-use crate::render::ports;
 use crate::render::table::{format_age, natural_cmp, time_ago};
+use crate::render::{health_label, ports};
 use crate::session::Session;
 use crate::{clock, inspect};
 
@@ -85,7 +85,7 @@ pub(crate) fn list_item(row: &ServiceRow) -> ListItem {
             replicas.clone(),
             row.image.clone(),
             published.clone(),
-            row.status.health.state.to_string(),
+            health_label(&row.status.health),
             update_status(row),
         ],
         data: json!({

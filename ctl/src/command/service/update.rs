@@ -338,7 +338,10 @@ async fn control_rollout(
     let goal = match action {
         // Replacements in progress finish on their own, so there is no goal to wait for.
         RolloutAction::Pause => return Ok(Exit::Success),
-        RolloutAction::Abort => return wait::aborted(&mut cluster, vec![response.id], args.wait).await,
+        RolloutAction::Abort => {
+            warn_about_interruption(&mut cluster, &detail.row).await;
+            return wait::aborted(&mut cluster, vec![response.id], args.wait).await;
+        }
         // When the resumed rollout is itself a rollback, completing it is not a failure.
         _ if detail.row.service.rollout.as_ref().is_some_and(is_rollback) => Goal::Settled,
         _ => Goal::Converged,

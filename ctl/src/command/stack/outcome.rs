@@ -20,7 +20,7 @@ use crate::client::{ChangeWatcher, ClusterClient, DeployResult, StackChange};
 use crate::command::warn;
 use crate::exit::{self, Exit, ExitError};
 use crate::render::escape;
-use crate::wait::{self, CrashLoop, Goal, WaitArgs, WaitSummary};
+use crate::wait::{self, Goal, LastingFault, WaitArgs, WaitSummary};
 
 /// How long to wait for the managers to record a failure that the CLI has already observed.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(10);
@@ -85,8 +85,8 @@ async fn resolve_outcome(
     let failed = matches!(exit, Exit::RolloutFailed | Exit::RolledBack | Exit::Failure);
     // Only a success or a failure is checked against the record, not a timeout or an interruption. A crash
     // loop is not checked either: the managers keep restarting the task, so the deploy never gets an outcome.
-    let keeps_crashing = observed.as_ref().is_err_and(anyhow::Error::is::<CrashLoop>);
-    if keeps_crashing || (!failed && !matches!(exit, Exit::Success | Exit::AwaitingPromotion)) {
+    let keeps_failing = observed.as_ref().is_err_and(anyhow::Error::is::<LastingFault>);
+    if keeps_failing || (!failed && !matches!(exit, Exit::Success | Exit::AwaitingPromotion)) {
         return observed;
     }
     // The record may lag behind the services, so reread the stack on each change until its outcome is final.

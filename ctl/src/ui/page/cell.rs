@@ -7,6 +7,7 @@ use shoal_proto::object::health::{Health, HealthState};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::time::Timestamp;
 
+use crate::render::health_label;
 use crate::render::output::ListItem;
 use crate::render::table::{local_time, short_digests, truncate};
 use crate::ui::action::ActionButtons;
@@ -79,6 +80,11 @@ impl Cell {
 
     pub(super) fn state(state: HealthState) -> Self {
         Self::badge(state, state)
+    }
+
+    /// Shows the same text as a `HEALTH` column of the CLI.
+    pub(super) fn health_label(health: &Health) -> Self {
+        Self::badge(health.state, health_label(health))
     }
 
     pub(super) fn health(health: &Health) -> Self {

@@ -65,7 +65,7 @@ impl<'a> OverviewPage<'a> {
         let stacks = stacks.iter().take(STACKS_MAX).map(|row| {
             (
                 Cell::object("stack", &row.stack.name),
-                Cell::state(row.health.state),
+                Cell::health_label(&row.health),
             )
         });
         let services = snapshot.services.iter().map(|row| &row.service);

@@ -49,6 +49,7 @@ impl ProblemCard {
             reason: short_digests(&health.reason),
             command: match kind {
                 "node" | "service" | "route" => shell_words::join(["shoal", "why", name]),
+                "notifier" => "shoal notify ls".to_owned(),
                 "backup" => "shoal backup status".to_owned(),
                 _ => "shoal cluster status".to_owned(),
             },

@@ -67,7 +67,7 @@ fn header(snapshot: &Snapshot, row: &ServiceRow) -> PageHeader {
     PageHeader {
         kind: "Service",
         name: row.service.name.clone(),
-        health: Cell::state(row.status.health.state),
+        health: Cell::health_label(&row.status.health),
         actions: action::for_service(snapshot, row),
         facts: vec![
             ("Stack", Cell::object("stack", &row.stack)),

@@ -70,7 +70,7 @@ fn header(snapshot: &Snapshot, row: &StackRow) -> PageHeader {
     PageHeader {
         kind: "Stack",
         name: row.stack.name.clone(),
-        health: Cell::state(row.health.state),
+        health: Cell::health_label(&row.health),
         actions: action::for_stack(snapshot, row),
         facts,
     }

@@ -6,6 +6,7 @@
 
 use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
 use shoal_proto::object::Meta;
+use shoal_proto::object::health::HealthState;
 use shoal_proto::object::job::{JobState, JobStatus};
 use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::service::{SchedulingMode, Service, ServiceSettings, SlotKey};
@@ -575,4 +576,21 @@ fn summary_counts_only_the_replacements_of_a_followed_rollout() {
     }
     tasks[3].task.status.state = TaskState::Running;
     assert!(totals(RolloutState::Completed, &tasks).ends_with(", 2 tasks replaced"));
+}
+
+#[test]
+fn health_holds_or_qualifies_a_service_whose_tasks_run() {
+    let mut row = service(1, None);
+    (row.running, row.status.updated) = (1, 1);
+    let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
+    row.status.health = HealthState::Down.with_reason("refused", Timestamp::ZERO);
+    let progress = for_service(&row, &tasks);
+    assert!(progress.is_refusing && progress.state.is_pending());
+    assert_eq!(progress.summary(), "web: 1/1 running; refused");
+    row.status.health.state = HealthState::Degraded;
+    let progress = for_service(&row, &tasks);
+    assert_eq!(
+        (progress.state, progress.caveat.as_deref()),
+        (ProgressState::Converged, Some("web is degraded"))
+    );
 }

@@ -69,8 +69,11 @@ impl Progress {
         })
     }
 
-    /// Names the first unsettled task with its state, or else the service or node.
+    /// Names the hold, or the first unsettled task with its state, or else the service or node.
     pub fn awaited(&self) -> String {
+        if let Some(hold) = &self.hold {
+            return format!("{} ({hold})", self.subject());
+        }
         let slot = self.unsettled().next();
         slot.map_or_else(
             || self.subject(),
@@ -100,12 +103,16 @@ impl Progress {
             .chain(state)
             .chain(failure)
             .chain(&mut self.decision)
+            .chain(&mut self.hold)
     }
 
-    /// Formats the step of a release or the remaining monitor period, if there is either.
+    /// Formats the step of a release, the reason for a hold, or the remaining monitor period.
     pub fn stage(&self) -> Option<String> {
         if let Some(release) = &self.release {
             return Some(release.text.clone());
+        }
+        if let Some(hold) = &self.hold {
+            return Some(escape::line(hold));
         }
         let seconds = self.monitor_ms?.div_ceil(1_000);
         Some(format!("monitoring for failures, {seconds} s left"))

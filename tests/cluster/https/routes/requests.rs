@@ -226,6 +226,7 @@ fn wrong_port_is_a_problem_of_the_route(site: &Site) -> Result<()> {
     for command in ["route ls", "why wrong.example.com", "cluster status"] {
         site.wait_for_shoal(command, "refuse connections on port 81")?;
     }
+    site.wait_for_shoal("service ls --format json", "refuse connections on port 81")?;
     add_route(site, "wrong.example.com")?;
     assert_eq!(site.route(url)?["Health"], "healthy");
     Ok(())
