@@ -35,7 +35,7 @@ use crate::secrets::SecretFiles;
 use crate::task::assignments::{ApplyResult, UpdateKind};
 use crate::task::cache::CacheAge;
 use crate::task::executor::{ContentSource, Executor, ExecutorEvent, longest_stop_grace_ms};
-use crate::task::network::{NodeNetwork, refresh_default_routes};
+use crate::task::network::{NodeNetwork, refresh_namespaces};
 use crate::task::plan::NodeInfo;
 use crate::task::reconcile::{
     LocalState, accepts_connections, apply_outcome, reconcile, tasks_needing_files,
@@ -330,7 +330,7 @@ impl Agent {
             self.instance = Some(instance);
         }
         self.outbox.reporter().record_engine(EngineStatus::Responsive);
-        refresh_default_routes(self.local.containers.values_mut());
+        refresh_namespaces(self.local.containers.values_mut());
         for (container, task) in self.local.observe_list(list, age) {
             self.executor.inspect(container, task);
         }

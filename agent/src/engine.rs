@@ -26,7 +26,7 @@ pub(crate) mod support;
 mod volume;
 pub mod watcher;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use async_trait::async_trait;
@@ -232,6 +232,9 @@ pub struct ObservedContainer {
     pub error: String,
     /// The container's address on each network, by network name. Empty unless it is running.
     pub addresses: BTreeMap<String, IpAddr>,
+    /// The addresses that work according to the kernel. `None` if the container or its runtime may move them.
+    pub live_addresses: Option<BTreeSet<IpAddr>>,
+    pub is_paused: bool,
     /// The ports that the Engine publishes, as pairs of container port and host port.
     pub host_ports: Vec<(u16, u16)>,
     /// The host pid of the main process. `None` unless the container is running.
@@ -253,6 +256,9 @@ pub struct ListedContainer {
     pub state: ContainerState,
     /// The health status, without the check's output. `None` without a health check.
     pub health: Option<Health>,
+    /// The container's address on each network, by network name.
+    pub addresses: BTreeMap<String, IpAddr>,
+    pub is_paused: bool,
     /// The names of the volumes that it mounts.
     pub volumes: Vec<String>,
 }
@@ -265,16 +271,23 @@ impl From<&ObservedContainer> for ListedContainer {
             task: observed.task,
             state: observed.state,
             health: observed.health.clone(),
+            addresses: observed.addresses.clone(),
+            is_paused: observed.is_paused,
             volumes: observed.volumes.clone(),
         }
     }
 }
 
 impl ListedContainer {
-    /// Returns whether the state or health differs from the last inspection, or there has been none.
+    /// Returns whether the state, health or addresses differ from the last inspection, or there has been none.
     pub fn differs(&self, known: Option<&ObservedContainer>) -> bool {
         let status = |health: &Option<Health>| health.as_ref().map(std::mem::discriminant);
-        known.is_none_or(|known| known.state != self.state || status(&known.health) != status(&self.health))
+        known.is_none_or(|known| {
+            known.state != self.state
+                || status(&known.health) != status(&self.health)
+                || known.is_paused != self.is_paused
+                || (self.state == ContainerState::Running && known.addresses != self.addresses)
+        })
     }
 }
 
@@ -386,7 +399,7 @@ pub trait Engine: Send + Sync + 'static {
     async fn foreign_containers(&self, cluster: ClusterId) -> EngineResult<Vec<ForeignContainer>>;
 
     /// Makes sure that a running container's health check runs, on an Engine that does not resume checks when it
-    /// restarts. Takes as long as one round of the check.
+    /// restarts. Returns once the check has produced a result.
     async fn resume_health_check(&self, container: &str) -> EngineResult<()>;
 
     /// Returns the name of any running container, task or not, that publishes this host port.

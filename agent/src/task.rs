@@ -30,6 +30,7 @@ pub mod executor;
 mod fake;
 pub mod generic_resources;
 mod hook;
+mod impairment;
 mod mount_options;
 pub mod network;
 mod observe;
@@ -52,6 +53,7 @@ use shoal_proto::time::Timestamp;
 
 pub use self::action::{JobOutcome, TaskAction, TaskJob};
 use self::assignments::AssignedTask;
+pub use self::impairment::Impairment;
 pub use self::shutdown::ShutdownPhase;
 use self::termination::{Termination, truncate_message};
 use crate::engine::{ContainerState, EngineError, ObservedContainer};
@@ -103,6 +105,12 @@ pub struct TaskRecord {
     /// container's own flag.
     #[serde(skip)]
     pub has_oom_event: bool,
+    /// Why the running container cannot serve, and since when.
+    #[serde(skip)]
+    pub impairment: Option<(Impairment, Timestamp)>,
+    /// Whether the container has been seen with an address.
+    #[serde(skip)]
+    pub had_address: bool,
 }
 
 /// The environment that a container ran in, used to detect host reboots and Engine restarts.
@@ -142,7 +150,7 @@ pub enum StopCause {
     Unhealthy(String),
     /// A `post_start` hook failed. Holds the error message, which names the hook.
     Hook(String),
-    /// The agent stopped while the `post_start` hooks were running.
+    /// The agent stopped while the `post_start` hooks were running, or the container has an [`Impairment`].
     Interrupted,
 }
 
@@ -192,6 +200,8 @@ impl TaskRecord {
             warning: String::new(),
             killed_since: None,
             has_oom_event: false,
+            impairment: None,
+            had_address: false,
         };
         record.advance(TaskState::Accepted, "", now);
         record

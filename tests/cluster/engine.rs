@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use shoal_tests::bed::registry::{Access, PASSWORD, Registry, USER};
-use shoal_tests::bed::{Bed, LiveRestore, Options, Result, image, wait_for};
+use shoal_tests::bed::{Bed, Engine, LiveRestore, Options, Result, image, wait_for};
 use shoal_tests::cluster::{Cluster, ids};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -24,6 +24,48 @@ fn tasks_survive_an_engine_restart_with_live_restore() -> Result<()> {
     // New tasks start on the restarted Engine, and the old ones keep running.
     cluster.ok("service scale web=3")?;
     assert!(ids(&cluster.wait_running("web", 3, TIMEOUT)?).is_superset(&ids(&before)));
+    Ok(())
+}
+
+#[test]
+fn resumes_health_checks_and_replaces_tasks_that_lost_their_network() -> Result<()> {
+    let bed = Bed::with_engines(&[Engine::V20])?;
+    image::load(bed.hosts())?;
+    let cluster = Cluster::form(bed, 1)?;
+    let host = cluster.bed.host(1);
+    cluster.ok("network create back")?;
+    let create = "service create --detach --network back --restart-condition none --no-resolve-image";
+    cluster.ok(&format!("{create} --name web --replicas 3 shoal/web:1"))?;
+    cluster.ok(&format!(
+        "{create} --name slow --health-cmd 'test -e /tmp/up' --health-interval 1s --health-start-period 10m shoal/idle:1"
+    ))?;
+    let slow = cluster.wait_running("slow", 1, TIMEOUT)?;
+    let web = cluster.wait_running("web", 3, TIMEOUT)?;
+    host.sh("systemctl restart docker")?;
+    host.wait_engine()?;
+    host.sh(&format!("docker exec {} touch /tmp/up", slow[0].container))?;
+
+    // Two of the three tasks lose their network, the first while the agent is down.
+    let (first, second) = (&web[0].container, &web[1].container);
+    host.sh(&format!(
+        "systemctl stop shoal-agent && docker network disconnect back {first} && systemctl start shoal-agent"
+    ))?;
+    host.sh(&format!(
+        "nsenter --net --target $(docker inspect --format '{{{{.State.Pid}}}}' {second}) ip link delete eth0"
+    ))?;
+    wait_for("only those two to be replaced", TIMEOUT, || {
+        let running = cluster.running("web");
+        let is_replaced =
+            running.len() == 3 && running.iter().filter(|task| web.contains(task)).eq([&web[2]]);
+        is_replaced.then_some(()).ok_or_else(|| format!("{running:?}"))
+    })?;
+    host.sh("shoal service ps --no-trunc web | grep 'disconnected from its network'")?;
+    host.wait_sh(
+        "the check to pass",
+        TIMEOUT,
+        "shoal service ls | grep 'slow .* 1/1'",
+    )?;
+    assert_eq!(cluster.running("slow"), slow);
     Ok(())
 }
 

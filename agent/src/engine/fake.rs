@@ -147,6 +147,14 @@ impl FakeCore {
         self.emit_event(container, "die");
     }
 
+    /// Changes a container as a command on its host would.
+    pub fn edit(&mut self, container: &str, change: impl FnOnce(&mut ObservedContainer)) {
+        if let Some(entry) = self.containers.get_mut(container) {
+            change(&mut entry.observed);
+            self.emit_event(container, "update");
+        }
+    }
+
     /// Sets a container's health status.
     pub fn set_health(&mut self, container: &str, health: Health) {
         if let Some(entry) = self.containers.get_mut(container) {
@@ -269,6 +277,8 @@ impl FakeCore {
             memory_limit_bytes: plan.resources.limits.memory_bytes,
             error: String::new(),
             addresses: BTreeMap::new(),
+            live_addresses: None,
+            is_paused: false,
             host_ports: Vec::new(),
             pid: None,
             default_route: DefaultRoute::Unknown,
@@ -305,15 +315,21 @@ impl FakeCore {
             .filter(|kind| *kind != "NONE")
             .map(|_| Health::Starting);
         let networks = match &entry.plan.network_mode {
-            NetworkMode::Bridges(bridges) if bridges.is_empty() => vec!["bridge".to_owned()],
-            NetworkMode::Bridges(bridges) => bridges.iter().map(|bridge| bridge.network.clone()).collect(),
+            NetworkMode::Bridges(bridges) if bridges.is_empty() => vec![("bridge".to_owned(), None)],
+            NetworkMode::Bridges(bridges) => bridges
+                .iter()
+                .map(|bridge| (bridge.network.clone(), bridge.address))
+                .collect(),
             NetworkMode::Host | NetworkMode::None => Vec::new(),
         };
         // An address in 10.255.0.0/16.
         let address = IpAddr::V4(Ipv4Addr::from(
             0x0aff_0000 | u32::try_from(created_count).unwrap_or(0),
         ));
-        entry.observed.addresses = networks.into_iter().map(|name| (name, address)).collect();
+        entry.observed.addresses = networks
+            .into_iter()
+            .map(|(name, planned)| (name, planned.map_or(address, IpAddr::V4)))
+            .collect();
         let name = entry.observed.name.clone();
         self.calls.push(format!("start {name}"));
         self.emit_event(container, "start");

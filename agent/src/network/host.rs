@@ -3,7 +3,9 @@
 pub mod command;
 pub mod default_route;
 pub mod ipv6;
+mod live_addresses;
 mod port_owner;
 pub mod proxy_user;
 
+pub use live_addresses::live_addresses;
 pub use port_owner::{owner_pid, port_owner};

@@ -370,13 +370,17 @@ fn accepting_tasks(local: &LocalState) -> BTreeSet<TaskId> {
     running.map(|(id, _)| *id).collect()
 }
 
-/// Rereads the default routes of running containers. Connecting a container to another network manually can
-/// change its route.
-pub fn refresh_default_routes<'a>(containers: impl IntoIterator<Item = &'a mut ObservedContainer>) {
+/// Rereads the default routes and addresses of running containers, which change without an event of the container.
+pub fn refresh_namespaces<'a>(containers: impl IntoIterator<Item = &'a mut ObservedContainer>) {
     for container in containers {
         container.default_route = container
             .pid
             .map_or(DefaultRoute::Unknown, DefaultRoute::from_process);
+        if let Some(known) = &mut container.live_addresses
+            && let Some(live) = container.pid.and_then(crate::network::live_addresses)
+        {
+            *known = live;
+        }
     }
 }
 

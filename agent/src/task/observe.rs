@@ -64,6 +64,11 @@ impl TaskRecord {
         if !self.started.as_ref().is_some_and(is_current) {
             self.started = Some(env.run_environment());
         }
+        if let DesiredTask::Assigned(assigned, _) = desired
+            && self.observe_impairment(assigned, seen, env.now)
+        {
+            return;
+        }
         let healthy = seen.health.as_ref().map(|health| *health == Health::Healthy);
         let status = &mut self.status;
         if status.host_ports != seen.host_ports || status.healthy != healthy {
@@ -111,7 +116,13 @@ impl TaskRecord {
                 (TaskState::Failed, Termination::exit(exit_code, message))
             }
             Some(StopCause::Interrupted) => {
-                let detail = "the agent stopped while the post_start hooks were running";
+                let detail = match (self.impairment, self.post_start) {
+                    (Some((impairment, _)), _) => impairment.message(),
+                    (None, PostStartState::InProgress) => {
+                        "the agent stopped while the post_start hooks were running"
+                    }
+                    (None, _) => "the container was paused or disconnected from its network",
+                };
                 (TaskState::Failed, external(Reason::Other(detail.to_owned())))
             }
             None => {

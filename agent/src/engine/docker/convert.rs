@@ -1,14 +1,14 @@
 //! Converts the Engine's responses (system info, container lists, inspections, events and logs) into the
 //! agent's types.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
 use bollard::container::LogOutput;
 use bollard::models::{
     ContainerInspectResponse, ContainerState as EngineState, ContainerStateStatusEnum, ContainerSummary,
-    ContainerSummaryStateEnum, EventMessage, Health as EngineHealth, HealthStatusEnum, NetworkSettings,
-    SystemInfo,
+    ContainerSummaryStateEnum, EndpointSettings, EventMessage, Health as EngineHealth, HealthStatusEnum,
+    HostConfig, NetworkSettings, SystemInfo,
 };
 use shoal_proto::id::ClusterId;
 
@@ -18,9 +18,12 @@ use crate::engine::{
     ListedContainer, LogChunk, ObservedContainer,
 };
 use crate::network::default_route::DefaultRoute;
+use crate::network::live_addresses;
 
 /// Maximum number of characters of a health check's output that are reported.
 const HEALTH_OUTPUT_MAX: usize = 300;
+/// The Engine's default number of consecutive failed checks that make a container unhealthy.
+const DEFAULT_RETRIES: i64 = 3;
 /// Maximum length of a log line's timestamp: the 35 bytes of the longest RFC 3339 form, plus a margin.
 const TIMESTAMP_BYTES_MAX: usize = 40;
 
@@ -86,6 +89,13 @@ pub(super) fn listed_container(summary: ContainerSummary) -> Option<ListedContai
         task,
         state,
         health: found.map(|(_, health)| health),
+        addresses: addresses(
+            summary
+                .network_settings
+                .and_then(|settings| settings.networks)
+                .as_ref(),
+        ),
+        is_paused: summary.state == Some(ContainerSummaryStateEnum::PAUSED),
         volumes: summary
             .mounts
             .into_iter()
@@ -142,16 +152,20 @@ pub(super) const fn state_from_summary(state: ContainerSummaryStateEnum) -> Cont
 
 /// Converts an inspect response. Returns `None` if the container has no valid task label.
 pub(super) fn observed_container(response: ContainerInspectResponse) -> Option<ObservedContainer> {
-    let labels = response
-        .config
-        .and_then(|config| config.labels)
-        .unwrap_or_default();
+    let config = response.config.unwrap_or_default();
+    let labels = config.labels.unwrap_or_default();
+    let retries = config
+        .healthcheck
+        .and_then(|check| check.retries)
+        .filter(|retries| *retries > 0)
+        .unwrap_or(DEFAULT_RETRIES);
     let task = labels.get(LABEL_TASK)?.parse().ok()?;
     let state = response.state.unwrap_or_default();
     let run_state = state_from_inspect(&state);
     let has_exited = run_state == ContainerState::Exited;
     let pid = state.pid.and_then(|pid| u32::try_from(pid).ok());
     let pid = pid.filter(|pid| *pid > 0 && run_state == ContainerState::Running);
+    let has_fixed_interfaces = response.host_config.as_ref().is_some_and(has_fixed_interfaces);
     let memory = response.host_config.and_then(|config| config.memory);
     let memory_limit_bytes = memory.and_then(|bytes| u64::try_from(bytes).ok());
     let settings = response.network_settings.unwrap_or_default();
@@ -165,14 +179,19 @@ pub(super) fn observed_container(response: ContainerInspectResponse) -> Option<O
         task,
         boot: labels.get(LABEL_BOOT).cloned().unwrap_or_default(),
         state: run_state,
-        health: state.health.and_then(health).filter(|_| !has_exited),
+        health: state
+            .health
+            .and_then(|checks| health(checks, retries))
+            .filter(|_| !has_exited),
         exit_code: state.exit_code.filter(|_| has_exited),
         oom_killed: state.oom_killed.unwrap_or(false),
         memory_limit_bytes: memory_limit_bytes.unwrap_or(0),
         error: error_message::simplify(&state.error.unwrap_or_default()),
         pid,
         default_route: pid.map_or(DefaultRoute::Unknown, DefaultRoute::from_process),
-        addresses: addresses(&settings),
+        addresses: addresses(settings.networks.as_ref()),
+        live_addresses: pid.filter(|_| has_fixed_interfaces).and_then(live_addresses),
+        is_paused: state.paused == Some(true),
         host_ports: host_ports(&settings),
         volumes: response
             .mounts
@@ -193,10 +212,36 @@ fn state_from_inspect(state: &EngineState) -> ContainerState {
     }
 }
 
-fn health(health: EngineHealth) -> Option<Health> {
+/// Returns whether the container's interfaces stay as the Engine set them up. A VPN or a sandbox such as gVisor
+/// takes them over.
+fn has_fixed_interfaces(config: &HostConfig) -> bool {
+    let mut added = config
+        .cap_add
+        .iter()
+        .flatten()
+        .map(|name| name.to_ascii_uppercase());
+    config.runtime.as_deref() == Some("runc")
+        && config.privileged != Some(true)
+        && !added.any(|name| name == "ALL" || name.ends_with("_ADMIN"))
+}
+
+fn health(health: EngineHealth, retries: i64) -> Option<Health> {
     match health.status? {
         HealthStatusEnum::STARTING => Some(Health::Starting),
         HealthStatusEnum::HEALTHY => Some(Health::Healthy),
+        // A pause marks a container as unhealthy until its next successful check, whatever the results were.
+        HealthStatusEnum::UNHEALTHY if health.failing_streak.is_some_and(|streak| streak < retries) => {
+            let has_passed = health
+                .log
+                .iter()
+                .flatten()
+                .any(|result| result.exit_code == Some(0));
+            Some(if has_passed {
+                Health::Healthy
+            } else {
+                Health::Starting
+            })
+        }
         HealthStatusEnum::UNHEALTHY => {
             let last = health.log.unwrap_or_default().pop();
             let code = last.as_ref().and_then(|result| result.exit_code);
@@ -216,8 +261,8 @@ fn health(health: EngineHealth) -> Option<Health> {
     }
 }
 
-fn addresses(settings: &NetworkSettings) -> BTreeMap<String, IpAddr> {
-    let networks = settings.networks.iter().flatten();
+fn addresses(networks: Option<&HashMap<String, EndpointSettings>>) -> BTreeMap<String, IpAddr> {
+    let networks = networks.into_iter().flatten();
     let addresses = networks.filter_map(|(name, endpoint)| {
         let address = endpoint.ip_address.as_deref()?.parse().ok()?;
         Some((name.clone(), address))
@@ -293,4 +338,23 @@ fn strip_repeated_timestamps(mut line: &[u8], prefix: &[u8]) -> Vec<u8> {
     }
     cleaned.extend_from_slice(line);
     cleaned
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::{Health, health};
+
+    #[test]
+    fn container_is_unhealthy_only_after_enough_failed_checks() {
+        let read = |streak: i64, code: i64| {
+            let reported =
+                json!({"Status": "unhealthy", "FailingStreak": streak, "Log": [{"ExitCode": code}]});
+            health(serde_json::from_value(reported).unwrap(), 3)
+        };
+        assert_eq!(read(0, 0), Some(Health::Healthy));
+        assert_eq!(read(2, 1), Some(Health::Starting));
+        assert!(matches!(read(3, 1), Some(Health::Unhealthy(_))));
+    }
 }
