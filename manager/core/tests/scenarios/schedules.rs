@@ -324,3 +324,20 @@ fn a_service_does_not_wait_for_a_scheduled_job() {
     world.advance(1_000);
     assert_eq!(world.running(world.service_named("web").id).len(), 1);
 }
+
+#[test]
+fn run_outlasts_a_short_registry_outage_but_fails_in_a_long_one() {
+    let mut job = ScheduledJob::new(CompleteAfter(5_000), |spec, _| {
+        spec.settings.restart.max_attempts = 1
+    });
+    let mut after = |behavior, seconds| {
+        let image = job.spec.template.container.image.clone();
+        job.world.image_behaviors.insert(image, behavior);
+        job.after(seconds)
+    };
+    assert_eq!(after(CompleteAfter(5_000), 110), "complete");
+    assert_eq!(after(ImageBehavior::PullFails, 40), "complete running");
+    assert_eq!(after(CompleteAfter(5_000), 20), "complete complete");
+    let history = after(ImageBehavior::PullFails, 720);
+    assert!(history.starts_with("complete complete failed"), "{history}");
+}
