@@ -13,7 +13,7 @@ use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::{crash_loop, restart};
 use crate::scheduler::needs_node;
 use crate::state::State;
-use crate::state::predicates::{is_starting, is_unfinished, lost_since};
+use crate::state::predicates::{could_not_start, is_starting, is_unfinished, lost_since};
 use crate::text;
 
 impl ExplainContext<'_> {
@@ -173,7 +173,7 @@ pub(super) fn failed_start(ctx: &ExplainContext<'_>, shown: &Task) -> Option<Str
         .max_by_key(|task| task.id)?;
     let is_retried = is_starting(shown) && last.plan.revision == shown.plan.revision;
     let node = ctx.node_name(last.plan.node?);
-    (blame::could_not_start(last) && (is_retried || last.id > shown.id))
+    (could_not_start(last) && (is_retried || last.id > shown.id))
         .then(|| format!("; the last try failed on node {node}: {}", end_reason(ctx, last)))
 }
 

@@ -128,7 +128,8 @@ fn is_placed_by_spread(before: &State, task: &Task) -> bool {
             let is_claimed =
                 old.plan.node == task.plan.node && has_reservation(before, old) && may_return(before, old);
             is_claimed
-                || (old.status.state == TaskState::Rejected
+                || (matches!(old.status.state, TaskState::Rejected | TaskState::Failed)
+                    && super::rules::never_started(old)
                     && digest(before, old.plan.revision) == digest(before, task.plan.revision))
         });
     let pinned = task.plan.replaces().is_some_and(|(_, reason)| {

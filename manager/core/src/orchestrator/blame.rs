@@ -20,7 +20,7 @@ use shoal_proto::object::update::RolloutDirection;
 use super::context::ServiceContext;
 use super::crash_loop;
 use super::slot::SlotTasks;
-use crate::state::predicates::is_starting;
+use crate::state::predicates::{could_not_start, has_started, is_starting};
 
 /// Outside failures that last this long use one attempt of a scheduled run, which would otherwise block all later runs.
 const SCHEDULED_RUN_PATIENCE_MS: u64 = 300_000;
@@ -73,18 +73,6 @@ pub(super) fn waits_for_node_or_registry(task: &Task) -> bool {
             .any(|(obstacle, _)| *obstacle == Obstacle::NotReady),
         _ => task.plan.node.is_some() && task.status.state < TaskState::Ready,
     }
-}
-
-/// Returns whether the task ended before its process existed, because the pull, the creation or the start failed.
-pub fn could_not_start(task: &Task) -> bool {
-    matches!(task.status.state, TaskState::Rejected | TaskState::Failed)
-        && task.status.fault == Fault::Own
-        && !has_started(task)
-}
-
-/// Returns whether the task's process is known to have existed.
-pub(super) fn has_started(task: &Task) -> bool {
-    task.status.running_since.is_some() || task.status.exit_code.is_some()
 }
 
 /// Returns whether the running rollout returns to an earlier template that worked, and the task has that template.

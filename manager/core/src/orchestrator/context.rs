@@ -14,11 +14,11 @@ use shoal_proto::object::service::{Revision, Service, Slot, SlotKey};
 use shoal_proto::object::task::Task;
 use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState, UpdatePolicy};
 
-use super::{blame, probation, restart, up_to_date};
+use super::{probation, restart, up_to_date};
 use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
 use crate::scheduler::{generic, volumes};
 use crate::state::State;
-use crate::state::predicates::{is_drained, is_global, is_lost, policy_of, rollout_state};
+use crate::state::predicates::{has_started, is_drained, is_global, is_lost, policy_of, rollout_state};
 
 /// A service and its desired revision, with caches that last for one step.
 #[derive(Debug)]
@@ -121,7 +121,7 @@ impl<'a> ServiceContext<'a> {
     pub(super) fn started_revisions(&self) -> &BTreeSet<RevisionId> {
         self.started_revisions.get_or_init(|| {
             let tasks = self.state.tasks_of_service(self.service.id);
-            let started = tasks.filter(|task| blame::has_started(task));
+            let started = tasks.filter(|task| has_started(task));
             started.map(|task| task.plan.revision).collect()
         })
     }

@@ -17,7 +17,7 @@ use super::slot::tasks_in;
 use crate::draft::Draft;
 use crate::scheduler::claims;
 use crate::state::ObjectKey;
-use crate::state::predicates::is_unfinished;
+use crate::state::predicates::{could_not_start, is_unfinished};
 
 /// Garbage-collects one service. `tasks` must hold all of its tasks, sorted by slot. The records of
 /// `desired_slots`, which must be sorted, are kept.
@@ -82,7 +82,11 @@ fn reap_slot(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize) {
     history.sort_unstable();
     let surplus = history.len().saturating_sub(limit);
     for (_, id) in history.into_iter().take(surplus) {
-        if !claims::is_anchor(draft.state, id) {
+        // The next step may place the retry of a failed start, and must see which node to avoid.
+        let is_just_rejected = draft.tasks.get(&id).is_some_and(|task| could_not_start(task));
+        if is_just_rejected {
+            draft.wake_by(draft.now);
+        } else if !claims::is_anchor(draft.state, id) {
             draft.delete(ObjectKey::Task(id));
         }
     }

@@ -1,4 +1,5 @@
-//! Finds the nodes that rejected a slot's recent tasks, for example for a failed pull or a missing bind source.
+//! Finds the nodes that rejected a slot's recent tasks, for example for a failed pull, a missing bind source or a
+//! taken port.
 //!
 //! The slot's next task goes to the best node that has not rejected it. Once there is none, or the task history
 //! is too short to tell, the slot visits the nodes in id order, so it reaches every node that fits.
@@ -6,9 +7,10 @@
 use std::sync::Arc;
 
 use shoal_proto::id::NodeId;
-use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::object::task::Task;
 
 use crate::state::State;
+use crate::state::predicates::could_not_start;
 
 /// Returns the node of each task of this slot and template that was rejected since such a task last started,
 /// oldest first.
@@ -24,9 +26,8 @@ pub(super) fn rejecting_nodes(state: &State, task: &Task) -> Vec<NodeId> {
     let started = tries()
         .filter_map(|other| Some((other.status.running_since?, other.id)))
         .max();
-    let is_recent = |other: &&Arc<Task>| {
-        other.status.state == TaskState::Rejected && Some((other.status.since, other.id)) > started
-    };
+    let is_recent =
+        |other: &&Arc<Task>| could_not_start(other) && Some((other.status.since, other.id)) > started;
     let mut rejected: Vec<_> = tries().filter(is_recent).collect();
     rejected.sort_by_key(|other| (other.status.since, other.id));
     rejected.iter().filter_map(|other| other.plan.node).collect()

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use shoal_proto::object::node::{Availability, Node, NodeState};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{SchedulingMode, Service};
-use shoal_proto::object::task::{DesiredState, Task, TaskState};
+use shoal_proto::object::task::{DesiredState, Fault, Task, TaskState};
 use shoal_proto::object::update::{RolloutDirection, RolloutState, UpdateOrder, UpdatePolicy};
 use shoal_proto::time::Timestamp;
 
@@ -34,6 +34,18 @@ pub fn is_unfinished(task: &Task) -> bool {
 /// Returns whether a task has neither started running nor ended.
 pub fn is_starting(task: &Task) -> bool {
     is_unfinished(task) && task.status.running_since.is_none()
+}
+
+/// Returns whether the task ended before its process existed, because the pull, the creation or the start failed.
+pub fn could_not_start(task: &Task) -> bool {
+    matches!(task.status.state, TaskState::Rejected | TaskState::Failed)
+        && task.status.fault == Fault::Own
+        && !has_started(task)
+}
+
+/// Returns whether the task's process is known to have existed.
+pub fn has_started(task: &Task) -> bool {
+    task.status.running_since.is_some() || task.status.exit_code.is_some()
 }
 
 /// Returns whether a task is on a node that exists and is not lost.

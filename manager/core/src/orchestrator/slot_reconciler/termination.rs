@@ -13,6 +13,7 @@ use super::super::crash_loop;
 use super::super::restart::{self, RestartDecision};
 use super::super::update;
 use super::{SlotReconciler, StartMode};
+use crate::state::predicates::has_started;
 
 impl<'a> SlotReconciler<'_, '_, 'a> {
     /// Retires the slot's ended task, and creates a replacement if the rollout or the restart policy calls
@@ -53,7 +54,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
 
     /// Ends the slot's streak of outside failures once a retry has started.
     pub(super) fn end_outside_streak(&mut self, main: &Task) {
-        if blame::has_started(main) && crash_loop::outside_streak_of(self.scope.state, main).is_some() {
+        if has_started(main) && crash_loop::outside_streak_of(self.scope.state, main).is_some() {
             let plan = &main.plan;
             self.draft
                 .slot_mut(plan.service, plan.slot, plan.revision)
