@@ -58,6 +58,7 @@ const fn added(level: u32, owner: &'static str, member: &'static str, feature: &
 const RELEASES: &str = "a canary or blue-green strategy";
 const BACKUPS: &str = "a backup to a bucket";
 const NOTIFICATIONS: &str = "a notification";
+const EARLIER_PORTS: &str = "the ports of an earlier revision";
 const INGRESS: &str = "the ingress proxy";
 
 /// Every addition to a stored type. The names are the serialized ones, which differ from the Rust names where
@@ -168,6 +169,9 @@ pub const ADDITIONS: &[Addition] = &[
     added(3, "Kind", "Outbox", NOTIFICATIONS),
     added(3, "Object", "Outbox", NOTIFICATIONS),
     added(3, "ObjectKey", "Outbox", NOTIFICATIONS),
+    added(4, "Service", "earlier_ports", EARLIER_PORTS),
+    added(4, "ViewService", "earlier_ports", EARLIER_PORTS),
+    added(4, "Endpoint", "earlier_ports", EARLIER_PORTS),
 ];
 
 /// Returns a peer's level from the value that it `announced`, which is zero if it announced none.

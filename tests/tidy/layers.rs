@@ -103,7 +103,7 @@ const LAYERINGS: &[Layering] = &[
             &["state"],
             &["seen", "settings", "step", "text"],
             &["allocator"],
-            &["draft"],
+            &["draft", "ports"],
             &["scheduler"],
             &["orchestrator"],
             &["dispatcher"],

@@ -259,6 +259,7 @@ mod tests {
         let backend = Backend::new(RoutedTask {
             id: "0".repeat(25).parse().unwrap(),
             address: [127, 0, 0, 1].into(),
+            earlier_ports: None,
         });
         backend.set_listed(true);
         lock(&backend.state)
@@ -281,6 +282,7 @@ mod tests {
         let backend = Backend::new(RoutedTask {
             id: "0".repeat(25).parse().unwrap(),
             address: [127, 0, 0, 1].into(),
+            earlier_ports: None,
         });
         let lease = async || Lease::new(backend.clone(), key, backend.connect(key).await.unwrap());
         backend.set_listed(true);

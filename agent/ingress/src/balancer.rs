@@ -9,18 +9,25 @@ use shoal_proto::id::TaskId;
 
 use crate::backend::Backend;
 
-/// The ready tasks of a service.
+/// A task, and the port on which it serves a route.
+#[derive(Clone)]
+pub(crate) struct Target {
+    pub(crate) backend: Arc<Backend>,
+    pub(crate) port: u16,
+}
+
+/// The ready tasks that serve a route.
 #[derive(Default)]
 pub(crate) struct TaskSets {
-    pub(crate) live: Vec<Arc<Backend>>,
+    pub(crate) live: Vec<Target>,
     /// Empty if the weight is zero.
-    pub(crate) preview: Vec<Arc<Backend>>,
+    pub(crate) preview: Vec<Target>,
     pub(crate) preview_weight: u32,
 }
 
 impl TaskSets {
     /// Returns the task whose turn it is, or else another of its set, one of the other set, or an avoided one.
-    pub(crate) fn choose(&self, request_number: u64, tried: &[TaskId]) -> Option<Arc<Backend>> {
+    pub(crate) fn choose(&self, request_number: u64, tried: &[TaskId]) -> Option<Target> {
         let previews_before = |number: u64| number * u64::from(self.preview_weight.min(100)) / 100;
         let previews = previews_before(request_number);
         let (own, other, turn) = if previews_before(request_number + 1) > previews {
@@ -28,13 +35,15 @@ impl TaskSets {
         } else {
             (&self.live, &self.preview, request_number - previews)
         };
-        if let Some(due) = at_turn(own, turn).filter(|due| tried.is_empty() && !due.is_avoided()) {
+        if let Some(due) = at_turn(own, turn).filter(|due| tried.is_empty() && !due.backend.is_avoided()) {
             return Some(due.clone());
         }
-        let substitute = |set: &[Arc<Backend>], is_last_resort: bool| {
-            let untried = set.iter().filter(|backend| !tried.contains(&backend.task.id));
+        let substitute = |set: &[Target], is_last_resort: bool| {
+            let untried = set
+                .iter()
+                .filter(|target| !tried.contains(&target.backend.task.id));
             let candidates: Vec<_> = untried
-                .filter(|backend| is_last_resort || !backend.is_avoided())
+                .filter(|target| is_last_resort || !target.backend.is_avoided())
                 .collect();
             // Each round has another substitute, which spreads the failed task's share.
             at_turn(&candidates, turn / own.len().max(1) as u64)
@@ -64,23 +73,28 @@ mod tests {
             Backend::new(RoutedTask {
                 id: format!("{number:025}").parse().unwrap(),
                 address: [127, 0, 0, number].into(),
+                earlier_ports: None,
             })
         };
+        let target = |number| Target {
+            backend: backend(number),
+            port: 80,
+        };
         let sets = TaskSets {
-            live: (0..3).map(backend).collect(),
-            preview: vec![backend(3)],
+            live: (0..3).map(target).collect(),
+            preview: vec![target(3)],
             preview_weight: 40,
         };
         let shares = |tried: &[u8]| {
             let tried: Vec<_> = tried.iter().map(|number| backend(*number).task.id).collect();
             let mut shares = [0; 4];
             for chosen in (7..107).filter_map(|number| sets.choose(number, &tried)) {
-                shares[usize::from(chosen.task.address.octets()[3])] += 1;
+                shares[usize::from(chosen.backend.task.address.octets()[3])] += 1;
             }
             shares
         };
         assert_eq!(shares(&[]), [20, 20, 20, 40]);
-        sets.live[0].avoid();
+        sets.live[0].backend.avoid();
         assert_eq!(shares(&[]), [0, 30, 30, 40]);
         assert_eq!(shares(&[1, 2]), [0, 0, 0, 100]);
         assert_eq!(shares(&[1, 2, 3]), [100, 0, 0, 0]);

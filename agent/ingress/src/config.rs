@@ -12,13 +12,14 @@ use bytes::Bytes;
 use shoal_proto::id::{ServiceId, TaskId};
 use shoal_proto::ingress::proxy::{ProxyEvent, RoutedService, RoutedTask};
 use shoal_proto::ingress::{IngressUpdate, PasswordFile};
+use shoal_proto::net::target::TargetPorts;
 use shoal_proto::object::ingress::ProxySettings;
 use shoal_proto::spec::route::Route;
 use tokio::sync::watch;
 
 use crate::auth::Passwords;
 use crate::backend::Backend;
-use crate::balancer::TaskSets;
+use crate::balancer::{Target, TaskSets};
 use crate::headers::AddressSet;
 use crate::routing::PathTable;
 use crate::tls::Certificates;
@@ -55,7 +56,8 @@ pub(crate) struct Registry {
     passwords: HashMap<String, Arc<Passwords>>,
     watched_services: Vec<ServiceId>,
     has_closed_ports: bool,
-    task_sets: HashMap<ServiceId, Arc<ArcSwap<TaskSets>>>,
+    /// By the service and the route's name.
+    task_sets: HashMap<(ServiceId, String), Arc<ArcSwap<TaskSets>>>,
     backends: HashMap<(ServiceId, TaskId, Ipv4Addr), Arc<Backend>>,
     /// By the names of the service and the route.
     counters: HashMap<(String, String), Arc<RouteCounters>>,
@@ -115,29 +117,46 @@ impl Registry {
         let mut previous = std::mem::take(&mut self.task_sets);
         let mut listed = HashSet::new();
         for service in services {
-            let mut backend = |task: &RoutedTask| {
+            let preview = service.preview.iter().filter(|_| service.preview_weight > 0);
+            for task in service.live.iter().chain(preview) {
                 let key = (service.id, task.id, task.address);
                 listed.insert(key);
-                self.backends
-                    .entry(key)
-                    .or_insert_with(|| Backend::new(*task))
-                    .clone()
-            };
-            let sets = previous.remove(&service.id).unwrap_or_default();
-            sets.store(Arc::new(TaskSets {
-                live: service.live.iter().map(&mut backend).collect(),
-                preview: service
-                    .preview
+                self.backends.entry(key).or_insert_with(|| Backend::new(*task));
+            }
+            // Routes with the same port in every revision share their lists of tasks.
+            let mut by_ports = HashMap::new();
+            for route in &service.routes {
+                let earlier: Vec<_> = service
+                    .earlier_ports
                     .iter()
-                    .filter(|_| service.preview_weight > 0)
-                    .map(backend)
-                    .collect(),
-                preview_weight: service.preview_weight,
-            }));
-            self.task_sets.insert(service.id, sets);
+                    .map(|ports| ports.port(route))
+                    .collect();
+                let tasks = by_ports
+                    .entry((route.port, earlier))
+                    .or_insert_with(|| Arc::new(self.tasks_of(service, route)));
+                let key = (service.id, route.to_string());
+                let sets = previous.remove(&key).unwrap_or_default();
+                sets.store(tasks.clone());
+                self.task_sets.insert(key, sets);
+            }
         }
         for (key, backend) in &self.backends {
             backend.set_listed(listed.contains(key));
+        }
+    }
+
+    fn tasks_of(&self, service: &RoutedService, route: &Route) -> TaskSets {
+        let target = |task: &RoutedTask| {
+            Some(Target {
+                port: TargetPorts::select(&service.earlier_ports, task.earlier_ports).port(route)?,
+                backend: self.backends.get(&(service.id, task.id, task.address))?.clone(),
+            })
+        };
+        let preview = service.preview.iter().filter(|_| service.preview_weight > 0);
+        TaskSets {
+            live: service.live.iter().filter_map(target).collect(),
+            preview: preview.filter_map(target).collect(),
+            preview_weight: service.preview_weight,
         }
     }
 
@@ -152,7 +171,7 @@ impl Registry {
                     .as_ref()
                     .and_then(|secret| self.passwords.get(secret))
                     .cloned(),
-                tasks: self.task_sets[&service.id].clone(),
+                tasks: self.task_sets[&(service.id, spec.to_string())].clone(),
                 counters: self
                     .counters
                     .entry((service.name.clone(), spec.to_string()))

@@ -20,6 +20,7 @@ use hyper::body::Incoming;
 use rustix::io::Errno;
 
 use crate::backend::{Backend, Lease, PoolKey, TaskConnection, Transport};
+use crate::balancer::Target;
 use crate::config::ServedRoute;
 use crate::limits::ATTEMPTS_MAX;
 use crate::refusal::Refusal;
@@ -35,18 +36,15 @@ pub(crate) async fn forward(
     mut entry: Option<&mut AccessEntry>,
 ) -> Result<Response<Content>, Refusal> {
     let number = route.counters.next_request_number();
-    let key = PoolKey {
-        port: route.spec.port,
-        transport,
-    };
     let mut tried = Vec::new();
     while tried.len() < ATTEMPTS_MAX {
-        let Some(backend) = route.tasks.load().choose(number, &tried) else {
+        let Some(Target { backend, port }) = route.tasks.load().choose(number, &tried) else {
             break;
         };
         if let Some(entry) = &mut entry {
             entry.set("task", &backend.task.id.to_string());
         }
+        let key = PoolKey { port, transport };
         let attempt = Attempt { route, backend, key };
         match attempt.run(request).await {
             Ok(response) => return Ok(response),

@@ -95,6 +95,7 @@ impl IngressState {
 
     pub(super) fn record(&mut self, worker: u64, event: ProxyEvent) {
         match event {
+            ProxyEvent::Heartbeat => {}
             ProxyEvent::Applied(sequence) if sequence > self.sequence => {}
             ProxyEvent::Applied(sequence) => {
                 self.workers.insert(worker, sequence);

@@ -166,9 +166,11 @@ fn services(task: u64) -> RoutedServices {
         live: vec![RoutedTask {
             id: task_id(task),
             address: [10, 128, 0, 5].into(),
+            earlier_ports: None,
         }],
         preview: Vec::new(),
         preview_weight: 0,
+        earlier_ports: Vec::new(),
     }])
 }
 

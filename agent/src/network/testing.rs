@@ -98,6 +98,7 @@ pub(super) fn service_mut(view: &mut View, s: u8) -> &mut ViewService {
         preview: None,
         stack: None,
         routes: Vec::new(),
+        earlier_ports: Vec::new(),
     })
 }
 
@@ -133,6 +134,7 @@ pub(super) fn put_task(view: &mut View, (t, s, n, k): (u8, u8, u8, u8), state: E
         is_lost: false,
         standby: None,
         state,
+        earlier_ports: None,
     };
     let endpoint = view.endpoints.entry(task(t.into())).or_insert(new);
     endpoint.state = state;

@@ -104,6 +104,7 @@ pub(crate) fn published_service(
         preview: None,
         stack: None,
         routes: Vec::new(),
+        earlier_ports: Vec::new(),
     }
 }
 
@@ -121,6 +122,7 @@ pub(crate) fn endpoint(service: ServiceId, network: NetworkId, address: Ipv4Addr
         is_preview: false,
         is_lost: false,
         standby: None,
+        earlier_ports: None,
     }
 }
 

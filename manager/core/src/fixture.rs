@@ -336,6 +336,7 @@ impl Fixture {
             live_set: 0,
             rollback_settings: None,
             retried_at: None,
+            earlier_ports: Vec::new(),
             runs: None,
             registry_credentials: Vec::new(),
             docker_write: None,

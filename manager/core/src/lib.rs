@@ -10,6 +10,7 @@ pub mod invariants;
 pub mod leader;
 pub mod ops;
 pub mod orchestrator;
+pub mod ports;
 pub mod schedule;
 pub mod scheduler;
 pub mod seen;

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ClosedPort, IngressUpdate, TaskResponses};
 use crate::id::{ServiceId, TaskId};
+use crate::net::target::TargetPorts;
 use crate::spec::route::Route;
 
 /// The upper bounds of the buckets of [`RouteTraffic::durations`], in milliseconds.
@@ -37,12 +38,18 @@ pub struct RoutedService {
     pub preview: Vec<RoutedTask>,
     /// The percentage of requests for `preview`. At zero, those tasks are not even a fallback.
     pub preview_weight: u32,
+    /// The ports of earlier revisions, to which tasks refer.
+    #[serde(default)]
+    pub earlier_ports: Vec<TargetPorts>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoutedTask {
     pub id: TaskId,
     pub address: Ipv4Addr,
+    /// An index into [`RoutedService::earlier_ports`]. `None` if the task listens on the routes' own ports.
+    #[serde(default)]
+    pub earlier_ports: Option<u32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +64,8 @@ pub enum ProxyEvent {
         /// Replaces the previous list.
         closed_ports: Vec<ClosedPort>,
     },
+    /// The threads that serve requests are running. Sent on connecting, and then every second.
+    Heartbeat,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,6 +18,7 @@ use crate::id::{NetworkId, NodeId, ServiceId, StackId, TaskId};
 use crate::net::ipv6_prefix::Ipv6Prefix;
 use crate::net::overlay::OverlayNumber;
 use crate::net::subnet::Subnet;
+use crate::net::target::TargetPorts;
 use crate::net::wireguard_key::WireGuardKey;
 use crate::object::service::{EndpointMode, IngressPort};
 use crate::spec::route::Route;
@@ -160,9 +161,17 @@ pub struct ViewService {
     pub stack: Option<StackId>,
     #[serde(default)]
     pub routes: Vec<Route>,
+    /// The ports of earlier revisions, to which endpoints refer.
+    #[serde(default)]
+    pub earlier_ports: Vec<TargetPorts>,
 }
 
 impl ViewService {
+    /// Returns the container ports on which a task serves the published ports and the routes.
+    pub fn targets(&self, endpoint: &Endpoint) -> &TargetPorts {
+        TargetPorts::select(&self.earlier_ports, endpoint.earlier_ports)
+    }
+
     /// Returns whether the service has published ports or routes. Every view then has all of its endpoints.
     pub fn is_exposed(&self) -> bool {
         !self.ports.is_empty() || !self.routes.is_empty()
@@ -211,6 +220,9 @@ pub struct Endpoint {
     /// stack's standby tasks. Its `state`, which applies to all other clients, is then `NotReady`.
     #[serde(default)]
     pub standby: Option<EndpointState>,
+    /// An index into [`ViewService::earlier_ports`]. `None` if the task has the ports of the current revision.
+    #[serde(default)]
+    pub earlier_ports: Option<u32>,
 }
 
 /// Whether an endpoint receives new connections.

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
 use crate::id::{NetworkId, NodeId, RevisionId, ServiceId, StackId};
+use crate::net::target::EarlierPorts;
 use crate::object::Meta;
 use crate::object::job::{JobRun, JobRuns, JobStatus};
 use crate::object::reason::Reason;
@@ -445,6 +446,9 @@ pub struct Service {
     /// Present exactly if the settings have a schedule.
     #[serde(default)]
     pub runs: Option<Box<JobRuns>>,
+    /// The ports of the stored revisions that do not serve the published ports and routes as the settings have them.
+    #[serde(default)]
+    pub earlier_ports: Vec<EarlierPorts>,
 }
 
 impl Service {

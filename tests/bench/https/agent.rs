@@ -73,9 +73,11 @@ fn configuration(bench: &Testbench, settings: ProxySettings, routes: usize) -> R
         live: vec![RoutedTask {
             id: TaskId::new(Timestamp::default(), route as u128),
             address: Ipv4Addr::LOCALHOST,
+            earlier_ports: None,
         }],
         preview: Vec::new(),
         preview_weight: 0,
+        earlier_ports: Vec::new(),
     };
     Ok(ProxyCommand {
         sequence: 1,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use shoal_proto::ingress::proxy::ProxyEvent;
+use shoal_proto::net::target::{TargetOverride, TargetPorts};
 use tokio::io::AsyncWriteExt;
 
 use crate::rig::{REFUSING_TASK, Rig, exchange, read_to_end, read_until, request, send, soon};
@@ -149,4 +150,33 @@ async fn a_restart_fails_no_request() {
     read_until(&mut busy, "ab").await;
     drop(busy);
     read_to_end(&mut old_control).await;
+}
+
+#[tokio::test]
+async fn each_task_is_reached_on_the_port_of_its_revision() {
+    let mut rig = Rig::start().await;
+    let listener = tokio::net::TcpListener::bind((routed(4).address, 0))
+        .await
+        .unwrap();
+    let old_port = std::mem::replace(
+        &mut rig.service.routes[0].port,
+        listener.local_addr().unwrap().port(),
+    );
+    crate::task::start(listener, 4);
+    rig.add_plain_route("/new");
+    let overrides = [("plain.test", Some(old_port)), ("plain.test/new", None)];
+    let overrides = overrides.map(|(frontend, port)| TargetOverride {
+        frontend: frontend.into(),
+        port,
+    });
+    rig.service.earlier_ports = vec![TargetPorts {
+        overrides: overrides.into(),
+    }];
+    rig.service.live[0].earlier_ports = Some(0);
+    rig.service.live.push(routed(4));
+    rig.apply().await;
+    for (path, task) in [("/", "1"), ("/", "4"), ("/new", "4"), ("/new", "4")] {
+        assert_eq!(rig.get(path, &[]).await.header("task"), task);
+    }
+    assert!(!rig.terminate().await.contains("cannot reach task"));
 }

@@ -99,6 +99,7 @@ impl Rig {
             live: vec![task::routed(1)],
             preview: Vec::new(),
             preview_weight: 0,
+            earlier_ports: Vec::new(),
         };
         let mut rig = Self {
             update: IngressUpdate {

@@ -15,6 +15,7 @@ pub(crate) fn routed(number: u8) -> RoutedTask {
     RoutedTask {
         id: format!("{number:025}").parse().unwrap(),
         address: Ipv4Addr::new(127, 0, 47, number),
+        earlier_ports: None,
     }
 }
 

@@ -73,6 +73,7 @@ pub(super) fn add_service(view: &mut View, s: u8, name: &str, networks: &[(u8, &
         preview: None,
         stack: None,
         routes: Vec::new(),
+        earlier_ports: Vec::new(),
     };
     view.services.insert(service(s), added);
 }
@@ -109,6 +110,7 @@ pub(super) fn add_task(view: &mut View, t: u16, s: u8, slot: Option<u64>) {
         is_lost: false,
         standby: None,
         state: EndpointState::Ready,
+        earlier_ports: None,
     };
     view.endpoints.insert(task(t), added);
 }

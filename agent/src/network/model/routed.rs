@@ -15,9 +15,14 @@ pub fn address(endpoint: &Endpoint) -> Option<Ipv4Addr> {
     endpoint.addresses.get(&endpoint.mesh?).copied()
 }
 
-/// Returns the container ports of a service's routes.
-pub fn ports(service: &ViewService) -> BTreeSet<u16> {
-    service.routes.iter().map(|route| route.port).collect()
+/// Returns the container ports on which a task serves its service's routes.
+pub fn ports(service: &ViewService, endpoint: &Endpoint) -> BTreeSet<u16> {
+    let targets = service.targets(endpoint);
+    service
+        .routes
+        .iter()
+        .filter_map(|route| targets.port(route))
+        .collect()
 }
 
 /// Returns the services with routes, and their ready tasks.
@@ -35,6 +40,7 @@ pub fn services(view: &View) -> Vec<RoutedService> {
             live: Vec::new(),
             preview: Vec::new(),
             preview_weight: service.preview.map_or(0, |preview| preview.weight),
+            earlier_ports: service.earlier_ports.clone(),
         };
         services.insert(*id, routed);
     }
@@ -46,7 +52,11 @@ pub fn services(view: &View) -> Vec<RoutedService> {
         let Some(service) = services.get_mut(&endpoint.service) else {
             continue;
         };
-        let task = address(endpoint).map(|address| RoutedTask { id: *id, address });
+        let task = address(endpoint).map(|address| RoutedTask {
+            id: *id,
+            address,
+            earlier_ports: endpoint.earlier_ports,
+        });
         match view::role(endpoint) {
             ReplicaRole::Live => service.live.extend(task),
             ReplicaRole::Preview => service.preview.extend(task),

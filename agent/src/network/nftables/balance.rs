@@ -12,7 +12,16 @@
 //!
 //! After a blue-green promotion, a rule for `@standby-STACK` leads the stack's old tasks to a pool of old tasks, if
 //! the service has any that are ready.
+//!
+//! While an update changes a published port's target, the live tasks form one pool for each container port. A number
+//! that is not in a pool's map leads on to the next rule, so every task has the same share:
+//!
+//! ```text
+//! dnat to numgen random mod 5 map @TWO-OLD-TASKS : 80
+//! dnat to numgen random mod 3 map @THREE-NEW-TASKS : 90
+//! ```
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -29,19 +38,19 @@ const CLIENTS: SetType = SetType::set("address");
 /// A named set of task addresses. Names begin with a word, because `nft` rejects those that start with a digit.
 struct Pool<'a> {
     name: String,
-    members: &'a BTreeSet<IpAddr>,
+    members: Cow<'a, BTreeSet<IpAddr>>,
+    /// The members' container port for a published port. `None` for a virtual IP, which keeps the dialled port.
+    port: Option<u16>,
 }
 
 /// The ready tasks of one replica set.
 #[derive(Default)]
-struct Backends {
+struct Backends<'v> {
     /// The addresses on each network.
     by_network: BTreeMap<NetworkId, BTreeSet<IpAddr>>,
     /// Each task's address on the network with its default route, which published ports use. That network can
     /// differ between tasks during an update.
-    mesh: BTreeSet<IpAddr>,
-    /// The part of `mesh` that is on this node.
-    local_mesh: BTreeSet<IpAddr>,
+    mesh: Vec<(IpAddr, &'v Endpoint)>,
 }
 
 /// A service, and which of its tasks are meant.
@@ -49,8 +58,8 @@ type ReplicaSet = (ServiceId, ReplicaRole);
 
 /// The destination of one chain.
 struct Route<'a> {
-    /// The ready live tasks, if there are any.
-    live: Option<Pool<'a>>,
+    /// The ready live tasks, in one pool for each container port.
+    live: Vec<Pool<'a>>,
     /// The ready new tasks of a release, if there are any.
     preview: Option<Pool<'a>>,
     /// The percentage of connections for `preview`.
@@ -62,8 +71,6 @@ struct Route<'a> {
     /// The protocols to match. Several must be given as a named set: for each anonymous set, the kernel searches
     /// all sets of the table for a free name.
     protocols: String,
-    /// The container port of a published port. `None` for a virtual IP, which keeps the dialled port.
-    port: Option<u16>,
 }
 
 /// Adds the pools and the DNAT chains of all virtual IPs and published ports.
@@ -77,7 +84,7 @@ pub(super) fn add_chains(ruleset: &mut Ruleset, view: &View, addressing: FamilyA
             .stack
             .zip(pool((service, ReplicaRole::Standby)));
         let route = Route {
-            live: pool((service, ReplicaRole::Live)),
+            live: Vec::from_iter(pool((service, ReplicaRole::Live))),
             preview: pool((service, ReplicaRole::Preview)),
             weight: preview.map_or(0, |preview| preview.weight),
             preview_clients: stack.map(|stack| {
@@ -90,19 +97,28 @@ pub(super) fn add_chains(ruleset: &mut Ruleset, view: &View, addressing: FamilyA
                 (add_clients(ruleset, view, addressing, name, is_client), pool)
             }),
             protocols: "@transports".to_owned(),
-            port: None,
         };
         let element = ("balanced", addressing.address(address).to_string());
         route.add_to(ruleset, format!("vip-{service}-{network}"), element);
     }
     for (service, port) in published_ports(view, addressing.family()) {
         let preview = view.services[&service].preview;
-        let pool = |set| backends.get(&set)?.for_port(set, port);
+        let pools = |set| {
+            backends
+                .get(&set)
+                .map(|ready| ready.for_port(view, set, port))
+                .unwrap_or_default()
+        };
         // A preview port sends all connections to the new tasks during a release.
         let leads_to_preview = port.preview && preview.is_some();
         let route = Route {
-            live: pool((service, ReplicaRole::Live)).filter(|_| !leads_to_preview),
-            preview: pool((service, ReplicaRole::Preview)),
+            live: if leads_to_preview {
+                Vec::new()
+            } else {
+                pools((service, ReplicaRole::Live))
+            },
+            // The new tasks of a release all have one revision.
+            preview: pools((service, ReplicaRole::Preview)).pop(),
             weight: if leads_to_preview {
                 100
             } else {
@@ -111,7 +127,6 @@ pub(super) fn add_chains(ruleset: &mut Ruleset, view: &View, addressing: FamilyA
             preview_clients: None,
             standby: None,
             protocols: port.protocol.to_string(),
-            port: Some(port.container_port),
         };
         let chain = format!("port-{}", key(port).replace(" . ", "-").replace(':', "_"));
         route.add_to(
@@ -123,8 +138,8 @@ pub(super) fn add_chains(ruleset: &mut Ruleset, view: &View, addressing: FamilyA
 }
 
 /// Collects the ready tasks. Replica sets without any are omitted.
-fn backends(view: &View, addressing: FamilyAddressing) -> BTreeMap<ReplicaSet, Backends> {
-    let mut all = BTreeMap::<ReplicaSet, Backends>::new();
+fn backends(view: &View, addressing: FamilyAddressing) -> BTreeMap<ReplicaSet, Backends<'_>> {
+    let mut all = BTreeMap::<ReplicaSet, Backends<'_>>::new();
     let ready = view.endpoints.values();
     for endpoint in ready.filter(|endpoint| view::is_ready(endpoint)) {
         let backends = all.entry((endpoint.service, view::role(endpoint))).or_default();
@@ -132,39 +147,56 @@ fn backends(view: &View, addressing: FamilyAddressing) -> BTreeMap<ReplicaSet, B
             let address = addressing.address(*address);
             backends.by_network.entry(*network).or_default().insert(address);
             if endpoint.mesh == Some(*network) {
-                backends.mesh.insert(address);
-                backends
-                    .local_mesh
-                    .extend((endpoint.node == view.node).then_some(address));
+                backends.mesh.push((address, endpoint));
             }
         }
     }
     all
 }
 
-impl Backends {
+impl Backends<'_> {
     /// Returns the pool of a virtual IP on `network`, or `None` if no task is ready there.
     fn on_network(&self, set: ReplicaSet, network: NetworkId) -> Option<Pool<'_>> {
         Some(Pool {
             name: format!("pool-{}-{network}", set_name(set)),
-            members: self.by_network.get(&network)?,
+            members: Cow::Borrowed(self.by_network.get(&network)?),
+            port: None,
         })
     }
 
-    /// Returns the pool of a published port. It reuses a virtual IP's pool if the members are equal, because
+    /// Returns the pools of a published port. It reuses a virtual IP's pool if the members are equal, because
     /// the kernel looks up sets with a linear search, so fewer sets are faster.
-    fn for_port(&self, set: ReplicaSet, port: &IngressPort) -> Option<Pool<'_>> {
-        let named = |prefix, members| Pool {
-            name: format!("{prefix}-{}", set_name(set)),
-            members,
-        };
-        if port.prefer == Some(RoutingPreference::Local) && !self.local_mesh.is_empty() {
-            return Some(named("near", &self.local_mesh));
+    fn for_port(&self, view: &View, set: ReplicaSet, port: &IngressPort) -> Vec<Pool<'_>> {
+        let service = &view.services[&set.0];
+        let serving = self.mesh.iter().filter_map(|(address, endpoint)| {
+            Some((
+                service.targets(endpoint).port(port)?,
+                *address,
+                endpoint.node == view.node,
+            ))
+        });
+        let stays_local =
+            port.prefer == Some(RoutingPreference::Local) && serving.clone().any(|(.., is_local)| is_local);
+        let is_uniform = serving.clone().count() == self.mesh.len();
+        let mut by_target = BTreeMap::<u16, BTreeSet<IpAddr>>::new();
+        for (target, address, _) in serving.filter(|(.., is_local)| *is_local || !stays_local) {
+            by_target.entry(target).or_default().insert(address);
         }
-        match self.by_network.iter().find(|(_, members)| **members == self.mesh) {
-            Some((network, _)) => self.on_network(set, *network),
-            None => (!self.mesh.is_empty()).then(|| named("mesh", &self.mesh)),
-        }
+        let (is_uniform, set) = (is_uniform && by_target.len() == 1, set_name(set));
+        let pools = by_target.into_iter().map(|(target, members)| {
+            let name = match self.by_network.iter().find(|(_, all)| **all == members) {
+                _ if !is_uniform => format!("part-{set}-{}-{}-{target}", port.protocol, port.published_port),
+                _ if stays_local => format!("near-{set}"),
+                Some((network, _)) => format!("pool-{set}-{network}"),
+                None => format!("mesh-{set}"),
+            };
+            Pool {
+                name,
+                members: Cow::Owned(members),
+                port: Some(target),
+            }
+        });
+        pools.collect()
     }
 }
 
@@ -199,32 +231,36 @@ impl Route<'_> {
     /// Adds no chain that would have no rules. A connection that no rule translates is rejected later.
     fn add_to(self, ruleset: &mut Ruleset, chain: String, (map, key): (&str, String)) {
         let ip = ruleset.family.nft_keyword();
-        let port = self.port.map(|port| format!(" : {port}")).unwrap_or_default();
-        // Adds a pool to the table, and returns the statement that picks a random member of it.
-        let mut dnat = |Pool { name, members }: &Pool<'_>| {
-            ruleset.pools.insert(name.clone(), (*members).clone());
-            let (protocols, count) = (&self.protocols, members.len());
+        // Adds a pool to the table, and returns the statement that picks a random member of it. The statement leaves
+        // the share of `others` tasks to later rules.
+        let mut dnat = |Pool { name, members, port }: &Pool<'_>, others: usize| {
+            ruleset.pools.insert(name.clone(), BTreeSet::clone(members));
+            let port = port.map(|port| format!(" : {port}")).unwrap_or_default();
+            let (protocols, count) = (&self.protocols, members.len() + others);
             format!("meta l4proto {protocols} dnat {ip} to numgen random mod {count} map @{name}{port}")
         };
         let mut rules = Vec::new();
         if let Some((clients, pool)) = &self.standby {
-            rules.push(format!("{ip} saddr @{clients} {}", dnat(pool)));
+            rules.push(format!("{ip} saddr @{clients} {}", dnat(pool, 0)));
         }
         if let Some(clients) = &self.preview_clients {
             let verdict = self
                 .preview
                 .as_ref()
-                .map_or_else(|| "return".to_owned(), &mut dnat);
+                .map_or_else(|| "return".to_owned(), |pool| dnat(pool, 0));
             rules.push(format!("{ip} saddr @{clients} {verdict}"));
         }
         // Split by weight if both pools are usable. A preview with weight 0 is not, even as a fallback.
-        match (&self.live, self.preview.as_ref().filter(|_| self.weight > 0)) {
-            (Some(live), Some(preview)) if self.weight < 100 => {
-                rules.push(format!("{} {}", share(self.weight), dnat(preview)));
-                rules.push(dnat(live));
+        match self.preview.as_ref().filter(|_| self.weight > 0) {
+            Some(preview) if self.live.is_empty() || self.weight >= 100 => rules.push(dnat(preview, 0)),
+            preview => {
+                rules.extend(preview.map(|preview| format!("{} {}", share(self.weight), dnat(preview, 0))));
+                let mut others: usize = self.live.iter().map(|pool| pool.members.len()).sum();
+                for pool in &self.live {
+                    others -= pool.members.len();
+                    rules.push(dnat(pool, others));
+                }
             }
-            (_, Some(pool)) | (Some(pool), None) => rules.push(dnat(pool)),
-            (None, None) => {}
         }
         if !rules.is_empty() {
             ruleset.add_element(map, key, Some(format!("goto {chain}")));

@@ -64,7 +64,7 @@ fn targets(view: &View) -> impl Iterator<Item = String> {
     let tasks = view.endpoints.values().filter_map(|endpoint| {
         Some((
             routed::address(endpoint)?,
-            routed::ports(view.services.get(&endpoint.service)?),
+            routed::ports(view.services.get(&endpoint.service)?, endpoint),
         ))
     });
     tasks.flat_map(|(address, ports)| ports.into_iter().map(move |port| format!("{address} . {port}")))

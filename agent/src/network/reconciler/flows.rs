@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use shoal_proto::id::TaskId;
-use shoal_proto::object::service::HostPort;
+use shoal_proto::object::service::{HostPort, Protocol};
 
 use crate::network::kernel::{DnatFlows, ProxyFlows, StaleFlows};
 use crate::network::model::addressing::FamilyAddressing;
@@ -36,8 +36,8 @@ pub(super) fn dnat_flows(view: &View, task: TaskId, host_ports: &[HostPort]) -> 
 /// connects from the network's gateway, and the others from their nodes' tunnel addresses.
 pub(super) fn proxy_flows(view: &View, task: TaskId) -> Option<DnatFlows> {
     let endpoint = view.endpoints.get(&task)?;
-    let ports =
-        Some(routed::ports(view.services.get(&endpoint.service)?)).filter(|ports| !ports.is_empty())?;
+    let ports = Some(routed::ports(view.services.get(&endpoint.service)?, endpoint))
+        .filter(|ports| !ports.is_empty())?;
     let gateway = view
         .networks
         .get(&endpoint.mesh?)?
@@ -74,7 +74,8 @@ pub(super) fn routable_tasks(view: &View) -> BTreeSet<TaskId> {
     ready.map(|(task, _)| task).collect()
 }
 
-/// Returns the addresses of the tasks that were removed, were lost or left load balancing between two views.
+/// Returns the addresses of the tasks that were removed, were lost, left load balancing or changed a UDP port between
+/// two views.
 ///
 /// Skips tasks that were not balanced: no rule of the agent has translated a flow to them, and each search walks the
 /// kernel's whole conntrack table. The Engine deletes the entries of the host-mode ports that it publishes.
@@ -100,11 +101,23 @@ pub(super) fn stale_flows(before: Option<&View>, after: Option<&View>) -> StaleF
         let is_draining = (endpoint.state == EndpointState::Ready
             && current.state == EndpointState::NotReady)
             || (view::is_ready(endpoint) && !view::is_ready(current));
-        if is_draining || !is_balanced(after, current) {
+        let is_retargeted = !udp_targets(before, endpoint).is_subset(&udp_targets(after, current));
+        if is_draining || is_retargeted || !is_balanced(after, current) {
             stale_flows.draining.extend(addresses);
         }
     }
     stale_flows
+}
+
+/// Returns each published UDP port that leads to the task, with the task's port.
+fn udp_targets(view: &View, endpoint: &Endpoint) -> BTreeSet<(u16, u16)> {
+    let Some(service) = view.services.get(&endpoint.service) else {
+        return BTreeSet::new();
+    };
+    let ports = service.ports.iter().filter(|port| port.protocol == Protocol::Udp);
+    ports
+        .filter_map(|port| Some((port.published_port, service.targets(endpoint).port(port)?)))
+        .collect()
 }
 
 /// Returns whether a virtual IP, a published port or a route can lead to the task.

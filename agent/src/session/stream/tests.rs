@@ -82,6 +82,7 @@ fn large_view() -> ViewChange {
                 .into(),
             mesh: Some(networks[0]),
             state: EndpointState::Ready,
+            earlier_ports: None,
         };
         let task = TaskId::new(Timestamp::from_ms(4), n.into());
         view.endpoints.changed.insert(task, endpoint);

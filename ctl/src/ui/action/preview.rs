@@ -25,7 +25,8 @@ use crate::plan::{PlannedChange, from_deployment, interruption};
 use crate::render::count_of;
 use crate::render::table::short_digests;
 
-const SETTINGS_STAY: &str = "Replica counts, published ports and other settings stay as they are.";
+const SETTINGS_STAY: &str =
+    "Container ports return with the revision. Replica counts and other settings stay as they are.";
 
 /// A call with its predicted effects.
 pub(super) struct ActionPlan {

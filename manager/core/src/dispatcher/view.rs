@@ -9,7 +9,7 @@
 //! A published port of 0 has not been allocated yet, and is left out. A node's *block* is the part of a network's
 //! subnet that holds its gateway and its standalone containers.
 //!
-//! An *endpoint* is a task's addresses and readiness. During a canary or blue-green *release*, a service has
+//! An *endpoint* is a task's addresses, ports and readiness. During a canary or blue-green *release*, a service has
 //! a second replica set next to the live one. Until it is promoted, that new set is the *preview*.
 
 use std::cell::OnceCell;
@@ -32,6 +32,7 @@ use shoal_proto::object::task::Task;
 use shoal_proto::spec::placeholder::{Segment, parse_segments};
 
 use crate::allocator::address::attached_networks;
+use crate::ports;
 use crate::state::predicates::{accepts_connections, is_lost, is_unfinished};
 use crate::state::{AgentInput, Object, ObjectKey, State, StateEvent};
 
@@ -144,12 +145,14 @@ fn standalone_networks(state: &State, node: NodeId) -> impl Iterator<Item = Netw
     listed.copied().filter(|id| state.network(*id).is_some())
 }
 
-/// Returns whether `event` attaches a node to a network for standalone containers.
-fn attaches_node(event: &StateEvent) -> bool {
+/// Returns whether `event` attaches a node to a network for standalone containers, or changes the form of view that
+/// its agent supports.
+fn reshapes_view(event: &StateEvent) -> bool {
     matches!(
         (event.before(), event.after()),
         (Some(Object::Node(before)), Some(Object::Node(after)))
             if before.plan.standalone_networks != after.plan.standalone_networks
+                || targets::has_older_agent(before) != targets::has_older_agent(after)
     )
 }
 
@@ -275,7 +278,7 @@ impl<'a> ViewBuilder<'a> {
             .addresses
             .iter()
             .filter(|(network, _)| mode == EndpointMode::Vip && self.resolves_names_on(*network));
-        view::ViewService {
+        let entry = view::ViewService {
             name: service.name.clone(),
             mode,
             addresses: addresses.copied().collect(),
@@ -292,7 +295,9 @@ impl<'a> ViewBuilder<'a> {
                 .filter(|_| is_live)
                 .cloned()
                 .collect(),
-        }
+            earlier_ports: Vec::new(),
+        };
+        self.with_service_targets(service, entry)
     }
 
     /// Returns the template's DNS aliases on each network where this node resolves names.
@@ -342,7 +347,7 @@ impl<'a> ViewBuilder<'a> {
         };
         let has_details = self.state.level() >= DETAILS_LEVEL;
         let stands_by = has_details && role == TaskRole::Standby && standby_set(stored).is_some();
-        Some(Endpoint {
+        let endpoint = Endpoint {
             service: task.plan.service,
             is_preview: matches!(role, TaskRole::Preview | TaskRole::Check),
             slot: match task.plan.slot {
@@ -363,7 +368,9 @@ impl<'a> ViewBuilder<'a> {
             state: readiness(matches!(role, TaskRole::Live | TaskRole::Preview)),
             is_lost: has_details && !is_local && !node_is_up && !task.plan.desired.wants_to_run(),
             standby: stands_by.then(|| readiness(true)),
-        })
+            earlier_ports: None,
+        };
+        Some(self.with_task_targets(stored, service, task, endpoint))
     }
 
     /// Returns whether a remote task's address is in a subnet from which the ingress network has moved. A move does
@@ -513,9 +520,10 @@ pub(super) fn may_change_views(event: &StateEvent) -> bool {
                 || before.settings.ingress_ports != after.settings.ingress_ports
                 || before.settings.routes != after.settings.routes
                 || before.addresses != after.addresses
+                || ports::is_changed(before, after)
         }
         (Some(Object::Node(before)), Some(Object::Node(after))) => {
-            is_lost(before) != is_lost(after) || attaches_node(event)
+            is_lost(before) != is_lost(after) || reshapes_view(event)
         }
         (Some(Object::Network(before)), Some(Object::Network(after))) => {
             // Quarantined addresses and the idle times of blocks are not part of a view.
@@ -542,6 +550,7 @@ fn node_blocks(network: &Network) -> impl Iterator<Item = (NodeId, Subnet)> + '_
 }
 
 mod incremental;
+mod targets;
 pub use incremental::update;
 
 #[cfg(test)]

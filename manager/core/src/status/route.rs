@@ -17,7 +17,7 @@ use shoal_proto::time::Timestamp;
 
 use super::StatusEvaluator;
 use crate::state::predicates::{accepts_connections, is_lost, is_reachable};
-use crate::text;
+use crate::{ports, text};
 
 pub(crate) const CERTIFICATE_REMEDY: &str = "run `shoal ingress acme enable` or `shoal cert add`";
 pub(crate) const NO_INGRESS_NODE: &str =
@@ -55,9 +55,14 @@ impl<'a> StatusEvaluator<'a> {
 
     /// Describes the fault if all ready tasks refuse the route's connections.
     fn refusal(&self, service: &Service, route: &Route, closed: &BTreeSet<ClosedPort>) -> Option<String> {
-        let (mut tasks, port) = (self.ready_tasks(service).peekable(), route.port);
-        let is_refused =
-            tasks.peek().is_some() && tasks.all(|task| closed.contains(&ClosedPort { task: task.id, port }));
+        let earlier = ports::earlier(self.state, service);
+        let targets = self.ready_tasks(service).filter_map(|task| {
+            let port = ports::target(&earlier, task.plan.revision, route)?;
+            Some(ClosedPort { task: task.id, port })
+        });
+        let mut targets = targets.peekable();
+        let port = targets.peek()?.port;
+        let is_refused = targets.all(|target| closed.contains(&target));
         is_refused.then(|| format!(
                 "the tasks of {} refuse connections on port {port}; correct the route's port, or listen on 0.0.0.0",
                 service.name
@@ -105,6 +110,20 @@ impl<'a> StatusEvaluator<'a> {
         if let Some(reason) = self.refusal(service, route, closed) {
             return Down.with_reason(reason, since);
         }
+        let earlier = ports::earlier(self.state, service);
+        let mut routed = self
+            .ready_tasks(service)
+            .filter(|task| is_routed(service, task))
+            .peekable();
+        if routed.peek().is_some()
+            && routed.all(|task| ports::target(&earlier, task.plan.revision, route).is_none())
+        {
+            let reason = format!(
+                "only the new version of {} serves it, and that receives no requests yet",
+                service.name
+            );
+            return Updating.with_reason(reason, since);
+        }
         match self.certificate_of(route) {
             Some(certificate) => self.certificate(certificate),
             None if route.plain_http => Healthy.with_reason("", since),
@@ -139,12 +158,10 @@ impl<'a> StatusEvaluator<'a> {
 
     /// Returns the names of the tasks that receive the service's requests.
     pub fn routed_tasks(&self, service: &Service) -> Vec<String> {
-        let has_weight = service.release.as_ref().is_some_and(|release| release.weight > 0);
-        let ready = self.ready_tasks(service);
-        let names = ready.filter_map(|task| match service.role_of(&task.plan) {
-            TaskRole::Live => Some(text::task_name(self.state, task)),
-            TaskRole::Preview if has_weight => Some(format!("{} (new)", text::task_name(self.state, task))),
-            _ => None,
+        let routed = self.ready_tasks(service).filter(|task| is_routed(service, task));
+        let names = routed.map(|task| match service.role_of(&task.plan) {
+            TaskRole::Preview => format!("{} (new)", text::task_name(self.state, task)),
+            _ => text::task_name(self.state, task),
         });
         names.collect()
     }
@@ -298,6 +315,15 @@ impl<'a> StatusEvaluator<'a> {
             }
             AcmeFailureCause::Other => failure.detail.clone(),
         }
+    }
+}
+
+/// Returns whether the task's replica set receives requests.
+fn is_routed(service: &Service, task: &Task) -> bool {
+    match service.role_of(&task.plan) {
+        TaskRole::Live => true,
+        TaskRole::Preview => service.release.as_ref().is_some_and(|release| release.weight > 0),
+        _ => false,
     }
 }
 

@@ -73,7 +73,7 @@ messages! {
         settings_changed_at as settings_changed_at_ms,
         live_set, release,
         docker_write, runs,
-    } withholding(rollback_settings, retried_at, registry_credentials);
+    } withholding(rollback_settings, retried_at, registry_credentials, earlier_ports);
     DockerWrite = DockerWrite {
         form, previous_form, is_rollback,
         at as at_ms,

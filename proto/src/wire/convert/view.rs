@@ -16,6 +16,7 @@ use super::{FieldContext as _, InvalidField};
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::limits::{HOSTNAME_MAX, VIEW_ENTRIES_MAX};
 use crate::net::subnet::Subnet;
+use crate::net::target::{TargetOverride, TargetPorts};
 use crate::net::view::{Endpoint, MapDiff, Overlay, Peer, ViewChange, ViewNetwork, ViewService};
 use crate::wire;
 
@@ -28,6 +29,8 @@ messages! {
         endpoints as endpoints & removed_endpoints,
     };
     Overlay = Overlay { subnet, vni as identifier, port where nonzero_port, prefix };
+    TargetPorts = TargetPorts { overrides };
+    TargetOverride = TargetOverride { frontend, port };
 }
 
 /// Sent as two lists: the changed entries, and the keys of the removed ones. `W` is the message for one
@@ -138,6 +141,7 @@ impl From<(&ServiceId, &ViewService)> for wire::ServiceSeen {
             preview: service.preview.to_wire(),
             stack: service.stack.to_wire(),
             routes: service.routes.to_wire(),
+            earlier_ports: service.earlier_ports.to_wire(),
         }
     }
 }
@@ -156,6 +160,7 @@ impl TryFrom<wire::ServiceSeen> for (ServiceId, ViewService) {
             preview: Convert::from_wire(service.preview, "preview")?,
             stack: Convert::from_wire(service.stack, "stack")?,
             routes: Convert::from_wire(service.routes, "routes")?,
+            earlier_ports: Convert::from_wire(service.earlier_ports, "earlier_ports")?,
         };
         Ok((key, value))
     }
@@ -178,6 +183,7 @@ impl From<(&TaskId, &Endpoint)> for wire::Endpoint {
             names: endpoint.names.clone(),
             lost: endpoint.is_lost,
             standby_ready: endpoint.standby.map(|state| state.to_wire()),
+            earlier_ports: endpoint.earlier_ports,
         }
     }
 }
@@ -202,6 +208,7 @@ impl TryFrom<wire::Endpoint> for (TaskId, Endpoint) {
             is_preview: endpoint.preview_ready.is_some(),
             is_lost: endpoint.lost,
             standby: standby.transpose()?,
+            earlier_ports: endpoint.earlier_ports,
         };
         Ok((task, value))
     }

@@ -59,6 +59,7 @@ fn objects_round_trip() {
     assert_arrives_as::<Service, wire::Service>(100, |service| Service {
         rollback_settings: None,
         retried_at: None,
+        earlier_ports: Vec::new(),
         registry_credentials: Vec::new(),
         runs: service.runs.map(|runs| {
             Box::new(JobRuns {

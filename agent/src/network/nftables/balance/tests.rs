@@ -14,6 +14,7 @@
 //! `put_task` takes `(task, service, network, node)`. The table is that of node 1.
 
 use shoal_proto::id::StackId;
+use shoal_proto::net::target::{TargetOverride, TargetPorts};
 use shoal_proto::object::service::IngressPort;
 use shoal_proto::time::Timestamp;
 
@@ -21,7 +22,7 @@ use super::super::ruleset::build;
 use super::share;
 use crate::network::model::addressing::FamilyAddressing;
 use crate::network::model::view::{EndpointState, Preview, View};
-use crate::network::testing::{port, publish, put_task, service_mut, task, view, virtual_ip};
+use crate::network::testing::{port, publish, put_task, routed_view, service_mut, task, view, virtual_ip};
 
 /// Returns a view of a service with the live task 1 on node 2, and the new task 2 at 10.128.16.102 on node 1.
 /// It has a virtual IP, publishes port 8080, and has the preview port 8081. The new task gets `weight`
@@ -138,4 +139,40 @@ fn standby_tasks_reach_standby_tasks_or_else_live_ones() {
     assert_eq!(Vec::from_iter(clients.elements.keys()), ["10.128.16.102"]);
     cluster.endpoints.get_mut(&task(2)).unwrap().standby = Some(EndpointState::NotReady);
     assert_eq!(rules(&cluster, "vip-"), ["all @pool"]);
+}
+
+#[test]
+fn each_task_is_reached_on_the_port_of_its_revision() {
+    let mut cluster = routed_view(3);
+    publish(&mut cluster, 1, 1, port(8_080));
+    publish(&mut cluster, 1, 1, port(8_081));
+    let overrides = [("a.test", Some(70)), ("tcp:8080", Some(70)), ("tcp:8081", None)];
+    let overrides = overrides.map(|(frontend, port)| TargetOverride {
+        frontend: frontend.into(),
+        port,
+    });
+    service_mut(&mut cluster, 1).earlier_ports = vec![TargetPorts {
+        overrides: overrides.into(),
+    }];
+    cluster.endpoints.get_mut(&task(1)).unwrap().earlier_ports = Some(0);
+    let table = build(&cluster, FamilyAddressing::V4).with_proxy(&cluster, Some(900));
+    let shares = |chain: &str| {
+        let rules = table.chains[chain].rules.iter().map(|rule| {
+            let words: Vec<_> = rule.0.rsplit(' ').collect();
+            format!(
+                "{} of {} to {}",
+                table.pools[&words[2][1..]].len(),
+                words[4],
+                words[0]
+            )
+        });
+        rules.collect::<Vec<_>>()
+    };
+    assert_eq!(shares("port-tcp-8080"), ["1 of 3 to 70", "2 of 2 to 80"]);
+    assert_eq!(shares("port-tcp-8081"), ["2 of 2 to 80"]);
+    let allowed = table.sets["routed"]
+        .elements
+        .keys()
+        .map(|key| key.rsplit(' ').next().unwrap());
+    assert_eq!(Vec::from_iter(allowed), ["70", "80", "80"]);
 }

@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
-use shoal_proto::net::view::{Endpoint, MapDiff, View, ViewChange};
+use shoal_proto::net::view::{Endpoint, MapDiff, View, ViewChange, ViewService};
 
-use super::{ViewBuilder, attaches_node, is_placed_and_active, routed_sets, standalone_networks};
+use super::{ViewBuilder, is_placed_and_active, reshapes_view, routed_sets, standalone_networks};
+use crate::ports;
 use crate::state::{AgentInput, Object, State, StateEvent};
 
 /// Applies `events` to `view` and returns the changes. The caller passes only the events that can change a
@@ -20,7 +21,7 @@ use crate::state::{AgentInput, Object, State, StateEvent};
 pub fn update(view: &mut View, state: &State, events: &[&StateEvent]) -> Option<ViewChange> {
     let builder = ViewBuilder::new(state, view.node);
     let is_local = |event: &&StateEvent| event.object().node() == Some(view.node);
-    if events.iter().any(|event| is_local(event) && attaches_node(event))
+    if events.iter().any(|event| is_local(event) && reshapes_view(event))
         || (events.iter().any(is_local) && *builder.attached() != attached_networks(state, view))
     {
         return None;
@@ -36,6 +37,9 @@ pub fn update(view: &mut View, state: &State, events: &[&StateEvent]) -> Option<
         }
     }
     stale.record_node_endpoints(view);
+    if builder.has_single_targets() {
+        stale.record_retargeted_services(state, view);
+    }
     // The order matters: a changed service can make endpoints stale, and a changed endpoint can make networks
     // stale.
     for id in stale.task_set_changed {
@@ -120,7 +124,7 @@ impl StaleViewEntries {
             Some(AgentInput::Service(service)) => {
                 self.services.insert(service.id);
                 if let Some(Object::Service(before)) = event.before()
-                    && routed_sets(before) != routed_sets(service)
+                    && (routed_sets(before) != routed_sets(service) || ports::is_changed(before, service))
                 {
                     self.tasks
                         .extend(state.tasks_of_service(service.id).map(|task| task.id));
@@ -141,6 +145,21 @@ impl StaleViewEntries {
         }
     }
 
+    /// Marks the services whose single targets depend on a stale task.
+    fn record_retargeted_services(&mut self, state: &State, view: &View) {
+        let services = self.tasks.iter().filter_map(|id| {
+            let stored = state.task(*id).map(|task| task.plan.service);
+            stored.or_else(|| Some(view.endpoints.get(id)?.service))
+        });
+        let mut services: BTreeSet<_> = services.collect();
+        services.retain(|id| {
+            state
+                .service(*id)
+                .is_some_and(|service| !ports::earlier(state, service).is_empty())
+        });
+        self.services.extend(services);
+    }
+
     /// Marks the endpoints on the changed nodes. It searches the view, because in a large outage those nodes hold
     /// most of the cluster's tasks, and every session would visit them all.
     fn record_node_endpoints(&mut self, view: &View) {
@@ -155,8 +174,8 @@ impl StaleViewEntries {
     }
 }
 
-/// Recomputes a service's entry. If the service enters or leaves the view, or starts or stops publishing
-/// ports, adds its tasks to `tasks` so that their endpoints are recomputed.
+/// Recomputes a service's entry. If the service enters or leaves the view, or changes its ports or
+/// routes, adds its tasks to `tasks` so that their endpoints are recomputed.
 fn update_service(
     builder: &ViewBuilder<'_>,
     view: &mut View,
@@ -169,11 +188,18 @@ fn update_service(
         .service(id)
         .filter(|service| builder.includes_service(service));
     let service = stored.map(|service| builder.service(service));
-    let publishes =
-        |service: Option<&shoal_proto::net::view::ViewService>| service.map(|service| service.is_exposed());
+    let publishes = |service: Option<&ViewService>| service.map(|service| service.is_exposed());
     // `None` means that the service is not in the view.
     let (before, after) = (publishes(view.services.get(&id)), publishes(service.as_ref()));
-    if before != after {
+    let is_retargeted =
+        |(old, new): (&ViewService, &ViewService)| old.ports != new.ports || old.routes != new.routes;
+    if before != after
+        || view
+            .services
+            .get(&id)
+            .zip(service.as_ref())
+            .is_some_and(is_retargeted)
+    {
         let reachable = builder.candidate_tasks(id, before == Some(true) || after == Some(true));
         tasks.extend(reachable.map(|task| task.id));
     }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use shoal_proto::id::ServiceId;
 use shoal_proto::level;
+use shoal_proto::net::target::published_name;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::release::{
     CHECK_REVISION_NUMBER, PREVIEW_LABEL, PREVIEW_VARIABLE, Release, ReleaseAction, ReleaseCheck,
@@ -24,8 +25,9 @@ use super::resolve::guard_references;
 use super::revise::{ReviseRequest, RollbackTrigger, new_revision, plan_rollback};
 use crate::orchestrator::release::{is_in_progress, switch};
 use crate::orchestrator::up_to_date::differs_only_in_placement;
+use crate::ports::PortRollback;
 use crate::state::predicates::{is_lost, is_running};
-use crate::state::{State, Transaction};
+use crate::state::{Guard, State, Transaction};
 
 /// The reason why a release cannot start, or cannot be promoted or aborted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -194,9 +196,18 @@ pub fn control(
     let members = releasing.flat_map(|service| switch::members(request.state, service));
     let members: BTreeMap<ServiceId, Arc<Service>> = members.map(|member| (member.id, member)).collect();
     let mut transaction = Transaction::new();
-    for member in members.values() {
+    let to_old_set = |member: &Arc<Service>| {
+        let from = member
+            .rollout
+            .as_ref()
+            .map_or(member.revision, |rollout| rollout.from);
+        PortRollback::new(request.state, member, from)
+    };
+    let mut ports: Vec<_> = members.values().map(to_old_set).collect();
+    PortRollback::share_vacated(ports.iter_mut());
+    for (member, ports) in members.values().zip(&ports) {
         match action {
-            ReleaseAction::Abort => abort(request, member, &mut transaction)?,
+            ReleaseAction::Abort => abort(request, member, ports, &mut transaction)?,
             ReleaseAction::Promote | ReleaseAction::PromoteFull => {
                 if let Some(promoted) = promote(request, member, action) {
                     transaction.put(promoted);
@@ -252,6 +263,7 @@ fn promote(request: &ReviseRequest<'_>, service: &Service, action: ReleaseAction
 fn abort(
     request: &mut ReviseRequest<'_>,
     service: &Arc<Service>,
+    ports: &PortRollback,
     transaction: &mut Transaction,
 ) -> Result<(), ReviseError> {
     let old = service
@@ -260,13 +272,14 @@ fn abort(
         .and_then(|rollout| request.state.revision(rollout.from));
     let old = old.ok_or_else(|| ReviseError::NoPreviousRevision(service.name.clone()))?;
     let template = TaskTemplate::clone(&old.template);
-    let planned = plan_rollback(
-        request,
-        service,
-        Service::clone(service),
-        template,
-        RollbackTrigger::Aborted,
-    )?;
+    let mut restored = Service::clone(service);
+    ports.apply(request.state, service, &mut restored, request.now);
+    let mut planned = plan_rollback(request, service, restored, template, RollbackTrigger::Aborted)?;
+    // The version guard of the member that gives up a port protects that port.
+    planned.transaction.guards.retain(|guard| match guard {
+        Guard::PortFree { protocol, port, .. } => !ports.is_vacated(&published_name(*protocol, *port)),
+        _ => true,
+    });
     transaction.guards.extend(planned.transaction.guards);
     transaction.changes.extend(planned.transaction.changes);
     Ok(())

@@ -33,6 +33,7 @@ use crate::ids::IdSource;
 use crate::orchestrator::depends::has_run;
 use crate::orchestrator::release::switch::end_for_rollback;
 use crate::orchestrator::update::new_rollout;
+use crate::ports::{self, PortRollback};
 use crate::settings;
 use crate::state::{State, Transaction, template_digest};
 use shoal_proto::spec::validate::{validate, validate_change};
@@ -53,7 +54,7 @@ pub struct ReviseRequest<'a> {
 /// The parts of a service that a rollback restores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RollbackScope {
-    /// Only the template.
+    /// The template, and the container ports on which it is reached.
     Template,
     /// The template, and the settings from before the last update.
     TemplateAndSettings,
@@ -108,6 +109,7 @@ pub fn create(
         release: None,
         rollback_settings: None,
         retried_at: None,
+        earlier_ports: Vec::new(),
         runs: None,
         registry_credentials: Vec::new(),
     };
@@ -145,7 +147,7 @@ pub fn update(
     if !same_template {
         privilege::validate(request.state, &spec.name, &spec.template)?;
         let number = before.last_revision_number + 1;
-        let revision = new_revision(request, id, number, spec.template);
+        let revision = new_revision(request, id, number, spec.template.clone());
         guard_references(&mut transaction, &revision.template);
         let from = update_origin(before);
         set_revision(&mut service, &revision);
@@ -167,6 +169,7 @@ pub fn update(
         // operator needs an explicit resume.
         service.rollout = Some(resumed_without_failures(failed_rollout, request.now));
     }
+    ports::record(request.state, before, &mut service, &spec.template);
     job::reset_status(&mut service, Some(before), request.now);
     Ok(finish_plan(before, service, transaction))
 }
@@ -204,7 +207,7 @@ pub fn rollback(
     let before = live_service(request.state, id)?;
     let older = rollback_target(request.state, before, to)?;
     let template = TaskTemplate::clone(&older.template);
-    let service = match (scope, before.previous_settings.as_deref()) {
+    let mut service = match (scope, before.previous_settings.as_deref()) {
         (RollbackScope::TemplateAndSettings, Some(settings)) => {
             let spec = ServiceSpec {
                 name: before.name.clone(),
@@ -216,10 +219,16 @@ pub fn rollback(
         }
         _ => Service::clone(before),
     };
+    PortRollback::new(request.state, before, older.id).apply(
+        request.state,
+        before,
+        &mut service,
+        request.now,
+    );
     plan_rollback(request, before, service, template, RollbackTrigger::Requested)
 }
 
-/// Plans a rollback to `template`, and to `settings` if given. Creates no revision if the template is
+/// Plans a rollback to `template` with its ports, and to `settings` if given. Creates no revision if the template is
 /// unchanged.
 ///
 /// Fails if the combined spec is invalid, changes the mode, or publishes a port that is in use.
@@ -228,6 +237,7 @@ pub fn restore(
     id: ServiceId,
     mut template: TaskTemplate,
     settings: Option<ServiceSettings>,
+    port_rollback: &PortRollback,
 ) -> Result<ServicePlan, ReviseError> {
     let before = live_service(request.state, id)?;
     let spec = ServiceSpec {
@@ -239,11 +249,13 @@ pub fn restore(
     validate_change(before, &spec)?;
     depends::validate(request.state, Some(before), &spec)?;
     let mut service = with_settings(request, before, spec.settings, &template)?;
+    port_rollback.apply(request.state, before, &mut service, request.now);
     update_ingress_attachment(request.state, &mut template, &service.settings);
     let current = request.state.revision(before.revision);
     if current.is_some_and(|current| current.digest == template_digest(&template)) {
         service.addresses = address::virtual_ips(request.state, &service, &template, request.now)?;
         job::reset_status(&mut service, Some(before), request.now);
+        ports::record(request.state, before, &mut service, &template);
         return Ok(finish_plan(before, service, Transaction::new()));
     }
     plan_rollback(request, before, service, template, RollbackTrigger::Requested)
@@ -300,6 +312,7 @@ pub(super) fn plan_rollback(
         )
     });
     job::reset_status(&mut service, Some(before), request.now);
+    ports::record(request.state, before, &mut service, &revision.template);
     transaction.put(revision);
     Ok(finish_plan(before, service, transaction))
 }

@@ -16,6 +16,7 @@ use super::revise::{
 };
 use super::{ServiceEffect, ServicePlan, release};
 use crate::orchestrator::stop::StopWait;
+use crate::ports::PortRollback;
 use crate::state::Transaction;
 use crate::state::predicates::rollout_state;
 
@@ -216,7 +217,13 @@ fn abort(
     let target = target.and_then(|id| request.state.revision(id));
     let target: &Arc<Revision> = target.ok_or_else(|| ReviseError::NoPreviousRevision(name()))?;
     let template = TaskTemplate::clone(&target.template);
-    let service = Service::clone(before);
+    let mut service = Service::clone(before);
+    PortRollback::new(request.state, before, target.id).apply(
+        request.state,
+        before,
+        &mut service,
+        request.now,
+    );
     plan_rollback(request, before, service, template, RollbackTrigger::Aborted)
 }
 

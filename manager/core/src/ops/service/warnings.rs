@@ -128,8 +128,15 @@ pub fn kept_settings_warnings(before: &Service, after: &Service) -> Vec<String> 
         return Vec::new();
     };
     let mut kept = differences(earlier, &before.settings);
-    let restored = differences(&before.settings, &after.settings);
-    kept.retain(|name| !restored.contains(name));
+    // A port or route that the rollback restores may have another position.
+    let [earlier, restored] = [earlier, &after.settings].map(|settings| {
+        let mut sorted = settings.clone();
+        sorted.ingress_ports.sort();
+        sorted.routes.sort();
+        sorted
+    });
+    let remaining = differences(&earlier, &restored);
+    kept.retain(|name| remaining.contains(name));
     let warning = |setting| {
         format!(
             "service {} keeps the setting {setting} of the update that is rolled back: change it with `shoal service \

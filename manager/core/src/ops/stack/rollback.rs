@@ -18,12 +18,13 @@ use shoal_proto::suggest::suggest_names;
 
 use super::deploy::sort_by_dependencies;
 use super::planner::{StackCaller, StackPlan, StackPlanner, plan_services};
-use super::settings::revert;
+use super::settings::{follow_ports, revert};
 use super::{detail, history, outcome};
 use crate::ids::IdSource;
 use crate::ops::service::revise::{self, RollbackScope};
 use crate::ops::service::{ServiceEffect, depends, release};
 use crate::ops::{ChangeKind, ErrorKind, PlanContext, PlanError};
+use crate::ports::PortRollback;
 use crate::state::{State, fold_name};
 
 /// The trigger of a stack rollback.
@@ -51,7 +52,7 @@ pub struct StackRollbackRequest<'a> {
 /// Plans a rollback. Restores each service's template from the target revision, recreates services that were
 /// removed since, and removes services that were added since.
 ///
-/// Settings are restored only on request, or if a failed deployment changed them.
+/// Each template returns with its ports. Other settings are restored only on request, or if a failed deployment changed them.
 ///
 /// Fails if the revision does not exist, an object that it needs was deleted, or the stack already matches
 /// it.
@@ -67,6 +68,7 @@ pub fn rollback(
         target,
         cause: request.cause,
         settings: BTreeMap::new(),
+        ports: port_rollbacks(plan.state, target, request.cause),
     };
 
     // List the target revision's services in dependency order.
@@ -127,6 +129,28 @@ pub fn rollback(
     Ok(planner.finish(number))
 }
 
+/// Returns the ports to which each existing service returns, unless the request takes all settings from `target`.
+fn port_rollbacks(
+    state: &State,
+    target: &StackRevision,
+    cause: RollbackCause,
+) -> BTreeMap<ServiceId, PortRollback> {
+    if cause == RollbackCause::Requested(RollbackScope::TemplateAndSettings) {
+        return BTreeMap::new();
+    }
+    let rollbacks = target.services.iter().filter_map(|(id, revision)| {
+        let live = state.service_named(&detail::service_name(state, target, *id))?;
+        let declared = target.settings.get(id).unwrap_or(&live.settings);
+        Some((
+            live.id,
+            PortRollback::in_stack(state, live, state.revision(*revision)?, declared),
+        ))
+    });
+    let mut rollbacks: BTreeMap<_, _> = rollbacks.collect();
+    PortRollback::share_vacated(rollbacks.values_mut());
+    rollbacks
+}
+
 /// The working state of a rollback that is being planned.
 struct StackRestorer<'s> {
     stack: &'s Stack,
@@ -136,6 +160,7 @@ struct StackRestorer<'s> {
     /// the rollback restores settings too. Otherwise, the next deployment would compare the file's replica
     /// count with the wrong baseline.
     settings: BTreeMap<ServiceId, ServiceSettings>,
+    ports: BTreeMap<ServiceId, PortRollback>,
 }
 
 impl StackRestorer<'_> {
@@ -192,9 +217,19 @@ impl StackRestorer<'_> {
             return Ok(());
         }
         template.force_update = planner.force_update(&live, new_settings.as_ref().unwrap_or(&live.settings));
+        let (ports, keeps_settings) = (
+            self.ports.get(&live.id).cloned().unwrap_or_default(),
+            new_settings.is_none(),
+        );
         let effect = planner.revise(plan.ids, (name, ChangeKind::Updated), |request| {
-            revise::restore(request, live.id, template, new_settings)
+            revise::restore(request, live.id, template, new_settings, &ports)
         })?;
+        if let Some(restored) = planner.scratch.service(live.id).filter(|_| keeps_settings) {
+            planner.warnings.extend(ports.warnings(restored));
+            self.settings
+                .entry(live.id)
+                .and_modify(|baseline| follow_ports(baseline, &live.settings, &restored.settings));
+        }
         if effect == ServiceEffect::Rollout
             && let Some(change) = planner.changes.last_mut()
         {

@@ -60,6 +60,20 @@ pub(super) fn revert(
     (settings, baseline)
 }
 
+/// Puts the published ports and routes that a rollback has `restored` into the baseline, if it changed them.
+pub(super) fn follow_ports(
+    baseline: &mut ServiceSettings,
+    current: &ServiceSettings,
+    restored: &ServiceSettings,
+) {
+    if restored.ingress_ports != current.ingress_ports {
+        baseline.ingress_ports.clone_from(&restored.ingress_ports);
+    }
+    if restored.routes != current.routes {
+        baseline.routes.clone_from(&restored.routes);
+    }
+}
+
 /// Returns `current` with automatically assigned port numbers cleared, so that it can be compared with
 /// `requested`.
 fn without_assigned_ports(current: &ServiceSettings, requested: &ServiceSettings) -> ServiceSettings {

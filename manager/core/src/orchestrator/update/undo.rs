@@ -25,6 +25,7 @@ use crate::allocator::address::update_ingress_attachment;
 use crate::allocator::{port, route};
 use crate::draft::Draft;
 use crate::orchestrator::depends::find_cycle_through;
+use crate::ports::{self, PortRollback};
 use crate::settings::{self, AUTOMATIC_WRITER};
 use crate::state::{State, template_digest};
 
@@ -41,9 +42,12 @@ pub(crate) struct Undo {
 impl Undo {
     /// Plans the rollback of `service` to the revision `older`.
     pub(crate) fn plan(draft: &Draft<'_>, mut service: Service, older: &Revision) -> Self {
-        let mut kept = Vec::new();
+        let (before, mut kept) = (service.clone(), Vec::new());
         if let Some(earlier) = service.rollback_settings.take() {
-            let restored = restorable(draft.state, &service, *earlier, &older.template, &mut kept);
+            let mut restored = restorable(draft.state, &service, *earlier, &older.template, &mut kept);
+            if !kept.is_empty() {
+                PortRollback::new(draft.state, &before, older.id).retarget(&before, &mut restored);
+            }
             service
                 .waits_for
                 .retain(|dependency| restored.depends_on.contains(dependency));
@@ -79,7 +83,7 @@ impl Undo {
         let to = draft.copy_revision(&target, number);
         // The failed revision does not become `previous_revision`, so a later rollback never returns to it.
         let differs_from_target = |id: &RevisionId| digest_of(draft, *id) != Some(target.digest);
-        Service {
+        let mut after = Service {
             previous_revision: service.previous_revision.filter(differs_from_target),
             revision: to,
             last_revision_number: number,
@@ -88,7 +92,11 @@ impl Undo {
                 ..new_rollout(RolloutDirection::Rollback, service.revision, to, draft.now)
             }),
             ..service
+        };
+        if let Some(before) = draft.state.service(after.id) {
+            ports::record(draft.state, before, &mut after, &target.template);
         }
+        after
     }
 }
 

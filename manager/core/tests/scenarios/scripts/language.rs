@@ -39,6 +39,7 @@ use crate::world::log;
 use crate::world::net;
 use crate::world::{FailoverTimeouts, World, parse_generic_request, parse_generic_resources};
 
+mod ports;
 mod release;
 
 /// One run of a script, on its own cluster.
@@ -114,6 +115,8 @@ impl Scenario {
             "rollout" => self.control_rollout(first, rest[1]),
             "promote" | "promote-full" | "abort" => self.control_release(command, first),
             "responses" => self.report_responses(first, &rest[1..]),
+            "targets" => self.show_targets(first),
+            "stack-rollback" => self.roll_back_stack(first, rest[1]),
             "routes" => self.show_routes(first),
             "abandon-volumes" => self.abandon_volumes(first),
             "restore" => self.restore(first, &rest[1..]),
@@ -541,6 +544,7 @@ fn node_resources(settings: &[(String, String)]) -> Resources {
 fn apply_settings(spec: &mut ServiceSpec, settings: &[(String, String)]) {
     for (key, value) in settings {
         if !release::apply_setting(&mut spec.settings, key, value)
+            && !ports::apply_setting(&mut spec.settings, key, value)
             && !apply_service_setting(spec, key, value)
             && !apply_template_setting(&mut spec.template, key, value)
         {
