@@ -13,6 +13,7 @@
 
 mod child;
 mod control;
+mod liveness;
 mod metrics;
 mod state;
 mod store;
@@ -109,9 +110,13 @@ impl NodeIngress {
 pub(crate) struct IngressHandle(SharedIngress);
 
 impl IngressHandle {
-    /// Returns the reason why the proxy cannot run.
+    /// Returns the reason why the proxy cannot run, or else reports a recent hang.
     pub(crate) fn problem(&self) -> Option<String> {
-        self.0.borrow().problem.clone()
+        let state = self.0.borrow();
+        let has_hung = state
+            .hung_at
+            .is_some_and(|at| at.elapsed() < liveness::REPORT_TIME);
+        state.problem.clone().or_else(|| has_hung.then(liveness::report))
     }
 
     /// Renders the routes' traffic in Prometheus's text format.

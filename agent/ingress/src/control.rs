@@ -1,4 +1,4 @@
-//! The connection to the agent: commands in, acknowledgements and traffic reports out.
+//! The connection to the agent: commands in, acknowledgements, heartbeats and traffic reports out.
 
 use std::io;
 use std::path::Path;
@@ -33,6 +33,7 @@ pub(crate) async fn run(path: &Path, mut registry: Registry, mut stop: oneshot::
 
 async fn follow(path: &Path, registry: &mut Registry, stop: &mut oneshot::Receiver<()>) -> io::Result<()> {
     let (reader, mut writer) = UnixStream::connect(path).await?.into_split();
+    send_heartbeat(&mut writer).await?;
     let mut lines = BufReader::new(reader).lines();
     let mut reports = interval(REPORT_INTERVAL);
     reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -40,6 +41,7 @@ async fn follow(path: &Path, registry: &mut Registry, stop: &mut oneshot::Receiv
         let event = tokio::select! {
             line = lines.next_line() => apply(registry, &line?.ok_or(io::ErrorKind::UnexpectedEof)?),
             _ = reports.tick() => {
+                send_heartbeat(&mut writer).await?;
                 registry.close_idle_connections();
                 registry.take_traffic()
             }
@@ -62,6 +64,12 @@ fn apply(registry: &mut Registry, line: &str) -> Option<ProxyEvent> {
     };
     registry.apply(command.update, command.services);
     Some(ProxyEvent::Applied(command.sequence))
+}
+
+/// Waits for a thread that serves requests first, because this one keeps running if all of those are stuck.
+async fn send_heartbeat(writer: &mut OwnedWriteHalf) -> io::Result<()> {
+    tokio::spawn(async {}).await?;
+    send(writer, Some(ProxyEvent::Heartbeat)).await
 }
 
 async fn send(writer: &mut OwnedWriteHalf, event: Option<ProxyEvent>) -> io::Result<()> {

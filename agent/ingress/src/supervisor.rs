@@ -9,6 +9,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use anyhow::{Context, bail};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -31,7 +32,12 @@ pub(crate) async fn run(control: &Path, listeners: Vec<TcpListener>) -> anyhow::
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
     tokio::select! {
         biased;
-        _ = terminate.recv() => Ok(()),
+        _ = terminate.recv() => {}
         status = worker.wait() => bail!("the worker process ended with {}", status?),
     }
+    // A stopped worker would never drain, and would keep its clients and the ports.
+    if let Some(pid) = worker.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+        let _ = kill_process(pid, Signal::CONT);
+    }
+    Ok(())
 }

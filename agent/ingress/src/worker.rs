@@ -45,6 +45,11 @@ pub(crate) async fn run(control: &Path, listeners: Vec<TcpListener>) -> anyhow::
         tokio::select! {
             _ = end_of_stdin() => {}
             _ = terminate.recv() => {}
+            // Nothing else would serve that port, and the heartbeats would continue.
+            Some(Err(error)) = acceptors.join_next() => {
+                tracing::error!(%error, "a port no longer accepts connections, so the proxy restarts");
+                return;
+            }
         }
         acceptors.shutdown().await;
         if timeout(Duration::from_millis(REQUEST_DRAIN_MS), server.drain())

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use async_trait::async_trait;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::process::Command;
 
 use super::supervisor::Launcher;
@@ -88,14 +88,16 @@ impl Launcher for ChildLauncher {
         saved
     }
 
-    async fn resume(&self, is_outdated: bool) -> Result<bool> {
-        Ok(!is_outdated && self.running().is_some())
+    async fn resume(&self, must_restart: bool) -> Result<bool> {
+        Ok(!must_restart && self.running().is_some())
     }
 
     async fn stop(&self) -> Result<()> {
         if let Some(pid) = self.running() {
             // The process may have exited since.
             kill_process(pid, Signal::TERM).ok();
+            // A stopped process would keep the ports.
+            kill_process_group(pid, Signal::CONT).ok();
         }
         store::delete(&self.pid_file);
         Ok(())

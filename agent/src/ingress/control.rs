@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use shoal_proto::ingress::IngressUpdate;
-use shoal_proto::ingress::proxy::ProxyCommand;
+use shoal_proto::ingress::proxy::{ProxyCommand, ProxyEvent};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::unix::{ReadHalf, WriteHalf};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 
 use super::state::{SharedIngress, wait_until};
-use super::store;
+use super::{liveness, store};
 use crate::network::host::proxy_user::ProxyUser;
 
 pub(super) const SOCKET: &str = "/run/shoal-ingress/control.sock";
@@ -117,19 +117,30 @@ impl WorkerConnection {
         })
     }
 
-    /// Reads events until the stream ends or a line exceeds the limit.
+    /// Reads events until the stream ends, a line exceeds the limit or the worker hangs.
     async fn receive_events(&self, reader: ReadHalf<'_>) -> io::Result<()> {
+        let process = reader.as_ref().peer_cred()?;
         let mut reader = BufReader::new(reader);
+        // A worker of 0.3.0 starts with another event, and is silent while it is idle.
+        let mut sends_heartbeats = None;
         loop {
-            let mut line = Vec::new();
-            (&mut reader)
-                .take(LINE_BYTES_MAX)
-                .read_until(b'\n', &mut line)
-                .await?;
+            let (mut line, mut limited) = (Vec::new(), (&mut reader).take(LINE_BYTES_MAX));
+            let read = limited.read_until(b'\n', &mut line);
+            let result = match sends_heartbeats {
+                Some(false) => Some(read.await),
+                _ => liveness::unless_silent(read).await,
+            };
+            if result.transpose()?.is_none() {
+                self.state.send_modify(|state| {
+                    state.workers.remove(&self.id);
+                    state.hung_workers.push(process);
+                });
+            }
             if !line.ends_with(b"\n") {
                 return Ok(());
             }
-            if let Ok(event) = serde_json::from_slice(&line) {
+            if let Ok(event) = serde_json::from_slice::<ProxyEvent>(&line) {
+                sends_heartbeats.get_or_insert(event == ProxyEvent::Heartbeat);
                 self.state.send_modify(|state| state.record(self.id, event));
             }
             // A flood of buffered lines must not occupy the thread.

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use shoal_proto::id::TaskId;
 use shoal_proto::ingress::proxy::ProxyEvent;
 use shoal_proto::ingress::{ClosedPort, IngressReport, IngressUpdate, TaskResponses};
+use tokio::net::unix::UCred;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::metrics::RouteMetrics;
 use crate::network::model::routed::RoutedServices;
@@ -38,6 +40,9 @@ pub(super) struct IngressState {
     challenges: Vec<String>,
     /// The sequence number that each connected worker has applied, by connection. Zero before its first.
     pub(super) workers: BTreeMap<u64, u64>,
+    /// The workers that were disconnected for their silence, until the supervisor has killed them.
+    pub(super) hung_workers: Vec<UCred>,
+    pub(super) hung_at: Option<Instant>,
     /// The responses that are not reported yet.
     pub(super) responses: BTreeMap<TaskId, TaskResponses>,
     pub(super) closed_ports: Vec<ClosedPort>,

@@ -16,12 +16,13 @@ use rustix::net::{SocketType, listen};
 use serde::{Deserialize, Serialize};
 use shoal_proto::object::service::Protocol;
 use tokio::net::UnixListener;
+use tokio::net::unix::UCred;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::state::{IngressState, SharedIngress, wait_until};
-use super::{control, store};
+use super::{control, liveness, store};
 use crate::channel::send_if_changed;
 use crate::network::{bind_socket, port_owner};
 
@@ -35,6 +36,8 @@ const RETRY_MIN: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(8);
 /// Failures are reported once the delay reaches this. A stopped proxy needs a moment to release its ports.
 const RETRY_REPORTED: Duration = Duration::from_secs(1);
+/// From this delay on, each attempt starts a new process.
+const RETRY_RESTARTED: Duration = Duration::from_secs(2);
 /// The kernel lowers this to `net.core.somaxconn`.
 const BACKLOG: i32 = 65_535;
 
@@ -50,12 +53,16 @@ pub(super) trait Launcher: Send + Sync {
         control::bind()
     }
 
+    fn kill_worker(&self, worker: UCred) {
+        liveness::kill(worker);
+    }
+
     /// Starts the proxy on the addresses of these listeners.
     async fn start(&self, listeners: Vec<TcpListener>) -> Result<()>;
 
-    /// Keeps a launched proxy running on its sockets, in a new process if `is_outdated`. Returns false if it needs
+    /// Keeps a launched proxy running on its sockets, in a new process if `must_restart`. Returns false if it needs
     /// new sockets.
-    async fn resume(&self, is_outdated: bool) -> Result<bool>;
+    async fn resume(&self, must_restart: bool) -> Result<bool>;
 
     /// Closes the ports. Open requests may finish.
     async fn stop(&self) -> Result<()>;
@@ -102,12 +109,15 @@ impl ProxySupervisor {
             let Some(ports) = state.borrow().ports() else {
                 return;
             };
+            // A proxy that hangs before it connects is known only by the failed attempts.
+            let is_hung = (self.kill_hung_workers(state) || retry >= RETRY_RESTARTED)
+                && state.borrow().workers.is_empty();
             let attempt = async {
                 if server.is_none() {
                     let serving = control::serve(self.launcher.bind_control()?, state.clone());
                     server = Some(AbortOnDropHandle::new(tokio::spawn(serving)));
                 }
-                self.launch(ports).await?;
+                self.launch(ports, is_hung).await?;
                 let configured = timeout(
                     START_TIMEOUT,
                     wait_until(state, IngressState::has_configured_worker),
@@ -132,18 +142,38 @@ impl ProxySupervisor {
             retry = RETRY_MIN;
             // A proxy that keeps disconnecting must not cause a busy loop.
             sleep(RETRY_MIN).await;
-            let needs_repair = wait_until(state, |state| has_moved(state) || state.workers.is_empty());
+            let needs_repair = wait_until(state, |state| {
+                has_moved(state) || state.workers.is_empty() || !state.hung_workers.is_empty()
+            });
             timeout(CHECK_INTERVAL, needs_repair).await.ok();
         }
     }
 
-    async fn launch(&mut self, ports: [u16; 2]) -> Result<()> {
+    /// Returns whether there were any.
+    fn kill_hung_workers(&self, state: &SharedIngress) -> bool {
+        state.send_if_modified(|state| {
+            let workers = std::mem::take(&mut state.hung_workers);
+            for worker in &workers {
+                tracing::error!(pid = worker.pid(), "{}", liveness::report());
+                self.launcher.kill_worker(*worker);
+                state.hung_at = Some(Instant::now());
+            }
+            !workers.is_empty()
+        })
+    }
+
+    async fn launch(&mut self, ports: [u16; 2], is_hung: bool) -> Result<()> {
         let wanted = LaunchRecord {
             ports,
             program: self.program,
         };
         let has_ports = self.record.is_some_and(|record| record.ports == ports);
-        if !has_ports || !self.launcher.resume(self.record != Some(wanted)).await? {
+        if !has_ports
+            || !self
+                .launcher
+                .resume(is_hung || self.record != Some(wanted))
+                .await?
+        {
             self.stop().await?;
             let program = self.launcher.program();
             ensure!(

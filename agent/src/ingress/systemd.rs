@@ -37,10 +37,10 @@ impl Launcher for SystemdLauncher {
         systemctl(&["start", SOCKET, SERVICE]).await.map(drop)
     }
 
-    async fn resume(&self, is_outdated: bool) -> Result<bool> {
+    async fn resume(&self, must_restart: bool) -> Result<bool> {
         let states = systemctl(&["show", "--property=ActiveState", "--value", SOCKET, SERVICE]).await?;
         match states.split_whitespace().collect::<Vec<_>>()[..] {
-            ["active", _] if is_outdated => _ = systemctl(&["restart", SERVICE]).await?,
+            ["active", _] if must_restart => _ = systemctl(&["restart", SERVICE]).await?,
             ["active", "inactive" | "failed"] => _ = systemctl(&["start", SERVICE]).await?,
             ["active", _] => {}
             _ => return Ok(false),

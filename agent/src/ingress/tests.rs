@@ -50,14 +50,18 @@ impl Launcher for FakeLauncher {
         Ok(UnixListener::bind(self.path("socket"))?)
     }
 
+    fn kill_worker(&self, _: tokio::net::unix::UCred) {
+        self.calls.lock().unwrap().push("kill");
+    }
+
     async fn start(&self, _: Vec<TcpListener>) -> Result<()> {
         self.calls.lock().unwrap().push("start");
         Ok(())
     }
 
-    async fn resume(&self, is_outdated: bool) -> Result<bool> {
+    async fn resume(&self, must_restart: bool) -> Result<bool> {
         let mut calls = self.calls.lock().unwrap();
-        calls.extend(is_outdated.then_some("restart"));
+        calls.extend(must_restart.then_some("restart"));
         Ok(calls.last() != Some(&"stop"))
     }
 
@@ -222,6 +226,31 @@ async fn stopped_proxy_is_repaired_until_the_node_is_deselected() {
     eventually(|| agent.is_cleared()).await;
     host.expect(&["start", "stop", "stop", "start", "stop"]).await;
     assert!(!host.path(UPDATE_FILE).exists() && agent.open_ports.borrow().is_none());
+}
+
+#[tokio::test]
+async fn silent_worker_is_killed_and_reported_unless_its_release_has_no_heartbeats() {
+    let host = FakeLauncher::new();
+    let (agent, _older) = host.serving_agent().await;
+    let mut worker = host.connect().await;
+    worker.send(&ProxyEvent::Heartbeat).await;
+    worker.apply().await;
+    eventually(|| agent.state.borrow().workers.values().all(|applied| *applied > 0)).await;
+    tokio::time::pause();
+    host.expect(&["start", "kill"]).await;
+    assert!(agent.handle().problem().unwrap().contains("did not respond"));
+    eventually(|| agent.handle().problem().is_none()).await;
+    assert!(agent.state.borrow().is_serving());
+}
+
+#[tokio::test]
+async fn proxy_that_never_connects_is_restarted() {
+    let host = FakeLauncher::new();
+    let (agent, worker) = host.serving_agent().await;
+    drop(worker);
+    tokio::time::pause();
+    host.expect(&["start", "restart"]).await;
+    assert!(agent.handle().problem().is_some());
 }
 
 #[tokio::test]

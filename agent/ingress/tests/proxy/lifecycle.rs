@@ -180,3 +180,9 @@ async fn each_task_is_reached_on_the_port_of_its_revision() {
     }
     assert!(!rig.terminate().await.contains("cannot reach task"));
 }
+
+#[tokio::test]
+async fn an_idle_worker_keeps_sending_heartbeats() {
+    let mut rig = Rig::start().await;
+    read_until(&mut rig.control, &"\"Heartbeat\"\n".repeat(3)).await;
+}

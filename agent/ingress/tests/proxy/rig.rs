@@ -168,10 +168,18 @@ impl Rig {
         while self.event().await.unwrap() != ProxyEvent::Applied(7) {}
     }
 
-    /// Returns `None` after the worker has exited.
+    /// Returns the next event that is not a heartbeat, or `None` after the worker has exited.
     pub(crate) async fn event(&mut self) -> Option<ProxyEvent> {
-        let line = soon((&mut self.control).lines().next_line()).await.unwrap()?;
-        Some(serde_json::from_str(&line).unwrap())
+        soon(async {
+            loop {
+                let line = (&mut self.control).lines().next_line().await.unwrap()?;
+                match serde_json::from_str(&line).unwrap() {
+                    ProxyEvent::Heartbeat => {}
+                    event => return Some(event),
+                }
+            }
+        })
+        .await
     }
 
     pub(crate) async fn accept_control(&mut self) {

@@ -26,6 +26,7 @@ shoal_tests::scenarios!(
         foreign_listener_is_a_problem_of_its_node,
         hostname_belongs_to_one_stack_and_needs_a_grant,
         serves_without_a_manager_after_restarts,
+        hung_proxy_is_reported_and_restarted,
         agent_without_systemd_starts_the_proxy_itself,
     ]
 );
@@ -235,6 +236,18 @@ fn serves_without_a_manager_after_restarts(site: &Site) -> Result<()> {
     site.host(1).sh("systemctl start shoal-manager")?;
     site.cluster.wait_ready(2)?;
     remove_web(site)
+}
+
+/// Stops the worker on h1, and both processes on h2.
+fn hung_proxy_is_reported_and_restarted(site: &Site) -> Result<()> {
+    create_web(site)?;
+    site.wait_on_every_node(URL, "status 200")?;
+    site.host(1).sh("kill -STOP $(pgrep --newest -u shoal-ingress)")?;
+    site.host(2).sh("kill -STOP $(pgrep -u shoal-ingress)")?;
+    site.wait_for_shoal("cluster status", "the ingress proxy did not respond")?;
+    site.wait_on_every_node(URL, "status 200")?;
+    remove_web(site)?;
+    (1..=2).try_for_each(|node| wait_for_no_proxy(site, node))
 }
 
 /// Starts the agent of h2 by hand, as `deploy/quickstart` does.
