@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use shoal_tests::bed::{Bed, Engine, Host, Options, Result, image, package, run_checked, ssh, wait_for};
+use shoal_tests::certificate;
 use shoal_tests::cluster::{Cluster, RunningContainer};
 use shoal_tests::guide::run_section;
 
@@ -21,14 +22,25 @@ struct Release {
     level: u32,
 }
 
+impl Release {
+    fn has_routes(self) -> bool {
+        self.level >= 3
+    }
+}
+
 const SECOND_RELEASE: Release = Release {
     version: "0.2.0",
     commit: "93bb6d9a",
     level: 2,
 };
+const THIRD_RELEASE: Release = Release {
+    version: "0.3.0",
+    commit: "a1624fb2",
+    level: 3,
+};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The level of this build.
-const LEVEL: u32 = 3;
+const LEVEL: u32 = 4;
 /// Commands that need a level above the first.
 const NEEDS_LEVEL: [(u32, &str); 4] = [
     (2, DEPLOY_NEWER),
@@ -46,6 +58,7 @@ services:
   web:
     image: shoal/web:1
     ports: ['8080:8000']
+    # ROUTE
     secrets: [key]
     deploy: {replicas: 4, update_config: {monitor: 0s}}
   db:
@@ -61,6 +74,9 @@ services:
 volumes: {data: {}}
 secrets: {key: {file: /etc/os-release}}
 ";
+
+/// Replaces the comment in [`SHOP`] if the release has routes.
+const ROUTE: &str = "x-shoal: {routes: ['shop.test:8000']}";
 
 /// `domainname` without `hostname` needs level 2.
 const NEWER: &str = "\
@@ -98,6 +114,13 @@ fn upgrades_from_0_2_0_without_downtime() -> Result<()> {
 }
 
 #[test]
+fn upgrades_from_0_3_0_without_downtime() -> Result<()> {
+    let cluster = upgrade_under_load(THIRD_RELEASE, upgrade)?;
+    old_programs_work_at_the_new_level(&cluster, THIRD_RELEASE)?;
+    old_managers_are_refused(&cluster, THIRD_RELEASE)
+}
+
+#[test]
 fn one_command_upgrades_0_2_0_over_ssh_without_downtime() -> Result<()> {
     let over_ssh = |cluster: &Cluster, _| {
         let workstation = ssh::set_up(&cluster.bed)?;
@@ -131,7 +154,7 @@ fn upgrade_under_load(release: Release, upgrade: fn(&Cluster, Release) -> Result
     // Send requests and writes throughout the upgrade. A panic is caught so that both loops are stopped
     // first.
     let (upgraded, requests, writes) = std::thread::scope(|scope| {
-        let requests = scope.spawn(|| repeat(&stop, |_| send_requests(&cluster)));
+        let requests = scope.spawn(|| repeat(&stop, |_| send_requests(&cluster, release)));
         let writes = scope.spawn(|| repeat(&stop, |number| write(&cluster, number)));
         let upgraded = std::panic::catch_unwind(|| upgrade(&cluster, release));
         stop.store(true, Ordering::Relaxed);
@@ -152,6 +175,7 @@ fn upgrade_under_load(release: Release, upgrade: fn(&Cluster, Release) -> Result
         cluster.bed.host(host).sh(DEPLOY)?;
     }
     assert_eq!(containers(&cluster), before);
+    send_requests(&cluster, release)?;
     Ok(cluster)
 }
 
@@ -169,11 +193,12 @@ fn old_cluster(release: Release) -> Result<Cluster> {
     };
     let bed = Bed::with(4, &options)?;
     image::load(bed.hosts())?;
+    let shop = SHOP.replace("# ROUTE", if release.has_routes() { ROUTE } else { "" });
     bed.on_all(|host| {
         host.put("/root/old.tar.gz", &old)?;
         host.put("/root/shoal.tar.gz", &new)?;
         host.put("/root/newer.yaml", NEWER)?;
-        host.put("/root/shop.yaml", SHOP)?;
+        host.put("/root/shop.yaml", &shop)?;
         install(host, "old")
     })?;
     let cluster = Cluster::from_installed(bed, 3, 4)?;
@@ -183,9 +208,16 @@ fn old_cluster(release: Release) -> Result<Cluster> {
         "shoal context create prod --manager {} --token {token}",
         cluster.bed.host(1).address()
     ))?;
+    if release.has_routes() {
+        certificate::issue(cluster.bed.dir(), "shop", "DNS:shop.test")?;
+        let directory = cluster.bed.dir().display();
+        cluster.ok(&format!(
+            "cert add --cert {directory}/shop.pem --key {directory}/shop.key"
+        ))?;
+    }
     workstation.exec_with_timeout(TIMEOUT, DEPLOY)?.ok()?;
     wait_for("every node to serve requests", TIMEOUT, || {
-        send_requests(&cluster).map_err(|error| error.to_string())
+        send_requests(&cluster, release).map_err(|error| error.to_string())
     })?;
     Ok(cluster)
 }
@@ -214,14 +246,19 @@ fn repeat(stop: &AtomicBool, action: impl Fn(usize) -> Result<()>) -> Result<usi
         .try_fold(0, |count, result| result.map(|()| count + 1))
 }
 
-/// Sends five requests to the published port of each node, each on a new connection.
-fn send_requests(cluster: &Cluster) -> Result<()> {
+/// Sends five requests to the published port of each node, and five to its route, each on a new connection. The latter
+/// are POST requests, which the proxy cannot repeat.
+fn send_requests(cluster: &Cluster, release: Release) -> Result<()> {
+    let curl = "curl -sS --noproxy '*' --http1.1 --fail --fail-early --max-time 10 --rate 20/s -H 'Connection: close'";
     let addresses: Vec<_> = cluster.bed.hosts().iter().map(Host::address).collect();
-    let command = format!(
-        "curl -sS --fail --fail-early --max-time 10 --rate 20/s -H 'Connection: close' 'http://{{{}}}:8080/?[1-5]'",
-        addresses.join(",")
-    );
-    cluster.bed.at_switch(&command)?.ok().map(drop)
+    let mut commands = vec![format!("{curl} 'http://{{{}}}:8080/?[1-5]'", addresses.join(","))];
+    if release.has_routes() {
+        let directory = cluster.bed.dir().display();
+        commands.extend(addresses.iter().map(|address| {
+            format!("{curl} -d '' --cacert {directory}/ca.pem --connect-to ::{address}: 'https://shop.test/cgi-bin/index.cgi?[1-5]'")
+        }));
+    }
+    cluster.bed.at_switch(&commands.join(" && "))?.ok().map(drop)
 }
 
 /// Creates the config `write-NUMBER` with the old CLI on h4.
@@ -326,12 +363,14 @@ fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
     )?;
     hand_over(cluster, 1, 3)?;
     let refusal = if release.level == 1 {
-        "a manager is too old"
+        "a manager is too old".to_owned()
     } else {
-        "is too old for level 3"
+        format!("is too old for level {LEVEL}")
     };
-    assert_refused(first, "shoal cluster upgrade --finish", refusal)?;
-    assert_refused(first, MOVE_INGRESS, "shoal cluster upgrade --finish")?;
+    assert_refused(first, "shoal cluster upgrade --finish", &refusal)?;
+    if release.level < 3 {
+        assert_refused(first, MOVE_INGRESS, "shoal cluster upgrade --finish")?;
+    }
     hand_over(cluster, 3, 2)?;
 
     // The downgraded manager reads a log that the new build has written to.
@@ -415,9 +454,11 @@ fn old_programs_work_at_the_new_level(cluster: &Cluster, release: Release) -> Re
     let (new, old) = (cluster.bed.host(1), cluster.bed.host(4));
     assert_eq!(old.sh("shoal --version")?, format!("shoal {}", release.version));
     // The old agent is first the destination and then the source of a volume move, in which it loses extended
-    // attributes. It then runs a task created by the old CLI.
-    let lossy_move = "shoal volume move --remove-source --to h4 shop_data";
-    assert_refused(new, lossy_move, "move it without --remove-source")?;
+    // attributes below level 3. It then runs a task created by the old CLI.
+    if release.level < 3 {
+        let lossy_move = "shoal volume move --remove-source --to h4 shop_data";
+        assert_refused(new, lossy_move, "move it without --remove-source")?;
+    }
     new.sh(
         "set -e; shoal volume move --to h4 shop_data; shoal volume rm --force --node h1 shop_data
          shoal volume move --to h1 shop_data; shoal volume rm --force --node h4 shop_data",
