@@ -24,6 +24,7 @@ mod exit_code;
 mod firewall;
 mod first_request;
 mod flags;
+mod guarantees;
 mod guide;
 mod history;
 mod https;
