@@ -3,7 +3,7 @@
 //!
 //! The script `compat/sample/run` fills a one-host cluster and saves the output of many commands. Each
 //! release recorded that output in `compat/releases/`, and this test compares it with the output of this
-//! build.
+//! build. It then restores the backups that each release wrote to a bucket.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
-use shoal_tests::bed::{Bed, Engine, Result, image};
+use shoal_tests::bed::{Bed, Engine, Result, image, rootfs, run_checked};
 use shoal_tests::cluster::Cluster;
 
 /// Maps each JSON path or metric name to its type. The type is empty for a JSON null.
@@ -75,27 +75,30 @@ fn types_of(file: &str, text: &str) -> Types {
 }
 
 #[test]
-fn keeps_released_json_keys_and_metrics() -> Result<()> {
+fn keeps_released_json_keys_metrics_and_backups() -> Result<()> {
     let compat = Path::new(env!("CARGO_MANIFEST_DIR")).join("compat");
+    rootfs::clients("https")?;
+    let clients = rootfs::clients("s3")?;
     let bed = Bed::with_engines(&[Engine::V20])?;
     image::load(bed.hosts())?;
     let cluster = Cluster::form(bed, 1)?;
     // Log options appear as JSON keys, so set the ones that were defaults in 0.1.0.
     cluster.ok("cluster update --log-driver json-file --log-opt max-size=10m --log-opt max-file=3")?;
     let host = cluster.bed.host(1);
-    for file in ["run", "compose.yaml"] {
-        host.put(
-            &format!("/root/sample/{file}"),
-            fs::read(compat.join("sample").join(file)).unwrap(),
-        )?;
-    }
-    host.exec_with_timeout(Duration::from_secs(400), "sh sample/run")?
-        .ok()?;
+    let (sample, home) = (compat.join("sample"), host.outside_path("/root")?);
+    run_checked("cp", &["-r", &sample.to_string_lossy(), &home.to_string_lossy()])?;
+    let run_script = |script: &str| {
+        let command = format!("CLIENTS={} sample/{script}", clients.display());
+        host.exec_with_timeout(Duration::from_secs(600), &command)?.ok()
+    };
+    run_script("run")?;
+    let releases = fs::read_dir(compat.join("releases")).unwrap();
+    let releases: Vec<_> = releases.map(|entry| entry.unwrap().path()).collect();
 
     // Compare each output file of each release with this build's file of the same name.
     let mut broken = Vec::new();
-    for release in fs::read_dir(compat.join("releases")).unwrap() {
-        for entry in fs::read_dir(release.unwrap().path().join("output")).unwrap() {
+    for release in &releases {
+        for entry in fs::read_dir(release.join("output")).unwrap() {
             let entry = entry.unwrap();
             let file = entry.file_name().into_string().unwrap();
             let current = types_of(&file, &host.get(&format!("/root/sample/output/{file}"))?);
@@ -112,5 +115,16 @@ fn keeps_released_json_keys_and_metrics() -> Result<()> {
         }
     }
     assert!(broken.is_empty(), "removed or changed: {broken:#?}");
+
+    for release in releases
+        .iter()
+        .filter(|release| release.join("output/backup-ls.json").exists())
+    {
+        host.put(
+            "/root/host.tar.gz",
+            fs::read(release.join("host.tar.gz")).unwrap(),
+        )?;
+        run_script("restore /root/host.tar.gz")?;
+    }
     Ok(())
 }

@@ -234,3 +234,45 @@ pub(super) fn write_private(path: &Path, content: &[u8]) -> anyhow::Result<()> {
         .map(drop)
         .with_context(|| format!("cannot write {}", path.display()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Asserts that `read` has every value of `stored`. Its objects may have further keys.
+    fn assert_keeps(path: &str, read: &Value, stored: &Value) {
+        match stored {
+            Value::Object(members) if !members.is_empty() => {
+                for (key, member) in members {
+                    assert_keeps(&format!("{path}.{key}"), &read[key], member);
+                }
+            }
+            Value::Array(items) if !items.is_empty() => {
+                for (index, item) in items.iter().enumerate() {
+                    assert_keeps(&format!("{path}[{index}]"), &read[index], item);
+                }
+            }
+            _ => assert_eq!(read, stored, "{path}"),
+        }
+    }
+
+    #[test]
+    fn reads_the_unfinished_moves_of_each_release() {
+        let files = |dir: PathBuf| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+        let releases = files(Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/compat/releases"));
+        let dirs = releases.map(|release| release.join("migrations"));
+        let mut origins = BTreeSet::new();
+        for path in dirs.filter(|dir| dir.exists()).flat_map(files) {
+            let json = fs::read(&path).unwrap();
+            let record: MoveRecord = serde_json::from_slice(&json).unwrap();
+            assert_eq!(record.phase, MovePhase::Starting);
+            assert_keeps(
+                &record.id,
+                &json!(record),
+                &serde_json::from_slice(&json).unwrap(),
+            );
+            origins.insert(record.origin_name());
+        }
+        assert_eq!(origins, BTreeSet::from(["Compose", "Swarm"]));
+    }
+}

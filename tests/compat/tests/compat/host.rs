@@ -32,7 +32,7 @@ use tonic::transport::Channel;
 
 use crate::{RELEASES, Release, assert_same_bytes};
 
-fn untar(arguments: &[&str], archive: &Path) -> Result<Vec<u8>> {
+pub(crate) fn untar(arguments: &[&str], archive: &Path) -> Result<Vec<u8>> {
     let output = Command::new("tar")
         .arg("-xzf")
         .arg(archive)
@@ -42,7 +42,7 @@ fn untar(arguments: &[&str], archive: &Path) -> Result<Vec<u8>> {
     Ok(output.stdout)
 }
 
-fn unpack(release: &Release) -> Result<TempDir> {
+pub(crate) fn unpack(release: &Release) -> Result<TempDir> {
     let host = tempfile::tempdir()?;
     untar(
         &["-C", host.path().to_str().context("not UTF-8")?],

@@ -7,6 +7,7 @@ mod host;
 mod interface;
 mod layout;
 mod round_trip;
+mod site;
 mod stored;
 
 use std::path::{Path, PathBuf};
@@ -20,7 +21,7 @@ struct Release {
     sample_size: (usize, usize),
 }
 
-const RELEASES: [Release; 2] = [
+const RELEASES: [Release; 3] = [
     Release {
         version: "0.1.0",
         level: 1,
@@ -30,6 +31,11 @@ const RELEASES: [Release; 2] = [
         version: "0.2.0",
         level: 2,
         sample_size: (6, 4),
+    },
+    Release {
+        version: "0.3.0",
+        level: 3,
+        sample_size: (10, 7),
     },
 ];
 
