@@ -13,6 +13,7 @@
 
 mod backups;
 mod sequences;
+mod tasks;
 
 use std::collections::BTreeMap;
 
