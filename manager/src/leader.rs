@@ -141,7 +141,16 @@ impl LeaderHandle {
         Some(f(&mut term.seen, now))
     }
 
-    /// Waits until a step requests heartbeats, and takes the nodes.
+    /// Makes the dispatcher request an early heartbeat from each node.
+    pub(crate) fn request_heartbeats(&self, nodes: &BTreeSet<NodeId>) {
+        if !nodes.is_empty() {
+            self.0
+                .heartbeat_requests
+                .send_modify(|requests| requests.extend(nodes));
+        }
+    }
+
+    /// Waits until heartbeats are requested, and takes the nodes.
     pub(crate) async fn heartbeat_requests(&self) -> BTreeSet<NodeId> {
         let requests = &self.0.heartbeat_requests;
         // The wait cannot fail, because this handle holds the sender.
@@ -257,12 +266,7 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, term: u64, runner: &mut 
                 continue;
             }
         };
-        if !step.heartbeat_requests.is_empty() {
-            handle
-                .0
-                .heartbeat_requests
-                .send_modify(|nodes| nodes.extend(&step.heartbeat_requests));
-        }
+        handle.request_heartbeats(&step.heartbeat_requests);
         for note in &step.notes {
             tracing::debug!(
                 "{}",

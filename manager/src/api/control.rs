@@ -37,6 +37,7 @@ mod secret;
 mod service;
 mod simulate;
 mod stack;
+mod standby;
 mod task;
 mod volume;
 mod why;

@@ -24,6 +24,7 @@ mod roles;
 mod services;
 mod sessions;
 mod simulate;
+mod standby;
 mod volume;
 mod volume_discovery;
 mod why;

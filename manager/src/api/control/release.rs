@@ -11,6 +11,7 @@ use shoal_proto::object::service::Service;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
+use super::standby;
 use crate::api::write::split_request;
 use crate::api::{Api, refs};
 use crate::commit::WriteContext;
@@ -23,6 +24,9 @@ pub(super) async fn control_service(
 ) -> RpcResult<wire::ControlReleaseResponse> {
     let (context, reference, action) = parse("service", request)?;
     api.authorize_service(&context, &reference)?;
+    if action == ReleaseAction::Abort {
+        standby::confirm_service(api, &reference).await?;
+    }
     control(api, &context, action, |state| {
         let service = refs::service(state, &reference)?;
         Ok((format!("service {}", service.name), vec![service]))
@@ -36,6 +40,9 @@ pub(super) async fn control_stack(
 ) -> RpcResult<wire::ControlReleaseResponse> {
     let (context, reference, action) = parse("stack", request)?;
     api.authorize_stack(&context, &reference)?;
+    if action == ReleaseAction::Abort {
+        standby::confirm_stack(api, &reference).await?;
+    }
     control(api, &context, action, |state| {
         let stack = refs::stack(state, &reference)?;
         Ok((format!("stack {}", stack.name), state.live_services(stack.id)))

@@ -273,6 +273,8 @@ pub(super) async fn rollback(
     let context = WriteContext::new(&caller, &request.request_id, action)?;
     let to = (request.to_revision != 0).then_some(request.to_revision);
     let scope = rollback_scope(request.settings);
+    api.authorize_service(&context, &request.r#ref)?;
+    super::standby::confirm_service(api, &request.r#ref).await?;
     revise_service(
         api,
         &context,
@@ -308,6 +310,10 @@ pub(super) async fn control_rollout(
     })?;
     let action = format!("service update --{action_kind} {}", request.r#ref);
     let context = WriteContext::new(&caller, &request.request_id, action)?;
+    if action_kind == RolloutAction::Abort {
+        api.authorize_service(&context, &request.r#ref)?;
+        super::standby::confirm_service(api, &request.r#ref).await?;
+    }
     revise_service(
         api,
         &context,

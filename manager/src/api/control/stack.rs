@@ -216,6 +216,7 @@ pub(super) async fn rollback(
     let context = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
     let writer = context.writer();
     api.authorize_stack(&context, &request.r#ref)?;
+    super::standby::confirm_stack(api, &request.r#ref).await?;
     commit_plan(api, &context, &request.r#ref, |plan| {
         let stack = refs::stack(plan.state, &request.r#ref)?;
         let command = StackRollbackRequest {
