@@ -1,8 +1,9 @@
 //! Sequences of updates and rollbacks of a service whose image is named after the port on which it listens.
 
+use shoal_proto::id::ServiceId;
 use shoal_proto::level::{self, FOURTH, THIRD};
 use shoal_proto::net::target::Frontend as _;
-use shoal_proto::net::view::EndpointState;
+use shoal_proto::net::view::{EndpointState, View};
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::service::{SchedulingMode, ServiceSpec};
 use shoal_proto::object::task::TaskState;
@@ -13,7 +14,7 @@ use crate::dispatcher::change_set::ChangeSet;
 use crate::dispatcher::view::view_for;
 use crate::fixture::Fixture;
 use crate::ops::service::revise::{self, ReviseRequest, RollbackScope};
-use crate::state::Change;
+use crate::state::{Change, State};
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
@@ -106,22 +107,26 @@ fn check(cluster_level: u32, agent_level: u32, steps: &[Step]) {
             level::missing_at(cluster_level, state.service(web.id).unwrap()),
             None
         );
-        let service = &view.services[&web.id];
-        let ready: Vec<_> = view
-            .endpoints
-            .iter()
-            .filter(|(_, endpoint)| endpoint.state == EndpointState::Ready)
-            .collect();
-        assert!(!ready.is_empty(), "{case}");
-        for (task, endpoint) in ready {
-            let (_, port) = service.targets(endpoint).served(&service.routes)[0].target();
-            let image = &state
-                .template_of(state.task(*task).unwrap())
-                .unwrap()
-                .container
-                .image;
-            assert_eq!(*image, format!("app:{port}"), "{case}");
-        }
+        assert_ports_listen(state, &view, web.id, &case);
+    }
+}
+
+fn assert_ports_listen(state: &State, view: &View, service: ServiceId, case: &str) {
+    let service = &view.services[&service];
+    let ready: Vec<_> = view
+        .endpoints
+        .iter()
+        .filter(|(_, endpoint)| endpoint.state == EndpointState::Ready)
+        .collect();
+    assert!(!ready.is_empty(), "{case}");
+    for (task, endpoint) in ready {
+        let (_, port) = service.targets(endpoint).served(&service.routes)[0].target();
+        let image = &state
+            .template_of(state.task(*task).unwrap())
+            .unwrap()
+            .container
+            .image;
+        assert_eq!(*image, format!("app:{port}"), "{case}");
     }
 }
 
