@@ -53,10 +53,11 @@ impl<'a> StatusEvaluator<'a> {
         tasks.filter(|task| accepts_connections(task) && is_reachable(self.state, task))
     }
 
-    /// Describes the fault if all ready tasks refuse the route's connections.
+    /// Describes the fault if all tasks that receive the route's connections refuse them.
     fn refusal(&self, service: &Service, route: &Route, closed: &BTreeSet<ClosedPort>) -> Option<String> {
         let earlier = ports::earlier(self.state, service);
-        let targets = self.ready_tasks(service).filter_map(|task| {
+        let routed = self.ready_tasks(service).filter(|task| is_routed(service, task));
+        let targets = routed.filter_map(|task| {
             let port = ports::target(&earlier, task.plan.revision, route)?;
             Some(ClosedPort { task: task.id, port })
         });
