@@ -250,21 +250,21 @@ impl ClusterClient {
         self.call(request, async |c, r| c.steer_service(r).await).await
     }
 
-    /// Promotes or aborts the releases of a service or a stack. Returns the ids of the services that changed.
+    /// Promotes or aborts the releases of a service or a stack.
     ///
     /// Fails if no release allows the action.
     pub async fn control_release(
         &mut self,
         target: ReleaseTarget<'_>,
         action: ReleaseAction,
-    ) -> anyhow::Result<Vec<String>> {
+    ) -> anyhow::Result<wire::ControlReleaseResponse> {
         let (ReleaseTarget::Service(name) | ReleaseTarget::Stack(name)) = target;
         let request = wire::ControlReleaseRequest {
             request_id: request_id(),
             r#ref: name.to_owned(),
             action: wire::ReleaseAction::from(action).into(),
         };
-        let response = match target {
+        match target {
             ReleaseTarget::Service(_) => {
                 self.call(request, async |c, r| c.control_service_release(r).await)
                     .await
@@ -273,8 +273,7 @@ impl ClusterClient {
                 self.call(request, async |c, r| c.control_stack_release(r).await)
                     .await
             }
-        };
-        Ok(response?.services)
+        }
     }
 
     /// Removes a service.

@@ -7,6 +7,7 @@ use clap::Args;
 use shoal_proto::object::release::ReleaseAction;
 
 use crate::client::ReleaseTarget;
+use crate::command::warn;
 use crate::exit::Exit;
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
@@ -53,7 +54,9 @@ async fn control(
     wait: WaitArgs,
 ) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
-    let mut ids = cluster.control_release(target, action).await?;
+    let response = cluster.control_release(target, action).await?;
+    warn(&response.warnings);
+    let mut ids = response.services;
     let is_abort = action == ReleaseAction::Abort;
     let verb = if is_abort { "aborting" } else { "promoting" };
     for row in cluster

@@ -223,6 +223,7 @@ async fn aborted_release_is_not_current_in_the_history() {
 #[tokio::test]
 async fn abort_ends_with_its_outcome() {
     let written = wire::ControlReleaseResponse {
+        warnings: Vec::new(),
         services: vec![ServiceId::new(Timestamp::ZERO, 1).to_string()],
     };
     let output = run("service abort shop_api", move |method| match method {

@@ -28,7 +28,7 @@ use shoal_proto::object::service::{NetworkTarget, Placement, Service, ServiceSet
 use shoal_proto::object::update::RolloutDirection;
 
 use self::rebase::{Occasion, rebase};
-pub use self::rollback::PortRollback;
+pub use self::rollback::{PortRollback, rollback_warnings};
 use crate::state::State;
 
 /// Returns the ports of the revisions that differ from the service's settings.

@@ -127,7 +127,7 @@ impl ActionCall {
             cluster
                 .control_release(target, action)
                 .await
-                .map(|_ids| Vec::new())
+                .map(|response| response.warnings)
         };
         Ok(match self {
             Self::Promote => release(service, ReleaseAction::Promote).await?,

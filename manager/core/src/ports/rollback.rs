@@ -16,10 +16,10 @@ use shoal_proto::spec::route::Route;
 use shoal_proto::time::Timestamp;
 
 use super::rebase::{Occasion, rebase, targets};
-use super::{earlier, has_same_frontends, position};
+use super::{earlier, has_same_frontends, is_same_version, position};
 use crate::allocator::{port, route};
 use crate::settings::{self, AUTOMATIC_WRITER};
-use crate::state::State;
+use crate::state::{Change, Object, State, Transaction};
 
 /// The ports to which one service returns. The default changes nothing.
 #[derive(Debug, Clone, Default)]
@@ -144,6 +144,24 @@ impl PortRollback {
             kept.routes = targets.served(&kept.routes);
         }
     }
+}
+
+/// Returns a warning for each frontend that the rollbacks in `transaction` cannot bring back.
+pub fn rollback_warnings(state: &State, transaction: &Transaction) -> Vec<String> {
+    let warnings = transaction.changes.iter().filter_map(|change| {
+        let Change::Put(Object::Revision(copy)) = change else {
+            return None;
+        };
+        let after = transaction
+            .services()
+            .find(|service| service.revision == copy.id)?;
+        let mut originals = state
+            .revisions_of(after.id)
+            .filter(|older| is_same_version(&older.template, &copy.template));
+        let ports = PortRollback::new(state, state.service(after.id)?, originals.next_back()?.id);
+        (after.rollout.as_ref()?.direction == RolloutDirection::Rollback).then(|| ports.warnings(after))
+    });
+    warnings.flatten().collect()
 }
 
 /// Gives the settings that an automatic rollback of `service` would restore the ports of the revision that it would

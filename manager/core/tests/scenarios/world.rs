@@ -16,6 +16,7 @@ use shoal_core::leader::Leader;
 use shoal_core::ops::service::ServicePlan;
 use shoal_core::ops::service::revise::ReviseRequest;
 use shoal_core::ops::stack::outcome::reconcile_stack;
+use shoal_core::ports::rollback_warnings;
 use shoal_core::seen::Seen;
 use shoal_core::state::{Change, Proposal, State, Transaction};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
@@ -384,6 +385,9 @@ impl World {
         };
         match operation(&mut request) {
             Ok(planned) => {
+                for warning in rollback_warnings(&state, &planned.transaction) {
+                    log::log_line(self, format!("warning: {warning}"));
+                }
                 if !planned.transaction.is_empty() {
                     let actor = Actor::Operator("ann".to_owned());
                     self.apply_for(

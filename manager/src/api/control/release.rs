@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use shoal_core::ops::service::release;
+use shoal_core::ports::rollback_warnings;
 use shoal_core::state::{ObjectKey, State};
 use shoal_proto::object::release::ReleaseAction;
 use shoal_proto::object::service::Service;
@@ -82,10 +83,12 @@ async fn control(
     select: impl Fn(&State) -> Result<(String, Vec<Arc<Service>>), Status> + Send + Sync,
 ) -> RpcResult<wire::ControlReleaseResponse> {
     let writer = context.writer();
+    let mut warnings = Vec::new();
     let outcome = api
         .write(context, |plan| {
             let (subject, services) = select(plan.state)?;
             release::control(&mut plan.revise_as(&writer), &services, &subject, action)
+                .inspect(|transaction| warnings = rollback_warnings(plan.state, transaction))
                 .map_err(from_rejection)
         })
         .await?;
@@ -95,5 +98,6 @@ async fn control(
     });
     Ok(Response::new(wire::ControlReleaseResponse {
         services: services.collect(),
+        warnings,
     }))
 }

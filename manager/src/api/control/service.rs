@@ -17,6 +17,7 @@ use shoal_core::ops::service::revise::{self, ReviseError, RollbackScope};
 use shoal_core::ops::service::rollout_action;
 use shoal_core::ops::service::{ServicePlan, admission_warnings, docker_write, kept_settings_warnings};
 use shoal_core::ops::stack::membership;
+use shoal_core::ports::rollback_warnings;
 use shoal_core::simulate::validate_capacity;
 use shoal_core::state::{ObjectKey, State, Transaction};
 use shoal_proto::id::ServiceId;
@@ -425,6 +426,7 @@ async fn revise_service(
             service_id = Some(service.id);
             let planned = revise(&mut plan.revise_as(&writer), service.id).map_err(from_rejection)?;
             warnings = kept_settings_warnings(&service, &planned.service);
+            warnings.extend(rollback_warnings(plan.state, &planned.transaction));
             let planned = docker_write::record(
                 &plan.revise_as(&writer),
                 planned,
