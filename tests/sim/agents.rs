@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_agent::engine::fake::FakeCore;
-use shoal_agent::engine::{ContainerState, Health, ObservedContainer};
+use shoal_agent::engine::{ContainerState, EngineError, Health, ObservedContainer};
 use shoal_agent::network::ipv6::Ipv6State;
 use shoal_agent::reporter::{EngineStatus, Report, Reporter};
 use shoal_agent::task::assignments::{ApplyResult, Assignments, UpdateKind};
@@ -71,6 +71,8 @@ pub(crate) struct Agent {
     /// The node description that the agent reports.
     pub(crate) description: NodeDescription,
     pub(crate) engine: FakeCore,
+    /// The error with which the Engine fails every preparation.
+    pub(crate) prepare_error: Option<EngineError>,
     pub(crate) files: SecretFiles,
     /// Number of the host's current boot.
     pub(crate) boot: u64,
@@ -129,6 +131,7 @@ impl Agent {
             hostname: hostname.to_owned(),
             description: node_description(hostname),
             engine: FakeCore::new(&IMAGES),
+            prepare_error: None,
             files: SecretFiles::new(),
             boot: 1,
             powered: true,
@@ -399,7 +402,9 @@ impl World {
         let decided = reconcile(&mut host.local, &node_env);
         let engine_responds = node_env.instance.is_some();
         for action in decided.actions {
-            self.check_action(agent, &action);
+            if !self.is_scripted {
+                self.check_action(agent, &action);
+            }
             self.start_job(agent, action);
         }
         if let Some(at) = decided.wake_at {
@@ -427,6 +432,9 @@ impl World {
         };
         host.reporter.record_engine(engine_status);
         self.send_reports(agent);
+        if self.is_scripted {
+            return;
+        }
         if engine_responds {
             self.sweep_secrets(agent);
             self.check_statuses_are_current(agent);
@@ -530,14 +538,19 @@ impl World {
             assigned.map(|assigned| plan(assigned, &host.local.assignments.networks, &host.node_info));
         let container_plan =
             container_plan.map(|planned| planned.expect("the simulation's templates are valid"));
-        let result = host.engine.perform(action, container_plan);
+        let result = match (action, &host.prepare_error) {
+            (TaskAction::Prepare(_), Some(error)) => JobOutcome::Failed(error.clone()),
+            _ => host.engine.perform(action, container_plan),
+        };
         self.oracle.ground_truth.record_action(action, &result);
         self.count_pull(action, &result);
         self.trace_line(|| match &result {
             JobOutcome::Failed(error) => format!("agent {agent} {action:?}: {error}"),
             _ => format!("agent {agent} {action:?}: done"),
         });
-        if let (TaskAction::Start(_, container), JobOutcome::Done) = (action, &result) {
+        if let (TaskAction::Start(_, container), JobOutcome::Done) = (action, &result)
+            && !self.is_scripted
+        {
             self.on_container_started(agent, container);
         }
         result

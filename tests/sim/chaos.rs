@@ -81,7 +81,7 @@ impl World {
     }
 
     /// Bootstraps a cluster with `hosts` hosts, elects a leader and starts the agents.
-    fn bootstrap(&mut self, hosts: usize) {
+    pub(crate) fn bootstrap(&mut self, hosts: usize) {
         let now = self.clock();
         let mut cluster = Cluster {
             last_raft_id: MANAGERS as u64,

@@ -259,7 +259,7 @@ impl World {
         let led_ms = cluster_now.ms_since(leadership.seen.leader_since());
         let mut precomputed = None;
         // A stale leader's proposals never commit, so they are not checked.
-        if term == self.term {
+        if term == self.term && !self.is_scripted {
             self.check_grace_period(&state, &proposals, led_ms);
             precomputed = self.check_step(&state, &proposals, cluster_now);
             self.race_reconnect_with_eviction(&proposals);

@@ -24,6 +24,8 @@
 //! Invariants are checked throughout: after each log entry, leader step and agent action. Most are listed by
 //! number in `manager/core/README.md`. `Coverage` counts the faults and decision branches that were exercised,
 //! and a full run fails if any count is zero.
+//!
+//! The module [`guarantees`] drives the same world through short, scripted cases, and checks what a user would see.
 
 mod agents;
 mod capacity;
@@ -34,6 +36,7 @@ mod coverage;
 mod described_enum;
 mod faults;
 mod ground_truth;
+pub mod guarantees;
 mod leader;
 mod link;
 mod managers;

@@ -7,9 +7,9 @@ mod mutation;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use clap::Parser;
+use clap::{Parser, Subcommand};
 use mimalloc::MiMalloc;
-use shoal_sim::{Failure, SEEDS, TraceMode, run, run_all};
+use shoal_sim::{Failure, SEEDS, TraceMode, guarantees, run, run_all};
 
 /// Simulate a whole cluster in one process, inject faults and check invariants
 #[derive(Debug, Parser)]
@@ -26,6 +26,14 @@ struct Args {
     /// Inject known bugs into a copy of the source, one at a time, and check that each is detected
     #[arg(long, conflicts_with = "seed")]
     mutants: bool,
+    #[command(subcommand)]
+    check: Option<Check>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Check {
+    /// Check the guarantees G1 to G6 on tiny clusters
+    Guarantees(guarantees::Options),
 }
 
 /// The same allocator as the manager's.
@@ -34,6 +42,9 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> ExitCode {
     let args = Args::parse();
+    if let Some(Check::Guarantees(options)) = &args.check {
+        return guarantees::main(options);
+    }
     match args.seed {
         Some(seed) => run_traced(seed),
         None if args.mutants => run_mutants(args.seeds),

@@ -197,14 +197,14 @@ impl World {
             Origin::Step(precomputed) => precomputed.take(),
             _ => None,
         };
-        if self.log.last_index().is_multiple_of(ROUND_TRIP_ENTRIES) {
+        if !self.is_scripted && self.log.last_index().is_multiple_of(ROUND_TRIP_ENTRIES) {
             proposal = self.round_trip(proposal);
             precomputed = None;
         }
 
         // Apply the entry.
         let proposal = Arc::new(proposal);
-        let before = self.log.state.clone();
+        let before = (!self.is_scripted).then(|| self.log.state.clone());
         let applied = self.log.append(Arc::clone(&proposal), precomputed);
         let index = applied.index;
         if index.is_multiple_of(SNAPSHOT_ENTRIES) {
@@ -215,12 +215,14 @@ impl World {
         self.trace_line(|| format_entry(&proposal, &applied));
 
         // Check it, and count its coverage.
-        self.check_entry(&before, &proposal, &applied);
-        self.record_created_tasks(&applied);
-        self.check_reported_statuses(&applied);
-        self.check_stacks(&proposal, &applied);
-        self.maybe_undo_drains(&applied);
-        self.coverage.count_entry(&applied);
+        if let Some(before) = before {
+            self.check_entry(&before, &proposal, &applied);
+            self.record_created_tasks(&applied);
+            self.check_reported_statuses(&applied);
+            self.check_stacks(&proposal, &applied);
+            self.maybe_undo_drains(&applied);
+            self.coverage.count_entry(&applied);
+        }
         if matches!(origin, Origin::Reports) && applied.events.is_empty() {
             self.coverage.count(CoveragePoint::ReportIdle);
         }

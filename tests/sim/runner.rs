@@ -69,7 +69,7 @@ pub fn run_all(seeds: &Range<u64>) -> Result<Coverage, Failure> {
 }
 
 /// Extracts the message from a panic payload.
-fn panic_message(panic: &(dyn Any + Send)) -> String {
+pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
     text.unwrap_or("panic without a message").to_owned()

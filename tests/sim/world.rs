@@ -95,6 +95,9 @@ pub struct World {
     pub(crate) oracle: Oracle,
     pub(crate) coverage: Coverage,
     pub(crate) faults: Faults,
+    /// Whether a case of the guarantee check drives the world. The case then decides how containers behave, and
+    /// the invariants are not checked.
+    pub(crate) is_scripted: bool,
     /// Whether to lose the leader while its next proposal is in flight.
     pub(crate) lose_leader_on_propose: bool,
     /// The transient failures and the time at which each ends.
@@ -130,6 +133,7 @@ impl World {
             oracle: Oracle::default(),
             coverage: Coverage::default(),
             faults: Faults::On,
+            is_scripted: false,
             lose_leader_on_propose: false,
             transient_failures: BTreeMap::new(),
             late_images: 0,
@@ -203,15 +207,20 @@ impl World {
     /// Advances time by `duration_ms`, handling all events that become due.
     pub fn run_for(&mut self, duration_ms: u64) {
         let until = self.now + duration_ms;
-        while let Some((time, event)) = self.queue.take_next(until) {
-            self.now = time;
-            self.trace.event(time, &event);
+        while let Some(event) = self.next_event(until) {
+            self.trace.event(self.now, &event);
             self.dispatch(event);
         }
-        self.now = until;
     }
 
-    fn dispatch(&mut self, event: Event) {
+    /// Advances time to the next event and returns it. Advances to `until` if no event is due by then.
+    pub(crate) fn next_event(&mut self, until: u64) -> Option<Event> {
+        let (time, event) = self.queue.take_next(until).unzip();
+        self.now = time.unwrap_or(until);
+        event
+    }
+
+    pub(crate) fn dispatch(&mut self, event: Event) {
         match event {
             Event::Commit(term, entry) => self.commit(term, *entry),
             Event::Deliver(manager, upto) => self.deliver(manager, upto),

@@ -254,7 +254,7 @@ const LAYERINGS: &[Layering] = &[
             ],
             &["schedules"],
             &["runner", "stacks"],
-            &["mutation", "scenarios"],
+            &["guarantees", "mutation", "scenarios"],
         ],
     },
 ];

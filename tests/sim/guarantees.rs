@@ -1,0 +1,121 @@
+//! Checks the guarantees G1 to G6, and that a good version gets through, against ground truth.
+//!
+//! A *case* is one line: the settings of a service on a tiny cluster, and a few events.
+//!
+//! ```text
+//! nodes=3 start-first deploy:crashes-late wait:45 retry
+//!
+//! space, named ──► case ──► trial ──► simulated world
+//!                             │            │ containers, routing tables
+//!                  report ◄── safety, ◄── truth
+//!                             liveness
+//! ```
+//!
+//! The verdicts use none of the orchestrator's predicates, and read no stored task or slot. From the managers they
+//! read only what an operator sees: the service's spec, its health, a deploy's result, and `shoal why`.
+
+mod application;
+mod case;
+mod liveness;
+mod named;
+mod report;
+mod reported;
+mod routing;
+mod safety;
+mod space;
+mod spec;
+mod steps;
+mod trial;
+mod truth;
+
+use std::process::ExitCode;
+use std::time::Instant;
+
+use self::case::Case;
+use self::space::Enumeration;
+use crate::trace::TraceMode;
+
+/// The cases to run.
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// Run only this case, given by its name or its words, and print its trace
+    case: Vec<String>,
+    /// Number of cases to run besides the named ones
+    #[arg(long, default_value_t = 800)]
+    cases: usize,
+    /// Selects those cases
+    #[arg(long, default_value_t = 0)]
+    sample: usize,
+    /// Also run every enumerated case with up to this many events
+    #[arg(long, default_value_t = 0, value_name = "EVENTS")]
+    all_up_to: usize,
+    /// Maximum number of failures to shrink
+    #[arg(long, default_value_t = 12)]
+    shrink: usize,
+}
+
+/// Runs the selected cases and prints their failures.
+pub fn main(options: &Options) -> ExitCode {
+    let passed = match options.case.is_empty() {
+        true => run_named() & run_sample(options),
+        false => replay(&options.case.join(" ")),
+    };
+    ExitCode::from(u8::from(!passed))
+}
+
+fn replay(text: &str) -> bool {
+    let named = named::CASES.iter().find(|(name, _)| *name == text);
+    let result = Case::parse(named.map_or(text, |(_, words)| words)).and_then(|case| {
+        println!("{case}");
+        trial::run(&case, TraceMode::Printed).map_err(|violation| violation.to_string())
+    });
+    println!("{}", result.as_ref().err().map_or("passed", String::as_str));
+    result.is_ok()
+}
+
+fn run_named() -> bool {
+    let results = report::in_parallel(named::CASES.len(), |index| {
+        let (name, words) = named::CASES[index];
+        let case = Case::parse(words).expect("a named case is valid");
+        let violation = trial::run(&case, TraceMode::Off).err()?;
+        Some(format!("{violation}\n    cargo guarantees {name}    # {words}"))
+    });
+    println!(
+        "named cases: {} run, {} failed",
+        named::CASES.len(),
+        results.len()
+    );
+    results.iter().for_each(|failure| println!("{failure}"));
+    results.is_empty()
+}
+
+/// Runs the enumerated and the random cases. Of every ten, one has one event, three have two, three have three, and
+/// three are longer.
+fn run_sample(options: &Options) -> bool {
+    let started = Instant::now();
+    let mut failures = Vec::new();
+    for (events, tenths) in [(1, 1), (2, 3), (3, 3)] {
+        let all = Enumeration::new(events);
+        let count = match events <= options.all_up_to {
+            true => all.len(),
+            false => all.len().min(options.cases * tenths / 10),
+        };
+        let failed = report::failures(count, |index| all.case(options.sample * count + index));
+        println!(
+            "{events}-event cases: {count} of {} run, {} failed",
+            all.len(),
+            failed.len()
+        );
+        failures.extend(failed);
+    }
+    let count = options.cases * 3 / 10;
+    let layouts = space::layouts();
+    let failed = report::failures(count, |index| {
+        space::random(&layouts, options.sample * count + index)
+    });
+    println!("longer cases: {count} run, {} failed", failed.len());
+    failures.extend(failed);
+    println!("sample {} took {:.0?}", options.sample, started.elapsed());
+    report::print(&failures, options.shrink);
+    failures.is_empty()
+}

@@ -1,0 +1,123 @@
+//! The service specs that a case deploys.
+
+use std::collections::BTreeMap;
+
+use shoal_proto::object::release::{ReleasePolicy, ReleaseStep, Strategy};
+use shoal_proto::object::service::{
+    IngressPort, Protocol, SchedulingMode, ServiceSettings, ServiceSpec, TaskTemplate,
+};
+use shoal_proto::spec::container::{BindRecursion, HealthCheck, Mount, MountKind};
+use shoal_proto::spec::route::Route;
+
+use super::application::{Application, image};
+use super::case::{Case, Room, Storage};
+use crate::services::IMAGES;
+
+pub(super) const SERVICE: &str = "web";
+pub(super) const RIVAL: &str = "rival";
+
+/// The memory of a simulated host.
+const HOST_MEMORY_BYTES: u64 = 4 << 30;
+
+/// Returns the service under test.
+pub(super) fn service(case: &Case, version: usize, application: Application, port: u16) -> ServiceSpec {
+    let mut spec = plain(case, SERVICE, image(version), case.replicas);
+    let ServiceSpec {
+        settings, template, ..
+    } = &mut spec;
+    if case.is_global {
+        settings.mode = SchedulingMode::Global;
+    }
+    settings.update = case.update.clone();
+    settings.rollback.order = case.update.order;
+    settings.restart.max_attempts = case.max_attempts as u64;
+    settings.min_available = case.min_available as u64;
+    settings.release = case.release.map(|strategy| {
+        let weight = if strategy == Strategy::Canary { 50 } else { 0 };
+        Box::new(ReleasePolicy {
+            steps: vec![ReleaseStep {
+                weight,
+                pause_ms: Some(12_000),
+            }],
+            keep_old_ms: 15_000,
+            ..ReleasePolicy::new(strategy)
+        })
+    });
+    if !case.is_unexposed {
+        settings.routes.push(Route {
+            plain_http: true,
+            ..Route::new("web.test", port)
+        });
+        settings.ingress_ports.push(IngressPort {
+            name: String::new(),
+            protocol: Protocol::Tcp,
+            container_port: port,
+            published_port: 8_080,
+            host_ip: None,
+            prefer: None,
+            preview: false,
+        });
+    }
+    let health = HealthCheck {
+        test: vec!["CMD".to_owned(), "check".to_owned()],
+        ..HealthCheck::default()
+    };
+    template.container.health = Some(health);
+    template.container.mounts.extend(case.storage.map(mount));
+    template.placement.max_replicas_per_node = u64::from(case.room == Room::OnePerNode);
+    if application == Application::WrongConstraint {
+        template
+            .placement
+            .constraints
+            .push("node.platform.os==linx".to_owned());
+    }
+    spec
+}
+
+/// Returns a service whose replicas are as large as those of the service under test.
+pub(super) fn rival(case: &Case) -> ServiceSpec {
+    plain(case, RIVAL, IMAGES[0].to_owned(), 0)
+}
+
+fn plain(case: &Case, name: &str, image: String, replicas: usize) -> ServiceSpec {
+    let mut template = TaskTemplate::default();
+    template.container.image = image;
+    if case.room == Room::Full {
+        template.resources.reservations.memory_bytes = HOST_MEMORY_BYTES / case.places_per_node() as u64;
+    }
+    let mode = SchedulingMode::Replicated {
+        replicas: replicas as u64,
+    };
+    ServiceSpec {
+        name: name.to_owned(),
+        settings: ServiceSettings {
+            mode,
+            ..ServiceSettings::default()
+        },
+        template,
+    }
+}
+
+fn mount(storage: Storage) -> Mount {
+    let kind = match storage {
+        Storage::Bind => MountKind::Bind {
+            source: "/srv".to_owned(),
+            propagation: String::new(),
+            create: false,
+            recursion: BindRecursion::default(),
+        },
+        Storage::Volume => MountKind::Volume {
+            name: "data".to_owned(),
+            driver: String::new(),
+            driver_options: BTreeMap::new(),
+            labels: BTreeMap::new(),
+            no_copy: false,
+            subpath: String::new(),
+        },
+    };
+    Mount {
+        destination: "/data".to_owned(),
+        read_only: false,
+        kind,
+    }
+}

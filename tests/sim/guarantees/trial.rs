@@ -1,0 +1,223 @@
+//! Runs one case: drives the simulated world event by event, and calls the checks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use shoal_agent::task::TaskAction;
+
+use super::application::Version;
+use super::case::Case;
+use super::reported::Reported;
+use super::truth::Replica;
+use crate::agents::AgentEvent;
+use crate::link::{AgentMessage, LeaderMessage};
+use crate::runner::panic_message;
+use crate::trace::{Trace, TraceMode};
+use crate::world::{EPOCH_MS, Event, Faults, World};
+
+/// Interval between the checks of lasting conditions, and between the passes of the stack controller.
+const TICK_MS: u64 = 1_000;
+
+/// A broken guarantee.
+#[derive(Debug, Clone)]
+pub(super) struct Violation {
+    /// The guarantee and the way in which it broke. Failures are grouped by it.
+    pub(super) shape: &'static str,
+    detail: String,
+}
+
+pub(super) type Verdict = Result<(), Violation>;
+
+/// One run of a case. Hosts are indices into the world's agents, and times are simulated milliseconds.
+pub(super) struct Trial<'c> {
+    pub(super) case: &'c Case,
+    pub(super) world: World,
+    trace: Trace,
+    /// The hosts, in the order in which steps number them.
+    pub(super) hosts: Vec<usize>,
+    pub(super) versions: Vec<Version>,
+    /// Every task that a host has received, oldest first.
+    pub(super) replicas: Vec<Replica>,
+    /// The last time at which a replica changed its phase, or a step ran.
+    pub(super) changed_at: u64,
+    /// The addresses to which each host's proxy sends requests.
+    pub(super) targets: Vec<Vec<IpAddr>>,
+    /// The images on the hosts, as pairs of a host and a version.
+    pub(super) pulled: BTreeSet<(usize, usize)>,
+    pub(super) is_registry_down: bool,
+    pub(super) unmounted: BTreeSet<usize>,
+    pub(super) drained: BTreeSet<usize>,
+    /// The time until which the managers may lack news, after an election or a host's loss or return.
+    pub(super) blind_until: u64,
+    /// The port in the operator's file.
+    pub(super) port: u16,
+    /// The time of each command after the set-up.
+    pub(super) commands: Vec<u64>,
+    /// The version on which the operator last used `--continue`, and the time.
+    pub(super) forced: Option<(usize, u64)>,
+    /// The number of reservations that the service has held throughout, and has had no cause to give up.
+    pub(super) places: usize,
+    /// The start of each replacement of a good replica by a bad one.
+    pub(super) replacements: Vec<u64>,
+    pub(super) reported: Reported,
+    /// The versions whose deploy has converged.
+    pub(super) converged: BTreeSet<usize>,
+    /// The start of each condition that is a violation only if it lasts.
+    suspicions: BTreeMap<&'static str, u64>,
+}
+
+/// Runs a case up to its first violation.
+pub(super) fn run(case: &Case, trace_mode: TraceMode) -> Verdict {
+    let verdict = catch_unwind(AssertUnwindSafe(|| {
+        let mut trial = Trial::new(case, trace_mode);
+        let verdict = trial.play();
+        if verdict.is_err() {
+            trial.log(|trial| format!("shoal why web: {}", trial.why()));
+        }
+        verdict
+    }));
+    verdict.unwrap_or_else(|panic| {
+        Err(Violation {
+            shape: "panic",
+            detail: panic_message(&*panic),
+        })
+    })
+}
+
+impl<'c> Trial<'c> {
+    fn new(case: &'c Case, trace_mode: TraceMode) -> Self {
+        let mut world = World::new(case.seed, 1, TraceMode::Off);
+        (world.faults, world.is_scripted) = (Faults::Off, true);
+        world.bootstrap(case.nodes);
+        world.run_for(1_500);
+        Self {
+            case,
+            world,
+            trace: Trace::new(trace_mode),
+            hosts: (0..case.nodes).collect(),
+            versions: Vec::new(),
+            replicas: Vec::new(),
+            changed_at: 0,
+            targets: vec![Vec::new(); case.nodes],
+            pulled: BTreeSet::new(),
+            is_registry_down: false,
+            unmounted: BTreeSet::new(),
+            drained: BTreeSet::new(),
+            blind_until: 0,
+            port: 8_000,
+            commands: Vec::new(),
+            forced: None,
+            places: 0,
+            replacements: Vec::new(),
+            reported: Reported::default(),
+            converged: BTreeSet::new(),
+            suspicions: BTreeMap::new(),
+        }
+    }
+
+    fn play(&mut self) -> Verdict {
+        self.set_up()?;
+        for step in &self.case.steps {
+            self.perform(*step)?;
+        }
+        self.check_liveness()
+    }
+
+    /// Returns the host that a step means.
+    pub(super) fn host(&self, index: usize) -> usize {
+        self.hosts[index % self.hosts.len()]
+    }
+
+    pub(super) fn log(&mut self, message: impl FnOnce(&Self) -> String) {
+        if self.trace.mode() != TraceMode::Off {
+            let message = message(self);
+            self.trace.line(self.world.now - EPOCH_MS, &message);
+        }
+    }
+
+    /// Fails if `is_violated`.
+    pub(super) fn forbid(&self, is_violated: bool, shape: &'static str) -> Verdict {
+        if !is_violated {
+            return Ok(());
+        }
+        let serving: Vec<_> = self.serving().map(|replica| self.describe(replica)).collect();
+        let at_s = (self.world.now - EPOCH_MS) / 1_000;
+        let detail = format!("at {at_s} s, serving: [{}]", serving.join(", "));
+        Err(Violation { shape, detail })
+    }
+
+    /// Fails once `is_violated` has held in every call for `limit_ms`.
+    pub(super) fn forbid_for(&mut self, limit_ms: u64, is_violated: bool, shape: &'static str) -> Verdict {
+        if !is_violated {
+            self.suspicions.remove(shape);
+            return Ok(());
+        }
+        let since = *self.suspicions.entry(shape).or_insert(self.world.now);
+        self.forbid(since + limit_ms <= self.world.now, shape)
+    }
+
+    /// Runs until `is_done`, for at most `limit_ms`. Returns whether it is done.
+    pub(super) fn run_until(
+        &mut self,
+        limit_ms: u64,
+        is_done: impl Fn(&Self) -> bool,
+    ) -> Result<bool, Violation> {
+        let deadline = self.world.now + limit_ms;
+        while !is_done(self) && self.world.now < deadline {
+            self.run_for(TICK_MS)?;
+        }
+        Ok(is_done(self))
+    }
+
+    pub(super) fn run_for(&mut self, duration_ms: u64) -> Verdict {
+        let end = self.world.now + duration_ms;
+        while self.world.now < end {
+            let until = end.min(self.world.now + TICK_MS);
+            while let Some(event) = self.world.next_event(until) {
+                self.handle(event)?;
+            }
+            self.read_status()?;
+            self.check_lasting_conditions()?;
+        }
+        Ok(())
+    }
+
+    fn handle(&mut self, event: Event) -> Verdict {
+        if let Event::Agent(host, _, AgentEvent::JobDone(_, TaskAction::Prepare(task))) = event {
+            self.world.agents[host].prepare_error = self.prepare_error(task);
+        }
+        let is_update = matches!(event, Event::ToAgent(_, _, LeaderMessage::Update(_)));
+        let host = match event {
+            Event::Agent(_, _, AgentEvent::Heartbeat) | Event::ToAgent(_, _, LeaderMessage::HeartbeatAck) => {
+                None
+            }
+            Event::Agent(host, ..) | Event::ToAgent(host, ..) => Some(host),
+            _ => None,
+        };
+        self.world.dispatch(event);
+        let Some(host) = host else { return Ok(()) };
+        if is_update {
+            self.acknowledge(host);
+            self.observe_assignments(host);
+            self.check_ports(host)?;
+        }
+        self.observe(host)
+    }
+
+    /// Sends the early heartbeat with which a real agent acknowledges its assignments.
+    fn acknowledge(&mut self, host: usize) {
+        let agent = &self.world.agents[host];
+        if let Some(session) = agent.session {
+            let heartbeat = AgentMessage::Heartbeat(session, agent.local.assignments.index.index);
+            self.world.send_to_leader_unordered(host, heartbeat);
+        }
+    }
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", self.shape, self.detail)
+    }
+}
