@@ -574,6 +574,15 @@ impl World {
         self.send_to_leader_unordered(agent, AgentMessage::Heartbeat(session, applied));
     }
 
+    /// Sends a heartbeat between the periodic ones, as after new assignments or a roll call.
+    pub(crate) fn send_early_heartbeat(&mut self, agent: usize) {
+        let host = &self.agents[agent];
+        if let Some(session) = host.session {
+            let heartbeat = AgentMessage::Heartbeat(session, host.local.assignments.index.index);
+            self.send_to_leader_unordered(agent, heartbeat);
+        }
+    }
+
     /// Sends a `Hello` to the current leader and schedules a retry, unless the agent has a session.
     fn connect(&mut self, agent: usize) {
         if self.agents[agent].session.is_some() {
@@ -648,6 +657,7 @@ impl World {
                 }
             }
             LeaderMessage::HeartbeatAck => return,
+            LeaderMessage::RollCall => return self.send_early_heartbeat(agent),
             LeaderMessage::UnknownSession(session) => {
                 self.coverage.count(CoveragePoint::SessionUnknown);
                 if host.session == Some(session) {

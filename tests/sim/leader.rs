@@ -78,6 +78,8 @@ struct Session {
     applied_version: AppliedVersion,
     /// The assignments sent to the agent so far.
     set: AssignmentSet,
+    /// The log index of the last update that was sent.
+    sent_index: u64,
 }
 
 impl Leadership {
@@ -285,6 +287,12 @@ impl World {
         for proposal in proposals {
             self.propose(proposal, Origin::Step(precomputed.take()));
         }
+        // The random seeds cover the slower path, on which these requests are lost.
+        for agent in 0..self.agents.len() {
+            if self.is_scripted && step.heartbeat_requests.contains(&self.agents[agent].node) {
+                self.send_to_agent(agent, LeaderMessage::RollCall);
+            }
+        }
         if idle && let Some(wake_at) = step.wake_at {
             // Wait at least 1 ms, or an expired timer that produces no change would loop forever.
             self.schedule_step((now + wake_at.ms_since(cluster_now)).max(now + 1));
@@ -334,6 +342,7 @@ impl World {
                 epoch,
                 connection: hello.connection,
                 applied_version: hello.applied_version,
+                sent_index: set.index,
                 set,
             },
         );
@@ -353,7 +362,19 @@ impl World {
             let changes = ChangeSet::from_batches(&batches, &session.set.view);
             let difference = session.set.update(state, changes.as_ref());
             if !difference.is_empty() {
+                session.sent_index = difference.index;
                 updates.push((*agent, convert::incremental_update(difference)));
+            } else if self.is_scripted {
+                // An agent that is up to date need not acknowledge an entry that changes nothing for it.
+                let node = self.agents[*agent].node;
+                if leadership
+                    .seen
+                    .lagging([node], session.sent_index)
+                    .next()
+                    .is_none()
+                {
+                    leadership.seen.acknowledge(node, session.id, applied.index).ok();
+                }
             }
         }
         if applied.index.is_multiple_of(ASSIGNMENT_CHECK_ENTRIES) {

@@ -50,6 +50,8 @@ pub(crate) enum LeaderMessage {
     /// Whether to keep or remove each unknown container.
     ContainerDecisions(Vec<(TaskId, ContainerDecision)>),
     HeartbeatAck,
+    /// Requests a heartbeat.
+    RollCall,
     /// The leader does not know the session.
     UnknownSession(SessionId),
 }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use shoal_agent::network::model::addressing::FamilyAddressing;
 use shoal_agent::network::model::routed;
 use shoal_agent::network::nftables::ruleset;
+use shoal_proto::net::target::TargetPorts;
 use shoal_proto::net::view::View;
 
 /// Returns the addresses and ports to which the proxy sends the requests of routes.
@@ -14,12 +15,9 @@ pub(super) fn route_targets(view: &View) -> Vec<(IpAddr, u16)> {
     for service in routed::services(view) {
         let preview = service.preview.iter().filter(|_| service.preview_weight > 0);
         for task in service.live.iter().chain(preview) {
-            targets.extend(
-                service
-                    .routes
-                    .iter()
-                    .map(|route| (IpAddr::V4(task.address), route.port)),
-            );
+            let ports = TargetPorts::select(&service.earlier_ports, task.earlier_ports);
+            let ports = service.routes.iter().filter_map(|route| ports.port(route));
+            targets.extend(ports.map(|port| (IpAddr::V4(task.address), port)));
         }
     }
     targets

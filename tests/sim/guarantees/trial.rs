@@ -12,7 +12,7 @@ use super::case::Case;
 use super::reported::Reported;
 use super::truth::Replica;
 use crate::agents::AgentEvent;
-use crate::link::{AgentMessage, LeaderMessage};
+use crate::link::LeaderMessage;
 use crate::runner::panic_message;
 use crate::trace::{Trace, TraceMode};
 use crate::world::{EPOCH_MS, Event, Faults, World};
@@ -199,20 +199,11 @@ impl<'c> Trial<'c> {
         self.world.dispatch(event);
         let Some(host) = host else { return Ok(()) };
         if is_update {
-            self.acknowledge(host);
+            self.world.send_early_heartbeat(host);
             self.observe_assignments(host);
             self.check_ports(host)?;
         }
         self.observe(host)
-    }
-
-    /// Sends the early heartbeat with which a real agent acknowledges its assignments.
-    fn acknowledge(&mut self, host: usize) {
-        let agent = &self.world.agents[host];
-        if let Some(session) = agent.session {
-            let heartbeat = AgentMessage::Heartbeat(session, agent.local.assignments.index.index);
-            self.world.send_to_leader_unordered(host, heartbeat);
-        }
     }
 }
 
