@@ -9,6 +9,7 @@
 //! | exited, or failed its health check or a hook  | `Task`         | yes             | by the restart policy  |
 //! | could not start, and its template never has   | `Task`         | yes             | by the restart policy  |
 //! | could not start, but its template has run     | `Outside`      | no              | after a short backoff  |
+//! | was rejected in an update, with no old task   | `Outside`      | no              | after a short backoff  |
 //! | was ended by a reboot, the Engine or a person | `Interruption` | no              | at once                |
 
 use shoal_proto::object::job::JobRunState;
@@ -41,7 +42,9 @@ pub fn classify(scope: &ServiceContext<'_>, task: &Task) -> Blame {
     if task.status.fault == Fault::None {
         Blame::Interruption
     } else if could_not_start(task)
-        && (is_restoring(scope, task) || (may_retry(scope, task) && template_has_run(scope, task)))
+        && (is_restoring(scope, task)
+            || (may_retry(scope, task)
+                && (template_has_run(scope, task) || is_rejected_in_empty_slot(scope, task))))
     {
         Blame::Outside
     } else {
@@ -91,6 +94,15 @@ pub(super) fn is_restoring(scope: &ServiceContext<'_>, task: &Task) -> bool {
     good.is_some_and(|good| scope.has_desired_template(good))
         || (rollout.direction == RolloutDirection::Rollback
             && (template_has_run(scope, task) || (good.is_some() && !has_failed_before())))
+}
+
+/// Returns whether a node could not prepare the only task of a slot, in a service that has worked. An update gave the new
+/// template to a slot that was already down, perhaps through the same fault, so giving up would leave it down for good.
+fn is_rejected_in_empty_slot(scope: &ServiceContext<'_>, task: &Task) -> bool {
+    let mut slot = scope.state.tasks_of_slot(task.plan.service, task.plan.slot);
+    task.status.state == TaskState::Rejected
+        && scope.service.good_revision.is_some()
+        && !slot.any(|other| other.id != task.id && other.plan.desired.wants_to_run())
 }
 
 fn may_retry(scope: &ServiceContext<'_>, task: &Task) -> bool {

@@ -6,11 +6,12 @@
 //! streak that is newer than the slot's last attempt is an outside one.
 
 use shoal_proto::object::service::{CrashStreak, RestartPolicy, Service, Slot};
-use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::object::task::{Fault, Task, TaskState};
 use shoal_proto::time::Timestamp;
 
 use crate::draft::Draft;
 use crate::state::State;
+use crate::state::predicates::has_started;
 
 /// Number of consecutive failures that make a crash loop. From this failure on, the delay doubles each time.
 pub const CRASH_LOOP_THRESHOLD: u64 = 3;
@@ -64,16 +65,43 @@ pub fn outside_retry_at(state: &State, ended: &Task) -> Timestamp {
 /// Adds a termination to the slot's streak. A successful exit or a stable run resets the failure
 /// count.
 pub fn record(slot: &mut Slot, ended: &Task, at: Timestamp) {
-    let status = &ended.status;
     let previous_streak = slot.crashes;
-    let ran_ms = status
-        .running_since
-        .map_or(0, |since| status.since.ms_since(since));
-    let crashed = status.state != TaskState::Complete && ran_ms < STABLE_RUN_MS;
-    slot.crashes = crashed.then(|| CrashStreak {
+    slot.crashes = is_short_crash(ended).then(|| CrashStreak {
         count: previous_streak.map_or(0, |crashes| crashes.count) + 1,
         since: previous_streak.map_or(at, |crashes| crashes.since),
     });
+}
+
+fn is_short_crash(ended: &Task) -> bool {
+    ended.status.state != TaskState::Complete && run_ms(ended) < STABLE_RUN_MS
+}
+
+/// Returns the time for which an ended task ran.
+pub fn run_ms(ended: &Task) -> u64 {
+    ended
+        .status
+        .running_since
+        .map_or(0, |since| ended.status.since.ms_since(since))
+}
+
+/// Returns how long a task must run to have clearly outlasted one that crashed after `run_ms`.
+pub const fn outlasting_ms(run_ms: u64) -> u64 {
+    run_ms * 3 / 2
+}
+
+/// Ends the slot's streak of outside failures, and restores from the task history the crashes that it interrupted.
+pub(super) fn end_outside(state: &State, slot: &mut Slot) {
+    let newest_first = state.tasks_of_slot(slot.service, slot.key).rev();
+    let crashed = newest_first
+        .filter(|task| {
+            !task.plan.desired.wants_to_run() && has_started(task) && task.status.fault == Fault::Own
+        })
+        .take_while(|task| task.plan.revision == slot.revision && is_short_crash(task));
+    let attempts = slot.attempts.iter().rev().take(crashed.count());
+    slot.crashes = attempts
+        .zip(1..)
+        .last()
+        .map(|(since, count)| CrashStreak { count, since: *since });
 }
 
 /// Returns the slot's failure streak if it is long enough to be a crash loop.

@@ -8,7 +8,7 @@ use shoal_proto::id::RevisionId;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::task::{Fault, Task, TaskState};
 
-use super::crash_loop::STABLE_RUN_MS;
+use super::crash_loop::{STABLE_RUN_MS, outlasting_ms, run_ms};
 use crate::draft::Draft;
 use crate::state::State;
 use crate::state::predicates::{is_serving, is_unfinished, policy_of};
@@ -21,7 +21,7 @@ pub(super) fn has_passed(draft: &mut Draft<'_>, service: &Service, task: &Task) 
     let Some(ran_ms) = longest_crashed_run_ms(draft.state, service, task) else {
         return true;
     };
-    let period_ms = (ran_ms + ran_ms.min(STABLE_RUN_MS)).min(PERIOD_MAX_MS);
+    let period_ms = outlasting_ms(ran_ms).min(PERIOD_MAX_MS);
     let since = task
         .status
         .running_since
@@ -39,15 +39,10 @@ fn longest_crashed_run_ms(state: &State, service: &Service, task: &Task) -> Opti
         .skip_while(|other| other.id != task.id)
         .take_while(|other| is_same_template(state, other.plan.revision, task.plan.revision))
         .filter(|other| has_crashed(other));
-    let ran_ms = |task: &Task| {
-        task.status
-            .running_since
-            .map_or(0, |since| task.status.since.ms_since(since))
-    };
-    crashed.map(|task| ran_ms(task)).max().or_else(|| {
+    crashed.map(|task| run_ms(task)).max().or_else(|| {
         // Without a task history, only the slot's streak of short runs is known.
         let slot = state.slot(service.id, task.plan.slot)?;
-        (slot.revision == task.plan.revision && slot.crashes.is_some()).then_some(STABLE_RUN_MS / 2)
+        (slot.revision == task.plan.revision && slot.crashes.is_some()).then_some(STABLE_RUN_MS)
     })
 }
 

@@ -243,7 +243,8 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
         let rejecting = rejecting_nodes(self.draft.state, task);
         let history_limit = self.draft.state.cluster_spec().task_history_limit as usize;
         if rejecting.len() < history_limit.max(1) {
-            if let Some(found) = self.own_place(task, binding, reuse, claims, &rejecting) {
+            let reused = self.reused_place(binding, reuse, &rejecting);
+            if let Some(found) = reused.or_else(|| self.own_place(task, binding, claims, &rejecting)) {
                 self.tree = None;
                 return Some(found);
             }
@@ -275,24 +276,32 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
         }
     }
 
-    /// Returns the place that the slot already has: a preferred reservation, the predecessor's node, or a claim
-    /// on a node without repeated failures. A forced update exchanges a crowded place for a better one.
-    fn own_place(
+    /// Returns the reservation that the task prefers to reuse. A forced update exchanges a crowded one for a better node.
+    fn reused_place(
         &mut self,
-        task: &Task,
         binding: &VolumeBinding,
         reuse: ReservationReuse,
+        rejecting: &[NodeId],
+    ) -> Option<(NodeId, Option<TaskId>)> {
+        let ReservationReuse::Preferred(old, node) = reuse else {
+            return None;
+        };
+        let found = self
+            .try_node(node, binding, Some(old))
+            .filter(|_| !rejecting.contains(&node))?;
+        let may_move = rejecting.is_empty() && self.is_forced(old);
+        let emptier = may_move.then(|| self.emptier_node(node, binding)).flatten();
+        Some(emptier.map_or(found, |node| (node, None)))
+    }
+
+    /// Returns the predecessor's node, or a claimed node without repeated failures.
+    fn own_place(
+        &self,
+        task: &Task,
+        binding: &VolumeBinding,
         claims: &[SlotClaim],
         rejecting: &[NodeId],
     ) -> Option<(NodeId, Option<TaskId>)> {
-        if let ReservationReuse::Preferred(old, node) = reuse
-            && !rejecting.contains(&node)
-            && let Some(found) = self.try_node(node, binding, Some(old))
-        {
-            let may_move = rejecting.is_empty() && self.is_forced(old);
-            let emptier = may_move.then(|| self.emptier_node(node, binding)).flatten();
-            return Some(emptier.map_or(found, |node| (node, None)));
-        }
         let is_reliable = |node: &NodeId| {
             self.nodes
                 .get(*node)

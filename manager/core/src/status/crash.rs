@@ -7,7 +7,8 @@ use shoal_proto::object::service::{CrashStreak, Slot};
 use shoal_proto::object::task::{Task, TaskState};
 
 use super::StatusEvaluator;
-use crate::orchestrator::crash_loop::{self, STABLE_RUN_MS};
+use crate::orchestrator::crash_loop::{self, STABLE_RUN_MS, outlasting_ms, run_ms};
+use crate::state::predicates::could_not_start;
 
 /// The shortest run that ends a crash loop.
 const LOOP_RECOVERY_MIN_MS: u64 = 10_000;
@@ -46,17 +47,16 @@ impl StatusEvaluator<'_> {
             newest_first.filter(|task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected));
         // A deploy's retry sets the count to zero.
         failed
+            // Failed starts after the last attempt were the fault of a node or a registry.
+            .skip_while(|task| {
+                could_not_start(task) && slot.attempts.last().is_some_and(|last| *last < task.status.since)
+            })
             .take(slot.crashes.map_or(0, |crashes| crashes.count.max(1)) as usize)
             .map(AsRef::as_ref)
     }
 
-    /// Returns one and a half times the longest crashed run. Without a task history, it uses the mean time between crashes.
+    /// Returns the time that outlasts the longest crashed run. Without a task history, it uses the mean time between crashes.
     fn recovery_ms(&self, slot: &Slot) -> u64 {
-        let run_ms = |task: &Task| {
-            task.status
-                .running_since
-                .map_or(0, |since| task.status.since.ms_since(since))
-        };
         let mean_ms = || {
             let crashes = slot.crashes?;
             slot.attempts
@@ -65,7 +65,7 @@ impl StatusEvaluator<'_> {
                 .checked_div(crashes.count.checked_sub(1)?)
         };
         let longest_ms = self.crashed_tasks(slot).map(run_ms).max().or_else(mean_ms);
-        (longest_ms.unwrap_or(0) * 3 / 2).min(STABLE_RUN_MS)
+        outlasting_ms(longest_ms.unwrap_or(0)).min(STABLE_RUN_MS)
     }
 
     fn has_run_for(&self, task: &Task, ms: u64) -> bool {

@@ -124,10 +124,14 @@ fn evaluate_service(
         // against it.
         let counts_from = revision.created_at + u64::from(revision.restores.is_some());
         let caused_by_deploy = paused_or_rolled_back_at(rollout).is_some_and(|since| since >= counts_from);
+        // A deployment that changes only the settings of a failed update still requests its template.
+        let keeps_failed_update = rollout.state == RolloutState::Paused
+            && service.settings.mode.scale() != Some(0)
+            && service.settings_changed_at.values().any(|at| *at >= counts_from);
         if let Some(reason) = rollout
             .reason
             .as_ref()
-            .filter(|reason| caused_by_deploy && reason.is_rollout_failure())
+            .filter(|reason| (caused_by_deploy || keeps_failed_update) && reason.is_rollout_failure())
         {
             return failed(reason.clone());
         }
@@ -240,10 +244,18 @@ struct PreexistingProblems<'f, 'a> {
 }
 
 impl PreexistingProblems<'_, '_> {
-    /// Returns whether both `since` and the service's desired revision are older than the deployment.
+    /// Returns whether both `since` and the service's desired revision are older than the deployment. A service's own
+    /// rollback is part of the stack's rollback that it caused.
     fn predates_deploy(&self, since: Timestamp) -> bool {
         let created_at = self.ctx.desired.meta.created_at;
-        created_at < self.revision.created_at && since < self.revision.created_at
+        let rollout = self
+            .ctx
+            .service
+            .rollout
+            .as_ref()
+            .filter(|_| self.revision.restores.is_some());
+        let is_rolled_back = rollout.is_some_and(|rollout| rollout.ended_at > Some(self.revision.created_at));
+        !is_rolled_back && created_at < self.revision.created_at && since < self.revision.created_at
     }
 
     /// Returns whether the unchanged service waits for a dependency that cannot be met without an operator.

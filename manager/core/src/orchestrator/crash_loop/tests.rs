@@ -47,6 +47,7 @@ fn ended(state: TaskState, ms: u64, ran_ms: Option<u64>) -> Task {
 fn delays(policy: &RestartPolicy, failures: u64) -> Vec<u64> {
     let mut slot = slot();
     let delays = (1..=failures).map(|nth| {
+        slot.attempts.push(at(nth * 1_000));
         record(
             &mut slot,
             &ended(TaskState::Failed, nth * 1_000, Some(10)),

@@ -56,9 +56,8 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
     pub(super) fn end_outside_streak(&mut self, main: &Task) {
         if has_started(main) && crash_loop::outside_streak_of(self.scope.state, main).is_some() {
             let plan = &main.plan;
-            self.draft
-                .slot_mut(plan.service, plan.slot, plan.revision)
-                .crashes = None;
+            let slot = self.draft.slot_mut(plan.service, plan.slot, plan.revision);
+            crash_loop::end_outside(self.scope.state, slot);
         }
     }
 

@@ -93,7 +93,7 @@ impl<'a> RolloutProgress<'_, 'a> {
         // If the main task is lost, the update replaces its substitute as well, so that reservation can be
         // reused.
         let old = if self.on_lost_node(main) { newest } else { main };
-        let Some((node, inherits)) = self.find_node(&request, slot_tasks.key, old, claims, draft) else {
+        let Some((node, inherits)) = self.find_node(&request, old, claims, draft) else {
             return false;
         };
         // Count the new task on that node, so that later slots cannot use the same capacity.
@@ -121,7 +121,6 @@ impl<'a> RolloutProgress<'_, 'a> {
     fn find_node(
         &mut self,
         request: &PlacementRequest<'_>,
-        slot: SlotKey,
         old: &Task,
         claims: &[SlotClaim],
         draft: &Draft<'_>,
@@ -135,7 +134,7 @@ impl<'a> RolloutProgress<'_, 'a> {
         }
         let nodes = &self.capacity.nodes;
         // A slot of a global service can use only its own node.
-        if let SlotKey::Node(node) = slot {
+        if let SlotKey::Node(node) = old.plan.slot {
             let slot_node = nodes.get(node).filter(|view| fits(view, None));
             return slot_node.map(|view| (view.id(), None));
         }
