@@ -1,5 +1,6 @@
 //! The simulator's command line. `cargo sim` runs many seeds and prints their coverage, `cargo sim 7` prints
 //! the trace of seed 7, and `cargo sim --mutants` checks that injected bugs are detected.
+//! `cargo guarantees` runs the subcommand `guarantees` without optimisation.
 
 pub(crate) mod mutants;
 mod mutation;
@@ -16,6 +17,7 @@ use shoal_sim::{Failure, SEEDS, TraceMode, guarantees, run, run_all};
 #[command(name = "cargo sim")]
 struct Args {
     /// Run only this seed and print its trace
+    #[arg(conflicts_with = "mutants")]
     seed: Option<u64>,
     /// Number of seeds to run
     #[arg(long, default_value_t = SEEDS)]
@@ -24,7 +26,7 @@ struct Args {
     #[arg(long, default_value_t = 0)]
     first: u64,
     /// Inject known bugs into a copy of the source, one at a time, and check that each is detected
-    #[arg(long, conflicts_with = "seed")]
+    #[arg(long, global = true)]
     mutants: bool,
     #[command(subcommand)]
     check: Option<Check>,
@@ -42,21 +44,20 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    if let Some(Check::Guarantees(options)) = &args.check {
-        return guarantees::main(options);
-    }
-    match args.seed {
-        Some(seed) => run_traced(seed),
-        None if args.mutants => run_mutants(args.seeds),
-        None => run_many(args.first, args.seeds),
+    match (args.check, args.seed) {
+        (Some(_), _) if args.mutants => report_mutants(mutation::run_guarantees()),
+        (Some(Check::Guarantees(options)), _) => guarantees::main(&options),
+        (None, Some(seed)) => run_traced(seed),
+        (None, None) if args.mutants => report_mutants(mutation::run_seeds(args.seeds)),
+        (None, None) => run_many(args.first, args.seeds),
     }
 }
 
-fn run_mutants(seeds: u64) -> ExitCode {
-    match mutation::run(seeds) {
+fn report_mutants(missed: std::io::Result<usize>) -> ExitCode {
+    match missed {
         Ok(0) => ExitCode::SUCCESS,
         Ok(missed) => {
-            eprintln!("{missed} mutants were not detected in {seeds} seeds");
+            eprintln!("{missed} mutants were not detected");
             ExitCode::FAILURE
         }
         Err(error) => {

@@ -14,7 +14,7 @@ pub(crate) struct Mutant {
     pub(crate) to: &'static str,
 }
 
-/// All mutants. A mutant's number is its index.
+/// The mutants that the random seeds must detect.
 pub(crate) static MUTANTS: [Mutant; 26] = [
     Mutant {
         name: "a guard is not checked",
@@ -177,5 +177,45 @@ pub(crate) static MUTANTS: [Mutant; 26] = [
         file: "manager/core/src/ops/service/scheduled.rs",
         from: "wall.ms_since(instant) > policy.deadline_ms",
         to: "false",
+    },
+];
+
+/// One mutant for each guarantee, which the named cases of the guarantee check must report under that guarantee.
+pub(crate) static GUARANTEE_MUTANTS: [Mutant; 6] = [
+    Mutant {
+        name: "G1: a stop does not wait for a sign of life from the other replicas",
+        file: "manager/core/src/seen/roll_call.rs",
+        from: "witnesses.needed == 0",
+        to: "true",
+    },
+    Mutant {
+        name: "G2: an update proceeds while its earlier slots are down",
+        file: "manager/core/src/orchestrator/update.rs",
+        from: "progress.hold_reason()",
+        to: "None",
+    },
+    Mutant {
+        name: "G3: a slot loses its reservation when its task ends",
+        file: "manager/core/src/scheduler/claims.rs",
+        from: "slot.claims()",
+        to: "Vec::new()",
+    },
+    Mutant {
+        name: "G4: a failure of the registry uses a restart attempt",
+        file: "manager/core/src/orchestrator/blame.rs",
+        from: "may_retry(scope, task)",
+        to: "false",
+    },
+    Mutant {
+        name: "G5: old tasks are reached on the new revision's port",
+        file: "manager/core/src/dispatcher/view/targets.rs",
+        from: "index.map(|index| index as u32)",
+        to: "None",
+    },
+    Mutant {
+        name: "G6: a slot that is down counts as available",
+        file: "manager/core/src/status/service.rs",
+        from: "slot.state == Healthy",
+        to: "true",
     },
 ];

@@ -9,13 +9,13 @@ mod table;
 use std::fs;
 
 use super::{assert_no_violations, root};
-use table::MUTANTS;
+use table::{GUARANTEE_MUTANTS, MUTANTS};
 
 #[test]
 fn every_mutant_matches_exactly_once() {
     let root = root();
     let mut violations = Vec::new();
-    for mutant in &MUTANTS {
+    for mutant in MUTANTS.iter().chain(&GUARANTEE_MUTANTS) {
         let (name, file) = (mutant.name, mutant.file);
         let text = fs::read_to_string(root.join(file)).unwrap_or_default();
         let occurrences = text.matches(mutant.from).count();

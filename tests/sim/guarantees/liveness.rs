@@ -5,6 +5,8 @@
 //! 3. The other faults end. The service returns without a command, unless a bad version prevents that.
 //! 4. If the service is not complete by then, the operator deploys a good version, which must converge.
 
+use std::collections::BTreeSet;
+
 use shoal_core::ops::service::revise;
 use shoal_proto::object::health::HealthState;
 use shoal_proto::object::update::{RolloutAction, RolloutState};
@@ -45,6 +47,9 @@ impl Trial<'_> {
                 && trial.desired_version() + 1 == trial.versions.len()
         };
         let is_through = self.run_until(self.update_limit_ms(), is_through)?;
+        if self.has_overbooked_host() && self.why().contains("volume data is on node") {
+            return Ok(());
+        }
         self.forbid(
             !is_through,
             "liveness: a good version does not get through on a sound cluster",
@@ -60,6 +65,18 @@ impl Trial<'_> {
         self.versions[version].application.is_good()
             && self.serving().all(|replica| replica.version == version)
             && self.serving().count() == self.expected_replicas()
+    }
+
+    /// Returns whether more slots have their data on one host than fit there. A slot that is out of attempts gives
+    /// up its place, but not its volume.
+    fn has_overbooked_host(&self) -> bool {
+        let is_overbooked = |host| {
+            let local = self.replicas.iter().filter(|replica| replica.host == host);
+            local.map(|replica| replica.slot).collect::<BTreeSet<_>>().len() > self.case.places_per_node()
+        };
+        self.case.storage == Some(Storage::Volume)
+            && self.may_be_out_of_attempts()
+            && (0..self.case.nodes).any(is_overbooked)
     }
 
     fn update_limit_ms(&self) -> u64 {

@@ -25,6 +25,7 @@ const REFRESH_MS: u64 = 5_000;
 pub(super) struct Reported {
     pub(super) health: Health,
     pub(super) is_converged: bool,
+    expected_replicas: usize,
     index: u64,
     read_at: u64,
 }
@@ -110,14 +111,17 @@ impl Trial<'_> {
         if (health.state, &health.reason) != (self.reported.health.state, &self.reported.health.reason) {
             self.log(|_| format!("  status: {health}"));
         }
+        // The leader may have decided the result before a scale-up.
+        let expected = self.reported.expected_replicas.min(self.expected_replicas());
         self.reported = Reported {
+            expected_replicas: self.expected_replicas(),
             health,
             is_converged,
             index,
             read_at: self.world.now,
         };
-        if is_converged && self.converged.insert(self.desired_version()) {
-            self.check_converged()?;
+        if is_converged && self.converged.insert(self.service().revision) {
+            self.check_converged(expected)?;
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::update::{FailureAction, UpdateOrder};
 
 use super::application::Application;
-use super::case::Room;
+use super::case::{Room, Storage};
 use super::routing::{mesh_targets, route_targets};
 use super::trial::{Trial, Verdict};
 use super::truth::{Phase, Replica};
@@ -52,7 +52,7 @@ impl Trial<'_> {
         let updates_all_at_once = stopped.version != self.desired_version()
             && case.release.is_none()
             && desired <= case.update.parallelism as usize
-            && (stops_first || case.room != Room::Spare);
+            && (stops_first || case.room != Room::Spare || case.storage == Some(Storage::Volume));
         let cannot_overlap = case.is_global || (desired == 1 && stops_first && case.storage.is_some());
         let is_crash_looping = stopped.is_defective
             && self
@@ -61,7 +61,13 @@ impl Trial<'_> {
                 .any(|other| other.version == stopped.version && other.phase == Phase::Failed);
         // A preview or a standby replica gets no requests.
         let is_idle = case.release.is_some() && stopped.routed_at + DRAIN_MS < self.world.now;
+        // Until it has reconnected, a returning host may start a task that was given up while the host was down.
+        let was_given_up = self
+            .returned_at
+            .get(&stopped.host)
+            .is_some_and(|at| stopped.assigned_at < *at && self.world.now < at + FRESH_MS);
         desired == 0
+            || was_given_up
             || updates_all_at_once
             || (self.drained.contains(&stopped.host) && cannot_overlap)
             || self.is_parked()
@@ -88,13 +94,13 @@ impl Trial<'_> {
         })
     }
 
-    /// Checks G2, if a good replica stops for a bad one.
+    /// Checks G2, if a good replica stops for a newer, bad one.
     fn check_budget(&mut self, index: usize) -> Verdict {
         let (stopped, update) = (&self.replicas[index], &self.case.update);
         let successor = self.replicas[index..]
             .iter()
             .rfind(|other| other.slot == stopped.slot);
-        let Some(successor) = successor.filter(|new| new.is_defective && new.version != stopped.version)
+        let Some(successor) = successor.filter(|new| new.is_defective && new.version > stopped.version)
         else {
             return Ok(());
         };
@@ -115,9 +121,8 @@ impl Trial<'_> {
             .replacements
             .iter()
             .filter(|at| **at >= since && **at + update.delay_ms > began);
-        let is_update = successor.version + 1 == self.versions.len() && update.delay_ms > 0;
         self.forbid(
-            is_update && in_batch.count() >= parallelism,
+            update.delay_ms > 0 && in_batch.count() >= parallelism,
             "G2: a bad version skips the update delay",
         )?;
         self.replacements.push(began);
@@ -138,22 +143,16 @@ impl Trial<'_> {
         started.take_while(|replica| replica.is_defective)
     }
 
-    /// Counts the failures of a version in a slot's defective run that are at least `age_ms` old.
-    fn failures(&self, slot: SlotKey, version: usize, age_ms: u64) -> usize {
-        let failed = self
-            .defective_run(slot)
-            .filter(|replica| replica.phase == Phase::Failed);
-        failed
-            .filter(|replica| replica.version == version && replica.since + age_ms < self.world.now)
-            .count()
-    }
-
     /// Counts the slots besides `except` that have lost their good replica, and in which `version` has failed. Such
     /// a slot counts even while it serves between two crashes.
     pub(super) fn spoilt_slots(&self, except: SlotKey, version: usize) -> usize {
         let is_spoilt = |slot: &SlotKey| {
             *slot != except
-                && self.failures(*slot, version, REPORT_MS) > 0
+                && self.defective_run(*slot).any(|old| {
+                    old.version == version
+                        && old.phase == Phase::Failed
+                        && old.since + REPORT_MS < self.world.now
+                })
                 && !self
                     .serving()
                     .any(|replica| replica.slot == *slot && !replica.is_defective)
@@ -292,9 +291,15 @@ impl Trial<'_> {
         )
     }
 
+    /// Returns whether a serving replica follows a series of crashes of its revision.
     fn has_crash_loop(&self) -> bool {
         self.serving().any(|replica| {
-            replica.is_defective && self.failures(replica.slot, replica.version, FRESH_MS) >= CRASH_LOOP
+            let crashes = self.defective_run(replica.slot).filter(|old| {
+                old.revision == replica.revision
+                    && old.phase == Phase::Failed
+                    && old.since + FRESH_MS < self.world.now
+            });
+            replica.is_defective && crashes.count() >= CRASH_LOOP
         })
     }
 
@@ -311,10 +316,10 @@ impl Trial<'_> {
         (0..self.case.nodes).filter(|host| self.world.agents[*host].powered && !self.drained.contains(host))
     }
 
-    /// Checks G6 when a version is first reported as `converged`.
-    pub(super) fn check_converged(&self) -> Verdict {
+    /// Checks G6 when a revision is first reported as `converged`.
+    pub(super) fn check_converged(&self, expected: usize) -> Verdict {
         let (version, now) = (self.desired_version(), self.world.now);
-        if now <= self.blind_until || self.expected_replicas() == 0 {
+        if now <= self.blind_until || expected == 0 {
             return Ok(());
         }
         // The result is read up to two ticks after the leader has decided it.
@@ -329,7 +334,7 @@ impl Trial<'_> {
         // A slot that a volume pins to an unavailable host is updated later.
         let is_whole = self.usable_hosts().count() == self.case.nodes
             && self.commands.iter().all(|at| at + FRESH_MS < now);
-        let required = if is_whole { self.expected_replicas() } else { 1 };
+        let required = if is_whole { expected } else { 1 };
         self.forbid(
             updated.count() < required,
             "G6: converged, although the new version does not serve",

@@ -153,6 +153,7 @@ impl Trial<'_> {
             if !self.world.agents[host].powered {
                 self.world.restore_link(host);
                 self.world.power_on(host);
+                self.returned_at.insert(host, self.world.now);
                 self.blind_until = self.blind_until.max(self.world.now + 5_000);
             }
             if self.drained.contains(&host) {

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use shoal_agent::task::TaskAction;
+use shoal_proto::id::RevisionId;
 
 use super::application::Version;
 use super::case::Case;
@@ -51,6 +52,8 @@ pub(super) struct Trial<'c> {
     pub(super) drained: BTreeSet<usize>,
     /// The time until which the managers may lack news, after an election or a host's loss or return.
     pub(super) blind_until: u64,
+    /// The time at which each lost host last returned.
+    pub(super) returned_at: BTreeMap<usize, u64>,
     /// The port in the operator's file.
     pub(super) port: u16,
     /// The time of each command after the set-up.
@@ -62,8 +65,8 @@ pub(super) struct Trial<'c> {
     /// The start of each replacement of a good replica by a bad one.
     pub(super) replacements: Vec<u64>,
     pub(super) reported: Reported,
-    /// The versions whose deploy has converged.
-    pub(super) converged: BTreeSet<usize>,
+    /// The revisions whose deploy has converged.
+    pub(super) converged: BTreeSet<RevisionId>,
     /// The start of each condition that is a violation only if it lasts.
     suspicions: BTreeMap<&'static str, u64>,
 }
@@ -106,6 +109,7 @@ impl<'c> Trial<'c> {
             unmounted: BTreeSet::new(),
             drained: BTreeSet::new(),
             blind_until: 0,
+            returned_at: BTreeMap::new(),
             port: 8_000,
             commands: Vec::new(),
             forced: None,

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use shoal_agent::engine::{ContainerState, EngineError, Health};
 use shoal_agent::task::TaskJob;
-use shoal_proto::id::TaskId;
+use shoal_proto::id::{RevisionId, TaskId};
 use shoal_proto::object::service::SlotKey;
 
 use super::application::{Application, Defect, version_of};
@@ -33,6 +33,7 @@ pub(super) struct Replica {
     pub(super) host: usize,
     pub(super) slot: SlotKey,
     pub(super) version: usize,
+    pub(super) revision: RevisionId,
     pub(super) addresses: Vec<IpAddr>,
     /// Empty until the container starts.
     pub(super) container: String,
@@ -130,6 +131,7 @@ impl Trial<'_> {
                 task: assigned.task,
                 host,
                 slot: assigned.slot,
+                revision: assigned.revision,
                 version,
                 addresses: assigned
                     .addresses
