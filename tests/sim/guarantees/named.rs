@@ -24,4 +24,8 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("crashes-between-failed-pulls", "replicas=1 start-first deploy:crashes-late wait:5 registry-down"),
     ("rollback-to-crash-loop", "on-failure=rollback deploy:turns-unhealthy wait:45 deploy:broken"),
     ("update-of-worker-after-node-loss", "one-per-node unexposed lose:2 deploy:good"),
+    ("drain-after-failed-pulls", "global on-failure=continue attempts=3 registry-down deploy:new-port wait:45 drain:1"),
+    ("pinned-slots-return", "nodes=3 replicas=3 volume drain:1 lose:2 deploy:crashes-late"),
+    ("crash-during-rollback", "replicas=1 seed=2 on-failure=rollback registry-down deploy:crashes-late wait:2 crash:1"),
+    ("retry-of-unhealthy-version", "deploy:turns-unhealthy wait:70 retry"),
 ];
