@@ -46,7 +46,10 @@ pub(crate) fn for_change(
 /// Returns the warning for a rollout that has just started. `before` is the service before the request.
 pub(crate) fn for_started(before: &ServiceRow, after: &ServiceDetail) -> Option<String> {
     let service = &after.row.service;
-    let keeps_tasks = service.revision == before.service.revision
+    // A retry starts the rollout again without a new revision.
+    let started_at = |row: &ServiceRow| row.service.rollout.as_ref().map(|rollout| rollout.started_at);
+    let keeps_tasks = (service.revision == before.service.revision
+        && started_at(before) == started_at(&after.row))
         || service.release.is_some()
         || after.row.status.reported_updated() != Some(0);
     if keeps_tasks || before.running == 0 {

@@ -237,10 +237,25 @@ fn for_replicas(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
             .unwrap_or_default(),
         is_between_batches: rollout.is_some_and(|rollout| rollout.batch_done_at.is_some()),
         is_crashing: row.status.crashing > 0 && rollout.is_none(),
-        decision: safety_wait(tasks).or_else(|| decision(row)),
+        decision: safety_wait(tasks)
+            .or_else(|| decision(row))
+            .or_else(|| stop_first_notice(row)),
         down_nodes: down_nodes(tasks.iter()),
         ..Progress::default()
     }
+}
+
+/// Announces that a start-first rollout has no room for an old and a new task side by side.
+fn stop_first_notice(row: &ServiceRow) -> Option<String> {
+    let rollout = row
+        .service
+        .rollout
+        .as_ref()
+        .filter(|rollout| rollout.state == RolloutState::Running)?;
+    let (name, reason) = (&row.service.name, rollout.stop_first.as_ref()?);
+    Some(escape::line(&format!(
+        "{name}: each old task stops before its replacement starts: {reason}"
+    )))
 }
 
 /// Describes the first running task that the managers keep from being replaced.
@@ -535,6 +550,7 @@ pub(crate) fn slot_status(row: &TaskRow) -> SlotStatus {
     let task = &row.task;
     let slot = match task.plan.slot {
         SlotKey::Number(_) => row.name(),
+        SlotKey::Node(_) if row.node.is_empty() => row.service.clone(),
         SlotKey::Node(_) => format!("{} on {}", row.service, row.node),
     };
     let note = note(row);
