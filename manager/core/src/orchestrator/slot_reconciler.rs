@@ -456,7 +456,8 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
     /// Returns the revision for a replacement of `task`. During an update or a pause an outdated task restarts
     /// with its own revision, because only the rollout updates slots.
     fn revision_for(&self, task: &Task) -> RevisionId {
-        let in_rollout = self.scope.is_paused() || self.scope.running_rollout().is_some();
+        let in_rollout =
+            self.plan.held.is_some() || self.scope.is_paused() || self.scope.running_rollout().is_some();
         if in_rollout && !self.scope.is_up_to_date(task) && !self.is_being_undone(task) {
             task.plan.revision
         } else {

@@ -24,6 +24,7 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::task::{DesiredState, Task};
 
+use super::restart;
 use crate::draft::Draft;
 use crate::seen::{RollCallSubject, Witnesses};
 use crate::state::predicates::is_serving;
@@ -75,16 +76,37 @@ impl Draft<'_> {
         let state = self.state;
         let serving = self.shared_task(id).filter(|task| is_serving(state, task));
         let guarded = serving.and_then(|task| Some((state.service(task.plan.service)?, task.clone())));
-        let may_stop = match guarded.filter(|(service, _)| !service.settings.mode.is_job()) {
-            Some((service, task)) => self.pass_gate(service, &task, &reason).unwrap_or_else(|wait| {
+        let Some((service, task)) = guarded.filter(|(service, _)| !service.settings.mode.is_job()) else {
+            if self.advance_drain(id) {
+                self.stop_immediately(id, desired, reason);
+            }
+            return;
+        };
+        match self.pass_gate(service, &task, &reason) {
+            Ok(true) => {
+                self.stop_immediately(id, desired, reason);
+                self.reopen_slot(&task);
+            }
+            Ok(false) => {}
+            Err(wait) => {
                 self.set_pending(id, Some(wait));
                 self.cancel_drain(id);
-                false
-            }),
-            None => self.advance_drain(id),
-        };
-        if may_stop {
-            self.stop_immediately(id, desired, reason);
+            }
+        }
+    }
+
+    /// Gives a stopped task's slot new attempts if its failed replacements used them up. It would otherwise stay empty after
+    /// a backup or a drain.
+    fn reopen_slot(&mut self, task: &Task) {
+        let plan = &task.plan;
+        if self
+            .slot(plan.service, plan.slot)
+            .is_some_and(|slot| slot.exhausted.is_some())
+        {
+            restart::reset_attempts(
+                self.slot_mut(plan.service, plan.slot, plan.revision),
+                plan.revision,
+            );
         }
     }
 

@@ -181,6 +181,8 @@ struct RolloutProgress<'r, 'a> {
     stop_deadline: Option<Timestamp>,
     /// Slots that count against the failure ratio.
     failed: Vec<SlotKey>,
+    /// Whether the failure budget applies.
+    has_budget: bool,
     /// The other slots that count against the failure budget.
     unproven: Vec<SlotKey>,
     /// The failed slots that missed the progress deadline.
@@ -218,6 +220,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
             stop_deadline: None,
             may_be_placed: 0,
             failed: Vec::new(),
+            has_budget: budget::applies(scope, slots),
             unproven: Vec::new(),
             overdue: Vec::new(),
             next_deadline: None,
@@ -236,7 +239,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
 
     /// Records whether a slot has failed, is in progress, is lagging or is outdated.
     fn classify_slot(&mut self, slot_tasks: &SlotTasks<'a>, draft: &mut Draft<'_>) {
-        let is_unproven = self.scope.running_rollout().is_some() && self.is_unproven(slot_tasks, draft);
+        let is_unproven = self.has_budget && self.is_unproven(slot_tasks, draft);
         let (slot, now) = (draft.slot(self.scope.service.id, slot_tasks.key), draft.now);
         // The slot has failed if it missed the deadline, or if a new task of this rollout failed now or
         // earlier.

@@ -244,18 +244,19 @@ struct PreexistingProblems<'f, 'a> {
 }
 
 impl PreexistingProblems<'_, '_> {
-    /// Returns whether both `since` and the service's desired revision are older than the deployment. A service's own
-    /// rollback is part of the stack's rollback that it caused.
+    /// Returns whether both `since` and the service's desired revision are older than the deployment. A stack's rollback
+    /// also answers for the services that the failed deployment changed, which may have rolled back by themselves.
     fn predates_deploy(&self, since: Timestamp) -> bool {
-        let created_at = self.ctx.desired.meta.created_at;
-        let rollout = self
+        let stack = self
             .ctx
             .service
-            .rollout
-            .as_ref()
-            .filter(|_| self.revision.restores.is_some());
-        let is_rolled_back = rollout.is_some_and(|rollout| rollout.ended_at > Some(self.revision.created_at));
-        !is_rolled_back && created_at < self.revision.created_at && since < self.revision.created_at
+            .stack
+            .and_then(|stack| self.ctx.state.stack(stack));
+        let mut revisions = stack.into_iter().flat_map(|stack| &stack.revisions);
+        let undone = revisions
+            .find(|earlier| self.revision.restores.is_some() && earlier.number + 1 == self.revision.number);
+        let began_at = undone.unwrap_or(self.revision).created_at;
+        self.ctx.desired.meta.created_at < began_at && since < self.revision.created_at
     }
 
     /// Returns whether the unchanged service waits for a dependency that cannot be met without an operator.

@@ -39,6 +39,13 @@ pub(in crate::orchestrator) fn tolerates(policy: &UpdatePolicy, down: usize, tot
         || down as u64 * WHOLE_PPM <= u64::from(policy.max_failure_ratio_ppm) * total as u64
 }
 
+/// Returns whether the budget applies: during a rollout, and afterwards to the slots that it skipped on unavailable nodes.
+pub(super) fn applies(scope: &ServiceContext<'_>, slots: &SlotMap<'_>) -> bool {
+    let mut tasks = slots.values().filter_map(|slot| slot.main);
+    scope.running_rollout().is_some()
+        || (scope.has_new_template() && tasks.any(|task| !scope.is_up_to_date(task)))
+}
+
 /// Returns whether an ended task has a new template that has now crashed too often in its slot, however long it ran.
 pub(super) fn keeps_crashing(scope: &ServiceContext<'_>, task: &Task) -> bool {
     let slot = scope.state.slot(task.plan.service, task.plan.slot);
@@ -76,18 +83,20 @@ impl<'a> RolloutProgress<'_, 'a> {
     fn is_on_trial(&self, slot: Option<&Slot>) -> bool {
         let has_failed =
             slot.and_then(|slot| slot.update_failed_at) > Some(self.scope.desired.meta.created_at);
-        self.scope.running_rollout().is_some() && (self.scope.has_new_template() || has_failed)
+        self.scope.has_new_template() || has_failed
     }
 
     /// Returns the slot's record if the rollout's template has crashed there, and the restart policy has given up.
     pub(super) fn given_up_slot(&self, slot_tasks: &SlotTasks<'a>) -> Option<&'a Slot> {
-        self.scope.running_rollout()?;
+        if !self.has_budget {
+            return None;
+        }
         let slot: &Slot = self.scope.exhausted_slot(slot_tasks.key)?;
         let has_crashed =
             slot.crashes.is_some() || slot_tasks.all.last().is_some_and(|task| has_crashed(task));
         let is_updated = slot_tasks.live().any(|task| self.scope.is_up_to_date(task));
-        let applies = self.scope.has_desired_template(slot.revision) && self.is_on_trial(Some(slot));
-        (applies && has_crashed && !is_updated).then_some(slot)
+        let counts = self.scope.has_desired_template(slot.revision) && self.is_on_trial(Some(slot));
+        (counts && has_crashed && !is_updated).then_some(slot)
     }
 
     /// Returns whether a slot has the rollout's template, and is on probation or has stopped serving.
@@ -113,7 +122,7 @@ impl<'a> RolloutProgress<'_, 'a> {
 
     /// Returns the reason to hold the rollout, if the slots that do not serve exceed the budget.
     pub(super) fn hold_reason(&self) -> Option<Reason> {
-        let (scope, slot) = (self.scope, self.unproven.first()?);
+        let (scope, slot) = (self.scope, self.unproven.first().or(self.failed.first())?);
         if tolerates(
             scope.policy(),
             self.failed.len() + self.unproven.len(),
@@ -125,7 +134,7 @@ impl<'a> RolloutProgress<'_, 'a> {
             text::slot_name(scope.state, scope.service.id, *slot),
             &scope.service.name,
         );
-        let kind = text::rollout_kind(scope.running_rollout()?.direction);
+        let kind = text::rollout_kind(scope.service.rollout.as_ref()?.direction);
         Some(Reason::Other(format!(
             "waiting for {slot} to stay up; to proceed anyway, run `shoal service update --{kind}-failure-action \
              continue {name}`"
