@@ -6,7 +6,6 @@
 //! | topic | modules |
 //! | --- | --- |
 //! | a node's view and its incremental changes | `view` |
-//! | the ports on which tasks are reached | `target` |
 //! | addressing | `subnet` (IPv4), `ipv6_prefix` |
 //! | tunnels between nodes | `overlay`, `wireguard_key` |
 //! | connectivity probes and their diagnosis | `probe` |
@@ -15,6 +14,5 @@ pub mod ipv6_prefix;
 pub mod overlay;
 pub mod probe;
 pub mod subnet;
-pub mod target;
 pub mod view;
 pub mod wireguard_key;

@@ -35,6 +35,7 @@ pub mod release;
 pub mod secret;
 pub mod service;
 pub mod stack;
+pub mod target;
 pub mod task;
 pub mod update;
 pub mod volume;

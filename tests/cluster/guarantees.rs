@@ -194,9 +194,10 @@ impl Shop {
         let sent = || self.responses.lock().expect("no holder panics");
         let output = command()?;
         let count = sent().len() + RESULT_REQUESTS;
-        while sent().len() < count {
-            thread::sleep(REQUEST_INTERVAL);
-        }
+        wait_for("the client's next requests", TIMEOUT, || {
+            let sent = sent().len();
+            (sent >= count).then_some(()).ok_or(format!("{sent} of {count}"))
+        })?;
         let pending: Vec<_> = sent().drain(..count).collect();
         let responses = pending
             .iter()

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use shoal_proto::id::{ServiceId, TaskId};
 use shoal_proto::ingress::proxy::{ProxyEvent, RoutedService, RoutedTask};
 use shoal_proto::ingress::{IngressUpdate, PasswordFile};
-use shoal_proto::net::target::TargetPorts;
 use shoal_proto::object::ingress::ProxySettings;
+use shoal_proto::object::target::TargetPorts;
 use shoal_proto::spec::route::Route;
 use tokio::sync::watch;
 

@@ -227,6 +227,8 @@ mod tests {
         // A record's template is not stored either. The reconciler copies it from the assignment.
         for record in saved.records.values_mut() {
             record.template = None;
+            // The next observation sets this again.
+            record.had_address = false;
         }
         assert_eq!(store.load().unwrap(), saved);
     }

@@ -168,6 +168,8 @@ pub(super) async fn read_tasks(
     let filters = [list.filters.as_slice(), scope].concat();
     let mut rows = cluster.map_tasks(filters, to_sortable_row).await?;
     let total = rows.len();
+    // A list of ids cannot show that a task has ended, and scripts pass them to other commands.
+    rows.retain(|row| with_ended || !list.view.quiet || !row.has_ended);
     group_by_slot(&mut rows, with_ended);
     let omitted = (total - rows.len()) as u64;
     let releasing: BTreeSet<ServiceId> = rows.iter().filter_map(|row| row.releasing).collect();

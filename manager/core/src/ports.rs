@@ -22,9 +22,9 @@ use std::borrow::Cow;
 
 use shoal_proto::id::RevisionId;
 use shoal_proto::level;
-use shoal_proto::net::target::{EarlierPorts, Frontend};
 use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::service::{NetworkTarget, Placement, Service, ServiceSettings, TaskTemplate};
+use shoal_proto::object::target::{EarlierPorts, Frontend};
 use shoal_proto::object::update::RolloutDirection;
 
 use self::rebase::{Occasion, rebase};

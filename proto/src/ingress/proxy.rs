@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ClosedPort, IngressUpdate, TaskResponses};
 use crate::id::{ServiceId, TaskId};
-use crate::net::target::TargetPorts;
+use crate::object::target::TargetPorts;
 use crate::spec::route::Route;
 
 /// The upper bounds of the buckets of [`RouteTraffic::durations`], in milliseconds.

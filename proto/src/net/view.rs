@@ -18,9 +18,9 @@ use crate::id::{NetworkId, NodeId, ServiceId, StackId, TaskId};
 use crate::net::ipv6_prefix::Ipv6Prefix;
 use crate::net::overlay::OverlayNumber;
 use crate::net::subnet::Subnet;
-use crate::net::target::TargetPorts;
 use crate::net::wireguard_key::WireGuardKey;
 use crate::object::service::{EndpointMode, IngressPort};
+use crate::object::target::TargetPorts;
 use crate::spec::route::Route;
 
 /// The network state that is relevant to one node.

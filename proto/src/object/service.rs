@@ -17,12 +17,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
 use crate::id::{NetworkId, NodeId, RevisionId, ServiceId, StackId};
-use crate::net::target::EarlierPorts;
 use crate::object::Meta;
 use crate::object::job::{JobRun, JobRuns, JobStatus};
 use crate::object::reason::Reason;
 use crate::object::registry::{ServiceCredential, registry_of};
 use crate::object::release::{CHECK_SLOT, Release, ReleasePolicy};
+use crate::object::target::EarlierPorts;
 use crate::object::update::{Rollout, UpdatePolicy};
 use crate::spec::backup::VolumeBackup;
 use crate::spec::container::{ContainerSpec, LogDriver};

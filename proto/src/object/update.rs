@@ -194,6 +194,8 @@ pub enum RolloutAction {
     Continue,
     /// Roll back to the last good revision.
     Abort,
+    /// Stop the tasks that wait for other replicas, even the last one that serves. Also applies without a rollout.
+    Interrupt,
 }
 
 impl fmt::Display for RolloutAction {
@@ -203,6 +205,7 @@ impl fmt::Display for RolloutAction {
             Self::Resume => "resume",
             Self::Continue => "continue",
             Self::Abort => "abort",
+            Self::Interrupt => "interrupt",
         })
     }
 }

@@ -1,6 +1,6 @@
 //! The end of every case, which checks G4 and that Shoal is not stuck.
 //!
-//! 1. With the faults still in place, an update that waits has a reason. If that names `--continue`, the flag ends the wait.
+//! 1. With the faults still in place, an update that waits has a reason. If that names `--interrupt`, the flag ends the wait.
 //! 2. The registry returns, and replicas move to the hosts that work.
 //! 3. The other faults end. The service returns without a command, unless a bad version prevents that.
 //! 4. If the service is not complete by then, the operator deploys a good version, which must converge.
@@ -132,17 +132,17 @@ impl Trial<'_> {
             "liveness: an update waits without a reason",
         )?;
         // With an odd seed, the operator is patient, and the wait must end with the fault.
-        if self.case.seed % 2 == 1 || !self.why().contains("--continue") {
+        if self.case.seed % 2 == 1 || !self.why().contains("--interrupt") {
             return Ok(());
         }
-        self.log(|trial| format!("Continue, after: {}", trial.why()));
+        self.log(|trial| format!("Interrupt, after: {}", trial.why()));
         let before = self.changed_at;
-        let is_accepted = self.control(RolloutAction::Continue)?;
+        let is_accepted = self.control(RolloutAction::Interrupt)?;
         let can_start = !self.is_registry_down && self.unmounted.is_empty();
         let has_ended = self.run_until(WATCH_MS, |trial| trial.changed_at > before || !can_start)?;
         self.forbid(
             !is_accepted || !has_ended,
-            "liveness: --continue does not end a wait that names it",
+            "liveness: --interrupt does not end a wait that names it",
         )
     }
 
@@ -170,9 +170,16 @@ impl Trial<'_> {
             )?;
         }
         let needs_operator = |trial: &Self| {
+            // An update that tolerates failures gives up on the slots that used their attempts, and reports them.
+            let has_given_up = trial
+                .service()
+                .rollout
+                .as_ref()
+                .is_some_and(|rollout| rollout.failed_slots > 0);
             trial.update_state() == RolloutState::Paused
                 || !trial.versions[trial.desired_version()].application.is_good()
-                || (trial.may_be_out_of_attempts() && trial.update_state() == RolloutState::Completed)
+                || ((has_given_up || trial.may_be_out_of_attempts())
+                    && trial.update_state() == RolloutState::Completed)
         };
         let has_ended = self.run_until(self.update_limit_ms(), |trial| {
             trial.is_complete() || needs_operator(trial)

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use shoal_agent::network::model::addressing::FamilyAddressing;
 use shoal_agent::network::model::routed;
 use shoal_agent::network::nftables::ruleset;
-use shoal_proto::net::target::TargetPorts;
 use shoal_proto::net::view::View;
+use shoal_proto::object::target::TargetPorts;
 
 /// Returns the addresses and ports to which the proxy sends the requests of routes.
 pub(super) fn route_targets(view: &View) -> Vec<(IpAddr, u16)> {

@@ -231,7 +231,7 @@ impl Trial<'_> {
 
     pub(super) fn control(&mut self, action: RolloutAction) -> Result<bool, Violation> {
         let (id, before) = (self.service().id, self.forced);
-        if action == RolloutAction::Continue {
+        if action == RolloutAction::Interrupt {
             self.forced = Some((self.desired_version(), self.world.now));
         }
         let is_accepted = self.revise(|request| apply_rollout_action(request, id, action))?;

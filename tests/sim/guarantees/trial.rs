@@ -58,7 +58,7 @@ pub(super) struct Trial<'c> {
     pub(super) port: u16,
     /// The time of each command after the set-up.
     pub(super) commands: Vec<u64>,
-    /// The version on which the operator last used `--continue`, and the time.
+    /// The version on which the operator last used `--interrupt`, and the time.
     pub(super) forced: Option<(usize, u64)>,
     /// The number of reservations that the service has held throughout, and has had no cause to give up.
     pub(super) places: usize,

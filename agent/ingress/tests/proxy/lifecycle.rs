@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use shoal_proto::ingress::proxy::ProxyEvent;
-use shoal_proto::net::target::{TargetOverride, TargetPorts};
+use shoal_proto::object::target::{TargetOverride, TargetPorts};
 use tokio::io::AsyncWriteExt;
 
 use crate::rig::{REFUSING_TASK, Rig, exchange, read_to_end, read_until, request, send, soon};

@@ -65,12 +65,15 @@ struct RolloutActionArgs {
     /// Resume an update that was paused manually
     #[arg(long, group = "action")]
     resume: bool,
-    /// Retry an update that failures paused, or stop the tasks that wait for other replicas
+    /// Continue an update that was paused by task failures, starting with the failed replicas
     #[arg(long = "continue", group = "action")]
     proceed: bool,
     /// Abort the update and roll all tasks back to the last good revision
     #[arg(long, group = "action")]
     abort: bool,
+    /// Stop the tasks that wait for other replicas, even if the service then goes down
+    #[arg(long, group = "action")]
+    interrupt: bool,
 }
 
 impl RolloutActionArgs {
@@ -80,6 +83,7 @@ impl RolloutActionArgs {
             (self.resume, RolloutAction::Resume),
             (self.proceed, RolloutAction::Continue),
             (self.abort, RolloutAction::Abort),
+            (self.interrupt, RolloutAction::Interrupt),
         ];
         let mut actions = actions.into_iter();
         actions.find(|(is_set, _)| *is_set).map(|(_, action)| action)
@@ -212,8 +216,7 @@ pub(crate) async fn prepare_image(
 pub(crate) async fn update(session: &Session, args: ServiceUpdateArgs) -> anyhow::Result<Exit> {
     let action = args.action.selected();
     if (args.rollback || action.is_some()) && flags::any_present(&args.flags.0, FlagScope::Update) {
-        let message =
-            "--rollback, --pause, --resume, --continue and --abort cannot be combined with other changes";
+        let message = "--rollback, --pause, --resume, --continue, --interrupt and --abort cannot be combined with other changes";
         return Err(usage_error(message));
     }
     if args.rollback {
@@ -323,7 +326,7 @@ async fn update_rollback(session: &Session, args: ServiceUpdateArgs) -> anyhow::
     rollback(session, options).await
 }
 
-/// Handles `--pause`, `--resume`, `--continue` and `--abort`.
+/// Handles `--pause`, `--resume`, `--continue`, `--interrupt` and `--abort`.
 async fn control_rollout(
     session: &Session,
     args: ServiceUpdateArgs,

@@ -159,20 +159,20 @@ fn run_until_idle(fixture: &mut Fixture, leader: &mut Leader) {
 fn unschedulable_empty_slot_does_not_block_an_update() {
     let mut fixture = Fixture::new();
     fixture.node();
-    // The node has capacity for one task.
+    // The node has capacity for two tasks.
     let mut template = TaskTemplate::default();
-    template.resources.reservations.memory_bytes = 5 << 30;
+    template.resources.reservations.memory_bytes = 3 << 30;
     let web = fixture
         .service_with(
             "web",
-            SchedulingMode::Replicated { replicas: 2 },
+            SchedulingMode::Replicated { replicas: 3 },
             template.clone(),
         )
         .id;
     fixture.edit_service(web, |web| web.settings.restart.condition = RestartCondition::None);
     let mut leader = Leader::new(IdSource::from_seed(5));
     run_until_idle(&mut fixture, &mut leader);
-    // The failed task's slot stays empty, and the other slot gets the capacity.
+    // The failed task's slot stays empty, and the third slot gets the capacity.
     fail_task(&mut fixture, 0);
     run_until_idle(&mut fixture, &mut leader);
     "app:2".clone_into(&mut template.container.image);
@@ -182,7 +182,7 @@ fn unschedulable_empty_slot_does_not_block_an_update() {
     let tasks = fixture.state.tasks();
     let running = tasks.filter(|task| task.status.state == TaskState::Running);
     let revisions: Vec<_> = running.map(|task| task.plan.revision).collect();
-    assert_eq!(revisions, [new_revision]);
+    assert_eq!(revisions, [new_revision; 2]);
 }
 
 #[test]

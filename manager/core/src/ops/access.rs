@@ -291,7 +291,7 @@ impl<'a> Permissions<'a> {
             Object::Secret(secret) => required.extend(self.grant_for_stack_label(&secret.labels)),
             Object::Config(config) => required.extend(self.grant_for_stack_label(&config.labels)),
             Object::Stack(_) => {}
-            // `service update --continue` stops the tasks that wait at the stop gate.
+            // `service update --interrupt` stops the tasks that wait at the stop gate.
             Object::Task(task) if !task.plan.desired.wants_to_run() && self.state.task(task.id).is_some() => {
                 return self.check_managed(&ObjectKey::Service(task.plan.service));
             }

@@ -32,7 +32,7 @@ use crate::state::predicates::is_serving;
 /// The time by which a witness's periodic heartbeat may be late before the wait gets a reason.
 const HEARTBEAT_SLACK_MS: u64 = 1_000;
 
-/// A wait at the gate that `service update --continue` ends.
+/// A wait at the gate that `service update --interrupt` ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StopWait {
     LastReplica,
@@ -64,7 +64,7 @@ impl StopWait {
         };
         let name = &service.name;
         Reason::Other(format!(
-            "{cause}; to stop it now, run `shoal service update --continue {name}`"
+            "{cause}; see `shoal why {name}`, or stop it now with `shoal service update --interrupt {name}`"
         ))
     }
 }

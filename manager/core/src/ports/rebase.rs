@@ -13,8 +13,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_proto::net::target::{EarlierPorts, Frontend, TargetOverride, TargetPorts};
 use shoal_proto::object::service::{Protocol, ServiceSettings};
+use shoal_proto::object::target::{EarlierPorts, Frontend, TargetOverride, TargetPorts};
 
 /// The cause of a change of frontends.
 #[derive(Clone, Copy, PartialEq, Eq)]

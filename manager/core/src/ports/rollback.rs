@@ -9,8 +9,8 @@ use std::slice::from_ref;
 
 use shoal_proto::id::RevisionId;
 use shoal_proto::level;
-use shoal_proto::net::target::{EarlierPorts, Frontend};
 use shoal_proto::object::service::{IngressPort, Revision, Service, ServiceSettings, TaskTemplate};
+use shoal_proto::object::target::{EarlierPorts, Frontend};
 use shoal_proto::object::update::RolloutDirection;
 use shoal_proto::spec::route::Route;
 use shoal_proto::time::Timestamp;

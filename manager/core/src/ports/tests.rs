@@ -2,10 +2,10 @@
 
 use shoal_proto::id::ServiceId;
 use shoal_proto::level::{self, FOURTH, THIRD};
-use shoal_proto::net::target::Frontend as _;
 use shoal_proto::net::view::{EndpointState, View};
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::service::{SchedulingMode, ServiceSpec};
+use shoal_proto::object::target::Frontend as _;
 use shoal_proto::object::task::TaskState;
 use shoal_proto::spec::route::Route;
 

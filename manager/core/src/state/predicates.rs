@@ -81,19 +81,25 @@ pub fn is_serving(state: &State, task: &Task) -> bool {
     would_accept_connections(task) && is_reachable(state, task)
 }
 
-/// Returns whether `task` waits to start after its predecessor exited with code 0, as in a periodic service.
-pub fn is_between_runs(task: &Task) -> bool {
-    is_starting(task)
-        && matches!(
-            task.plan.replaces(),
-            Some((
-                _,
-                Reason::TaskEnded {
-                    exit_code: Some(0),
-                    ..
-                }
-            ))
-        )
+/// Returns whether `task` waits to start after its predecessor completed, as in a periodic service.
+pub fn is_between_runs(state: &State, task: &Task) -> bool {
+    let Some((
+        old,
+        Reason::TaskEnded {
+            exit_code: Some(0), ..
+        },
+    )) = task.plan.replaces()
+    else {
+        return false;
+    };
+    // A task that is stopped as unhealthy may exit with 0 too.
+    let has_failed = state
+        .task(old)
+        .is_some_and(|old| old.status.state == TaskState::Failed)
+        || state
+            .slot(task.plan.service, task.plan.slot)
+            .is_some_and(|slot| slot.crashes.is_some());
+    is_starting(task) && !has_failed
 }
 
 /// Returns whether a service has one task per node.

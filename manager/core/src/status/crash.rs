@@ -29,9 +29,13 @@ impl StatusEvaluator<'_> {
         let Some(slot) = self.crashed_slot(task).filter(|_| is_running) else {
             return false;
         };
-        let was_killed = |task: &Task| task.status.exit_code.is_none_or(|code| KILLED.contains(&code));
-        let is_single_kill = slot.crashes.is_some_and(|crashes| crashes.count == 1)
-            && self.crashed_tasks(slot).all(was_killed);
+        let was_killed = |task: &Task| {
+            task.status.healthy != Some(false)
+                && task.status.exit_code.is_none_or(|code| KILLED.contains(&code))
+        };
+        let is_single_kill = slot.crashes.is_some_and(|crashes| {
+            crashes.count == 1 && slot.attempts.last().is_none_or(|last| *last <= crashes.since)
+        }) && self.crashed_tasks(slot).all(was_killed);
         !is_single_kill && !self.has_run_for(task, self.recovery_ms(slot))
     }
 

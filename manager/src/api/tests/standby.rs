@@ -1,5 +1,6 @@
 //! Tests the roll call before a rollback to a release's standby tasks.
 
+use shoal_core::state::{Change, Transaction};
 use shoal_proto::object::release::{ReleasePolicy, Strategy};
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::wire;
@@ -29,6 +30,16 @@ async fn run_next_task(agent: &mut FakeAgent) {
 #[tokio::test]
 async fn rollback_does_not_switch_to_a_node_that_has_just_died() {
     let fixture = TestManager::init().await;
+    // A release needs a current agent on every node, and the manager's own node has none here.
+    let first = fixture.manager.store.state().nodes().next().unwrap().clone();
+    let mut status = Box::new(first.status.clone());
+    status.description.as_mut().unwrap().level = shoal_proto::level::CURRENT;
+    let mut transaction = Transaction::new();
+    transaction.change(Change::NodeStatus {
+        node: first.id,
+        status,
+    });
+    fixture.write(transaction).await;
     let mut control = operator(&fixture).await;
     let mut old = FakeAgent::join(&fixture, "old").await;
     let old_heartbeats = tokio::spawn(send_heartbeats(old.client.clone(), old.welcome.clone()));

@@ -54,7 +54,7 @@ enums! {
     RolloutDirection = Direction { Update, Rollback }
     RolloutState = RolloutState { Running, Paused, Completed }
     JobState = JobState { Running, Complete, Failed }
-    RolloutAction = Steering { Pause, Resume, Continue, Abort }
+    RolloutAction = Steering { Pause, Resume, Continue, Abort, Interrupt }
     NetworkPart = NetworkPart { Tasks, Nodes }
     Condition = Condition { Started, Healthy, Completed }
     StackFailureAction = OnFailure { Pause, Rollback }

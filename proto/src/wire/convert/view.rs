@@ -16,8 +16,8 @@ use super::{FieldContext as _, InvalidField};
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::limits::{HOSTNAME_MAX, VIEW_ENTRIES_MAX};
 use crate::net::subnet::Subnet;
-use crate::net::target::{TargetOverride, TargetPorts};
 use crate::net::view::{Endpoint, MapDiff, Overlay, Peer, ViewChange, ViewNetwork, ViewService};
+use crate::object::target::{TargetOverride, TargetPorts};
 use crate::wire;
 
 messages! {

@@ -14,8 +14,8 @@
 //! `put_task` takes `(task, service, network, node)`. The table is that of node 1.
 
 use shoal_proto::id::StackId;
-use shoal_proto::net::target::{TargetOverride, TargetPorts};
 use shoal_proto::object::service::IngressPort;
+use shoal_proto::object::target::{TargetOverride, TargetPorts};
 use shoal_proto::time::Timestamp;
 
 use super::super::ruleset::build;

@@ -8,11 +8,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use shoal_proto::level;
-use shoal_proto::net::target::{Frontend, TargetPorts};
 use shoal_proto::net::view::{Endpoint, EndpointState, ViewService};
 use shoal_proto::object::node::Node;
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::Service;
+use shoal_proto::object::target::{Frontend, TargetPorts};
 use shoal_proto::object::task::Task;
 
 use super::ViewBuilder;

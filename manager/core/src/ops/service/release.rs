@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use shoal_proto::id::ServiceId;
 use shoal_proto::level;
-use shoal_proto::net::target::published_name;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::release::{
     CHECK_REVISION_NUMBER, PREVIEW_LABEL, PREVIEW_VARIABLE, Release, ReleaseAction, ReleaseCheck,
     ReleasePhase, TaskRole, WEIGHTS_LEVEL,
 };
 use shoal_proto::object::service::{Revision, Service, TaskTemplate};
+use shoal_proto::object::target::published_name;
 use shoal_proto::object::update::{Approval, Rollout, RolloutState};
 use shoal_proto::spec::container::HealthCheck;
 

@@ -163,7 +163,7 @@ pub fn update(
         service.rollback_settings = rollback_settings(request.state, before, &service, revision.digest);
         transaction.put(revision);
     } else if service.settings == before.settings
-        && let Some(failed_rollout) = failed_rollout(before)
+        && let Some(failed_rollout) = failed_rollout(request.state, before)
     {
         // Resubmitting an identical spec continues a rollout that failures paused. A rollout paused by an
         // operator needs an explicit resume.
@@ -412,11 +412,18 @@ fn update_origin(before: &Service) -> RevisionId {
     unfinished.map_or(before.revision, |rollout| rollout.from)
 }
 
-/// Returns the service's rollout if failures have paused it.
-fn failed_rollout(service: &Service) -> Option<&Rollout> {
+/// Returns the service's rollout if failures have paused it, or if it completed without a slot that gave up.
+fn failed_rollout<'s>(state: &State, service: &'s Service) -> Option<&'s Rollout> {
     service.rollout.as_ref().filter(|rollout| {
         let failures = matches!(rollout.reason, Some(Reason::TooManyFailures { .. }));
-        rollout.state == RolloutState::Paused && failures
+        let mut failed_slots = state
+            .slots_of(service.id)
+            .filter(|slot| slot.update_failed_at >= Some(rollout.started_at));
+        match rollout.state {
+            RolloutState::Paused => failures,
+            RolloutState::Completed => failed_slots.any(|slot| slot.exhausted.is_some()),
+            RolloutState::Running => false,
+        }
     })
 }
 

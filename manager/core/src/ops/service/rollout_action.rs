@@ -1,5 +1,5 @@
 //! Plans operator actions on an unfinished rollout: pause, resume, continue despite failures, and abort.
-//! Without a pause, continuing overrides the waits of the stop gate, also those of a drain.
+//! An interruption overrides the waits of the stop gate, also those of a drain.
 
 use std::sync::Arc;
 
@@ -59,6 +59,8 @@ pub enum RolloutActionError {
         /// The service's name.
         name: String,
     },
+    #[error("no task of service {0:?} is waiting for other replicas: see `shoal why {0}`")]
+    NotWaiting(String),
     /// The rollout is a rollback, which cannot be aborted.
     #[error("service {name:?} is already being rolled back: pause the rollback, or start a new update")]
     AlreadyRollingBack {
@@ -76,15 +78,8 @@ pub fn apply_rollout_action(
     action: RolloutAction,
 ) -> Result<ServicePlan, ReviseError> {
     let before = live_service(request.state, id)?;
-    if action == RolloutAction::Continue && rollout_state(before) != RolloutState::Paused {
-        let transaction = stop_waiting_tasks(request, before);
-        if !transaction.is_empty() {
-            return Ok(ServicePlan {
-                service: Service::clone(before),
-                transaction,
-                effect: ServiceEffect::Rollout,
-            });
-        }
+    if action == RolloutAction::Interrupt && rollout_state(before) == RolloutState::Completed {
+        return interrupt(request, before);
     }
     let name = || before.name.clone();
     let current = before.rollout.as_ref();
@@ -100,6 +95,7 @@ pub fn apply_rollout_action(
             .unwrap_or_default()
     };
     let updated = match action {
+        RolloutAction::Interrupt => return interrupt(request, before),
         RolloutAction::Abort if before.release.is_some() => return abort_release(request, before),
         RolloutAction::Abort => return abort(request, before, rollout),
         RolloutAction::Pause if is_paused => {
@@ -140,7 +136,7 @@ pub fn apply_rollout_action(
 }
 
 /// Stops the service's tasks that wait at the stop gate. Later stops pass the gate as usual.
-fn stop_waiting_tasks(request: &ReviseRequest<'_>, service: &Service) -> Transaction {
+fn interrupt(request: &ReviseRequest<'_>, service: &Service) -> Result<ServicePlan, ReviseError> {
     let mut transaction = Transaction::new();
     let tasks = request.state.tasks_of_service(service.id);
     for task in tasks.filter(|task| StopWait::of(service, task).is_some()) {
@@ -157,7 +153,14 @@ fn stop_waiting_tasks(request: &ReviseRequest<'_>, service: &Service) -> Transac
         task.plan.stop_since = Some(request.now);
         transaction.put(task);
     }
-    transaction
+    if transaction.is_empty() {
+        return Err(RolloutActionError::NotWaiting(service.name.clone()).into());
+    }
+    Ok(ServicePlan {
+        service: service.clone(),
+        transaction,
+        effect: ServiceEffect::Rollout,
+    })
 }
 
 /// Returns the rollout running again, with its reason from before the pause. Grants a pending approval.

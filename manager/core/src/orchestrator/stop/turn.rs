@@ -43,7 +43,7 @@ fn has_starting_slot(draft: &Draft<'_>, service: &Service, task: &Task) -> bool 
             && service.role_of(&other.plan) == TaskRole::Live
             && is_reachable(state, other)
             && !takes_connections(draft, service, other)
-            && !is_between_runs(other)
+            && !is_between_runs(state, other)
             && empties_slot(draft, service, other)
             && draft
                 .slot(service.id, other.plan.slot)

@@ -110,7 +110,7 @@ impl<'a> RolloutProgress<'_, 'a> {
         };
         let serving = slot_tasks.live().find(|task| is_serving(scope.state, task));
         let task = serving.or(slot_tasks.next).unwrap_or(main);
-        let has_finished = task.status.state == TaskState::Complete || is_between_runs(task);
+        let has_finished = task.status.state == TaskState::Complete || is_between_runs(scope.state, task);
         if has_finished || !self.is_on_trial(draft.slot(scope.service.id, slot_tasks.key)) {
             return false;
         }

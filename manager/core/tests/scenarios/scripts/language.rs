@@ -169,6 +169,7 @@ impl Scenario {
         };
         match command {
             "fail" => self.end_task(target, TaskState::Failed, Fault::Own, None),
+            "unhealthy" => self.stop_unhealthy(target),
             "complete" => self.end_task(target, TaskState::Complete, Fault::Own, None),
             "engine-restart" => {
                 self.end_task(
@@ -223,6 +224,15 @@ impl Scenario {
             }
             _ => panic!("unknown command {command}"),
         }
+    }
+
+    /// Ends a task that failed its health check, and exited cleanly on the stop signal.
+    fn stop_unhealthy(&mut self, slot: &str) {
+        let reason = Reason::TaskEnded {
+            exit_code: Some(0),
+            message: "unhealthy".to_owned(),
+        };
+        self.end_task(slot, TaskState::Failed, Fault::Own, Some(reason));
     }
 
     /// Creates the node if it does not exist, and applies the settings to it.
@@ -393,6 +403,7 @@ impl Scenario {
             "pause" => RolloutAction::Pause,
             "resume" => RolloutAction::Resume,
             "continue" => RolloutAction::Continue,
+            "interrupt" => RolloutAction::Interrupt,
             "abort" => RolloutAction::Abort,
             _ => panic!("unknown rollout action {action}"),
         };

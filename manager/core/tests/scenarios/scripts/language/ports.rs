@@ -6,9 +6,9 @@ use shoal_core::ops::service::revise::RollbackScope;
 use shoal_core::ops::stack::rollback::{RollbackCause, StackRollbackRequest, rollback};
 use shoal_core::ops::stack::{RequestMode, StackCaller};
 use shoal_proto::id::ServiceId;
-use shoal_proto::net::target::Frontend;
 use shoal_proto::net::view::View;
 use shoal_proto::object::service::ServiceSettings;
+use shoal_proto::object::target::Frontend;
 use shoal_proto::object::{Actor, Cause};
 use shoal_proto::spec::route::Route;
 
