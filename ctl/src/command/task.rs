@@ -169,7 +169,7 @@ pub(super) async fn read_tasks(
     let mut rows = cluster.map_tasks(filters, to_sortable_row).await?;
     let total = rows.len();
     // A list of ids cannot show that a task has ended, and scripts pass them to other commands.
-    rows.retain(|row| with_ended || !list.view.quiet || !row.has_ended);
+    rows.retain(|row| with_ended || !list.view.print.quiet || !row.has_ended);
     group_by_slot(&mut rows, with_ended);
     let omitted = (total - rows.len()) as u64;
     let releasing: BTreeSet<ServiceId> = rows.iter().filter_map(|row| row.releasing).collect();
