@@ -28,4 +28,5 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("pinned-slots-return", "nodes=3 replicas=3 volume drain:1 lose:2 deploy:crashes-late"),
     ("crash-during-rollback", "replicas=1 seed=2 on-failure=rollback registry-down deploy:crashes-late wait:2 crash:1"),
     ("retry-of-unhealthy-version", "deploy:turns-unhealthy wait:70 retry"),
+    ("new-setting-in-crash-loop", "replicas=1 on-failure=continue deploy:new-port-crashes wait:45 reroute"),
 ];

@@ -125,9 +125,8 @@ fn evaluate_service(
         let counts_from = revision.created_at + u64::from(revision.restores.is_some());
         let caused_by_deploy = paused_or_rolled_back_at(rollout).is_some_and(|since| since >= counts_from);
         // A deployment that changes only the settings of a failed update still requests its template.
-        let keeps_failed_update = rollout.state == RolloutState::Paused
-            && service.settings.mode.scale() != Some(0)
-            && service.settings_changed_at.values().any(|at| *at >= counts_from);
+        let keeps_failed_update =
+            rollout.state == RolloutState::Paused && changes_settings(service, revision);
         if let Some(reason) = rollout
             .reason
             .as_ref()
@@ -160,7 +159,7 @@ fn evaluate_service(
         exhausted_task.filter(|exhausted_task| exhausted_task.status.state != TaskState::Complete)
     {
         // A slot that exhausted its restarts before the deployment does not fail the deployment.
-        return if exhausted_task.status.since < revision.created_at {
+        return if exhausted_task.status.since < revision.created_at && !changes_settings(service, revision) {
             DeployProgress::Converged
         } else {
             failed(restart::end_reason(exhausted_task))
@@ -188,6 +187,16 @@ fn evaluate_service(
         return failed(reason);
     }
     converged_if(preexisting.are_the_only_problems())
+}
+
+/// Returns whether a deploy changed the settings of a service that should run. It then answers for the service's problems.
+fn changes_settings(service: &Service, revision: &StackRevision) -> bool {
+    revision.restores.is_none()
+        && service.settings.mode.scale() != Some(0)
+        && service
+            .settings_changed_at
+            .values()
+            .any(|at| *at == revision.created_at)
 }
 
 /// Returns the operator who rolled the service back from the template in the stack revision, if any.
@@ -256,7 +265,9 @@ impl PreexistingProblems<'_, '_> {
         let undone = revisions
             .find(|earlier| self.revision.restores.is_some() && earlier.number + 1 == self.revision.number);
         let began_at = undone.unwrap_or(self.revision).created_at;
-        self.ctx.desired.meta.created_at < began_at && since < self.revision.created_at
+        self.ctx.desired.meta.created_at < began_at
+            && since < self.revision.created_at
+            && !changes_settings(self.ctx.service, self.revision)
     }
 
     /// Returns whether the unchanged service waits for a dependency that cannot be met without an operator.

@@ -6,12 +6,14 @@
 
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::reason::Reason;
+use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::task::TaskState;
 use shoal_proto::object::update::{Rollout, RolloutState};
 
 use super::fallback::CAPACITY_POLL_MS;
 use super::{RolloutProgress, is_update_replacement};
 use crate::draft::Draft;
+use crate::state::predicates::accepts_connections;
 
 impl RolloutProgress<'_, '_> {
     /// Updates the rollout's failure count, reason and state, and schedules the next wake-up.
@@ -31,7 +33,7 @@ impl RolloutProgress<'_, '_> {
             let monitoring = self.monitored_until.filter(|until| *until > draft.now);
             let is_done = no_slots_started && self.outdated.is_empty() && self.in_progress == 0;
             let is_done = is_done && self.retry.is_empty() && !self.lagging && pinned.is_none();
-            let is_done = is_done && hold.is_none();
+            let is_done = is_done && hold.is_none() && !self.has_surplus_task(draft);
             match monitoring {
                 Some(until) if is_done => draft.wake_by(until),
                 None if is_done => {
@@ -83,6 +85,16 @@ impl RolloutProgress<'_, '_> {
         }
     }
 
+    /// Returns whether a removed slot still has a task in service, because it waits at the stop gate. That slot may yet stay.
+    fn has_surplus_task(&self, draft: &Draft<'_>) -> bool {
+        let service = self.scope.service;
+        self.scope.state.tasks_of_service(service.id).any(|task| {
+            accepts_connections(draft.latest_task(task))
+                && service.role_of(&task.plan) == TaskRole::Live
+                && !self.slots.contains_key(&task.plan.slot)
+        })
+    }
+
     /// Returns the newest known good revision. A revision becomes good once it runs in every slot and has
     /// passed the monitoring period.
     pub(super) fn good_revision(&self, draft: &mut Draft<'_>) -> Option<RevisionId> {
@@ -103,7 +115,7 @@ impl RolloutProgress<'_, '_> {
             };
             monitored_until = monitored_until.max(Some(since + monitor_ms));
         }
-        match monitored_until {
+        match monitored_until.filter(|_| !self.has_surplus_task(draft)) {
             Some(monitored_until) if monitored_until <= draft.now => return Some(service.revision),
             Some(monitored_until) => draft.wake_by(monitored_until),
             None => {}
