@@ -285,8 +285,10 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         self.lagging |= !overdue && (only_pending || self.is_restarting(slot_tasks));
         self.lagging |= (failed && slot_tasks.next.is_some()) || self.is_outdated_pair(slot_tasks);
         self.lagging |= self.has_lost_replacement(slot_tasks);
-        // An empty slot gets its first task in this step.
-        self.lagging |= slot_tasks.main.is_none() && self.scope.exhausted_slot(slot_tasks.key).is_none();
+        // A global service's new node gets its first task in this step, which may replace the task of another node.
+        self.lagging |= self.scope.is_global()
+            && slot_tasks.main.is_none()
+            && self.scope.exhausted_slot(slot_tasks.key).is_none();
         // An outdated slot is retried, skipped for now, or queued for replacement.
         if !self.is_outdated(slot_tasks, slot.filter(|_| !is_revived)) {
             return;
