@@ -49,9 +49,20 @@ impl Trial<'_> {
     fn may_interrupt(&self, stopped: &Replica) -> bool {
         let (case, desired) = (self.case, self.desired_replicas());
         let stops_first = case.update.order == UpdateOrder::StopFirst;
+        // A global service has no replica on a host that is down, or that has yet to reconnect.
+        let is_back = |host: &usize| {
+            self.returned_at
+                .get(host)
+                .is_none_or(|at| at + DRAIN_MS < self.world.now)
+        };
+        let replicas = if case.is_global {
+            self.usable_hosts().filter(is_back).count()
+        } else {
+            desired
+        };
         let updates_all_at_once = stopped.version != self.desired_version()
             && case.release.is_none()
-            && desired <= case.update.parallelism as usize
+            && replicas <= case.update.parallelism as usize
             && (stops_first || case.room != Room::Spare || case.storage == Some(Storage::Volume));
         let cannot_overlap = case.is_global || (desired == 1 && stops_first && case.storage.is_some());
         let is_crash_looping = stopped.is_defective

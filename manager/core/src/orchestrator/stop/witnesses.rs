@@ -130,7 +130,11 @@ fn requires_interruption(state: &State, service: &Service, reason: &Reason) -> b
                 .is_some_and(|rollout| rollout.failed_slots > 0);
             let is_desired = |task: &Task| {
                 let slot = || state.slot(service.id, task.plan.slot);
-                task.plan.desired.wants_to_run() || slot().is_some_and(|slot| slot.exhausted.is_some())
+                // A node that was down when the rollout began has no replica, and the command warned accordingly.
+                let lost = lost_since(state, task).zip(service.rollout.as_ref());
+                lost.is_none_or(|(since, rollout)| since > rollout.started_at)
+                    && (task.plan.desired.wants_to_run()
+                        || slot().is_some_and(|slot| slot.exhausted.is_some()))
             };
             policy.parallelism == 0
                 || (has_failures && tolerates(policy, 1, 1))
