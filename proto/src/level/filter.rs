@@ -8,7 +8,9 @@
 //! Every nested value and serializer is wrapped again, so that the filter applies at any depth.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::io::{self, BufWriter, IntoInnerError, Write};
+use std::sync::LazyLock;
 
 use rmp_serde::encode::{write, write_named};
 use serde::ser::{self, Error as _, Serialize, Serializer};
@@ -75,6 +77,17 @@ fn encode_with(
 /// A struct or enum name, and the variant for a struct variant.
 type Owner = (&'static str, Option<&'static str>);
 
+/// [`ADDITIONS`] by owner. Every field of every value is looked up here.
+static BY_OWNER: LazyLock<BTreeMap<Owner, Vec<&Addition>>> = LazyLock::new(|| {
+    let mut by_owner = BTreeMap::<_, Vec<_>>::new();
+    for added in ADDITIONS {
+        let mut parts = added.owner.split("::");
+        let owner = (parts.next().unwrap_or_default(), parts.next());
+        by_owner.entry(owner).or_default().push(added);
+    }
+    by_owner
+});
+
 /// The target level of one `encode` call, shared by all of its filters.
 struct LevelLimit {
     level: u32,
@@ -97,15 +110,9 @@ impl LevelLimit {
     }
 
     /// Returns the fields or variants of a type that were added after the target level.
-    fn newer_members(&self, (name, variant): Owner) -> impl Iterator<Item = &'static Addition> {
-        let is_owner = move |owner: &str| match variant {
-            Some(variant) => owner.split_once("::") == Some((name, variant)),
-            None => owner == name,
-        };
-        let level = self.level;
-        ADDITIONS
-            .iter()
-            .filter(move |added| added.level > level && is_owner(added.owner))
+    fn newer_members(&self, owner: Owner) -> impl Iterator<Item = &'static Addition> {
+        let additions = BY_OWNER.get(&owner).map_or(&[][..], Vec::as_slice);
+        additions.iter().copied().filter(|added| added.level > self.level)
     }
 
     fn newer_member(&self, owner: Owner, member: &str) -> Option<&'static Addition> {
