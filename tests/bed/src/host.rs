@@ -87,6 +87,12 @@ impl Host {
         write(&etc.join("docker/daemon.json"), config)
     }
 
+    /// Returns whether any host of this host's bed was created with Engine 20.10.
+    pub(super) fn shares_bed_with_engine_20(&self) -> bool {
+        let mut settings = (1..).map_while(|number| read(&self.bed.host(number).dir.join("settings")).ok());
+        settings.any(|text| text.contains("/engine20:"))
+    }
+
     /// Returns the host's number, starting at 1.
     pub fn number(&self) -> usize {
         self.layout.number

@@ -1,5 +1,5 @@
-//! The test images. They share one layer with the machine's static busybox, and every host loads the same
-//! archive, so image ids match without a registry. All of them exit immediately on SIGTERM.
+//! The test images. They share one layer with the machine's static busybox, and all hosts of a bed load the
+//! same archive, so image ids match without a registry. All of them exit immediately on SIGTERM.
 //!
 //! | image | behaviour |
 //! | --- | --- |
@@ -42,22 +42,29 @@ static PROGRAM_LOCK: Mutex<()> = Mutex::new(());
 
 /// Loads all test images on each of `hosts`.
 pub fn load(hosts: &[Host]) -> Result<()> {
-    let archive = archive_path()?;
+    // A health check costs 0.2 s of CPU, so the healthy images are checked rarely once they are up. Engine 20.10 has no
+    // start interval, and waits a whole interval for the first check.
+    let interval_s = if hosts.iter().any(Host::shares_bed_with_engine_20) {
+        7
+    } else {
+        30
+    };
+    let archive = archive_path(interval_s)?;
     {
         let _only_one_builds = ARCHIVE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         if !archive.exists() {
-            make_archive(&archive)?;
+            make_archive(&archive, interval_s)?;
         }
     }
     let load = format!("docker load --quiet --input {}", archive.display());
     super::in_parallel(hosts, |host| host.sh(&load).map(drop))
 }
 
-fn archive_path() -> Result<PathBuf> {
+fn archive_path(interval_s: u64) -> Result<PathBuf> {
     let size = std::fs::metadata(BUSYBOX)
         .map(|meta| meta.len())
         .map_err(|_| BedError::Other(format!("{BUSYBOX} is missing: apt-get install busybox-static")))?;
-    let inputs = (size, include_str!("image.rs"), TRAFFIC_SOURCE);
+    let inputs = (size, interval_s, include_str!("image.rs"), TRAFFIC_SOURCE);
     Ok(cache_dir()?.join(format!("images-{:x}.tar", cache_key(inputs))))
 }
 
@@ -105,13 +112,12 @@ pub fn traffic() -> Result<PathBuf> {
     Ok(program)
 }
 
-/// Returns the name and container configuration of each image.
-fn images() -> Vec<(String, Value)> {
-    // A health check costs about 0.1 s of CPU, so the healthy images are checked rarely once they are up. Engine 20.10 has no
-    // start interval, and waits a whole interval for the first check. The timeout allows for a busy machine.
+/// Returns the name and container configuration of each image. `interval_s` is that of the passing health checks.
+fn images(interval_s: u64) -> Vec<(String, Value)> {
+    // The timeout allows for a busy machine.
     let passing = json!({
         "Test": ["CMD", "/bin/healthy"], "Timeout": 20 * SECOND_NS, "Retries": 3,
-        "Interval": 7 * SECOND_NS, "StartPeriod": 10 * SECOND_NS, "StartInterval": SECOND_NS,
+        "Interval": interval_s * SECOND_NS, "StartPeriod": 10 * SECOND_NS, "StartInterval": SECOND_NS,
     });
     let failing = json!({"Test": ["CMD", "/bin/healthy"], "Timeout": 20 * SECOND_NS, "Retries": 3, "Interval": SECOND_NS});
     let web = [(1, &passing), (2, &passing), (3, &failing)].map(|(version, check)| {
@@ -129,7 +135,7 @@ fn images() -> Vec<(String, Value)> {
 }
 
 /// Writes an archive in the format of `docker save`.
-fn make_archive(archive: &Path) -> Result<()> {
+fn make_archive(archive: &Path, interval_s: u64) -> Result<()> {
     let work = archive.with_extension(format!("work-{}", std::process::id()));
     let (content, new_archive) = (work.join("content"), work.join("images.tar"));
     let layer = content.join("layer.tar");
@@ -141,7 +147,7 @@ fn make_archive(archive: &Path) -> Result<()> {
     );
     let architecture = run_checked("dpkg", &["--print-architecture"])?;
     let mut manifest = Vec::new();
-    for (number, (name, config)) in images().into_iter().enumerate() {
+    for (number, (name, config)) in images(interval_s).into_iter().enumerate() {
         let created = "2025-01-01T00:00:00Z";
         let image = json!({
             "architecture": architecture, "os": "linux", "created": created, "history": [{"created": created}],
