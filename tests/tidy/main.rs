@@ -349,6 +349,27 @@ fn top_level_has_only_the_expected_entries() {
     assert_eq!(names, TOP_LEVEL.iter().map(|name| (*name).to_owned()).collect());
 }
 
+/// The test run does not look for doctests, which takes a pass over every crate.
+#[test]
+fn doc_comments_have_no_doctests() {
+    let mut violations = Vec::new();
+    for source in sources(&[".rs"]) {
+        let comments = source
+            .text
+            .lines()
+            .map(str::trim)
+            .filter(|line| line.starts_with("///") || line.starts_with("//!"));
+        let fences = comments.filter_map(|line| line[3..].trim().strip_prefix("```"));
+        if fences.step_by(2).any(|language| language != "text") {
+            violations.push(source.path);
+        }
+    }
+    assert_no_violations(
+        "mark the code block as `text`, or make it a unit test",
+        &violations,
+    );
+}
+
 #[test]
 fn no_unfinished_work_markers() {
     // Each marker is split, so that this file does not contain it.
