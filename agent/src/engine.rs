@@ -18,6 +18,7 @@ pub(crate) mod archive;
 pub(crate) mod bind;
 mod credentials;
 pub mod docker;
+mod error;
 pub mod exec;
 #[cfg(feature = "fake")]
 pub mod fake;
@@ -33,6 +34,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use async_trait::async_trait;
+pub(crate) use error::Refusal;
+pub use error::{EngineError, EngineResult};
 use exec::Execution;
 use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
@@ -77,64 +80,6 @@ pub type Upload = BoxStream<'static, std::io::Result<bytes::Bytes>>;
 
 /// A stream of items from the Engine.
 pub type EngineStream<T> = BoxStream<'static, EngineResult<T>>;
-
-/// An error from an Engine call.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum EngineError {
-    /// The Engine did not respond. This implies no change in any container's state.
-    #[error("the Docker Engine is unreachable: {0}")]
-    Unreachable(String),
-    /// The object does not exist.
-    #[error("{0}")]
-    NotFound(String),
-    /// The request conflicts with an existing object or its state.
-    #[error("{0}")]
-    Conflict(String),
-    /// Any other failure, with the message from the Engine or the registry.
-    #[error("{0}")]
-    Rejected(String),
-    /// The Engine's API is older than `API_MIN`.
-    #[error(
-        "Docker Engine {version} (API {api}) is too old: upgrade to API {}.{} (Docker 20.10) or newer, then restart \
-         shoal-agent", API_MIN.0, API_MIN.1
-    )]
-    UnsupportedVersion {
-        version: String,
-        /// The Engine's API version.
-        api: String,
-    },
-    /// The Engine runs in rootless mode, where the agent cannot reach its networks or share secret files with
-    /// it.
-    #[error(
-        "the Docker Engine is rootless, which Shoal does not support: run the Engine as root, then restart shoal-agent"
-    )]
-    Rootless,
-    /// The Engine is too old for a feature that the task uses.
-    #[error("{feature} requires Docker Engine API {required_api}, but this node has API {api}")]
-    UnsupportedFeature {
-        feature: String,
-        /// The Engine's API version.
-        api: String,
-        /// The first API version that supports the feature.
-        required_api: String,
-    },
-}
-
-impl EngineError {
-    /// Returns whether the Engine did not respond, in which case a later retry may succeed without
-    /// intervention.
-    pub fn is_unreachable(&self) -> bool {
-        matches!(self, Self::Unreachable(_))
-    }
-
-    /// Returns whether the agent cannot work with this Engine at all.
-    pub fn is_unsupported(&self) -> bool {
-        matches!(self, Self::UnsupportedVersion { .. } | Self::Rootless)
-    }
-}
-
-/// The result of an Engine call.
-pub type EngineResult<T> = Result<T, EngineError>;
 
 /// Properties of the Engine and its host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -217,11 +217,7 @@ fn service(number: usize, replicas: u64) -> ServiceSpec {
         .map(|variable| format!("SETTING_{variable}=value-{number}"))
         .collect();
     // The default network has too few addresses for this many tasks.
-    template.networks.push(TaskNetwork {
-        network: NetworkTarget::None,
-        aliases: Vec::new(),
-        driver_options: Default::default(),
-    });
+    template.networks.push(TaskNetwork::new(NetworkTarget::None));
     let mut spec = ServiceSpec {
         name: format!("service-{number}"),
         settings: Default::default(),

@@ -13,6 +13,8 @@ use shoal_bed::{Bed, Result, image, wait_for};
 use shoal_tests::cluster::{Cluster, wait_for_responses};
 use shoal_tests::guide::page;
 
+use crate::network::responders;
+
 const TIMEOUT: Duration = Duration::from_secs(60);
 const HOSTS: [usize; 3] = [1, 2, 3];
 /// A host outside the cluster, used as the external client.
@@ -52,12 +54,6 @@ fn exec_in(cluster: &Cluster, host: usize, service: &str, command: &str) -> Resu
     let quoted = command.replace('\'', r"'\''");
     let run = format!("docker exec $(docker ps --quiet --filter {filter} | head -n 1) sh -c '{quoted}' 2>&1");
     cluster.bed.host(host).sh(&run)
-}
-
-/// Returns the names of the containers that sent these `shoal/traffic` responses.
-fn responders(responses: &str) -> BTreeSet<&str> {
-    let lines = responses.lines().filter(|line| line.contains(" version "));
-    lines.filter_map(|line| line.split(' ').next()).collect()
 }
 
 /// Parses the IPv6 addresses from the output of busybox's `nslookup`.

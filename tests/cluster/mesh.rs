@@ -9,7 +9,6 @@
 //! `HOSTNAME version N from CLIENT …` for each response and `lost …` for each failure; `--fresh yes` opens a
 //! connection per request.
 
-use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use shoal_bed::{Bed, Host, Result, image, wait_for};
 use shoal_tests::cluster::Cluster;
 
 use crate::exit_code::FAILURE;
+use crate::network::responders;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A host outside the cluster, used as an external client and server.
@@ -34,12 +34,6 @@ const SERVICES: [(&str, [&str; 2], u16); 4] = [
     ("mixed", ["internal-a", "omega"], 9003),
     ("internal-only", ["internal-b", "internal-a"], 9004),
 ];
-
-/// Returns the names of the containers that sent these `shoal/traffic` responses.
-fn responders(responses: &str) -> BTreeSet<&str> {
-    let lines = responses.lines().filter(|line| line.contains(" version "));
-    lines.filter_map(|line| line.split(' ').next()).collect()
-}
 
 /// Sends requests from a host, each on a new connection, and returns the output.
 fn send_requests(host: &Host, protocol: &str, target: &str) -> Result<String> {

@@ -41,7 +41,7 @@ fn wait_for_output(
 }
 
 /// Returns the names of the containers that sent these `shoal/traffic` responses.
-fn responders(responses: &str) -> BTreeSet<&str> {
+pub(crate) fn responders(responses: &str) -> BTreeSet<&str> {
     let lines = responses.lines().filter(|line| line.contains(" version "));
     lines.filter_map(|line| line.split(' ').next()).collect()
 }

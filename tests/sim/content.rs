@@ -162,9 +162,5 @@ impl World {
 }
 
 pub(crate) fn network_attachment(name: &str) -> TaskNetwork {
-    TaskNetwork {
-        network: NetworkTarget::Named(name.to_owned()),
-        aliases: Vec::new(),
-        driver_options: Default::default(),
-    }
+    TaskNetwork::new(NetworkTarget::Named(name.to_owned()))
 }

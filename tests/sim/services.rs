@@ -1,12 +1,10 @@
 //! The services of the simulated workload. They cover every mode, and most add a feature that complicates
 //! scheduling or updates. All other settings are random.
 
-use std::collections::BTreeMap;
-
 use shoal_proto::object::release::{ReleasePolicy, ReleaseStep, Strategy};
 use shoal_proto::object::service::{
-    HostPort, IngressPort, Placement, Protocol, RestartCondition, RestartPolicy, SchedulingMode,
-    ServiceSettings, ServiceSpec, TaskTemplate,
+    HostPort, IngressPort, Placement, RestartCondition, RestartPolicy, SchedulingMode, ServiceSettings,
+    ServiceSpec, TaskTemplate,
 };
 use shoal_proto::object::update::{FailureAction, UpdateOrder, UpdatePolicy};
 use shoal_proto::spec::container::{ContainerSpec, HealthCheck, Mount, MountKind};
@@ -101,12 +99,7 @@ fn has_two_volumes(spec: &mut ServiceSpec) {
 }
 
 fn has_a_host_port(spec: &mut ServiceSpec) {
-    spec.template.host_ports.push(HostPort {
-        protocol: Protocol::Tcp,
-        container_port: 80,
-        published_port: 8_080,
-        host_ip: None,
-    });
+    spec.template.host_ports.push(HostPort::tcp(8_080, 80));
 }
 
 fn needs_a_gpu(spec: &mut ServiceSpec) {
@@ -135,15 +128,7 @@ fn avoids_a_zone(spec: &mut ServiceSpec) {
 
 fn is_published(spec: &mut ServiceSpec) {
     spec.template.container.health = Some(health_check());
-    spec.settings.ingress_ports = vec![IngressPort {
-        name: String::new(),
-        protocol: Protocol::Tcp,
-        container_port: 80,
-        published_port: 0,
-        host_ip: None,
-        prefer: None,
-        preview: false,
-    }];
+    spec.settings.ingress_ports = vec![IngressPort::tcp(0, 80)];
 }
 
 fn is_a_canary(spec: &mut ServiceSpec) {
@@ -166,14 +151,7 @@ fn volume(name: &str) -> Mount {
     Mount {
         destination: format!("/{name}"),
         read_only: false,
-        kind: MountKind::Volume {
-            name: name.to_owned(),
-            driver: String::new(),
-            driver_options: BTreeMap::new(),
-            labels: BTreeMap::new(),
-            no_copy: false,
-            subpath: String::new(),
-        },
+        kind: MountKind::volume(name),
     }
 }
 

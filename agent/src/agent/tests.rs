@@ -69,14 +69,7 @@ fn mount_data_volume(task: &mut AssignedTask) {
     Arc::make_mut(&mut task.template).container.mounts.push(Mount {
         destination: "/data".to_owned(),
         read_only: false,
-        kind: MountKind::Volume {
-            name: "data".to_owned(),
-            driver: String::new(),
-            driver_options: BTreeMap::new(),
-            labels: BTreeMap::new(),
-            no_copy: false,
-            subpath: String::new(),
-        },
+        kind: MountKind::volume("data"),
     });
 }
 

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use futures::future::try_join;
 use http::{Request, StatusCode};
-use hyper::client::conn::http1;
 use hyper::upgrade::{self, OnUpgrade};
 use hyper_util::rt::TokioIo;
+use shoal_docker_api::engine;
 use shoal_docker_api::response::{ApiError, Response};
 use tokio::io::copy_bidirectional;
 use tokio::net::UnixStream;
@@ -28,9 +28,8 @@ pub(super) async fn pass_through(socket: &Path, request: Request<Body>) -> Respo
 async fn exchange(socket: &Path, mut request: Request<Body>) -> anyhow::Result<Response> {
     let exec = ExecRelay::for_request(socket, &request);
     let client_upgrade = upgrade::on(&mut request);
-    let (mut sender, connection) = http1::handshake(TokioIo::new(UnixStream::connect(socket).await?)).await?;
-    tokio::spawn(connection.with_upgrades());
-    let mut response = sender.send_request(request).await?;
+    let mut connection = engine::connect(UnixStream::connect(socket).await?).await?;
+    let mut response = connection.send_request(request).await?;
     match (response.status(), exec) {
         (StatusCode::SWITCHING_PROTOCOLS, exec) => {
             tokio::spawn(tunnel(client_upgrade, upgrade::on(&mut response), exec));

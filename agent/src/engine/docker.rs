@@ -49,8 +49,8 @@ use super::image_locks::ImageLocks;
 use super::{
     API_MIN, ContainerPlan, Engine, EngineError, EngineEvent, EngineInfo, EngineResult, EngineStream,
     ForeignContainer, ImageHold, LABEL_CLUSTER, LABEL_NETWORK, ListedContainer, LogChunk, LogQuery,
-    NetworkPlan, ObservedContainer, ObservedNetwork, ObservedVolume, RegistryCredentials, ResolvedImage,
-    Upload, Usage, VolumePlan,
+    NetworkPlan, ObservedContainer, ObservedNetwork, ObservedVolume, Refusal, RegistryCredentials,
+    ResolvedImage, Upload, Usage, VolumePlan,
 };
 
 pub(crate) use exec::whole_output;
@@ -370,10 +370,10 @@ impl Engine for DockerEngine {
         // bollard treats 304 (already running) as success.
         let start = async || self.check(self.client()?.start_container(container, None).await);
         match start().await {
-            Err(EngineError::Rejected(message)) if error_message::is_runtime_crash(&message) => {
+            Err(error) if error.is(Refusal::RuntimeCrashed) => {
                 tracing::warn!(
                     container,
-                    error = message,
+                    error = error.to_string(),
                     "the container runtime crashed; retrying the start"
                 );
                 start().await

@@ -240,12 +240,7 @@ fn listen_on(ports: [u16; 2]) -> Result<Vec<TcpListener>> {
 }
 
 fn port_taken(port: u16) -> anyhow::Error {
-    let mut owner = port_owner(Protocol::Tcp, port);
-    // The Engine itself holds the ports of Swarm's routing mesh, and those of containers without `docker-proxy`.
-    if owner.starts_with("process dockerd ") {
-        owner
-            .push_str(" for a Swarm service or a container; find it with `docker service ls` or `docker ps`");
-    }
+    let owner = port_owner(Protocol::Tcp, port);
     anyhow!(
         "port {port}/tcp is taken by {owner}; free the port, or choose other ports or nodes with \
          `shoal ingress update`"

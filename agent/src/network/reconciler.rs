@@ -51,7 +51,7 @@ pub use self::firewall::FirewallReconciler;
 use self::flows::{routable_tasks, stale_flows};
 pub use self::handle::NetworkReconciler;
 use self::leftovers::{guard_bridges, stale_bridges, subnets_with_legacy_marks};
-use self::ports::PortReservations;
+use self::ports::{PortProblem, PortReservations};
 pub use self::wireguard::WireguardReconciler;
 use crate::channel::send_if_changed;
 use crate::network::kernel::{Kernel, KernelError, KernelEvent, StaleFlows, apply_all};
@@ -137,7 +137,7 @@ pub struct ReconcileStatus {
     /// advances.
     pub unsettled: Option<String>,
     /// The reason why a published port is unavailable, by service.
-    pub ports: BTreeMap<ServiceId, String>,
+    pub ports: BTreeMap<ServiceId, PortProblem>,
     /// Local tasks that may still receive new connections.
     pub routable: BTreeSet<TaskId>,
     /// The routed services, with the ready tasks that the kernel can reach. `None` until a view is applied.

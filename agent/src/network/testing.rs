@@ -8,7 +8,7 @@ use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_proto::net::overlay::OverlayNumber;
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::net::wireguard_key::WireGuardKey;
-use shoal_proto::object::service::{EndpointMode, IngressPort, Protocol};
+use shoal_proto::object::service::{EndpointMode, IngressPort};
 use shoal_proto::spec::route::Route;
 use shoal_proto::time::Timestamp;
 
@@ -155,15 +155,7 @@ pub(super) fn routed_view(tasks: u8) -> View {
 }
 
 pub(super) fn port(published_port: u16) -> IngressPort {
-    IngressPort {
-        name: String::new(),
-        protocol: Protocol::Tcp,
-        published_port,
-        host_ip: None,
-        container_port: 80,
-        prefer: None,
-        preview: false,
-    }
+    IngressPort::tcp(published_port, 80)
 }
 
 /// Returns host state with one bridge per network in the view, each with `ports` ports.

@@ -46,6 +46,7 @@ use self::inspection::{InspectionQueue, PATIENCE};
 use self::volume_check::VolumeCheck;
 use crate::engine::{
     ContainerPlan, Engine, EngineError, EngineResult, ForeignContainer, LOCAL_DRIVER, ObservedContainer,
+    Refusal,
 };
 use crate::network::dns::{RESOLV_CONF, container_resolvers};
 use crate::network::reconciler::desired::encrypted_mtu;
@@ -272,10 +273,10 @@ impl Executor {
         cluster: ClusterId,
     ) -> JobResult {
         // Reject the task if another process holds one of its service's published ports.
-        if let Some(message) = self.network_reconciler.port_problem(assigned.service).await
-            && !held_port::task_holds_port(&*self.engine, cluster, &message).await
+        if let Some(problem) = self.network_reconciler.port_problem(assigned.service).await
+            && !held_port::task_holds_port(&*self.engine, cluster, problem.protocol, problem.port).await
         {
-            return Err(EngineError::Rejected(message).into());
+            return Err(EngineError::Rejected(problem.message).into());
         }
         let _holds = self.hold_images(&plan).await;
         self.refresh_image(assigned, &plan).await;
@@ -289,7 +290,7 @@ impl Executor {
         self.pull_images(assigned, &plan).await?;
         match self.create_container(assigned, plan.clone()).await {
             // The holds do not stop `docker image prune`, or a deletion that the previous agent process began.
-            Err(JobOutcome::Failed(EngineError::NotFound(message))) if message.contains("No such image") => {}
+            Err(JobOutcome::Failed(error)) if error.is(Refusal::ImageMissing) => {}
             result => return result,
         }
         self.pull_images(assigned, &plan).await?;
@@ -407,17 +408,21 @@ impl Executor {
     async fn start(&self, task: TaskId, container: String, template: &TaskTemplate) -> JobResult {
         let started = limited(&self.permits, PERMIT_HOLD, self.engine.start(&container)).await;
         let started = match started {
-            Err(error) if is_network_gone(&error) && self.engine.remove(&container).await.is_ok() => {
+            Err(error)
+                if error.is(Refusal::NetworkMissing) && self.engine.remove(&container).await.is_ok() =>
+            {
                 // The container refers to the deleted network by its id, so the task must be prepared again.
                 self.inspect_now(container, task).await;
                 return Err(JobOutcome::Deferred(error.to_string()));
             }
+            Err(error) if error.is(Refusal::PortTaken) => {
+                let explained = self
+                    .explain_port_conflict(&error.to_string(), &template.host_ports)
+                    .await;
+                Err(explained.map_or(error, EngineError::Rejected))
+            }
             Err(EngineError::Rejected(message)) => {
-                let explained = match memory::explain_start(&message, template.resources.limits.memory_bytes)
-                {
-                    None => self.explain_port_conflict(&message, &template.host_ports).await,
-                    explained => explained,
-                };
+                let explained = memory::explain_start(&message, template.resources.limits.memory_bytes);
                 Err(EngineError::Rejected(explained.unwrap_or(message)))
             }
             other => other,
@@ -425,12 +430,8 @@ impl Executor {
         self.finish_job(task, container, started).await
     }
 
-    /// If the Engine's error is a port conflict, returns a message that names the container or process that
-    /// holds the port.
+    /// Returns a message that names the container or process that holds the port of a conflict.
     async fn explain_port_conflict(&self, message: &str, ports: &[HostPort]) -> Option<String> {
-        if !message.contains("already in use") && !message.contains("already allocated") {
-            return None;
-        }
         // The conflicting port is the first published port whose number appears in the message.
         let numbers = message.split(|c: char| !c.is_ascii_digit());
         let numbers: Vec<u16> = numbers.filter_map(|number| number.parse().ok()).collect();
@@ -492,11 +493,4 @@ pub(crate) fn longest_stop_grace_ms(local: &LocalState) -> u64 {
     let records = local.records.values();
     let templates = records.filter_map(|record| record.template.as_deref());
     templates.map(stop_grace_ms).fold(DEFAULT_STOP_GRACE_MS, u64::max)
-}
-
-/// Returns whether a start failed because its network no longer exists. `docker network prune` deletes a
-/// network if its containers have not started yet.
-fn is_network_gone(error: &EngineError) -> bool {
-    let message = error.to_string();
-    message.contains("network") && message.contains("not found")
 }

@@ -290,7 +290,7 @@ impl NodeNetwork {
         let reconcile = self.reconcile_status.borrow().clone();
         let mut problems = self.conflicts.messages();
         problems.extend(self.features.problems());
-        problems.extend(reconcile.ports.into_values());
+        problems.extend(reconcile.ports.into_values().map(|problem| problem.message));
         problems.extend(reconcile.problems.iter().cloned().chain(reconcile.unsettled));
         problems.extend(self.dns.problems().borrow().values().cloned());
         problems.extend(firewall.problems.iter().cloned().chain(self.probes.problem()));
@@ -344,7 +344,10 @@ impl NodeNetwork {
         let firewall = self.firewall_status.borrow();
         let outage = reconcile.problems.first().or(firewall.problems.first());
         let outage = || outage.map(|message| format!("network problem on this node: {message}"));
-        let port_problem = reconcile.ports.get(&service).cloned();
+        let port_problem = reconcile
+            .ports
+            .get(&service)
+            .map(|problem| problem.message.clone());
         port_problem.or_else(outage).unwrap_or_default()
     }
 }

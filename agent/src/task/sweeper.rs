@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use shoal_proto::id::{ClusterId, NetworkId, TaskId};
 use shoal_proto::time::Timestamp;
 
-use crate::engine::{Engine, EngineError};
+use crate::engine::{Engine, EngineError, Refusal};
 use crate::secrets::SecretFiles;
 
 /// How long an unused network is kept.
@@ -126,7 +126,7 @@ impl Sweeper {
                     // Not worth a warning: a manually attached container still uses the network, or the
                     // Engine is unresponsive. The next scan retries.
                     Ok(()) | Err(EngineError::Conflict(_) | EngineError::Unreachable(_)) => {}
-                    Err(EngineError::Rejected(message)) if message.contains("active endpoints") => {}
+                    Err(error) if error.is(Refusal::NetworkInUse) => {}
                     Err(error) => tracing::warn!(name, %error, "failed to remove unused network"),
                 }
             }

@@ -33,14 +33,7 @@ fn plan_with_volume(n: u64) -> ContainerPlan {
     template.container.mounts = vec![Mount {
         destination: "/data".to_owned(),
         read_only: false,
-        kind: MountKind::Volume {
-            name: "db".to_owned(),
-            driver: String::new(),
-            driver_options: Default::default(),
-            labels: Default::default(),
-            no_copy: false,
-            subpath: String::new(),
-        },
+        kind: MountKind::volume("db"),
     }];
     plan(&task, &Networks::new(), &test_node_info()).unwrap()
 }

@@ -397,15 +397,7 @@ fn log_size_is_limited_by_default() {
 
 #[test]
 fn applies_host_and_none_network_modes() {
-    let attach_to = |network| {
-        move |t: &mut TaskTemplate| {
-            t.networks = vec![TaskNetwork {
-                network,
-                aliases: Vec::new(),
-                driver_options: Default::default(),
-            }]
-        }
-    };
+    let attach_to = |network| move |t: &mut TaskTemplate| t.networks = vec![TaskNetwork::new(network)];
     assert_output(
         "ls /sys/class/net | grep -c docker0",
         attach_to(NetworkTarget::Host),

@@ -9,7 +9,7 @@ use std::os::unix::net::UnixListener;
 
 use shoal_agent::engine::docker::DockerEngine;
 use shoal_agent::engine::{Engine as _, EngineError};
-use shoal_proto::object::service::{HostPort, Protocol, TaskTemplate};
+use shoal_proto::object::service::{HostPort, TaskTemplate};
 use shoal_proto::object::task::{Fault, TaskState};
 use shoal_proto::spec::container::{Device, HealthCheck, LogDriver, Mount, MountKind};
 
@@ -208,12 +208,7 @@ fn port_conflict_names_the_foreign_container() {
     bed.docker(&[
         "run", "-d", "--name", "squatter", "-p", "8222:80", IMAGE, "sleep", "600",
     ]);
-    let port = HostPort {
-        protocol: Protocol::Tcp,
-        container_port: 80,
-        published_port: 8_222,
-        host_ip: None,
-    };
+    let port = HostPort::tcp(8_222, 80);
     let mut node = TestNode::new(bed, 104);
     assert_fails(
         &mut node,

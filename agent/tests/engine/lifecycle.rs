@@ -293,11 +293,7 @@ fn node_removal_deletes_only_cluster_resources() {
         ..NetworkSpec::default()
     };
     let task = shell_with("exec sleep 600", |t| {
-        t.networks = vec![TaskNetwork {
-            network: NetworkTarget::Cluster(id),
-            aliases: Vec::new(),
-            driver_options: Default::default(),
-        }];
+        t.networks = vec![TaskNetwork::new(NetworkTarget::Cluster(id))];
         t.container.stop_grace_ms = Some(0);
     });
     node.networks = vec![Network::new(id, None, spec)];

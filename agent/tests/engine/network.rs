@@ -38,11 +38,9 @@ fn network(n: u8, name: &str) -> (NetworkId, Network) {
 /// Returns a task that is attached to these networks, with the address 10.N.0.`last_octet` on each.
 fn task_on(script: &str, attached: &[(NetworkId, Network)], last_octet: u8) -> AssignedTask {
     let mut assigned = shell(script);
-    let uses = attached.iter().map(|(id, _)| TaskNetwork {
-        network: NetworkTarget::Cluster(*id),
-        aliases: Vec::new(),
-        driver_options: Default::default(),
-    });
+    let uses = attached
+        .iter()
+        .map(|(id, _)| TaskNetwork::new(NetworkTarget::Cluster(*id)));
     Arc::make_mut(&mut assigned.template).networks = uses.collect();
     for (id, network) in attached {
         let [a, b, c, _] = network.subnet.expect("given").first().octets();

@@ -19,7 +19,7 @@ use shoal_agent::network::reconciler::diff::diff;
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_proto::net::overlay::OverlayNumber;
 use shoal_proto::net::subnet::Subnet;
-use shoal_proto::object::service::{EndpointMode, IngressPort, Protocol};
+use shoal_proto::object::service::{EndpointMode, IngressPort};
 use shoal_proto::time::Timestamp;
 
 use crate::netns::run;
@@ -87,13 +87,8 @@ pub(crate) fn published_service(
     ports: &[(u16, Option<Ipv4Addr>)],
 ) -> ViewService {
     let ports = ports.iter().map(|(published_port, host_ip)| IngressPort {
-        name: String::new(),
-        protocol: Protocol::Tcp,
-        container_port: 80,
-        published_port: *published_port,
         host_ip: host_ip.map(Into::into),
-        prefer: None,
-        preview: false,
+        ..IngressPort::tcp(*published_port, 80)
     });
     ViewService {
         name: address.to_string(),

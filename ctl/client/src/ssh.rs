@@ -12,7 +12,7 @@ use std::os::fd::OwnedFd;
 
 pub use destination::Destination;
 pub(crate) use destination::SCHEME;
-pub use failure::needs_prompt;
+pub use failure::PromptNeeded;
 pub use tunnel::SshTunnel;
 
 /// Whether `ssh` and `sudo` may prompt on the terminal, for a password or to accept a host key.

@@ -326,11 +326,7 @@ impl Converter<'_> {
     /// Converts the service's network attachments. Its aliases on each network are its key, its `aliases:`
     /// and its `container_name:`. The `host` and `none` networks have no aliases.
     fn networks(&self, key: &str, service: &Service) -> Vec<TaskNetwork> {
-        let predefined = |network| TaskNetwork {
-            network,
-            aliases: Vec::new(),
-            driver_options: BTreeMap::new(),
-        };
+        let predefined = |network| TaskNetwork::new(network);
         if let Some(mode) = &service.network_mode {
             return vec![predefined(mode.value.clone())];
         }

@@ -7,8 +7,8 @@
 use std::path::Path;
 use std::process::Stdio;
 
-use anyhow::{Context as _, anyhow, bail};
-use shoal_client::ssh::{Destination, Prompts, attach_stream, failure};
+use anyhow::{Context as _, bail};
+use shoal_client::ssh::{Destination, PromptNeeded, Prompts, attach_stream, failure};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
@@ -105,23 +105,29 @@ impl RemoteShell {
 
     async fn elevate(&mut self, prompts: Prompts) -> anyhow::Result<()> {
         self.elevation = Elevation::Sudo;
-        let mut result = self.run(&["true"], "").await;
-        let needs_password = result
-            .as_ref()
-            .is_err_and(|error| error.to_string().contains(failure::SUDO_NEEDS_PASSWORD));
-        if needs_password && prompts == Prompts::Allowed {
+        let mut result = self.try_sudo().await;
+        if prompts == Prompts::Allowed && result.as_ref().is_err_and(anyhow::Error::is::<PromptNeeded>) {
             anstream::eprint!("sudo password of {}: ", self.destination);
             let password = tokio::task::spawn_blocking(|| console::Term::stderr().read_secure_line());
             self.elevation = Elevation::SudoWithPassword(password.await??);
-            result = self.run(&["true"], "").await;
+            result = self.try_sudo().await;
         }
-        result.map(drop).map_err(|error| {
-            anyhow!(
-                "the user cannot become root ({}): log in as root, or as a user with sudo. Without a terminal, sudo must \
-                 need no password",
-                error.to_string().lines().next().unwrap_or_default()
-            )
-        })
+        result
+    }
+
+    async fn try_sudo(&self) -> anyhow::Result<()> {
+        let Err(output) = self.run(&["true"], "").await.map_err(|error| error.to_string()) else {
+            return Ok(());
+        };
+        let message = format!(
+            "the user cannot become root ({}): log in as root, or as a user with sudo. Without a terminal, sudo must need \
+             no password",
+            output.lines().next().unwrap_or_default()
+        );
+        match output.contains("a password is required") {
+            true => bail!(PromptNeeded(message)),
+            false => bail!(message),
+        }
     }
 
     /// Runs a command as root with `input` on its standard input, and returns its standard output and error together.
@@ -166,7 +172,7 @@ impl RemoteShell {
         command
             .kill_on_drop(false)
             .spawn()
-            .map_err(|error| anyhow!(failure::not_started(&error)))?;
+            .map_err(failure::not_started)?;
         stream.write_all(password.as_bytes()).await?;
         Ok(stream)
     }
@@ -224,7 +230,7 @@ fn spawn(mut ssh: Command, words: &[&str]) -> anyhow::Result<Child> {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn();
-    child.map_err(|error| anyhow!(failure::not_started(&error)))
+    child.map_err(failure::not_started)
 }
 
 /// Returns the user id and the staging directory, after any text that the login scripts print.

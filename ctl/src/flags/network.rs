@@ -213,13 +213,10 @@ pub(super) fn publish_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<
     }
     for (container_port, published_port) in targets.zip(published) {
         let port = IngressPort {
-            name: String::new(),
             protocol,
-            container_port,
-            published_port,
             host_ip,
             prefer,
-            preview: false,
+            ..IngressPort::tcp(published_port, container_port)
         };
         match mode.as_str() {
             "ingress" => spec.settings.ingress_ports.push(port),

@@ -267,7 +267,7 @@ impl<'a> Draft<'a> {
             .entry((service, key))
             .or_insert_with(|| match state.slot(service, key) {
                 Some(slot) => Slot::clone(slot),
-                None => empty_slot(service, key, revision),
+                None => Slot::new(service, key, revision),
             })
     }
 
@@ -459,19 +459,4 @@ fn set_terminal_state(task: &mut Task, state: TaskState, now: Timestamp) {
     task.status.state = state;
     task.status.since = now;
     task.status.fault = Fault::None;
-}
-
-pub(crate) fn empty_slot(service: ServiceId, key: SlotKey, revision: RevisionId) -> Slot {
-    Slot {
-        service,
-        key,
-        meta: Meta::default(),
-        revision,
-        attempts: Vec::new(),
-        attempts_total: 0,
-        exhausted: None,
-        volume_node: None,
-        update_failed_at: None,
-        crashes: None,
-    }
 }

@@ -39,14 +39,7 @@ pub(crate) fn volume_mount(name: &str) -> Mount {
     Mount {
         destination: "/data".to_owned(),
         read_only: false,
-        kind: MountKind::Volume {
-            name: name.to_owned(),
-            driver: String::new(),
-            driver_options: Default::default(),
-            labels: Default::default(),
-            no_copy: false,
-            subpath: String::new(),
-        },
+        kind: MountKind::volume(name),
     }
 }
 
@@ -280,11 +273,7 @@ impl Fixture {
 
     /// Adds a replicated service attached to `networks`, with its first revision.
     pub(crate) fn service_on(&mut self, name: &str, replicas: u64, networks: &[NetworkId]) -> TestService {
-        let attachment = |id: &NetworkId| TaskNetwork {
-            network: NetworkTarget::Cluster(*id),
-            aliases: vec![],
-            driver_options: Default::default(),
-        };
+        let attachment = |id: &NetworkId| TaskNetwork::new(NetworkTarget::Cluster(*id));
         let template = TaskTemplate {
             networks: networks.iter().map(attachment).collect(),
             ..TaskTemplate::default()
@@ -410,16 +399,8 @@ impl Fixture {
     /// Pins a slot of a replicated service to the node that holds its volumes.
     pub(crate) fn pin_slot(&mut self, service: TestService, slot: u64, node: NodeId) {
         self.put(Slot {
-            service: service.id,
-            key: SlotKey::Number(slot),
-            meta: Meta::default(),
-            revision: service.revision,
-            attempts: Vec::new(),
-            attempts_total: 0,
-            exhausted: None,
             volume_node: Some(node),
-            update_failed_at: None,
-            crashes: None,
+            ..Slot::new(service.id, SlotKey::Number(slot), service.revision)
         });
     }
 

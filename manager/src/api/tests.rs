@@ -250,3 +250,8 @@ pub(super) fn create_request(number: u128, spec: wire::ServiceSpec) -> wire::Cre
         volume_pin: None,
     }
 }
+
+pub(super) async fn create_web(control: &mut ControlClient<Channel>) {
+    let request = create_request(1, web_spec());
+    control.create_service(request).await.unwrap();
+}

@@ -12,6 +12,7 @@
 
 mod clock;
 mod cluster;
+pub mod engine;
 mod filters;
 pub mod forward;
 mod json;

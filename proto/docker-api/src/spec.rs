@@ -138,3 +138,23 @@ pub fn to_familiar(image: &str) -> String {
         false => format!("{name}:latest"),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::spec::sample::ignored_fields;
+
+    use super::{from_json, inspect, to_json};
+
+    #[test]
+    fn every_container_option_of_swarm_survives_a_round_trip() {
+        let lost = ignored_fields(|spec| from_json(&to_json(spec), None).unwrap().spec);
+        let not_in_swarm = "/devices /engine /hooks /privileged /pull /shm_bytes";
+        assert_eq!(lost.join(" "), not_in_swarm);
+    }
+
+    #[test]
+    fn inspect_shows_every_container_option() {
+        let missing = ignored_fields(|spec| inspect::task_spec(&spec.settings, &spec.template));
+        assert_eq!(missing, [""; 0]);
+    }
+}

@@ -241,6 +241,21 @@ pub struct IngressPort {
     pub preview: bool,
 }
 
+impl IngressPort {
+    /// Creates a TCP port on all addresses, as `PUBLISHED:CONTAINER` does.
+    pub const fn tcp(published_port: u16, container_port: u16) -> Self {
+        Self {
+            name: String::new(),
+            protocol: Protocol::Tcp,
+            container_port,
+            published_port,
+            host_ip: None,
+            prefer: None,
+            preview: false,
+        }
+    }
+}
+
 /// The transport protocol of a published port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Protocol {
@@ -340,6 +355,17 @@ pub struct TaskNetwork {
     pub driver_options: BTreeMap<String, String>,
 }
 
+impl TaskNetwork {
+    /// Creates an attachment without aliases or options.
+    pub const fn new(network: NetworkTarget) -> Self {
+        Self {
+            network,
+            aliases: Vec::new(),
+            driver_options: BTreeMap::new(),
+        }
+    }
+}
+
 /// A cluster network, or one of the Engine's built-in networks.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum NetworkTarget {
@@ -363,6 +389,18 @@ pub struct HostPort {
     /// The node address to listen on. `0.0.0.0` and `::` mean all addresses of that IP family, and `None`
     /// means all addresses of both.
     pub host_ip: Option<IpAddr>,
+}
+
+impl HostPort {
+    /// Creates a TCP port on all addresses.
+    pub const fn tcp(published_port: u16, container_port: u16) -> Self {
+        Self {
+            protocol: Protocol::Tcp,
+            container_port,
+            published_port,
+            host_ip: None,
+        }
+    }
 }
 
 /// Returns whether two listen addresses overlap, so that publishing the same port on both would conflict.
@@ -540,6 +578,24 @@ pub struct Slot {
     /// stable.
     #[serde(default)]
     pub crashes: Option<CrashStreak>,
+}
+
+impl Slot {
+    /// Creates a slot that has had no task.
+    pub fn new(service: ServiceId, key: SlotKey, revision: RevisionId) -> Self {
+        Self {
+            service,
+            key,
+            meta: Meta::default(),
+            revision,
+            attempts: Vec::new(),
+            attempts_total: 0,
+            exhausted: None,
+            volume_node: None,
+            update_failed_at: None,
+            crashes: None,
+        }
+    }
 }
 
 /// Consecutive tasks of one slot that failed before they had run long enough to count as stable.

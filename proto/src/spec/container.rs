@@ -118,6 +118,17 @@ pub enum PullPolicy {
     Never,
 }
 
+impl PullPolicy {
+    /// Returns the value in a Compose file, or `None` for the default.
+    pub const fn as_str(self) -> Option<&'static str> {
+        match self {
+            Self::Missing => None,
+            Self::Always => Some("always"),
+            Self::Never => Some("never"),
+        }
+    }
+}
+
 /// A container health check. Zero or empty fields inherit the image's values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthCheck {
@@ -260,6 +271,20 @@ pub enum MountKind {
         /// Path inside the image to mount. Empty mounts the whole image.
         subpath: String,
     },
+}
+
+impl MountKind {
+    /// Creates the mount of a whole volume with the default driver.
+    pub fn volume(name: impl Into<String>) -> Self {
+        Self::Volume {
+            name: name.into(),
+            driver: String::new(),
+            driver_options: BTreeMap::new(),
+            labels: BTreeMap::new(),
+            no_copy: false,
+            subpath: String::new(),
+        }
+    }
 }
 
 /// How a bind mount handles submounts of its source.

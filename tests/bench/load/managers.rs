@@ -127,11 +127,7 @@ pub(crate) async fn settle(
 pub(crate) fn service(name: &str, replicas: u64) -> ServiceSpec {
     let mut template = TaskTemplate::default();
     IMAGE.clone_into(&mut template.container.image);
-    template.networks.push(TaskNetwork {
-        network: NetworkTarget::None,
-        aliases: Vec::new(),
-        driver_options: Default::default(),
-    });
+    template.networks.push(TaskNetwork::new(NetworkTarget::None));
     let mut spec = ServiceSpec {
         name: name.to_owned(),
         settings: Default::default(),

@@ -1,11 +1,7 @@
 //! The service specs that a case deploys.
 
-use std::collections::BTreeMap;
-
 use shoal_proto::object::release::{ReleasePolicy, ReleaseStep, Strategy};
-use shoal_proto::object::service::{
-    IngressPort, Protocol, SchedulingMode, ServiceSettings, ServiceSpec, TaskTemplate,
-};
+use shoal_proto::object::service::{IngressPort, SchedulingMode, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_proto::spec::container::{BindRecursion, HealthCheck, Mount, MountKind};
 use shoal_proto::spec::route::Route;
 
@@ -48,15 +44,7 @@ pub(super) fn service(case: &Case, version: usize, application: Application, por
             plain_http: true,
             ..Route::new("web.test", port)
         });
-        settings.ingress_ports.push(IngressPort {
-            name: String::new(),
-            protocol: Protocol::Tcp,
-            container_port: port,
-            published_port: 8_080,
-            host_ip: None,
-            prefer: None,
-            preview: false,
-        });
+        settings.ingress_ports.push(IngressPort::tcp(8_080, port));
     }
     let health = HealthCheck {
         test: vec!["CMD".to_owned(), "check".to_owned()],
@@ -106,14 +94,7 @@ pub(super) fn mount(storage: Storage) -> Mount {
             create: false,
             recursion: BindRecursion::default(),
         },
-        Storage::Volume => MountKind::Volume {
-            name: "data".to_owned(),
-            driver: String::new(),
-            driver_options: BTreeMap::new(),
-            labels: BTreeMap::new(),
-            no_copy: false,
-            subpath: String::new(),
-        },
+        Storage::Volume => MountKind::volume("data"),
     };
     Mount {
         destination: "/data".to_owned(),

@@ -16,7 +16,9 @@ use shoal_proto::spec::container::{LogDriver, MountKind};
 use tokio::fs;
 
 use super::{DockerEngine, create, interfaces, network};
-use crate::engine::{ContainerPlan, EngineError, EngineResult, LABEL_CLUSTER, LABEL_TASK, NetworkMode};
+use crate::engine::{
+    ContainerPlan, EngineError, EngineResult, LABEL_CLUSTER, LABEL_TASK, NetworkMode, Refusal,
+};
 
 /// Time added to the grace period before a stop request times out.
 const STOP_SLACK_MS: u64 = 30_000;
@@ -47,7 +49,7 @@ pub(super) async fn create(engine: &DockerEngine, plan: &ContainerPlan) -> Engin
             created.id
         }
         Err(EngineError::Conflict(detail)) => adopt(engine, plan, detail).await?,
-        Err(EngineError::Rejected(message)) if message.contains("should be a valid slice") => {
+        Err(error) if error.is(Refusal::NotASlice) => {
             return Err(EngineError::Rejected(format!(
                 "cgroup_parent {:?} is not a systemd slice, and this node's Engine uses the systemd cgroup driver; use \
                  a name such as apps.slice",
@@ -146,7 +148,7 @@ pub(super) async fn stop(engine: &DockerEngine, container: &str, grace_ms: u64) 
 pub(super) async fn remove(engine: &DockerEngine, container: &str) -> EngineResult<()> {
     let options = RemoveContainerOptionsBuilder::new().v(true).force(true).build();
     match engine.if_found(engine.client()?.remove_container(container, Some(options)).await) {
-        Err(EngineError::Conflict(message)) if message.contains("already in progress") => Ok(()),
+        Err(error) if error.is(Refusal::RemovalUnderWay) => Ok(()),
         other => other.map(drop),
     }
 }

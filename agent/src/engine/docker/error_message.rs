@@ -20,17 +20,6 @@ const UNKNOWN_SUFFIX: &str = ": unknown";
 /// How iptables reports a missing chain, depending on its version.
 const MISSING_CHAIN: [&str; 2] = ["does not exist", "No chain/target/match"];
 
-/// Returns whether runc lost its connection to the helper process that sets up a container. That happens
-/// sporadically, and the container's command has not run yet, so the start is safe to retry.
-pub(super) fn is_runtime_crash(message: &str) -> bool {
-    [
-        "read init-p: connection reset by peer",
-        "write init-p: broken pipe",
-    ]
-    .iter()
-    .any(|error| message.contains(error))
-}
-
 /// Removes the options from the error of a failed mount, because they can hold a password and viewers can read a
 /// task's errors. The Engine's format is `mount SOURCE:TARGET, data: OPTIONS: CAUSE`.
 pub(super) fn without_mount_data(message: &str) -> String {

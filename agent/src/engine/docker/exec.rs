@@ -3,6 +3,7 @@
 //! This module reads the attached stream itself, because bollard mistakes terminal output that starts with a
 //! byte below 3 for a frame header and then waits for the rest of the frame.
 
+use std::error::Error;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,10 +15,15 @@ use bollard::exec::{ResizeExecOptions, StartExecOptions};
 use bollard::models::{ExecConfig, ExecInspectResponse};
 use bytes::{Bytes, BytesMut};
 use futures::{FutureExt as _, StreamExt as _};
+use http::header::{CONNECTION, UPGRADE};
+use http::{Request, StatusCode};
+use http_body_util::{BodyExt as _, Limited};
+use hyper_util::rt::TokioIo;
 use rustix::process::{Pid, Signal, kill_process_group};
+use shoal_docker_api::engine as http_engine;
 use shoal_proto::limits::CHUNK_BYTES_MAX;
 use shoal_proto::spec::command::{AttachMode, CommandSpec, TerminalSize};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncReadExt as _, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::Instant;
@@ -28,8 +34,8 @@ use crate::engine::exec::{ExecOutput, Execution};
 use crate::engine::held_input::HeldInput;
 use crate::engine::{Engine as _, EngineError, EngineResult, EngineStream};
 
-/// Maximum size of a header line or an error body in the response to an exec start request.
-const RESPONSE_BYTES_MAX: u64 = 64 * 1024;
+/// Maximum size of an error body in the response to an exec start request.
+const ERROR_BYTES_MAX: usize = 64 * 1024;
 /// Size of the frame header, which holds the stream id and the payload length. Terminal output has no frames.
 const FRAME_HEADER_BYTES: usize = 8;
 /// The stream id of stderr in a frame header.
@@ -83,15 +89,14 @@ pub(super) async fn run(
     }
     let body = serde_json::json!({ "Detach": false, "Tty": size.is_some() }).to_string();
     let started_at = Instant::now();
-    let started = start(&engine.socket, &id, &body).await;
-    let stream = started
+    let started = start(&engine.socket, &id, body).await;
+    let (read, write) = started
         .map_err(|error| EngineError::Unreachable(format!("{error} at {}", engine.socket.display())))??;
     if api < API_CONSOLE_SIZE
         && let Some(size) = size
     {
         tokio::spawn(set_initial_size(client, id.clone(), size));
     }
-    let (read, write) = split(stream);
     // The caller must keep the write half even without input, because the Engine treats its closing as a client
     // disconnect.
     let input: Pin<Box<dyn AsyncWrite + Send>> = match command.attach {
@@ -128,61 +133,34 @@ pub(crate) fn whole_output(
     })
 }
 
-/// Splits the connection into halves. The read half first yields the output that was buffered along with the
-/// HTTP response.
-fn split(stream: BufReader<UnixStream>) -> (ExecReader, OwnedWriteHalf) {
-    let buffered = Bytes::copy_from_slice(stream.buffer());
-    let (read, write) = stream.into_inner().into_split();
-    (std::io::Cursor::new(buffered).chain(read), write)
-}
-
 type ExecReader = tokio::io::Chain<std::io::Cursor<Bytes>, OwnedReadHalf>;
 
-/// Starts an exec instance and upgrades the connection, which then carries the command's input and output.
+/// Starts an exec instance and upgrades the connection, which then carries the command's output and input.
 /// The outer error is a failed connection, and the inner one a rejection by the Engine.
-async fn start(socket: &Path, id: &str, body: &str) -> std::io::Result<EngineResult<BufReader<UnixStream>>> {
-    let mut stream = UnixStream::connect(socket).await?;
-    let request = format!(
-        "POST /exec/{id}/start HTTP/1.1\r\nHost: docker\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\
-         Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    stream.write_all(request.as_bytes()).await?;
-    let mut stream = BufReader::new(stream);
-
-    // Read the status line and the headers.
-    let mut status_line = String::new();
-    let mut content_length = 0;
-    loop {
-        let mut line = String::new();
-        (&mut stream)
-            .take(RESPONSE_BYTES_MAX)
-            .read_line(&mut line)
+async fn start(
+    socket: &Path,
+    id: &str,
+    body: String,
+) -> Result<EngineResult<(ExecReader, OwnedWriteHalf)>, Box<dyn Error + Send + Sync>> {
+    let head = Request::post(format!("/exec/{id}/start"));
+    let request = http_engine::request(head.header(CONNECTION, "Upgrade").header(UPGRADE, "tcp"), body)?;
+    let mut connection = http_engine::connect(UnixStream::connect(socket).await?).await?;
+    let response = connection.send_request(request).await?;
+    let status = response.status();
+    if status != StatusCode::SWITCHING_PROTOCOLS {
+        let body = Limited::new(response.into_body(), ERROR_BYTES_MAX)
+            .collect()
             .await?;
-        let line = line.trim_end();
-        if line.is_empty() {
-            break;
-        }
-        match line.split_once(':') {
-            Some((name, value)) if name.eq_ignore_ascii_case("content-length") => {
-                content_length = value.trim().parse().unwrap_or(0);
-            }
-            _ if status_line.is_empty() => line.clone_into(&mut status_line),
-            _ => {}
-        }
+        let message = http_engine::error_message(status, &body.to_bytes());
+        return Ok(Err(EngineError::Rejected(error_message::simplify(&message))));
     }
-
-    // 101 is "Switching Protocols". Any other response has an error message in its body.
-    if status_line.split(' ').nth(1) == Some("101") {
-        return Ok(Ok(stream));
-    }
-    let mut error_body = Vec::new();
-    let mut rest = stream.take(RESPONSE_BYTES_MAX.min(content_length));
-    rest.read_to_end(&mut error_body).await?;
-    let json: Option<serde_json::Value> = serde_json::from_slice(&error_body).ok();
-    let message = json.and_then(|json| Some(json.get("message")?.as_str()?.to_owned()));
-    let message = error_message::simplify(&message.unwrap_or(status_line));
-    Ok(Err(EngineError::Rejected(message)))
+    let upgraded = hyper::upgrade::on(response)
+        .await?
+        .downcast::<TokioIo<UnixStream>>();
+    let upgraded = upgraded.expect("the connection is a Unix stream");
+    let (read, write) = upgraded.io.into_inner().into_split();
+    // Output that arrived with the response comes first.
+    Ok(Ok((std::io::Cursor::new(upgraded.read_buf).chain(read), write)))
 }
 
 /// Reads a command's output from the attached stream, in chunks of at most `CHUNK_BYTES_MAX`.

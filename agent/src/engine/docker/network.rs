@@ -11,7 +11,9 @@ use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::network::{INGRESS_ENGINE_NAME, OPTION_MTU};
 
 use super::{DockerEngine, Filters, cluster_filter, create};
-use crate::engine::{Attachment, EngineError, EngineResult, LABEL_CLUSTER, LABEL_NETWORK, NetworkPlan};
+use crate::engine::{
+    Attachment, EngineError, EngineResult, LABEL_CLUSTER, LABEL_NETWORK, NetworkPlan, Refusal,
+};
 
 /// Sets the name of the bridge device.
 const OPTION_BRIDGE: &str = "com.docker.network.bridge.name";
@@ -40,11 +42,7 @@ pub(super) async fn connect(
     };
     let client = engine.client()?;
     match engine.check(client.connect_network(&attachment.network, request).await) {
-        Err(EngineError::Rejected(message) | EngineError::Conflict(message))
-            if message.contains("already exists in network") =>
-        {
-            Ok(())
-        }
+        Err(error) if error.is(Refusal::Exists) => Ok(()),
         other => other,
     }
 }
@@ -54,9 +52,7 @@ pub(super) async fn connect(
 pub(super) async fn ensure(engine: &DockerEngine, plan: &NetworkPlan) -> EngineResult<()> {
     for _ in 0..OVERLAP_RETRIES {
         match ensure_once(engine, plan).await {
-            Err(error) if error.to_string().contains("Pool overlaps") => {
-                tokio::time::sleep(OVERLAP_RETRY_DELAY).await
-            }
+            Err(error) if error.is(Refusal::SubnetTaken) => tokio::time::sleep(OVERLAP_RETRY_DELAY).await,
             result => return result,
         }
     }
@@ -92,7 +88,7 @@ async fn ensure_once(engine: &DockerEngine, plan: &NetworkPlan) -> EngineResult<
         Ok(_) => Ok(()),
         // Another task on this node created the network first.
         Err(EngineError::Conflict(_)) => Ok(()),
-        Err(EngineError::Rejected(message)) if message.contains("already exists") => Ok(()),
+        Err(error) if error.is(Refusal::Exists) => Ok(()),
         Err(error) => Err(error),
     }
 }

@@ -17,10 +17,18 @@ pub fn port_owner(protocol: Protocol, port: u16) -> String {
     };
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     let process = format!("process {} (pid {pid})", name.trim());
-    if name.trim() == ENGINE_PROXY {
-        return format!("{process} for a container; find it with `docker ps --filter publish={port}`");
+    match name.trim() {
+        ENGINE_PROXY => {
+            format!("{process} for a container; find it with `docker ps --filter publish={port}`")
+        }
+        // The Engine itself holds the ports of Swarm's routing mesh, and those of containers without its proxy.
+        "dockerd" => {
+            format!(
+                "{process} for a Swarm service or a container; find it with `docker service ls` or `docker ps`"
+            )
+        }
+        _ => process,
     }
-    process
 }
 
 /// Returns the id of the process that holds a port.

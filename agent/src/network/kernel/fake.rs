@@ -23,7 +23,6 @@ use crate::network::wireguard::{WireguardBackend, WireguardConfig, WireguardOutc
 #[derive(Debug, Default)]
 pub struct FakeKernel {
     state: Mutex<ObservedNetworkState>,
-    deleted_flows: Mutex<Vec<StaleFlows>>,
     full_reads: AtomicUsize,
     watcher: Mutex<Option<mpsc::UnboundedSender<KernelEvent>>>,
     failing_ops: Mutex<BTreeSet<&'static str>>,
@@ -38,11 +37,6 @@ impl FakeKernel {
             state: Mutex::new(state),
             ..Self::default()
         }
-    }
-
-    /// Returns and clears the recorded requests to delete conntrack entries.
-    pub fn take_deleted_flows(&self) -> Vec<StaleFlows> {
-        std::mem::take(&mut lock(&self.deleted_flows))
     }
 
     /// Returns the number of full reads so far.
@@ -116,7 +110,6 @@ impl Kernel for FakeKernel {
     }
 
     async fn delete_connections(&self, stale: &StaleFlows) -> Result<usize, KernelError> {
-        lock(&self.deleted_flows).push(stale.clone());
         Ok(stale.draining.len() + stale.removed.len())
     }
 

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 use super::flows::{dnat_flows, is_relieved, proxy_flows};
-use super::ports::PortReservations;
+use super::ports::{PortProblem, PortReservations};
 use super::{NetworkTarget, PendingRead, ReconcileLoop, ReconcileStatus, ReconcileTiming};
 use crate::network::kernel::{DnatFlows, Kernel};
 use crate::network::model::conflicts::Conflicts;
@@ -78,7 +78,7 @@ impl NetworkReconciler {
     }
 
     /// Returns the reason why a published port of the service is unavailable on this node, if one is.
-    pub async fn port_problem(&self, service: ServiceId) -> Option<String> {
+    pub async fn port_problem(&self, service: ServiceId) -> Option<PortProblem> {
         let target_index = match &*self.targets.borrow() {
             NetworkTarget::Apply { index, .. } => *index,
             _ => return None,

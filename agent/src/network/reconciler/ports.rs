@@ -50,6 +50,14 @@ enum PortReservation {
     NotNeeded,
 }
 
+/// A published port that is unavailable on this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PortProblem {
+    pub protocol: Protocol,
+    pub port: u16,
+    pub message: String,
+}
+
 /// The reserved ports.
 #[derive(Debug, Default)]
 pub(super) struct PortReservations(BTreeMap<PortKey, PortReservation>);
@@ -59,7 +67,7 @@ impl PortReservations {
     ///
     /// Unavailable ports are removed from the view and retried on the next call. Returns the reasons, by
     /// service.
-    pub(super) fn reserve(&mut self, view: &mut View) -> BTreeMap<ServiceId, String> {
+    pub(super) fn reserve(&mut self, view: &mut View) -> BTreeMap<ServiceId, PortProblem> {
         let ipv6 = ipv6_publishing(view);
         let services = view.services.iter();
         let port_keys =
@@ -72,8 +80,16 @@ impl PortReservations {
                 .ports
                 .retain(|port| match self.reserve_port(port, ipv6(*id)) {
                     Ok(()) => true,
-                    Err(problem) => {
-                        problems.insert(*id, problem);
+                    Err(message) => {
+                        let (protocol, port) = (port.protocol, port.published_port);
+                        problems.insert(
+                            *id,
+                            PortProblem {
+                                protocol,
+                                port,
+                                message,
+                            },
+                        );
                         false
                     }
                 });
@@ -248,7 +264,7 @@ mod tests {
         let mut ports = PortReservations::default();
         let mut cluster = published(number, Protocol::Tcp);
         let problems = ports.reserve(&mut cluster);
-        let message = &problems[&service(1)];
+        let message = &problems[&service(1)].message;
         let process = format!("(pid {})", std::process::id());
         assert!(
             message.starts_with(&format!("port {number}/tcp of this node is taken by")),
@@ -291,7 +307,7 @@ mod tests {
         let mut message = |cluster: &View, address: Ipv6Addr| {
             let mut cluster = cluster.clone();
             service_mut(&mut cluster, 1).ports[0].host_ip = Some(address.into());
-            ports.reserve(&mut cluster).remove(&service(1))
+            Some(ports.reserve(&mut cluster).remove(&service(1))?.message)
         };
         let global_address: Ipv6Addr = "2001:db8::5".parse().unwrap();
         let refused = message(&cluster, global_address).expect("no network has IPv6");
@@ -358,7 +374,7 @@ mod tests {
         service_mut(&mut cluster, 1).ports[0].host_ip = Some(Ipv6Addr::UNSPECIFIED.into());
         enable_ipv6(&mut cluster, 1);
         let problems = PortReservations::default().reserve(&mut cluster);
-        let message = &problems[&service(1)];
+        let message = &problems[&service(1)].message;
         assert!(
             message.starts_with("port 8080/tcp on [::]: the network"),
             "{message}"

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_proto::object::service::{HostPort, Protocol};
+use shoal_proto::object::service::HostPort;
 use tokio::task::JoinHandle;
 
 use super::flows::{dnat_flows, is_relieved, proxy_flows};
@@ -338,12 +338,7 @@ fn task_outside_load_balancing_has_no_flows_to_drain() {
         StaleFlows::default()
     );
     assert!(dnat_flows(&stopping, task(1), &[]).is_none());
-    let port = HostPort {
-        protocol: Protocol::Tcp,
-        container_port: 80,
-        published_port: 80,
-        host_ip: None,
-    };
+    let port = HostPort::tcp(80, 80);
     assert!(dnat_flows(&stopping, task(1), &[port]).is_some());
     assert!(dnat_flows(&with_tasks(2), task(2), &[]).is_some());
 }

@@ -5,12 +5,14 @@ use shoal_proto::object::service::Protocol;
 
 use crate::engine::Engine;
 
-/// Returns whether a task on this node publishes, in host mode, the port that the message `problem` names. Such a
+/// Returns whether a task on this node publishes, in host mode, a port of a service. Such a
 /// conflict is temporary: the managers reject a deploy that would leave one, so that task is about to be replaced.
-pub(super) async fn task_holds_port(engine: &dyn Engine, cluster: ClusterId, problem: &str) -> bool {
-    let Some((protocol, port)) = named_port(problem) else {
-        return false;
-    };
+pub(super) async fn task_holds_port(
+    engine: &dyn Engine,
+    cluster: ClusterId,
+    protocol: Protocol,
+    port: u16,
+) -> bool {
     let Ok(Some(holder)) = engine.port_publisher(protocol, port).await else {
         return false;
     };
@@ -19,14 +21,6 @@ pub(super) async fn task_holds_port(engine: &dyn Engine, cluster: ClusterId, pro
     containers
         .iter()
         .any(|listed| holder.ends_with(&listed.task.to_string()))
-}
-
-/// Parses the start of a message such as `port 53/udp of this node is taken`.
-fn named_port(problem: &str) -> Option<(Protocol, u16)> {
-    let (port, rest) = problem.strip_prefix("port ")?.split_once('/')?;
-    let mut protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter();
-    let protocol = protocols.find(|protocol| rest.starts_with(&protocol.to_string()))?;
-    Some((protocol, port.parse().ok()?))
 }
 
 #[cfg(test)]
@@ -53,13 +47,9 @@ mod tests {
         node.assign(vec![task]);
         node.settle();
         let engine = FakeEngine::new(node.engine);
-        for (port, expected) in [("53/udp", true), ("53/tcp", false), ("54/udp", false)] {
-            let problem = format!("port {port} of this node is taken by an unknown process");
-            assert_eq!(
-                task_holds_port(&engine, cluster(), &problem).await,
-                expected,
-                "{port}"
-            );
-        }
+        let holds = |protocol, port| task_holds_port(&engine, cluster(), protocol, port);
+        assert!(holds(Protocol::Udp, 53).await);
+        assert!(!holds(Protocol::Tcp, 53).await);
+        assert!(!holds(Protocol::Udp, 54).await);
     }
 }

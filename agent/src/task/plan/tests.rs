@@ -123,11 +123,7 @@ fn networks_use_the_node_block_and_the_task_address() {
 fn assigns_ipv6_only_if_the_node_and_mtu_support_it() {
     let mut task = assigned(2, DesiredState::Running);
     let id = NetworkId::new(at(4), 4);
-    let task_network = TaskNetwork {
-        network: NetworkTarget::Cluster(id),
-        aliases: Vec::new(),
-        driver_options: Default::default(),
-    };
+    let task_network = TaskNetwork::new(NetworkTarget::Cluster(id));
     Arc::make_mut(&mut task.template).networks = vec![task_network];
     let spec = NetworkSpec {
         name: "dual_stack".to_owned(),

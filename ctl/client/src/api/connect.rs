@@ -16,7 +16,7 @@ use shoal_identity::{
 use shoal_proto::time::Timestamp;
 use tonic::transport::Channel;
 
-use super::race::{self, AllAttemptsFailed};
+use super::race;
 use super::route::{self, is_ssh, parse_manager_address};
 use crate::context::ContextStore;
 use crate::exit::{Exit, ExitError, usage_error};
@@ -246,14 +246,14 @@ async fn dial_any(
         let credentials = credentials.clone();
         async move { route::dial(&address, &credentials, Prompts::Never).await }
     });
-    let reasons = match dialing.await {
+    let errors = match dialing.await {
         Ok(connected) => return Ok(connected),
-        Err(AllAttemptsFailed(reasons)) => reasons.join("; "),
+        Err(errors) => errors,
     };
     // Concurrent logins cannot share the terminal, so those that need a password or a passphrase take turns.
     if matches!(mode, ConnectMode::Full)
         && Prompts::detect() == Prompts::Allowed
-        && ssh::needs_prompt(&reasons)
+        && errors.iter().any(anyhow::Error::is::<ssh::PromptNeeded>)
     {
         for address in addresses {
             if let Ok(channel) = route::dial(&address, credentials, Prompts::Allowed).await {
@@ -261,6 +261,8 @@ async fn dial_any(
             }
         }
     }
+    let reasons: Vec<_> = errors.iter().map(|error| format!("{error:#}")).collect();
+    let reasons = reasons.join("; ");
     // Such a context does not discover managers.
     let others = if uses_ssh {
         ", or name other managers with `shoal context update`"

@@ -1,7 +1,6 @@
 //! Staggered connection attempts, as in Happy Eyeballs. The next address is dialled as soon as an attempt
 //! fails or a short delay passes, and the first success wins.
 
-use std::fmt::Display;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
@@ -15,19 +14,15 @@ pub(super) const SSH_ATTEMPT_DELAY: Duration = Duration::from_secs(1);
 /// A shorter delay for shell completion. Seven managers are all dialled within 200 ms.
 pub(super) const FAST_ATTEMPT_DELAY: Duration = Duration::from_millis(30);
 
-/// Every attempt failed. Holds the error message of each.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct AllAttemptsFailed(pub(super) Vec<String>);
-
-/// Dials the addresses in order, and returns the first one to succeed with its result.
+/// Dials the addresses in order, and returns the first one to succeed with its result, or else every error.
 pub(super) async fn dial_first<T, E, F>(
     addresses: Vec<String>,
     attempt_delay: Duration,
     dial: impl Fn(String) -> F,
-) -> Result<(String, T), AllAttemptsFailed>
+) -> Result<(String, T), Vec<E>>
 where
     T: Send + 'static,
-    E: Display,
+    E: Send + 'static,
     F: Future<Output = Result<T, E>> + Send + 'static,
 {
     let mut attempts = JoinSet::new();
@@ -36,8 +31,7 @@ where
     loop {
         if let Some(address) = remaining.next() {
             let attempt = dial(address.clone());
-            attempts
-                .spawn(async move { Ok::<_, String>((address, attempt.await.map_err(|e| e.to_string())?)) });
+            attempts.spawn(async move { Ok((address, attempt.await?)) });
         }
         match timeout(attempt_delay, attempts.join_next()).await {
             Ok(Some(joined)) => {
@@ -46,7 +40,7 @@ where
                     Err(reason) => errors.push(reason),
                 }
             }
-            Ok(None) => return Err(AllAttemptsFailed(errors)),
+            Ok(None) => return Err(errors),
             Err(_elapsed) => {}
         }
     }
@@ -58,7 +52,7 @@ mod tests {
 
     use tokio::time::{Instant, sleep};
 
-    use super::{ATTEMPT_DELAY, AllAttemptsFailed, dial_first};
+    use super::{ATTEMPT_DELAY, dial_first};
 
     fn addresses(all: &[&str]) -> Vec<String> {
         all.iter().map(|address| (*address).to_owned()).collect()
@@ -105,10 +99,10 @@ mod tests {
     async fn reports_every_error_when_all_attempts_fail() {
         let outcome = dial_first(addresses(&["refusing", "unresponsive"]), ATTEMPT_DELAY, fake_dial).await;
         let reasons = ["refusing is unreachable", "unresponsive is unreachable"];
-        assert_eq!(outcome, Err(AllAttemptsFailed(addresses(&reasons))));
+        assert_eq!(outcome, Err(addresses(&reasons)));
         assert_eq!(
             dial_first(Vec::new(), ATTEMPT_DELAY, fake_dial).await,
-            Err(AllAttemptsFailed(Vec::new()))
+            Err(Vec::new())
         );
     }
 }

@@ -26,14 +26,14 @@ pub(super) async fn dial(
     address: &str,
     credentials: &LiveCredentials,
     prompts: Prompts,
-) -> Result<Channel, String> {
+) -> anyhow::Result<Channel> {
     let manager = ExpectedPeer::manager(credentials.load().cluster());
     if !is_ssh(address) {
         return shoal_identity::dial(address, manager, credentials)
             .await
-            .map_err(|error| error.to_string());
+            .map_err(|error| anyhow::anyhow!("{error}"));
     }
-    let ssh: SshTunnel = address.parse()?;
+    let ssh: SshTunnel = address.parse().map_err(anyhow::Error::msg)?;
     ssh.connect(prompts, |tunnel| async move {
         tunnel.dial(manager, credentials).await
     })
@@ -53,7 +53,7 @@ pub async fn redeem_token(address: &str, token: &JoinToken, holder: &str) -> any
         });
         let pinned = pinned
             .await
-            .map_err(|message| ExitError::with(Exit::NoManager, message))?;
+            .map_err(|error| ExitError::with(Exit::NoManager, format!("{error:#}")))?;
         shoal_identity::join_pinned(pinned, token, Role::Operator, applicant).await
     } else {
         shoal_identity::join(address, token, Role::Operator, applicant, None).await

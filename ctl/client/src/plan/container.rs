@@ -8,9 +8,7 @@
 //! item under a key that identifies it in both specs.
 
 use shoal_proto::id::VersionId;
-use shoal_proto::spec::container::{
-    BindRecursion, ContainerSpec, FileTarget, HealthCheck, Mount, MountKind, PullPolicy,
-};
+use shoal_proto::spec::container::{BindRecursion, ContainerSpec, FileTarget, HealthCheck, Mount, MountKind};
 use shoal_proto::spec::engine::DeviceRate;
 use shoal_proto::spec::hook::Hook;
 use shoal_proto::spec::option::PLAIN_OPTIONS;
@@ -47,11 +45,7 @@ pub(super) fn add(fields: &mut SpecFields, container: &ContainerSpec, names: &Sp
     fields.list("dns_search", &container.dns.search);
     fields.list("dns_opt", &container.dns.options);
     fields.optional("shm_size", container.shm_bytes.map(format_size));
-    match container.pull {
-        PullPolicy::Missing => {}
-        PullPolicy::Always => fields.scalar("pull_policy", "always"),
-        PullPolicy::Never => fields.scalar("pull_policy", "never"),
-    }
+    fields.optional("pull_policy", container.pull.as_str());
     for variable in &container.env {
         // A bare name unsets the image's variable. Text output shows the marker as `(unset)`.
         let (name, value) = variable.split_once('=').unwrap_or((variable, "(taken out)"));

@@ -6,15 +6,13 @@
 use serde_json::{Value, json};
 use shoal_proto::id::{SecretId, StackId, VersionId};
 use shoal_proto::object::release::{ErrorRateLimit, ReleasePolicy, Strategy};
-use shoal_proto::object::service::{
-    IngressPort, NetworkTarget, Protocol, SchedulingMode, ServiceSpec, TaskNetwork,
-};
+use shoal_proto::object::service::{IngressPort, NetworkTarget, SchedulingMode, ServiceSpec, TaskNetwork};
 use shoal_proto::object::stack::StackRevision;
 use shoal_proto::object::{Actor, Cause};
-use shoal_proto::spec::container::{ContainerSpec, FileTarget, HealthCheck, Mount, MountKind, SecretUse};
+use shoal_proto::spec::container::{FileTarget, Mount, MountKind, SecretUse};
 use shoal_proto::spec::engine::{DeviceRate, NamespaceMode};
-use shoal_proto::spec::hook::Hook;
 use shoal_proto::spec::route::Route;
+use shoal_proto::spec::sample::ignored_fields;
 use shoal_proto::time::Timestamp;
 
 use super::{ChangeKind, PlannedChange, SpecFields, TaskImpact, between_revisions, from_deployment, render};
@@ -133,15 +131,7 @@ fn lists_each_changed_field_with_its_effect() {
 fn shows_a_settings_change_as_in_place() {
     let mut after = web();
     after.settings.labels.insert("team".to_owned(), "a".to_owned());
-    after.settings.ingress_ports = vec![IngressPort {
-        name: String::new(),
-        protocol: Protocol::Tcp,
-        container_port: 80,
-        published_port: 8000,
-        host_ip: None,
-        prefer: None,
-        preview: false,
-    }];
+    after.settings.ingress_ports = vec![IngressPort::tcp(8000, 80)];
     let expected = "~ service shop_web: changed in place\n    \
                   deploy.labels.team: added a\n    \
                   ports: added 8000:80/tcp\n\
@@ -161,14 +151,7 @@ fn compares_list_entries_and_shows_names() {
     let volume = |read_only| Mount {
         destination: "/data".to_owned(),
         read_only,
-        kind: MountKind::Volume {
-            name: "shop_data".to_owned(),
-            driver: String::new(),
-            driver_options: Default::default(),
-            labels: Default::default(),
-            no_copy: false,
-            subpath: String::new(),
-        },
+        kind: MountKind::volume("shop_data"),
     };
     before.template.container.mounts = vec![volume(false)];
     after.template.container.mounts = vec![volume(true)];
@@ -415,62 +398,10 @@ fn engine_options_use_compose_keys() {
     assert_eq!(render::text(&updated(after)), expected);
 }
 
-/// A container spec in which no field has its default value.
-const FULL_CONTAINER: &str = r#"{
-    "image": "web:2", "image_digest": "sha256:ab", "entrypoint": ["sh"], "command": ["run"], "env": ["A=1"],
-    "labels": {"a": "b"}, "hostname": "h", "dir": "/srv", "user": "ann", "groups": ["audio"], "tty": true,
-    "open_stdin": true, "read_only": true, "init": true, "stop_signal": "SIGINT", "stop_grace_ms": 1000,
-    "health": {"test": ["NONE"], "interval_ms": 1, "timeout_ms": 2, "start_period_ms": 3,
-        "start_interval_ms": 4, "retries": 5},
-    "mounts": [{"destination": "/t", "read_only": true,
-        "kind": {"Tmpfs": {"size_bytes": 1024, "mode": 448, "options": "exec"}}}],
-    "secrets": [{"name": "s", "file": {"path": "s", "uid": "1", "gid": "2", "mode": 256}}],
-    "configs": [{"name": "c", "file": {"path": "c", "uid": "1", "gid": "2", "mode": 256}}],
-    "hosts": ["10.0.0.9 db"], "dns": {"nameservers": ["10.0.0.2"], "search": ["x"], "options": ["ndots:2"]},
-    "cap_add": ["CAP_KILL"], "cap_drop": ["ALL"], "privileged": true, "security_opt": ["label=disable"],
-    "sysctls": {"a": "1"}, "ulimits": [{"name": "nofile", "soft": 1, "hard": 2}],
-    "devices": [{"host": "/dev/a", "container": "/dev/b", "permissions": "r"}], "shm_bytes": 1024,
-    "oom_score_adj": 1, "pull": "Always",
-    "engine": {"ipc": "Host", "pid": "Host", "uts": "Host", "users": "Host", "cgroup": "Host",
-        "cgroup_parent": "p", "cpuset": "0", "cpu_shares": 2, "memory_swap_bytes": 1024, "swappiness": 1,
-        "oom_kill_disable": true, "device_rules": ["a *:* r"], "storage": {"size": "1g"}, "runtime": "runc",
-        "annotations": {"a": "b"}, "domain_name": "d",
-        "block_io": {"weight": 10, "device_weights": [{"path": "/dev/a", "rate": 1}],
-            "read_bps": [{"path": "/dev/a", "rate": 1}], "write_bps": [{"path": "/dev/a", "rate": 1}],
-            "read_iops": [{"path": "/dev/a", "rate": 1}], "write_iops": [{"path": "/dev/a", "rate": 1}]}},
-    "hooks": {"pre_stop": [{"words": ["b"], "env": ["A=1"], "user": "u", "directory": "/", "privileged": true}],
-        "post_start": [{"words": ["a"], "env": ["A=1"], "user": "u", "directory": "/", "privileged": true}]}
-}"#;
-
-/// Resets each field of [`FULL_CONTAINER`] in turn. The fields are found by serialisation, so a new one fails
-/// this test until both the sample and `plan/container.rs` have it.
 #[test]
 fn every_container_field_appears_in_a_plan() {
-    let flatten = |container: &Value| {
-        let mut spec = web();
-        spec.template.container = serde_json::from_value(container.clone()).unwrap();
-        SpecFields::from_spec(&spec, &SpecNames::default()).values
-    };
-    let full: Value = serde_json::from_str(FULL_CONTAINER).unwrap();
-    // The structs still to check, each as its JSON pointer and its default value. `health` and the hooks are
-    // listed explicitly, because the default container has none.
-    let mut structs = vec![
-        (String::new(), json!(ContainerSpec::default())),
-        ("/health".to_owned(), json!(HealthCheck::default())),
-        ("/hooks/pre_stop/0".to_owned(), json!(Hook::default())),
-    ];
-    while let Some((parent, defaults)) = structs.pop() {
-        for (name, default) in defaults.as_object().unwrap() {
-            let field = format!("{parent}/{name}");
-            let mut reset = full.clone();
-            let value = reset.pointer_mut(&field);
-            *value.unwrap_or_else(|| panic!("FULL_CONTAINER lacks {field}")) = default.clone();
-            assert_ne!(flatten(&reset), flatten(&full), "plans do not show {field}");
-            if default.is_object() {
-                structs.push((field, default.clone()));
-            }
-        }
-    }
+    let missing = ignored_fields(|spec| SpecFields::from_spec(spec, &SpecNames::default()).values);
+    assert_eq!(missing, [""; 0], "add these to plan/container.rs");
 }
 
 #[test]

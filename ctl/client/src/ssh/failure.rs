@@ -2,65 +2,58 @@
 
 use std::io;
 
+use anyhow::anyhow;
+
 use super::Destination;
 
 /// The server's response to a forwarding request that its configuration forbids.
 pub(crate) const FORWARDING_PROHIBITED: &str = "administratively prohibited";
 
-const LOGIN_DENIED: &str = "Permission denied";
-const KEY_UNKNOWN: &str = "its SSH host key is not known";
-pub const SUDO_NEEDS_PASSWORD: &str = "a password is required";
+/// A failure of a login without prompts that might not occur with them.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct PromptNeeded(pub String);
 
-/// Returns whether an error of a login without prompts might not occur with them.
-pub fn needs_prompt(message: &str) -> bool {
-    [LOGIN_DENIED, KEY_UNKNOWN, SUDO_NEEDS_PASSWORD]
-        .iter()
-        .any(|cause| message.contains(cause))
-}
-
-pub fn not_started(error: &io::Error) -> String {
-    format!("cannot run ssh: {error}; install the OpenSSH client")
+pub fn not_started(error: io::Error) -> anyhow::Error {
+    anyhow!("cannot run ssh: {error}; install the OpenSSH client")
 }
 
 /// Explains why `ssh` failed, from its standard error.
-pub fn explain(destination: &Destination, stderr: &str) -> String {
+pub fn explain(destination: &Destination, stderr: &str) -> anyhow::Error {
     let lines = || stderr.lines().map(str::trim).filter(|line| !line.is_empty());
     let line_with = |text: &str| lines().find(|line| line.contains(text));
+    let url = destination.url();
     if stderr.contains("HOST IDENTIFICATION HAS CHANGED") {
         let forget = format!("ssh-keygen -R {}", destination.host);
-        format!(
+        anyhow!(
             "its SSH host key has changed, so the connection may be intercepted. If the host was reinstalled, forget the old \
              key with `{}`",
             line_with("ssh-keygen -").unwrap_or(&forget)
         )
     } else if stderr.contains("Host key verification failed") {
-        format!(
-            "{KEY_UNKNOWN}: run `ssh {}` once, and verify the key",
-            destination.url()
-        )
+        PromptNeeded(format!(
+            "its SSH host key is not known: run `ssh {url}` once, and verify the key"
+        ))
+        .into()
     } else if stderr.contains(FORWARDING_PROHIBITED) {
-        "its sshd forbids port forwarding, which an ssh:// context needs: set `AllowTcpForwarding local` there".to_owned()
+        anyhow!(
+            "its sshd forbids port forwarding, which an ssh:// context needs: set `AllowTcpForwarding local` there"
+        )
     } else if let Some(line) = line_with("open failed") {
         let cause = line.rsplit(": ").next().unwrap_or(line);
-        format!("SSH works, but the manager does not accept connections ({cause})")
-    } else if let Some(line) = line_with(LOGIN_DENIED) {
-        format!(
-            "{line} Check the user, and that `ssh {}` logs in",
-            destination.url()
-        )
+        anyhow!("SSH works, but the manager does not accept connections ({cause})")
+    } else if let Some(line) = line_with("Permission denied") {
+        PromptNeeded(format!("{line} Check the user, and that `ssh {url}` logs in")).into()
     } else {
         let cause = line_with("ssh: ").or_else(|| lines().next_back());
         let cause = cause.unwrap_or("the SSH connection was closed");
-        format!(
-            "{cause}; check that the host is up, and that `ssh {}` logs in",
-            destination.url()
-        )
+        anyhow!("{cause}; check that the host is up, and that `ssh {url}` logs in")
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::explain;
+    use super::{PromptNeeded, explain};
 
     #[test]
     fn gives_the_cause_and_the_remedy() {
@@ -92,7 +85,12 @@ mod tests {
             ),
             ("", "the SSH connection was closed"),
         ] {
-            let message = explain(&destination, stderr);
+            let error = explain(&destination, stderr);
+            let needs_prompt = ["not known", "(publickey)"]
+                .iter()
+                .any(|cause| expected.contains(cause));
+            assert_eq!(error.is::<PromptNeeded>(), needs_prompt, "{error}");
+            let message = error.to_string();
             assert!(message.contains(expected) && !message.contains('\n'), "{message}");
         }
     }

@@ -9,7 +9,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::bail;
 use shoal_identity::{DEFAULT_PORT, DialError, Tunnel, with_default_port};
 use tokio::process::Command;
 use tokio::sync::watch;
@@ -40,7 +40,7 @@ impl SshTunnel {
     }
 
     /// Runs `dial` with this tunnel. If `ssh` fails, the error has its reason instead of that of the broken stream.
-    pub async fn connect<T, F>(&self, prompts: Prompts, dial: impl FnOnce(Tunnel) -> F) -> Result<T, String>
+    pub async fn connect<T, F>(&self, prompts: Prompts, dial: impl FnOnce(Tunnel) -> F) -> anyhow::Result<T>
     where
         F: Future<Output = Result<T, DialError>>,
     {
@@ -57,21 +57,15 @@ impl SshTunnel {
         };
         let error = match dial(tunnel).await {
             Ok(connected) => return Ok(connected),
-            Err(error @ DialError::Untrusted { .. }) => return Err(error.to_string()),
+            Err(error @ DialError::Untrusted { .. }) => bail!("{error}"),
             Err(error) => error,
         };
         timeout(EXIT_TIMEOUT, exited.changed()).await.ok();
-        let stderr = exited.borrow().clone();
-        Err(stderr.map_or_else(
-            || error.to_string(),
-            |stderr| {
-                format!(
-                    "cannot connect to {}: {}",
-                    self.destination.url(),
-                    failure::explain(&self.destination, &stderr)
-                )
-            },
-        ))
+        let Some(stderr) = exited.borrow().clone() else {
+            bail!("{error}");
+        };
+        let context = format!("cannot connect to {}", self.destination.url());
+        Err(failure::explain(&self.destination, &stderr).context(context))
     }
 
     /// Fails if the SSH server forbids forwarding. No manager has to listen yet.
@@ -79,7 +73,7 @@ impl SshTunnel {
         // A shared connection does not report why a forwarding failed.
         let mut command = self.command(&["-o", "BatchMode=yes", "-S", "none"]);
         let output = command.stdin(Stdio::null()).output().await;
-        let output = output.map_err(|error| anyhow!(failure::not_started(&error)))?;
+        let output = output.map_err(failure::not_started)?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         if stderr.contains(failure::FORWARDING_PROHIBITED) {
             bail!(failure::explain(&self.destination, &stderr));
@@ -106,7 +100,7 @@ impl SshTunnel {
         }
         let child = command
             .spawn()
-            .map_err(|error| io::Error::other(failure::not_started(&error)))?;
+            .map_err(|error| io::Error::other(failure::not_started(error)))?;
         tokio::spawn(async move {
             if let Ok(output) = child.wait_with_output().await
                 && !output.status.success()

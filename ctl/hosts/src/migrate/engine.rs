@@ -8,18 +8,18 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use bytes::Bytes;
 use http::{Method, Request, StatusCode};
-use http_body_util::{BodyExt as _, Full};
-use hyper::body::Bytes;
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::rt::TokioIo;
+use http_body_util::BodyExt as _;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_client::ssh::{Destination, Prompts};
+use shoal_docker_api::engine::{self, EngineConnection};
 use tokio::net::UnixStream;
+use tonic::body::Body;
 
-use super::view::{CreatedObject, EngineErrorBody, EngineInfo};
+use super::view::{CreatedObject, EngineInfo};
 use crate::remote_shell::RemoteShell;
 
 const SOCKET: &str = "/var/run/docker.sock";
@@ -91,7 +91,7 @@ pub struct Engine {
     /// The response to `GET /info` at the time of the connection.
     pub(super) info: EngineInfo,
     transport: Transport,
-    idle: RefCell<Vec<SendRequest<Full<Bytes>>>>,
+    idle: RefCell<Vec<EngineConnection>>,
 }
 
 impl Engine {
@@ -167,10 +167,7 @@ impl Engine {
     }
 
     pub(super) async fn send(&self, request: http::request::Builder, body: Vec<u8>) -> anyhow::Result<Bytes> {
-        let request = request
-            .header("Host", "docker")
-            .header("Content-Type", "application/json")
-            .body(Full::from(body))?;
+        let request = engine::request(request, body)?;
         // A container's own grace period limits its stop.
         let is_stop = request.method() == Method::POST && request.uri().path().ends_with("/stop");
         let exchange = tokio::time::timeout(
@@ -185,14 +182,13 @@ impl Engine {
         if status.is_success() || status == StatusCode::NOT_MODIFIED {
             return Ok(body);
         }
-        let message = serde_json::from_slice::<EngineErrorBody>(&body)
-            .map_or_else(|_| status.to_string(), |error| error.message);
+        let message = engine::error_message(status, &body);
         // Errors from Swarm start with `rpc error: code = Unknown desc = `.
         let message = message.rsplit("desc = ").next().unwrap_or_default().to_owned();
         Err(EngineRefusal { status, message }.into())
     }
 
-    async fn exchange(&self, request: Request<Full<Bytes>>) -> anyhow::Result<(StatusCode, Bytes)> {
+    async fn exchange(&self, request: Request<Body>) -> anyhow::Result<(StatusCode, Bytes)> {
         let mut connection = self.connection().await?;
         let (head, body) = connection.send_request(request).await?.into_parts();
         let body = body.collect().await?.to_bytes();
@@ -200,7 +196,7 @@ impl Engine {
         Ok((head.status, body))
     }
 
-    async fn connection(&self) -> anyhow::Result<SendRequest<Full<Bytes>>> {
+    async fn connection(&self) -> anyhow::Result<EngineConnection> {
         let idle = self.idle.borrow_mut().pop();
         if let Some(mut connection) = idle
             && connection.ready().await.is_ok()
@@ -221,9 +217,7 @@ impl Engine {
                     .await?
             }
         };
-        let (connection, driver) = http1::handshake(TokioIo::new(stream)).await?;
-        tokio::spawn(driver);
-        Ok(connection)
+        Ok(engine::connect(stream).await?)
     }
 }
 

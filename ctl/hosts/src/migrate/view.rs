@@ -574,8 +574,3 @@ pub(super) struct ImageConfig {
 pub(super) struct ExecStatus {
     pub(super) exit_code: Option<i64>,
 }
-
-#[derive(Deserialize)]
-pub(super) struct EngineErrorBody {
-    pub(super) message: String,
-}

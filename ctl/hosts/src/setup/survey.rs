@@ -76,9 +76,7 @@ pub async fn survey<'p>(
     for (argument, mut result) in arguments.iter().zip(results) {
         // Logins that prompt take turns at the terminal.
         if Prompts::detect() == Prompts::Allowed
-            && result
-                .as_ref()
-                .is_err_and(|error| ssh::needs_prompt(&error.to_string()))
+            && result.as_ref().is_err_and(anyhow::Error::is::<ssh::PromptNeeded>)
         {
             result = Host::open(argument, Prompts::Allowed, progress).await;
         }

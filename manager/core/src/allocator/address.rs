@@ -201,11 +201,7 @@ pub fn update_ingress_attachment(state: &State, template: &mut TaskTemplate, set
     let networks = networks_of(template);
     let is_internal = |id: &NetworkId| state.network(*id).is_some_and(|network| network.spec.internal);
     if networks.is_empty() || (settings.is_exposed() && networks.iter().all(is_internal)) {
-        template.networks.push(TaskNetwork {
-            network: ingress,
-            aliases: Vec::new(),
-            driver_options: Default::default(),
-        });
+        template.networks.push(TaskNetwork::new(ingress));
     }
 }
 

@@ -45,12 +45,7 @@ fn commands(explanation: &Explanation) -> Vec<String> {
 }
 
 fn port(number: u16) -> HostPort {
-    HostPort {
-        protocol: Default::default(),
-        container_port: 80,
-        published_port: number,
-        host_ip: None,
-    }
+    HostPort::tcp(number, 80)
 }
 
 /// Adds a node on which another service reserves `gib` GiB of memory.

@@ -129,16 +129,9 @@ mod tests {
 
     fn slot_with_one_attempt(fixture: &Fixture, web: TestService) -> Slot {
         Slot {
-            service: web.id,
-            key: SlotKey::Number(1),
-            meta: Default::default(),
-            revision: web.revision,
             attempts: vec![fixture.now],
             attempts_total: 1,
-            exhausted: None,
-            volume_node: None,
-            update_failed_at: None,
-            crashes: None,
+            ..Slot::new(web.id, SlotKey::Number(1), web.revision)
         }
     }
 

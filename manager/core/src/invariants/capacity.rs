@@ -204,7 +204,7 @@ fn check_generic_resources(state: &State, node: NodeId, violations: &mut Vec<Str
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::object::service::{HostPort, Protocol, SchedulingMode, TaskTemplate};
+    use shoal_proto::object::service::{HostPort, SchedulingMode, TaskTemplate};
     use shoal_proto::object::task::TaskState;
     use shoal_proto::spec::generic::{self, GenericResources};
     use shoal_proto::spec::resources::{ResourceSpec, Resources};
@@ -310,12 +310,7 @@ mod tests {
     fn detects_a_duplicate_host_port() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
-        let port = HostPort {
-            protocol: Protocol::Tcp,
-            container_port: 80,
-            published_port: 80,
-            host_ip: None,
-        };
+        let port = HostPort::tcp(80, 80);
         let template = TaskTemplate {
             host_ports: vec![port],
             ..TaskTemplate::default()

@@ -129,16 +129,9 @@ mod tests {
         attempts: Vec<Timestamp>,
     ) -> Slot {
         Slot {
-            service,
-            key: SlotKey::Number(1),
-            meta: Default::default(),
-            revision,
             attempts_total: attempts.len() as u64,
             attempts,
-            exhausted: None,
-            volume_node: None,
-            update_failed_at: None,
-            crashes: None,
+            ..Slot::new(service, SlotKey::Number(1), revision)
         }
     }
 

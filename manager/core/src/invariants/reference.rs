@@ -101,11 +101,7 @@ mod tests {
             ..NetworkSpec::default()
         };
         fixture.put(Network::new(id, None, spec));
-        let networks = vec![TaskNetwork {
-            network: NetworkTarget::Cluster(id),
-            aliases: vec![],
-            driver_options: Default::default(),
-        }];
+        let networks = vec![TaskNetwork::new(NetworkTarget::Cluster(id))];
         let template = TaskTemplate {
             networks,
             ..TaskTemplate::default()

@@ -101,13 +101,8 @@ mod tests {
         for (protocol, expected) in [(Protocol::Tcp, true), (Protocol::Udp, false)] {
             let mut fixture = Fixture::new();
             let publish = |protocol| IngressPort {
-                name: String::new(),
                 protocol,
-                container_port: 80,
-                published_port: 8_080,
-                host_ip: None,
-                prefer: None,
-                preview: false,
+                ..IngressPort::tcp(8_080, 80)
             };
             let web = fixture.service("web", 1).id;
             let other = fixture.service("other", 1).id;

@@ -11,7 +11,6 @@ use shoal_proto::object::service::{Slot, SlotKey};
 use shoal_proto::object::volume::Volume;
 
 use super::{PlanContext, volume_copy};
-use crate::draft::empty_slot;
 use crate::scheduler::volumes::node_bound;
 use crate::state::{Change, Object, Transaction};
 
@@ -39,7 +38,7 @@ pub fn add(plan: &mut PlanContext<'_>, transaction: &mut Transaction, pins: &Vol
         for (number, node) in (1..).zip(nodes) {
             transaction.put(Slot {
                 volume_node: Some(*node),
-                ..empty_slot(revision.service, SlotKey::Number(number), revision.id)
+                ..Slot::new(revision.service, SlotKey::Number(number), revision.id)
             });
             for name in node_bound(&revision.template) {
                 copies.entry(name).or_default().insert(*node, revision.service);

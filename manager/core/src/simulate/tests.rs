@@ -180,12 +180,7 @@ fn task_waits_for_its_volume_on_a_lost_node() {
 fn host_port_conflict_blocks_a_move() {
     let mut fixture = Fixture::new();
     let nodes = [fixture.node(), fixture.node()];
-    let port = HostPort {
-        protocol: Default::default(),
-        container_port: 80,
-        published_port: 80,
-        host_ip: None,
-    };
+    let port = HostPort::tcp(80, 80);
     let web = service(&mut fixture, "web", 2, |template| template.host_ports.push(port));
     add_running_tasks(&mut fixture, web, &nodes);
     let outcome = what_if(&fixture, &[SimulatedEvent::Drain(nodes[0])]);

@@ -153,12 +153,7 @@ fn cluster(seed: u64) -> World {
             }
             "api" => {
                 spec.settings.mode = SchedulingMode::Replicated { replicas: 3 };
-                spec.template.host_ports.push(HostPort {
-                    protocol: Default::default(),
-                    container_port: 80,
-                    published_port: 80,
-                    host_ip: None,
-                });
+                spec.template.host_ports.push(HostPort::tcp(80, 80));
             }
             _ => {
                 spec.settings.mode = SchedulingMode::Replicated { replicas: 4 };
@@ -184,14 +179,7 @@ fn data_volume() -> Mount {
     Mount {
         destination: "/data".to_owned(),
         read_only: false,
-        kind: MountKind::Volume {
-            name: "data".to_owned(),
-            driver: String::new(),
-            driver_options: Default::default(),
-            labels: Default::default(),
-            no_copy: false,
-            subpath: String::new(),
-        },
+        kind: MountKind::volume("data"),
     }
 }
 

@@ -158,14 +158,11 @@ fn spec(number: usize, params: &ServiceParams) -> ServiceSpec {
             options: Default::default(),
         });
     }
-    template
-        .host_ports
-        .extend(params.host_port.map(|published_port| HostPort {
-            protocol: Default::default(),
-            container_port: 80,
-            published_port,
-            host_ip: None,
-        }));
+    template.host_ports.extend(
+        params
+            .host_port
+            .map(|published_port| HostPort::tcp(published_port, 80)),
+    );
     let mut spec = ServiceSpec {
         name: format!("s{number}"),
         settings: Default::default(),

@@ -108,12 +108,7 @@ fn build_spec(number: usize, params: &ServiceParams) -> ServiceSpec {
         template.placement.spread.push("node.labels.zone".to_owned());
     }
     if let Some(port) = params.host_port {
-        template.host_ports.push(HostPort {
-            protocol: Default::default(),
-            container_port: 80,
-            published_port: port,
-            host_ip: None,
-        });
+        template.host_ports.push(HostPort::tcp(port, 80));
     }
     spec
 }

@@ -51,14 +51,11 @@ fn spec(number: usize, params: &ServiceParams) -> ServiceSpec {
     template.placement.max_replicas_per_node = params.max_per_node;
     let zone = params.zone.map(|zone| format!("node.labels.zone=={zone}"));
     template.placement.constraints.extend(zone);
-    template
-        .host_ports
-        .extend(params.host_port.map(|published_port| HostPort {
-            protocol: Default::default(),
-            container_port: 80,
-            published_port,
-            host_ip: None,
-        }));
+    template.host_ports.extend(
+        params
+            .host_port
+            .map(|published_port| HostPort::tcp(published_port, 80)),
+    );
     let mut spec = ServiceSpec {
         name: format!("s{number}"),
         settings: Default::default(),

@@ -16,7 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::{FakeAgent, TEST_TIMEOUT, create_request, operator, request_id, web_spec};
+use super::{FakeAgent, TEST_TIMEOUT, create_request, create_web, operator, request_id, web_spec};
 use crate::tests::fixture::TestManager;
 
 /// Uploads a blob, and returns its digest.
@@ -505,10 +505,7 @@ async fn pulls_stack_images_without_deploying() {
 async fn watch_replays_events_with_previous_values() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    control
-        .create_service(create_request(1, web_spec()))
-        .await
-        .unwrap();
+    create_web(&mut control).await;
     let scale = wire::ScaleServicesRequest {
         request_id: request_id(2),
         scales: vec![wire::Scale {

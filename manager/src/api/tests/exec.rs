@@ -21,7 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use super::{FakeAgent, TEST_TIMEOUT, channel, create_request, operator, web_spec};
+use super::{FakeAgent, TEST_TIMEOUT, channel, create_request, create_web, operator, web_spec};
 use crate::tests::fixture::TestManager;
 
 /// The fake agent's behaviour during a command.
@@ -244,10 +244,7 @@ async fn errors_for_invalid_targets_include_a_hint() {
     let error = exec_cat(&mut control, "nothing").await.unwrap_err();
     assert_eq!(error.code(), Code::NotFound);
     assert!(error.message().contains("shoal service ls"), "{error}");
-    control
-        .create_service(create_request(1, web_spec()))
-        .await
-        .unwrap();
+    create_web(&mut control).await;
     let error = exec_cat(&mut control, "wbe").await.unwrap_err();
     assert!(error.message().ends_with("did you mean web?"), "{error}");
     let error = exec_cat(&mut control, "web").await.unwrap_err();

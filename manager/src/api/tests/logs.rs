@@ -19,7 +19,7 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 use super::bulk_agent::send_heartbeats;
-use super::{FakeAgent, TEST_TIMEOUT, create_request, operator, request_id, web_spec};
+use super::{FakeAgent, TEST_TIMEOUT, create_request, create_web, operator, request_id, web_spec};
 use crate::tests::fixture::TestManager;
 
 /// The behaviour of a fake agent after it has sent its lines.
@@ -252,10 +252,7 @@ async fn follow_picks_up_new_tasks() {
         FakeAgent::join(&fixture, "host1").await,
         responder,
     ));
-    control
-        .create_service(create_request(1, web_spec()))
-        .await
-        .unwrap();
+    create_web(&mut control).await;
     let mut lines = read_logs(&mut control, &["web"], FOLLOW).await;
     let first_task = next_line(&mut lines).await.unwrap();
 
@@ -285,10 +282,7 @@ async fn follow_waits_for_the_container() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
     let mut agent = FakeAgent::join(&fixture, "host1").await;
-    control
-        .create_service(create_request(1, web_spec()))
-        .await
-        .unwrap();
+    create_web(&mut control).await;
     let task_id = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
 
     // Open both streams while the task is assigned but has no container yet.
@@ -322,10 +316,7 @@ async fn follow_resumes_after_a_node_reconnects() {
         FakeAgent::join(&fixture, "host1").await,
         responder,
     ));
-    control
-        .create_service(create_request(1, web_spec()))
-        .await
-        .unwrap();
+    create_web(&mut control).await;
     let mut lines = read_logs(&mut control, &["web"], FOLLOW).await;
     assert_eq!(next_line(&mut lines).await.as_deref(), Some("a"));
     assert_eq!(next_line(&mut lines).await.as_deref(), Some("b"));
@@ -346,10 +337,7 @@ async fn reports_an_unreachable_node() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
     let mut agent = FakeAgent::join(&fixture, "host1").await;
-    control
-        .create_service(create_request(1, web_spec()))
-        .await
-        .unwrap();
+    create_web(&mut control).await;
     let task_id = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
     agent.report(&task_id, wire::TaskState::Running).await;
     wait_for_running_tasks(&mut control, 1).await;
@@ -370,10 +358,7 @@ async fn reports_an_unreachable_node() {
 async fn unknown_service_error_suggests_a_similar_name() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    control
-        .create_service(create_request(1, web_spec()))
-        .await
-        .unwrap();
+    create_web(&mut control).await;
     let request = wire::ReadServiceLogsRequest {
         refs: vec!["wbe".to_owned()],
         ..wire::ReadServiceLogsRequest::default()

@@ -9,7 +9,7 @@ use shoal_proto::wire;
 use shoal_proto::wire::bulk_up;
 use tonic::{Code, Status};
 
-use super::{FakeAgent, create_request, operator, request_id, web_spec};
+use super::{FakeAgent, create_web, operator, request_id};
 use crate::tests::fixture::TestManager;
 
 /// A cluster with two agents. `owner` is assigned `task`.
@@ -28,10 +28,7 @@ impl TwoAgents {
             FakeAgent::join(&fixture, "host2").await,
         ];
         let mut control = operator(&fixture).await;
-        control
-            .create_service(create_request(1, web_spec()))
-            .await
-            .unwrap();
+        create_web(&mut control).await;
         let [host1, host2] = &mut agents;
         let (set, is_on_host1) = tokio::select! {
             set = host1.next_assignments() => (set, true),

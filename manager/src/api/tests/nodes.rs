@@ -16,7 +16,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
 use super::{
-    FakeAgent, StandbyManager, TEST_TIMEOUT, channel, create_request, operator, request_id, web_spec,
+    FakeAgent, StandbyManager, TEST_TIMEOUT, channel, create_request, create_web, operator, request_id,
+    web_spec,
 };
 use crate::tests::fixture::TestManager;
 
@@ -273,10 +274,7 @@ async fn removal_drains_the_node_and_notifies_its_agent() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
     let mut agent = FakeAgent::join(&fixture, "host1").await;
-    control
-        .create_service(create_request(1, web_spec()))
-        .await
-        .unwrap();
+    create_web(&mut control).await;
     let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
     agent.report(&task, wire::TaskState::Running).await;
 
@@ -443,10 +441,7 @@ async fn transient_progress_is_listed_without_a_log_entry() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
     let mut agent = FakeAgent::join(&fixture, "host1").await;
-    control
-        .create_service(create_request(1, web_spec()))
-        .await
-        .unwrap();
+    create_web(&mut control).await;
     let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
     // `Preparing` is kept only in the leader's memory. The stored state stays `Assigned`.
     let before = fixture.manager.store.state().index();

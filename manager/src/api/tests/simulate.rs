@@ -12,7 +12,7 @@ use shoal_proto::wire;
 use tonic::Code;
 
 use super::operators::Control;
-use super::{FakeAgent, TEST_TIMEOUT, create_request, operator, request_id, web_spec};
+use super::{FakeAgent, TEST_TIMEOUT, create_request, create_web, operator, request_id, web_spec};
 use crate::tests::fixture::TestManager;
 
 fn kill_request(nodes: &[&str]) -> wire::SimulateRequest {
@@ -34,10 +34,7 @@ async fn simulates_a_node_failure_without_writing() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
     let mut host1 = FakeAgent::join(&fixture, "host1").await;
-    control
-        .create_service(create_request(1, web_spec()))
-        .await
-        .unwrap();
+    create_web(&mut control).await;
     host1.next_assignments().await;
     // With one node, its task would have nowhere to go.
     let one_node = control

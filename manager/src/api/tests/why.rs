@@ -11,7 +11,7 @@ use shoal_proto::wire::control_client::ControlClient;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::{FakeAgent, create_request, operator, request_id, web_spec};
+use super::{FakeAgent, create_request, create_web, operator, request_id, web_spec};
 use crate::tests::fixture::TestManager;
 
 fn explain_request(reference: &str, kind: &str) -> wire::GetExplanationRequest {
@@ -117,10 +117,7 @@ async fn ambiguous_name_requires_a_kind() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
     let _agent = FakeAgent::join(&fixture, "web").await;
-    control
-        .create_service(create_request(1, web_spec()))
-        .await
-        .unwrap();
+    create_web(&mut control).await;
     let error = control
         .get_explanation(explain_request("web", ""))
         .await

@@ -130,6 +130,7 @@ fn container_spec(spec: &ContainerSpec) -> Value {
             .map(|d| json!({"PathOnHost": d.host, "PathInContainer": d.container, "CgroupPermissions": d.permissions}))
             .collect::<Vec<_>>(),
         "ShmSize": spec.shm_bytes,
+        "PullPolicy": spec.pull.as_str(),
         "HostConfig": engine(&spec.engine),
         "PostStart": spec.hooks.post_start.iter().map(hook).collect::<Vec<_>>(),
         "PreStop": spec.hooks.pre_stop.iter().map(hook).collect::<Vec<_>>(),

@@ -133,11 +133,7 @@ fn add_port(settings: &mut ServiceSettings, template: &mut TaskTemplate, json: m
         "" | "ingress" => settings.ingress_ports.push(IngressPort {
             name: json.name,
             protocol,
-            container_port: json.target,
-            published_port: json.published,
-            host_ip: None,
-            prefer: None,
-            preview: false,
+            ..IngressPort::tcp(json.published, json.target)
         }),
         "host" => template.host_ports.push(HostPort {
             protocol,

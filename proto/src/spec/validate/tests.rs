@@ -1,7 +1,7 @@
 //! Tests that validation rejects each kind of invalid spec with a specific error, and accepts valid specs.
 
 use crate::object::service::{
-    EndpointMode, HostPort, IngressPort, NetworkTarget, Protocol, SchedulingMode, ServiceSpec, TaskNetwork,
+    EndpointMode, HostPort, IngressPort, NetworkTarget, SchedulingMode, ServiceSpec, TaskNetwork,
     TaskTemplate,
 };
 use crate::object::update::FailureAction;
@@ -29,24 +29,11 @@ fn validation_error(change: impl FnOnce(&mut ServiceSpec)) -> String {
 }
 
 fn ingress_port(published_port: u16) -> IngressPort {
-    IngressPort {
-        name: String::new(),
-        protocol: Protocol::Tcp,
-        container_port: 80,
-        published_port,
-        host_ip: None,
-        prefer: None,
-        preview: false,
-    }
+    IngressPort::tcp(published_port, 80)
 }
 
 fn host_port(published_port: u16, container_port: u16) -> HostPort {
-    HostPort {
-        protocol: Protocol::Tcp,
-        container_port,
-        published_port,
-        host_ip: None,
-    }
+    HostPort::tcp(published_port, container_port)
 }
 
 fn mount(destination: &str, kind: MountKind) -> Mount {
@@ -315,11 +302,7 @@ fn returns_the_first_error() {
 fn rejects_ingress_ports_on_host_and_none_networks() {
     for (network, name) in [(NetworkTarget::Host, "host"), (NetworkTarget::None, "none")] {
         let message = validation_error(|spec| {
-            spec.template.networks = vec![TaskNetwork {
-                network,
-                aliases: Vec::new(),
-                driver_options: Default::default(),
-            }];
+            spec.template.networks = vec![TaskNetwork::new(network)];
             spec.settings.ingress_ports = vec![ingress_port(8080)];
         });
         assert!(

@@ -6,9 +6,7 @@
 use serde_json::{Value, json};
 use shoal_compat::sampler::Sampler;
 use shoal_docker_api::spec::{from_json, to_json};
-use shoal_proto::object::service::{
-    IngressPort, Protocol, RoutingPreference, SLOT_ATTEMPTS_MAX, ServiceSpec,
-};
+use shoal_proto::object::service::{IngressPort, RoutingPreference, SLOT_ATTEMPTS_MAX, ServiceSpec};
 
 fn random_specs(count: usize) -> impl Iterator<Item = ServiceSpec> {
     let mut sampler = Sampler::random(2);
@@ -75,13 +73,10 @@ fn update_changes_only_the_edited_fields() {
 fn ports_can_be_added_removed_and_reordered_next_to_a_preview_port() {
     // Each of the first three ports has a setting that Docker's form lacks.
     let port = |number: u16| IngressPort {
-        name: String::new(),
-        protocol: Protocol::Tcp,
-        container_port: 80,
-        published_port: number,
         host_ip: (number == 1).then_some(std::net::Ipv4Addr::LOCALHOST.into()),
         preview: number == 2,
         prefer: (number == 3).then_some(RoutingPreference::Local),
+        ..IngressPort::tcp(number, 80)
     };
     let mut stored = from_json(b"{}", None).expect("the spec is valid").spec;
     stored.settings.ingress_ports = [1, 2, 3].map(port).to_vec();

@@ -23,12 +23,7 @@ pub(super) fn config_path(name: &str) -> String {
 }
 
 pub(super) fn write(stack: &Workload, objects: &SharedObjects) -> String {
-    let mut writer = StackWriter {
-        stack: &stack.spec.name,
-        objects,
-        file: json!({"name": stack.spec.name}),
-        keys: BTreeMap::new(),
-    };
+    let mut writer = StackWriter::new(&stack.spec.name, objects);
     for service in &stack.spec.services {
         let key = writer.short_name(&service.name).unwrap_or(&service.name);
         writer.file["services"][key] = writer.service(key, service);
@@ -44,7 +39,16 @@ struct StackWriter<'a> {
     keys: BTreeMap<(&'static str, String), String>,
 }
 
-impl StackWriter<'_> {
+impl<'a> StackWriter<'a> {
+    fn new(stack: &'a str, objects: &'a SharedObjects) -> Self {
+        Self {
+            stack,
+            objects,
+            file: json!({"name": stack}),
+            keys: BTreeMap::new(),
+        }
+    }
+
     fn short_name<'n>(&self, name: &'n str) -> Option<&'n str> {
         name.strip_prefix(self.stack)?.strip_prefix('_')
     }
@@ -417,4 +421,22 @@ fn compact(mut object: Value) -> Value {
         fields.retain(|_, value| !zeros.contains(value));
     }
     object
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_docker_api::spec::to_json;
+    use shoal_proto::spec::sample::ignored_fields;
+
+    use super::*;
+
+    #[test]
+    fn writes_every_container_option_that_swarm_has() {
+        let objects = SharedObjects::default();
+        let mut missing = ignored_fields(|spec| StackWriter::new("shop", &objects).service("web", spec));
+        let not_in_swarm = ignored_fields(to_json);
+        missing.retain(|field| !not_in_swarm.iter().any(|parent| field.starts_with(parent)));
+        // A deploy resolves the digest again.
+        assert_eq!(missing, ["/image_digest"]);
+    }
 }

@@ -10,15 +10,7 @@ use crate::fixture::Fixture;
 
 /// Builds a TCP ingress port. A `published_port` of 0 requests an automatic one.
 fn port(published_port: u16, container_port: u16) -> IngressPort {
-    IngressPort {
-        name: String::new(),
-        protocol: Protocol::Tcp,
-        container_port,
-        published_port,
-        host_ip: None,
-        prefer: None,
-        preview: false,
-    }
+    IngressPort::tcp(published_port, container_port)
 }
 
 #[test]

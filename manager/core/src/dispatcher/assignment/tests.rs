@@ -70,11 +70,7 @@ fn template(fixture: &mut Fixture) -> (TaskTemplate, VersionId) {
         secrets: vec![secret_use],
         ..ContainerSpec::default()
     };
-    let networks = vec![TaskNetwork {
-        network: NetworkTarget::Cluster(network),
-        aliases: vec![],
-        driver_options: Default::default(),
-    }];
+    let networks = vec![TaskNetwork::new(NetworkTarget::Cluster(network))];
     (
         TaskTemplate {
             container,

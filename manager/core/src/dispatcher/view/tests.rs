@@ -13,9 +13,7 @@ use shoal_proto::net::wireguard_key::WireGuardKey;
 use shoal_proto::object::network::{ENCRYPTED_OPTION, INGRESS_NAME, Network, NetworkSpec, ingress_network};
 use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::release::{Release, ReleasePhase, ReleasePolicy, Strategy};
-use shoal_proto::object::service::{
-    EndpointMode, IngressPort, NetworkTarget, Protocol, TaskNetwork, TaskTemplate,
-};
+use shoal_proto::object::service::{EndpointMode, IngressPort, NetworkTarget, TaskNetwork, TaskTemplate};
 use shoal_proto::object::task::{DesiredState, TaskState};
 
 use super::{ViewBuilder, may_change_views, view_for};
@@ -64,15 +62,7 @@ fn task(
 /// Publishes port 8080 of the service on every node.
 fn publish(fixture: &mut Fixture, service: ServiceId) {
     fixture.edit_service(service, |service| {
-        service.settings.ingress_ports = vec![IngressPort {
-            name: String::new(),
-            protocol: Protocol::Tcp,
-            container_port: 80,
-            published_port: 8080,
-            host_ip: None,
-            prefer: None,
-            preview: false,
-        }];
+        service.settings.ingress_ports = vec![IngressPort::tcp(8080, 80)];
     });
 }
 
@@ -218,11 +208,7 @@ fn old_and_new_tasks_serve_published_ports_during_a_network_change() {
     let web = fixture.service_on("web", 2, &[before]);
     publish(&mut fixture, web.id);
     let old = task(&mut fixture, web, there, (before, 1));
-    let attachment_to = |id| TaskNetwork {
-        network: NetworkTarget::Cluster(id),
-        aliases: Vec::new(),
-        driver_options: Default::default(),
-    };
+    let attachment_to = |id| TaskNetwork::new(NetworkTarget::Cluster(id));
     let template = TaskTemplate {
         networks: vec![attachment_to(after)],
         ..TaskTemplate::default()

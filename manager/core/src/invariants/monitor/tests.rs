@@ -87,16 +87,10 @@ impl Scenario {
             message: String::new(),
         }));
         let slot = Slot {
-            service: self.web.id,
-            key: SlotKey::Number(1),
-            meta: Default::default(),
-            revision: self.web.revision,
             attempts: vec![now],
             attempts_total: 1,
-            exhausted: None,
-            volume_node: None,
             update_failed_at: is_counted.then_some(now),
-            crashes: None,
+            ..Slot::new(self.web.id, SlotKey::Number(1), self.web.revision)
         };
         let result = self.fixture.transaction(|transaction| {
             transaction.put(task).put(slot);

@@ -152,7 +152,7 @@ pub fn kept_settings_warnings(before: &Service, after: &Service) -> Vec<String> 
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::object::service::{HostPort, Protocol, SchedulingMode, ServiceSettings, TaskTemplate};
+    use shoal_proto::object::service::{HostPort, SchedulingMode, ServiceSettings, TaskTemplate};
 
     use super::admission_warnings;
     use crate::fixture::Fixture;
@@ -199,12 +199,7 @@ mod tests {
         assert!(parked.contains("all its tasks stop"), "{parked}");
         let port_warning = warnings_for(&fixture, |settings, template| {
             settings.mode = SchedulingMode::Replicated { replicas: 5 };
-            template.host_ports = vec![HostPort {
-                protocol: Protocol::Tcp,
-                container_port: 80,
-                published_port: 8080,
-                host_ip: None,
-            }];
+            template.host_ports = vec![HostPort::tcp(8080, 80)];
         });
         assert_eq!(
             port_warning,

@@ -9,8 +9,7 @@ use shoal_proto::object::Cause;
 use shoal_proto::object::content::ContentForm;
 use shoal_proto::object::network::NetworkSpec;
 use shoal_proto::object::service::{
-    IngressPort, NetworkTarget, Protocol, SchedulingMode, ServiceSettings, ServiceSpec, TaskNetwork,
-    TaskTemplate,
+    IngressPort, NetworkTarget, SchedulingMode, ServiceSettings, ServiceSpec, TaskNetwork, TaskTemplate,
 };
 use shoal_proto::object::stack::{ContentSpec, DeployState, Stack, StackSpec};
 use shoal_proto::spec::container::{ConfigUse, FileTarget, SecretUse};
@@ -154,15 +153,7 @@ pub(in crate::ops) fn shop(secret: Digest, config: Digest) -> StackSpec {
         digest,
         form: ContentForm::Plain,
     };
-    let port = IngressPort {
-        name: String::new(),
-        protocol: Protocol::Tcp,
-        container_port: 80,
-        published_port: 0,
-        host_ip: None,
-        prefer: None,
-        preview: false,
-    };
+    let port = IngressPort::tcp(0, 80);
     web.settings.ingress_ports = vec![port.clone()];
     let network = NetworkTarget::Named("shop_net".to_owned());
     web.template.networks = vec![TaskNetwork {

@@ -13,18 +13,11 @@ fn at(ms: u64) -> Timestamp {
 }
 
 fn slot() -> Slot {
-    Slot {
-        service: ServiceId::new(at(0), 1),
-        key: SlotKey::Number(1),
-        meta: Meta::default(),
-        revision: RevisionId::new(at(0), 1),
-        attempts: Vec::new(),
-        attempts_total: 0,
-        exhausted: None,
-        volume_node: None,
-        update_failed_at: None,
-        crashes: None,
-    }
+    Slot::new(
+        ServiceId::new(at(0), 1),
+        SlotKey::Number(1),
+        RevisionId::new(at(0), 1),
+    )
 }
 
 /// Builds a task that ended at `ms` after running for `ran_ms`.

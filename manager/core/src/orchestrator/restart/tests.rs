@@ -19,18 +19,7 @@ fn revision(number: u128) -> RevisionId {
 }
 
 fn slot() -> Slot {
-    Slot {
-        service: ServiceId::new(at(0), 1),
-        key: SlotKey::Number(1),
-        meta: Meta::default(),
-        revision: revision(1),
-        attempts: Vec::new(),
-        attempts_total: 0,
-        exhausted: None,
-        volume_node: None,
-        update_failed_at: None,
-        crashes: None,
-    }
+    Slot::new(ServiceId::new(at(0), 1), SlotKey::Number(1), revision(1))
 }
 
 fn ended(state: TaskState, ms: u64) -> Task {

@@ -87,7 +87,7 @@ fn plan_rollback(draft: &Draft<'_>, scope: &ServiceContext<'_>, rollout: &Rollou
 mod tests {
     use shoal_proto::id::NetworkId;
     use shoal_proto::object::network::ingress_network;
-    use shoal_proto::object::service::{IngressPort, Protocol, Revision};
+    use shoal_proto::object::service::{IngressPort, Revision};
 
     use super::{Draft, Service, ServiceContext, Undo, plan_rollback};
     use crate::allocator::address::networks_of;
@@ -111,15 +111,7 @@ mod tests {
         let inner = fixture.network_with("inner", "", |spec| spec.internal = true);
         let web = fixture.service_on("web", 1, &[inner]);
         fixture.edit_service(web.id, |web| {
-            web.settings.ingress_ports = vec![IngressPort {
-                name: String::new(),
-                protocol: Protocol::Tcp,
-                container_port: 80,
-                published_port: 8080,
-                host_ip: None,
-                prefer: None,
-                preview: false,
-            }];
+            web.settings.ingress_ports = vec![IngressPort::tcp(8080, 80)];
         });
         (fixture, web, inner)
     }

@@ -2,7 +2,7 @@
 //! `None` in calls such as `shortfall` means that the new task inherits no other task's reservation.
 
 use proptest::prelude::*;
-use shoal_proto::object::service::{HostPort, Protocol, SchedulingMode, TaskTemplate};
+use shoal_proto::object::service::{HostPort, SchedulingMode, TaskTemplate};
 use shoal_proto::object::task::{DesiredState, TaskState};
 use shoal_proto::spec::resources::Resources;
 
@@ -18,12 +18,7 @@ fn template() -> TaskTemplate {
         memory_bytes: 5 << 30,
         pids: 0,
     };
-    template.host_ports.push(HostPort {
-        protocol: Protocol::Tcp,
-        container_port: 80,
-        published_port: 80,
-        host_ip: None,
-    });
+    template.host_ports.push(HostPort::tcp(80, 80));
     template
 }
 

@@ -191,15 +191,7 @@ fn names_are_unique_per_kind_ignoring_case_until_removal() {
 #[test]
 fn two_services_cannot_publish_one_port() {
     let mut fixture = Fixture::new();
-    let port = IngressPort {
-        name: String::new(),
-        protocol: Protocol::Tcp,
-        container_port: 80,
-        published_port: 8080,
-        host_ip: None,
-        prefer: None,
-        preview: false,
-    };
+    let port = IngressPort::tcp(8080, 80);
     let web = fixture.service("web", 1).id;
     let api = fixture.service("api", 1).id;
     fixture.edit_service(web, |web| web.settings.ingress_ports = vec![port.clone()]);

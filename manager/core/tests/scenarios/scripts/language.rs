@@ -698,14 +698,7 @@ fn apply_template_setting(template: &mut TaskTemplate, key: &str, value: &str) -
         "volume" => template.container.mounts.push(Mount {
             destination: format!("/{value}"),
             read_only: false,
-            kind: MountKind::Volume {
-                name: value.to_owned(),
-                driver: String::new(),
-                driver_options: BTreeMap::new(),
-                labels: BTreeMap::new(),
-                no_copy: false,
-                subpath: String::new(),
-            },
+            kind: MountKind::volume(value),
         }),
         _ => return false,
     }

@@ -4,7 +4,7 @@ use shoal_core::allocator::{address, subnet};
 use shoal_core::state::Transaction;
 use shoal_proto::id::NetworkId;
 use shoal_proto::object::network::{Network, NetworkSpec};
-use shoal_proto::object::service::{IngressPort, NetworkTarget, Protocol, TaskNetwork};
+use shoal_proto::object::service::{IngressPort, NetworkTarget, TaskNetwork};
 
 use super::World;
 
@@ -50,23 +50,11 @@ impl World {
 
 /// Returns a service's attachment to the named network.
 pub(crate) fn attachment(name: &str) -> TaskNetwork {
-    TaskNetwork {
-        network: NetworkTarget::Named(name.to_owned()),
-        aliases: vec![],
-        driver_options: Default::default(),
-    }
+    TaskNetwork::new(NetworkTarget::Named(name.to_owned()))
 }
 
 /// Returns a TCP ingress port with the same published and container port.
 pub(crate) fn published(port: &str) -> IngressPort {
     let port = port.parse().expect("a port");
-    IngressPort {
-        name: String::new(),
-        protocol: Protocol::Tcp,
-        container_port: port,
-        published_port: port,
-        host_ip: None,
-        prefer: None,
-        preview: false,
-    }
+    IngressPort::tcp(port, port)
 }

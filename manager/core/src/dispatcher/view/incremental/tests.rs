@@ -11,7 +11,7 @@ use shoal_proto::net::overlay::OverlayNumber;
 use shoal_proto::net::view::View;
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::node::{Node, NodeState};
-use shoal_proto::object::service::{IngressPort, NetworkTarget, Protocol, TaskNetwork, TaskTemplate};
+use shoal_proto::object::service::{IngressPort, NetworkTarget, TaskNetwork, TaskTemplate};
 use shoal_proto::object::task::{ConnectionDrain, DesiredState, TaskState};
 use shoal_proto::spec::route::Route;
 
@@ -261,15 +261,7 @@ impl Chaos {
 }
 
 fn published(port: u16) -> IngressPort {
-    IngressPort {
-        name: String::new(),
-        protocol: Protocol::Tcp,
-        container_port: 80,
-        published_port: port,
-        host_ip: None,
-        prefer: None,
-        preview: false,
-    }
+    IngressPort::tcp(port, 80)
 }
 
 #[test]

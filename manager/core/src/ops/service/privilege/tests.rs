@@ -77,11 +77,7 @@ fn each_host_option_needs_its_grant() {
             t.container.engine.cgroup = NamespaceMode::Host
         }),
         ("option:network_mode", |t| {
-            t.networks.push(TaskNetwork {
-                network: NetworkTarget::Host,
-                aliases: Vec::new(),
-                driver_options: Default::default(),
-            });
+            t.networks.push(TaskNetwork::new(NetworkTarget::Host));
         }),
         ("option:cgroup_parent", |t| {
             t.container.engine.cgroup_parent = "/".to_owned()

@@ -5,9 +5,7 @@
 
 use shoal_proto::id::NetworkId;
 use shoal_proto::object::network::ingress_network;
-use shoal_proto::object::service::{
-    IngressPort, NetworkTarget, Protocol, ServiceSettings, TaskNetwork, TaskTemplate,
-};
+use shoal_proto::object::service::{IngressPort, NetworkTarget, ServiceSettings, TaskNetwork, TaskTemplate};
 
 use super::{ResolveError, resolve};
 use crate::allocator::address::networks_of;
@@ -26,11 +24,7 @@ fn fixture_with_networks() -> (Fixture, NetworkId, NetworkId) {
 }
 
 fn template_on(networks: &[NetworkTarget]) -> TaskTemplate {
-    let used = networks.iter().map(|network| TaskNetwork {
-        network: network.clone(),
-        aliases: Vec::new(),
-        driver_options: Default::default(),
-    });
+    let used = networks.iter().map(|network| TaskNetwork::new(network.clone()));
     TaskTemplate {
         networks: used.collect(),
         ..TaskTemplate::default()
@@ -39,15 +33,7 @@ fn template_on(networks: &[NetworkTarget]) -> TaskTemplate {
 
 fn publishing() -> ServiceSettings {
     ServiceSettings {
-        ingress_ports: vec![IngressPort {
-            name: String::new(),
-            protocol: Protocol::Tcp,
-            container_port: 80,
-            published_port: 8080,
-            host_ip: None,
-            prefer: None,
-            preview: false,
-        }],
+        ingress_ports: vec![IngressPort::tcp(8080, 80)],
         ..ServiceSettings::default()
     }
 }

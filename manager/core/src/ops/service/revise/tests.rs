@@ -5,9 +5,7 @@
 //! completes by itself.
 
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::service::{
-    IngressPort, Protocol, SchedulingMode, Service, ServiceSpec, TaskTemplate,
-};
+use shoal_proto::object::service::{IngressPort, SchedulingMode, Service, ServiceSpec, TaskTemplate};
 use shoal_proto::object::update::{RolloutDirection, RolloutState};
 use shoal_proto::spec::dependency::{Condition, Dependency};
 
@@ -315,15 +313,7 @@ fn roll_back_settings(first: ServiceSpec, other: ServiceSpec) -> ReviseError {
 #[test]
 fn rollback_rejects_a_port_that_another_service_has_taken() {
     let mut published = spec("app:1", 2);
-    published.settings.ingress_ports = vec![IngressPort {
-        name: String::new(),
-        protocol: Protocol::Tcp,
-        container_port: 80,
-        published_port: 8080,
-        host_ip: None,
-        prefer: None,
-        preview: false,
-    }];
+    published.settings.ingress_ports = vec![IngressPort::tcp(8080, 80)];
     let error = roll_back_settings(published.clone(), published);
     assert!(
         matches!(error, ReviseError::Port(PortError::InUse { port: 8080, .. })),

@@ -5,7 +5,6 @@
 
 use shoal_proto::id::SessionId;
 use shoal_proto::ingress::{ClosedPort, IngressReport};
-use shoal_proto::object::Meta;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{CrashStreak, SchedulingMode, Slot, SlotKey, TaskTemplate};
 use shoal_proto::object::stack::StackRevision;
@@ -55,16 +54,9 @@ fn status_after(fixture: &Fixture, deployed: &StackRevision, minutes: u64) -> St
 /// Puts slot 1 of the service into a crash loop that began at `since`.
 fn crash(fixture: &mut Fixture, service: TestService, since: Timestamp) {
     fixture.put(Slot {
-        service: service.id,
-        key: SlotKey::Number(1),
-        meta: Meta::default(),
-        revision: service.revision,
-        attempts: Vec::new(),
         attempts_total: 5,
-        exhausted: None,
-        volume_node: None,
-        update_failed_at: None,
         crashes: Some(CrashStreak { count: 5, since }),
+        ..Slot::new(service.id, SlotKey::Number(1), service.revision)
     });
     fixture.task(service, 1, None, TaskState::Failed);
 }
