@@ -20,6 +20,8 @@ pub mod usage;
 pub mod calendar;
 #[cfg(feature = "backup")]
 pub mod cluster_backup;
+#[cfg(feature = "sample")]
+pub mod sample;
 #[cfg(feature = "template")]
 pub mod template;
 #[cfg(feature = "wire")]

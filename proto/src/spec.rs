@@ -25,8 +25,6 @@ pub mod placeholder;
 pub mod release;
 pub mod resources;
 pub mod route;
-#[cfg(feature = "sample")]
-pub mod sample;
 pub mod schedule;
 pub mod spelling;
 pub mod validate;

@@ -44,7 +44,7 @@ const LAYERINGS: &[Layering] = &[
                 "spec::spelling",
                 "template",
             ],
-            &["wire"],
+            &["sample", "wire"],
             &["spec::validate"],
         ],
     },
@@ -83,7 +83,7 @@ const LAYERINGS: &[Layering] = &[
         directory: "proto/docker-api/src",
         module: "crate",
         layers: &[
-            &["clock", "response", "time"],
+            &["clock", "engine", "response", "time"],
             &["cluster", "json", "list", "socket"],
             &["registry_auth", "request", "spec"],
             &["filters", "forward"],

@@ -141,7 +141,7 @@ pub fn to_familiar(image: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::spec::sample::ignored_fields;
+    use shoal_proto::sample::ignored_fields;
 
     use super::{from_json, inspect, to_json};
 

@@ -9,10 +9,10 @@ use shoal_proto::object::release::{ErrorRateLimit, ReleasePolicy, Strategy};
 use shoal_proto::object::service::{IngressPort, NetworkTarget, SchedulingMode, ServiceSpec, TaskNetwork};
 use shoal_proto::object::stack::StackRevision;
 use shoal_proto::object::{Actor, Cause};
+use shoal_proto::sample::ignored_fields;
 use shoal_proto::spec::container::{FileTarget, Mount, MountKind, SecretUse};
 use shoal_proto::spec::engine::{DeviceRate, NamespaceMode};
 use shoal_proto::spec::route::Route;
-use shoal_proto::spec::sample::ignored_fields;
 use shoal_proto::time::Timestamp;
 
 use super::{ChangeKind, PlannedChange, SpecFields, TaskImpact, between_revisions, from_deployment, render};

@@ -426,7 +426,7 @@ fn compact(mut object: Value) -> Value {
 #[cfg(test)]
 mod tests {
     use shoal_docker_api::spec::to_json;
-    use shoal_proto::spec::sample::ignored_fields;
+    use shoal_proto::sample::ignored_fields;
 
     use super::*;
 

@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::container::{ContainerSpec, HealthCheck};
-use super::hook::Hook;
 use crate::object::service::ServiceSpec;
+use crate::spec::container::{ContainerSpec, HealthCheck};
+use crate::spec::hook::Hook;
 
 /// A container spec in which no field has its default value.
 const FULL_CONTAINER: &str = r#"{
