@@ -169,8 +169,10 @@ pub(super) fn observed_container(response: ContainerInspectResponse) -> Option<O
     let memory = response.host_config.and_then(|config| config.memory);
     let memory_limit_bytes = memory.and_then(|bytes| u64::try_from(bytes).ok());
     let settings = response.network_settings.unwrap_or_default();
+    let id = response.id?;
+    let readable_pid = pid.filter(|pid| has_fixed_interfaces && runs_in_container(*pid, &id));
     Some(ObservedContainer {
-        id: response.id?,
+        id,
         name: response
             .name
             .unwrap_or_default()
@@ -190,7 +192,7 @@ pub(super) fn observed_container(response: ContainerInspectResponse) -> Option<O
         pid,
         default_route: pid.map_or(DefaultRoute::Unknown, DefaultRoute::from_process),
         addresses: addresses(settings.networks.as_ref()),
-        live_addresses: pid.filter(|_| has_fixed_interfaces).and_then(live_addresses),
+        live_addresses: readable_pid.and_then(live_addresses),
         is_paused: state.paused == Some(true),
         host_ports: host_ports(&settings),
         volumes: response
@@ -210,6 +212,12 @@ fn state_from_inspect(state: &EngineState) -> ContainerState {
         _ if state.running == Some(false) => ContainerState::Exited,
         _ => ContainerState::Running,
     }
+}
+
+/// Returns whether a process is in a container's cgroup. A pid from the Engine names another process if it has been
+/// reused, or if the agent is in another PID namespace.
+pub(super) fn runs_in_container(pid: u32, container: &str) -> bool {
+    std::fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|cgroups| cgroups.contains(container))
 }
 
 /// Returns whether the container's interfaces stay as the Engine set them up. A VPN or a sandbox such as gVisor
@@ -344,7 +352,18 @@ fn strip_repeated_timestamps(mut line: &[u8], prefix: &[u8]) -> Vec<u8> {
 mod tests {
     use serde_json::json;
 
-    use super::{Health, health};
+    use super::{Health, LABEL_TASK, health, observed_container};
+    use crate::testing::task_id;
+
+    #[test]
+    fn addresses_of_a_foreign_process_are_not_read() {
+        let response = json!({
+            "Id": "3a8b7eff8106", "Config": {"Labels": {LABEL_TASK: task_id(1).to_string()}},
+            "State": {"Status": "running", "Pid": std::process::id()}, "HostConfig": {"Runtime": "runc"},
+        });
+        let seen = observed_container(serde_json::from_value(response).unwrap()).unwrap();
+        assert_eq!(seen.live_addresses, None);
+    }
 
     #[test]
     fn container_is_unhealthy_only_after_enough_failed_checks() {

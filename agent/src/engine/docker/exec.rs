@@ -28,6 +28,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::Instant;
 
+use super::convert::runs_in_container;
 use super::create::non_empty_text;
 use super::{DockerEngine, error_message, read_ahead};
 use crate::engine::exec::{ExecOutput, Execution};
@@ -272,8 +273,7 @@ async fn send_signal(engine: &DockerEngine, id: &str, signal: Signal) -> EngineR
     let (Some(pid), Some(container)) = (pid, response.container_id) else {
         return Ok(false);
     };
-    let cgroups = tokio::fs::read_to_string(format!("/proc/{}/cgroup", pid.as_raw_nonzero())).await;
-    if !cgroups.is_ok_and(|cgroups| cgroups.contains(&container)) {
+    if !runs_in_container(pid.as_raw_nonzero().get().cast_unsigned(), &container) {
         let message = format!(
             "cannot signal process {pid:?}: unable to verify that it belongs to container {container}"
         );
