@@ -356,7 +356,7 @@ fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
     )?;
     assert_newer_features_refused(first, release)?;
     first.sh(&format!(
-        "shoal node ls | grep 'h3 .* {old}' && shoal version | tee /dev/stderr | grep 'h2 .*{VERSION}'"
+        "shoal node ls | grep ' h3 .* {old}' && shoal version | tee /dev/stderr | grep 'h2 .*{VERSION}'"
     ))?;
     // The old follower must apply the entries that a new leader writes for every kind of task change.
     first.sh(

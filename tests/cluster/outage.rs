@@ -43,7 +43,7 @@ fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
 
     // Lose h2. Its tasks no longer count as running.
     cluster.bed.host(2).power_off()?;
-    manager.wait_sh("h2 to be down", TIMEOUT, "shoal node ls | grep 'h2 .*down'")?;
+    manager.wait_sh("h2 to be down", TIMEOUT, "shoal node ls | grep ' h2 .*down'")?;
     for replicas in ["shop_db .* 0/1", "shop_global .* 1/1", "shop_web .* 2/2"] {
         manager.wait_sh(
             replicas,
@@ -143,7 +143,7 @@ fn node_with_a_full_disk_gets_no_tasks(cluster: &Cluster) -> Result<()> {
     manager.wait_sh(
         "h3 to report a full disk",
         TIMEOUT,
-        "shoal node ls | grep 'h3 .*disk full'",
+        "shoal node ls | grep ' h3 .*disk full'",
     )?;
     assert_exit(
         &cluster.shoal("cluster status --check")?,

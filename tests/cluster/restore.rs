@@ -239,7 +239,7 @@ fn returning_old_manager_does_not_disrupt_the_restored_cluster(lost: &LostCluste
     old.wait_sh(
         "the old cluster to mark its workers down",
         TIMEOUT,
-        "shoal node ls | grep 'h2 .*down'",
+        "shoal node ls | grep ' h2 .*down'",
     )?;
     lost.wait_output("shoal node ls", "h2 .*ready")?;
     let refusal = old.expect_failure(&reconnect)?;

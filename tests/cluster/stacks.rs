@@ -282,7 +282,7 @@ fn prometheus_discovers_global_exporters(cluster: &Cluster) -> Result<()> {
 fn gpu_task_gets_its_device(cluster: &Cluster) -> Result<()> {
     let gpu_host = cluster.bed.host(3);
     gpu_host.put("/etc/shoal/resources", "gpu=GPU-1 /dev/null:/dev/nvidia0\n")?;
-    let is_advertised = "shoal node ls | grep h3 | grep -q gpu=1";
+    let is_advertised = "shoal node ls | grep -w h3 | grep -q gpu=1";
     cluster
         .bed
         .host(1)

@@ -178,7 +178,7 @@ fn restore_reuses_the_certificate_and_the_account(site: &Site, ca: &Pebble<'_>) 
     ))?;
     let token = spare.wait_sh("a leader", TIMEOUT, "shoal cluster join-token worker --quiet")?;
     spare.sh(&format!("shoal-agent join {} --token {token}", spare.address()))?;
-    spare.wait_sh("the new node", TIMEOUT, "shoal node ls | grep 'h2 .*ready'")?;
+    spare.wait_sh("the new node", TIMEOUT, "shoal node ls | grep ' h2 .*ready'")?;
     spare.sh("shoal node rm --force h1 && shoal cluster resume")?;
     // The order for another host shows that the restored leader has been looking for work.
     ca.set_record(BLOG, spare.address())?;

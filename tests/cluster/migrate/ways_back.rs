@@ -193,7 +193,7 @@ fn undo_follows_a_moved_volume_and_a_node_that_is_off_matters_only_with_data(
         host.wait_sh(
             "both systems to notice h3",
             TIMEOUT,
-            &format!("docker node ls | grep -i 'h3.*{state}' && shoal node ls | grep -i 'h3.*{state}'"),
+            &format!("docker node ls | grep -i ' h3 .*{state}' && shoal node ls | grep -i ' h3 .*{state}'"),
         )
     };
     third.power_off()?;
@@ -215,7 +215,7 @@ fn undo_follows_a_moved_volume_and_a_node_that_is_off_matters_only_with_data(
     );
     host.sh("docker node update --label-rm disk h3")?;
     third.sh("systemctl stop shoal-agent")?;
-    host.wait_sh("Shoal to miss h3", TIMEOUT, "shoal node ls | grep 'h3.*down'")?;
+    host.wait_sh("Shoal to miss h3", TIMEOUT, "shoal node ls | grep ' h3 .*down'")?;
     assert_output(
         &migrate(host, UNDO)?,
         1,

@@ -37,7 +37,7 @@ fn cluster_returns_from_the_bucket_and_runs_no_schedule_until_it_resumes() -> Re
         "shoal-agent join {} --token {token}",
         site.host(2).address()
     ))?;
-    site.wait_sh("shoal node ls | grep 'h2 .*ready'")?;
+    site.wait_sh("shoal node ls | grep ' h2 .*ready'")?;
 
     let history = || site.sh("shoal job history tick --format '{{.Trigger}}'");
     let runs = history()?;
