@@ -47,9 +47,10 @@ pub enum EngineError {
 /// A reason for a refusal that the agent acts on. The Engine gives it only in its message.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Refusal {
-    /// The network, or the container's endpoint in it, exists.
-    Exists,
+    /// The container has an endpoint in the network.
+    AlreadyConnected,
     ImageMissing,
+    NetworkExists,
     NetworkInUse,
     /// `docker network prune` deletes a network if its containers have not started yet.
     NetworkMissing,
@@ -77,8 +78,9 @@ impl EngineError {
         };
         let has = |text| message.contains(text);
         match refusal {
-            Refusal::Exists => has("already exists"),
+            Refusal::AlreadyConnected => has("already exists in network"),
             Refusal::ImageMissing => has("No such image"),
+            Refusal::NetworkExists => has("already exists"),
             Refusal::NetworkInUse => has("active endpoints"),
             Refusal::NetworkMissing => has("network") && has("not found"),
             Refusal::NotASlice => has("should be a valid slice"),

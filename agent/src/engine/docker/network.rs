@@ -42,7 +42,7 @@ pub(super) async fn connect(
     };
     let client = engine.client()?;
     match engine.check(client.connect_network(&attachment.network, request).await) {
-        Err(error) if error.is(Refusal::Exists) => Ok(()),
+        Err(error) if error.is(Refusal::AlreadyConnected) => Ok(()),
         other => other,
     }
 }
@@ -88,7 +88,7 @@ async fn ensure_once(engine: &DockerEngine, plan: &NetworkPlan) -> EngineResult<
         Ok(_) => Ok(()),
         // Another task on this node created the network first.
         Err(EngineError::Conflict(_)) => Ok(()),
-        Err(error) if error.is(Refusal::Exists) => Ok(()),
+        Err(error) if error.is(Refusal::NetworkExists) => Ok(()),
         Err(error) => Err(error),
     }
 }
