@@ -326,14 +326,13 @@ impl Converter<'_> {
     /// Converts the service's network attachments. Its aliases on each network are its key, its `aliases:`
     /// and its `container_name:`. The `host` and `none` networks have no aliases.
     fn networks(&self, key: &str, service: &Service) -> Vec<TaskNetwork> {
-        let predefined = |network| TaskNetwork::new(network);
         if let Some(mode) = &service.network_mode {
-            return vec![predefined(mode.value.clone())];
+            return vec![TaskNetwork::new(mode.value.clone())];
         }
         let attach = |network_key: &str| {
             let network = network_target(&self.network_name(network_key));
             if !matches!(network, NetworkTarget::Named(_)) {
-                return predefined(network);
+                return TaskNetwork::new(network);
             }
             let attachment = service.networks.get(network_key);
             let attachment = attachment
