@@ -9,7 +9,8 @@ pub(super) fn slow_readers_receive_all_output(site: &Offsite) -> Result<()> {
     site.create_service("slow", 1, "live=true")?;
     // The command exits while its output is blocked, and leaves the number of bytes written in a file.
     let counts = site.sh(
-        r#"blocked='dd if=/dev/zero bs=4096 & sleep 3; kill -STOP $!; grep wchar /proc/$!/io >/data/$0; kill -9 $!'
+        r#"blocked='dd if=/dev/zero bs=4096 & sleep 3; kill -STOP $!
+          until grep -q stopped /proc/$!/status; do sleep 0.1; done; grep wchar /proc/$!/io >/data/$0; kill -9 $!'
         count() {
           until wrote=$(shoal exec slow grep wchar /data/$1 2>/dev/null); do sleep 1; done
           sleep 3; echo $(($(wc -c) - ${wrote#* }))
