@@ -37,10 +37,15 @@ fn build(bed: &Bed, revision: &str) -> Result<NativePackages> {
 }
 
 #[test]
-fn deb_passes_lintian_and_installs_upgrades_and_purges() -> Result<()> {
+fn lintian_accepts_the_deb() -> Result<()> {
+    let bed = Bed::new(1)?;
+    run_checked("lintian", &["--fail-on", "error,warning", &build(&bed, "1")?.deb]).map(drop)
+}
+
+#[test]
+fn deb_installs_upgrades_and_purges() -> Result<()> {
     let bed = bed_with_workstation(&[Engine::V26, Engine::V20])?;
     let (first, second) = (build(&bed, "1")?, build(&bed, "2")?);
-    run_checked("lintian", &["--fail-on", "error,warning", &first.deb])?;
     let (manager, switching) = (bed.host(1), bed.host(2));
 
     // h2 comes from the tarball, and switches to the package without a restart.
