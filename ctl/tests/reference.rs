@@ -32,11 +32,11 @@ fn sections(command: &Command, name: &str) -> String {
 fn command_reference_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/guide/commands.md");
     let expected = INTRODUCTION.to_owned() + &sections(&Cli::command(), "shoal");
-    if std::env::var_os("SHOAL_WRITE_WANTED").is_some() {
+    if std::env::var_os("SHOAL_BLESS").is_some() {
         fs::write(&path, &expected).unwrap();
     }
     assert!(
         fs::read_to_string(&path).unwrap() == expected,
-        "regenerate deploy/guide/commands.md with SHOAL_WRITE_WANTED=1"
+        "regenerate deploy/guide/commands.md with SHOAL_BLESS=1"
     );
 }

@@ -2,7 +2,7 @@
 //!
 //! Each directory in `cases/` holds `compose.yaml` and, optionally, `override.yaml`, `.env`, `env` (the
 //! caller's environment) and any files that they reference. `wanted.txt` holds the expected diagnostics,
-//! followed by the specs without empty or default fields. Set `SHOAL_WRITE_WANTED=1` to regenerate it, then
+//! followed by the specs without empty or default fields. Set `SHOAL_BLESS=1` to regenerate it, then
 //! review the diff.
 
 mod fuzz;
@@ -168,7 +168,7 @@ fn trimmed_item(item: Value) -> Option<Value> {
 
 #[test]
 fn cases_match_their_golden_files() {
-    let write = std::env::var_os("SHOAL_WRITE_WANTED").is_some();
+    let write = std::env::var_os("SHOAL_BLESS").is_some();
     let mut mismatches = Vec::new();
     let cases = cases();
     assert!(cases.len() > 40, "cases are missing");
@@ -177,14 +177,23 @@ fn cases_match_their_golden_files() {
         let path = case.join("wanted.txt");
         if write {
             fs::write(&path, &actual).unwrap();
-        } else if fs::read_to_string(&path).unwrap_or_default() != actual {
-            mismatches.push(format!("{}\n{actual}", case.display()));
+            continue;
+        }
+        let wanted = fs::read_to_string(&path).unwrap_or_default();
+        if wanted != actual {
+            let same = wanted
+                .lines()
+                .zip(actual.lines())
+                .take_while(|(a, b)| a == b)
+                .count();
+            let [wanted, actual] =
+                [&wanted, &actual].map(|text| text.lines().nth(same).unwrap_or("(the end)"));
+            mismatches.push(format!("{}:{}\n- {wanted}\n+ {actual}", path.display(), same + 1));
         }
     }
     assert!(
         mismatches.is_empty(),
-        "{} cases differ:\n{}",
-        mismatches.len(),
+        "{}\nregenerate them with SHOAL_BLESS=1",
         mismatches.join("\n")
     );
 }
@@ -242,13 +251,13 @@ fn config_output_round_trips() {
 fn guide_key_table_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/guide/compose.md");
     let expected = shoal_compose::keys::markdown();
-    if std::env::var_os("SHOAL_WRITE_WANTED").is_some() {
+    if std::env::var_os("SHOAL_BLESS").is_some() {
         fs::write(&path, &expected).unwrap();
     }
     assert_eq!(
         fs::read_to_string(&path).unwrap(),
         expected,
-        "regenerate it with SHOAL_WRITE_WANTED=1"
+        "regenerate it with SHOAL_BLESS=1"
     );
 }
 
