@@ -1,6 +1,6 @@
 //! The subcommands of `shoal`, one module per command or command group.
 //!
-//! Each module defines its arguments with clap, calls the managers through the `client` module, prints the
+//! Each module defines its arguments with clap, calls the managers through `shoal_client`, prints the
 //! result and returns an exit code. The doc comments on the clap types are the `--help` text. Results go to
 //! standard output, and warnings and errors to standard error.
 //!
