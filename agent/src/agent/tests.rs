@@ -269,29 +269,29 @@ async fn reports_an_unreachable_engine_without_failing_tasks() {
 }
 
 /// Returns a file target owned by the current user, because only root can chown a file to another user.
-fn file_of_current_user() -> FileTarget {
-    FileTarget {
+fn task_with_secret(version: VersionId, bytes: &[u8]) -> AssignedTask {
+    let file = FileTarget {
         path: String::new(),
         uid: rustix::process::getuid().as_raw().to_string(),
         gid: rustix::process::getgid().as_raw().to_string(),
         mode: 0o400,
-    }
+    };
+    let mut task = assigned(1, DesiredState::Running);
+    Arc::make_mut(&mut task.template).container.secrets = vec![SecretUse {
+        name: "key".to_owned(),
+        secret: None,
+        version: Some(version),
+        file,
+    }];
+    task.contents.insert(version, Digest::of(bytes));
+    task
 }
 
 #[tokio::test]
 async fn deletes_secret_files_when_the_task_stops() {
     let mut node = TestNode::new();
     let (version, bytes) = secret();
-    let mut task = assigned(1, DesiredState::Running);
-    let file = file_of_current_user();
-    let secret_use = SecretUse {
-        name: "key".to_owned(),
-        secret: None,
-        version: Some(version),
-        file,
-    };
-    Arc::make_mut(&mut task.template).container.secrets = vec![secret_use];
-    task.contents.insert(version, Digest::of(&bytes));
+    let mut task = task_with_secret(version, &bytes);
     node.assign(vec![task.clone()]);
     node.until_state(1, TaskState::Running).await;
     let path = node.engine.with(|core| {
@@ -312,16 +312,7 @@ async fn deletes_secret_files_when_the_task_stops() {
 async fn rejects_a_task_with_an_invalid_secret_template() {
     let mut node = TestNode::new();
     let (version, bytes) = secret();
-    let mut task = assigned(1, DesiredState::Running);
-    let file = file_of_current_user();
-    let secret_use = SecretUse {
-        name: "key".to_owned(),
-        secret: None,
-        version: Some(version),
-        file,
-    };
-    Arc::make_mut(&mut task.template).container.secrets = vec![secret_use];
-    task.contents.insert(version, Digest::of(&bytes));
+    let mut task = task_with_secret(version, &bytes);
     task.templates.insert(version);
     node.assign(vec![task]);
     node.until_state(1, TaskState::Rejected).await;
@@ -331,19 +322,8 @@ async fn rejects_a_task_with_an_invalid_secret_template() {
 #[tokio::test]
 async fn task_waits_for_an_unavailable_secret() {
     let mut node = TestNode::new();
-    let mut task = assigned(1, DesiredState::Running);
-    let file = file_of_current_user();
     // The content source does not have this version.
-    let version = VersionId::new(at(6), 6);
-    let secret_use = SecretUse {
-        name: "key".to_owned(),
-        secret: None,
-        version: Some(version),
-        file,
-    };
-    Arc::make_mut(&mut task.template).container.secrets = vec![secret_use];
-    task.contents.insert(version, Digest::of(b""));
-    node.assign(vec![task]);
+    node.assign(vec![task_with_secret(VersionId::new(at(6), 6), b"")]);
     node.until_state(1, TaskState::Preparing).await;
     assert_eq!(node.count("create"), 0);
 }

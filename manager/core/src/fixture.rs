@@ -18,7 +18,7 @@ use shoal_proto::object::service::{
     TaskTemplate,
 };
 use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
-use shoal_proto::object::update::{Approval, Rollout, RolloutDirection, RolloutState};
+use shoal_proto::object::update::RolloutDirection;
 use shoal_proto::object::{Cause, Meta};
 use shoal_proto::spec::container::{Mount, MountKind};
 use shoal_proto::spec::generic;
@@ -31,6 +31,7 @@ use crate::invariants::{self, Transition};
 use crate::leader::Leader;
 use crate::ops::service::revise::ReviseRequest;
 use crate::ops::service::{ServiceEffect, ServicePlan};
+use crate::orchestrator::update::new_rollout;
 use crate::seen::Seen;
 use crate::state::{Applied, Change, Object, Proposal, State, StateEvent, Transaction};
 
@@ -410,21 +411,7 @@ impl Fixture {
         self.edit_service(service, |service| {
             let from = std::mem::replace(&mut service.revision, to);
             service.previous_revision = Some(from);
-            service.rollout = Some(Rollout {
-                direction: RolloutDirection::Update,
-                state: RolloutState::Running,
-                from,
-                to,
-                started_at,
-                ended_at: None,
-                batch_done_at: None,
-                failed_slots: 0,
-                reason: None,
-                reason_before_pause: None,
-                resumed_at: None,
-                approval: Approval::NotRequested,
-                stop_first: None,
-            });
+            service.rollout = Some(new_rollout(RolloutDirection::Update, from, to, started_at));
         });
     }
 

@@ -8,11 +8,12 @@ use shoal_proto::object::secret::Secret;
 use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
 use shoal_proto::object::stack::{Stack, StackRevision};
 use shoal_proto::object::task::TaskState;
-use shoal_proto::object::update::{Approval, Rollout, RolloutDirection, RolloutState};
+use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 use shoal_proto::object::volume::Volume;
 use shoal_proto::spec::container::{ContainerSpec, FileTarget, SecretUse};
 
 use crate::fixture::{Fixture, TestService, volume_mount};
+use crate::orchestrator::update::new_rollout;
 use crate::state::{Conflict, Guard, ObjectKey};
 
 fn secret(fixture: &mut Fixture) -> SecretId {
@@ -96,19 +97,8 @@ fn rotated_secret_is_released_after_rollout_and_task_exit() {
     let new = fixture.revision(web.id, 2, TaskTemplate::default());
     let started_at = fixture.now;
     let rollout = move |state| Rollout {
-        direction: RolloutDirection::Update,
         state,
-        from: web.revision,
-        to: new,
-        started_at,
-        ended_at: None,
-        batch_done_at: None,
-        failed_slots: 0,
-        reason: None,
-        reason_before_pause: None,
-        resumed_at: None,
-        approval: Approval::NotRequested,
-        stop_first: None,
+        ..new_rollout(RolloutDirection::Update, web.revision, new, started_at)
     };
     fixture.edit_service(web.id, |web| {
         (web.revision, web.previous_revision) = (new, Some(web.revision));
