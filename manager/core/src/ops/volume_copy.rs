@@ -154,20 +154,25 @@ fn stage_when_filled(state: &State, node: NodeId) -> CopyStage {
     }
 }
 
-/// Returns the record of the copy that a move has made on the node `to`.
-pub(super) fn moved(state: &State, volume: &Volume, to: NodeId) -> Option<CopyRecord> {
+/// Describes the copy of `volume` for the record of its successor on another node.
+fn left_behind(volume: &Volume) -> OtherCopy {
     let mark = CopyMark {
         identity: volume.identity(),
         is_superseded: false,
     };
-    let source = OtherCopy {
+    let stage = volume.copy_record().stage;
+    OtherCopy {
         node: volume.node,
-        mark: (volume.copy_record().stage == CopyStage::Marked).then_some(mark),
+        mark: matches!(stage, CopyStage::Marked | CopyStage::Recognised).then_some(mark),
         is_newer: false,
-    };
+    }
+}
+
+/// Returns the record of the copy that a move has made on the node `to`.
+pub(super) fn moved(state: &State, volume: &Volume, to: NodeId) -> Option<CopyRecord> {
     is_enabled(state).then(|| CopyRecord {
         stage: stage_when_filled(state, to),
-        others: vec![source],
+        others: vec![left_behind(volume)],
         is_spare: volume.is_spare(),
         ..successor(state, state.newest_time(), volume, &Sightings::new())
     })

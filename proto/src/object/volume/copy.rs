@@ -185,7 +185,8 @@ impl FoundCopy {
     pub fn accepts(self, mark: CopyMark) -> bool {
         match self {
             Self::Missing | Self::Unmarkable => false,
-            Self::Unmarked | Self::Filled => !mark.is_superseded,
+            Self::Unmarked => !mark.is_superseded,
+            Self::Filled => true,
             Self::Marked(old) => {
                 (old.identity.since, old.is_superseded) < (mark.identity.since, mark.is_superseded)
             }

@@ -34,6 +34,7 @@ pub(super) const NAMED: &[&str] = &[
     "backup write backup move:3 recover restore-oldest:3 recover-use:3",
     "recover-early lose:1 deploy",
     // A second copy exists.
+    "backup write lose:1 restore:2@0 restore-use:3 rm-stack rm:3 deploy",
     "backup write restore:2 write rm-stack deploy",
     "backup write restore-use:2 write crash",
     "move:2 write backup use:1 backup backup backup",

@@ -9,7 +9,8 @@ use shoal_proto::object::service::{Service, Slot};
 use shoal_proto::object::volume::{CopyProblem, CopyRecord, CopyStage, FoundCopy, Volume};
 
 use super::{
-    Sightings, adopted, idle_copies, is_enabled, known_identities, may_have_moved, require_found, successor,
+    Sightings, adopted, idle_copies, is_enabled, known_identities, left_behind, may_have_moved,
+    require_found, successor,
 };
 use crate::ops::volume_move::{
     best_destination, check_no_move, services, suggest_destination, validate_service,
@@ -164,7 +165,14 @@ pub(super) fn switch_records(
 pub(super) fn switched(state: &State, switches: Vec<(Arc<Volume>, Volume)>) -> Transaction {
     let all: Vec<_> = switches.iter().map(|(old, _)| old.clone()).collect();
     let (mut transaction, mut slots) = (Transaction::new(), BTreeMap::new());
-    for (old, next) in switches {
+    for (old, mut next) in switches {
+        // A copy without a mark must be remembered until a survey has superseded it.
+        if let Some(copy) = &mut next.copy
+            && old.node != next.node
+            && old.copy_record().stage == CopyStage::Recognised
+        {
+            copy.others.push(left_behind(&old));
+        }
         let mut left = vec![old.node];
         for other in state.volumes_named(&old.name).filter(|other| other.id != old.id) {
             if other.node == next.node

@@ -253,10 +253,17 @@ pub(super) fn unrecorded(state: &State, name: &str, sightings: &Sightings) -> Ve
         .map(|volume| (volume.node, volume))
         .collect();
     let copies = sightings.iter().filter_map(|(node, volumes)| {
-        let mark = volumes
-            .get(name)
-            .filter(|found| **found != FoundCopy::Missing)?
-            .mark();
+        let mark = match volumes.get(name)? {
+            FoundCopy::Missing => return None,
+            // The copy may have been left before it got its mark.
+            FoundCopy::Filled => {
+                let mut known = records.values().flat_map(|volume| volume.copy_record().others);
+                known
+                    .find(|other| other.node == *node)
+                    .and_then(|other| other.mark)
+            }
+            found => found.mark(),
+        };
         let is_unrecorded = records.get(node).is_none_or(|record| {
             record.is_spare() && mark.is_some_and(|mark| mark.identity.since > record.identity().since)
         });
