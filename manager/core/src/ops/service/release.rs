@@ -67,7 +67,7 @@ pub(super) fn start(
     transaction: &mut Transaction,
 ) -> Result<(), ReviseError> {
     let state = request.state;
-    service.release = None;
+    switch::end(state, service);
     let policy = service.settings.release.as_deref();
     let Some(policy) = policy.filter(|_| needs_release(state, service, &revision.template)) else {
         return Ok(());

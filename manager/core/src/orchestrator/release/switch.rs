@@ -83,5 +83,17 @@ pub fn end_for_rollback(state: &State, service: &mut Service, target: Digest) {
     if can_serve && old.is_some_and(|old| old.digest == target) {
         service.live_set = release.other_set;
     }
+    end(state, service);
+}
+
+/// Ends the service's release. A canary that serves alone becomes the live set, so it is replaced through the stop gate.
+pub fn end(state: &State, service: &mut Service) {
+    let serves = |role| count_serving(state, service, role) > 0;
+    if let Some(release) = service.unpromoted_release().filter(|release| release.weight > 0)
+        && serves(TaskRole::Preview)
+        && !serves(TaskRole::Live)
+    {
+        service.live_set = release.other_set;
+    }
     service.release = None;
 }

@@ -121,10 +121,8 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
                 self.promote_after_delay(next);
             }
             // The old task's node may recover before the replacement runs.
-            TaskNodeState::Lost(_)
-                if !next_is_running && (is_update || matches!(cause, Reason::NodeDown(_))) =>
-            {
-                // A replacement created for the node failure has already counted against the eviction limit.
+            TaskNodeState::Lost(_) if !next_is_running => {
+                // A replacement created for the node failure or a move has already counted against its limit.
                 let is_new_eviction = is_update && next.plan.desired == DesiredState::Ready;
                 if !is_new_eviction || self.try_acquire_eviction() {
                     self.promote_after_delay(next);
