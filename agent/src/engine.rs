@@ -335,6 +335,7 @@ pub struct ImageContent {
     pub fingerprint: String,
     /// The ids of the running containers that were created from the image.
     pub containers: Vec<String>,
+    pub size_bytes: u64,
 }
 
 /// The operations that the agent needs from a container engine. Every call is safe to retry.
@@ -396,6 +397,13 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Loads images from an archive in the format of `docker save`.
     async fn load_images(&self, archive: Upload) -> EngineResult<()>;
+
+    /// Streams an image in the format of `docker save`.
+    async fn save_image(&self, reference: &str) -> EngineResult<EngineStream<bytes::Bytes>>;
+
+    /// Lets `prune_images` delete an image that this node has received, as if it had pulled it. Unless a revision
+    /// references the image already, it gets a grace period.
+    async fn adopt_image(&self, reference: &str, is_referenced: bool) -> EngineResult<()>;
 
     /// Resolves a reference to its current digest and platforms in the registry.
     async fn resolve(

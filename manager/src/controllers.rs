@@ -8,9 +8,12 @@
 pub(crate) mod backups;
 pub(crate) mod certificates;
 mod housekeeping;
+mod image_prefetch;
 mod image_prune;
 pub(crate) mod notifications;
+mod rebalance;
 mod scheduled_jobs;
+mod spare_images;
 pub(crate) mod volume_copies;
 mod volume_move;
 
@@ -43,13 +46,20 @@ pub(crate) async fn run(context: ControllerContext) {
         tasks.spawn(supervisor.keep_running("controller backups", context.clone(), backups::run));
         tasks.spawn(supervisor.keep_running("controller certificates", context.clone(), certificates::run));
         tasks.spawn(supervisor.keep_running("controller housekeeping", context.clone(), housekeeping::run));
+        tasks.spawn(supervisor.keep_running(
+            "controller image_prefetch",
+            context.clone(),
+            image_prefetch::run,
+        ));
         tasks.spawn(supervisor.keep_running("controller image_prune", context.clone(), image_prune::run));
         tasks.spawn(supervisor.keep_running("controller notifications", context.clone(), notifications::run));
+        tasks.spawn(supervisor.keep_running("controller rebalance", context.clone(), rebalance::run));
         tasks.spawn(supervisor.keep_running(
             "controller scheduled_jobs",
             context.clone(),
             scheduled_jobs::run,
         ));
+        tasks.spawn(supervisor.keep_running("controller spare_images", context.clone(), spare_images::run));
         tasks.spawn(supervisor.keep_running("controller volume_copies", context.clone(), volume_copies::run));
         tasks.spawn(supervisor.keep_running("controller volume_move", context.clone(), volume_move::run));
     })

@@ -7,6 +7,7 @@
 //! | `Session` | hello, task reports | welcome, assignments, commands |
 //! | `Heartbeat` | applied index | heartbeat period |
 //! | `FetchContent` | version id | content of a secret or config |
+//! | `CopyImage` | task id | the result of copying its image from another node |
 //! | `Bulk` | responses, stream output | requests, stream input |
 //!
 //! Each node has at most one live session. The leader sends the node's complete assignment set (its tasks and
@@ -21,6 +22,9 @@ mod assignments;
 mod bulk;
 mod content;
 mod handshake;
+mod image_archive;
+mod image_query;
+mod images;
 mod inbox;
 mod ingress;
 mod pipe;
@@ -44,6 +48,9 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::assignments::credential;
 use self::bulk::BulkConnections;
+pub(crate) use self::image_archive::with_only_tag;
+pub(crate) use self::image_query::ImageQuery;
+use self::images::ImageCopies;
 use self::ingress::Proxies;
 pub(crate) use self::pipe::Pipe;
 use self::pipe::{LOG_PIPES_MAX, PIPES_MAX};
@@ -59,6 +66,7 @@ pub(crate) struct Dispatcher {
     pub(crate) ingress: Proxies,
     reports: ReportQueue,
     bulk: BulkConnections,
+    pub(crate) image_copies: ImageCopies,
     pipes: ConcurrencyLimit,
     log_pipes: ConcurrencyLimit,
     stop: CancellationToken,
@@ -72,6 +80,7 @@ impl Dispatcher {
             ingress: Proxies::new(store.leader.clone()),
             reports: ReportQueue::start(store.raft.clone(), store.leader.clone(), stop.clone()),
             bulk: BulkConnections::default(),
+            image_copies: ImageCopies::new(),
             pipes: ConcurrencyLimit::new(PIPES_MAX, "streams to nodes"),
             log_pipes: ConcurrencyLimit::new(LOG_PIPES_MAX, "log streams from nodes"),
             store,

@@ -59,6 +59,7 @@ const RELEASES: &str = "a canary or blue-green strategy";
 const BACKUPS: &str = "a backup to a bucket";
 const NOTIFICATIONS: &str = "a notification";
 const EARLIER_PORTS: &str = "the ports of an earlier revision";
+const PRIORITY: &str = "a priority";
 const INGRESS: &str = "the ingress proxy";
 
 /// Every addition to a stored type. The names are the serialized ones, which differ from the Rust names where
@@ -177,6 +178,15 @@ pub const ADDITIONS: &[Addition] = &[
     added(4, "Service", "earlier_ports", EARLIER_PORTS),
     added(4, "ViewService", "earlier_ports", EARLIER_PORTS),
     added(4, "Endpoint", "earlier_ports", EARLIER_PORTS),
+    added(4, "ServiceSettings", "priority", PRIORITY),
+    added(4, "Reason", "Displacing", PRIORITY),
+    added(4, "Reason", "Displaced", PRIORITY),
+    added(4, "Obstacle", "KeptFor", PRIORITY),
+    added(4, "ServiceSettings", "apart_from", "`apart_from`"),
+    added(4, "Obstacle", "ApartFrom", "`apart_from`"),
+    added(4, "ServiceSettings", "stays_in_place", "`rebalance: false`"),
+    added(4, "ClusterSpec", "rebalance_after_ms", "`--rebalance-after`"),
+    added(4, "ClusterSpec", "spare_images", "`--spare-images`"),
 ];
 
 /// Returns a peer's level from the value that it `announced`, which is zero if it announced none.

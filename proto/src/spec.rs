@@ -2,10 +2,10 @@
 //!
 //! | topic | modules |
 //! | --- | --- |
-//! | the container | `container`, `engine` (options that Swarm lacks), `docker_api` (API access) |
+//! | the container | `container`, `engine` (options that Swarm lacks), `docker_api` (API access), `image` |
 //! | the names of plain options in Compose files, flags and JSON | `option` |
 //! | commands in a running container | `command`, `hook` |
-//! | scheduling | `constraint`, `resources`, `generic` (GPUs, licences), `dependency` |
+//! | scheduling | `constraint`, `resources`, `generic` (GPUs, licences), `dependency`, `separation` |
 //! | hostnames and paths of the ingress proxy | `route` |
 //! | placeholders such as `{{.Node.Hostname}}` | `placeholder` |
 //! | templates that differ without effect | `spelling` |
@@ -20,11 +20,13 @@ pub mod docker_api;
 pub mod engine;
 pub mod generic;
 pub mod hook;
+pub mod image;
 pub mod option;
 pub mod placeholder;
 pub mod release;
 pub mod resources;
 pub mod route;
 pub mod schedule;
+pub mod separation;
 pub mod spelling;
 pub mod validate;

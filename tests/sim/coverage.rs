@@ -436,6 +436,8 @@ fn classify_pending_reason(reason: &Reason) -> Option<CoveragePoint> {
         | Reason::Other(_)
         | Reason::VolumeMoving(_)
         | Reason::VolumeBackup(_)
+        | Reason::Displacing { .. }
+        | Reason::Displaced(_)
         | Reason::NetworkFull { .. } => None,
     }
 }
@@ -467,6 +469,8 @@ fn classify_stop_reason(reason: &Reason) -> Option<CoveragePoint> {
         | Reason::Other(_)
         | Reason::VolumeMoving(_)
         | Reason::VolumeBackup(_)
+        | Reason::Displacing { .. }
+        | Reason::Displaced(_)
         | Reason::NetworkFull { .. }
         | Reason::WaitsFor { .. }
         | Reason::MinAvailable { .. } => None,

@@ -19,6 +19,7 @@ mod case;
 mod data;
 mod liveness;
 mod named;
+mod neighbours;
 mod report;
 mod reported;
 mod routing;

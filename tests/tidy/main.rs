@@ -479,9 +479,10 @@ fn readme_paths_exist() {
 #[test]
 fn every_invariant_has_a_violation_test() {
     // The expected first column. An invariant with several checks has several rows.
-    const NUMBERS: [&str; 34] = [
+    const NUMBERS: [&str; 36] = [
         "5", "9", "10", "11", "12", "13", "16", "16", "17", "17", "17", "18", "19", "20", "20", "20", "21",
         "22", "23", "25", "25", "26", "26", "27", "28", "29", "30", "30", "31", "33", "34", "34", "36", "37",
+        "38", "39",
     ];
     let core = root().join("manager/core");
     let readme = fs::read_to_string(core.join("README.md")).expect("the README of the core");

@@ -340,7 +340,8 @@ impl Engine for DockerEngine {
         let was_present = self.image_present(reference).await?;
         image::pull(self, reference, credentials, progress).await?;
         if !was_present {
-            pull_ledger::record(self, reference).await?;
+            let is_referenced = false;
+            pull_ledger::record(self, reference, is_referenced).await?;
         }
         Ok(())
     }
@@ -355,6 +356,14 @@ impl Engine for DockerEngine {
 
     async fn load_images(&self, archive: Upload) -> EngineResult<()> {
         image::load(self, archive).await
+    }
+
+    async fn save_image(&self, reference: &str) -> EngineResult<EngineStream<bytes::Bytes>> {
+        image::save(self, reference).await
+    }
+
+    async fn adopt_image(&self, reference: &str, is_referenced: bool) -> EngineResult<()> {
+        pull_ledger::record(self, reference, is_referenced).await
     }
 
     async fn create(&self, plan: &ContainerPlan) -> EngineResult<String> {

@@ -224,6 +224,7 @@ async fn route(
         Down::FillVolume(params) => volume::restore(context, out, params, input).await,
         Down::UploadBackup(params) => upload::run(engine, cluster, out, params, input).await,
         Down::LoadImage(params) => image::load(&**engine, out, params, input).await,
+        Down::SaveImage(reference) => image::save(&**engine, out, &reference).await,
         Down::LookForPaths(params) => check_paths(out, params).await,
         Down::LookForPorts(params) => check_ports(out, params).await,
         Down::ListForeignNetworks(_) => {

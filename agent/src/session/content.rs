@@ -1,16 +1,18 @@
-//! Fetches the content of secrets and configs from the connected manager. The content is not cached.
+//! Fetches the content of secrets and configs from the connected manager. The content is not cached. Also requests
+//! copies of images.
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use shoal_proto::id::VersionId;
+use shoal_proto::id::{TaskId, VersionId};
 use shoal_proto::object::config::CONFIG_BYTES_MAX;
-use shoal_proto::wire::FetchContentRequest;
 use shoal_proto::wire::dispatcher_client::DispatcherClient;
+use shoal_proto::wire::{CopyImageRequest, FetchContentRequest};
 use tokio::sync::watch;
 use tonic::transport::Channel;
+use tonic::{Code, Status};
 
-use crate::task::executor::ContentSource;
+use crate::task::executor::{ContentSource, ImageCopyError};
 
 /// Fetches secrets and configs over the current session, and fails if there is none. Cheap to clone.
 #[derive(Clone, Default)]
@@ -23,21 +25,24 @@ impl ContentFetcher {
     pub(super) fn set_channel(&self, channel: Option<Channel>) {
         self.channel.send_replace(channel);
     }
+
+    fn client(&self) -> Result<DispatcherClient<Channel>, String> {
+        let channel = self.channel.borrow().clone();
+        channel
+            .map(DispatcherClient::new)
+            .ok_or_else(|| "no manager is reachable".to_owned())
+    }
 }
 
 #[async_trait]
 impl ContentSource for ContentFetcher {
     async fn fetch(&self, version: VersionId) -> Result<Vec<u8>, String> {
-        let channel = self
-            .channel
-            .borrow()
-            .clone()
-            .ok_or_else(|| "no manager is reachable".to_owned())?;
-        let status_message = |status: tonic::Status| status.message().to_owned();
+        let status_message = |status: Status| status.message().to_owned();
         let request = FetchContentRequest {
             version_id: version.to_string(),
         };
-        let response = DispatcherClient::new(channel)
+        let response = self
+            .client()?
             .fetch_content(request)
             .await
             .map_err(status_message)?;
@@ -52,5 +57,22 @@ impl ContentSource for ContentFetcher {
             }
         }
         Ok(bytes)
+    }
+
+    async fn copy_image(&self, task: TaskId) -> Result<(), ImageCopyError> {
+        let mut session = self.channel.subscribe();
+        let mut client = self.client().map_err(ImageCopyError::Interrupted)?;
+        let task_id = task.to_string();
+        let response = tokio::select! {
+            response = client.copy_image(CopyImageRequest { task_id }) => response,
+            // A leader that has lost power would never respond.
+            _ = session.changed() => Err(Status::unavailable("the connection to the leader has ended")),
+        };
+        match response.map(|response| response.into_inner().error) {
+            Ok(error) if error.is_empty() => Ok(()),
+            Ok(error) => Err(ImageCopyError::Failed(error)),
+            Err(status) if status.code() == Code::Unimplemented => Err(ImageCopyError::Unsupported),
+            Err(status) => Err(ImageCopyError::Interrupted(status.message().to_owned())),
+        }
     }
 }

@@ -116,6 +116,19 @@ fn containerd_root(config: &str) -> &Path {
     Path::new(root.unwrap_or("/var/lib/containerd"))
 }
 
+/// Returns the disk space that is free for images, in either of the Engine's stores.
+pub(super) fn free_image_bytes(engine_root: &str) -> u64 {
+    let containerd_config = std::fs::read_to_string(CONTAINERD_CONFIG).unwrap_or_default();
+    let directories = [Path::new(engine_root), containerd_root(&containerd_config)];
+    let disks = directories
+        .into_iter()
+        .filter_map(|path| rustix::fs::statvfs(path).ok());
+    disks
+        .map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+        .min()
+        .unwrap_or_default()
+}
+
 /// Returns whether the file system of `path` has too little space or too few inodes to create a container.
 fn is_full(path: &Path) -> bool {
     rustix::fs::statvfs(path).is_ok_and(|disk| {

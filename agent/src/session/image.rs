@@ -1,5 +1,5 @@
-//! Bulk request handlers for images: resolve, pull, inspect, and load an image that an operator uploads
-//! because it is in no registry.
+//! Bulk request handlers for images: resolve, pull, inspect, save, and load an image that comes from an operator or
+//! another node.
 //!
 //! A bulk request is one that a manager sends over the agent's separate connection for large transfers. `Up`
 //! is a response to the manager.
@@ -8,12 +8,14 @@ use std::io;
 
 use anyhow::{Result, ensure};
 use futures::StreamExt;
+use shoal_proto::limits::CHUNK_BYTES_MAX;
+use shoal_proto::spec::image::has_upload_tag;
 use shoal_proto::wire::{self, bulk_up::Message as Up};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::bulk::{BulkInput, Responder};
-use super::convert;
+use super::{convert, describe};
 use crate::engine::{Engine, with_each_credential};
 
 /// Number of chunks buffered between the connection and the Engine.
@@ -28,9 +30,24 @@ pub(super) async fn load(
     input: mpsc::Receiver<BulkInput>,
 ) -> Result<()> {
     out.open().await?;
-    if engine.image_present(&params.image).await? {
-        return Ok(());
+    let _hold = engine.hold_image(&params.image).await;
+    let image = &params.image;
+    let is_new = !engine.image_present(image).await?;
+    if is_new {
+        receive(engine, &params, input).await?;
     }
+    // A deploy creates this kind of tag on the machine that builds, which may be a node.
+    if has_upload_tag(image) || (is_new && image.contains('@')) {
+        engine.adopt_image(image, params.is_referenced).await?;
+    }
+    Ok(())
+}
+
+async fn receive(
+    engine: &dyn Engine,
+    params: &wire::LoadImageOnNode,
+    input: mpsc::Receiver<BulkInput>,
+) -> Result<()> {
     tracing::info!(
         operator = params.operator,
         image = params.image,
@@ -72,6 +89,20 @@ async fn forward_chunks(
     }
 }
 
+/// Streams an image's archive to the manager.
+pub(super) async fn save(engine: &dyn Engine, out: &Responder, reference: &str) -> Result<()> {
+    out.open().await?;
+    let _hold = engine.hold_image(reference).await;
+    let mut archive = engine.save_image(reference).await?;
+    while let Some(bytes) = archive.next().await {
+        for chunk in bytes?.chunks(CHUNK_BYTES_MAX) {
+            let is_stderr = false;
+            out.chunk(chunk.to_vec(), is_stderr).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Reports the digest and platforms that a reference has in its registry.
 pub(super) async fn resolve(
     engine: &dyn Engine,
@@ -105,8 +136,14 @@ pub(super) async fn pull(engine: &dyn Engine, params: wire::ResolveImageOnNode) 
 pub(super) async fn inspect(engine: &dyn Engine, out: &Responder, reference: &str) -> Result<()> {
     let volumes = engine.image_volumes(reference).await?;
     let content = engine.image_content(reference).await?;
+    let free_bytes = match volumes {
+        Some(_) => 0,
+        None => describe::free_image_bytes(&engine.info().await?.root_dir),
+    };
     let image = wire::LocalImage {
         request: out.request,
+        size_bytes: content.as_ref().map_or(0, |content| content.size_bytes),
+        free_bytes,
         present: volumes.is_some(),
         volumes: volumes.unwrap_or_default(),
         content: content.map(|content| wire::ImageContent {

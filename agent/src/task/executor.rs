@@ -8,7 +8,7 @@
 //! task carries it out in these steps:
 //!
 //! 1. Check that the volumes are the expected copies, and that published ports are free.
-//! 2. Pull the images.
+//! 2. Pull the images, or copy the task's own image from another node.
 //! 3. Wait for WireGuard if a network is encrypted.
 //! 4. Create the volumes and networks.
 //! 5. Write the secret and config files, and open the Docker API socket.
@@ -64,12 +64,28 @@ const JOBS_MAX: usize = 24;
 /// The time after which a job stops counting towards `JOBS_MAX`, so that jobs that hang cannot starve the others.
 const PERMIT_HOLD: Duration = Duration::from_secs(15);
 
-/// A source for the contents of secrets and configs.
+/// A source for the contents of secrets and configs, and for images that other nodes have.
 #[async_trait]
 pub trait ContentSource: Send + Sync + 'static {
     /// Fetches the content of one version. Returns an error message if no manager can provide it at the
     /// moment.
     async fn fetch(&self, version: VersionId) -> Result<Vec<u8>, String>;
+
+    /// Has a task's image copied to this node.
+    async fn copy_image(&self, _task: TaskId) -> Result<(), ImageCopyError> {
+        Err(ImageCopyError::Unsupported)
+    }
+}
+
+/// The reason why an image was not copied from another node.
+#[derive(Debug)]
+pub enum ImageCopyError {
+    /// The managers are too old.
+    Unsupported,
+    /// No node provided the image.
+    Failed(String),
+    /// No manager gave a result.
+    Interrupted(String),
 }
 
 /// Serves the Docker API to the tasks that may use it.

@@ -236,7 +236,7 @@ impl ClusterClient {
     {
         // Fetch the cluster's level only if the request sets a field that the first level lacks.
         if wire::schema::newer_field(&request, level::FIRST).is_some() {
-            let cluster_level = u32::try_from(self.brief_status().await?.level).unwrap_or(u32::MAX);
+            let cluster_level = self.level().await?;
             if let Some(field) = wire::schema::newer_field(&request, cluster_level) {
                 let feature = format!("the setting {}", field.path);
                 anyhow::bail!(level::upgrade_needed(&feature, field.level));
@@ -257,6 +257,11 @@ impl ClusterClient {
     /// Fails if there is no leader.
     pub async fn latest_index(&mut self) -> anyhow::Result<u64> {
         Ok(self.brief_status().await?.index)
+    }
+
+    /// Fetches the cluster's compatibility level.
+    pub async fn level(&mut self) -> anyhow::Result<u32> {
+        Ok(u32::try_from(self.brief_status().await?.level).unwrap_or(u32::MAX))
     }
 
     /// Fetches the short form of the cluster status with a linearizable read.

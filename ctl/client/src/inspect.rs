@@ -20,6 +20,7 @@ use shoal_proto::object::{Actor, Meta};
 use shoal_proto::spec::dependency::Dependency;
 use shoal_proto::spec::generic::{GenericResources, ResourceAmount};
 use shoal_proto::spec::route::Route;
+use shoal_proto::spec::separation::Separation;
 use shoal_text::content_template::TEMPLATE_DRIVER;
 
 use crate::api::{ContentRow, NetworkRow, NodeRow, ServiceDetail, StackRevisionDetail};
@@ -92,6 +93,10 @@ fn dependency(dependency: &Dependency) -> Value {
     })
 }
 
+fn separation(rule: &Separation) -> Value {
+    json!({"Service": rule.service, "Across": rule.across, "Required": !rule.is_preference})
+}
+
 /// Converts a service to JSON, including its settings, task template and update status.
 pub fn service(detail: &ServiceDetail) -> Value {
     let service = &detail.row.service;
@@ -108,6 +113,9 @@ pub fn service(detail: &ServiceDetail) -> Value {
     spec["MinAvailable"] = json!(settings.min_available);
     spec["Drain"] = json!(settings.drain_ms.unwrap_or(DEFAULT_DRAIN_MS) * NANOS_PER_MS);
     spec["DependsOn"] = settings.depends_on.iter().map(dependency).collect();
+    spec["Priority"] = json!(settings.priority);
+    spec["ApartFrom"] = settings.apart_from.iter().map(separation).collect();
+    spec["Rebalance"] = json!(!settings.stays_in_place);
     let endpoint = &spec["EndpointSpec"];
     merge(
         common_fields(service.id.to_string(), &service.meta),

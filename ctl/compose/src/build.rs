@@ -26,6 +26,8 @@ pub struct ImageBuild {
     pub span: SourceSpan,
     /// The image name. Always set once the stack name is known.
     pub image: Option<String>,
+    /// Whether the file sets no `image:`, so that no registry can have the result.
+    pub is_unnamed: bool,
     /// The services that provide base images for this build, keyed by build context name.
     pub base_services: BTreeMap<String, String>,
     /// The build context: a local directory, or a URL that `docker build` fetches.
@@ -90,6 +92,7 @@ pub(super) fn assign_image_names(
             }
             *base = full_name(base);
         }
+        build.is_unnamed = build.image.is_none();
         build.image = images.get(&name).cloned();
         (full_name(&name), build)
     });

@@ -20,6 +20,7 @@ use shoal_proto::spec::backup::VolumeBackup;
 use shoal_proto::spec::container::{Mount, MountKind};
 use shoal_proto::spec::dependency::Dependency;
 use shoal_proto::spec::route::Route;
+use shoal_proto::spec::separation::Separation;
 use shoal_text::values::{network_target, to_host_port};
 
 use super::finding::volume_advice;
@@ -207,6 +208,10 @@ impl Converter<'_> {
             .labels
             .insert(IMAGE_LABEL.to_owned(), container.image.clone());
         settings.depends_on = self.dependencies(service);
+        settings.apart_from = sorted_unique(service.apart_from.iter().map(|rule| Separation {
+            service: self.prefixed(&rule.value.service),
+            ..rule.value.clone()
+        }));
         match &service.restart {
             Some(policy) => settings.restart = policy.clone(),
             // As in Compose, a service is not restarted if another service waits for it to complete.

@@ -191,8 +191,22 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.deploy.placement.preferences", Supported),
     ("services.*.deploy.placement.preferences[].spread", Supported),
     ("services.*.deploy.placement.x-shoal", Supported),
+    ("services.*.deploy.placement.x-shoal.apart_from", Supported),
+    (
+        "services.*.deploy.placement.x-shoal.apart_from[].across",
+        Supported,
+    ),
+    (
+        "services.*.deploy.placement.x-shoal.apart_from[].required",
+        Supported,
+    ),
+    (
+        "services.*.deploy.placement.x-shoal.apart_from[].service",
+        Supported,
+    ),
     ("services.*.deploy.placement.x-shoal.constraint", Supported),
     ("services.*.deploy.placement.x-shoal.max_skew", Supported),
+    ("services.*.deploy.placement.x-shoal.rebalance", Supported),
     ("services.*.deploy.replicas", Supported),
     ("services.*.deploy.resources", Supported),
     ("services.*.deploy.resources.limits", Supported),

@@ -20,6 +20,7 @@ use shoal_proto::spec::backup::VolumeBackup;
 use shoal_proto::spec::container::{FileTarget, MountKind};
 use shoal_proto::spec::dependency::{Condition, Dependency};
 use shoal_proto::spec::route::Route;
+use shoal_proto::spec::separation::Separation;
 
 use super::source::SourceSpan;
 
@@ -123,6 +124,8 @@ pub struct Service {
     pub network_mode: Option<Spanned<NetworkTarget>>,
     /// Dependencies, by service key.
     pub depends_on: BTreeMap<String, Spanned<Dependency>>,
+    /// The `apart_from` rules, which name the other services by their keys.
+    pub apart_from: Vec<Spanned<Separation>>,
     /// The `container_name:`, which is used only as a network alias.
     pub container_name: Option<String>,
     /// The profiles that enable the service. Empty means always active.

@@ -25,6 +25,7 @@ mod release;
 mod route;
 mod schedule;
 mod security;
+mod separation;
 mod service;
 
 use std::collections::BTreeMap;

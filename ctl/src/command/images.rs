@@ -105,6 +105,9 @@ impl<'a> ImageResolver<'a> {
         service: &mut ServiceSpec,
         current: Option<&TaskTemplate>,
     ) -> anyhow::Result<()> {
+        if service.template.container.is_uploaded() {
+            return Ok(());
+        }
         let image = service.template.container.image.clone();
         let is_first_lookup = !self.cache.contains_key(&image);
         let ImageLookup {

@@ -18,7 +18,8 @@ use super::warn;
 /// Help text shown after the options.
 pub const HELP: &str = "Each task keeps running until its replacement is running. At most 20 tasks move at once, and \
      `min_available` is respected. Tasks are not moved if they write to volumes or directories on their \
-     host, use an image uploaded with --ship, or belong to a service that is being updated.\n\
+     host, use a local image with `pull_policy: never`, or belong to a service that is being updated or has \
+     --rebalance=false.\n\
      \n\
      Examples:\n  shoal rebalance --dry-run\n  shoal rebalance";
 

@@ -1,11 +1,13 @@
 //! Flags for task placement, resource limits and reservations.
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context as _, anyhow, bail};
 use shoal_proto::object::service::ServiceSpec;
+use shoal_proto::spec::separation::Separation;
 use shoal_text::values::{parse_bytes, parse_nano_cpus};
 
-use super::FlagAction::{Set, Unsupported};
-use super::{Flag, push, remove_if, set, set_number};
+use super::FlagAction::{Set, Switch, Unsupported};
+use super::csv::CsvFields;
+use super::{Flag, parse_switch, push, remove_by, remove_if, set, set_number};
 
 /// Each entry has a name, a value name and example, help text and an action that applies `v` to spec `s`.
 pub(super) static FLAGS: &[Flag] = &[
@@ -55,6 +57,40 @@ pub(super) static FLAGS: &[Flag] = &[
         ("N", "1"),
         "Maximum difference in task count between values of the first spread label (0 for unlimited)",
         Set(|s, v| set_number(&mut s.template.placement.max_skew, v)),
+    ),
+    Flag::update(
+        "apart-from-rm",
+        ("SERVICE", "db"),
+        "Remove the rules that keep the tasks apart from a service",
+        Set(|s, v| {
+            remove_by(&mut s.settings.apart_from, "apart_from rule for", v, |rule| {
+                &rule.service
+            })
+        }),
+    ),
+    Flag::create(
+        "apart-from",
+        ("RULE", "db,across=node.labels.zone,required=false"),
+        "Keep the tasks off the nodes of another service in the stack: SERVICE[,across=LABEL][,required=false]",
+        Set(apart_from),
+    )
+    .on_update("apart-from-add"),
+    Flag::new(
+        "priority",
+        ("N", "100"),
+        "Priority from -1000 to 1000; a task that fits nowhere displaces tasks of a lower one (default 0)",
+        Set(|s, v| {
+            set(
+                &mut s.settings.priority,
+                v.parse::<i64>().context("expected a whole number"),
+            )
+        }),
+    ),
+    Flag::new(
+        "rebalance",
+        ("BOOL", "false"),
+        "Let rebalancing move the tasks (default true)",
+        Switch(|s, v| s.settings.stays_in_place = !v),
     ),
     Flag::new(
         "limit-cpu",
@@ -126,6 +162,24 @@ fn constraint_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     if !list.iter().any(|c| is_same_constraint(c, text)) {
         list.push(text.to_owned());
     }
+    Ok(())
+}
+
+/// Applies `SERVICE[,across=LABEL][,required=BOOL]`, in place of a rule with the same service and label.
+fn apart_from(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
+    let (service, options) = text.split_once(',').unwrap_or((text, "required=true"));
+    let mut fields = CsvFields::parse(options)?;
+    let required = fields.take(&["required"])?;
+    let rule = Separation {
+        service: service.to_owned(),
+        across: fields.take(&["across"])?.unwrap_or_default(),
+        is_preference: !required.map_or(Ok(true), |text| parse_switch(&text))?,
+    };
+    fields.finish("across and required")?;
+    let rules = &mut spec.settings.apart_from;
+    rules.retain(|other| !other.names(service) || other.label() != rule.label());
+    rules.push(rule);
+    rules.sort();
     Ok(())
 }
 

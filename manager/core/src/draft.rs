@@ -65,6 +65,8 @@ pub struct Draft<'a> {
     pub(super) deleted: BTreeSet<ObjectKey>,
     /// The tasks that this step assigns to a node.
     pub(super) placed: Vec<(TaskId, NodeId)>,
+    /// The pending tasks that displace others as of this step.
+    pub(crate) displacers: BTreeSet<TaskId>,
     /// The leader's in-memory reports from agents. `None` is treated as no reports.
     pub(crate) seen: Option<&'a Seen>,
     /// Tasks that this step wants to stop, but that must drain their connections first.
@@ -153,6 +155,7 @@ impl<'a> Draft<'a> {
             volumes: BTreeMap::new(),
             deleted: BTreeSet::new(),
             placed: Vec::new(),
+            displacers: state.displacers().map(|task| task.id).collect(),
             seen: None,
             draining: BTreeSet::new(),
             unacked: BTreeSet::new(),
@@ -251,6 +254,21 @@ impl<'a> Draft<'a> {
         {
             task.plan.pending = reason.map(Box::new);
         }
+    }
+
+    /// Returns each pending task that displaces others, with its node and those tasks.
+    pub(crate) fn displacements(&self) -> impl Iterator<Item = (&Task, NodeId, &[TaskId])> {
+        self.displacers.iter().filter_map(|id| {
+            let task = self.task(*id)?;
+            let (node, victims) = task.plan.displacement()?;
+            Some((task, node, victims))
+        })
+    }
+
+    /// Returns the tasks of a service that this step has assigned to a node.
+    pub(crate) fn placed_tasks_of(&self, service: ServiceId) -> impl Iterator<Item = &Task> {
+        let placed = self.placed.iter().filter_map(|(id, _)| self.task(*id));
+        placed.filter(move |task| task.plan.service == service)
     }
 
     /// Returns a slot record, including this step's changes.

@@ -10,6 +10,7 @@ mod copies;
 mod fix;
 mod generic;
 mod job;
+mod neighbours;
 mod node;
 mod placement;
 mod recovery;

@@ -26,6 +26,7 @@ mod immutable;
 mod job;
 mod monitor;
 mod monotonic;
+mod neighbours;
 mod placement;
 mod reference;
 mod release;
@@ -131,7 +132,7 @@ const SETTLED_CHECKS: [(u8, &str, SettledCheck); 6] = [
 ];
 
 /// Checked for each leader step, against the state that the leader read.
-const DECISION_CHECKS: [(u8, &str, TransitionCheck); 10] = [
+const DECISION_CHECKS: [(u8, &str, TransitionCheck); 12] = [
     (20, "volume", volume::check),
     (20, "skew", spread::check_skew),
     (21, "even", spread::check_even),
@@ -142,6 +143,8 @@ const DECISION_CHECKS: [(u8, &str, TransitionCheck); 10] = [
     (17, "job", job::check),
     (35, "traffic", traffic::check),
     (36, "release", release::check_decisions),
+    (38, "apart", neighbours::check_apart),
+    (39, "displaced", neighbours::check_displaced),
 ];
 
 /// Returns the invariants that one log entry violates.

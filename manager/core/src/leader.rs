@@ -258,12 +258,29 @@ impl Leader {
         }
         self.mark_volume_changes(state, &older);
         self.mark_backup_holds(state, &older);
+        self.mark_partners(state, &older);
         self.mark_claim_changes(state);
         self.dirty_services.extend(already_dirty);
         self.nodes.refresh(state, &std::mem::take(&mut self.stale_nodes));
         if !self.dirty_services.is_empty() {
             self.dirty_services.extend(&self.dependent_services);
             self.dirty_services.append(&mut self.waiting_services);
+        }
+    }
+
+    /// Marks the services whose tasks a change of another service may move or unblock, through `apart_from` or `priority`.
+    fn mark_partners(&mut self, state: &State, older: &State) {
+        let states = [older, state];
+        if states
+            .iter()
+            .any(|state| state.has_separations() || state.has_priorities())
+        {
+            self.tasks_changed |= state.services_since(older).next().is_some();
+        }
+        // Any change of a node sets `retry_all`.
+        if self.retry_all || !self.dirty_services.is_empty() {
+            self.dirty_services
+                .extend(states.into_iter().flat_map(State::separated_services));
         }
     }
 
@@ -353,6 +370,14 @@ impl Leader {
         for task in [old, new].into_iter().flatten() {
             self.dirty_services.insert(task.plan.service);
             self.tasks_changed |= task.plan.node.is_some();
+        }
+        let [before, after] = [old, new].map(|task| task?.plan.displacement());
+        if before != after {
+            let victims = before.into_iter().chain(after).flat_map(|(_, victims)| victims);
+            let victims = victims.filter_map(|id| self.last_state.task(*id));
+            self.dirty_services
+                .extend(victims.map(|victim| victim.plan.service));
+            self.tasks_changed = true;
         }
         // Most reports do not change a node's free capacity. A deleted task always invalidates the node,
         // because it may have counted as a failure there.

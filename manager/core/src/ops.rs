@@ -9,6 +9,7 @@ pub mod backup;
 pub mod certificate;
 pub mod content;
 pub mod housekeeping;
+pub mod image_copy;
 pub mod image_prune;
 pub mod ingress;
 pub mod network;
@@ -157,6 +158,7 @@ impl From<ReviseError> for PlanError {
         let kind = match error {
             ReviseError::Spec(_)
             | ReviseError::Dependency(_)
+            | ReviseError::UnknownPartner { .. }
             | ReviseError::Resolve(ResolveError::Ingress) => ErrorKind::Invalid,
             ReviseError::Resolve(_) | ReviseError::NotFound(_) | ReviseError::RevisionNotFound { .. } => {
                 ErrorKind::NotFound
@@ -167,6 +169,7 @@ impl From<ReviseError> for PlanError {
             }
             ReviseError::Port(_) | ReviseError::Network(_) => ErrorKind::LimitExceeded,
             ReviseError::Privileged { .. }
+            | ReviseError::PinnedTogether { .. }
             | ReviseError::NoPreviousRevision(_)
             | ReviseError::SameTemplate { .. }
             | ReviseError::RolloutAction(_)

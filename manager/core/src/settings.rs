@@ -64,7 +64,10 @@ pub fn merge(base: &ServiceSettings, ours: &ServiceSettings, theirs: &ServiceSet
         min_available,
         release,
         schedule,
-        backups
+        backups,
+        priority,
+        apart_from,
+        stays_in_place
     )
 }
 
@@ -143,6 +146,9 @@ fn as_values(settings: &ServiceSettings) -> BTreeMap<&'static str, String> {
         routes,
         schedule,
         backups,
+        priority,
+        apart_from,
+        stays_in_place,
     } = settings;
     BTreeMap::from([
         ("replicas", format!("{mode:?}")),
@@ -158,5 +164,8 @@ fn as_values(settings: &ServiceSettings) -> BTreeMap<&'static str, String> {
         ("drain", format!("{drain_ms:?}")),
         ("min_available", min_available.to_string()),
         ("depends_on", format!("{depends_on:?}")),
+        ("priority", priority.to_string()),
+        ("apart_from", format!("{apart_from:?}")),
+        ("rebalance", stays_in_place.to_string()),
     ])
 }

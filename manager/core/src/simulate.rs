@@ -10,6 +10,7 @@
 
 mod cluster;
 mod compare;
+pub mod fragile;
 mod interruption;
 mod placement;
 mod release;
@@ -135,7 +136,8 @@ pub fn node_change_warnings(state: &State, node: &Node, plan: NodePlan, now: Tim
         .filter_map(|task| state.template_of(task));
     let change = if plan.availability == Availability::Drain {
         "drain"
-    } else if templates.all(|template| template.placement.constraints.is_empty()) {
+    } else if !state.has_separations() && templates.all(|template| template.placement.constraints.is_empty())
+    {
         return Vec::new();
     } else if plan.role != node.plan.role {
         "change of role"

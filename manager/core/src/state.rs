@@ -47,6 +47,7 @@ mod merge;
 mod notification;
 mod object;
 mod pack;
+mod placement;
 pub mod predicates;
 mod query;
 mod reference;

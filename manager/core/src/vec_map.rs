@@ -28,6 +28,12 @@ impl<K: Ord + Copy, V> VecMap<K, V> {
         &mut self.entries[index].1
     }
 
+    pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
+        let (_, value) = self.entries.remove(self.find(key).ok()?);
+        self.last = self.entries.last().map(|(key, _)| *key);
+        Some(value)
+    }
+
     pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
         self.entries.iter().map(|(_, value)| value)
     }
@@ -76,6 +82,7 @@ mod tests {
             for (key, value) in edits {
                 prop_assert_eq!(vec_map.get(&key), btree_map.get(&key));
                 prop_assert_eq!(vec_map.or_insert(key, value), btree_map.entry(key).or_insert(value));
+                prop_assert_eq!(vec_map.remove(&value), btree_map.remove(&value));
                 prop_assert!(vec_map.values().eq(btree_map.values()));
             }
         }

@@ -146,11 +146,7 @@ impl ClusterSpecArgs {
     /// Returns the spec of a new cluster: the given flags, or else defaults that avoid the address ranges `on_host`.
     /// Also returns a note for each default that overlaps them.
     pub fn into_spec(self, on_host: &[Subnet]) -> (ClusterSpec, Vec<String>) {
-        let mut spec = ClusterSpec {
-            always_resolve_images: true,
-            prune_images: true,
-            ..ClusterSpec::default()
-        };
+        let mut spec = ClusterSpec::for_new_cluster();
         let mut notes = Vec::new();
         if self.address_pool.is_empty() {
             notes.extend(

@@ -66,6 +66,14 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         content::fetch(&self.0, node, &request.into_inner().version_id).map(Response::new)
     }
 
+    async fn copy_image(&self, request: Request<wire::CopyImageRequest>) -> RpcResult<wire::ImageCopied> {
+        let node = Caller::from_request(&request)?.node()?;
+        self.0
+            .copy_for_task(node, &request.into_inner().task_id)
+            .await
+            .map(Response::new)
+    }
+
     async fn bulk(&self, request: Request<Streaming<wire::BulkUp>>) -> RpcResult<Self::BulkStream> {
         let node = Caller::from_request(&request)?.node()?;
         bulk::attach(&self.0, node, request.into_inner())

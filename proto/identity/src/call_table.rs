@@ -230,6 +230,7 @@ pub const ACCESS_RULES: &[AccessRule] = &[
     operators("/shoal.v1.Control/Watch", Viewer, "events"),
     operators("/shoal.v1.Control/WhoAmI", Viewer, "operator whoami"),
     rule("/shoal.v1.Dispatcher/Bulk", AllowedCallers::AGENT),
+    rule("/shoal.v1.Dispatcher/CopyImage", AllowedCallers::AGENT),
     rule("/shoal.v1.Dispatcher/FetchContent", AllowedCallers::AGENT),
     rule("/shoal.v1.Dispatcher/Heartbeat", AllowedCallers::AGENT),
     rule("/shoal.v1.Dispatcher/Session", AllowedCallers::AGENT),

@@ -225,6 +225,12 @@ pub struct ClusterSpec {
     /// The host access that services may have although `privileged` is `Refuse`.
     #[serde(default)]
     pub allowed_host_access: BTreeSet<Grant>,
+    /// The time for which a node must be stable before crowded replicas move to it. Zero turns that off.
+    #[serde(default)]
+    pub rebalance_after_ms: u64,
+    /// Whether the pulled image of a service that can move is kept on a second node.
+    #[serde(default)]
+    pub spare_images: bool,
 }
 
 /// Policy for privileged containers, host namespaces and sensitive host mounts. It does not affect running
@@ -286,6 +292,21 @@ impl Default for ClusterSpec {
             always_resolve_images: false,
             prune_images: false,
             allowed_host_access: BTreeSet::new(),
+            rebalance_after_ms: 0,
+            spare_images: false,
+        }
+    }
+}
+
+impl ClusterSpec {
+    /// Returns the settings of a new cluster. Unlike the default, they enable the features that an upgrade leaves off.
+    pub fn for_new_cluster() -> Self {
+        Self {
+            always_resolve_images: true,
+            prune_images: true,
+            rebalance_after_ms: 5 * 60_000,
+            spare_images: true,
+            ..Self::default()
         }
     }
 }

@@ -16,7 +16,7 @@ pub const GRANTS_MAX: usize = 200;
 const NAME_BYTES_MAX: usize = 512;
 
 /// The Compose keys that an `option` grant can name.
-pub const OPTIONS: [&str; 16] = [
+pub const OPTIONS: [&str; 17] = [
     "annotations",
     "cgroup",
     "cgroup_parent",
@@ -28,6 +28,7 @@ pub const OPTIONS: [&str; 16] = [
     "logging",
     "network_mode",
     "pid",
+    "priority",
     "privileged",
     "runtime",
     "security_opt",

@@ -43,7 +43,7 @@ pub enum Reason {
     NodeRemoved(NodeId),
     /// The task's node is drained.
     NodeDrained(NodeId),
-    /// The task is moving to this node because an operator requested a rebalance.
+    /// The task is moving to this node in a rebalance.
     Rebalanced(NodeId),
     /// The node no longer meets the service's constraints. The obstacle is boxed to keep the enum small.
     NodeUnsuitable(NodeId, Box<Obstacle>),
@@ -107,6 +107,13 @@ pub enum Reason {
     ReleaseFailed(String),
     /// The task stops for a backup of the volume with this name.
     VolumeBackup(String),
+    /// The task fits on `node` once `tasks` have stopped, and the orchestrator stops them for that.
+    Displacing {
+        node: NodeId,
+        tasks: Vec<TaskId>,
+    },
+    /// The task stops to make room for the service with this name.
+    Displaced(String),
 }
 
 /// One half of a network's subnet.
@@ -201,6 +208,15 @@ pub enum Obstacle {
     VolumeMoving(String),
     /// The task needs the volume with this name, which a backup is copying.
     VolumeBackup(String),
+    /// An `apart_from` rule excludes the node.
+    ApartFrom {
+        /// The name of the other service.
+        service: String,
+        /// The rule's label, or empty if the other service is on the node itself.
+        across: String,
+    },
+    /// The node is making room for the service with this name, which has a higher priority.
+    KeptFor(String),
 }
 
 /// Returns the last 12 characters of a task id, which are random. Tables display this form.
@@ -247,6 +263,15 @@ impl Obstacle {
             Self::AgentTooOld { level } => format!("{nodes} {has} an agent older than level {level}"),
             Self::VolumeMoving(volume) => format!("volume {volume} is being moved"),
             Self::VolumeBackup(volume) => format!("volume {volume} is being backed up"),
+            Self::ApartFrom { service, across } if across.is_empty() => {
+                format!("{nodes} {has} a replica of {service}, which apart_from excludes")
+            }
+            Self::ApartFrom { service, across } => {
+                format!(
+                    "{nodes} {has} the same {across} as a replica of {service}, which apart_from excludes"
+                )
+            }
+            Self::KeptFor(service) => format!("{nodes} {is} making room for {service}"),
             Self::GenericResources { kind, missing } => format!("{nodes} {needs} {missing} more {kind}"),
             Self::Skew { value, skew, limit } => {
                 format!("{nodes} would raise the skew of {value:?} to {skew}, above max_skew {limit}")
@@ -330,9 +355,7 @@ impl fmt::Display for Reason {
             Self::AttemptsExhausted {
                 attempts,
                 max_attempts,
-            } => {
-                write!(f, "not restarted: {attempts} of {max_attempts} attempts made")
-            }
+            } => write!(f, "not restarted: {attempts} of {max_attempts} attempts made"),
             Self::RestartNotRequired => write!(f, "not restarted: the restart condition does not require it"),
             // The agent's message already includes the exit code where it is relevant.
             Self::TaskEnded { message, .. } if !message.is_empty() => write!(f, "{message}"),
@@ -359,6 +382,13 @@ impl fmt::Display for Reason {
                 write!(f, "stopped to move volume {volume}, or to use another copy of it")
             }
             Self::VolumeBackup(volume) => write!(f, "stopped to back up volume {volume}"),
+            Self::Displacing { node, .. } => {
+                write!(
+                    f,
+                    "waiting for tasks of lower priority to make room on node {node}"
+                )
+            }
+            Self::Displaced(service) => write!(f, "displaced by {service}, which has a higher priority"),
             Self::ReleaseFailed(failure) => write!(f, "the release failed: {failure}"),
             Self::Superseded(task) => write!(f, "superseded by task {}", short_id(*task)),
             Self::TooManyFailures { failed, total, last } => {
@@ -383,14 +413,21 @@ impl fmt::Display for Reason {
                 service,
                 condition,
                 obstacle,
-            } => {
-                write!(f, "waiting for {service} {}", condition_phrase(*condition))?;
-                obstacle.as_ref().map_or(Ok(()), |cause| {
-                    write!(f, ", which requires intervention: {cause}")
-                })
-            }
+            } => write_waits_for(f, service, *condition, obstacle.as_deref()),
         }
     }
+}
+
+fn write_waits_for(
+    f: &mut fmt::Formatter<'_>,
+    service: &str,
+    condition: Condition,
+    obstacle: Option<&Reason>,
+) -> fmt::Result {
+    write!(f, "waiting for {service} {}", condition_phrase(condition))?;
+    obstacle.map_or(Ok(()), |cause| {
+        write!(f, ", which requires intervention: {cause}")
+    })
 }
 
 #[cfg(test)]

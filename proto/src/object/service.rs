@@ -32,6 +32,7 @@ use crate::spec::generic::ResourceRequests;
 use crate::spec::resources::ResourceSpec;
 use crate::spec::route::Route;
 use crate::spec::schedule::JobSchedule;
+use crate::spec::separation::Separation;
 use crate::time::Timestamp;
 
 /// The user-supplied configuration of a service. The cluster never modifies it.
@@ -81,6 +82,14 @@ pub struct ServiceSettings {
     pub schedule: Option<Box<JobSchedule>>,
     #[serde(default)]
     pub backups: Vec<VolumeBackup>,
+    /// The rank of the service's tasks when capacity is short. They may displace tasks of a lower priority.
+    #[serde(default)]
+    pub priority: i64,
+    #[serde(default)]
+    pub apart_from: Vec<Separation>,
+    /// Whether rebalancing leaves the service's tasks on their nodes.
+    #[serde(default)]
+    pub stays_in_place: bool,
 }
 
 impl ServiceSettings {

@@ -96,6 +96,14 @@ pub struct ConnectionDrain {
 }
 
 impl TaskPlan {
+    /// Returns the node on which this pending task makes room, and the tasks that must stop for that.
+    pub fn displacement(&self) -> Option<(NodeId, &[TaskId])> {
+        match self.pending.as_deref()? {
+            Reason::Displacing { node, tasks } => Some((*node, tasks)),
+            _ => None,
+        }
+    }
+
     /// Creates the plan of an unscheduled task for a slot.
     pub const fn new(service: ServiceId, slot: SlotKey, revision: RevisionId, desired: DesiredState) -> Self {
         Self {

@@ -13,10 +13,12 @@
 //! against one node at a time.
 
 mod comparison;
+mod separation;
 
 use std::fmt;
 
 pub use comparison::{Comparison, ComparisonOperator, ConstraintError, KEYS, NodeAttribute};
+pub use separation::SeparationError;
 
 use crate::object::node::Node;
 pub use crate::object::service::normalize_arch;
@@ -113,6 +115,14 @@ fn split_top_level<'t>(text: &'t str, operator: &str) -> Option<Vec<&'t str>> {
 }
 
 impl Constraint {
+    /// Returns the attribute that the constraint restricts to one value, if it is a single `==`.
+    pub fn fixed_attribute(&self) -> Option<&NodeAttribute> {
+        match self {
+            Self::Comparison(comparison) => comparison.fixed_attribute(),
+            Self::Not(_) | Self::All(_) | Self::Any(_) => None,
+        }
+    }
+
     /// Returns whether `node` satisfies the constraint. A missing label compares as the empty string, as in
     /// Swarm.
     pub fn matches(&self, node: &Node) -> bool {

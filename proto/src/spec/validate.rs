@@ -14,9 +14,10 @@ use crate::object::service::{
 };
 use crate::object::update::{FailureAction, UpdatePolicy};
 use crate::spec::container::{ContainerSpec, FileTarget, MountKind, SHARED_VOLUME_LABEL};
+use crate::spec::separation::SEPARATIONS_MAX;
 
 use crate::spec::backup::BackupSpecError;
-use crate::spec::constraint::{self, ConstraintError, SpreadError};
+use crate::spec::constraint::{self, ConstraintError, SeparationError, SpreadError};
 use crate::spec::placeholder::{UnknownPlaceholder, parse_segments};
 use crate::spec::release::{self, ReleaseError};
 use crate::spec::route::{self, RouteError};
@@ -35,6 +36,8 @@ pub const NANO_CPUS_MIN: u64 = 1_000_000;
 
 /// Maximum number of mounts or constraints in a template.
 pub const LIST_MAX: usize = 1_000;
+/// The highest priority. Its negation is the lowest.
+pub const PRIORITY_MAX: u64 = 1_000;
 
 /// A validation error in a service spec.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -171,6 +174,10 @@ pub enum SpecError {
     ScheduleWithoutJob(String),
     #[error("the schedule's {0} is too short: set at least {1}s, or leave it out")]
     ScheduleTimeTooShort(&'static str, u64),
+    #[error("priority {0} is out of range: expected -{PRIORITY_MAX} to {PRIORITY_MAX}")]
+    Priority(i64),
+    #[error(transparent)]
+    Separation(#[from] SeparationError),
 }
 
 /// Validates a spec without reference to the cluster state.
@@ -192,6 +199,7 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
         return Err(SpecError::JobWithUpdatePolicy(spec.name.clone()));
     }
     check_placement(&spec.template.placement, &spec.settings.mode)?;
+    check_separations(spec)?;
     check_resources(&spec.template)?;
     check_ports(spec)?;
     check_routes(spec)?;
@@ -279,6 +287,30 @@ pub fn check_replicas(replicas: u64) -> Result<(), SpecError> {
     at_most("replicas", replicas, REPLICAS_MAX)
 }
 
+/// Fails if a priority is further from zero than [`PRIORITY_MAX`].
+pub fn check_priority(priority: i64) -> Result<(), SpecError> {
+    if priority.unsigned_abs() > PRIORITY_MAX {
+        return Err(SpecError::Priority(priority));
+    }
+    Ok(())
+}
+
+fn check_separations(spec: &ServiceSpec) -> Result<(), SpecError> {
+    let rules = &spec.settings.apart_from;
+    at_most(
+        "number of apart_from rules",
+        rules.len() as u64,
+        SEPARATIONS_MAX as u64,
+    )?;
+    for (index, rule) in rules.iter().enumerate() {
+        rule.validate(&spec.name, rules[..index].iter())?;
+    }
+    if !rules.is_empty() && spec.settings.mode.scale().is_none() {
+        return Err(SeparationError::Global(spec.name.clone()).into());
+    }
+    Ok(())
+}
+
 fn check_name(name: &str) -> Result<(), SpecError> {
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let is_valid_end = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
@@ -306,6 +338,7 @@ fn check_settings(settings: &ServiceSettings) -> Result<(), SpecError> {
     if settings.rollback.failure_action == FailureAction::Rollback {
         return Err(SpecError::RollbackOfRollback);
     }
+    check_priority(settings.priority)?;
     at_most("min_available", settings.min_available, REPLICAS_MAX)?;
     at_most("drain in ms", settings.drain_ms.unwrap_or(0), DRAIN_MAX_MS)?;
     let restart = &settings.restart;

@@ -21,6 +21,12 @@ pub(super) struct Case {
     pub(super) room: Room,
     pub(super) max_attempts: usize,
     pub(super) min_available: usize,
+    /// The service's priority, compared with the rival's.
+    pub(super) priority: i64,
+    /// The service stays apart from a rival with one replica.
+    pub(super) is_apart: bool,
+    /// Crowded replicas spread by themselves.
+    pub(super) respreads: bool,
     /// All replicas start on one host.
     pub(super) is_packed: bool,
     /// The service has neither a route nor a published port.
@@ -42,7 +48,7 @@ pub(super) enum Storage {
 pub(super) enum Room {
     #[default]
     Spare,
-    /// A rival service reserves all other memory, and has a pending task.
+    /// A rival service reserves all other memory, and has a pending task unless its priority is higher.
     Full,
     OnePerNode,
 }
@@ -117,6 +123,10 @@ impl Case {
             }
             ("attempts", count) => self.max_attempts = count.parse().ok()?,
             ("min-available", count) => self.min_available = count.parse().ok()?,
+            ("outranks", "") => self.priority = 1,
+            ("outranked", "") => self.priority = -1,
+            ("apart", "") => self.is_apart = true,
+            ("respread", "") => self.respreads = true,
             ("packed", "") => self.is_packed = true,
             ("unexposed", "") => self.is_unexposed = true,
             ("stackless", "") => self.is_stackless = true,
@@ -138,6 +148,10 @@ impl Case {
             Some("one-per-node needs a replicated service, and a node for each replica")
         } else if self.is_packed && !is_free {
             Some("packed needs a replicated service with spare room")
+        } else if self.priority != 0 && self.room != Room::Full {
+            Some("a priority needs full nodes")
+        } else if self.is_apart && (!is_free || !self.is_stackless || self.is_packed || self.nodes == 1) {
+            Some("apart needs a stackless, replicated service with spare room, and two nodes that are in use")
         } else {
             None
         }

@@ -95,9 +95,13 @@ impl Trial<'_> {
     fn check_failover(&mut self) -> Verdict {
         let case = self.case;
         let can_move = !case.is_global && case.room == Room::Spare && case.storage != Some(Storage::Volume);
-        let has_host = self.usable_hosts().any(|host| !self.unmounted.contains(&host));
-        if !can_move || !has_host || !self.has_only_good_versions() {
+        let hosts = self.usable_hosts().filter(|host| !self.unmounted.contains(host));
+        let has_host = hosts.count() > usize::from(case.is_apart);
+        if !self.has_only_good_versions() {
             return Ok(());
+        }
+        if !can_move || !has_host {
+            return self.check_displacement(RECOVERY_MS);
         }
         let has_moved = self.run_until(RECOVERY_MS, Self::has_all_replicas)?;
         self.forbid(

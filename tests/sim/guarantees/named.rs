@@ -56,4 +56,8 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("stop-just-before-rollback", "replicas=3 seed=39 on-failure=rollback tolerate=40 deploy:new-port-crashes wait:25 retry"),
     ("crash-during-election", "nodes=1 replicas=1 start-first deploy:crashes-early wait:2 election"),
     ("update-when-host-returns", "global seed=13 unexposed deploy:new-port-crashes lose:2"),
+    ("failover-displaces", "replicas=1 full outranks lose:1"),
+    ("last-replica-is-not-displaced", "nodes=3 replicas=1 full outranked lose:2"),
+    ("partner-keeps-its-host", "stackless apart lose:1"),
+    ("replicas-spread-again", "respread lose:1 wait:45"),
 ];

@@ -127,6 +127,7 @@ impl Trial<'_> {
             || was_parked
             || is_crash_looping
             || is_idle
+            || (self.may_be_displaced() && self.rival_hosts().next().is_none())
     }
 
     pub(super) fn is_rollback(&self) -> bool {
@@ -291,6 +292,7 @@ impl Trial<'_> {
 
     pub(super) fn check_lasting_conditions(&mut self) -> Verdict {
         self.check_reservations()?;
+        self.check_apart()?;
         self.check_reachable()?;
         self.check_healthy()
     }
@@ -303,19 +305,15 @@ impl Trial<'_> {
         // A rollback restarts a replica with its target, which here could not use the place.
         let fits_nowhere = self.is_rollback()
             && self.versions[self.desired_version()].application == Application::WrongConstraint;
-        let needs_none = self.is_parked() || fits_nowhere || self.may_be_out_of_attempts();
+        let needs_none =
+            self.is_parked() || fits_nowhere || self.may_be_out_of_attempts() || self.may_be_displaced();
         self.places = if needs_none {
             0
         } else {
             self.places.min(self.desired_replicas())
         };
-        let running = self
-            .world
-            .agents
-            .iter()
-            .flat_map(|agent| agent.running().into_keys());
-        let rivals = running.filter(|task| !self.replicas.iter().any(|replica| replica.task == *task));
-        let is_displaced = rivals.count() + self.places > self.case.nodes * self.case.places_per_node();
+        let is_displaced =
+            self.rival_hosts().count() + self.places > self.case.nodes * self.case.places_per_node();
         let shape = match self.replicas.iter().any(|replica| replica.phase == Phase::Lost) {
             true => "G3: another service takes a replica's place after a host's loss",
             false => "G3: another service takes a replica's place",

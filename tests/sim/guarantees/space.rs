@@ -16,7 +16,7 @@ const LAYOUT: [&[&str]; 5] = [
 ];
 
 /// The other settings, each with the percentage of cases that have it.
-const SETTINGS: [(&str, u32); 10] = [
+const SETTINGS: [(&str, u32); 14] = [
     ("on-failure=continue", 10),
     ("on-failure=rollback", 40),
     ("parallelism=2", 15),
@@ -27,6 +27,10 @@ const SETTINGS: [(&str, u32); 10] = [
     ("packed", 25),
     ("unexposed", 20),
     ("stackless", 25),
+    ("outranks", 25),
+    ("outranked", 25),
+    ("apart", 50),
+    ("respread", 25),
 ];
 
 const EVENTS: &str = "deploy:good deploy:slow deploy:new-port deploy:broken deploy:crashes-early deploy:crashes-late \

@@ -4,6 +4,7 @@ use shoal_proto::object::release::{ReleasePolicy, ReleaseStep, Strategy};
 use shoal_proto::object::service::{IngressPort, SchedulingMode, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_proto::spec::container::{BindRecursion, HealthCheck, Mount, MountKind};
 use shoal_proto::spec::route::Route;
+use shoal_proto::spec::separation::Separation;
 
 use super::application::{Application, image};
 use super::case::{Case, Room, Storage};
@@ -28,6 +29,10 @@ pub(super) fn service(case: &Case, version: usize, application: Application, por
     settings.rollback.order = case.update.order;
     settings.restart.max_attempts = case.max_attempts as u64;
     settings.min_available = case.min_available as u64;
+    settings.priority = case.priority;
+    settings
+        .apart_from
+        .extend(case.is_apart.then(|| Separation::by_node(RIVAL)));
     settings.release = case.release.map(|strategy| {
         let weight = if strategy == Strategy::Canary { 50 } else { 0 };
         Box::new(ReleasePolicy {
@@ -64,7 +69,7 @@ pub(super) fn service(case: &Case, version: usize, application: Application, por
 
 /// Returns a service whose replicas are as large as those of the service under test.
 pub(super) fn rival(case: &Case) -> ServiceSpec {
-    plain(case, RIVAL, IMAGES[0].to_owned(), 0)
+    plain(case, RIVAL, IMAGES[0].to_owned(), usize::from(case.is_apart))
 }
 
 fn plain(case: &Case, name: &str, image: String, replicas: usize) -> ServiceSpec {

@@ -17,6 +17,7 @@ use shoal_proto::object::{Actor, Cause};
 
 use super::application::{Application, Version, image};
 use super::case::{Room, Step, Storage};
+use super::neighbours::with_rebalancing;
 use super::spec::{self, SERVICE};
 use super::trial::{Trial, Verdict, Violation};
 use super::truth::Phase;
@@ -44,7 +45,7 @@ impl Trial<'_> {
             self.world.run_for(COMMAND_MS);
         }
         // The older service wins a tie in the scheduler.
-        if case.room == Room::Full {
+        if case.room == Room::Full || case.is_apart {
             self.world.submit("create", |request| {
                 revise::create(request, spec::rival(case), None)
             });
@@ -60,10 +61,14 @@ impl Trial<'_> {
             self.set_availability(host, Availability::Active)?;
         }
         self.places = self.desired_replicas();
-        if let Some(rival) = self.rival() {
-            let replicas = case.nodes * case.places_per_node() - self.places + 1;
+        if let Some(rival) = self.rival().filter(|_| !case.is_apart) {
+            let replicas =
+                case.nodes * case.places_per_node() - self.places + usize::from(case.priority >= 0);
             self.revise(|request| revise::scale(request, rival, replicas as u64))?;
             self.run_for(3_000)?;
+        }
+        if case.respreads {
+            self.request(|plan| Ok(with_rebalancing(plan.state)))?;
         }
         self.hosts.sort_by_key(|host| {
             let local = self.replicas.iter().filter(|replica| replica.host == *host);

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use shoal_agent::task::TaskAction;
+use shoal_core::ops::rebalance::automatic::AutoRebalancer;
 use shoal_proto::id::{RevisionId, TaskId};
 use shoal_proto::object::service::SlotKey;
 
@@ -74,6 +75,7 @@ pub(super) struct Trial<'c> {
     /// The slot and the start of each replacement of a good replica by a bad one.
     pub(super) replacements: Vec<(SlotKey, u64)>,
     pub(super) reported: Reported,
+    pub(super) rebalancer: AutoRebalancer,
     /// The revisions whose deploy has converged.
     pub(super) converged: BTreeSet<RevisionId>,
     /// The start of each condition that is a violation only if it lasts.
@@ -129,6 +131,7 @@ impl<'c> Trial<'c> {
             scaled: None,
             replacements: Vec::new(),
             reported: Reported::default(),
+            rebalancer: AutoRebalancer::default(),
             converged: BTreeSet::new(),
             suspicions: BTreeMap::new(),
         }
@@ -139,7 +142,8 @@ impl<'c> Trial<'c> {
         for step in &self.case.steps {
             self.perform(*step)?;
         }
-        self.check_liveness()
+        self.check_liveness()?;
+        self.check_spread()
     }
 
     /// Returns the host that a step means.
@@ -196,6 +200,7 @@ impl<'c> Trial<'c> {
                 self.handle(event)?;
             }
             self.read_status()?;
+            self.rebalance();
             self.check_lasting_conditions()?;
         }
         Ok(())

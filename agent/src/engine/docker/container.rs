@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bollard::models::{ContainerCreateBody, ContainerCreateResponse};
 use bollard::query_parameters::{
     CreateContainerOptionsBuilder, DownloadFromContainerOptionsBuilder, RemoveContainerOptionsBuilder,
     StopContainerOptionsBuilder,
@@ -15,7 +16,7 @@ use shoal_proto::spec::command::RUN_LABEL;
 use shoal_proto::spec::container::{LogDriver, MountKind};
 use tokio::fs;
 
-use super::{DockerEngine, create, interfaces, network};
+use super::{DockerEngine, create, image, interfaces, network};
 use crate::engine::{
     ContainerPlan, EngineError, EngineResult, LABEL_CLUSTER, LABEL_TASK, NetworkMode, Refusal,
 };
@@ -36,8 +37,7 @@ pub(super) async fn create(engine: &DockerEngine, plan: &ContainerPlan) -> Engin
     let log = log_driver(engine, plan).await?;
     let body = create::body(plan, &log, engine.api().await?)?;
     create_bind_sources(plan).await?;
-    let options = CreateContainerOptionsBuilder::new().name(&plan.name).build();
-    let id = match engine.check(engine.client()?.create_container(Some(options), body).await) {
+    let id = match create_from_any_copy(engine, plan, body).await {
         Ok(created) => {
             for detail in &created.warnings {
                 tracing::warn!(
@@ -65,6 +65,25 @@ pub(super) async fn create(engine: &DockerEngine, plan: &ContainerPlan) -> Engin
         }
     }
     Ok(id)
+}
+
+/// Creates the container from its pinned image, or else from a copy that another node has sent.
+async fn create_from_any_copy(
+    engine: &DockerEngine,
+    plan: &ContainerPlan,
+    mut body: ContainerCreateBody,
+) -> EngineResult<ContainerCreateResponse> {
+    let create = async |body| {
+        let options = CreateContainerOptionsBuilder::new().name(&plan.name).build();
+        engine.check(engine.client()?.create_container(Some(options), body).await)
+    };
+    match create(body.clone()).await {
+        Err(error) if error.is(Refusal::ImageMissing) && plan.image.contains('@') => {
+            body.image = Some(image::find(engine, &plan.image).await?.ok_or(error)?.0);
+            create(body).await
+        }
+        created => created,
+    }
 }
 
 /// Returns the container's log driver. A plan without one gets the Engine's default driver, and size limits

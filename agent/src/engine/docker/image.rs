@@ -1,4 +1,4 @@
-//! Inspects, pulls, loads and resolves images. Errors keep the registry's own message.
+//! Inspects, pulls, saves, loads and resolves images. Errors keep the registry's own message.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,14 +7,17 @@ use bollard::models::{CreateImageInfo, ImageInspect};
 use bollard::query_parameters::{
     CreateImageOptionsBuilder, ImportImageOptionsBuilder, ListContainersOptionsBuilder,
 };
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt as _};
 use shoal_proto::digest::Digest;
 use shoal_proto::object::service::Platform;
+use shoal_proto::spec::image::{copy_name, is_copy_name};
 use tokio::time::Instant;
 
 use super::DockerEngine;
 use super::auth::to_engine;
-use crate::engine::{EngineError, EngineResult, ImageContent, RegistryCredentials, ResolvedImage, Upload};
+use crate::engine::{
+    EngineError, EngineResult, EngineStream, ImageContent, RegistryCredentials, ResolvedImage, Upload,
+};
 
 /// A pull fails after this long without progress.
 const PULL_STALL_S: u64 = 300;
@@ -22,12 +25,29 @@ const PULL_STALL_S: u64 = 300;
 const BYTES_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for resolving a reference in the registry.
 const RESOLVE_TIMEOUT_S: u64 = 60;
-/// Timeout for loading an image archive that an operator uploads.
-const LOAD_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+/// Timeout for saving or loading an image archive.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// Inspects a local image. Returns `None` if the node does not have it.
 pub(super) async fn inspect(engine: &DockerEngine, reference: &str) -> EngineResult<Option<ImageInspect>> {
-    match engine.client()?.inspect_image(reference).await {
+    Ok(find(engine, reference).await?.map(|(_, image)| image))
+}
+
+/// Returns a local image with its name in the Engine. That differs from `reference` for a copy from another node.
+pub(super) async fn find(
+    engine: &DockerEngine,
+    reference: &str,
+) -> EngineResult<Option<(String, ImageInspect)>> {
+    for name in [reference.to_owned()].into_iter().chain(copy_name(reference)) {
+        if let Some(image) = inspect_name(engine, &name).await? {
+            return Ok(Some((name, image)));
+        }
+    }
+    Ok(None)
+}
+
+async fn inspect_name(engine: &DockerEngine, name: &str) -> EngineResult<Option<ImageInspect>> {
+    match engine.client()?.inspect_image(name).await {
         // The containerd store omits fields that bollard requires if an image shares its layers with a loaded
         // one.
         Err(bollard::errors::Error::JsonDataError { .. }) => Ok(Some(ImageInspect::default())),
@@ -37,6 +57,7 @@ pub(super) async fn inspect(engine: &DockerEngine, reference: &str) -> EngineRes
 
 pub(super) async fn content(engine: &DockerEngine, reference: &str) -> EngineResult<Option<ImageContent>> {
     let image = inspect(engine, reference).await?;
+    let size_bytes = image.as_ref().and_then(|image| image.size?.try_into().ok());
     let Some((id, fingerprint)) = image.and_then(|image| Some((image.id.clone()?, fingerprint(image)?)))
     else {
         return Ok(None);
@@ -50,6 +71,7 @@ pub(super) async fn content(engine: &DockerEngine, reference: &str) -> EngineRes
     Ok(Some(ImageContent {
         fingerprint,
         containers: own.filter_map(|container| container.id).collect(),
+        size_bytes: size_bytes.unwrap_or_default(),
     }))
 }
 
@@ -69,6 +91,12 @@ pub(super) async fn pull(
     credentials: Option<&RegistryCredentials>,
     progress: &(dyn Fn(String) + Send + Sync),
 ) -> EngineResult<()> {
+    // Whoever may push to the repository could otherwise replace a pinned image.
+    if is_copy_name(reference) {
+        return Err(EngineError::Rejected(format!(
+            "the tag of {reference} is reserved for images that are copied between nodes: use another tag"
+        )));
+    }
     let stall = Duration::from_secs(PULL_STALL_S);
     let client = engine.client_with_timeout(stall)?;
     let tagged = with_tag(reference);
@@ -92,9 +120,17 @@ pub(super) async fn pull(
     }
 }
 
+pub(super) async fn save(engine: &DockerEngine, reference: &str) -> EngineResult<EngineStream<bytes::Bytes>> {
+    let missing = || EngineError::NotFound(format!("image {reference} is not on this node"));
+    let (name, _) = find(engine, reference).await?.ok_or_else(missing)?;
+    let archive = engine.client_with_timeout(ARCHIVE_TIMEOUT)?.export_image(&name);
+    let failed = move |error| EngineError::Rejected(format!("cannot save image {name}: {error}"));
+    Ok(archive.map_err(failed).boxed())
+}
+
 pub(super) async fn load(engine: &DockerEngine, archive: Upload) -> EngineResult<()> {
     // The Engine responds only after reading the whole archive, which may arrive over a slow link.
-    let client = engine.client_with_timeout(LOAD_TIMEOUT)?;
+    let client = engine.client_with_timeout(ARCHIVE_TIMEOUT)?;
     let options = ImportImageOptionsBuilder::new().quiet(true).build();
     let mut responses = Box::pin(client.import_image_stream(options, archive, None));
     while let Some(item) = responses.next().await {

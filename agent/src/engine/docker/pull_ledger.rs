@@ -1,5 +1,5 @@
-//! The ledger of the images that this agent pulled. Only these are pruned, never an image that was uploaded,
-//! built or already on the node.
+//! The ledger of the images that this agent pulled, or received from a deploy or another node. Only these are pruned,
+//! never an image that was already on the node.
 //!
 //! The ledger is a JSON file. `prune` deletes an image once no revision (a stored version of a service's
 //! spec) references it.
@@ -64,8 +64,8 @@ fn key(reference: &str) -> &str {
     reference.split_once('@').map_or(reference, |(_, digest)| digest)
 }
 
-/// Adds a newly pulled image to the ledger.
-pub(super) async fn record(engine: &DockerEngine, reference: &str) -> EngineResult<()> {
+/// Adds a new image to the ledger.
+pub(super) async fn record(engine: &DockerEngine, reference: &str, is_referenced: bool) -> EngineResult<()> {
     let Some(file) = &engine.pull_ledger else {
         return Ok(());
     };
@@ -75,7 +75,7 @@ pub(super) async fn record(engine: &DockerEngine, reference: &str) -> EngineResu
     let pulled = PulledImage {
         id,
         pulled_at: clock::now(),
-        was_referenced: false,
+        was_referenced: is_referenced,
     };
     update(file, |ledger| drop(ledger.insert(reference.to_owned(), pulled))).await;
     Ok(())
@@ -120,15 +120,13 @@ pub(super) async fn prune(engine: &DockerEngine, keep: &[String]) -> EngineResul
 /// Deletes the image `id` and returns whether its ledger entry can be dropped. The Engine does not delete an image
 /// that a container uses.
 async fn remove(engine: &DockerEngine, reference: &str, id: Option<String>) -> EngineResult<bool> {
-    if image::inspect(engine, reference)
-        .await?
-        .is_none_or(|image| image.id != id)
-    {
+    let found = image::find(engine, reference).await?;
+    let Some((name, _)) = found.filter(|(_, image)| image.id == id) else {
         return Ok(true);
-    }
+    };
     let removed = engine
         .client()?
-        .remove_image(reference, None::<RemoveImageOptions>, None)
+        .remove_image(&name, None::<RemoveImageOptions>, None)
         .await;
     match &removed {
         Ok(_) => tracing::info!(image = reference, "deleted an image that no revision references"),

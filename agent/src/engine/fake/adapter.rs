@@ -165,6 +165,15 @@ impl Engine for FakeEngine {
             .map(drop)
     }
 
+    async fn save_image(&self, reference: &str) -> EngineResult<EngineStream<bytes::Bytes>> {
+        let archive = bytes::Bytes::copy_from_slice(reference.as_bytes());
+        Ok(futures::stream::iter([Ok(archive)]).boxed())
+    }
+
+    async fn adopt_image(&self, _reference: &str, _is_referenced: bool) -> EngineResult<()> {
+        Ok(())
+    }
+
     async fn resolve(
         &self,
         reference: &str,

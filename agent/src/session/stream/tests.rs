@@ -55,6 +55,13 @@ impl Dispatcher for StubDispatcher {
         Err(Status::unimplemented("only sessions"))
     }
 
+    async fn copy_image(
+        &self,
+        _request: Request<wire::CopyImageRequest>,
+    ) -> Result<Response<wire::ImageCopied>, Status> {
+        Err(Status::unimplemented("only sessions"))
+    }
+
     async fn bulk(
         &self,
         _up: Request<Streaming<wire::BulkUp>>,

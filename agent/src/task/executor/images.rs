@@ -1,10 +1,11 @@
-//! Pulls the images that a task needs: its own image and any mounted images.
+//! Pulls the images that a task needs: its own image and any mounted images. If the task's own image cannot be
+//! pulled, another node may have it.
 
 use shoal_proto::object::registry::registry_of;
 use shoal_proto::spec::container::{Mount, MountKind, PullPolicy};
 
-use super::{Executor, ExecutorEvent, JobOutcome};
-use crate::engine::{ContainerPlan, EngineError, EngineResult, ImageHold, with_each_credential};
+use super::{Executor, ExecutorEvent, ImageCopyError, JobOutcome};
+use crate::engine::{ContainerPlan, EngineError, ImageHold, with_each_credential};
 use crate::task::assignments::AssignedTask;
 
 impl Executor {
@@ -24,7 +25,7 @@ impl Executor {
         &self,
         assigned: &AssignedTask,
         plan: &ContainerPlan,
-    ) -> EngineResult<()> {
+    ) -> Result<(), JobOutcome> {
         let policy = plan.spec.pull;
         let progress = |message: String| {
             self.send(ExecutorEvent::Outcome(
@@ -39,14 +40,43 @@ impl Executor {
             if !may_be_outdated && self.engine.image_present(image).await? {
                 continue;
             }
-            if policy == PullPolicy::Never {
-                let message = format!("image {image} is not on this node and its pull policy is never");
-                return Err(EngineError::Rejected(message));
-            }
             let pull = |credential| self.engine.pull(image, credential, &progress);
-            with_each_credential(credentials.unwrap_or_default(), pull).await?;
+            let pulled = match policy {
+                PullPolicy::Never if plan.spec.is_uploaded() && image == plan.image => Err(
+                    EngineError::Rejected(format!("the uploaded image {image} is not on this node")),
+                ),
+                PullPolicy::Never => Err(EngineError::Rejected(format!(
+                    "image {image} is not on this node and its pull policy is never"
+                ))),
+                _ => with_each_credential(credentials.unwrap_or_default(), pull).await,
+            };
+            match pulled {
+                Err(error)
+                    if !error.is_unreachable() && image == plan.image && plan.spec.has_fixed_image() =>
+                {
+                    progress(format!("copying {image} from another node"));
+                    self.copy_image(assigned, error).await?;
+                }
+                pulled => pulled?,
+            }
         }
         Ok(())
+    }
+
+    /// Has the task's image copied from another node. If that fails too, the result has both causes.
+    async fn copy_image(&self, assigned: &AssignedTask, pull_error: EngineError) -> Result<(), JobOutcome> {
+        self.content
+            .copy_image(assigned.task)
+            .await
+            .map_err(|error| match error {
+                ImageCopyError::Unsupported => pull_error.into(),
+                ImageCopyError::Failed(cause) => {
+                    EngineError::Rejected(format!("{pull_error}; {cause}")).into()
+                }
+                ImageCopyError::Interrupted(cause) => {
+                    JobOutcome::Deferred(format!("waiting for a copy of the image: {cause}"))
+                }
+            })
     }
 }
 

@@ -49,6 +49,8 @@ pub struct SpareCapacity {
     pub checked: u64,
     /// The first node failure found that would leave a task unschedulable.
     pub loss: Option<NodeLoss>,
+    /// The services that the loss of one node would leave without a running replica.
+    pub fragile: Vec<wire::FragileService>,
 }
 
 /// A node failure that would leave a task unschedulable.
@@ -79,6 +81,7 @@ pub(super) fn spare(spare: wire::Spare) -> SpareCapacity {
     SpareCapacity {
         nodes: spare.nodes,
         checked: spare.checked,
+        fragile: spare.fragile,
         loss: (!loss.node.is_empty()).then_some(loss),
     }
 }

@@ -124,6 +124,9 @@ impl SpecFields {
             routes,
             schedule,
             backups,
+            priority,
+            apart_from,
+            stays_in_place,
         } = settings;
         self.mode(mode);
         self.map("deploy.labels", labels);
@@ -143,6 +146,9 @@ impl SpecFields {
         backups.iter().for_each(|backup| self.backup(backup));
         self.optional("drain", drain_ms.map(format_duration));
         self.nonzero("deploy.x-shoal.min_available", min_available);
+        self.nonzero("x-shoal.priority", priority);
+        self.list("x-shoal.placement.apart_from", apart_from);
+        self.optional("x-shoal.placement.rebalance", stays_in_place.then_some(false));
         for dependency in depends_on {
             self.entry("depends_on", &dependency.service, dependency);
         }

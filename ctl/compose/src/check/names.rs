@@ -74,7 +74,7 @@ fn check_image(name: &str, service: &Service, findings: &mut Findings) {
         (None, None) => findings.error(service.span, format!("services.{name}"), "image: is missing"),
         (None, Some(span)) => {
             let message = "the cluster does not build images; set image: to an image in a registry, or deploy \
-                 with --build --push (or --build --ship if there is no registry)";
+                 with --build";
             findings.error(span, format!("services.{name}.build"), message);
         }
         (Some(image), build) => {

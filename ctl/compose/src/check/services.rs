@@ -5,14 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::limits::LIST_ENTRIES_MAX;
 use shoal_proto::object::service::RestartCondition;
+use shoal_proto::spec::constraint::SeparationError;
 use shoal_proto::spec::container::MountKind;
 use shoal_proto::spec::dependency::Condition;
 use shoal_proto::spec::route::parse_passwords;
+use shoal_proto::spec::separation::SEPARATIONS_MAX;
 use shoal_proto::spec::validate::{LIST_MAX, MEMORY_LIMIT_MIN_BYTES, WAIT_MAX_MS};
 use shoal_proto::suggest::{did_you_mean, nearest};
 
 use crate::finding::{Finding, Findings, MAX_FINDINGS, Severity};
-use crate::model::{ComposeModel, DEFAULT_NETWORK, MountSource, Ownership, Service};
+use crate::model::{ComposeModel, DEFAULT_NETWORK, MountSource, Ownership, Service, Spanned};
 
 pub(super) fn check(model: &ComposeModel, findings: &mut Findings) {
     for (name, service) in &model.services {
@@ -20,6 +22,7 @@ pub(super) fn check(model: &ComposeModel, findings: &mut Findings) {
         check_password_files(model, name, service, findings);
         check_targets(name, service, findings);
         check_dependencies(model, name, service, findings);
+        check_separations(model, name, service, findings);
         check_limits(name, service, findings);
     }
     warn_unused(model, findings);
@@ -197,6 +200,43 @@ fn warn_unused(model: &ComposeModel, findings: &mut Findings) {
         if !used.contains(name.as_str()) && volume.backup.is_none() {
             let message = "is not mounted by any service, so it is not created";
             findings.warning(volume.span, format!("volumes.{name}"), message);
+        }
+    }
+}
+
+/// Reports the `apart_from` rules that name an unknown service or cannot hold.
+fn check_separations(model: &ComposeModel, name: &str, service: &Service, findings: &mut Findings) {
+    let key = || format!("services.{name}.x-shoal.placement.apart_from");
+    if let Some(extra) = service.apart_from.get(SEPARATIONS_MAX) {
+        return findings.error(
+            extra.span,
+            key(),
+            format!("has more than {SEPARATIONS_MAX} rules"),
+        );
+    }
+    for (index, Spanned { value: rule, span }) in service.apart_from.iter().enumerate() {
+        let Some(partner) = model.services.get(&rule.service) else {
+            // The rule applies once the profile of an inactive service is deployed.
+            if !model.inactive.contains_key(&rule.service) {
+                let message = undeclared_message("services", &rule.service, &model.services, findings);
+                findings.error(*span, key(), message);
+            }
+            continue;
+        };
+        let earlier = service.apart_from[..index].iter().map(|earlier| &earlier.value);
+        let both = [(name, service), (rule.service.as_str(), partner)];
+        let global = both
+            .into_iter()
+            .find(|(_, one)| one.settings.mode.scale().is_none());
+        let [own, other] = both.map(|(_, one)| &one.template.placement.constraints);
+        let result = match global {
+            Some((name, _)) => Err(SeparationError::Global(name.to_owned())),
+            None => rule
+                .validate(name, earlier)
+                .and_then(|()| rule.check_constraints(own, other)),
+        };
+        if let Err(error) = result {
+            findings.error(*span, key(), error.to_string());
         }
     }
 }

@@ -75,6 +75,8 @@ pub fn long_form_of(pattern: &str) -> Option<LongForm> {
         "services.*.x-shoal.schedule" => LongForm::Nested("cron"),
         "services.*.env_file"
         | "services.*.label_file"
+        | "services.*.x-shoal.placement.apart_from"
+        | "services.*.deploy.placement.x-shoal.apart_from"
         | "services.*.dns"
         | "services.*.dns_search"
         | "services.*.dns_opt"

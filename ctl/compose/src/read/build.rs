@@ -89,6 +89,7 @@ pub(super) fn read(
         options.extend(["--platform".to_owned(), names.join(",")]);
     }
     Some(ImageBuild {
+        is_unnamed: false,
         span: entry.span,
         image: reader.text(&Section { map, path }, "image"),
         base_services: bases,

@@ -8,9 +8,10 @@ use shoal_proto::object::service::{
 use shoal_proto::object::update::{FailureAction, UpdatePolicy};
 use shoal_proto::spec::constraint;
 use shoal_proto::spec::resources::{ResourceSpec, Resources};
+use shoal_proto::spec::validate::check_priority;
 use shoal_text::values;
 
-use super::{ModelReader, Section, extension, generic_resources, release, route, schedule};
+use super::{ModelReader, Section, extension, generic_resources, release, route, schedule, separation};
 use crate::finding::Finding;
 use crate::model::{Service, Spanned};
 
@@ -36,7 +37,12 @@ pub(super) fn read(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, serv
         service.dnsrr = (endpoint.value == EndpointMode::DnsRoundRobin).then_some(endpoint.span);
     }
     service.restart = restart_policy(reader, deploy).or(restart(reader, section));
-    template.placement = placement(reader, section, deploy, shoal);
+    settings.priority = priority(reader, shoal);
+    let rules = &reader.section_or_empty(deploy, "placement");
+    let shoal_rules = &extension::section(reader, shoal, rules, "placement");
+    template.placement = placement(reader, section, rules, shoal_rules);
+    settings.stays_in_place = reader.flag(shoal_rules, "rebalance") == Some(false);
+    service.apart_from = separation::read(reader, shoal_rules);
     let resources = reader.section_or_empty(deploy, "resources");
     let limits = reader.section_or_empty(&resources, "limits");
     let reservations = reader.section_or_empty(&resources, "reservations");
@@ -110,15 +116,24 @@ fn replicas(
     replicas.or(scale)
 }
 
+fn priority(reader: &mut ModelReader<'_>, shoal: &Section<'_, '_>) -> i64 {
+    let parse = |text: &str| text.parse().map_err(|_| format!("{text:?} is not an integer"));
+    let Some(priority) = reader.parse_spanned(shoal, "priority", parse) else {
+        return 0;
+    };
+    if let Err(error) = check_priority(priority.value) {
+        reader.error(priority.span, shoal.path.key("priority"), error.to_string());
+    }
+    priority.value
+}
+
 /// Reads `deploy.placement` with its `x-shoal` extensions, and the service's `platform:`.
 fn placement(
     reader: &mut ModelReader<'_>,
     service: &Section<'_, '_>,
-    deploy: &Section<'_, '_>,
-    shoal: &Section<'_, '_>,
+    section: &Section<'_, '_>,
+    extension: &Section<'_, '_>,
 ) -> Placement {
-    let section = &reader.section_or_empty(deploy, "placement");
-    let extension = &extension::section(reader, shoal, section, "placement");
     let mut constraints = reader.spanned_texts(section, "constraints");
     constraints.extend(reader.spanned_text(extension, "constraint"));
     for text in &constraints {

@@ -41,6 +41,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, entry: &Entry, path: KeyPath<'_
         secrets: reader.list(section, "secrets", reference::read),
         configs: reader.list(section, "configs", reference::read),
         ports: port::read(reader, section, "ports"),
+        apart_from: Vec::new(),
         routes: Vec::new(),
         backups: Vec::new(),
         network_mode: network_mode(reader, section),

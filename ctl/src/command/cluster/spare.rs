@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use shoal_client::api::simulate::SpareCapacity;
 use shoal_client::legacy::{Output, with_old_keys};
+use shoal_terminal::render::table;
 
 /// Formats the text of the `Spare:` line. The manager may have checked only the fullest nodes.
 pub(super) fn format_line(spare: &SpareCapacity) -> String {
@@ -25,6 +26,23 @@ pub(super) fn format_line(spare: &SpareCapacity) -> String {
     }
 }
 
+/// Formats the note on the services that depend on one node, or nothing if there are none.
+pub(super) fn format_note(spare: &SpareCapacity) -> String {
+    if spare.fragile.is_empty() {
+        return String::new();
+    }
+    let rows = spare.fragile.iter();
+    let rows = rows.map(|entry| {
+        [
+            entry.service_name.clone(),
+            entry.hostname.clone(),
+            entry.reason.clone(),
+        ]
+    });
+    let table = table::render(&["SERVICE", "NODE", "REASON"], rows);
+    format!("\nNote: these services would go down with one node.\n{table}")
+}
+
 /// Returns the `Spare` object of the JSON output. `with_old_keys` also adds the former names of renamed JSON
 /// keys, so that existing scripts keep working.
 pub(super) fn to_json(spare: &SpareCapacity) -> Value {
@@ -35,7 +53,11 @@ pub(super) fn to_json(spare: &SpareCapacity) -> Value {
         });
         with_old_keys(Output::Cluster, object)
     });
-    json!({"Nodes": spare.nodes, "Checked": spare.checked, "Loss": loss})
+    let fragile = spare.fragile.iter();
+    let fragile: Vec<Value> = fragile
+        .map(|entry| json!({"Service": entry.service_name, "Hostname": entry.hostname, "Reason": entry.reason}))
+        .collect();
+    json!({"Nodes": spare.nodes, "Checked": spare.checked, "Loss": loss, "Fragile": fragile})
 }
 
 #[cfg(test)]
@@ -49,7 +71,7 @@ mod tests {
         let mut spare = SpareCapacity {
             nodes: 3,
             checked: 3,
-            loss: None,
+            ..SpareCapacity::default()
         };
         assert_eq!(
             format_line(&spare),

@@ -35,6 +35,7 @@ pub(super) async fn run(session: &Session, args: ClusterStatusArgs) -> anyhow::R
         print_line(to_json(&status));
     } else {
         write_stdout(&(health_report(&status) + &summary(&status) + &managers_table(&status.managers)));
+        write_stdout(&status.spare.as_ref().map(spare::format_note).unwrap_or_default());
         write_stdout(&status.paused.as_ref().map(pause_report).unwrap_or_default());
         warn(&status.warnings);
     }

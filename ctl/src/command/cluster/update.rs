@@ -86,6 +86,12 @@ pub struct ClusterUpdateArgs {
     /// Delete images that Shoal pulled once no retained revision references them (default true)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     prune_images: Option<bool>,
+    /// Keep the image of each service that can move on a second node, in case the registry is down (default true)
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    spare_images: Option<bool>,
+    /// Spread crowded replicas to a node that has been stable for this long; 0s turns that off (default 5m)
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
+    rebalance_after: Option<u64>,
     /// Default log driver for tasks; engine-default uses the default of each node's Engine (default
     /// engine-default)
     #[arg(long, value_name = "NAME")]
@@ -238,6 +244,8 @@ fn apply(spec: &mut ClusterSpec, args: ClusterUpdateArgs) -> anyhow::Result<bool
         set(&mut spec.log_driver, log_driver),
         set(&mut spec.always_resolve_images, always_resolve),
         set(&mut spec.prune_images, args.prune_images),
+        set(&mut spec.spare_images, args.spare_images),
+        set(&mut spec.rebalance_after_ms, args.rebalance_after),
     ];
     Ok(given.contains(&true))
 }
@@ -259,15 +267,6 @@ pub(super) fn format_settings(spec: &ClusterSpec) -> String {
         PrivilegedPolicy::Allow => "allowed",
         PrivilegedPolicy::Refuse => "rejected when a service is created or updated",
     };
-    let images = format!(
-        "tags are resolved {}; unused images are {}",
-        if spec.always_resolve_images {
-            "at every deploy"
-        } else {
-            "when the file changes them"
-        },
-        if spec.prune_images { "deleted" } else { "kept" }
-    );
     let pools: Vec<String> = spec.address_pools.iter().map(ToString::to_string).collect();
     let mut out = String::new();
     let mut line = |label: &str, text: &str| out.push_str(&format!("{label:<17}{text}\n"));
@@ -283,6 +282,19 @@ pub(super) fn format_settings(spec: &ClusterSpec) -> String {
     let ack_timeout = format_duration(spec.ack_timeout_ms);
     line("Acknowledgement:", &format!("times out after {ack_timeout}"));
     line("Evictions:", &evictions);
+    let rebalancing = match spec.rebalance_after_ms {
+        0 => "only on request".to_owned(),
+        ms => format!("after a node has been stable for {}", format_duration(ms)),
+    };
+    line("Rebalancing:", &rebalancing);
+    line(
+        "Spare images:",
+        if spec.spare_images {
+            "kept on a second node"
+        } else {
+            "only of uploaded builds"
+        },
+    );
     let history = format!(
         "{} terminated tasks per slot, {} revisions per service, {} versions per secret or config",
         spec.task_history_limit, spec.revision_history_limit, spec.content_history_limit
@@ -302,8 +314,20 @@ pub(super) fn format_settings(spec: &ClusterSpec) -> String {
     line("Addresses:", &format!("one /{prefix} from {pools} per network"));
     line("Overlay:", &spec.overlay_subnet.to_string());
     line("Logs:", &log);
-    line("Images:", &images);
+    line("Images:", &format_images(spec));
     out
+}
+
+fn format_images(spec: &ClusterSpec) -> String {
+    format!(
+        "tags are resolved {}; unused images are {}",
+        if spec.always_resolve_images {
+            "at every deploy"
+        } else {
+            "when the file changes them"
+        },
+        if spec.prune_images { "deleted" } else { "kept" }
+    )
 }
 
 fn allowed_host_access(spec: &ClusterSpec) -> Vec<String> {
@@ -324,6 +348,7 @@ pub(super) fn to_json(spec: &ClusterSpec) -> Value {
             "RevisionHistoryRetentionLimit": spec.revision_history_limit,
             "ContentHistoryRetentionLimit": spec.content_history_limit,
             "EvictionsPerMinute": spec.evictions_per_minute,
+            "RebalanceAfter": spec.rebalance_after_ms * NANOS_PER_MS,
         },
         "DefaultAddrPool": spec.address_pools.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "Privileged": match spec.privileged {
@@ -333,6 +358,7 @@ pub(super) fn to_json(spec: &ClusterSpec) -> Value {
         "AllowedHostAccess": allowed_host_access(spec),
         "ResolveImages": if spec.always_resolve_images { "always" } else { "changed" },
         "PruneImages": spec.prune_images,
+        "SpareImages": spec.spare_images,
         "SubnetSize": spec.address_pool_prefix,
         "OverlaySubnet": spec.overlay_subnet.to_string(),
         "CAConfig": { "NodeCertExpiry": spec.certificate_lifetime_ms * NANOS_PER_MS },
@@ -364,7 +390,9 @@ mod tests {
         let before = ClusterSpec::default();
         assert_eq!(apply_flags("update").unwrap(), (before.clone(), false));
         type Change = fn(&mut ClusterSpec);
-        let cases: [(&str, Change); 16] = [
+        let cases: [(&str, Change); 18] = [
+            ("--spare-images", |s| s.spare_images = true),
+            ("--rebalance-after 1m", |s| s.rebalance_after_ms = 60_000),
             ("--resolve-images always", |s| s.always_resolve_images = true),
             ("--prune-images", |s| s.prune_images = true),
             ("--dispatcher-heartbeat 1s", |s| s.heartbeat_period_ms = 1_000),
@@ -435,12 +463,7 @@ mod tests {
                 line += &format!(" --{}={value}", arg.get_long().unwrap());
             }
         }
-        // `shoal-manager init` enables these two settings.
-        let expected = ClusterSpec {
-            always_resolve_images: true,
-            prune_images: true,
-            ..ClusterSpec::default()
-        };
+        let expected = ClusterSpec::for_new_cluster();
         assert_eq!(apply_flags(&line).unwrap(), (expected, true), "{line}");
     }
 

@@ -13,6 +13,7 @@ use shoal_client::exit::usage_error;
 use shoal_compose::build::{self, ImageBuild};
 use shoal_proto::object::service::{Platform, ServiceSpec};
 use shoal_proto::spec::container::PullPolicy;
+use shoal_proto::spec::image::UPLOAD_ID_CHARS;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 
@@ -26,8 +27,6 @@ const BUILT_LABEL: &str = "io.shoal.built";
 /// and `sbom:` in the Compose file still apply.
 const NO_DEFAULT_ATTESTATIONS: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
 
-/// Number of image ID characters appended to the tag of a shipped image.
-const ID_CHARS: usize = 12;
 /// Maximum length of an image tag.
 const TAG_CHARS_MAX: usize = 128;
 
@@ -36,7 +35,7 @@ const TAG_CHARS_MAX: usize = 128;
 pub(super) enum BuildMode {
     /// Skips the build. A dry run uses the existing images.
     Skip,
-    /// Builds the images and keeps them on this machine.
+    /// Builds the images. Those that the file names stay on this machine, and the others are uploaded.
     Local,
     /// Builds the images and pushes them to their registries.
     Push,
@@ -99,7 +98,7 @@ impl DockerCli {
                 self.build(name, &builds[name]).await?;
             }
             let built = self.push_and_inspect(&service.name, &image, build, mode).await?;
-            if mode == BuildMode::Ship {
+            if mode == BuildMode::Ship || (mode == BuildMode::Local && build.is_unnamed) {
                 let tagged = content_tag(&image, &built.id);
                 self.tag(&image, &tagged).await?;
                 service.template.container.image = tagged;
@@ -270,12 +269,12 @@ fn check_status(status: std::process::ExitStatus, subcommand: &str) -> anyhow::R
 /// tasks are replaced, only if the content changes.
 fn content_tag(image: &str, id: &str) -> String {
     let id = id.strip_prefix("sha256:").unwrap_or(id);
-    let id = id.get(..ID_CHARS).unwrap_or(id);
+    let id = id.get(..UPLOAD_ID_CHARS).unwrap_or(id);
     let (path, tag) = match image.rsplit_once(':') {
         Some((path, tag)) if !tag.contains('/') => (path, tag),
         _ => (image, "latest"),
     };
-    let tag: String = tag.chars().take(TAG_CHARS_MAX - ID_CHARS - 1).collect();
+    let tag: String = tag.chars().take(TAG_CHARS_MAX - UPLOAD_ID_CHARS - 1).collect();
     format!("{path}:{tag}-{id}")
 }
 

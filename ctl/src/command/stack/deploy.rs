@@ -52,8 +52,8 @@ pub struct StackDeployArgs {
     /// With --build, push the images to their registries so that every node can pull them
     #[arg(long, requires = "build")]
     push: bool,
-    /// With --build, upload the images directly to every node that could run them, without a registry; repeat
-    /// after a node joins
+    /// With --build, also upload the images of services with image:, and send each to every node that could run
+    /// it; no registry is needed
     #[arg(long, requires = "build", conflicts_with = "push")]
     ship: bool,
     /// When to resolve image tags to digests; with never, nodes pull missing images by tag. Defaults to the
@@ -183,9 +183,16 @@ pub(super) async fn prepare(
     let built = docker
         .build_all(&loaded.builds, services, options.build_mode)
         .await?;
-    if options.build_mode == BuildMode::Ship {
-        ship::ship(&mut cluster, &docker, services, &built).await?;
-    }
+    let uploaded = services
+        .iter()
+        .filter(|service| built.contains(&service.name) && service.template.container.is_uploaded());
+    ship::ship(
+        &mut cluster,
+        &docker,
+        &Vec::from_iter(uploaded),
+        options.build_mode,
+    )
+    .await?;
     let mut resolver = ImageResolver::new(&mut cluster, &credentials);
     let unbuilt = services
         .iter_mut()

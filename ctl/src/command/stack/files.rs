@@ -54,7 +54,8 @@ pub struct ComposeFileArgs {
     /// Allow include: to reference files outside the project directory
     #[arg(long)]
     include_outside: bool,
-    /// Build the images of services that have build:, using the local Docker
+    /// Build the images of services that have build:, using the local Docker; a deploy uploads those that have no
+    /// image:
     #[arg(long)]
     build: bool,
     /// Treat warnings, such as an unset variable, as errors

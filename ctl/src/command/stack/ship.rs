@@ -1,11 +1,12 @@
-//! `stack deploy --ship`: uploads locally built images directly to every node that could run them, without a
-//! registry.
+//! Uploads locally built images to the nodes, without a registry. One node is enough, because the others copy the image
+//! from it. `--ship` uploads to every node that could run the image.
 
 use std::collections::BTreeSet;
 
 use anyhow::Context as _;
 use futures::Stream;
 use shoal_client::api::ClusterClient;
+use shoal_proto::level;
 use shoal_proto::limits::CHUNK_BYTES_MAX;
 use shoal_proto::object::node::{Availability, Node, NodeState};
 use shoal_proto::object::service::{Placement, ServiceSpec};
@@ -13,42 +14,68 @@ use shoal_proto::spec::constraint;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::ChildStdout;
 
-use super::build::DockerCli;
+use super::build::{BuildMode, DockerCli};
 use crate::command::warn;
 
-/// Uploads the image of each service in `built` to the ready nodes that could run it.
+/// Uploads the image of each service.
 ///
 /// Fails if no ready node is eligible or an upload fails. The cluster's services are then unchanged.
 pub(super) async fn ship(
     cluster: &mut ClusterClient,
     docker: &DockerCli,
-    services: &[ServiceSpec],
-    built: &[String],
+    services: &[&ServiceSpec],
+    mode: BuildMode,
 ) -> anyhow::Result<()> {
+    if services.is_empty() {
+        return Ok(());
+    }
     let rows = cluster.nodes(Vec::new()).await?;
-    let nodes: Vec<&Node> = rows.iter().map(|row| &row.node).collect();
+    let has_copies = cluster.level().await? >= level::FOURTH;
+    let can_copy = |node: &Node| {
+        let description = node.status.description.as_ref();
+        has_copies && description.is_some_and(|agent| agent.level >= level::FOURTH)
+    };
     // Services can share an image, so each pair of node and image is handled only once.
     let mut handled = BTreeSet::new();
-    for service in services.iter().filter(|service| built.contains(&service.name)) {
+    for service in services {
         let image = &service.template.container.image;
-        let (ready, not_ready): (Vec<&Node>, Vec<&Node>) = nodes
+        let (ready, not_ready): (Vec<&Node>, Vec<&Node>) = rows
             .iter()
+            .map(|row| &row.node)
             .filter(|node| is_eligible(&service.template.placement, node))
             .partition(|node| node.status.state == NodeState::Ready);
         if ready.is_empty() {
             anyhow::bail!(no_eligible_node_message(image, &service.template.placement));
         }
-        for node in not_ready.iter().filter(|node| handled.insert((node.id, image))) {
+        for node in not_ready
+            .iter()
+            .filter(|node| !can_copy(node) && handled.insert((node.id, image)))
+        {
             warn(&[format!(
                 "node {} is not ready, so image {image} was not sent to it; deploy again when the node is \
                  ready, or tasks will fail on it",
                 node.name()
             )]);
         }
-        for node in ready {
-            if handled.insert((node.id, image)) {
-                send(cluster, docker, image, node).await?;
+        let holders = match has_copies {
+            true => cluster.inspect_image(image).await?.node_ids,
+            false => Vec::new(),
+        };
+        let has_image = |node: &Node| holders.contains(&node.id.to_string());
+        let sources = ready.iter().filter(|node| can_copy(node));
+        let source = sources.min_by_key(|node| (!has_image(node), node.full_disk().is_some()));
+        // A node that has the image reads none of the upload, but registers the image for pruning.
+        let targets = ready.iter().filter(|node| {
+            mode == BuildMode::Ship
+                || !can_copy(node)
+                || has_image(node)
+                || source.is_some_and(|source| source.id == node.id)
+        });
+        for node in targets.filter(|node| handled.insert((node.id, image))) {
+            if !has_image(node) {
+                anstream::eprintln!("sending {image} to {}", node.name());
             }
+            send(cluster, docker, image, node).await?;
         }
     }
     Ok(())
@@ -77,7 +104,6 @@ async fn send(
     node: &Node,
 ) -> anyhow::Result<()> {
     let name = node.name();
-    anstream::eprintln!("sending {image} to {name}");
     // The child is killed on drop, so it also ends if the node stops the upload early.
     let mut saving = docker.save(image)?;
     let archive = saving.stdout.take().context("standard output is piped")?;

@@ -72,6 +72,7 @@ const FREE_FORM_ARGS: &[&str] = &[
     "overlay_subnet",
     "port",
     "profiles",
+    "rebalance_after",
     "recipient",
     "region",
     "reserve_cpu",

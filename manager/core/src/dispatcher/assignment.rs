@@ -188,7 +188,7 @@ fn config_for(state: &State, task: &Task, should_run: bool) -> Option<Assignment
 }
 
 /// Returns the service's own credential for the registry of `image`, and then the cluster's if the service may use it.
-fn credentials_for(state: &State, service: &Service, image: &str) -> Vec<Arc<Registry>> {
+pub fn credentials_for(state: &State, service: &Service, image: &str) -> Vec<Arc<Registry>> {
     let own = service.credential_for(image);
     let shared = state.registry(registry_of(image)).filter(|shared| {
         own.is_none_or(|own| own.may_use_cluster_credential && !own.registry.is_same_login(shared))

@@ -151,7 +151,9 @@ impl<'a> FixCandidate<'a> {
             | Obstacle::AgentTooOld { .. }
             | Obstacle::VolumeElsewhere { .. }
             | Obstacle::VolumeMoving(_)
-            | Obstacle::VolumeBackup(_) => None,
+            | Obstacle::VolumeBackup(_)
+            | Obstacle::ApartFrom { .. }
+            | Obstacle::KeptFor(_) => None,
             Obstacle::Paused => {
                 self.node.activate = true;
                 Some(weight::ACTIVATE)

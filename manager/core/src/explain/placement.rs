@@ -88,7 +88,13 @@ impl Explanation {
             return Some(format!("about to be assigned to node {}", ctx.node_name(node)));
         }
         let reason = plan.pending.as_deref()?;
-        if !matches!(reason, Reason::NetworkFull { .. }) {
+        if let Reason::Displacing { tasks, .. } = reason {
+            self.facts.push(format!(
+                "{} displaces {}",
+                ctx.task_name(task),
+                ctx.task_names(tasks)
+            ));
+        } else if !matches!(reason, Reason::NetworkFull { .. }) {
             self.fixes = fix::fixes(&query);
         }
         Some(format!("pending: {}", ctx.reason(reason)))
@@ -113,7 +119,7 @@ impl<'a> PlacementQuery<'a> {
             ctx,
             task,
             template,
-            request: PlacementRequest::new(service, revision.digest, template),
+            request: PlacementRequest::new(service, revision.digest, template).with_other_services(&draft),
             binding: volumes::binding(&draft, template, task),
             predecessor: ReservationReuse::for_task(&draft, template, task).old(),
             pending_count: pending.count().max(1) as u64,
@@ -124,6 +130,10 @@ impl<'a> PlacementQuery<'a> {
         if ctx.nodes.has_claims(service) {
             query.nodes.to_mut().lift_claims(task);
         }
+        query
+            .request
+            .separations
+            .select_slot(ctx.state, service, task.plan.slot);
         // Add the replica counts for `max_skew`, which need the other fields.
         query.request = query.request_for(template, None);
         Some(query)
@@ -136,7 +146,7 @@ impl<'a> PlacementQuery<'a> {
         template: &'t TaskTemplate,
         changed: Option<&NodeView>,
     ) -> PlacementRequest<'t> {
-        let request = PlacementRequest::new(self.request.service, self.request.digest, template);
+        let request = self.request.with_template(template);
         let node_views = self.ctx.nodes.iter().map(|view| overridden(view, changed));
         let mut request = request.with_skew(node_views, &self.replacements);
         if let Some(previous_node) = self.previous_node.and_then(|node| self.ctx.nodes.get(node)) {

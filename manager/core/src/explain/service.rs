@@ -78,6 +78,7 @@ impl ExplainContext<'_> {
                 break;
             }
         }
+        explanation.add_neighbours(self, service);
         explanation.fixes.extend(rollback_fix(service));
         explanation.fixes.extend(min_available_fix(self, service));
         Some(explanation)

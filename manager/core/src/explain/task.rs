@@ -6,7 +6,7 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::time::Timestamp;
 
-use super::{ExplainContext, Explanation, Issue, timeline};
+use super::{ExplainContext, Explanation, Issue, neighbours, timeline};
 use crate::ops::service::hostname::hostname_warning;
 use crate::orchestrator::blame::{self, Blame};
 use crate::orchestrator::context::ServiceContext;
@@ -33,6 +33,9 @@ impl ExplainContext<'_> {
             explanation.summary = status;
         }
         explanation.add_recovery(self, task);
+        if let Some(service) = self.state.service(task.plan.service) {
+            explanation.add_neighbours(self, service);
+        }
         Some(explanation)
     }
 }
@@ -95,7 +98,12 @@ fn status_reason(ctx: &ExplainContext<'_>, task: &Task) -> Option<String> {
     if let Some(reason) = task.plan.pending.as_deref() {
         let is_moving = task.plan.node.is_some() && !matches!(reason, Reason::WaitsFor { .. });
         let prefix = if is_moving { "waiting to be moved: " } else { "" };
-        return Some(format!("{prefix}{}", ctx.reason(reason)));
+        let displaced = neighbours::displacement_of(ctx.state, task).map(|cause| format!("{cause}; "));
+        return Some(format!(
+            "{prefix}{}{}",
+            displaced.unwrap_or_default(),
+            ctx.reason(reason)
+        ));
     }
     hold_reason(ctx, task).or_else(|| match task.status.state {
         TaskState::New | TaskState::Pending => Some("waiting to be scheduled".to_owned()),

@@ -2,7 +2,7 @@
 //! feasibility check.
 //!
 //! The check skips the cases that it cannot decide: tasks that use volumes or a log driver, services with
-//! `max_skew`, and nodes on which another slot may claim capacity.
+//! `max_skew` or a partner, and nodes on which another slot may claim capacity or is making room.
 
 use std::sync::Arc;
 
@@ -44,6 +44,13 @@ pub(super) fn is_feasible(state: &State, task: &Task, node: &Node) -> bool {
         let has_skew = template.placement.max_skew > 0;
         slot_allows && !has_skew && is_eligible(template, node) && has_capacity(state, task, template, node)
     }) && !may_be_claimed(state, task, node.id)
+        && !has_partner(state, task)
+}
+
+fn has_partner(state: &State, task: &Task) -> bool {
+    state
+        .service(task.plan.service)
+        .is_some_and(|service| !state.partners_of(service).is_empty())
 }
 
 /// Returns whether another slot may keep capacity on `node` that `task` needs.
@@ -54,7 +61,9 @@ pub(super) fn may_be_claimed(state: &State, task: &Task, node: NodeId) -> bool {
     };
     let mut moves = state.volumes().filter_map(|volume| volume.copying());
     has_reservation(state, task)
-        && (state.tasks_on_node(node).any(may_claim) || moves.any(|relocation| relocation.to == node))
+        && (state.tasks_on_node(node).any(may_claim)
+            || state.displacers().next().is_some()
+            || moves.any(|relocation| relocation.to == node))
 }
 
 /// Returns whether `node` is certainly eligible for `template`, ignoring the tasks that are already on it.

@@ -29,6 +29,7 @@ use shoal_proto::object::operator::{Operator, OperatorRole};
 use shoal_proto::object::service::{Revision, Service, TaskTemplate};
 use shoal_proto::object::update::RolloutState;
 use shoal_proto::spec::container::MountKind;
+use shoal_proto::spec::image::{comparison_key, has_upload_tag};
 
 pub use self::docker_socket::docker_socket_role;
 use self::facts::NodeFacts;
@@ -36,9 +37,6 @@ pub use self::grants::name_pattern;
 pub(super) use self::rollback::check_leaders_rollback;
 use super::required_grant::RequiredGrant;
 use crate::state::{Change, Object, ObjectKey, State, Transaction, used_by};
-
-/// Length of the part of the image id that `stack deploy --ship` appends to a tag.
-const SHIPPED_ID_CHARS: usize = 12;
 
 /// Checks requests against the rights of an operator that is not an admin.
 #[derive(Debug, Clone, Copy)]
@@ -216,17 +214,14 @@ impl<'a> Permissions<'a> {
             reason: format!("{object} {problem}, so sending it needs the admin role"),
             object: object.clone(),
         };
-        let tag = tag_of(image);
-        let id = tag.rsplit_once('-').map_or("", |(_, id)| id);
-        if id.len() != SHIPPED_ID_CHARS
-            || !id.bytes().all(|byte| byte.is_ascii_hexdigit())
-            || image.contains('@')
-        {
+        if !has_upload_tag(image) {
             return Err(denied(
                 "lacks the image id that `stack deploy --ship` appends to the tag",
             ));
         }
-        let uses_tag = |revision: &Revision| images_of(&revision.template).any(|used| tag_of(used) == tag);
+        let uses_tag = |revision: &Revision| {
+            images_of(&revision.template).any(|used| comparison_key(used) == comparison_key(image))
+        };
         let is_managed = |revision: &Revision| {
             let service = self.state.service(revision.service);
             match (service, self.state.stack_retaining(revision.id)) {
@@ -409,12 +404,6 @@ fn images_of(template: &TaskTemplate) -> impl Iterator<Item = &str> {
             _ => None,
         });
     mounted.chain([template.container.image.as_str()])
-}
-
-/// Returns the text after an image reference's last colon. Tags are compared without their repository, which has
-/// several spellings.
-fn tag_of(image: &str) -> &str {
-    image.rsplit_once(':').map_or("", |(_, tag)| tag)
 }
 
 #[cfg(test)]

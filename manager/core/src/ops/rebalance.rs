@@ -1,11 +1,13 @@
 //! Plans task moves that even out the load, for example after nodes have joined or recovered.
 //!
-//! Tasks are rebalanced only on an operator's request. The search is greedy and ranks nodes as the scheduler
-//! does, so a moved task is not moved back. It first evens out each service over its preferences and nodes,
-//! then evens out the total number of tasks per node.
+//! The search is greedy and ranks nodes as the scheduler does, so a moved task is not moved back. It first evens
+//! out each service over its preferences and nodes, then evens out the total number of tasks per node. An operator's
+//! request runs both phases, and [`automatic`] takes single moves from the first.
 //!
 //! A service's *spread preferences* are node labels, such as zone and then rack, that arrange the nodes in a
 //! tree. A node's *path* is its value for each of these labels, and a *branch* is a prefix of a path.
+
+pub mod automatic;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,11 +22,13 @@ use shoal_proto::spec::constraint::{self, NodeAttribute};
 use shoal_proto::spec::container::PullPolicy;
 use shoal_proto::time::Timestamp;
 
+use crate::ops::image_copy::supports_copies;
 use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::surge::writes_data;
 use crate::scheduler::filter::{PlacementRequest, VolumeBinding, availability_obstacle};
 use crate::scheduler::node_view::{NodeView, TaskDemand};
 use crate::scheduler::replacements::PendingReplacements;
+use crate::scheduler::separation::Separations;
 use crate::scheduler::spread::label_value;
 use crate::scheduler::{NodeCache, generic};
 use crate::state::predicates::rollout_state;
@@ -65,17 +69,10 @@ enum BalanceGoal {
 
 /// Plans moves greedily until no move improves the balance or a limit is reached.
 ///
-/// No task moves twice. Tasks are left in place if they have persistent data, are being updated, or are not
-/// running.
+/// No task moves twice. Tasks are left in place if they have persistent data, are being updated, are not
+/// running, or their service has opted out.
 pub fn rebalance(state: &State, now: Timestamp) -> RebalancePlan {
-    let mut search = RebalanceSearch {
-        nodes: NodeCache::new(state),
-        comparisons: 0,
-        plan: RebalancePlan::default(),
-    };
-    for task_move in moves_in_progress(state) {
-        search.count_move_in_progress(state, task_move);
-    }
+    let mut search = RebalanceSearch::new(state);
     let mut candidates: Vec<MovableTasks<'_>> = state
         .services()
         .filter_map(|service| MovableTasks::for_service(state, service, now))
@@ -144,6 +141,18 @@ struct RebalanceSearch {
 }
 
 impl RebalanceSearch {
+    fn new(state: &State) -> Self {
+        let mut search = Self {
+            nodes: NodeCache::new(state),
+            comparisons: 0,
+            plan: RebalancePlan::default(),
+        };
+        for task_move in moves_in_progress(state) {
+            search.count_move_in_progress(state, task_move);
+        }
+        search
+    }
+
     fn limit_reached(&self) -> bool {
         self.plan.moves.len() >= PLANNED_MOVES_MAX || self.comparisons >= COMPARISONS_MAX
     }
@@ -203,14 +212,24 @@ impl RebalanceSearch {
         let replicas = |view: &NodeView| view.replicas(candidate.service.id);
         let least = self.least(replicas);
         // With preferences, a move can help even if the nodes have equal replica counts.
-        let is_source = |view: &&NodeView| !candidate.preferences.is_empty() || replicas(view) > least + 1;
+        let is_source = |view: &&NodeView| {
+            !candidate.preferences.is_empty()
+                || replicas(view) > least + 1
+                || candidate.is_beside_partner(view)
+        };
         let branches = candidate.branches(&self.nodes);
         let views = candidate.movable.keys().filter_map(|id| self.nodes.get(*id));
         let mut sources: Vec<&NodeView> = views.filter(is_source).collect();
         sources.sort_by_cached_key(|view| (Reverse(candidate.load(&branches, view)), view.id()));
         // Nodes with the same label values and replica count are equivalent, so check only one of each.
         let mut seen = BTreeSet::new();
-        sources.retain(|view| seen.insert((candidate.path(view), replicas(view))));
+        sources.retain(|view| {
+            seen.insert((
+                candidate.path(view),
+                replicas(view),
+                candidate.is_beside_partner(view),
+            ))
+        });
         let sources: Vec<NodeId> = sources.into_iter().map(NodeView::id).collect();
         sources
             .into_iter()
@@ -255,13 +274,19 @@ impl RebalanceSearch {
         let nodes = &self.nodes;
         let source = nodes.get(from)?;
         // Unfinished moves already count at their destinations. Remove this task from its source too.
-        let mut request = PlacementRequest::clone(&candidate.request)
+        let mut request = candidate
+            .request
+            .clone()
             .with_skew(nodes.iter(), &PendingReplacements::default());
         request.remove_replica(&source.node);
         let branches = candidate.branches(nodes);
         // Gains are compared lexicographically. Their last element is the total node load.
         let mut best: Option<(Vec<i64>, NodeId)> = None;
-        for to in nodes.iter().filter(|to| to.id() != from) {
+        let is_beside_partner = candidate.is_beside_partner(source);
+        for to in nodes
+            .iter()
+            .filter(|to| to.id() != from && !candidate.excluded.contains(&to.id()))
+        {
             self.comparisons += 1;
             let gain = candidate.gain(&branches, source, to);
             // When spreading a service, total node load only breaks ties between destinations. It does not
@@ -270,9 +295,10 @@ impl RebalanceSearch {
                 BalanceGoal::Replicas => gain.len() - 1,
                 BalanceGoal::NodeLoad => gain.len(),
             };
-            // The most significant criterion that changes decides whether the move helps.
+            // The most significant criterion that changes decides whether the move helps. If none changes, leaving a
+            // partner does.
             let first_change = gain[..deciding_len].iter().find(|part| **part != 0);
-            let helps = first_change.is_some_and(|part| *part > 0);
+            let helps = first_change.map_or(is_beside_partner, |part| *part > 0);
             let better = best.as_ref().is_none_or(|(best_gain, _)| gain > *best_gain);
             if helps && better && request.obstacle(to, &VolumeBinding::Free, None).is_none() {
                 best = Some((gain, to.id()));
@@ -289,7 +315,10 @@ impl RebalanceSearch {
 /// The movable tasks of one service.
 struct MovableTasks<'a> {
     service: &'a Arc<Service>,
-    request: Arc<PlacementRequest<'a>>,
+    /// The requirements, with the `apart_from` preferences as rules.
+    request: PlacementRequest<'a>,
+    /// The nodes to which no task may move.
+    excluded: BTreeSet<NodeId>,
     /// The digest of the service's desired template.
     digest: Digest,
     /// The node labels of the service's spread preferences, most significant first.
@@ -307,10 +336,12 @@ impl<'a> MovableTasks<'a> {
         let is_live = service.removed_at.is_none() && service.waits_for.is_empty();
         let service_ctx =
             ServiceContext::new(state, service).filter(|_| is_settled && replicated && is_live)?;
-        if is_immovable(&service_ctx.desired.template) {
+        if service.settings.stays_in_place || is_immovable(state, &service_ctx.desired.template) {
             return None;
         }
-        let request = service_ctx.request(service_ctx.desired.id)?;
+        let mut request = Arc::unwrap_or_clone(service_ctx.request(service_ctx.desired.id)?);
+        request.separations = Separations::new(state, service.id);
+        request.separations.is_strict = true;
         let mut movable = BTreeMap::<NodeId, Vec<&Arc<Task>>>::new();
         // Tasks arrive in slot order, so high slots move first. The primary of a stateful service tends to
         // have a low slot number.
@@ -323,6 +354,7 @@ impl<'a> MovableTasks<'a> {
         (!movable.is_empty()).then(|| Self {
             service,
             request,
+            excluded: BTreeSet::new(),
             digest: service_ctx.desired.digest,
             preferences: preferences
                 .filter_map(|text| constraint::parse_spread(text).ok())
@@ -330,6 +362,11 @@ impl<'a> MovableTasks<'a> {
             movable,
             now,
         })
+    }
+
+    /// Returns whether the service's tasks on a node break an `apart_from` preference, and should yield.
+    fn is_beside_partner(&self, view: &NodeView) -> bool {
+        self.request.separations.violation(&view.node).is_some()
     }
 
     /// Returns the service's replica count for each prefix of preference label values.
@@ -397,9 +434,11 @@ impl<'a> MovableTasks<'a> {
 }
 
 /// Returns whether tasks of this template must not be rebalanced. Their data may be local or get two
-/// concurrent writers, or their image is never pulled and may be missing elsewhere.
-fn is_immovable(template: &TaskTemplate) -> bool {
-    writes_data(template) || template.container.pull == PullPolicy::Never
+/// concurrent writers, or another node can neither pull nor copy their image.
+fn is_immovable(state: &State, template: &TaskTemplate) -> bool {
+    let container = &template.container;
+    let can_copy = || container.has_fixed_image() && state.nodes().all(|node| supports_copies(node));
+    writes_data(template) || (container.pull == PullPolicy::Never && !can_copy())
 }
 
 /// Returns whether a task is running on a valid node and is not pinned, draining, moving or being replaced.

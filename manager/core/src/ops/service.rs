@@ -22,6 +22,7 @@ pub mod retry;
 pub mod revise;
 pub mod rollout_action;
 pub mod scheduled;
+mod separation;
 pub mod stop;
 mod warnings;
 

@@ -25,6 +25,7 @@ use shoal_proto::spec::constraint;
 use crate::ops::{ErrorKind, PlanError, volume_copy};
 use crate::orchestrator::restart::is_exhausted;
 use crate::scheduler::filter::{PlacementRequest, VolumeBinding, availability_obstacle};
+use crate::scheduler::separation::Separations;
 use crate::scheduler::volumes::node_bound;
 use crate::scheduler::{NodeCache, generic};
 use crate::state::predicates::{is_global, is_unfinished};
@@ -166,7 +167,9 @@ pub(super) fn restart_error<'s>(
     slots.into_values().find_map(|task| {
         let service = state.service(task.plan.service)?;
         let revision = state.revision(service.revision)?;
-        let request = PlacementRequest::new(service.id, revision.digest, &revision.template);
+        let mut request = PlacementRequest::new(service.id, revision.digest, &revision.template);
+        request.separations = Separations::new(state, service.id);
+        request.separations.select_slot(state, service.id, task.plan.slot);
         let is_lasting = |obstacle: &Obstacle| match obstacle {
             // The orchestrator gives a global service no task on a paused node.
             Obstacle::Paused => is_global(service),

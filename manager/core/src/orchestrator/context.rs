@@ -16,9 +16,12 @@ use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState, Updat
 
 use super::{probation, restart, up_to_date};
 use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
+use crate::scheduler::separation::Separations;
 use crate::scheduler::{generic, volumes};
 use crate::state::State;
-use crate::state::predicates::{has_started, is_drained, is_global, is_lost, policy_of, rollout_state};
+use crate::state::predicates::{
+    has_started, is_drained, is_global, is_lost, is_unfinished, node_of, policy_of, rollout_state,
+};
 
 /// A service and its desired revision, with caches that last for one step.
 #[derive(Debug)]
@@ -34,6 +37,7 @@ pub struct ServiceContext<'a> {
     /// Cache of whether each revision differs from the desired one only in its placement.
     placement_only_diffs: RefCell<BTreeMap<RevisionId, bool>>,
     started_revisions: OnceCell<BTreeSet<RevisionId>>,
+    separations: OnceCell<Separations>,
 }
 
 /// Whether a task can remain on its node.
@@ -67,6 +71,7 @@ impl<'a> ServiceContext<'a> {
             requests: RefCell::default(),
             placement_only_diffs: RefCell::default(),
             started_revisions: OnceCell::new(),
+            separations: OnceCell::new(),
         })
     }
 
@@ -234,11 +239,26 @@ impl<'a> ServiceContext<'a> {
             // Checked last, because it is slow and rarely changes the result.
             .filter(|_| !self.is_equivalent_on_node(task))
             .or_else(|| generic::find_withdrawn(node, &task.plan.generic_resources))
-            .or_else(|| request.as_ref()?.agent_level_obstacle(node));
+            .or_else(|| request.as_ref()?.agent_level_obstacle(node))
+            .or_else(|| {
+                self.broken_rule(task)
+                    .filter(|_| self.pinning_volume(task).is_none())
+            });
         match unmet {
             Some(obstacle) => TaskNodeState::MustLeave(Reason::NodeUnsuitable(id, Box::new(obstacle))),
             None => TaskNodeState::Valid,
         }
+    }
+
+    /// Returns the `apart_from` rule that an active task breaks, if it is not the partner that must move.
+    pub fn broken_rule(&self, task: &Task) -> Option<Obstacle> {
+        if !self.state.has_separations() || !task.plan.desired.wants_to_run() || !is_unfinished(task) {
+            return None;
+        }
+        let separations = self
+            .separations
+            .get_or_init(|| Separations::new(self.state, self.service.id));
+        separations.violation(node_of(self.state, task)?)
     }
 
     /// Returns the node to which a rebalance moves the task. Returns `None` if there is no move, or if the

@@ -31,6 +31,7 @@ use crate::draft::{Draft, EvictionBudget, NewTask};
 use crate::scheduler::volumes::{held_volume, moving_volume, node_bound, superseded_volume, switched_volume};
 use crate::state::State;
 use crate::state::predicates::is_unfinished;
+use crate::text;
 
 /// Pending reason of a task that must leave its node but waits for its turn in the update.
 const WAITS_FOR_UPDATE: &str = "the service's rolling update will move the task";
@@ -93,7 +94,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             self.draft
                 .stop(extra.id, DesiredState::Shutdown, Reason::Superseded(kept));
         }
-        if self.stop_for_volume_copy(slot_tasks) {
+        if self.stop_for_volume_copy(slot_tasks) || self.make_room(slot_tasks) {
             return;
         }
         let exhausted = || self.scope.exhausted_slot(slot_tasks.key);
@@ -144,6 +145,34 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             }
         }
         stopped_any
+    }
+
+    /// Stops the slot's tasks that a task of a higher priority displaces. Returns whether there were any.
+    fn make_room(&mut self, slot_tasks: &SlotTasks<'a>) -> bool {
+        let state = self.scope.state;
+        let mut is_displaced = false;
+        // The scheduler has yet to see a change of the services since its choice.
+        let still_outranks = |displacer: &&Arc<Task>| {
+            let service = state
+                .service(displacer.plan.service)
+                .filter(|service| service.removed_at.is_none());
+            service.is_some_and(|service| service.settings.priority > self.scope.service.settings.priority)
+        };
+        for displacer in state.displacers().filter(still_outranks) {
+            let victims = displacer
+                .plan
+                .displacement()
+                .map_or(&[][..], |(_, victims)| victims);
+            for task in slot_tasks
+                .live()
+                .filter(|task| is_unfinished(task) && victims.contains(&task.id))
+            {
+                let reason = Reason::Displaced(text::service_name(state, displacer.plan.service));
+                self.draft.stop(task.id, DesiredState::Shutdown, reason);
+                is_displaced = true;
+            }
+        }
+        is_displaced
     }
 
     /// Creates a task for an empty slot, unless the slot's restart attempts are exhausted.

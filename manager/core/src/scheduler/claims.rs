@@ -155,6 +155,10 @@ impl ClaimTable {
         claims
     }
 
+    pub(super) fn iter(&self) -> impl Iterator<Item = &SlotClaim> {
+        self.by_service.values().flatten()
+    }
+
     pub(super) fn of_service(&self, service: ServiceId) -> &[SlotClaim] {
         self.by_service.get(&service).map_or(&[], Vec::as_slice)
     }
@@ -172,13 +176,7 @@ impl ClaimTable {
         let is_stalled = |claim: &&SlotClaim| claim.kind == ClaimKind::Stalled;
         let key = |claim: &SlotClaim| (claim.node, claim.anchor.id);
         if own.clone().any(|claim| is_stalled(&claim)) {
-            return self
-                .by_service
-                .values()
-                .flatten()
-                .filter(is_stalled)
-                .map(key)
-                .collect();
+            return self.iter().filter(is_stalled).map(key).collect();
         }
         own.filter(|claim| claim.kind == ClaimKind::Spare)
             .map(key)

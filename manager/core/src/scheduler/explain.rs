@@ -71,6 +71,8 @@ fn grouping_key(obstacle: &Obstacle) -> (u8, String) {
         Obstacle::AgentTooOld { .. } => (17, String::new()),
         Obstacle::VolumeMoving(volume) => (18, volume.clone()),
         Obstacle::VolumeBackup(volume) => (19, volume.clone()),
+        Obstacle::ApartFrom { service, across } => (20, format!("{service} {across}")),
+        Obstacle::KeptFor(service) => (21, service.clone()),
     }
 }
 

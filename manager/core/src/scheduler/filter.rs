@@ -2,8 +2,9 @@
 //! there, if any. Filters never rank nodes.
 //!
 //! The first obstacle wins. The order is: availability, constraints, platform, plugins, agent level, volumes,
-//! resources, generic resources, host ports, replicas per node, and skew. An agent's *level* is its
-//! compatibility level, which determines the template fields that it understands.
+//! resources, generic resources, host ports, replicas per node, skew, `apart_from`, and room that is kept for a
+//! higher priority. An agent's *level* is its compatibility level, which determines the template fields that it
+//! understands.
 //!
 //! A `NodeView` is a node with its current usage. A *class* is a group of nodes that agree in all attributes
 //! that filters check, except their identity. Where a function takes `inherits`, that is the task being
@@ -23,11 +24,14 @@ use shoal_proto::spec::container::MountKind;
 use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
 
-use super::generic;
+use super::claims::reserves_capacity;
 use super::node_cache::RequestKey;
 use super::node_view::{NodeView, TaskDemand};
 use super::replacements::PendingReplacements;
+use super::separation::Separations;
 use super::skew::SkewCounter;
+use super::{displacement, generic};
+use crate::draft::Draft;
 use crate::state::predicates::is_drained;
 
 /// The placement requirements of one revision's tasks.
@@ -46,6 +50,10 @@ pub struct PlacementRequest<'a> {
     plugins: Vec<(&'static str, &'a str)>,
     /// Replica counts for `max_skew`. `None` if the template sets no limit, or before `with_skew` is called.
     skew: Option<SkewCounter>,
+    /// The domains of the service's partners. Empty before `with_other_services` is called.
+    pub separations: Separations,
+    /// The nodes that are making room for a higher priority, each with the name of that service.
+    closed_nodes: BTreeMap<NodeId, String>,
     /// The agent level that the template requires. Computed only when a node has an older agent.
     level: OnceLock<u32>,
 }
@@ -117,6 +125,8 @@ impl<'a> PlacementRequest<'a> {
             constraints: Vec::with_capacity(template.placement.constraints.len()),
             plugins: plugins(template),
             skew: None,
+            separations: Separations::default(),
+            closed_nodes: BTreeMap::new(),
             level: OnceLock::new(),
         }
     }
@@ -133,6 +143,15 @@ impl<'a> PlacementRequest<'a> {
         Self::new(ServiceId::new(Timestamp::ZERO, 0), Digest::of(&[]), template)
     }
 
+    /// Returns the requirements of the same service for another template, without replica counts.
+    pub fn with_template<'t>(&self, template: &'t TaskTemplate) -> PlacementRequest<'t> {
+        PlacementRequest {
+            separations: self.separations.clone(),
+            closed_nodes: self.closed_nodes.clone(),
+            ..PlacementRequest::new(self.service, self.digest, template)
+        }
+    }
+
     /// Counts the service's replicas on `views`, which enables the `max_skew` filter.
     #[must_use]
     pub fn with_skew<'v>(
@@ -141,6 +160,14 @@ impl<'a> PlacementRequest<'a> {
         replacements: &PendingReplacements,
     ) -> Self {
         self.skew = SkewCounter::new(&self, views, replacements);
+        self
+    }
+
+    /// Enables the filters that depend on the settings of other services: `apart_from` and `priority`.
+    #[must_use]
+    pub fn with_other_services(mut self, draft: &Draft<'_>) -> Self {
+        self.separations = Separations::in_draft(draft, self.service);
+        self.closed_nodes = displacement::closed_nodes(draft, self.service);
         self
     }
 
@@ -179,6 +206,8 @@ impl<'a> PlacementRequest<'a> {
             .or_else(|| view.taken_ports(&self.demand, inherits).next().map(port_obstacle))
             .or_else(|| self.max_replicas_obstacle(view, inherits))
             .or_else(|| self.skew_obstacle(view))
+            .or_else(|| self.separations.obstacles(&view.node).next())
+            .or_else(|| self.closed_node_obstacle(view, binding, inherits))
     }
 
     /// Returns all obstacles on a node, in the order of [`PlacementRequest::obstacle`]. If the node's agent
@@ -204,6 +233,8 @@ impl<'a> PlacementRequest<'a> {
         obstacles.extend(view.taken_ports(&self.demand, inherits).map(port_obstacle));
         obstacles.extend(self.max_replicas_obstacle(view, inherits));
         obstacles.extend(self.skew_obstacle(view));
+        obstacles.extend(self.separations.obstacles(node));
+        obstacles.extend(self.closed_node_obstacle(view, binding, inherits));
         obstacles
     }
 
@@ -347,6 +378,19 @@ impl<'a> PlacementRequest<'a> {
 
     fn skew_obstacle(&self, view: &NodeView) -> Option<Obstacle> {
         self.skew.as_ref()?.obstacle(&view.node)
+    }
+
+    /// Keeps a task from taking the room that its node is making, unless the task has its own place there.
+    fn closed_node_obstacle(
+        &self,
+        view: &NodeView,
+        binding: &VolumeBinding,
+        inherits: Option<TaskId>,
+    ) -> Option<Obstacle> {
+        let service = self.closed_nodes.get(&view.id())?;
+        let has_place = matches!(binding, VolumeBinding::Pinned(_))
+            || inherits.is_some_and(|old| view.is_active(old) == Some(true));
+        (!has_place && reserves_capacity(self.template)).then(|| Obstacle::KeptFor(service.clone()))
     }
 }
 

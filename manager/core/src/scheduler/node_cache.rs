@@ -107,6 +107,12 @@ impl NodeCache {
         self.lift(self.claims.spare_for(service))
     }
 
+    /// Like `lift_claims`, for the claims that `may_take` accepts.
+    pub(super) fn lift_claims_if(&mut self, may_take: impl Fn(&SlotClaim) -> bool) -> Vec<SlotClaim> {
+        let claims = self.claims.iter().filter(|claim| may_take(claim));
+        self.lift(claims.map(|claim| (claim.node, claim.anchor.id)).collect())
+    }
+
     fn lift(&mut self, claims: Vec<(NodeId, TaskId)>) -> Vec<SlotClaim> {
         let mut lifted = Vec::new();
         for (node, anchor) in claims {

@@ -259,6 +259,16 @@ impl NodeView {
         }
     }
 
+    /// Drops a task's reservation, to predict the node after the task has ended.
+    pub(super) fn release(&mut self, task: TaskId) {
+        self.ports.remove(&task);
+        self.generic_allocations.remove(&task);
+        let before = self.usage_of(task);
+        if let Some(reservation) = self.reservations.remove(&task) {
+            self.update_totals(reservation.service, before, ReservationUsage::default());
+        }
+    }
+
     /// Returns the contribution of the reservation owned by `owner`, or zero if there is none.
     fn usage_of(&self, owner: TaskId) -> ReservationUsage {
         let Some(reservation) = self.reservations.get(&owner) else {

@@ -26,12 +26,13 @@ use shoal_proto::spec::generic::GenericResources;
 
 use super::claims::{self, ClaimKind, SlotClaim};
 use super::crowding::Crowding;
+use super::displacement::{Needs, VictimSearch};
 use super::filter::{PlacementRequest, VolumeBinding};
 use super::node_view::NodeView;
+use super::order::{self, Batch, has_choice};
 use super::rejections::rejecting_nodes;
 use super::replacements::{self, PendingReplacements};
 use super::reservation_reuse::ReservationReuse;
-use super::scarcity::Choices;
 use super::spread::{SpreadSubject, SpreadTree};
 use super::{NodeCache, SuitabilityCache, explain, generic, volumes};
 use crate::allocator::address::networks_of;
@@ -64,38 +65,15 @@ pub fn place(draft: &mut Draft<'_>, nodes: &mut NodeCache, unplaced: &[TaskId]) 
     let batches = batches
         .into_iter()
         .map(|batch| batch.iter().copied().cloned().collect());
-    let mut batches: Vec<(_, Vec<Arc<Task>>)> = requests.zip(batches).collect();
-    sort_by_choices(draft, nodes, &mut batches);
-    for (request, tasks) in batches {
+    let mut batches: Vec<Batch<'_>> = requests.zip(batches).collect();
+    order::sort(draft, nodes, &mut batches);
+    for (request, tasks) in order::interleave_partners(state, batches) {
         let successors = successors.get(&request.service).map_or(&[][..], Vec::as_slice);
         let replacements = PendingReplacements::for_set_of(draft, &tasks[0], successors);
         let spare = nodes.lift_spare_claims(request.service);
         PlacementBatch::new(draft, nodes, request, replacements).run(tasks.into_iter());
         nodes.restore_claims(spare);
     }
-}
-
-/// Puts global services first, and then the services with the fewest choices. The batches of one service keep
-/// their order.
-fn sort_by_choices(
-    draft: &Draft<'_>,
-    nodes: &mut NodeCache,
-    batches: &mut [(PlacementRequest<'_>, Vec<Arc<Task>>)],
-) {
-    if batches.len() < 2 {
-        return;
-    }
-    let mut fewest = BTreeMap::new();
-    for (request, tasks) in batches.iter().filter(|(_, tasks)| has_choice(&tasks[0])) {
-        let choices = Choices::count(
-            nodes,
-            request,
-            &volumes::binding(draft, request.template, &tasks[0]),
-        );
-        let least = fewest.entry(request.service).or_insert(choices);
-        *least = choices.min(*least);
-    }
-    batches.sort_by_cached_key(|(request, _)| fewest.get(&request.service).copied());
 }
 
 /// Returns whether a task is active and has no node.
@@ -119,6 +97,8 @@ struct PlacementBatch<'r, 'd> {
     suitability: Option<(usize, SuitabilityCache)>,
     /// Number of nodes that index searches have rejected in this batch.
     rejected_nodes: usize,
+    /// Whether a task without requirements of its own has found nothing to displace.
+    lacks_victims: bool,
 }
 
 impl<'r, 'd> PlacementBatch<'r, 'd> {
@@ -133,7 +113,9 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
             digest: request.digest,
             now: draft.now,
         };
-        let request = request.with_skew(nodes.iter(), &replacements);
+        let request = request
+            .with_skew(nodes.iter(), &replacements)
+            .with_other_services(draft);
         Self {
             draft,
             nodes,
@@ -145,6 +127,7 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
             subject,
             suitability: None,
             rejected_nodes: 0,
+            lacks_victims: false,
         }
     }
 
@@ -161,16 +144,24 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
                 self.request.remove_replica(node);
             }
             let claims = self.nodes.lift_slot_claims(&task);
+            let separations = &mut self.request.separations;
+            separations.select_slot(self.draft.state, task.plan.service, task.plan.slot);
+            if separations.has_exemptions() {
+                self.tree = None;
+            }
             // Tasks without requirements of their own fail for the same reason, so it is computed once.
             let shares_reason = binding == VolumeBinding::Free
                 && reuse == ReservationReuse::Never
                 && previous_node.is_none()
-                && claims.is_empty();
+                && claims.is_empty()
+                && !self.request.separations.has_exemptions();
             match self
-                .find_node(&task, &binding, reuse, &claims)
+                .find_preferred_node(&task, &binding, reuse, &claims)
+                .or_else(|| self.find_node(&task, &binding, reuse, &claims))
                 .or_else(|| self.return_to_volume(&task, &binding))
             {
                 Some(placement) => self.allocate_and_assign(task, placement),
+                None if self.displace(&task, &binding, (reuse, &claims), shares_reason) => {}
                 None if shares_reason && has_choice(&task) => {
                     let reason = shared_reason.get_or_insert_with(|| self.nodes.explain(&self.request));
                     mark_pending(self.draft, &task, reason.clone());
@@ -274,6 +265,67 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
             }
             _ => found,
         }
+    }
+
+    /// Like `find_node`, for a node that also meets the `apart_from` preferences. A preference never makes a start-first
+    /// update stop first.
+    fn find_preferred_node(
+        &mut self,
+        task: &Task,
+        binding: &VolumeBinding,
+        reuse: ReservationReuse,
+        claims: &[SlotClaim],
+    ) -> Option<(NodeId, Option<TaskId>)> {
+        if !self.request.separations.has_preferences() {
+            return None;
+        }
+        let reuse = match reuse {
+            ReservationReuse::Fallback(..) => ReservationReuse::Never,
+            ReservationReuse::Never | ReservationReuse::Preferred(..) => reuse,
+        };
+        // A tree drops the nodes that do not fit, so the two searches cannot share one.
+        (self.tree, self.request.separations.is_strict) = (None, true);
+        let found = self.find_node(task, binding, reuse, claims);
+        (self.tree, self.request.separations.is_strict) = (None, false);
+        found
+    }
+
+    /// Places a task in the capacity that slots of a lower priority claim, or else chooses tasks that must make room for
+    /// it. Returns whether it did either.
+    fn displace(
+        &mut self,
+        task: &Arc<Task>,
+        binding: &VolumeBinding,
+        (reuse, claims): (ReservationReuse, &[SlotClaim]),
+        is_plain: bool,
+    ) -> bool {
+        let is_hopeless = is_plain && self.lacks_victims && task.plan.displacement().is_none();
+        let Some(search) = (!is_hopeless)
+            .then(|| VictimSearch::new(self.draft, task))
+            .flatten()
+        else {
+            return false;
+        };
+        let lifted = self.nodes.lift_claims_if(|claim| search.may_take(claim));
+        let needs = Needs {
+            request: &self.request,
+            binding,
+            inherits: reuse.old(),
+        };
+        let reason = search.run(self.nodes, needs);
+        self.tree = None;
+        let placement = self.find_node(task, binding, reuse, claims);
+        let has_room = placement.is_some() || reason.is_some();
+        if let Some(placement) = placement {
+            self.allocate_and_assign(Arc::clone(task), placement);
+        } else if let Some(reason) = reason {
+            mark_pending(self.draft, task, reason);
+            self.draft.displacers.insert(task.id);
+        }
+        self.nodes.restore_claims(lifted);
+        self.tree = None;
+        self.lacks_victims |= is_plain && has_choice(task) && !has_room;
+        has_room
     }
 
     /// Returns the reservation that the task prefers to reuse. A forced update exchanges a crowded one for a better node.
@@ -527,11 +579,6 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
             .and_then(|view| self.request.obstacle(view, binding, old));
         Reason::NoSuitableNode(vec![(obstacle.unwrap_or(Obstacle::NotReady), 1)])
     }
-}
-
-/// Returns whether a task may run on any node, unlike a global task.
-fn has_choice(task: &Task) -> bool {
-    !matches!(task.plan.slot, SlotKey::Node(_))
 }
 
 /// Marks a task as pending with `reason`. Does not write the task if the reason is unchanged.

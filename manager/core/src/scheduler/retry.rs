@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
-use shoal_proto::object::reason::Reason;
+use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::task::Task;
 
 use super::NodeCache;
@@ -22,7 +22,7 @@ pub struct RetryTriggers<'n> {
 }
 
 /// Returns the pending tasks to retry: those of a changed service, those that may fit on a node with freed
-/// capacity, and those that are pending for a reason other than `NoSuitableNode`.
+/// capacity, those that any other task may unblock, and those that are pending for a reason other than `NoSuitableNode`.
 pub fn tasks_to_retry(
     draft: &Draft<'_>,
     nodes: &NodeCache,
@@ -31,8 +31,14 @@ pub fn tasks_to_retry(
 ) -> BTreeSet<TaskId> {
     let mut cache = BTreeMap::new();
     let mut should_retry = |task: &Task| {
-        let had_no_suitable_node = matches!(task.plan.pending.as_deref(), Some(Reason::NoSuitableNode(_)));
-        !had_no_suitable_node
+        let Some(Reason::NoSuitableNode(obstacles)) = task.plan.pending.as_deref() else {
+            return true;
+        };
+        let is_of_other_service = |(obstacle, _): &(Obstacle, u32)| {
+            matches!(obstacle, Obstacle::ApartFrom { .. } | Obstacle::KeptFor(_))
+        };
+        obstacles.iter().any(is_of_other_service)
+            || draft.state.may_outrank(task.plan.service)
             || triggers.services.contains(&task.plan.service)
             || (!triggers.freed_nodes.is_empty()
                 && may_fit(draft, nodes, task, triggers.freed_nodes, &mut cache))

@@ -70,20 +70,9 @@ impl DryRunCluster {
         self.sessions.remove(&id);
         // Drop the node's heartbeats, which would make it ready again.
         self.reset_sessions();
-        let Some(node) = self.state.node(id) else {
-            return;
-        };
-        let status = NodeStatus {
-            state: NodeState::Down,
-            since: self.now,
-            ..node.status.clone()
-        };
-        let mut transaction = Transaction::new();
-        transaction.change(Change::NodeStatus {
-            node: id,
-            status: Box::new(status),
-        });
-        self.apply(vec![transaction]);
+        if let Some(node) = self.state.node(id) {
+            self.apply(vec![marked_down(node, self.now)]);
+        }
     }
 
     /// Edits a node's plan, and watches its services for interruptions.
@@ -209,4 +198,19 @@ impl DryRunCluster {
         };
         (state < next).then_some(next)
     }
+}
+
+/// Returns the transaction that marks a node as down.
+pub(super) fn marked_down(node: &Node, now: Timestamp) -> Transaction {
+    let status = NodeStatus {
+        state: NodeState::Down,
+        since: now,
+        ..node.status.clone()
+    };
+    let mut transaction = Transaction::new();
+    transaction.change(Change::NodeStatus {
+        node: node.id,
+        status: Box::new(status),
+    });
+    transaction
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_proto::id::{NodeId, ServiceId};
+use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::object::node::{Availability, Node, NodeState};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::SlotKey;
@@ -11,7 +11,7 @@ use shoal_proto::object::task::{Task, TaskState};
 
 use super::{SlotResult, TaskOutcome};
 use crate::state::State;
-use crate::state::predicates::is_unfinished;
+use crate::state::predicates::{is_reachable, is_unfinished};
 use crate::text;
 
 /// Returns the outcome for each slot that lost its task, sorted by task name.
@@ -25,11 +25,13 @@ pub(super) fn task_outcomes(before: &State, after: &State, touched: &BTreeSet<No
     slots.extend(affected.map(|task| (task.plan.service, task.plan.slot)));
     // A concurrent rollout also replaces tasks. Leave out replacements that the events did not cause.
     let caused_by_events = |outcome: &TaskOutcome| {
-        outcome.result.is_loss() || outcome.from.is_some_and(|node| touched.contains(&node))
+        outcome.result.is_loss()
+            || displacement(after, outcome.task).is_some()
+            || outcome.from.is_some_and(|node| touched.contains(&node))
     };
     let mut outcomes: Vec<TaskOutcome> = slots
         .into_iter()
-        .filter_map(|slot| slot_outcome(before, after, slot))
+        .filter_map(|slot| slot_outcome(before, after, slot, touched))
         .filter(caused_by_events)
         .collect();
     outcomes.sort_by(|a, b| (&a.name, a.task).cmp(&(&b.name, b.task)));
@@ -37,12 +39,28 @@ pub(super) fn task_outcomes(before: &State, after: &State, touched: &BTreeSet<No
 }
 
 /// Returns the outcome for a slot, or `None` if it had no serving task or still has the same one.
-fn slot_outcome(before: &State, after: &State, (service, slot): (ServiceId, SlotKey)) -> Option<TaskOutcome> {
-    let old = serving_task(before, service, slot)?;
+fn slot_outcome(
+    before: &State,
+    after: &State,
+    (service, slot): (ServiceId, SlotKey),
+    touched: &BTreeSet<NodeId>,
+) -> Option<TaskOutcome> {
+    // An earlier drain may have left the task on its node.
+    let is_left = |task: &&Arc<Task>| {
+        task.plan.desired.wants_to_run()
+            && is_unfinished(task)
+            && is_reachable(before, task)
+            && task.plan.node.is_some_and(|node| touched.contains(&node))
+    };
+    let old =
+        serving_task(before, service, slot).or_else(|| before.tasks_of_slot(service, slot).find(is_left))?;
     let result = match serving_task(after, service, slot) {
         Some(new) if new.id == old.id => return None,
         Some(new) => SlotResult::Moved(new.plan.node?),
-        None => unreplaced_result(after, old),
+        None => match (unreplaced_result(after, old), displacement(after, old.id)) {
+            (SlotResult::Pending(reason), Some(cause)) => SlotResult::Pending(format!("{cause}; {reason}")),
+            (result, _) => result,
+        },
     };
     Some(TaskOutcome {
         name: text::task_name(after, old),
@@ -50,6 +68,12 @@ fn slot_outcome(before: &State, after: &State, (service, slot): (ServiceId, Slot
         from: old.plan.node,
         result,
     })
+}
+
+/// Returns a task's stop reason if it was displaced.
+pub(super) fn displacement(state: &State, task: TaskId) -> Option<&Reason> {
+    let reason = state.task(task)?.plan.stop_reason.as_deref();
+    reason.filter(|reason| matches!(reason, Reason::Displaced(_)))
 }
 
 /// Returns the slot's active task on a node that is ready and not drained, preferring a running task.

@@ -4,14 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::object::Cause;
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
 use super::cluster::DryRunCluster;
+use super::compare::displacement;
 use super::release::place_new_sets;
 use crate::ids::IdSource;
 use crate::orchestrator::up_to_date::differs_only_in_placement;
-use crate::state::predicates::{is_unfinished, lost_since};
+use crate::state::predicates::{is_serving, is_unfinished, lost_since};
 use crate::state::{Proposal, State, Transaction};
 use crate::text;
 
@@ -24,6 +26,8 @@ pub struct PlacementPreview {
     pub pending_reasons: Vec<String>,
     /// A warning if a change of the placement alone interrupts the service, which its spec does not show.
     pub interruption: Option<String>,
+    /// A warning for each task of another service that is displaced, and for each partner that is interrupted.
+    pub side_effects: Vec<String>,
 }
 
 /// Predicts the placement of `services` after `transaction` is applied. Returns an empty map if the transaction would
@@ -47,11 +51,18 @@ pub fn preview_placement(
         .copied()
         .filter(|id| changes_only_placement(state, &after, *id));
     cluster.interruptions.add(state, moved);
+    let revision = |state: &State, id| state.service(id).map(|service| service.revision);
+    let separated = after.separated_services().into_iter();
+    cluster.interruptions.add(
+        state,
+        separated.filter(|id| revision(state, *id) == revision(&after, *id)),
+    );
     cluster.run();
     let mut preview = |id| {
-        new_sets
-            .remove(&id)
-            .unwrap_or_else(|| preview_service(&cluster, id))
+        new_sets.remove(&id).unwrap_or_else(|| PlacementPreview {
+            side_effects: side_effects(state, &cluster, id, services),
+            ..preview_service(&cluster, id)
+        })
     };
     services.iter().map(|id| (*id, preview(*id))).collect()
 }
@@ -60,6 +71,48 @@ fn changes_only_placement(before: &State, after: &State, service: ServiceId) -> 
     let [old, new] = [before, after].map(|state| state.revision(state.service(service)?.revision));
     old.zip(new)
         .is_some_and(|(old, new)| old.id != new.id && differs_only_in_placement(&old.template, &new.template))
+}
+
+/// Describes the effects of one of the `changed` services on other services.
+fn side_effects(
+    before: &State,
+    cluster: &DryRunCluster,
+    id: ServiceId,
+    changed: &BTreeSet<ServiceId>,
+) -> Vec<String> {
+    let after = &cluster.state;
+    let Some(service) = after.service(id) else {
+        return Vec::new();
+    };
+    let cause = Reason::Displaced(service.name.clone());
+    let victims = after
+        .tasks_since(before)
+        .filter_map(|(old, _)| old)
+        .filter(|old| old.plan.desired.wants_to_run() && displacement(after, old.id) == Some(&cause));
+    let displaced = victims.map(|victim| {
+        let replaced = after
+            .tasks_of_slot(victim.plan.service, victim.plan.slot)
+            .any(|next| is_serving(after, next));
+        let result = if replaced {
+            "restarts on another node"
+        } else {
+            "then stays pending"
+        };
+        format!(
+            "{} displaces {}, which {result}",
+            service.name,
+            text::task_name(after, victim)
+        )
+    });
+    let partners: BTreeSet<ServiceId> = after
+        .partners_of(service)
+        .iter()
+        .map(|(partner, _)| partner.id)
+        .collect();
+    let unchanged = partners.difference(changed);
+    let interrupted =
+        unchanged.filter_map(|partner| cluster.interruptions.warning(after, *partner, "update"));
+    displaced.chain(interrupted).collect()
 }
 
 fn preview_service(cluster: &DryRunCluster, service: ServiceId) -> PlacementPreview {

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
+use shoal_proto::object::Cause;
 use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::service::SlotKey;
@@ -15,12 +16,14 @@ use shoal_proto::object::task::{DesiredState, Task};
 use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
 
+use super::cluster::marked_down;
+use super::fragile::{FragileService, Replicas};
 use crate::draft::{Draft, NewTask};
 use crate::explain::resource::{RESOURCE_KINDS, ResourceKind};
 use crate::ids::IdSource;
 use crate::scheduler::{self, NodeCache};
-use crate::state::State;
 use crate::state::predicates::is_unfinished;
+use crate::state::{Proposal, State};
 use crate::text;
 
 /// Work limit for one check, in evaluations of one node for one service.
@@ -38,6 +41,8 @@ pub struct SpareCapacity {
     pub checked: usize,
     /// The first node failure found that would leave a task pending.
     pub loss: Option<UnsafeNodeLoss>,
+    /// The services that depend on one of the checked nodes, by name.
+    pub fragile: BTreeSet<FragileService>,
 }
 
 /// A node failure that would leave a task pending.
@@ -56,8 +61,8 @@ pub struct UnsafeNodeLoss {
     pub is_pinned: bool,
 }
 
-/// Checks one node at a time until it finds one that the cluster cannot lose. A task pinned by a volume is
-/// reported only if no other task is at risk.
+/// Checks one node at a time, up to the work limit. A task pinned by a volume is reported only if no other task is at
+/// risk.
 pub fn check_spare_capacity(state: &State, now: Timestamp) -> SpareCapacity {
     let mut nodes = nodes_with_movable_tasks(state);
     // Large tasks are the hardest to place. Check them first, in case the work limit is reached.
@@ -69,8 +74,10 @@ pub fn check_spare_capacity(state: &State, now: Timestamp) -> SpareCapacity {
             .max();
         (Reverse((largest, tasks.len())), node.name().into_owned(), node.id)
     });
+    let replicas = Replicas::new(state);
     let mut result = SpareCapacity {
         nodes: nodes.len(),
+        fragile: replicas.lone_globals().collect(),
         ..SpareCapacity::default()
     };
     let mut node_cache = NodeCache::new(state);
@@ -83,14 +90,25 @@ pub fn check_spare_capacity(state: &State, now: Timestamp) -> SpareCapacity {
             break;
         }
         result.checked += 1;
-        let loss = simulate_node_loss(state, now, &mut node_cache, node, tasks);
-        let lacks_capacity = loss.as_ref().is_some_and(|loss| !loss.is_pinned);
-        if result.loss.is_none() || lacks_capacity {
-            result.loss = loss;
-        }
-        if lacks_capacity {
-            break;
-        }
+        let mut ids = IdSource::from_seed(0);
+        let mut after = state.clone();
+        after.apply(
+            state.index() + 1,
+            &Proposal::new(now, Cause::default(), vec![marked_down(node, now)]),
+        );
+        let mut draft = Draft::new(&after, &mut ids, now);
+        let replacements = replace_tasks(&mut draft, &mut node_cache, node, tasks);
+        node_cache.refresh(state, &draft.touched_nodes().chain([node.id]).collect());
+        result
+            .fragile
+            .extend(replicas.after_loss(node.id, &draft, &replacements));
+        let losses = result
+            .loss
+            .take()
+            .into_iter()
+            .chain(pending_tasks(&draft, node, &replacements));
+        // `false` sorts first, so a task that is not pinned is preferred.
+        result.loss = losses.min_by_key(|loss| loss.is_pinned);
     }
     result
 }
@@ -138,20 +156,14 @@ fn nodes_with_movable_tasks(state: &State) -> Vec<(&Arc<Node>, Vec<&Arc<Task>>)>
     with_tasks.filter(|(_, tasks)| !tasks.is_empty()).collect()
 }
 
-/// Returns a task that would stay pending if `node` failed, preferring one that is not pinned. Restores
-/// `node_cache` before returning.
-fn simulate_node_loss(
-    state: &State,
-    now: Timestamp,
+/// Places a replacement for each task of `node`, which is down in the draft's state, and returns them.
+fn replace_tasks(
+    draft: &mut Draft<'_>,
     node_cache: &mut NodeCache,
-    node: &Arc<Node>,
+    node: &Node,
     tasks: &[&Arc<Task>],
-) -> Option<UnsafeNodeLoss> {
-    let mut ids = IdSource::from_seed(0);
-    let mut draft = Draft::new(state, &mut ids, now);
-    node_cache.change(node.id, |view| {
-        Arc::make_mut(&mut view.node).status.state = NodeState::Down;
-    });
+) -> Vec<TaskId> {
+    node_cache.refresh(draft.state, &BTreeSet::from([node.id]));
     let mut created: Vec<TaskId> = Vec::new();
     for task in tasks {
         created.push(draft.create(NewTask {
@@ -164,8 +176,14 @@ fn simulate_node_loss(
             start_after: None,
         }));
     }
-    scheduler::place(&mut draft, node_cache, &created);
-    let waiting = created
+    scheduler::place(draft, node_cache, &created);
+    created
+}
+
+/// Describes the replacements for the tasks of `node` that found no place.
+fn pending_tasks(draft: &Draft<'_>, node: &Node, replacements: &[TaskId]) -> Vec<UnsafeNodeLoss> {
+    let state = draft.state;
+    let waiting = replacements
         .iter()
         .filter_map(|id| draft.task(*id))
         .filter(|task| task.plan.node.is_none());
@@ -182,12 +200,7 @@ fn simulate_node_loss(
             .unwrap_or_default(),
         is_pinned: task.plan.pending.as_deref().is_some_and(is_pinned),
     });
-    // `false` sorts first, so a task that is not pinned is preferred.
-    let loss = losses.min_by_key(|loss| loss.is_pinned);
-    let mut touched: BTreeSet<NodeId> = draft.touched_nodes().collect();
-    touched.insert(node.id);
-    node_cache.refresh(state, &touched);
-    loss
+    losses.collect()
 }
 
 /// Returns whether a volume on another node is among the obstacles in `reason`.
@@ -241,7 +254,7 @@ mod tests {
         let fixture = cluster_with_tasks(&[3, 4, 2]);
         let result = check_spare_capacity(&fixture.state, fixture.now);
         // The node with the largest task is checked first, not the node with the most tasks.
-        assert_eq!((result.nodes, result.checked), (2, 1));
+        assert_eq!((result.nodes, result.checked), (2, 2));
         let loss = result.loss.unwrap();
         assert_eq!((loss.node_name.as_str(), loss.is_pinned), ("n2", false));
         assert!(

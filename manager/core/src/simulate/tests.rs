@@ -232,6 +232,21 @@ fn warns_about_quorum_loss_and_no_op_events() {
 }
 
 #[test]
+fn a_task_that_an_earlier_drain_left_on_its_node_is_a_loss() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = service(&mut fixture, "web", 1, |_| {});
+    add_running_tasks(&mut fixture, web, &[node]);
+    fixture.edit_node(node, |node| node.plan.availability = Availability::Drain);
+    let drained = what_if(&fixture, &[SimulatedEvent::Drain(node)]);
+    assert!(
+        matches!(results(&drained)[..], [("web.1", SlotResult::Stuck(_))]),
+        "{drained:?}"
+    );
+    assert_eq!(what_if(&fixture, &[SimulatedEvent::Kill(node)]).losses(), 1);
+}
+
+#[test]
 fn only_unfinished_job_tasks_move() {
     let mut fixture = Fixture::new();
     let nodes = [fixture.node(), fixture.node()];

@@ -55,6 +55,12 @@ pub(crate) struct Indexes {
     pub(crate) routed_hosts: MultiIndex<String, ServiceId>,
     /// The services that are not removed, by the volumes that they back up.
     pub(crate) services_with_backups: MultiIndex<String, ServiceId>,
+    /// The services that are not removed, by the folded names in their `apart_from` rules.
+    pub(crate) separated_from: MultiIndex<String, ServiceId>,
+    /// The services that are not removed, by their priority if that is not zero.
+    pub(crate) priorities: MultiIndex<i64, ServiceId>,
+    /// The pending tasks that displace others, by the node on which they do that.
+    pub(crate) displacers: MultiIndex<NodeId, TaskId>,
     /// The names of issued certificates, by the DNS names in them.
     pub(crate) certified_hosts: MultiIndex<String, String>,
     pub(crate) stack_members: MultiIndex<StackId, ObjectKey>,
@@ -110,6 +116,7 @@ impl Indexes {
                 plan.slot,
                 plan.revision,
                 plan.replaces.is_some(),
+                plan.displacement().map(|(node, _)| node),
             )
         };
         match (before, after) {
@@ -139,16 +146,7 @@ impl Indexes {
             edit.apply_to_multi(&mut self.blob_holders, version.digest, object.key());
         }
         match object {
-            Object::Task(task) => {
-                let plan = &task.plan;
-                let page = (plan.service, page_of(plan.slot));
-                edit.apply_to_list(&mut self.tasks_by_slot, page, (plan.slot, task.id));
-                edit.apply_to_count(&mut self.task_counts, plan.revision);
-                if plan.replaces.is_some() {
-                    edit.apply_to_count(&mut self.replacement_counts, plan.service);
-                }
-                self.update_placement(task, edit);
-            }
+            Object::Task(task) => self.update_task(task, edit),
             Object::Node(node) => {
                 edit.apply_to_entry(&mut self.peers, node.id, peer_of(node));
                 if let Some((hostname, machine)) = host_of(node) {
@@ -203,6 +201,20 @@ impl Indexes {
         }
     }
 
+    fn update_task(&mut self, task: &Task, edit: IndexEdit) {
+        let plan = &task.plan;
+        let page = (plan.service, page_of(plan.slot));
+        edit.apply_to_list(&mut self.tasks_by_slot, page, (plan.slot, task.id));
+        edit.apply_to_count(&mut self.task_counts, plan.revision);
+        if plan.replaces.is_some() {
+            edit.apply_to_count(&mut self.replacement_counts, plan.service);
+        }
+        if let Some((node, _)) = plan.displacement() {
+            edit.apply_to_multi(&mut self.displacers, node, task.id);
+        }
+        self.update_placement(task, edit);
+    }
+
     fn update_service(&mut self, service: &Service, edit: IndexEdit) {
         for (network, address) in &service.addresses {
             edit.apply_to_multi(
@@ -225,6 +237,12 @@ impl Indexes {
         }
         for backup in service.settings.backups.iter().filter(|_| live) {
             edit.apply_to_multi(&mut self.services_with_backups, backup.volume.clone(), service.id);
+        }
+        for rule in service.settings.apart_from.iter().filter(|_| live) {
+            edit.apply_to_multi(&mut self.separated_from, fold_name(&rule.service), service.id);
+        }
+        if live && service.settings.priority != 0 {
+            edit.apply_to_multi(&mut self.priorities, service.settings.priority, service.id);
         }
     }
 

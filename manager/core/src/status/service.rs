@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Paused, Unknown, Updating};
 use shoal_proto::object::health::{Health, ServiceHealth};
+use shoal_proto::object::reason::Obstacle;
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::{SchedulingMode, Service, SlotKey};
 use shoal_proto::object::task::{Task, TaskState};
@@ -14,6 +15,7 @@ use super::StatusEvaluator;
 use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::job;
 use crate::orchestrator::slot::{live_tasks, tasks_by_slot};
+use crate::scheduler::needs_node;
 use crate::state::predicates::{accepts_connections, is_running};
 use crate::text;
 
@@ -82,10 +84,10 @@ impl StatusEvaluator<'_> {
         let health = match (&service.job, &service.runs) {
             (Some(job), Some(runs)) => self.scheduled_health(job, runs, &slot_health),
             (Some(job), None) => self.job_health(job, &slot_health),
-            (None, _) => self.unless_unproven(
-                self.combined_health(&scope, &slot_health, (available, canaries), desired),
-                &tasks,
-            ),
+            (None, _) => {
+                let health = self.combined_health(&scope, &slot_health, (available, canaries), desired);
+                self.unless_together(&scope, self.unless_unproven(health, &tasks), &tasks)
+            }
         };
         let with_canaries = |live: u64| live + canaries.min(desired.saturating_sub(live));
         ServiceStatus {
@@ -117,6 +119,25 @@ impl StatusEvaluator<'_> {
                 task.status.since,
             )
         })
+    }
+
+    /// Replaces `healthy` while a task breaks an `apart_from` rule: with `updating` if it can move, and else with `degraded`.
+    fn unless_together(&self, scope: &ServiceContext<'_>, health: Health, tasks: &[&Arc<Task>]) -> Health {
+        let broken = tasks
+            .iter()
+            .find_map(|task| Some((task, scope.broken_rule(task)?)));
+        let Some((task, Obstacle::ApartFrom { service, .. })) = broken.filter(|_| health.state == Healthy)
+        else {
+            return health;
+        };
+        let slot = || self.state.tasks_of_slot(task.plan.service, task.plan.slot);
+        let is_stuck = scope.pinning_volume(task).is_some() || slot().any(|next| needs_node(next));
+        let since = slot().map(|task| task.meta.created_at).max().unwrap_or_default();
+        let reason = format!(
+            "{} is not yet apart from {service}",
+            text::task_name(self.state, task)
+        );
+        if is_stuck { Degraded } else { Updating }.with_reason(reason, since)
     }
 
     /// Counts the new tasks of a release that receive connections. They stand in for missing live tasks.
@@ -163,9 +184,11 @@ impl StatusEvaluator<'_> {
         tasks: &[&Arc<Task>],
         health: Option<&Health>,
     ) -> bool {
+        let must_move =
+            |task: &Task| scope.broken_rule(task).is_some() && scope.pinning_volume(task).is_none();
         if tasks
             .iter()
-            .any(|task| scope.is_up_to_date(task) && self.is_unproven(task))
+            .any(|task| must_move(task) || (scope.is_up_to_date(task) && self.is_unproven(task)))
         {
             return false;
         }

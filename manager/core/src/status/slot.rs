@@ -98,6 +98,9 @@ impl StatusEvaluator<'_> {
             (Some(Reason::NoSuitableNode(obstacles)), _) if let Some(volume) = awaited_backup(obstacles) => {
                 Updating.with_reason(explain(&Reason::VolumeBackup(volume.clone())), since)
             }
+            (Some(reason @ Reason::Displacing { .. }), _) if !replaced_for.is_some_and(is_failure) => {
+                Updating.with_reason(explain(reason), since)
+            }
             (Some(reason), _) => Down.with_reason(explain(reason), since),
             // A task that exits 0 and restarts after a delay is a periodic job.
             (

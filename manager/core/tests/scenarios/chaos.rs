@@ -10,12 +10,15 @@ use shoal_core::ops::service::revise::{self, RollbackScope};
 use shoal_proto::object::job::JobState;
 use shoal_proto::object::node::Availability;
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::service::{HostPort, SchedulingMode, Service, ServiceSpec, TaskTemplate};
+use shoal_proto::object::service::{
+    HostPort, SchedulingMode, Service, ServiceSettings, ServiceSpec, TaskTemplate,
+};
 use shoal_proto::object::task::{Fault, Task, TaskState};
 use shoal_proto::object::update::{FailureAction, RolloutState, UpdateOrder};
 use shoal_proto::spec::constraint;
 use shoal_proto::spec::container::{Mount, MountKind};
 use shoal_proto::spec::resources::Resources;
+use shoal_proto::spec::separation::Separation;
 
 use crate::world::World;
 use crate::world::agent::{ImageBehavior, Rebooted};
@@ -51,6 +54,9 @@ enum Event {
     EngineRestart(usize),
     /// Gives the image with this tag one of the behaviors in `apply_event`.
     ImageBehavior(u8, u8),
+    Priority(usize, i64),
+    /// Gives a service one `apart_from` rule, which is a preference if the flag is set.
+    Apart(usize, usize, bool),
     LeaderChange,
     /// Runs one reconcile pass.
     Step,
@@ -116,6 +122,16 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
+/// Returns an event for a cluster in which the services compete.
+fn contended_event() -> impl Strategy<Value = Event> {
+    let service = 0..SERVICES.len();
+    prop_oneof![
+        12 => event(),
+        2 => (service.clone(), -1_i64..3).prop_map(|(service, priority)| Event::Priority(service, priority)),
+        1 => (service.clone(), service, any::<bool>()).prop_map(|(service, other, is_preference)| Event::Apart(service, other, is_preference)),
+    ]
+}
+
 /// Creates `NODES` nodes and these services:
 ///
 /// - `web`: four replicas with a CPU reservation.
@@ -123,7 +139,9 @@ fn event() -> impl Strategy<Value = Event> {
 /// - `agent`: a global service.
 /// - `db`: one replica with a local volume.
 /// - `batch`: a job with five completions, two at a time.
-fn cluster(seed: u64) -> World {
+///
+/// If `is_contended`, all of them reserve CPU, and replicas spread again by themselves.
+fn cluster(seed: u64, is_contended: bool) -> World {
     let mut world = World::new(seed);
     let resources = Resources {
         nano_cpus: 4_000_000_000,
@@ -133,12 +151,18 @@ fn cluster(seed: u64) -> World {
     for number in 0..NODES {
         world.add_node(&format!("n{number}"), resources);
     }
+    if is_contended {
+        world.change_cluster(|spec| spec.rebalance_after_ms = 5_000);
+    }
     for name in SERVICES {
         let mut spec = ServiceSpec {
             name: name.to_owned(),
             settings: Default::default(),
             template: TaskTemplate::default(),
         };
+        if is_contended {
+            spec.template.resources.reservations.nano_cpus = 700_000_000;
+        }
         "app:0".clone_into(&mut spec.template.container.image);
         spec.settings.restart.delay_ms = 1_000;
         match name {
@@ -231,6 +255,20 @@ fn apply_event(world: &mut World, event: &Event) {
                 None => world.image_behaviors.remove(&image),
             };
         }
+        Event::Priority(service, priority) => {
+            change_settings(world, SERVICES[*service], |settings| {
+                settings.priority = *priority
+            });
+        }
+        Event::Apart(service, other, is_preference) => {
+            let rule = Separation {
+                is_preference: *is_preference,
+                ..Separation::by_node(SERVICES[*other])
+            };
+            change_settings(world, SERVICES[*service], |settings| {
+                settings.apart_from = vec![rule]
+            });
+        }
         Event::LeaderChange => world.change_leader(),
         Event::Step => {
             world.step();
@@ -242,6 +280,13 @@ fn apply_event(world: &mut World, event: &Event) {
         Event::Advance(ms) => world.advance(*ms),
         Event::Return(_) => {}
     }
+}
+
+fn change_settings(world: &mut World, name: &str, change: impl FnOnce(&mut ServiceSettings)) {
+    let service = world.service_named(name);
+    let mut spec = world.state.spec_of(&service).expect("its revision");
+    change(&mut spec.settings);
+    world.operator(|request| revise::update(request, service.id, spec));
 }
 
 fn set_availability(world: &mut World, name: &str, availability: Availability) {
@@ -470,15 +515,31 @@ fn converges_after_a_scale_down_during_an_update_step() {
 }
 
 fn assert_heals_after(seed: u64, events: &[Event]) {
-    let mut world = cluster(seed);
+    let mut world = play(cluster(seed, false), events);
+    heal(&mut world);
+    check_healed(&mut world);
+}
+
+/// Without the rules, everything fits, provided that `web` makes room for the services with fewer choices.
+fn assert_contention_heals_after(seed: u64, events: &[Event]) {
+    let mut world = play(cluster(seed, true), events);
+    for name in SERVICES {
+        change_settings(&mut world, name, |settings| {
+            settings.apart_from.clear();
+            settings.priority = i64::from(name != "web");
+        });
+    }
+    heal(&mut world);
+    check_healed(&mut world);
+}
+
+fn play(mut world: World, events: &[Event]) -> World {
     for event in events {
-        let line = format!("-- {event:?}");
-        world.log.push(line);
+        world.log.push(format!("-- {event:?}"));
         apply_event(&mut world, event);
     }
     world.log.push("-- heal".to_owned());
-    heal(&mut world);
-    check_healed(&mut world);
+    world
 }
 
 proptest! {
@@ -491,6 +552,11 @@ proptest! {
     #[test]
     fn cluster_converges_after_any_event_sequence(seed in any::<u64>(), events in prop::collection::vec(event(), 1..40)) {
         assert_heals_after(seed, &events);
+    }
+
+    #[test]
+    fn competing_services_converge(seed in any::<u64>(), events in prop::collection::vec(contended_event(), 1..40)) {
+        assert_contention_heals_after(seed, &events);
     }
 }
 

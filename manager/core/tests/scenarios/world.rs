@@ -13,6 +13,8 @@ use std::collections::BTreeMap;
 use shoal_core::ids::IdSource;
 use shoal_core::invariants::{self, Transition};
 use shoal_core::leader::Leader;
+use shoal_core::ops::rebalance::automatic::AutoRebalancer;
+use shoal_core::ops::rebalance::request_moves;
 use shoal_core::ops::service::ServicePlan;
 use shoal_core::ops::service::revise::ReviseRequest;
 use shoal_core::ops::stack::outcome::reconcile_stack;
@@ -20,7 +22,7 @@ use shoal_core::ports::rollback_warnings;
 use shoal_core::seen::Seen;
 use shoal_core::state::{Change, Proposal, State, Transaction};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
-use shoal_proto::object::cluster::{Cluster, RootCa};
+use shoal_proto::object::cluster::{Cluster, ClusterSpec, RootCa};
 use shoal_proto::object::node::{Node, NodeDescription, NodePlan, NodeState, NodeStatus};
 use shoal_proto::object::service::Service;
 use shoal_proto::object::task::Task;
@@ -37,7 +39,7 @@ const STEPS_MAX: usize = 400;
 /// A callback that inspects the state.
 pub(crate) type Watcher = Box<dyn FnMut(&State)>;
 
-/// How a new leader times out unresponsive nodes and slow tasks.
+/// How a new leader times out unresponsive nodes and slow tasks, and delays repeated moves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FailoverTimeouts {
     /// Timeouts restart at the election, as in production.
@@ -52,6 +54,7 @@ pub(crate) struct World {
     /// The leader's in-memory record of agent sessions and heartbeats.
     pub(crate) seen: Seen,
     pub(crate) leader: Leader,
+    rebalancer: AutoRebalancer,
     pub(crate) ids: IdSource,
     pub(crate) now: Timestamp,
     pub(crate) started_at: Timestamp,
@@ -93,6 +96,7 @@ impl World {
             state: State::default(),
             seen: Seen::new(now),
             leader: Leader::new(IdSource::from_seed(seed)),
+            rebalancer: AutoRebalancer::default(),
             ids: IdSource::from_seed(seed ^ 0xfeed),
             now,
             started_at: now,
@@ -173,14 +177,14 @@ impl World {
     pub(crate) fn step(&mut self) -> bool {
         self.passes += 1;
         if let Some((_, timeouts)) = self.failover_at.filter(|(pass, _)| *pass == self.passes) {
-            let seen = self.seen.clone();
+            let timers = (self.seen.clone(), std::mem::take(&mut self.rebalancer));
             self.change_leader();
             if timeouts == FailoverTimeouts::Keep {
-                self.seen = seen;
+                (self.seen, self.rebalancer) = timers;
             }
         }
         let index = self.state.index();
-        let has_changes = self.reconcile_stacks() || self.reconcile();
+        let has_changes = self.reconcile_stacks() || self.reconcile() || self.rebalance();
         if std::mem::replace(&mut self.last_index, index) != index || has_changes {
             self.steps.push(self.passes);
         }
@@ -199,6 +203,13 @@ impl World {
         log::log_line(self, action);
         self.apply(vec![transaction]);
         true
+    }
+
+    /// Requests the automatic move that is due, and returns whether there was one.
+    fn rebalance(&mut self) -> bool {
+        let due = self.rebalancer.next_move(&self.state, self.now);
+        self.apply(Vec::from_iter(due.map(|due| request_moves(&self.state, &[due]))));
+        due.is_some()
     }
 
     fn reconcile(&mut self) -> bool {
@@ -290,6 +301,7 @@ impl World {
     pub(crate) fn change_leader(&mut self) {
         self.leader_seed += 1;
         self.leader = Leader::new(IdSource::from_seed(self.leader_seed << 32));
+        self.rebalancer = AutoRebalancer::default();
         self.seen = Seen::new(self.now);
         for agent in self.agents.values().filter(|agent| agent.alive) {
             self.seen
@@ -335,6 +347,14 @@ impl World {
     pub(crate) fn node_named(&self, name: &str) -> Node {
         let found = self.state.nodes().find(|node| node.name() == name);
         Node::clone(found.unwrap_or_else(|| panic!("no node {name}")))
+    }
+
+    pub(crate) fn change_cluster(&mut self, change: impl FnOnce(&mut ClusterSpec)) {
+        let mut cluster = Cluster::clone(self.state.cluster().expect("a cluster"));
+        change(&mut cluster.spec);
+        let mut transaction = Transaction::new();
+        transaction.put(cluster);
+        self.apply(vec![transaction]);
     }
 
     pub(crate) fn change_node(&mut self, name: &str, change: impl FnOnce(&mut Node)) {

@@ -57,7 +57,7 @@ pub(super) async fn status(
     let spare = if request.brief || request.without_spare {
         None
     } else {
-        Some(spare_capacity::check(api, &view).await?)
+        Some(spare_capacity::check(api, &view, request.stale).await?)
     };
     let cluster = require_cluster(&view.state)?;
     let managers = managers::rows(api, &view.state);

@@ -1,6 +1,5 @@
 //! Images on the nodes: finds the nodes that have an image, and sends images to them.
 
-mod archive;
 pub(super) mod send;
 
 use std::time::Duration;
@@ -15,7 +14,7 @@ use tonic::{Request, Response};
 use super::registry;
 use crate::api::Api;
 use crate::api::write::split_request;
-use crate::dispatcher::{AgentRequest, AgentResponse};
+use crate::dispatcher::{AgentRequest, AgentResponse, ImageQuery};
 use crate::rpc::RpcResult;
 
 /// Time limit for a node to pull an image for an inspection.
@@ -60,7 +59,7 @@ pub(super) async fn inspect(
         .record_access(&caller, &action, &format!("image {}", request.image))
         .await;
     let deployer = caller.restricted().map(AsRef::as_ref);
-    let query = registry::ImageQuery::new(&state, deployer, request.image.clone(), request.credential);
+    let query = ImageQuery::new(&state, deployer, request.image.clone(), request.credential);
     let pull = |query| {
         api.dispatcher
             .request_with_timeout(node.id, AgentRequest::Pull(query), PULL_TIMEOUT)

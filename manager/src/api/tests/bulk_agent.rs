@@ -134,6 +134,8 @@ async fn serve_bulk(mut client: DispatcherClient<Channel>, bulk_id: u64, disk: F
 
 fn local_image(disk: &FakeDisk, name: &str, request: u64) -> wire::LocalImage {
     wire::LocalImage {
+        size_bytes: 0,
+        free_bytes: 0,
         request,
         present: disk.lock().unwrap().contains_key(name),
         volumes: vec![format!("/{name}")],

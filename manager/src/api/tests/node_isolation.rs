@@ -130,6 +130,17 @@ impl TwoAgents {
         );
     }
 
+    /// Checks that the other node cannot obtain the image of the owner's task.
+    async fn check_copy_image(&mut self) {
+        let task_id = self.task.clone();
+        let rejected = self
+            .other
+            .client
+            .copy_image(wire::CopyImageRequest { task_id })
+            .await;
+        assert_eq!(rejected.unwrap_err().code(), Code::PermissionDenied);
+    }
+
     /// Checks that the other node cannot attach a bulk connection that the manager did not request from it.
     async fn check_bulk(&mut self) {
         let attach = wire::BulkUp {
@@ -151,6 +162,7 @@ async fn node_cannot_act_for_another_node() {
             "/shoal.v1.Dispatcher/Session" => agents.check_session().await,
             "/shoal.v1.Dispatcher/Heartbeat" => agents.check_heartbeat().await,
             "/shoal.v1.Dispatcher/FetchContent" => agents.check_fetch_content().await,
+            "/shoal.v1.Dispatcher/CopyImage" => agents.check_copy_image().await,
             "/shoal.v1.Dispatcher/Bulk" => agents.check_bulk().await,
             // The request names no node. The identity comes from the certificate, and `ACCESS_RULES` requires
             // its recorded key.

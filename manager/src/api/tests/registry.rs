@@ -9,7 +9,7 @@ use tonic::transport::Channel;
 
 use super::operators::named_operator;
 use super::{FakeAgent, create_request, operator, request_id, web_spec};
-use crate::api::control::registry::ImageQuery;
+use crate::dispatcher::ImageQuery;
 use crate::raft::tests::bed::eventually;
 use crate::tests::fixture::TestManager;
 

@@ -131,6 +131,10 @@ pub(super) fn parse(text: &str) -> Result<Comparison, ConstraintError> {
 }
 
 impl Comparison {
+    pub(super) fn fixed_attribute(&self) -> Option<&NodeAttribute> {
+        (self.operator == ComparisonOperator::Equal).then_some(&self.attribute)
+    }
+
     /// Returns whether `node` satisfies the comparison. A missing label compares as the empty string, as in
     /// Swarm.
     pub fn matches(&self, node: &Node) -> bool {

@@ -36,6 +36,7 @@ messages! {
         log_driver, evictions_per_minute,
         content_history_limit or(default_content_history_limit()) where in_range(1..=1_000),
         privileged, always_resolve_images, prune_images,
+        rebalance_after_ms where duration, spare_images,
         allowed_host_access where max_entries::<String>(GRANTS_MAX),
     };
 }

@@ -36,6 +36,9 @@ oneofs! {
         Updated = Updated: Nothing {},
         VolumeMoving(volume_moving) = VolumeMoving(volume_moving),
         VolumeBackup(volume_backup) = VolumeBackup(volume_backup),
+        Displacing { node: node_id, tasks: task_ids } =
+            Displacing: Displacing { node_id, task_ids } in "displacing",
+        Displaced(displaced) = Displaced(displaced),
         ReleaseFailed(release_failed) = ReleaseFailed(release_failed),
         ScaledDown = ScaledDown: Nothing {},
         ServiceRemoved = ServiceRemoved: Nothing {},
@@ -68,6 +71,8 @@ oneofs! {
         AgentTooOld { level } = AgentTooOld(level),
         VolumeMoving(volume_moving) = VolumeMoving(volume_moving),
         VolumeBackup(volume_backup) = VolumeBackup(volume_backup),
+        ApartFrom { service, across } = ApartFrom: ApartFrom { service, across } in "apart_from",
+        KeptFor(kept_for) = KeptFor(kept_for),
         GenericResources { kind, missing } = Things: ThingsMissing { kind, missing } in "things",
         NamedResource { kind, name, holder } = Thing: ThingMissing { kind, name, holder } in "thing",
         Skew { value, skew: ahead, limit } = Skew: SkewReached { value, ahead, limit } in "skew",

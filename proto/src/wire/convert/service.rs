@@ -24,6 +24,7 @@ use crate::object::service::{
 use crate::object::update::{Approval, DEFAULT_PROGRESS_DEADLINE_MS, FailureAction, Rollout, UpdatePolicy};
 use crate::spec::dependency::Dependency;
 use crate::spec::docker_api::{DockerApi, DockerWrite};
+use crate::spec::separation::Separation;
 use crate::time::Timestamp;
 use crate::wire;
 
@@ -37,7 +38,9 @@ messages! {
         endpoint, ingress_ports,
         drain_ms where if_set(duration),
         depends_on, min_available, release, routes, schedule, backups,
+        priority, apart_from, stays_in_place,
     };
+    Separation = Separation { service where valid_name(SERVICE_NAME_MAX), across, is_preference };
     UpdatePolicy = UpdatePolicy {
         max_failure_ratio_ppm where ratio_ppm,
         parallelism,

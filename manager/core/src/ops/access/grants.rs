@@ -46,7 +46,7 @@ const CLUSTER_PORTS: [u16; 10] = [
 ];
 
 impl Permissions<'_> {
-    /// Returns the grants required for a service's ingress ports, labels, backups and routes.
+    /// Returns the grants required for a service's ingress ports, labels, backups, routes and placement.
     pub(super) fn grants_for_settings(
         &self,
         service: &Service,
@@ -56,6 +56,7 @@ impl Permissions<'_> {
         ports
             .filter_map(|port| self.grant_for_port(port.published_port))
             .chain(self.grant_for_stack_label(&settings.labels))
+            .chain(self.grants_for_placement(service, settings))
             .chain(settings.backups.iter().map(|backup| target_grant(&backup.target)))
             .chain(
                 settings
@@ -64,6 +65,19 @@ impl Permissions<'_> {
                     .flat_map(|route| self.grants_for_route(service, route)),
             )
             .collect()
+    }
+
+    /// Returns the grants required for the settings that can stop or move the tasks of another owner.
+    fn grants_for_placement(&self, service: &Service, settings: &ServiceSettings) -> Vec<RequiredGrant> {
+        // A rule reaches only the services of its stack, or those without one.
+        let owner = self.owner_of_name(&service.name);
+        let partners = settings.apart_from.iter().map(|rule| &rule.service);
+        let foreign = partners.filter(|name| service.stack.is_none() && self.owner_of_name(name) != owner);
+        let rules =
+            foreign.map(|name| RequiredGrant::new(format!("apart_from {name}"), GrantKind::Name, name));
+        let priority = (settings.priority > 0)
+            .then(|| RequiredGrant::new("a priority above 0", GrantKind::Option, "priority"));
+        rules.chain(priority).collect()
     }
 
     /// Returns the grants required for a route's hostname, and for a password file of another owner.

@@ -419,6 +419,8 @@ fn shipped_image_needs_a_tag_that_no_other_stack_can_use() {
     for (image, is_allowed) in [
         ("shop:1-aaaaaaaaaaaa", true),
         ("shop:1-bbbbbbbbbbbb", true),
+        // Two stacks can build the same sources.
+        ("shop:1-0123456789ab", true),
         ("postgres:16", false),
         ("postgres", false),
         ("billing:1-0123456789ab", false),

@@ -64,6 +64,8 @@ pub(super) fn public_reason(state: &State, reason: &Reason) -> String {
         | Reason::NetworkFull { .. }
         | Reason::AttemptsExhausted { .. }
         | Reason::MinAvailable { .. }
+        | Reason::Displacing { .. }
+        | Reason::Displaced(_)
         | Reason::HostRebooted
         | Reason::EngineRestarted
         | Reason::ContainerGone => text::reason(state, reason),

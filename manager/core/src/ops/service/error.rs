@@ -65,6 +65,17 @@ pub enum ReviseError {
     /// The `depends_on` list is invalid.
     #[error(transparent)]
     Dependency(#[from] DependencyError),
+    #[error("apart_from names {name}, which is not a service of the same stack: deploy it first{suggestion}")]
+    UnknownPartner { name: String, suggestion: String },
+    #[error(
+        "{service} cannot move apart from {partner}, because both are pinned by their volumes: first move the volume of \
+         {service} off node {node} with `shoal volume move`"
+    )]
+    PinnedTogether {
+        service: String,
+        partner: String,
+        node: String,
+    },
     /// The rollout's state does not allow the requested action.
     #[error(transparent)]
     RolloutAction(#[from] RolloutActionError),

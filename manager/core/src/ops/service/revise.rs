@@ -25,7 +25,7 @@ use super::job;
 use super::resolve::{guard_references, resolve};
 use super::retry::retry_failing_slots;
 use super::rollout_action::resumed_without_failures;
-use super::{ServiceEffect, ServicePlan, privilege, release};
+use super::{ServiceEffect, ServicePlan, privilege, release, separation};
 use crate::allocator::address::update_ingress_attachment;
 use crate::allocator::port::PortError;
 use crate::allocator::{address, port};
@@ -74,6 +74,9 @@ pub fn create(
     }
     privilege::validate(request.state, &spec.name, &spec.template)?;
     depends::validate(request.state, None, &spec)?;
+    if stack.is_none() {
+        separation::check_names(request.state, None, &spec)?;
+    }
     resolve(request.state, &mut spec.template, &spec.settings)?;
     // Allocate the ports, and build the first revision and the service.
     let id = request.ids.service(request.now);
@@ -113,6 +116,7 @@ pub fn create(
         runs: None,
         registry_credentials: Vec::new(),
     };
+    separation::check_partners(request.state, None, &service, &revision.template)?;
     job::reset_status(&mut service, None, request.now);
     service.addresses = address::virtual_ips(request.state, &service, &revision.template, request.now)?;
     let mut transaction = Transaction::new();
@@ -139,6 +143,7 @@ pub fn update(
     depends::validate(request.state, Some(before), &spec)?;
     resolve(request.state, &mut spec.template, &spec.settings)?;
     let mut service = with_settings(request, before, spec.settings, &spec.template)?;
+    separation::check_partners(request.state, Some(before), &service, &spec.template)?;
     service.addresses = address::virtual_ips(request.state, &service, &spec.template, request.now)?;
     let mut transaction = Transaction::new();
     let current = request.state.revision(before.revision);
@@ -183,6 +188,7 @@ pub fn redeploy(
     spec: ServiceSpec,
 ) -> Result<ServicePlan, ReviseError> {
     release::check_restart(request.state, id, &spec.template)?;
+    separation::check_names(request.state, Some(live_service(request.state, id)?), &spec)?;
     let mut planned = update(request, id, spec)?;
     retry_failing_slots(
         &mut planned.transaction,

@@ -14,6 +14,7 @@ use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::moves::is_move;
 use crate::orchestrator::update::tolerates;
 use crate::orchestrator::{global, probation};
+use crate::scheduler::displacement::has_replica;
 use crate::seen::Witnesses;
 use crate::state::State;
 use crate::state::predicates::{accepts_connections, is_drained, is_reachable, lost_since, policy_of};
@@ -34,7 +35,7 @@ pub(super) fn find(
     } else {
         0
     };
-    if required == 0 && empties_slot && requires_interruption(draft.state, service, reason) {
+    if required == 0 && empties_slot && requires_interruption(draft, service, reason) {
         return Ok(Witnesses::default());
     }
     let needed = usize::try_from(required.max(1)).unwrap_or(usize::MAX);
@@ -120,9 +121,12 @@ fn slot_count(state: &State, service: &Service, counts: impl Fn(&Task) -> bool) 
 
 /// Returns whether the operator's settings or command require this stop even if no other replica serves. These are
 /// all exceptions to the guarantee.
-fn requires_interruption(state: &State, service: &Service, reason: &Reason) -> bool {
-    let replicas = service.settings.mode.scale();
+fn requires_interruption(draft: &Draft<'_>, service: &Service, reason: &Reason) -> bool {
+    let (state, replicas) = (draft.state, service.settings.mode.scale());
     match reason {
+        Reason::Displaced(name) => state
+            .service_named(name)
+            .is_some_and(|other| !has_replica(draft, other.id)),
         Reason::VolumeMoving(_) | Reason::VolumeBackup(_) => true,
         Reason::ScaledDown => replicas == Some(0),
         Reason::Updated => {

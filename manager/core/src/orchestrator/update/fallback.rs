@@ -41,7 +41,7 @@ impl<'a> RolloutProgress<'_, 'a> {
             // until then.
             return true;
         }
-        if !self.is_recovering(slot_tasks, main) {
+        if !self.is_recovering(slot_tasks, main, draft) {
             return false;
         }
         let claims = self.capacity.nodes.lift_claims(main);
@@ -53,13 +53,15 @@ impl<'a> RolloutProgress<'_, 'a> {
 
     /// Returns whether a slot is due for a new task of its old template, because its running task has ended,
     /// must leave its node, or is on a lost node.
-    fn is_recovering(&self, slot_tasks: &SlotTasks<'a>, main: &Task) -> bool {
+    fn is_recovering(&self, slot_tasks: &SlotTasks<'a>, main: &Task, draft: &Draft<'_>) -> bool {
         let ran = |task: &Task| task.status.running_since.is_some();
         let must_move = self.on_lost_node(main)
             || matches!(self.scope.task_node_state(main), TaskNodeState::MustLeave(_));
         match slot_tasks.next {
             Some(_) => must_move,
             None if ran(main) => must_move || !is_unfinished(main),
+            // A task that may have started gets a handover too.
+            None if must_move && is_unfinished(main) && !draft.is_unstarted(main) => true,
             // In the last two cases `main` has never run. It counts only while it starts in place of a task
             // that did.
             None if !is_unfinished(main) || self.is_untried(main) => false,
@@ -94,6 +96,9 @@ impl<'a> RolloutProgress<'_, 'a> {
         let Some(mut request) = self.request(draft) else {
             return true;
         };
+        request
+            .separations
+            .select_slot(draft.state, request.service, slot_tasks.key);
         let newest = slot_tasks.next.unwrap_or(main);
         // The slot must not count against its own `max_skew` limit.
         let mut live = [newest, main].into_iter();
@@ -167,7 +172,8 @@ impl<'a> RolloutProgress<'_, 'a> {
         self.request.clone().or_else(|| {
             let request = scope.request(scope.desired.id)?;
             let replacements = PendingReplacements::for_live_set(draft, scope.service.id);
-            Some(PlacementRequest::clone(&request).with_skew(self.capacity.nodes.iter(), &replacements))
+            let request = PlacementRequest::clone(&request).with_other_services(draft);
+            Some(request.with_skew(self.capacity.nodes.iter(), &replacements))
         })
     }
 }

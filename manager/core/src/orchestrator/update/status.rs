@@ -78,6 +78,7 @@ impl RolloutProgress<'_, '_> {
                     | Reason::NetworkFull { .. }
                     | Reason::WaitsFor { .. }
                     | Reason::MinAvailable { .. }
+                    | Reason::Displacing { .. }
                     | Reason::Other(_)
             )
         ) {

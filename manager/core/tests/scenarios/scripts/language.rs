@@ -18,7 +18,6 @@ use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
 use shoal_core::ops::stack::{RequestMode, StackCaller};
 use shoal_core::state::Transaction;
 use shoal_proto::id::ServiceId;
-use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::object::node::{Availability, NodeRole};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{
@@ -39,6 +38,7 @@ use crate::world::log;
 use crate::world::net;
 use crate::world::{FailoverTimeouts, World, parse_generic_request, parse_generic_resources};
 
+mod placement;
 mod ports;
 mod release;
 
@@ -146,6 +146,10 @@ impl Scenario {
             "leader-change" => self.world.change_leader(),
             "image" => self.set_image_behavior(first, &rest[1..]),
             "show" => self.show(first),
+            "layout" => self.show_layout(),
+            "why" => self.show_why(first),
+            "fragile" => self.show_fragile(),
+            "simulate-loss" => self.simulate_loss(first),
             "issues" => self.show_issues(first),
             "show-settings" => self.show_settings(first),
             "network" => drop(
@@ -412,18 +416,16 @@ impl Scenario {
     }
 
     fn configure_cluster(&mut self, settings: &[(String, String)]) {
-        let mut cluster = (**self.world.state.cluster().expect("a cluster")).clone();
-        let spec: &mut ClusterSpec = &mut cluster.spec;
-        for (key, value) in settings {
-            match key.as_str() {
-                "evictions-per-minute" => spec.evictions_per_minute = value.parse().expect("a number"),
-                "history" => spec.task_history_limit = value.parse().expect("a number"),
-                _ => panic!("unknown setting {key}"),
+        self.world.change_cluster(|spec| {
+            for (key, value) in settings {
+                match key.as_str() {
+                    "evictions-per-minute" => spec.evictions_per_minute = value.parse().expect("a number"),
+                    "rebalance-after" => spec.rebalance_after_ms = duration_ms(value),
+                    "history" => spec.task_history_limit = value.parse().expect("a number"),
+                    _ => panic!("unknown setting {key}"),
+                }
             }
-        }
-        let mut transaction = Transaction::new();
-        transaction.put(cluster);
-        self.world.apply(vec![transaction]);
+        });
     }
 
     fn set_image_behavior(&mut self, image: &str, rest: &[&str]) {
@@ -556,6 +558,7 @@ fn apply_settings(spec: &mut ServiceSpec, settings: &[(String, String)]) {
     for (key, value) in settings {
         if !release::apply_setting(&mut spec.settings, key, value)
             && !ports::apply_setting(&mut spec.settings, key, value)
+            && !placement::apply_setting(&mut spec.settings, key, value)
             && !apply_service_setting(spec, key, value)
             && !apply_template_setting(&mut spec.template, key, value)
         {

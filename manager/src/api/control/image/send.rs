@@ -4,10 +4,9 @@ use futures::StreamExt as _;
 use shoal_proto::wire::{self, bulk_down, send_image_up as up};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::archive::with_only_tag;
 use crate::api::write::split_request;
 use crate::api::{Api, refs};
-use crate::dispatcher::Pipe;
+use crate::dispatcher::{Pipe, with_only_tag};
 use crate::names::actor_name;
 use crate::rpc::RpcResult;
 
@@ -30,6 +29,7 @@ pub(crate) async fn send(api: &Api, request: Request<Streaming<wire::SendImageUp
     let load = wire::LoadImageOnNode {
         image: start.image.clone(),
         operator: actor_name(&caller.actor()),
+        is_referenced: false,
     };
     let pipe = Pipe::open(&api.dispatcher, node, bulk_down::Message::LoadImage(load)).await?;
     let chunks = requests.map(|request| match request?.message {

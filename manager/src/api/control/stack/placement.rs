@@ -47,7 +47,9 @@ pub(super) async fn add_predictions(
                 .map(|(id, tasks)| (node_name(&state, *id), *tasks))
                 .collect();
             change.waits.clone_from(&preview.pending_reasons);
-            response.warnings.extend(preview.interruption.clone());
+            response
+                .warnings
+                .extend(preview.interruption.iter().chain(&preview.side_effects).cloned());
         }
     }
     Ok(())

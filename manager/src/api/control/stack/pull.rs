@@ -15,10 +15,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::host_paths::eligible_nodes;
-use crate::api::control::registry::{ImageQuery, check_pull};
+use crate::api::control::registry::check_pull;
 use crate::api::write::split_request;
 use crate::api::{Api, refs};
-use crate::dispatcher::AgentRequest;
+use crate::dispatcher::{AgentRequest, ImageQuery};
 use crate::names::node_name;
 use crate::rpc::{ResponseStream, RpcResult};
 

@@ -3,9 +3,16 @@
 //! An archive names its own tags, and the Engine moves existing tags to the loaded images. Checking those names would
 //! not be enough, because two parsers can disagree about a crafted archive. The rewrite therefore copies only the
 //! layers and the image's configuration, under headers of its own, and ends with a manifest of its own.
+//!
+//! Without that manifest the Engine loads nothing, so it is withheld if a file is missing or does not match the digest in
+//! its name. The containerd image store would accept such an archive, and fail only when it creates a container.
+
+use std::collections::BTreeSet;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Deserialize;
+use sha2::{Digest as _, Sha256};
+use shoal_proto::digest::Digest;
 use shoal_proto::limits::CHUNK_BYTES_MAX;
 use tar::{EntryType, Header};
 use tonic::Status;
@@ -16,9 +23,10 @@ use crate::rpc::ResponseStream;
 const BLOCK_BYTES: usize = 512;
 const MANIFEST: &str = "manifest.json";
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;
+const FILES_MAX: usize = 10_000;
 
 /// Returns the rewritten archive. It ends with an error, and without a manifest, if `archive` is invalid.
-pub(super) fn with_only_tag(archive: ResponseStream<Vec<u8>>, tag: String) -> ResponseStream<Vec<u8>> {
+pub(crate) fn with_only_tag(archive: ResponseStream<Vec<u8>>, tag: String) -> ResponseStream<Vec<u8>> {
     let mut rewriter = Rewriter::default();
     let chunks_then_end = archive.map_ok(Some).chain(stream::iter([Ok(None)]));
     let rewritten = chunks_then_end.map(move |chunk| {
@@ -66,6 +74,44 @@ struct Rewriter {
     destination: Destination,
     /// The content of the archive's own `manifest.json`, with its padding.
     manifest: Vec<u8>,
+    /// The check of the current entry, if its name is its digest.
+    checksum: Option<Checksum>,
+    /// The paths in the output.
+    copied: BTreeSet<String>,
+}
+
+struct Checksum {
+    expected: Digest,
+    hasher: Sha256,
+    /// The remaining length of the content, without its padding.
+    remaining: u64,
+}
+
+impl Checksum {
+    /// Returns `None` for `ID/layer.tar`, whose id is no digest. The Engine verifies such a layer while it saves it.
+    fn for_entry(path: &str, size: u64) -> Option<Self> {
+        let name = path
+            .strip_prefix("blobs/sha256/")
+            .or_else(|| path.strip_suffix(".json"))?;
+        Some(Self {
+            expected: format!("sha256:{name}").parse().ok()?,
+            hasher: Sha256::new(),
+            remaining: size,
+        })
+    }
+
+    fn update(&mut self, padded: &[u8]) {
+        let content = &padded[..self.remaining.min(padded.len() as u64) as usize];
+        self.hasher.update(content);
+        self.remaining -= content.len() as u64;
+    }
+
+    fn verify(self) -> Result<(), String> {
+        match Digest::from_bytes(self.hasher.finalize().into()) == self.expected {
+            true => Ok(()),
+            false => Err(format!("the content of {} is corrupt", self.expected)),
+        }
+    }
 }
 
 impl Rewriter {
@@ -85,11 +131,17 @@ impl Rewriter {
                 buffer.extend_from_slice(consumed);
             }
             input = rest;
+            if let Some(checksum) = &mut self.checksum {
+                checksum.update(consumed);
+            }
             self.remaining = self.remaining.saturating_sub(consumed.len() as u64);
             if self.header.len() == BLOCK_BYTES {
                 let block = std::mem::take(&mut self.header);
                 self.start_entry(Header::from_byte_slice(&block), &mut output)
                     .map_err(|error| error.to_string())?;
+            }
+            if let Some(checksum) = self.checksum.take_if(|checksum| checksum.remaining == 0) {
+                checksum.verify()?;
             }
         }
         Ok(output)
@@ -118,14 +170,22 @@ impl Rewriter {
             (EntryType::Regular, _) if is_content(&path) => {
                 output.extend(new_header(&path, size, None)?.as_bytes());
                 self.destination = Destination::Output;
+                self.checksum = Checksum::for_entry(&path, size);
+                self.copied.insert(path);
             }
             // Engines before version 25 store a repeated layer as a link to its first copy.
             (EntryType::Symlink, Some(link))
                 if is_content(&path) && link.strip_prefix("../").is_some_and(is_content) =>
             {
                 output.extend(new_header(&path, 0, Some(&link))?.as_bytes());
+                self.copied.insert(path);
             }
             _ => {}
+        }
+        if self.copied.len() > FILES_MAX {
+            return Err(std::io::Error::other(format!(
+                "it has more than {FILES_MAX} files"
+            )));
         }
         Ok(())
     }
@@ -139,6 +199,10 @@ impl Rewriter {
         let [entry]: [ManifestEntry; 1] = serde_json::from_slice(unpadded).map_err(|_| {
             format!("expected an uncompressed tar file with a {MANIFEST} for exactly one image")
         })?;
+        let mut needed = entry.layers.iter().chain([&entry.config]);
+        if let Some(missing) = needed.find(|path| !self.copied.contains(*path)) {
+            return Err(format!("it lacks {missing}"));
+        }
         let manifest =
             serde_json::json!([{"Config": entry.config, "RepoTags": [tag], "Layers": entry.layers}])
                 .to_string();
@@ -179,7 +243,11 @@ mod tests {
 
     use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-    use super::{new_header, with_only_tag};
+    use super::{Digest, new_header, with_only_tag};
+
+    fn blob_path(content: &str) -> String {
+        format!("blobs/{}", Digest::of(content.as_bytes())).replace(':', "/")
+    }
 
     /// Builds a tar file from (path, content, symlink target) entries.
     fn archive(entries: &[(&str, &str, Option<&str>)]) -> Vec<u8> {
@@ -209,18 +277,17 @@ mod tests {
 
     #[tokio::test]
     async fn keeps_the_content_and_drops_every_source_of_other_tags() {
-        let (blob, layer) = (
-            format!("blobs/sha256/{}", "a".repeat(64)),
-            format!("{}/layer.tar", "b".repeat(64)),
-        );
-        let (repeated, link) = (format!("{}/layer.tar", "c".repeat(64)), format!("../{layer}"));
         let content = "x".repeat(1_000);
+        let (blob, layer) = (blob_path(&content), format!("{}/layer.tar", "b".repeat(64)));
+        let (repeated, link) = (format!("{}/layer.tar", "c".repeat(64)), format!("../{layer}"));
         // `db:1` to `db:4` are foreign tags, in each place where an archive can declare one. The last two
         // entries are symlinks that are not layer links, and must be dropped.
         let input = archive(&[
             (
                 "manifest.json",
-                r#"[{"Config":"c","RepoTags":["db:1"],"repotags":["db:2"],"Layers":["l"]}]"#,
+                &format!(
+                    r#"[{{"Config":"{blob}","RepoTags":["db:1"],"repotags":["db:2"],"Layers":["{layer}"]}}]"#
+                ),
                 None,
             ),
             ("index.json", "db:3", None),
@@ -231,7 +298,7 @@ mod tests {
             ("oci-layout", "", Some(&blob)),
             (&format!("{}.json", "d".repeat(64)), "", Some("manifest.json")),
         ]);
-        let manifest = r#"[{"Config":"c","RepoTags":["web:1"],"Layers":["l"]}]"#;
+        let manifest = &format!(r#"[{{"Config":"{blob}","RepoTags":["web:1"],"Layers":["{layer}"]}}]"#);
         let mut output = rewrite(&input).await.unwrap();
         let (path, json) = output.pop().unwrap();
         let parse = |text| serde_json::from_str::<serde_json::Value>(text).unwrap();
@@ -261,6 +328,9 @@ mod tests {
                 "truncated",
             ),
             (vec![0x1f; 2_048], "invalid"),
+            (archive(&[("manifest.json", &one_image, None)]), "it lacks c"),
+            (archive(&[(&blob_path("good"), "evil", None)]), "is corrupt"),
+            (archive(&[(&blob_path("good"), "", None)]), "is corrupt"),
         ] {
             let error = rewrite(&input).await.unwrap_err();
             assert!(error.contains(expected), "{error}");

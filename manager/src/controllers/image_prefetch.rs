@@ -1,0 +1,68 @@
+//! The controller that fetches an update's image on the nodes that the update has not reached yet.
+//!
+//! It only saves time. A failure is left for the task to report, which tries again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use shoal_core::dispatcher::assignment::credentials_for;
+use shoal_core::ops::image_copy;
+use shoal_proto::id::NodeId;
+use shoal_proto::object::service::Revision;
+use shoal_proto::spec::container::PullPolicy;
+use tokio::sync::Semaphore;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{ControllerContext, MIN_INTERVAL};
+use crate::dispatcher::{AgentRequest, ImageQuery, credential};
+
+/// Maximum number of concurrent fetches in the cluster, so that they leave bandwidth for the tasks that are waiting.
+const FETCHES_MAX: usize = 3;
+
+pub(super) async fn run(context: ControllerContext) {
+    let permits = Arc::new(Semaphore::new(FETCHES_MAX));
+    let mut applied = context.store.machine.applied();
+    let mut jobs = BTreeMap::new();
+    applied.mark_changed();
+    while applied.changed().await.is_ok() {
+        let state = context.store.state();
+        // A job outlives its entry in the list, because the node's task may be sharing its download.
+        jobs.retain(|&(revision, _), _| image_copy::is_rolling_out(&state, revision));
+        for (revision, node) in image_copy::prefetches(&state) {
+            jobs.entry((revision.id, node)).or_insert_with(|| {
+                let job = fetch(context.clone(), Arc::clone(&permits), Arc::clone(revision), node);
+                AbortOnDropHandle::new(tokio::spawn(job))
+            });
+        }
+        drop(state);
+        tokio::time::sleep(MIN_INTERVAL).await;
+    }
+}
+
+async fn fetch(context: ControllerContext, permits: Arc<Semaphore>, revision: Arc<Revision>, node: NodeId) {
+    let _permit = permits.acquire().await;
+    let (dispatcher, container) = (&context.dispatcher, &revision.template.container);
+    let credentials = {
+        let state = context.store.state();
+        let service = state.service(revision.service);
+        service.map_or_else(Vec::new, |service| {
+            credentials_for(&state, service, &container.image)
+        })
+    };
+    let query = ImageQuery {
+        image: container.image_reference(),
+        credentials: credentials.iter().map(|registry| credential(registry)).collect(),
+    };
+    let pull = |query| dispatcher.send_request(node, AgentRequest::Pull(query));
+    if container.pull != PullPolicy::Never && query.send(pull).await.is_ok() {
+        return;
+    }
+    let can_copy = context
+        .store
+        .state()
+        .node(node)
+        .is_some_and(|node| image_copy::supports_copies(node));
+    if can_copy && let Err(error) = dispatcher.copy_image(&revision, node).await {
+        tracing::debug!(image = query.image, %node, error, "cannot fetch an image ahead of its update");
+    }
+}
