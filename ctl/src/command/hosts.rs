@@ -1,5 +1,7 @@
 //! The steps that `cluster create` and `node add` share: they install Shoal on hosts over SSH, and join them.
 
+pub(crate) mod health;
+
 use std::path::PathBuf;
 use std::time::Duration;
 

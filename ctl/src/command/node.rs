@@ -1,8 +1,9 @@
-//! `shoal node`: add, list, inspect, update, promote, demote and remove nodes.
+//! `shoal node`: add, list, inspect, update, promote, demote, reboot and remove nodes.
 
 mod add;
 pub(crate) mod list;
 mod preview;
+mod reboot;
 mod rm;
 
 use std::time::Duration;
@@ -63,6 +64,9 @@ pub enum NodeCommand {
     /// Demote one or more managers to worker
     #[command(after_help = "Example:\n  shoal node demote h3")]
     Demote(WithTimeout<NamesArgs>),
+    /// Reboot nodes over SSH, one at a time and without their tasks
+    #[command(after_help = reboot::HELP)]
+    Reboot(reboot::NodeRebootArgs),
     /// Remove one or more nodes: drain, wait for their tasks to move, demote and revoke
     #[command(after_help = rm::HELP)]
     Rm(rm::NodeRmArgs),
@@ -132,6 +136,7 @@ impl NodeCommand {
             Self::Ps(args) => task::node_ps(session, args).await,
             Self::Promote(timed) => timed.run(|args| set_role(session, args.names, MANAGER)).await,
             Self::Demote(timed) => timed.run(|args| set_role(session, args.names, WORKER)).await,
+            Self::Reboot(args) => hosts::interruptible(reboot::run(session, args)).await,
             Self::Rm(args) => rm::run(session, args).await,
         }
     }

@@ -10,7 +10,7 @@ use shoal_client::exit::{Exit, ExitError, usage_error};
 pub struct ConfirmArgs {
     /// Do not prompt for confirmation
     #[arg(short, long, visible_alias = "yes", visible_short_alias = 'y')]
-    force: bool,
+    pub force: bool,
 }
 
 impl ConfirmArgs {

@@ -13,7 +13,10 @@ pub struct HostFacts {
     /// The architecture, as `uname -m` prints it.
     pub(super) arch: String,
     pub machine_id: String,
-    pub(super) has_systemd: bool,
+    pub boot_id: String,
+    /// Whether an update of the system waits for a reboot.
+    pub is_reboot_due: bool,
+    pub has_systemd: bool,
     /// The format of the host's package manager.
     pub(super) native_format: Option<PackageFormat>,
     /// The prerequisites that are missing, such as `the Docker Engine`.
@@ -80,6 +83,8 @@ impl HostFacts {
         Self {
             arch: one("arch"),
             machine_id: one("machine"),
+            boot_id: one("boot"),
+            is_reboot_due: has("reboot", "due"),
             has_systemd: has("systemd", "yes"),
             native_format: PackageFormat::named(&one("native")),
             lacks: all("lacks").map(str::to_owned).collect(),

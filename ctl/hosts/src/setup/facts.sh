@@ -3,6 +3,12 @@ has() { command -v "$1" >/dev/null 2>&1; }
 
 echo "arch=$(uname -m)"
 echo "machine=$(cat /etc/machine-id 2>/dev/null)"
+echo "boot=$(cat /proc/sys/kernel/random/boot_id)"
+if [ -e /run/reboot-required ]; then
+  echo reboot=due
+elif has needs-restarting; then
+  needs-restarting -r >/dev/null 2>&1 || echo reboot=due
+fi
 [ ! -d /run/systemd/system ] || echo systemd=yes
 if has apt-get; then echo native=deb; elif has rpm; then echo native=rpm; fi
 if ! has docker; then echo 'lacks=the Docker Engine'; elif ! timeout 30 docker version >/dev/null 2>&1; then echo engine=stopped; fi

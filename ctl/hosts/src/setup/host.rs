@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use anyhow::{Context as _, anyhow};
 use shoal_client::api::LOCAL_SOCKET;
-use shoal_client::ssh::{Destination, Prompts};
+use shoal_client::ssh::{Destination, PromptNeeded, Prompts};
 use shoal_identity::JoinToken;
 use shoal_text::values::format_bytes;
 
@@ -198,6 +198,28 @@ impl<'p> Host<'p> {
 
     pub async fn unlock(&self, key: &str) -> anyhow::Result<()> {
         self.run(&["shoal-manager", "unlock"], key).await
+    }
+
+    /// Reboots the host from a timer, so that the command can report its result first.
+    pub async fn reboot(&self) -> anyhow::Result<()> {
+        let timer = [
+            "systemd-run",
+            "--on-active=1",
+            "--timer-property=AccuracySec=100ms",
+        ];
+        self.run(&[&timer[..], &["systemctl", "reboot"]].concat(), "")
+            .await
+    }
+
+    /// Logs in again, and reads the facts anew.
+    pub async fn reconnect(&self) -> anyhow::Result<Self> {
+        match Self::open(&self.argument, Prompts::Never, self.progress).await {
+            Err(error) if error.is::<PromptNeeded>() && Prompts::detect() == Prompts::Allowed => {
+                self.progress.clear();
+                Self::open(&self.argument, Prompts::Allowed, self.progress).await
+            }
+            result => result,
+        }
     }
 
     /// Reads the host's current membership.

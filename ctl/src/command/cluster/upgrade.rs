@@ -6,21 +6,23 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, ensure};
 use clap::Args;
-use shoal_client::api::{AutolockChange, ClusterClient, ClusterStatus, ManagerRow, NodeRow};
+use shoal_client::api::{ClusterClient, ClusterStatus, ManagerRow, NodeRow};
 use shoal_client::exit::{Exit, ExitError};
 use shoal_client::session::Session;
 use shoal_client::ssh::Destination;
-use shoal_client::view::node::agent_version;
 use shoal_hosts::setup::{self, Host, HostArgument, HostProgress, Logins, Package, Packages, Problems};
-use shoal_proto::object::node::NodeState;
 use shoal_terminal::render::output::{print_line, write_stdout};
 use shoal_terminal::render::table;
 use shoal_text::values::parse_duration_ms;
 use shoal_text::words::count_of;
 use tokio::time::Instant;
 
+use crate::command::hosts::health::{
+    check_agent, check_managers, check_no_new_problem, check_returned, is_manager_down, troubled_objects,
+    unlock_key,
+};
 use crate::command::{hosts, version, warn};
 
 pub(super) const HELP: &str = "With --package, logs in to the hosts over SSH, checks all of them, and upgrades one at a time, \
@@ -254,11 +256,7 @@ impl HostUpgrade<'_> {
         before: &ClusterStatus,
         timeout: Duration,
     ) -> anyhow::Result<()> {
-        // The only manager cannot return the key while it is locked.
-        let unlock_key = match before.autolock && self.row.manager.is_some() {
-            true => cluster.autolock(AutolockChange::None).await?.0,
-            false => None,
-        };
+        let unlock_key = unlock_key(cluster, before, self.row).await?;
         if !is_manager_down(self.row) {
             check_managers(&cluster.status().await?.managers)?;
         }
@@ -270,81 +268,13 @@ impl HostUpgrade<'_> {
             self.host.unlock(&key).await?;
         }
         self.host.step("waiting for the cluster's health");
-        let healthy = setup::retry(timeout, async || self.check_health(cluster, before, epoch).await).await;
+        let healthy = setup::retry(timeout, async || {
+            check_returned(cluster, &self.host, self.row, epoch).await?;
+            check_no_new_problem(cluster, &troubled_objects(before)).await
+        });
+        let healthy = healthy.await;
         healthy.map_err(|error| ExitError::with(Exit::RolloutFailed, format!("{error:#}")))?;
         self.host.finish(&format!("runs {}", package.release()));
         Ok(())
-    }
-
-    /// Checks that the host's daemons are back, and that the cluster has no new problem. `epoch` is that of the
-    /// agent's session before the restart.
-    async fn check_health(
-        &self,
-        cluster: &mut ClusterClient,
-        before: &ClusterStatus,
-        epoch: u64,
-    ) -> anyhow::Result<()> {
-        if self.row.manager.is_some() {
-            let state = self.host.manager_status().await?;
-            ensure!(
-                state == "manager running",
-                "its status is `{state}`: see `journalctl -u shoal-manager` there"
-            );
-        }
-        let rows = cluster.nodes(vec![format!("id={}", self.row.node.id)]).await?;
-        let row = rows.first().context("its node was removed")?;
-        check_agent(row)?;
-        ensure!(
-            !has_agent(row) || row.node.status.epoch > epoch,
-            "its agent has not reconnected: see `journalctl -u shoal-agent` there"
-        );
-        check_managers(&row.manager)?;
-        let status = cluster.status().await?;
-        let is_known = |kind: &str, name: &str| {
-            before
-                .problems
-                .iter()
-                .any(|old| old.kind == kind && old.name == name)
-        };
-        match status
-            .problems
-            .iter()
-            .find(|problem| !is_known(&problem.kind, &problem.name))
-        {
-            Some(problem) => Err(anyhow!("{} {} is {}", problem.kind, problem.name, problem.health)),
-            None => Ok(()),
-        }
-    }
-}
-
-/// The node of a dedicated manager has no agent, and is never ready.
-fn has_agent(row: &NodeRow) -> bool {
-    !agent_version(row).is_empty()
-}
-
-fn check_agent(row: &NodeRow) -> anyhow::Result<()> {
-    let (name, state) = (row.node.name(), row.node.status.state);
-    ensure!(
-        !has_agent(row) || state == NodeState::Ready,
-        "node {name} is {state}: see `shoal why {name}`"
-    );
-    Ok(())
-}
-
-fn is_manager_down(row: &NodeRow) -> bool {
-    row.manager.as_ref().is_some_and(|manager| !manager.reachable)
-}
-
-fn check_managers<'m>(managers: impl IntoIterator<Item = &'m ManagerRow>) -> anyhow::Result<()> {
-    match managers
-        .into_iter()
-        .find(|manager| !manager.reachable || manager.disk_full)
-    {
-        Some(manager) => Err(anyhow!(
-            "manager {0} is unreachable or its disk is full, so a restart of another could lose the quorum: bring it back first. \
-             If it is gone for good, replace it: `shoal node rm --force {0}`, then `shoal node add --manager HOST`",
-            manager.hostname
-        )),
-        None => Ok(()),
     }
 }

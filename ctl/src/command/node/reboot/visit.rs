@@ -1,0 +1,237 @@
+//! The reboot of one host: drain, reboot, unlock, restore the availability, and wait for the cluster's health.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use shoal_client::api::simulate::TaskOutcome;
+use shoal_client::api::volume::VolumeSizes;
+use shoal_client::api::{ClusterClient, ClusterStatus, NodeRow};
+use shoal_client::clock;
+use shoal_client::exit::{Exit, ExitError};
+use shoal_hosts::setup::{self, Host};
+use shoal_proto::object::node::Availability;
+
+use super::mark::{LABEL, Mark};
+use crate::command::hosts::health::{check_managers, check_no_new_problem, check_returned, unlock_key};
+use crate::command::node::DRAIN;
+
+pub(super) struct Visit<'a> {
+    pub(super) host: Host<'a>,
+    pub(super) row: &'a NodeRow,
+    pub(super) mark: Option<Mark>,
+}
+
+/// The conditions under which all hosts are rebooted.
+pub(super) struct Terms<'a> {
+    /// The cluster at the start.
+    pub(super) before: &'a ClusterStatus,
+    /// The objects that had a problem before the first run.
+    pub(super) known_problems: BTreeSet<String>,
+    /// The ids of the services whose tasks may stop with their host, or `None` for all.
+    pub(super) accepted: Option<BTreeSet<String>>,
+    pub(super) timeout: Duration,
+}
+
+impl Visit<'_> {
+    pub(super) fn id(&self) -> String {
+        self.row.node.id.to_string()
+    }
+
+    /// Returns whether an earlier run has drained the node, and its host has booted since.
+    pub(super) fn has_rebooted(&self) -> bool {
+        matches!(&self.mark, Some(Mark::Drained { boot_id, .. }) if *boot_id != self.host.facts.boot_id)
+    }
+
+    /// Returns the tasks that a drain would leave on the node, and a warning for each service that the drain interrupts.
+    pub(super) async fn simulate(
+        &self,
+        cluster: &mut ClusterClient,
+    ) -> anyhow::Result<(Vec<TaskOutcome>, Vec<String>)> {
+        let simulation = cluster.simulate(&[], &[self.id()]).await?;
+        let mut staying = simulation.tasks;
+        staying.retain(|task| task.result == "stays");
+        let mut interruptions = simulation.warnings;
+        // For a node that is drained already, the only warning is of that.
+        interruptions.retain(|_| self.row.node.plan.availability != Availability::Drain);
+        Ok((staying, interruptions))
+    }
+
+    pub(super) async fn run(&self, cluster: &mut ClusterClient, terms: &Terms<'_>) -> anyhow::Result<()> {
+        let (id, plan) = (self.id(), &self.row.node.plan);
+        let availability = match &self.mark {
+            Some(Mark::Drained { availability, .. }) => availability.clone(),
+            _ => plan.availability.to_string(),
+        };
+        let key = unlock_key(cluster, terms.before, self.row).await?;
+        let mut epoch = 0;
+        if !self.has_rebooted() {
+            self.drain(cluster, &availability, terms).await?;
+            check_managers(&cluster.status_without_spare().await?.managers)?;
+            epoch = cluster.node(&id).await?.status.epoch;
+            self.host.step("rebooting");
+            self.host.reboot().await?;
+        }
+        let host = terms.wait(async || self.reconnect().await).await?;
+        if let Some(key) = key {
+            host.step("unlocking the manager");
+            terms.wait(async || unlock(&host, &key).await).await?;
+        }
+        host.step("waiting for its daemons");
+        terms
+            .wait(async || check_returned(cluster, &host, self.row, epoch).await)
+            .await?;
+        // The mark stays until the cluster is healthy, so that a second run waits for that too.
+        let returned = terms.mark(&availability, "");
+        cluster.update_node(&id, returned.store(&availability)).await?;
+        host.step("waiting for the cluster's health");
+        terms
+            .wait(async || check_no_new_problem(cluster, &terms.known_problems).await)
+            .await
+            .with_context(|| {
+                let name = self.row.node.name();
+                format!("a problem is new (to accept it: `shoal node update --label-rm {LABEL} {name}`)")
+            })?;
+        cluster
+            .update_node(&id, Mark::Done(clock::now()).store(""))
+            .await?;
+        host.finish("rebooted");
+        Ok(())
+    }
+
+    /// Drains the node, and waits until only the tasks that cannot leave are left.
+    async fn drain(
+        &self,
+        cluster: &mut ClusterClient,
+        availability: &str,
+        terms: &Terms<'_>,
+    ) -> anyhow::Result<()> {
+        let (staying, _) = self.simulate(cluster).await?;
+        let is_accepted = |task: &&TaskOutcome| {
+            terms
+                .accepted
+                .as_ref()
+                .is_none_or(|ids| ids.contains(&task.service))
+        };
+        if let Some(task) = staying.iter().find(|task| !is_accepted(task)) {
+            bail!("{} can no longer leave it: {}", task.name, task.reason);
+        }
+        // A drained node would not start the tasks that a backup or a move has stopped.
+        if check_no_transfer(cluster).await.is_err() {
+            self.host.step("waiting for backups and volume moves");
+            terms.wait(async || check_no_transfer(cluster).await).await?;
+        }
+        self.host.step("draining");
+        let mark = terms.mark(availability, &self.host.facts.boot_id);
+        self.claim(cluster, &mark, availability).await?;
+        cluster.update_node(&self.id(), mark.store(DRAIN)).await?;
+        terms
+            .wait(async || self.check_drained(cluster, &staying).await)
+            .await?;
+        let node = cluster.node(&self.id()).await?;
+        ensure!(
+            node.plan.availability == Availability::Drain && Mark::of(&node, clock::now()) == Some(mark),
+            "another command has ended its drain"
+        );
+        Ok(())
+    }
+
+    /// Checks that no service has more tasks on the node than it has in `staying`.
+    async fn check_drained(
+        &self,
+        cluster: &mut ClusterClient,
+        staying: &[TaskOutcome],
+    ) -> anyhow::Result<()> {
+        let mut allowed: Vec<&str> = staying.iter().map(|task| task.service.as_str()).collect();
+        let rows = cluster.tasks(vec![format!("node={}", self.id())]).await?;
+        for row in rows.iter().filter(|row| !row.task.status.state.is_terminal()) {
+            let service = row.task.plan.service.to_string();
+            let Some(index) = allowed.iter().position(|id| *id == service) else {
+                bail!("a task of {0} has not left it: see `shoal why {0}`", row.service);
+            };
+            allowed.swap_remove(index);
+        }
+        check_no_transfer(cluster).await
+    }
+
+    /// Stores the mark, and withdraws it if another node has one. Of two concurrent commands, at least one sees the other.
+    async fn claim(
+        &self,
+        cluster: &mut ClusterClient,
+        mark: &Mark,
+        availability: &str,
+    ) -> anyhow::Result<()> {
+        cluster.update_node(&self.id(), mark.store("")).await?;
+        let nodes = cluster.nodes(Vec::new()).await?;
+        let mut others = nodes
+            .iter()
+            .map(|row| &row.node)
+            .filter(|node| node.id != self.row.node.id);
+        let Some(other) =
+            others.find(|node| matches!(Mark::of(node, clock::now()), Some(Mark::Drained { .. })))
+        else {
+            return Ok(());
+        };
+        cluster
+            .update_node(&self.id(), Mark::removal(availability))
+            .await?;
+        bail!(
+            "the reboot of {0} is unfinished: wait for it, or continue it with `shoal node reboot {0}`",
+            other.name()
+        )
+    }
+
+    async fn reconnect(&self) -> anyhow::Result<Host<'_>> {
+        let host = self.host.reconnect().await.context("it has not come back")?;
+        ensure!(
+            self.has_rebooted() || host.facts.boot_id != self.host.facts.boot_id,
+            "it has not rebooted: see `systemctl list-jobs` there"
+        );
+        Ok(host)
+    }
+}
+
+/// Checks that no backup or volume move is in progress. The leader directs them all, so any reboot could cut one.
+async fn check_no_transfer(cluster: &mut ClusterClient) -> anyhow::Result<()> {
+    let series = cluster.backup_series().await?;
+    let backups = series
+        .iter()
+        .filter(|row| row.step.is_some())
+        .map(|row| format!("the backup of {}", row.volume));
+    let volumes = cluster.volumes(Vec::new(), VolumeSizes::Skip).await?.rows;
+    let moves = volumes
+        .iter()
+        .filter(|row| {
+            row.record
+                .as_ref()
+                .is_some_and(|volume| volume.copying().is_some())
+        })
+        .map(|row| format!("the move of {}", row.name));
+    let Some(transfer) = backups.chain(moves).next() else {
+        return Ok(());
+    };
+    bail!("{transfer} has not ended: wait for it, or raise --timeout")
+}
+
+async fn unlock(host: &Host<'_>, key: &str) -> anyhow::Result<()> {
+    match host.manager_status().await?.as_str() {
+        "manager locked" => host.unlock(key).await,
+        _ => Ok(()),
+    }
+}
+
+impl Terms<'_> {
+    fn mark(&self, availability: &str, boot_id: &str) -> Mark {
+        Mark::Drained {
+            availability: availability.to_owned(),
+            boot_id: boot_id.to_owned(),
+            known_problems: self.known_problems.clone(),
+        }
+    }
+
+    /// Repeats a check until it passes, or fails the command at the timeout.
+    async fn wait<T>(&self, check: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let result = setup::retry(self.timeout, check).await;
+        result.map_err(|error| ExitError::with(Exit::RolloutFailed, format!("{error:#}")))
+    }
+}
