@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use shoal_bed::registry::{Access, Registry};
 use shoal_bed::{Bed, Host, wait_for};
 
 use crate::containers::{Selector, TIMEOUT, now_s, wait_for_count, wait_started};
@@ -80,6 +81,7 @@ pub(crate) fn all() -> Vec<Workload> {
             baseline: Some(Box::new(baseline::update)),
             ..workload("update", update)
         },
+        workload("slow-registry", slow_registry),
         workload("stack", stack),
         workload("command-alone", commands::help_and_check),
         workload("command-list", commands::list),
@@ -246,6 +248,30 @@ fn update(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
     let elapsed_s = wait_started(target.bed, SELECTOR, since, 20)?;
     target.clean()?;
     Ok(vec![measurement("update (s)", elapsed_s)])
+}
+
+/// Times an update of one replica per host, one at a time, to a new image of 16 MiB. Each host downloads 1 MiB a second.
+fn slow_registry(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
+    const THROTTLE: &str = "nft 'table inet slow { chain input { type filter hook input priority 0; \
+        tcp sport 5000 limit rate over 1 mbytes/second burst 256 kbytes drop; }; }'";
+    let (bed, host) = (target.bed, target.leader()?);
+    let (registry, replicas) = (Registry::start(bed, 5000, Access::Open)?, bed.hosts().len());
+    host.sh("mkdir -p large && cd large && head -c 16M /dev/urandom >blob \
+        && printf 'FROM shoal/idle:1\\nCOPY blob /\\n' >Dockerfile && docker build -q -t large .")?;
+    let image = registry.push(host, "large")?;
+    host.sh("docker rmi large && docker builder prune --all --force")?;
+    target.create(replicas, Attachment::Default)?;
+    wait_for_count(bed, SELECTOR, replicas)?;
+    bed.on_all(|host| host.sh(THROTTLE).map(drop))?;
+    let since = now_s();
+    host.sh(&format!(
+        "{} --update-parallelism 1 --image {image}",
+        target.orchestrator.update(BENCH)
+    ))?;
+    let elapsed_s = wait_started(bed, SELECTOR, since, replicas)?;
+    bed.on_all(|host| host.sh("nft delete table inet slow").map(drop))?;
+    target.clean()?;
+    Ok(vec![measurement("update from a slow registry (s)", elapsed_s)])
 }
 
 /// Times the deploy of 20 single-task services on the stack's default network.

@@ -223,6 +223,13 @@ const CREATE_FLAGS: &[Row] = &[
     ),
     ("replicas", "1", Stored("/Spec/Mode/Replicated/Replicas", "1")),
     ("min-available", "1", Stored("/Spec/MinAvailable", "1")),
+    ("priority", "-5", Stored("/Spec/Priority", "-5")),
+    ("rebalance", "false", Stored("/Spec/Rebalance", "false")),
+    (
+        "apart-from",
+        "base,required=false",
+        Stored("/Spec/ApartFrom/0/Required", "false"),
+    ),
     ("docker-api", "off", Stored("/Spec/TaskTemplate/DockerAPI", "off")),
     (
         "depends-on",
@@ -465,6 +472,11 @@ const UPDATE_FLAGS: &[Row] = &[
         "base",
         Stored("/Spec/DependsOn/0/Service", "base"),
     ),
+    (
+        "apart-from-add",
+        "base,required=false",
+        Stored("/Spec/ApartFrom/0/Service", "base"),
+    ),
     ("force", "true", Stored("/Spec/TaskTemplate/ForceUpdate", "1")),
 ];
 
@@ -489,6 +501,7 @@ const REMOVE_FLAGS: &[(&str, &str)] = &[
     ("generic-resource-rm", "licence"),
     ("label-rm", "team"),
     ("depends-on-rm", "base"),
+    ("apart-from-rm", "base"),
 ];
 
 /// Flags of a scheduled job. `schedules` tests its runs.
