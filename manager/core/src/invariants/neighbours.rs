@@ -11,9 +11,9 @@ use super::rules::{is_active, is_on_ready_node, is_stop_requested};
 use super::{Transition, changed_tasks, newly_placed};
 use crate::scheduler::spread::label_value;
 use crate::state::State;
-use crate::state::predicates::node_of;
+use crate::state::predicates::{is_unfinished, node_of};
 
-/// Invariant 38: a task gets no node in a domain with an active task of a partner, unless its slot was already there.
+/// Invariant 38: a task gets no node in a domain with an active or stopping task of a partner, unless its slot was already there.
 pub(super) fn check_apart(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let (before, after) = (transition.before, transition.after);
     if !before.has_separations() {
@@ -24,7 +24,9 @@ pub(super) fn check_apart(transition: &Transition<'_>, violations: &mut Vec<Stri
         let slot = before.slot(task.plan.service, task.plan.slot);
         let was_there = earlier.any(|old| old.plan.node == task.plan.node && old.plan.desired.wants_to_run())
             || slot.is_some_and(|slot| slot.volume_node == task.plan.node);
-        let mut others = after.tasks().filter(|other| is_active(other) && !was_there);
+        let is_present =
+            |other: &Task| is_active(other) || (is_unfinished(other) && is_on_ready_node(before, other));
+        let mut others = after.tasks().filter(|other| is_present(other) && !was_there);
         if let Some(other) = others.find(|other| forbids(before, task, other) || forbids(before, other, task))
         {
             violations.push(format!("task {} was placed beside task {}", task.id, other.id));

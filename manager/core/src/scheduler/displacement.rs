@@ -10,7 +10,8 @@
 //! service has one displacer at a time, and so has a node, so that each choice sees the result of the last.
 //!
 //! On each node, the search takes the victim that frees most of what is missing, until the task fits. It prefers the node
-//! with the fewest last replicas among its victims, then with the fewest victims, then with their lowest priority.
+//! with the fewest last replicas among its victims, then with the fewest victims, then with the fewest replicas of the
+//! displacer's service, and then with the victims of the lowest priority.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -166,7 +167,11 @@ impl<'s, 'd> VictimSearch<'s, 'd> {
                 SlotKey::Number(_) => true,
             };
             let solutions = nodes.iter().filter(is_allowed).filter_map(solve).take(NODES_MAX);
-            solutions.min_by_key(|(_, victims)| self.cost(victims))
+            solutions.min_by_key(|(node, victims)| {
+                let (last_replicas, count, priority) = self.cost(victims);
+                let siblings = nodes.get(*node).map(|view| needs.siblings(view));
+                (last_replicas, count, siblings, priority)
+            })
         })?;
         let is_busy = self.ahead_on(node).next().is_some();
         // Victims that have ended stay in the list, because the task may take their claims.
@@ -198,7 +203,9 @@ impl<'s, 'd> VictimSearch<'s, 'd> {
             .partition(|victim| victim.is_active && !victim.tasks.iter().any(|id| self.taken.contains(id)));
         victims.retain(|leaving| self.may_take_room_of(leaving.service, leaving.slot));
         for blocker in needs.request.separations.blockers(&view.node) {
-            let Holder::Task(id) = blocker else { return None };
+            let (Holder::Task(id) | Holder::Stopping(id)) = blocker else {
+                return None;
+            };
             if !victims.iter().any(|victim| victim.tasks.contains(&id)) {
                 let task = self.draft.task(id)?;
                 victims.push(
@@ -344,6 +351,15 @@ impl Donor {
 }
 
 impl Needs<'_> {
+    /// Counts the other replicas of the task's service on a node.
+    fn siblings(&self, view: &NodeView) -> u32 {
+        let has_predecessor = self
+            .inherits
+            .is_some_and(|task| view.has_active_reservation(task));
+        view.replicas(self.request.service)
+            .saturating_sub(has_predecessor.into())
+    }
+
     /// Weighs the capacity that a node lacks. Returns `None` if the node has an obstacle that no victim removes.
     fn deficit(&self, view: &NodeView) -> Option<u64> {
         let needed = self.request.demand.resources;

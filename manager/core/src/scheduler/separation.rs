@@ -2,7 +2,7 @@
 //! of the rule's label, and no domain may hold both partners.
 //!
 //! A slot holds the domains of the tasks that should run, and that of its volume's node. So a partner cannot take its
-//! place while it restarts or is stopped for a backup.
+//! place while it restarts or is stopped for a backup. A stopping task holds its domain until it has ended.
 //!
 //! A new rule or a changed label can find both partners in one domain. One of them then *yields*: its tasks move, while
 //! the other's tasks restart in place. A task that a volume pins never moves.
@@ -22,7 +22,7 @@ use super::spread::label_value;
 use super::volumes::{node_bound, volume_node_of};
 use crate::draft::Draft;
 use crate::state::State;
-use crate::state::predicates::is_unfinished;
+use crate::state::predicates::{is_reachable, is_unfinished};
 
 /// The domains that the partners of one service hold.
 #[derive(Debug, Clone, Default)]
@@ -57,6 +57,7 @@ type Place = (NodeId, Holder);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Holder {
     Task(TaskId),
+    Stopping(TaskId),
     Volume,
 }
 
@@ -76,7 +77,8 @@ impl Separations {
                 domains: BTreeMap::new(),
             };
             let tasks = state.tasks_of_service(partner.id);
-            occupancy.add(state, tasks.flat_map(|task| places(state, task)));
+            let held = tasks.flat_map(|task| places(state, task).chain(place_while_stopping(state, task)));
+            occupancy.add(state, held);
             occupancy
         });
         Self {
@@ -130,9 +132,10 @@ impl Separations {
 
     /// Returns the rule for which the service's tasks must leave the node.
     pub fn violation(&self, node: &Node) -> Option<Obstacle> {
+        let stays = |holder: &Holder| !matches!(holder, Holder::Stopping(_));
         let (occupancy, _) = self
             .broken_on(node)
-            .find(|(occupancy, _)| !occupancy.partner_yields)?;
+            .find(|(occupancy, holders)| !occupancy.partner_yields && holders.iter().any(stays))?;
         Some(occupancy.obstacle())
     }
 
@@ -220,6 +223,11 @@ fn places(state: &State, task: &Task) -> impl Iterator<Item = Place> + use<> {
     let node = node.map(|node| (node, Holder::Task(task.id)));
     node.into_iter()
         .chain(volume_node.map(|node| (node, Holder::Volume)))
+}
+
+fn place_while_stopping(state: &State, task: &Task) -> Option<Place> {
+    let is_stopping = !task.plan.desired.wants_to_run() && is_unfinished(task) && is_reachable(state, task);
+    Some((task.plan.node.filter(|_| is_stopping)?, Holder::Stopping(task.id)))
 }
 
 /// Ranks a service's right to stay in a domain that it shares with `partner`. The lower one yields.
