@@ -18,6 +18,7 @@ shoal_tests::scenarios!(
     [
         pinned_image_is_copied_between_all_stores,
         corrupt_copy_is_discarded_for_the_next_source,
+        spare_is_pulled_if_its_only_source_is_corrupt,
         update_fetches_its_image_ahead_and_a_single_replica_gets_a_spare,
         build_without_an_image_name_is_uploaded_once_and_pruned,
     ]
@@ -53,6 +54,14 @@ fn assert_runs(host: &Host, service: &str, image: &Pushed) -> Result<()> {
     let checksum = format!("docker exec $(docker ps -q -f name={service}) sh -c 'md5sum </blob'");
     assert_eq!(host.wait_sh("the task", TIMEOUT, &checksum)?, image.checksum);
     Ok(())
+}
+
+/// Damages the random files in a containerd store.
+fn corrupt_pushed_layers(host: &Host) -> Result<()> {
+    host.sh(
+        "for blob in $(find /var/lib/containerd /var/lib/docker -path '*/blobs/sha256/*' -size +295k -size -310k); do \
+         printf rot | dd of=$blob bs=1 seek=100000 conv=notrunc; done; test -n \"$blob\"",
+    ).map(drop)
 }
 
 fn has_image(host: &Host, repository: &str) -> bool {
@@ -119,10 +128,7 @@ fn corrupt_copy_is_discarded_for_the_next_source(cluster: &Cluster) -> Result<()
     ))?;
     drop(registry);
     // The first source is the oldest node.
-    cluster.bed.host(1).sh(
-        "for blob in $(find /var/lib/containerd /var/lib/docker -path '*/blobs/sha256/*' -size +295k -size -310k); do \
-         printf rot | dd of=$blob bs=1 seek=100000 conv=notrunc; done; test -n \"$blob\"",
-    )?;
+    corrupt_pushed_layers(cluster.bed.host(1))?;
     cluster.ok("service update --constraint-rm node.hostname!=h4 damaged")?;
     assert_runs(cluster.bed.host(4), "damaged", &image)?;
     assert!(cluster.bed.host(1).log("shoal-manager")?.contains("is corrupt"));
@@ -143,6 +149,39 @@ fn corrupt_copy_is_discarded_for_the_next_source(cluster: &Cluster) -> Result<()
     assert_exit(&stolen, ROLLOUT_FAILED, &["another stack's image"]);
     assert!(!has_image(cluster.bed.host(3), &image.name));
     cluster.ok("service rm damaged eve_web").map(drop)
+}
+
+fn spare_is_pulled_if_its_only_source_is_corrupt(cluster: &Cluster) -> Result<()> {
+    let registry = Registry::start(&cluster.bed, 5004, Access::Open)?;
+    let image = push(cluster, &registry, "lone")?;
+    cluster.ok("node update --label-add lone=yes h1")?;
+    cluster.ok(&format!(
+        "service create --name lone {UPDATE} --constraint node.labels.lone==yes {}",
+        image.name
+    ))?;
+    corrupt_pushed_layers(cluster.bed.host(1))?;
+    cluster.ok("node update --label-add lone=yes h3")?;
+    wait_for_holders(cluster, &image.name, 2)?;
+    // Only a copy has this tag.
+    assert!(
+        !cluster
+            .bed
+            .host(3)
+            .sh(&format!("docker images {}", image.name))?
+            .contains("shoal-sha256")
+    );
+
+    // An image that no registry has gets no spare, and the status notes that.
+    cluster.bed.host(1).sh("docker tag shoal/idle:1 handmade:1")?;
+    cluster.ok("node update --label-rm lone h3")?;
+    cluster.ok("service update --image handmade:1 lone")?;
+    cluster.ok("node update --label-add lone=yes h3")?;
+    cluster.bed.host(1).wait_sh(
+        "the note",
+        TIMEOUT,
+        "shoal cluster status | grep 'lone .* without a digest'",
+    )?;
+    cluster.ok("service rm lone").map(drop)
 }
 
 fn update_fetches_its_image_ahead_and_a_single_replica_gets_a_spare(cluster: &Cluster) -> Result<()> {
@@ -181,6 +220,13 @@ fn build_without_an_image_name_is_uploaded_once_and_pruned(cluster: &Cluster) ->
         1,
         "{}",
         output.text()
+    );
+    let plan = run_as(cluster, "bob", "cd built && shoal deploy --build --dry-run")?;
+    assert_exit(&plan, 0, &[]);
+    assert!(
+        !plan.text().contains("warning") && !plan.text().contains("→"),
+        "{}",
+        plan.text()
     );
     // The builder, the node of the upload and one more.
     wait_for_holders(cluster, "built-web", 3)?;

@@ -5,16 +5,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_core::dispatcher::assignment::credentials_for;
 use shoal_core::ops::image_copy;
 use shoal_proto::id::NodeId;
 use shoal_proto::object::service::Revision;
-use shoal_proto::spec::container::PullPolicy;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{ControllerContext, MIN_INTERVAL};
-use crate::dispatcher::{AgentRequest, ImageQuery, credential};
 
 /// Maximum number of concurrent fetches in the cluster, so that they leave bandwidth for the tasks that are waiting.
 const FETCHES_MAX: usize = 3;
@@ -41,20 +38,8 @@ pub(super) async fn run(context: ControllerContext) {
 
 async fn fetch(context: ControllerContext, permits: Arc<Semaphore>, revision: Arc<Revision>, node: NodeId) {
     let _permit = permits.acquire().await;
-    let (dispatcher, container) = (&context.dispatcher, &revision.template.container);
-    let credentials = {
-        let state = context.store.state();
-        let service = state.service(revision.service);
-        service.map_or_else(Vec::new, |service| {
-            credentials_for(&state, service, &container.image)
-        })
-    };
-    let query = ImageQuery {
-        image: container.image_reference(),
-        credentials: credentials.iter().map(|registry| credential(registry)).collect(),
-    };
-    let pull = |query| dispatcher.send_request(node, AgentRequest::Pull(query));
-    if container.pull != PullPolicy::Never && query.send(pull).await.is_ok() {
+    let dispatcher = &context.dispatcher;
+    if dispatcher.pull_image(&revision, node).await {
         return;
     }
     let can_copy = context
@@ -63,6 +48,7 @@ async fn fetch(context: ControllerContext, permits: Arc<Semaphore>, revision: Ar
         .node(node)
         .is_some_and(|node| image_copy::supports_copies(node));
     if can_copy && let Err(error) = dispatcher.copy_image(&revision, node).await {
-        tracing::debug!(image = query.image, %node, error, "cannot fetch an image ahead of its update");
+        let image = revision.template.container.image_reference();
+        tracing::debug!(image, %node, error, "cannot fetch an image ahead of its update");
     }
 }

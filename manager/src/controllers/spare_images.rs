@@ -14,7 +14,7 @@ use super::ControllerContext;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The time after which the nodes are queried again, because someone may have deleted the image.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
-/// The same for an image that has no spare.
+/// The same for an image that has no spare, and could get one.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The last check of one revision. A change of its nodes makes the next one due.
@@ -34,13 +34,13 @@ pub(super) async fn run(context: ControllerContext) {
             lone.retain(|id, _| revisions.iter().any(|revision| revision.id == *id));
         });
         for revision in revisions {
-            let nodes = image_copy::trusted_nodes(&context.store.state(), &revision);
+            let nodes = image_copy::spare_candidates(&context.store.state(), &revision);
             let check = match previous.remove(&revision.id) {
                 Some(check) if check.nodes == nodes && Instant::now() < check.next_at => check,
                 _ => {
                     let has_spare = nodes.len() > 1 && ensure_spare(&context, &revision, &nodes).await;
                     let next_at = Instant::now()
-                        + if has_spare {
+                        + if has_spare || !revision.template.container.has_fixed_image() {
                             RECHECK_INTERVAL
                         } else {
                             RETRY_INTERVAL
@@ -54,6 +54,8 @@ pub(super) async fn run(context: ControllerContext) {
 }
 
 /// Copies the image if only one of `nodes` has it. Returns whether two have it afterwards.
+///
+/// Pulls it if the copy fails: the containerd store cannot export a layer that it has only in unpacked form.
 async fn ensure_spare(context: &ControllerContext, revision: &Revision, nodes: &[NodeId]) -> bool {
     let image = revision.template.container.image_reference();
     let reports = context.dispatcher.look_for_image(nodes, &image).await;
@@ -73,7 +75,8 @@ async fn ensure_spare(context: &ControllerContext, revision: &Revision, nodes: &
         free_bytes,
     );
     if let Some(to) = to
-        && context.dispatcher.copy_image(revision, to).await.is_ok()
+        && (context.dispatcher.copy_image(revision, to).await.is_ok()
+            || context.dispatcher.pull_image(revision, to).await)
     {
         forget();
         return true;

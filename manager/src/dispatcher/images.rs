@@ -11,18 +11,20 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
+use shoal_core::dispatcher::assignment::credentials_for;
 use shoal_core::ops::image_copy;
 use shoal_core::state::State;
 use shoal_core::state::predicates::is_lost;
 use shoal_proto::id::{NodeId, RevisionId};
 use shoal_proto::object::service::Revision;
+use shoal_proto::spec::container::PullPolicy;
 use shoal_proto::spec::image::copy_name;
 use shoal_proto::wire;
 use tokio::sync::{OwnedMutexGuard, Semaphore, watch};
 use tonic::Status;
 
 use super::image_archive::with_only_tag;
-use super::{AgentRequest, AgentResponse, Dispatcher, Pipe};
+use super::{AgentRequest, AgentResponse, Dispatcher, ImageQuery, Pipe, credential};
 use crate::names::{node_name, with_names};
 use crate::rpc::parse_field;
 
@@ -91,6 +93,24 @@ impl Dispatcher {
             .into_iter()
             .flatten()
             .collect()
+    }
+
+    /// Makes a node pull the revision's image, if its pull policy allows that. Returns whether the node has it afterwards.
+    pub(crate) async fn pull_image(&self, revision: &Revision, node: NodeId) -> bool {
+        let container = &revision.template.container;
+        let credentials = {
+            let state = self.store.state();
+            let service = state.service(revision.service);
+            service.map_or_else(Vec::new, |service| {
+                credentials_for(&state, service, &container.image)
+            })
+        };
+        let query = ImageQuery {
+            image: container.image_reference(),
+            credentials: credentials.iter().map(|registry| credential(registry)).collect(),
+        };
+        let pull = |query| self.send_request(node, AgentRequest::Pull(query));
+        container.pull != PullPolicy::Never && query.send(pull).await.is_ok()
     }
 
     /// Copies the revision's image to a node that lacks it. Tries each source until one succeeds.

@@ -43,6 +43,30 @@ pub(super) enum BuildMode {
     Ship,
 }
 
+/// Gives each service that a deploy would upload the image that it runs now, because a plan builds nothing and no registry
+/// has that image. Returns the names of these services.
+pub(super) fn keep_uploaded_images(
+    builds: &BTreeMap<String, ImageBuild>,
+    services: &mut [ServiceSpec],
+    running: &BTreeMap<String, ServiceSpec>,
+) -> Vec<String> {
+    let is_unnamed = |service: &ServiceSpec| builds.get(&service.name).is_some_and(|build| build.is_unnamed);
+    let mut names = Vec::new();
+    for ServiceSpec { name, template, .. } in services.iter_mut().filter(|service| is_unnamed(service)) {
+        template.container.pull = PullPolicy::Never;
+        let current = running.get(name).map(|current| &current.template);
+        if let Some(current) = current.filter(|current| current.container.is_uploaded()) {
+            template.container.image.clone_from(&current.container.image);
+            template
+                .placement
+                .platforms
+                .clone_from(&current.placement.platforms);
+        }
+        names.push(name.clone());
+    }
+    names
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct BuiltImage {
     /// The registry digest, or `None` if the image was not pushed.

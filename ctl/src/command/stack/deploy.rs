@@ -31,7 +31,7 @@ use shoal_terminal::render::output::{Format, print_line, write_stdout};
 use shoal_terminal::wait::{Goal, WaitArgs, WaitSummary, success_label, suggest_stack_wait};
 use shoal_text::words::short_digests;
 
-use super::build::{BuildMode, DockerCli};
+use super::build::{BuildMode, DockerCli, keep_uploaded_images};
 use super::files::ComposeFileArgs;
 use super::locations::ConflictLocations;
 use super::select::SelectArgs;
@@ -179,20 +179,7 @@ pub(super) async fn prepare(
     }
     // Build the images that have `build:`, and pin the others to digests.
     let services = &mut converted.spec.services;
-    let docker = DockerCli::default();
-    let built = docker
-        .build_all(&loaded.builds, services, options.build_mode)
-        .await?;
-    let uploaded = services
-        .iter()
-        .filter(|service| built.contains(&service.name) && service.template.container.is_uploaded());
-    ship::ship(
-        &mut cluster,
-        &docker,
-        &Vec::from_iter(uploaded),
-        options.build_mode,
-    )
-    .await?;
+    let built = build_images(&mut cluster, &loaded, services, &running, options.build_mode).await?;
     let mut resolver = ImageResolver::new(&mut cluster, &credentials);
     let unbuilt = services
         .iter_mut()
@@ -207,6 +194,27 @@ pub(super) async fn prepare(
         credentials: credentials.into_values().collect(),
         before,
     })
+}
+
+/// Builds the images of the services with `build:`, and uploads those that no registry gets. Returns the names of the
+/// services whose image needs no lookup.
+async fn build_images(
+    cluster: &mut ClusterClient,
+    loaded: &LoadedStack,
+    services: &mut [ServiceSpec],
+    running: &BTreeMap<String, ServiceSpec>,
+    mode: BuildMode,
+) -> anyhow::Result<Vec<String>> {
+    let docker = DockerCli::default();
+    let built = docker.build_all(&loaded.builds, services, mode).await?;
+    if mode == BuildMode::Skip {
+        return Ok(keep_uploaded_images(&loaded.builds, services, running));
+    }
+    let uploaded = services
+        .iter()
+        .filter(|service| built.contains(&service.name) && service.template.container.is_uploaded());
+    ship::ship(cluster, &docker, &Vec::from_iter(uploaded), mode).await?;
+    Ok(built)
 }
 
 /// Warns if `COMPOSE_PROJECT_NAME` would create a second stack from files that are already deployed under

@@ -4,11 +4,12 @@
 //! | --- | --- |
 //! | for a task | the registry, or else another node |
 //! | for an update that has not reached it yet | the same |
-//! | as a spare, in case the only other node with the image is lost | that node |
+//! | as a spare, in case the only other node with the image is lost | that node, or else the registry |
 //!
 //! The state holds no inventory of images. These functions name the nodes to query.
 
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use shoal_proto::id::{NodeId, OperatorId, RevisionId, ServiceId, TaskId};
@@ -35,6 +36,8 @@ const FREE_BYTES_MIN: u64 = 2 << 30;
 /// The most disk space that a load takes, as a multiple of the size that the source reports. That may be the compressed
 /// size, and the classic image store unpacks the archive before it reads it.
 const LOAD_FACTOR: u64 = 4;
+/// Maximum number of nodes that are queried for one spare.
+const CANDIDATES_MAX: usize = 16;
 
 /// The reason why a node may not copy an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -71,8 +74,18 @@ pub fn sources(state: &State, revision: &Revision, to: NodeId) -> Result<Vec<Nod
 
 /// Returns the ready nodes that may run the service, or have done so. An archive cannot be checked against a registry's
 /// digest, so any other node could use a copy to run its own code in the service.
-pub fn trusted_nodes(state: &State, revision: &Revision) -> Vec<NodeId> {
+fn trusted_nodes(state: &State, revision: &Revision) -> Vec<NodeId> {
     let placement = PlacementRequest::for_template(&revision.template);
+    let used = used_nodes(state, revision);
+    let nodes = state.nodes().filter(|node| {
+        node.status.state == NodeState::Ready
+            && supports_copies(node)
+            && (used.contains(&node.id) || placement.suitability_obstacle(node).is_none())
+    });
+    nodes.map(|node| node.id).collect()
+}
+
+fn used_nodes(state: &State, revision: &Revision) -> BTreeSet<NodeId> {
     let tasks = state.tasks_of_service(revision.service);
     let mut used: BTreeSet<NodeId> = tasks.filter_map(|task| task.plan.node).collect();
     // `shoal run --service` borrows the image of a service, and may be confined to other nodes.
@@ -81,12 +94,7 @@ pub fn trusted_nodes(state: &State, revision: &Revision) -> Vec<NodeId> {
         let lenders = state.tasks().filter(|task| has_image_of(state, task, revision));
         used.extend(lenders.filter_map(|task| task.plan.node));
     }
-    let nodes = state.nodes().filter(|node| {
-        node.status.state == NodeState::Ready
-            && supports_copies(node)
-            && (used.contains(&node.id) || placement.suitability_obstacle(node).is_none())
-    });
-    nodes.map(|node| node.id).collect()
+    used
 }
 
 /// Returns whether the node's agent can send an image, and run a copied one.
@@ -152,7 +160,7 @@ fn author_manages(state: &State, revision: &Revision, service: ServiceId) -> boo
 }
 
 /// Returns the revisions whose image should be on two nodes, unless running tasks show that it is. An uploaded image
-/// always needs a spare, because no registry has it.
+/// always needs a spare, because no registry has it. One without a digest cannot get a spare, which the status then notes.
 pub fn needing_spares(state: &State) -> Vec<&Arc<Revision>> {
     let services = state.services().filter(|service| service.removed_at.is_none());
     let revisions = services.flat_map(|service| {
@@ -166,10 +174,7 @@ pub fn needing_spares(state: &State) -> Vec<&Arc<Revision>> {
             let template = &revision.template;
             let can_move = !is_global(service) && node_bound(template).next().is_none();
             template.container.is_uploaded()
-                || (state.cluster_spec().spare_images
-                    && can_move
-                    && template.container.has_fixed_image()
-                    && has_run(state, revision))
+                || (state.cluster_spec().spare_images && can_move && has_run(state, revision))
         })
     });
     let runs_on_two_nodes = |revision: &Revision| {
@@ -182,6 +187,19 @@ pub fn needing_spares(state: &State) -> Vec<&Arc<Revision>> {
     revisions
         .filter(|revision| !state.is_paused() && !runs_on_two_nodes(revision))
         .collect()
+}
+
+/// Returns the nodes to query for a spare of the revision's image. In a large cluster, these are the nodes that have run
+/// the service and a stable sample of the others. An uploaded image may be on any node.
+pub fn spare_candidates(state: &State, revision: &Revision) -> Vec<NodeId> {
+    let mut nodes = trusted_nodes(state, revision);
+    if nodes.len() > CANDIDATES_MAX && !revision.template.container.is_uploaded() {
+        let used = used_nodes(state, revision);
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        nodes.sort_by_cached_key(|node| (!used.contains(node), hasher.hash_one((revision.service, node))));
+        nodes.truncate(CANDIDATES_MAX);
+    }
+    nodes
 }
 
 /// Chooses the node for a spare of the image on `holder`. `free_bytes` has the nodes that lack the image.

@@ -33,9 +33,13 @@ pub fn add_lone_images(
             text::service_name(state, revision.service),
             text::node_name(state, node),
         );
-        let reason = match revision.template.container.is_uploaded() {
-            true => "no other node has its uploaded image",
-            false => "if the registry is down too: no other node has its image",
+        let container = &revision.template.container;
+        let reason = if container.is_uploaded() {
+            "no other node has its uploaded image"
+        } else if container.has_fixed_image() {
+            "if the registry is down too: no other node has its image"
+        } else {
+            "unless a pull succeeds: no other node has its image, and one without a digest is not copied"
         };
         if !fragile
             .iter()
@@ -48,6 +52,10 @@ pub fn add_lone_images(
             });
         }
     }
+}
+
+pub(super) fn displaced_by(state: &State, displacer: ServiceId) -> String {
+    format!("{} would displace it", text::service_name(state, displacer))
 }
 
 /// The serving tasks of each service that is not a job, with their nodes.
@@ -123,10 +131,7 @@ impl<'a> Replicas<'a> {
                 return None;
             }
             if let Some(displacer) = replicas.iter().find_map(|(task, _)| victims.get(task)) {
-                return Some(format!(
-                    "{} would displace it",
-                    text::service_name(self.state, *displacer)
-                ));
+                return Some(displaced_by(self.state, *displacer));
             }
             let tasks = by_service.get(&service)?;
             if !tasks

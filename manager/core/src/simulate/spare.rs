@@ -17,7 +17,7 @@ use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
 
 use super::cluster::marked_down;
-use super::fragile::{FragileService, Replicas};
+use super::fragile::{FragileService, Replicas, displaced_by};
 use crate::draft::{Draft, NewTask};
 use crate::explain::resource::{RESOURCE_KINDS, ResourceKind};
 use crate::ids::IdSource;
@@ -61,8 +61,8 @@ pub struct UnsafeNodeLoss {
     pub is_pinned: bool,
 }
 
-/// Checks one node at a time, up to the work limit. A task pinned by a volume is reported only if no other task is at
-/// risk.
+/// Checks one node at a time, up to the work limit. Reports the task of the highest priority, and one that a volume pins
+/// only if no other task is at risk.
 pub fn check_spare_capacity(state: &State, now: Timestamp) -> SpareCapacity {
     let mut nodes = nodes_with_movable_tasks(state);
     // Large tasks are the hardest to place. Check them first, in case the work limit is reached.
@@ -108,7 +108,7 @@ pub fn check_spare_capacity(state: &State, now: Timestamp) -> SpareCapacity {
             .into_iter()
             .chain(pending_tasks(&draft, node, &replacements));
         // `false` sorts first, so a task that is not pinned is preferred.
-        result.loss = losses.min_by_key(|loss| loss.is_pinned);
+        result.loss = losses.min_by_key(|loss| (loss.is_pinned, Reverse(state.priority_of(loss.service))));
     }
     result
 }
@@ -180,25 +180,35 @@ fn replace_tasks(
     created
 }
 
-/// Describes the replacements for the tasks of `node` that found no place.
+/// Describes the replacements for the tasks of `node` that found no place, or else the tasks that they displace.
 fn pending_tasks(draft: &Draft<'_>, node: &Node, replacements: &[TaskId]) -> Vec<UnsafeNodeLoss> {
     let state = draft.state;
     let waiting = replacements
         .iter()
         .filter_map(|id| draft.task(*id))
         .filter(|task| task.plan.node.is_none());
-    let losses = waiting.map(|task| UnsafeNodeLoss {
-        node: node.id,
-        node_name: node.name().into_owned(),
-        service: task.plan.service,
-        task_name: text::task_name(state, task),
-        reason: task
-            .plan
-            .pending
-            .as_deref()
-            .map(|reason| text::reason(state, reason))
-            .unwrap_or_default(),
-        is_pinned: task.plan.pending.as_deref().is_some_and(is_pinned),
+    let losses = waiting.filter_map(|task| {
+        let pending = task.plan.pending.as_deref();
+        let (task, reason) = match task.plan.displacement() {
+            Some((_, victims)) => (
+                draft.task(*victims.first()?)?,
+                displaced_by(state, task.plan.service),
+            ),
+            None => (
+                task,
+                pending
+                    .map(|reason| text::reason(state, reason))
+                    .unwrap_or_default(),
+            ),
+        };
+        Some(UnsafeNodeLoss {
+            node: node.id,
+            node_name: node.name().into_owned(),
+            service: task.plan.service,
+            task_name: text::task_name(state, task),
+            reason,
+            is_pinned: pending.is_some_and(is_pinned),
+        })
     });
     losses.collect()
 }
@@ -262,6 +272,18 @@ mod tests {
             "{loss:?}"
         );
         assert_eq!(loss.task_name, "s1.1");
+    }
+
+    #[test]
+    fn reports_the_victim_of_a_task_that_can_displace() {
+        let mut fixture = cluster_with_tasks(&[5, 5]);
+        let first = fixture.state.service_named("s0").unwrap().id;
+        fixture.edit_service(first, |service| service.settings.priority = 1);
+        let loss = check_spare_capacity(&fixture.state, fixture.now).loss.unwrap();
+        assert_eq!(
+            (&*loss.task_name, &*loss.reason),
+            ("s1.1", "s0 would displace it")
+        );
     }
 
     #[test]

@@ -121,7 +121,7 @@ fn a_spare_needs_the_setting_and_a_service_that_can_move_unless_the_image_was_up
         (PINNED, false, true, 1),
         (PINNED, false, false, 0),
         (PINNED, true, true, 0),
-        ("r.example/web:1", false, true, 0),
+        ("r.example/web:1", false, true, 1),
         (UPLOADED, true, false, 1),
     ] {
         let mut template = template(image);
@@ -145,6 +145,18 @@ fn a_spare_needs_the_setting_and_a_service_that_can_move_unless_the_image_was_up
             settle(&mut fixture);
             assert!(needing_spares(&fixture.state).is_empty());
         }
+    }
+}
+
+#[test]
+fn a_large_cluster_is_sampled_for_a_spare_unless_the_image_was_uploaded() {
+    for (image, expected) in [(PINNED, CANDIDATES_MAX), (UPLOADED, 43)] {
+        let (mut fixture, web, [holder, ..]) = cluster(template(image));
+        for _ in 0..40 {
+            fixture.node();
+        }
+        let nodes = spare_candidates(&fixture.state, fixture.state.revision(web.revision).unwrap());
+        assert_eq!((nodes.len(), nodes[0]), (expected, holder));
     }
 }
 
