@@ -170,6 +170,7 @@ impl From<ReviseError> for PlanError {
             ReviseError::Port(_) | ReviseError::Network(_) => ErrorKind::LimitExceeded,
             ReviseError::Privileged { .. }
             | ReviseError::PinnedTogether { .. }
+            | ReviseError::PinnedWithoutLabel { .. }
             | ReviseError::NoPreviousRevision(_)
             | ReviseError::SameTemplate { .. }
             | ReviseError::RolloutAction(_)

@@ -235,12 +235,18 @@ impl<'a> Permissions<'a> {
             }
         };
         let mut revisions = self.state.revisions();
-        if revisions.any(|revision| uses_tag(revision) && !is_managed(revision)) {
-            return Err(denied(
-                "has the tag of a service that this operator may not change",
-            ));
+        let Some(revision) = revisions.find(|revision| uses_tag(revision) && !is_managed(revision)) else {
+            return Ok(());
+        };
+        // For the operator's own service, the missing grant is the better remedy.
+        if let Some(service) = self.state.service(revision.service)
+            && self.check_managed(&ObjectKey::Service(service.id)).is_ok()
+        {
+            self.check_exec(service, &revision.template, false)?;
         }
-        Ok(())
+        Err(denied(
+            "has the tag of a service that this operator may not change",
+        ))
     }
 
     fn check_change(&self, change: &Change) -> Permitted {

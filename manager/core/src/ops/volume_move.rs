@@ -206,8 +206,8 @@ pub(crate) fn destinations(state: &State, from: NodeId) -> impl Iterator<Item = 
         .filter(move |node| node.id != from && availability_obstacle(node).is_none())
 }
 
-/// Returns the available node where the fewest of `services` have failing constraints. Prefers one without an old copy
-/// of their volumes.
+/// Returns the available node where the fewest of `services` have failing constraints, among those that `apart_from`
+/// allows. Prefers one without an old copy of their volumes.
 pub(crate) fn best_destination<'s>(
     state: &'s State,
     from: NodeId,
@@ -220,7 +220,10 @@ pub(crate) fn best_destination<'s>(
     let occupied: BTreeMap<_, _> = names
         .flat_map(|name| volume_copy::idle_copies(state, name))
         .collect();
-    destinations(state, from).min_by_key(|node| {
+    let rules = Vec::from_iter(services.iter().map(|service| Separations::new(state, service.id)));
+    let allowed = destinations(state, from)
+        .filter(|node| rules.iter().all(|rules| rules.obstacles(node).next().is_none()));
+    allowed.min_by_key(|node| {
         let failing = services
             .iter()
             .filter_map(|service| unpin_command(state, service, node));

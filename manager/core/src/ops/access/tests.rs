@@ -389,7 +389,8 @@ fn automatic_rollback_cannot_restore_host_access() {
             && reason.contains("shop_agent uses privileged"),
         "{reason}"
     );
-    assert!(stacks.permissions().check_shipped_image(image).is_err());
+    let denial = stacks.permissions().check_shipped_image(image).unwrap_err();
+    assert!(denial.reason.contains("uses privileged"), "{denial:?}");
 }
 
 #[test]

@@ -76,6 +76,15 @@ pub enum ReviseError {
         partner: String,
         node: String,
     },
+    #[error(
+        "{service} and {partner} have their volumes on nodes without the label {label}, which count as one zone: correct \
+         its name, or label the nodes"
+    )]
+    PinnedWithoutLabel {
+        service: String,
+        partner: String,
+        label: String,
+    },
     /// The rollout's state does not allow the requested action.
     #[error(transparent)]
     RolloutAction(#[from] RolloutActionError),

@@ -7,6 +7,7 @@ use shoal_proto::suggest::suggest_names;
 
 use super::error::ReviseError;
 use crate::scheduler::separation::shared_volume_node;
+use crate::scheduler::spread::label_value;
 use crate::state::State;
 use crate::state::predicates::is_global;
 use crate::text;
@@ -61,11 +62,25 @@ pub(super) fn check_partners(
         }
         let shared = shared_volume_node(state, [service.id, partner.id], rule);
         if let Some(node) = shared.filter(|_| !rule.is_preference) {
-            return Err(ReviseError::PinnedTogether {
-                service: service.name.clone(),
-                partner: partner.name.clone(),
-                node: text::node_name(state, node),
-            });
+            let (service, partner) = (service.name.clone(), partner.name.clone());
+            let mut values = rule.label().into_iter().zip(state.node(node));
+            return Err(
+                if values.any(|(label, node)| label_value(&label, node).is_empty()) {
+                    let label = rule.across.clone();
+                    ReviseError::PinnedWithoutLabel {
+                        service,
+                        partner,
+                        label,
+                    }
+                } else {
+                    let node = text::node_name(state, node);
+                    ReviseError::PinnedTogether {
+                        service,
+                        partner,
+                        node,
+                    }
+                },
+            );
         }
     }
     Ok(())
