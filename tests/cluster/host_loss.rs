@@ -15,6 +15,7 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(300);
 const WEB_PORT: u16 = 8001;
 const SINGLE_PORT: u16 = 8002;
 const PAIR_PORT: u16 = 8003;
+const SLOW_PORT: u16 = 8004;
 
 const SHOP: &str = r#"
 x-quick: &quick {healthcheck: {interval: 5s}}
@@ -22,6 +23,12 @@ services:
   web: {<<: *quick, image: "$REGISTRY/shoal/web:1", ports: ["8001:8000"], deploy: {replicas: 3}}
   single: {<<: *quick, image: "$REGISTRY/shoal/web:2", ports: ["8002:8000"], x-shoal: {priority: 100}}
   pair: {<<: *quick, image: "$REGISTRY/shoal/web:1", ports: ["8003:8000"], deploy: {replicas: 2}}
+  slow:
+    image: $REGISTRY/shoal/web:1
+    command: sh -c 'sleep 20; exec /bin/web'
+    healthcheck: {interval: 2s, start_period: 120s}
+    ports: ["8004:8000"]
+    deploy: {replicas: 0, placement: {max_replicas_per_node: 1, constraints: [node.hostname != h1]}}
   db: {image: "$REGISTRY/shoal/idle:1", volumes: ["data:/data"]}
   standby: {image: "$REGISTRY/shoal/idle:1", x-shoal: {placement: {apart_from: [db]}}}
 volumes: {data: {}}
@@ -33,6 +40,7 @@ shoal_tests::scenarios!(
     [
         services_return_and_spread_after_each_power_cut,
         reboots_continue_after_an_interruption_and_fail_no_request,
+        second_reboot_waits_for_a_slow_replica_and_keeps_a_new_availability,
     ]
 );
 
@@ -180,7 +188,10 @@ fn reboots_continue_after_an_interruption_and_fail_no_request(bed: &Bed) -> Resu
     assert_output(
         &shoal(bed, "node reboot --force h3")?,
         1,
-        &["the reboot of h2 is unfinished"],
+        &[
+            "the reboot of h2 is unfinished",
+            "--availability active --label-rm shoal.reboot h2`",
+        ],
     );
     shoal(bed, "node update --label-rm shoal.reboot h2")?.ok()?;
     assert_eq!(boot_ids()?, before);
@@ -204,4 +215,31 @@ fn reboots_continue_after_an_interruption_and_fail_no_request(bed: &Bed) -> Resu
     let plans = "node inspect -f '{{.Spec.Availability}} {{len .Spec.Labels}}' h1 h2 h3";
     assert_eq!(shoal(bed, plans)?.ok()?, ["active 0"; 3].join("\n"));
     wait_until_whole(bed)
+}
+
+/// Neither replica can leave its host.
+fn second_reboot_waits_for_a_slow_replica_and_keeps_a_new_availability(bed: &Bed) -> Result<()> {
+    shoal(bed, "service scale shop_slow=2")?.ok()?;
+    let plan = shoal(bed, "node reboot h2 h3 --dry-run")?.ok()?;
+    let last_row = plan.lines().last().unwrap_or_default();
+    let second = last_row.split(' ').next().unwrap_or_default();
+    shoal(bed, &format!("node update --availability pause {second}"))?.ok()?;
+    let rounds = under_requests(bed, SLOW_PORT, || {
+        let activate_meanwhile = format!(
+            ": >run; shoal node reboot h2 h3 --force --timeout 3m >run 2>&1 & \
+             until grep -q ': draining' run; do kill -0 $! || {{ cat run; exit 1; }}; sleep 0.1; done; \
+             shoal node update --availability active {second}; wait $! || {{ cat run; exit 1; }}"
+        );
+        workstation(bed)
+            .exec_with_timeout(TIMEOUT, &activate_meanwhile)?
+            .ok()
+            .map(drop)
+    })?;
+    let availability = shoal(
+        bed,
+        &format!("node inspect -f '{{{{.Spec.Availability}}}}' {second}"),
+    )?;
+    assert_eq!(availability.ok()?, "active");
+    assert!(!rounds.concat().contains(&1), "{rounds:?}");
+    shoal(bed, "service scale shop_slow=0")?.ok().map(drop)
 }

@@ -136,7 +136,7 @@ impl NodeCommand {
             Self::Ps(args) => task::node_ps(session, args).await,
             Self::Promote(timed) => timed.run(|args| set_role(session, args.names, MANAGER)).await,
             Self::Demote(timed) => timed.run(|args| set_role(session, args.names, WORKER)).await,
-            Self::Reboot(args) => hosts::interruptible(reboot::run(session, args)).await,
+            Self::Reboot(args) => reboot::run(session, args).await,
             Self::Rm(args) => rm::run(session, args).await,
         }
     }

@@ -18,6 +18,7 @@ use shoal_client::exit::Exit;
 use shoal_client::session::Session;
 use shoal_client::ssh::Destination;
 use shoal_hosts::setup::{self, Host, HostArgument, HostProgress, Logins, Problems};
+use shoal_proto::object::node::Availability;
 use shoal_terminal::confirm::ConfirmArgs;
 use shoal_terminal::render::output::{print_line, write_stdout};
 use shoal_terminal::render::table;
@@ -25,7 +26,7 @@ use shoal_text::values::parse_duration_ms;
 use shoal_text::words::count_of;
 use tokio::time::Instant;
 
-use self::mark::Mark;
+use self::mark::{LABEL, Mark};
 use self::visit::{Terms, Visit};
 use crate::command::hosts::health::{check_agent, check_managers, troubled_objects};
 use crate::command::{hosts, warn};
@@ -35,6 +36,9 @@ pub(super) const HELP: &str = "Shows the interruptions, and asks once if there a
     at the first problem, and the same command continues. At the end, the tasks are rebalanced.\n\n\
     Examples:\n  shoal node reboot --all --dry-run\n  shoal node reboot --all --if-required\n  \
     shoal node reboot h2 h3=admin@c.example";
+
+/// How long a failed run waits for the list of nodes, which it needs only for a warning.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Arguments of `node reboot`.
 #[derive(Debug, Args)]
@@ -78,6 +82,36 @@ impl FromStr for Target {
 }
 
 pub(super) async fn run(session: &Session, args: NodeRebootArgs) -> anyhow::Result<Exit> {
+    let result = hosts::interruptible(reboot(session, args)).await;
+    if result.is_err()
+        && let Ok(Ok(notes)) = tokio::time::timeout(QUERY_TIMEOUT, unfinished_reboots(session)).await
+    {
+        warn(&notes);
+    }
+    result
+}
+
+/// Describes each node that a run has left before the end of its reboot, with the command that gives the reboot up.
+async fn unfinished_reboots(session: &Session) -> anyhow::Result<Vec<String>> {
+    let nodes = session.cluster().await?.nodes(Vec::new()).await?;
+    let notes = nodes.iter().filter_map(|row| {
+        let Mark::Drained { availability, .. } = Mark::of(&row.node, clock::now())? else {
+            return None;
+        };
+        let name = row.node.name();
+        let state = match row.node.plan.availability {
+            Availability::Drain => "; it stays drained, so it restarts no task with a local volume",
+            _ => "",
+        };
+        Some(format!(
+            "the reboot of {name} is unfinished{state}. To give it up, run \
+             `shoal node update --availability {availability} --label-rm {LABEL} {name}`"
+        ))
+    });
+    Ok(notes.collect())
+}
+
+async fn reboot(session: &Session, args: NodeRebootArgs) -> anyhow::Result<Exit> {
     let start = Instant::now();
     let mut cluster = session.cluster().await?;
     cluster.require_admin("a reboot").await?;
@@ -120,10 +154,12 @@ pub(super) async fn run(session: &Session, args: NodeRebootArgs) -> anyhow::Resu
     };
     for visit in &visits {
         let result = visit.run(&mut cluster, &terms).await;
-        result.inspect_err(|_| visit.host.finish("failed")).with_context(|| {
-            let name = visit.row.node.name();
-            format!("the reboots stopped at {name}, which may still be drained; after a fix, the same command continues them")
-        })?;
+        result
+            .inspect_err(|_| visit.host.finish("failed"))
+            .with_context(|| {
+                let name = visit.row.node.name();
+                format!("the reboots stopped at {name}; after a fix, the same command continues them")
+            })?;
     }
     progress.clear();
     if visits.is_empty() && done.is_empty() {
@@ -134,11 +170,14 @@ pub(super) async fn run(session: &Session, args: NodeRebootArgs) -> anyhow::Resu
     for visit in done.iter().chain(&visits) {
         cluster.update_node(&visit.id(), Mark::removal("")).await?;
     }
+    let moving = match moves.len() as u64 {
+        0 => String::new(),
+        count => format!("; {} will move back in the background", count_of(count, "task")),
+    };
     print_line(format!(
-        "rebooted {} in {}; {} to move back",
+        "rebooted {} in {}{moving}",
         count_of(visits.len() as u64, "host"),
         hosts::elapsed(start),
-        count_of(moves.len() as u64, "task"),
     ));
     Ok(Exit::Success)
 }

@@ -11,6 +11,8 @@ use shoal_client::clock;
 use shoal_client::exit::{Exit, ExitError};
 use shoal_hosts::setup::{self, Host};
 use shoal_proto::object::node::Availability;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::task::{Task, TaskState};
 
 use super::mark::{LABEL, Mark};
 use crate::command::hosts::health::{check_managers, check_no_new_problem, check_returned, unlock_key};
@@ -58,10 +60,11 @@ impl Visit<'_> {
     }
 
     pub(super) async fn run(&self, cluster: &mut ClusterClient, terms: &Terms<'_>) -> anyhow::Result<()> {
-        let (id, plan) = (self.id(), &self.row.node.plan);
+        let id = self.id();
         let availability = match &self.mark {
             Some(Mark::Drained { availability, .. }) => availability.clone(),
-            _ => plan.availability.to_string(),
+            // An operator may have changed it since the start.
+            _ => cluster.node(&id).await?.plan.availability.to_string(),
         };
         let key = unlock_key(cluster, terms.before, self.row).await?;
         let mut epoch = 0;
@@ -121,6 +124,12 @@ impl Visit<'_> {
             self.host.step("waiting for backups and volume moves");
             terms.wait(async || check_no_transfer(cluster).await).await?;
         }
+        if self.check_no_replica_starts(cluster, &staying).await.is_err() {
+            self.host.step("waiting for replicas to start");
+            terms
+                .wait(async || self.check_no_replica_starts(cluster, &staying).await)
+                .await?;
+        }
         self.host.step("draining");
         let mark = terms.mark(availability, &self.host.facts.boot_id);
         self.claim(cluster, &mark, availability).await?;
@@ -151,7 +160,33 @@ impl Visit<'_> {
             };
             allowed.swap_remove(index);
         }
+        self.check_no_replica_starts(cluster, staying).await?;
         check_no_transfer(cluster).await
+    }
+
+    /// Checks that the services in `staying`, which lose a task with this host, have no task that is starting on another
+    /// one. A task that replaces a crashed one does not count, because it may never start.
+    async fn check_no_replica_starts(
+        &self,
+        cluster: &mut ClusterClient,
+        staying: &[TaskOutcome],
+    ) -> anyhow::Result<()> {
+        for service in BTreeSet::from_iter(staying.iter().map(|task| &task.service)) {
+            let rows = cluster.tasks(vec![format!("service={service}")]).await?;
+            let is_starting = |task: &Task| {
+                task.plan.desired.wants_to_run()
+                    && task.status.state < TaskState::Running
+                    && task.plan.node.is_some_and(|node| node != self.row.node.id)
+                    && !matches!(task.plan.replaces(), Some((_, Reason::TaskEnded { .. })))
+            };
+            if let Some(row) = rows.iter().find(|row| is_starting(&row.task)) {
+                bail!(
+                    "another replica of {0} has not started yet: see `shoal why {0}`",
+                    row.service
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Stores the mark, and withdraws it if another node has one. Of two concurrent commands, at least one sees the other.
@@ -176,7 +211,7 @@ impl Visit<'_> {
             .update_node(&self.id(), Mark::removal(availability))
             .await?;
         bail!(
-            "the reboot of {0} is unfinished: wait for it, or continue it with `shoal node reboot {0}`",
+            "the reboot of {0} is unfinished: if no other command is running it, continue it with `shoal node reboot {0}`",
             other.name()
         )
     }
