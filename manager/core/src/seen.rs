@@ -48,6 +48,8 @@ pub struct SeenNode {
     last_heartbeat_number: u64,
     /// When the node's Engine stopped responding. `None` while it responds.
     pub engine_unresponsive_since: Option<Timestamp>,
+    /// The agent has reported its Engine's health in this session.
+    pub has_engine_report: bool,
     /// The agent reported in this session that its host is shutting down.
     pub shutting_down: bool,
     /// The agent reported in this session that it exits while its tasks keep running.
@@ -197,6 +199,7 @@ impl Seen {
             last_heartbeat_at: now,
             last_heartbeat_number: 0,
             engine_unresponsive_since: None,
+            has_engine_report: false,
             shutting_down: false,
             agent_stopping: false,
             applied_index,
@@ -274,6 +277,7 @@ impl Seen {
         now: Timestamp,
     ) -> Result<(), SeenError> {
         let seen = self.current_session_mut(node, session)?;
+        seen.has_engine_report = true;
         seen.engine_unresponsive_since = match health {
             EngineHealth::Responsive => None,
             EngineHealth::Unresponsive => seen.engine_unresponsive_since.or(Some(now)),

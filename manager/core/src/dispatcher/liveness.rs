@@ -77,15 +77,19 @@ impl HeartbeatPolicy {
     }
 }
 
-/// Returns the epoch of a node's new session and the change to propose for it. The change marks the node
-/// ready and invalidates reports from earlier sessions.
+/// Returns the epoch of a node's new session and the change to propose for it. The change invalidates reports
+/// from earlier sessions. It marks the node ready, unless its Engine is down: only the agent's report ends that.
 pub fn start_session(node: &Node, start: SessionStart, now: Timestamp) -> (u64, Change) {
     let epoch = node.status.epoch + 1;
+    let (state, reason) = match node.status.state {
+        NodeState::EngineDown => (NodeState::EngineDown, node.status.reason.clone()),
+        _ => (NodeState::Ready, None),
+    };
     let status = NodeStatus {
         version: 0,
-        state: NodeState::Ready,
+        state,
         since: now,
-        reason: None,
+        reason,
         epoch,
         boot_id: start.boot_id,
         addr: start.addr,
@@ -247,6 +251,9 @@ fn evaluate_with_session(
         } else {
             down(node, limit_ms)
         };
+    }
+    if node.status.state == NodeState::EngineDown && !session.has_engine_report {
+        return unchanged(node, Some(deadline));
     }
     let Some(unresponsive_since) = session.engine_unresponsive_since else {
         return Liveness {

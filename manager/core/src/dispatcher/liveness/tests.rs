@@ -284,6 +284,32 @@ fn returning_node_stays_ready_between_the_commit_and_the_start_of_its_session() 
 }
 
 #[test]
+fn new_session_leaves_an_engine_down_until_it_responds() {
+    let (mut fixture, node, mut seen) = one_node();
+    let mut status = Box::new(fixture.state.node(node).unwrap().status.clone());
+    status.state = NodeState::EngineDown;
+    fixture.change(Change::NodeStatus { node, status });
+    let start = SessionStart {
+        description: NodeDescription::default(),
+        boot_id: String::new(),
+        addr: None,
+    };
+    let (epoch, change) = start_session(fixture.state.node(node).unwrap(), start, fixture.now);
+    fixture.change(change);
+    let session = session(&mut fixture);
+    seen.session_opened(node, session, epoch, fixture.now);
+    assert_eq!(check(&mut fixture, &seen, node).0, NodeState::EngineDown);
+    for (health, state) in [
+        (EngineHealth::Unresponsive, NodeState::EngineDown),
+        (EngineHealth::Responsive, NodeState::Ready),
+    ] {
+        seen.set_engine_health(node, session, health, fixture.now)
+            .unwrap();
+        assert_eq!(check(&mut fixture, &seen, node).0, state);
+    }
+}
+
+#[test]
 fn new_session_updates_the_epoch_and_description() {
     let (mut fixture, node, _) = one_node();
     let description = NodeDescription {
