@@ -75,12 +75,20 @@ pub fn sources(state: &State, revision: &Revision, to: NodeId) -> Result<Vec<Nod
 /// Returns the ready nodes that may run the service, or have done so. An archive cannot be checked against a registry's
 /// digest, so any other node could use a copy to run its own code in the service.
 fn trusted_nodes(state: &State, revision: &Revision) -> Vec<NodeId> {
-    let placement = PlacementRequest::for_template(&revision.template);
+    // An update that changes the constraints finds the spare on a node that the earlier ones allow.
+    let revisions = [revision].into_iter().chain(good_with_image(state, revision));
+    let placements =
+        Vec::from_iter(revisions.map(|revision| PlacementRequest::for_template(&revision.template)));
+    let is_allowed = |node: &Node| {
+        placements
+            .iter()
+            .any(|placement| placement.suitability_obstacle(node).is_none())
+    };
     let used = used_nodes(state, revision);
     let nodes = state.nodes().filter(|node| {
         node.status.state == NodeState::Ready
             && supports_copies(node)
-            && (used.contains(&node.id) || placement.suitability_obstacle(node).is_none())
+            && (used.contains(&node.id) || is_allowed(node))
     });
     nodes.map(|node| node.id).collect()
 }
@@ -110,12 +118,16 @@ fn has_image_of(state: &State, task: &Task, revision: &Revision) -> bool {
         .is_some_and(|own| own.container.image_reference() == revision.template.container.image_reference())
 }
 
+/// Returns the service's last good revision, if it has the image of `revision`.
+fn good_with_image<'s>(state: &'s State, revision: &Revision) -> Option<&'s Revision> {
+    let good = state.revision(state.service(revision.service)?.good_revision?)?;
+    (good.template.container.image_reference() == revision.template.container.image_reference())
+        .then_some(good)
+}
+
 /// Returns whether the service has run the revision's image, which shows that its deployer has access to it.
 fn has_run(state: &State, revision: &Revision) -> bool {
-    let image = revision.template.container.image_reference();
-    let service = state.service(revision.service);
-    let good = service.and_then(|service| state.revision(service.good_revision?));
-    good.is_some_and(|good| good.template.container.image_reference() == image)
+    good_with_image(state, revision).is_some()
         || state
             .tasks_of_service(revision.service)
             .any(|task| has_started(task) && has_image_of(state, task, revision))

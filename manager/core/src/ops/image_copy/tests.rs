@@ -66,6 +66,17 @@ fn a_source_is_up_has_the_same_platform_and_may_run_the_service() {
 }
 
 #[test]
+fn an_update_of_the_constraints_can_copy_the_spare() {
+    let (mut fixture, web, [a, b, c]) = cluster(template(UPLOADED));
+    fixture.edit_service(web.id, |service| service.good_revision = Some(web.revision));
+    let mut pinned = template(UPLOADED);
+    pinned.placement.constraints = vec![format!("node.id=={c}")];
+    let revision = fixture.revision(web.id, 2, pinned);
+    let revision = fixture.state.revision(revision).unwrap();
+    assert_eq!(sources(&fixture.state, revision, c), Ok(vec![a, b]));
+}
+
+#[test]
 fn a_movable_tag_is_never_copied() {
     let (fixture, web, [_, b, _]) = cluster(template("r.example/web:1"));
     assert_eq!(sources_of(&fixture, web, b), Err(CopyRefusal::MovableTag));
