@@ -472,11 +472,6 @@ const UPDATE_FLAGS: &[Row] = &[
         "base",
         Stored("/Spec/DependsOn/0/Service", "base"),
     ),
-    (
-        "apart-from-add",
-        "base,required=false",
-        Stored("/Spec/ApartFrom/0/Service", "base"),
-    ),
     ("force", "true", Stored("/Spec/TaskTemplate/ForceUpdate", "1")),
 ];
 
@@ -501,7 +496,6 @@ const REMOVE_FLAGS: &[(&str, &str)] = &[
     ("generic-resource-rm", "licence"),
     ("label-rm", "team"),
     ("depends-on-rm", "base"),
-    ("apart-from-rm", "base"),
 ];
 
 /// Flags of a scheduled job. `schedules` tests its runs.
@@ -536,6 +530,8 @@ const SCHEDULE_FLAGS: &[Row] = &[
 /// Flags that other tests cover: one applies only to jobs, one needs a newer Engine, and `strategies`, `https` and
 /// `offsite` have the rest.
 const TESTED_SEPARATELY: &[&str] = &[
+    "apart-from-add",
+    "apart-from-rm",
     "max-concurrent",
     "health-start-interval",
     "update-strategy",
@@ -590,6 +586,7 @@ shoal_tests::scenarios!(
     [
         create_flags_take_effect,
         update_flags_take_effect,
+        separation_is_added_and_removed,
         schedule_flags_are_stored_and_not_inherited,
         health_start_interval_needs_api_1_44,
     ]
@@ -658,6 +655,20 @@ fn update_flags_take_effect(cluster: &Cluster) -> Result<()> {
     }
     cluster.ok("service rm plain")?;
     Ok(())
+}
+
+/// The service of the other update flags is global, so it cannot have this rule.
+fn separation_is_added_and_removed(cluster: &Cluster) -> Result<()> {
+    cluster.ok("service create --name apart --replicas 0 --no-resolve-image shoal/web:1")?;
+    for (flag, partners) in [("--apart-from-add base", 1), ("--apart-from-rm base", 0)] {
+        cluster.ok(&format!("service update {flag} apart"))?;
+        let stored = inspect(cluster, "apart")?;
+        assert_eq!(
+            stored["Spec"]["ApartFrom"].as_array().map(Vec::len),
+            Some(partners)
+        );
+    }
+    cluster.ok("service rm apart").map(drop)
 }
 
 fn schedule_flags_are_stored_and_not_inherited(cluster: &Cluster) -> Result<()> {
