@@ -61,6 +61,10 @@ impl Visit<'_> {
 
     pub(super) async fn run(&self, cluster: &mut ClusterClient, terms: &Terms<'_>) -> anyhow::Result<()> {
         let id = self.id();
+        let staying = match self.has_rebooted() {
+            true => Vec::new(),
+            false => self.wait_for_turn(cluster, terms).await?,
+        };
         let availability = match &self.mark {
             Some(Mark::Drained { availability, .. }) => availability.clone(),
             // An operator may have changed it since the start.
@@ -69,7 +73,7 @@ impl Visit<'_> {
         let key = unlock_key(cluster, terms.before, self.row).await?;
         let mut epoch = 0;
         if !self.has_rebooted() {
-            self.drain(cluster, &availability, terms).await?;
+            self.drain(cluster, &availability, &staying, terms).await?;
             check_managers(&cluster.status_without_spare().await?.managers)?;
             epoch = cluster.node(&id).await?.status.epoch;
             self.host.step("rebooting");
@@ -102,13 +106,12 @@ impl Visit<'_> {
         Ok(())
     }
 
-    /// Drains the node, and waits until only the tasks that cannot leave are left.
-    async fn drain(
+    /// Waits until the node can be drained. Returns the tasks that cannot leave it.
+    async fn wait_for_turn(
         &self,
         cluster: &mut ClusterClient,
-        availability: &str,
         terms: &Terms<'_>,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Vec<TaskOutcome>> {
         let (staying, _) = self.simulate(cluster).await?;
         let is_accepted = |task: &&TaskOutcome| {
             terms
@@ -130,12 +133,23 @@ impl Visit<'_> {
                 .wait(async || self.check_no_replica_starts(cluster, &staying).await)
                 .await?;
         }
+        Ok(staying)
+    }
+
+    /// Drains the node, and waits until only the tasks in `staying` are left.
+    async fn drain(
+        &self,
+        cluster: &mut ClusterClient,
+        availability: &str,
+        staying: &[TaskOutcome],
+        terms: &Terms<'_>,
+    ) -> anyhow::Result<()> {
         self.host.step("draining");
         let mark = terms.mark(availability, &self.host.facts.boot_id);
         self.claim(cluster, &mark, availability).await?;
         cluster.update_node(&self.id(), mark.store(DRAIN)).await?;
         terms
-            .wait(async || self.check_drained(cluster, &staying).await)
+            .wait(async || self.check_drained(cluster, staying).await)
             .await?;
         let node = cluster.node(&self.id()).await?;
         ensure!(
