@@ -40,7 +40,8 @@ impl StatusEvaluator<'_> {
     /// failures of another revision.
     fn follows_unrecorded_crash(&self, task: &Task) -> bool {
         let (service, key) = (task.plan.service, task.plan.slot);
-        let is_restart = matches!(task.plan.replaces(), Some((_, Reason::TaskEnded { .. })));
+        // A global task that follows a drain replaces none.
+        let is_restart = matches!(task.plan.replaces(), None | Some((_, Reason::TaskEnded { .. })));
         if !is_restart
             || self
                 .state
