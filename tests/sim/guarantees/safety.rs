@@ -118,7 +118,12 @@ impl Trial<'_> {
             && skipped
                 .iter()
                 .any(|version| version.application == Application::WrongConstraint);
+        // The same holds for a scale to zero, even if a scale-up has followed it.
+        let was_emptied = self
+            .scaled
+            .is_some_and(|(before, at)| before == 0 && stopped.assigned_at < at);
         desired == 0
+            || was_emptied
             || seems_down
             || was_given_up
             || updates_all_at_once
@@ -183,7 +188,10 @@ impl Trial<'_> {
                 && replica.revision != successor.revision
                 && self.converged.contains(&replica.revision)
         });
-        let is_over_budget = !has_converged && successor.spoilt_slots >= parallelism + tolerated;
+        // If every host had a good replica, a slot is down only because its own host is gone.
+        let good = self.serving().filter(|replica| !replica.is_defective).count();
+        let was_full = self.case.room == Room::OnePerNode && good + 1 >= self.usable_hosts().count();
+        let is_over_budget = !has_converged && !was_full && successor.spoilt_slots >= parallelism + tolerated;
         self.forbid(
             is_over_budget,
             "G2: a bad version replaces another replica while its earlier ones are down",
