@@ -17,6 +17,9 @@ use crate::leader::Leader;
 use crate::seen::Seen;
 use crate::state::{Change, Proposal, State, Transaction};
 
+/// The time without a change after which the cluster counts as idle. An update that waits for capacity polls forever.
+const QUIET_MS: u64 = 10 * 60_000;
+
 /// The state, leader and agent sessions of a simulation.
 pub(super) struct DryRunCluster {
     pub(super) state: State,
@@ -99,7 +102,8 @@ impl DryRunCluster {
         let end = self.now + HORIZON_MS;
         loop {
             self.settle();
-            let Some(at) = self.wake_at else {
+            let is_active = self.now.ms_since(self.settled_at) < QUIET_MS;
+            let Some(at) = self.wake_at.filter(|_| is_active) else {
                 return true;
             };
             if at > end || self.steps >= STEPS_MAX {

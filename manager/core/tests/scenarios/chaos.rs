@@ -7,6 +7,7 @@
 use proptest::prelude::*;
 use shoal_core::invariants;
 use shoal_core::ops::service::revise::{self, RollbackScope};
+use shoal_core::simulate::{SimulatedEvent, simulate};
 use shoal_proto::object::job::JobState;
 use shoal_proto::object::node::Availability;
 use shoal_proto::object::reason::Reason;
@@ -57,6 +58,8 @@ enum Event {
     Priority(usize, i64),
     /// Gives a service one `apart_from` rule, which is a preference if the flag is set.
     Apart(usize, usize, bool),
+    /// Simulates the drain of a node.
+    Simulate(usize),
     LeaderChange,
     /// Runs one reconcile pass.
     Step,
@@ -127,6 +130,7 @@ fn contended_event() -> impl Strategy<Value = Event> {
     let service = 0..SERVICES.len();
     prop_oneof![
         12 => event(),
+        1 => (0..NODES).prop_map(Event::Simulate),
         2 => (service.clone(), -1_i64..3).prop_map(|(service, priority)| Event::Priority(service, priority)),
         1 => (service.clone(), service, any::<bool>()).prop_map(|(service, other, is_preference)| Event::Apart(service, other, is_preference)),
     ]
@@ -268,6 +272,11 @@ fn apply_event(world: &mut World, event: &Event) {
             change_settings(world, SERVICES[*service], |settings| {
                 settings.apart_from = vec![rule]
             });
+        }
+        Event::Simulate(number) => {
+            let drain = SimulatedEvent::Drain(world.node_named(&node(number)).id);
+            let warnings = simulate(&world.state, &[drain].into(), world.now).warnings;
+            assert!(!warnings.concat().contains("did not finish"), "{warnings:?}");
         }
         Event::LeaderChange => world.change_leader(),
         Event::Step => {
@@ -488,6 +497,28 @@ fn job_task_stops_with_a_true_reason_after_its_drain_is_cancelled() {
         Event::Settle,
     ];
     assert_heals_after(0, &events);
+}
+
+#[test]
+fn simulation_ends_while_an_update_waits_for_capacity() {
+    let params = UpdateParams {
+        parallelism: 1,
+        delay_ms: 3_000,
+        monitor_ms: 0,
+        action: 0,
+        constrained: false,
+        heavy: false,
+    };
+    let mut world = cluster(0, true);
+    let events = [
+        Event::Settle,
+        Event::Apart(1, 3, false),
+        Event::Update(1, 1, params),
+        Event::Simulate(1),
+    ];
+    for event in events {
+        apply_event(&mut world, &event);
+    }
 }
 
 /// Regression test from the property below: the update advances in the same transaction as the scale-down.
