@@ -104,6 +104,12 @@ impl TaskPlan {
         }
     }
 
+    /// Returns the stop reason of a task that had to make room for another.
+    pub fn displaced_reason(&self) -> Option<&Reason> {
+        let reason = self.stop_reason.as_deref();
+        reason.filter(|reason| matches!(reason, Reason::Displaced(_)))
+    }
+
     /// Creates the plan of an unscheduled task for a slot.
     pub const fn new(service: ServiceId, slot: SlotKey, revision: RevisionId, desired: DesiredState) -> Self {
         Self {

@@ -52,8 +52,5 @@ pub(super) fn displacement_of<'s>(state: &'s State, task: &Task) -> Option<&'s R
     let last = tasks
         .filter(|other| other.plan.node.is_some())
         .max_by_key(|other| other.id)?;
-    last.plan
-        .stop_reason
-        .as_deref()
-        .filter(|reason| matches!(reason, Reason::Displaced(_)))
+    last.plan.displaced_reason()
 }

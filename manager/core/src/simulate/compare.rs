@@ -72,8 +72,7 @@ fn slot_outcome(
 
 /// Returns a task's stop reason if it was displaced.
 pub(super) fn displacement(state: &State, task: TaskId) -> Option<&Reason> {
-    let reason = state.task(task)?.plan.stop_reason.as_deref();
-    reason.filter(|reason| matches!(reason, Reason::Displaced(_)))
+    state.task(task)?.plan.displaced_reason()
 }
 
 /// Returns the slot's active task on a node that is ready and not drained, preferring a running task.
