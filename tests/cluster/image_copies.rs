@@ -187,7 +187,10 @@ fn spare_is_pulled_if_its_only_source_is_corrupt(cluster: &Cluster) -> Result<()
 fn update_fetches_its_image_ahead_and_a_single_replica_gets_a_spare(cluster: &Cluster) -> Result<()> {
     let registry = Registry::start(&cluster.bed, 5003, Access::Open)?;
     let (old, new) = (push(cluster, &registry, "old")?, push(cluster, &registry, "new")?);
-    cluster.ok(&format!("service create --name ahead {UPDATE} {}", old.name))?;
+    cluster.ok(&format!(
+        "service create --name ahead --replicas-max-per-node 1 {UPDATE} {}",
+        old.name
+    ))?;
     wait_for_holders(cluster, &old.name, 2)?;
     cluster.ok("service scale ahead=4")?;
     let before = cluster.wait_running("ahead", 4, TIMEOUT)?;

@@ -1,9 +1,10 @@
 //! The controller that fetches an update's image on the nodes that the update has not reached yet.
 //!
-//! It only saves time. A failure is left for the task to report, which tries again.
+//! It only saves time. A lasting failure is left for the task to report, which tries again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use shoal_core::ops::image_copy;
 use shoal_proto::id::NodeId;
@@ -15,6 +16,8 @@ use super::{ControllerContext, MIN_INTERVAL};
 
 /// Maximum number of concurrent fetches in the cluster, so that they leave bandwidth for the tasks that are waiting.
 const FETCHES_MAX: usize = 3;
+/// The delays before each attempt. A node that cannot pull has no source for a copy until another node has the image.
+const DELAYS: [Duration; 3] = [Duration::ZERO, Duration::from_secs(10), Duration::from_secs(60)];
 
 pub(super) async fn run(context: ControllerContext) {
     let permits = Arc::new(Semaphore::new(FETCHES_MAX));
@@ -37,18 +40,24 @@ pub(super) async fn run(context: ControllerContext) {
 }
 
 async fn fetch(context: ControllerContext, permits: Arc<Semaphore>, revision: Arc<Revision>, node: NodeId) {
-    let _permit = permits.acquire().await;
-    let dispatcher = &context.dispatcher;
-    if dispatcher.pull_image(&revision, node).await {
-        return;
+    for delay in DELAYS {
+        tokio::time::sleep(delay).await;
+        let _permit = permits.acquire().await;
+        if pull_or_copy(&context, &revision, node).await {
+            return;
+        }
     }
+    let image = revision.template.container.image_reference();
+    tracing::info!(image, %node, "cannot fetch an image ahead of its update");
+}
+
+/// Returns whether the node has the image afterwards.
+async fn pull_or_copy(context: &ControllerContext, revision: &Revision, node: NodeId) -> bool {
     let can_copy = context
         .store
         .state()
         .node(node)
         .is_some_and(|node| image_copy::supports_copies(node));
-    if can_copy && let Err(error) = dispatcher.copy_image(&revision, node).await {
-        let image = revision.template.container.image_reference();
-        tracing::debug!(image, %node, error, "cannot fetch an image ahead of its update");
-    }
+    context.dispatcher.pull_image(revision, node).await
+        || (can_copy && context.dispatcher.copy_image(revision, node).await.is_ok())
 }
