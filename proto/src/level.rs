@@ -187,6 +187,12 @@ pub const ADDITIONS: &[Addition] = &[
     added(4, "ServiceSettings", "stays_in_place", "`rebalance: false`"),
     added(4, "ClusterSpec", "rebalance_after_ms", "`--rebalance-after`"),
     added(4, "ClusterSpec", "spare_images", "`--spare-images`"),
+    added(
+        4,
+        "ServiceCredential",
+        "kept_for",
+        "an earlier registry credential",
+    ),
 ];
 
 /// Returns a peer's level from the value that it `announced`, which is zero if it announced none.

@@ -121,6 +121,7 @@ fn decode_task(
         credentials: [assignment.credential, assignment.fallback_credential]
             .into_iter()
             .flatten()
+            .chain(assignment.further_credentials)
             .map(decode_credentials)
             .collect(),
         default_log: log

@@ -8,7 +8,7 @@ use clap::ValueEnum;
 use shoal_client::api::{ClusterClient, ImageLookup, RegistryCredential};
 use shoal_client::exit::{self, Exit, usage_error};
 use shoal_compose::ConvertedStack;
-use shoal_proto::object::registry::registry_of;
+use shoal_proto::object::registry::{is_denial, registry_of};
 use shoal_proto::object::service::{Platform, ServiceSpec, TaskTemplate};
 use shoal_proto::spec::constraint;
 use shoal_proto::spec::container::PullPolicy;
@@ -185,6 +185,26 @@ impl<'a> ImageResolver<'a> {
             self.cache.insert(image.to_owned(), lookup);
         }
         Ok(self.cache[image].clone())
+    }
+
+    /// Returns the credentials to store in the cluster. One that its registry has refused would replace one that works.
+    pub(super) fn accepted_credentials(&self) -> Vec<RegistryCredential> {
+        let mut accepted = Vec::new();
+        for (host, credential) in self.credentials {
+            let mut lookups = self
+                .cache
+                .iter()
+                .filter(|(image, _)| registry_of(image) == host)
+                .peekable();
+            if lookups.peek().is_some() && lookups.all(|(_, lookup)| is_denial(&lookup.failure)) {
+                warn(&[format!(
+                    "{host} refused this workstation's credential, so the cluster does not store it: run `docker login {host}`"
+                )]);
+            } else {
+                accepted.push(credential.clone());
+            }
+        }
+        accepted
     }
 
     fn credential(&self, image: &str) -> Option<RegistryCredential> {

@@ -86,6 +86,7 @@ fn task_to_wire(assignment: &Assignment) -> wire::TaskAssignment {
         contents: contents.collect(),
         credential: credentials.next(),
         fallback_credential: credentials.next(),
+        further_credentials: credentials.collect(),
         default_log_driver: Some((&config.default_log_driver).into()),
         spares: Vec::new(),
         required_volumes: config.required_volumes.clone(),

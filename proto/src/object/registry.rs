@@ -40,6 +40,9 @@ pub struct ServiceCredential {
     pub registry: Arc<Registry>,
     /// Whether a denied pull may try the cluster's credential. That needs the deployer's grant for the registry.
     pub may_use_cluster_credential: bool,
+    /// Set once a later deploy has brought another credential. This one then pulls only the image that it was kept for.
+    #[serde(default)]
+    pub kept_for: Option<String>,
 }
 
 /// Returns the registry of an image reference: the first path component if it is a host, and otherwise Docker

@@ -20,7 +20,7 @@ use crate::id::{NetworkId, NodeId, RevisionId, ServiceId, StackId};
 use crate::object::Meta;
 use crate::object::job::{JobRun, JobRuns, JobStatus};
 use crate::object::reason::Reason;
-use crate::object::registry::{ServiceCredential, registry_of};
+use crate::object::registry::{Registry, ServiceCredential, registry_of};
 use crate::object::release::{CHECK_SLOT, Release, ReleasePolicy};
 use crate::object::target::EarlierPorts;
 use crate::object::update::{Rollout, UpdatePolicy};
@@ -484,7 +484,7 @@ pub struct Service {
     /// The last time that a deploy found slots in a crash loop. Failures up to this time cause no backoff.
     #[serde(default)]
     pub retried_at: Option<Timestamp>,
-    /// The credentials that came with the service's deploys, one for each registry.
+    /// The credentials that came with the service's deploys: the newest for each registry, and those kept for an image.
     #[serde(default)]
     pub registry_credentials: Vec<ServiceCredential>,
     /// The last write through the Docker API.
@@ -528,7 +528,15 @@ impl Service {
     /// Returns the service's own credential for the registry of `image`.
     pub fn credential_for(&self, image: &str) -> Option<&ServiceCredential> {
         let mut credentials = self.registry_credentials.iter();
-        credentials.find(|credential| credential.registry.host == registry_of(image))
+        credentials.find(|own| own.kept_for.is_none() && own.registry.host == registry_of(image))
+    }
+
+    /// Returns the earlier credentials that may still pull `image`.
+    pub fn credentials_kept_for<'s>(&'s self, image: &'s str) -> impl Iterator<Item = &'s Arc<Registry>> {
+        let credentials = self.registry_credentials.iter();
+        credentials
+            .filter(move |own| own.kept_for.as_deref() == Some(image))
+            .map(|own| &own.registry)
     }
 }
 

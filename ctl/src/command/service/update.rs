@@ -207,9 +207,9 @@ pub(crate) async fn prepare_image(
         let current = existing
             .map(|detail| &*detail.revision.template)
             .filter(|current| current.container.image == image);
-        ImageResolver::new(cluster, &credentials)
-            .pin(spec, current)
-            .await?;
+        let mut resolver = ImageResolver::new(cluster, &credentials);
+        resolver.pin(spec, current).await?;
+        return Ok(resolver.accepted_credentials().pop());
     }
     Ok(credential)
 }

@@ -186,12 +186,13 @@ pub(super) async fn prepare(
         .filter(|service| !built.contains(&service.name));
     resolver.pin_all(unbuilt, &running, options.resolve).await?;
     resolver.reject_data_directories(&converted).await?;
+    let credentials = resolver.accepted_credentials();
     Ok(PreparedStack {
         cluster,
         locations: ConflictLocations::new(&loaded),
         stack: loaded.stack,
         converted,
-        credentials: credentials.into_values().collect(),
+        credentials,
         before,
     })
 }

@@ -187,7 +187,8 @@ fn config_for(state: &State, task: &Task, should_run: bool) -> Option<Assignment
     })
 }
 
-/// Returns the service's own credential for the registry of `image`, and then the cluster's if the service may use it.
+/// Returns the service's own credential for the registry of `image`, then the cluster's if the service may use it, and
+/// then the earlier ones.
 pub fn credentials_for(state: &State, service: &Service, image: &str) -> Vec<Arc<Registry>> {
     let own = service.credential_for(image);
     let shared = state.registry(registry_of(image)).filter(|shared| {
@@ -196,6 +197,7 @@ pub fn credentials_for(state: &State, service: &Service, image: &str) -> Vec<Arc
     own.map(|own| &own.registry)
         .into_iter()
         .chain(shared)
+        .chain(service.credentials_kept_for(image))
         .cloned()
         .collect()
 }
