@@ -26,7 +26,7 @@ remove_chains() {
 # Removes the agent's firewalld zone and policies, its iptables chains, and the nftables rules tagged `shoal`.
 remove_firewall_rules() {
   if [ -e /etc/firewalld/zones/shoal.xml ]; then
-    rm -f /etc/firewalld/policies/shoal-forward.xml /etc/firewalld/policies/shoal-nodes.xml /etc/firewalld/zones/shoal.xml
+    rm -f /etc/firewalld/policies/shoal-*.xml /etc/firewalld/zones/shoal.xml
     if firewall-cmd --quiet --state 2>/dev/null; then
       firewall-cmd --quiet --reload || warn "firewalld still has the zone shoal; run firewall-cmd --reload"
     fi

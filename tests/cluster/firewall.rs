@@ -45,6 +45,31 @@ fn wait_for_clean_firewalld(host: &Host) -> Result<()> {
         .map(drop)
 }
 
+/// The client is the switch.
+fn bans_apply_to_routes(cluster: &Cluster) -> Result<()> {
+    let (host, client) = (cluster.bed.host(2), cluster.bed.switch_address());
+    cluster.ok("service create --name site --route host=site.test,port=8000,https=false --no-resolve-image shoal/web:1")?;
+    let get = || {
+        cluster
+            .bed
+            .at_switch(&format!(
+                "curl -fsS -m 2 --noproxy '*' -H 'Host: site.test' {}",
+                host.address()
+            ))?
+            .ok()
+    };
+    for ban in [
+        format!("rich-rule='rule family=ipv4 source address={client} reject'"),
+        format!("source={client} --zone=drop"),
+    ] {
+        shoal_bed::wait_for("the route", TIMEOUT, || get().map_err(|error| error.to_string()))?;
+        host.sh(&format!("firewall-cmd --add-{ban}"))?;
+        assert!(get().is_err(), "{ban}");
+        host.sh(&format!("firewall-cmd --remove-{ban}"))?;
+    }
+    Ok(())
+}
+
 #[test]
 fn firewalld_passes_cluster_traffic_and_is_left_clean() -> Result<()> {
     let bed = Bed::with_engines(&[Engine::V26, Engine::V28])?;
@@ -71,6 +96,8 @@ fn firewalld_passes_cluster_traffic_and_is_left_clean() -> Result<()> {
         report.contains("h2 maintains firewall rule: firewalld: zone shoal"),
         "{report}"
     );
+
+    bans_apply_to_routes(&cluster)?;
 
     // Leaving the cluster and purging the package both remove Shoal's objects.
     worker.sh("shoal-agent leave")?;

@@ -8,8 +8,11 @@
 //! | host firewall | integration |
 //! | --- | --- |
 //! | iptables, either backend | `SHOAL-*` chains, with jumps from the built-in chains and `DOCKER-USER` |
-//! | native nftables | accept rules at the top of each base chain that can drop packets |
-//! | firewalld that owns its table | a permanent zone and two policies |
+//! | native nftables | accept rules in each base chain that can drop packets |
+//! | firewalld that owns its table | a permanent zone and its policies |
+//!
+//! The rules for the cluster's own traffic come first, so no ban separates nodes or tasks. Those for public clients, at the
+//! proxy's ports and at published ports, follow the operator's explicit rules: see `default_deny`.
 //!
 //! Each rule's comment holds the tag `shoal` and a hash of its matches, so the agent recognises its rules
 //! without stored state. The operator's rules in `DOCKER-USER` run before Shoal's. A foreign rule that blocks
@@ -18,6 +21,7 @@
 mod allow_rules;
 mod blocking_rules;
 mod cache;
+mod default_deny;
 mod docker_user;
 mod exec;
 mod firewalld;

@@ -29,7 +29,7 @@ const PEER: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 12);
 const OUTSIDER: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 66);
 
 /// The rules of ufw 0.36 after `ufw enable`, without those for unrelated protocols.
-const UFW: &str = "*filter
+pub(crate) const UFW: &str = "*filter
 :INPUT DROP [0:0]
 :FORWARD DROP [0:0]
 :OUTPUT ACCEPT [0:0]
@@ -143,7 +143,7 @@ fn firewalld() -> Firewall {
 }
 
 /// Creates another host on the nodes' network.
-fn neighbour(port: &str, address: Ipv4Addr) -> NetNamespace {
+pub(crate) fn neighbour(port: &str, address: Ipv4Addr) -> NetNamespace {
     let namespace = NetNamespace::new();
     let pid = namespace.pid();
     run(&format!(
@@ -244,12 +244,12 @@ fn run_scenario(firewall: Firewall) {
             .expect("the rules are installed before the timeout")
             .expect("the reconciler is running")
             .clone();
-        // The rules go into two chains, one for input and one for forwarded traffic.
-        assert_eq!(
-            (status.installed.len(), status.problems.len()),
-            (2, 0),
+        let installed = status.installed.join("\n");
+        assert!(
+            installed.contains("DNS queries") && installed.contains("published ports"),
             "{status:?}"
         );
+        assert!(status.problems.is_empty(), "{status:?}");
         let load = firewall.load.clone();
         let calls = spawn_blocking(move || {
             wait_until("probes and DNS queries pass the firewall", || {

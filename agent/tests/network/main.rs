@@ -4,6 +4,7 @@
 //! A view is the network state that the managers send to one node: its peers, networks, services and
 //! endpoints. `fixture` builds a single host, and `packets::Bed` is a test bed of two nodes.
 
+mod bans;
 mod connections;
 mod dns;
 mod dual_stack;

@@ -19,7 +19,7 @@ use crate::network::util::join;
 /// The tag at the start of a rule's comment that identifies the rule as Shoal's.
 pub(super) const RULE_TAG: &str = "shoal";
 
-/// A netfilter hook at which Shoal inserts rules.
+/// A place at which Shoal inserts rules: the start of a netfilter hook, or the point before its default denial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum FirewallHook {
     /// Before connection tracking, where Engine 28 and later drop packets that are routed straight to a
@@ -30,6 +30,10 @@ pub(super) enum FirewallHook {
     Input,
     /// Packets routed through the host.
     Forward,
+    /// Clients of the ingress proxy, late in the input hook.
+    Ingress,
+    /// Clients of published ports, late in the forward hook.
+    Published,
 }
 
 /// The parameters from which a node's firewall allow rules are generated.
@@ -44,8 +48,12 @@ pub struct AllowRules {
     uses_encryption: bool,
     /// Whether any network in the node's view has IPv6.
     pub(super) has_ipv6: bool,
-    /// The TCP ports that the ingress proxy holds.
+    /// Whether the cluster has routes, whose tasks reply to a proxy.
+    has_proxy: bool,
+    /// The TCP ports of the ingress proxy that the agent may open.
     pub(super) proxy_ports: Option<[u16; 2]>,
+    /// The ports that the operator's own rules open for some clients only.
+    restricted_ports: BTreeSet<u16>,
     /// The networks that are present on this node, by subnet. A dual-stack network has two entries.
     pub(super) networks: BTreeMap<IpNet, LocalNetwork>,
 }
@@ -125,14 +133,32 @@ impl AllowRules {
             uses_encryption: view::has_encrypted_network(view),
             has_ipv6: view.networks.values().any(|network| network.prefix.is_some()),
             networks: networks.collect(),
+            has_proxy: view.services.values().any(|service| !service.routes.is_empty()),
             proxy_ports: None,
+            restricted_ports: BTreeSet::new(),
         }
     }
 
-    /// Also admits clients to these ports of the ingress proxy, and the replies of its tasks.
+    /// Also admits clients to these ports of the ingress proxy.
     #[must_use]
     pub fn with_proxy(self, proxy_ports: Option<[u16; 2]>) -> Self {
         Self { proxy_ports, ..self }
+    }
+
+    /// Leaves these ports to the operator's rules.
+    pub(super) fn leaving_ports(&self, ports: &BTreeSet<u16>) -> Self {
+        let mut rules = self.clone();
+        rules.restricted_ports.extend(ports);
+        rules
+    }
+
+    /// Joins the ports of the proxy that Shoal opens, if there are any.
+    fn ingress_ports(&self, separator: &str) -> Option<String> {
+        let ports = self
+            .proxy_ports?
+            .into_iter()
+            .filter(|port| !self.restricted_ports.contains(port));
+        Some(join(ports, separator)).filter(|ports| !ports.is_empty())
     }
 
     /// Returns samples of the packets between this host and `peer` that traverse the named hook.
@@ -180,9 +206,21 @@ impl AllowRules {
             (FirewallHook::Forward, _) => vec![
                 rule(CONTAINERS, "-i shl+ -o shl+"),
                 rule(REPLIES, "-i shl+ -m conntrack --ctstate RELATED,ESTABLISHED"),
-                rule(REPLIES, "-o shl+ -m conntrack --ctstate RELATED,ESTABLISHED"),
-                rule(PUBLISHED, "-o shl+ -m conntrack --ctstate DNAT"),
+                rule(
+                    REPLIES,
+                    "-o shl+ -m conntrack --ctstate RELATED,ESTABLISHED --ctdir REPLY",
+                ),
             ],
+            (FirewallHook::Published, _) => vec![rule(PUBLISHED, "-o shl+ -m conntrack --ctstate DNAT")],
+            (FirewallHook::Ingress, _) => {
+                let to_host = |ports| {
+                    rule(
+                        PROXY,
+                        &format!("-p tcp -m multiport --dports {ports} -m addrtype --dst-type LOCAL"),
+                    )
+                };
+                Vec::from_iter(self.ingress_ports(",").map(to_host))
+            }
             // Traffic between nodes and DNS queries use IPv4, so IPv6 needs only neighbour discovery.
             (FirewallHook::Input, IpFamily::V6) => {
                 let discovery = NEIGHBOUR_DISCOVERY_TYPES.map(|(_, number)| {
@@ -204,11 +242,7 @@ impl AllowRules {
                 rules
             }
         };
-        if let (FirewallHook::Input, Some([http, https])) = (hook, self.proxy_ports) {
-            rules.push(rule(
-                PROXY,
-                &format!("-p tcp -m multiport --dports {http},{https}"),
-            ));
+        if hook == FirewallHook::Input && self.has_proxy {
             rules.push(rule(PROXY, "-i shl+ -m conntrack --ctstate RELATED,ESTABLISHED"));
         }
         rules
@@ -226,19 +260,25 @@ impl AllowRules {
             FirewallHook::Forward => vec![
                 rule(CONTAINERS, "iifname \"shl*\" oifname \"shl*\""),
                 rule(REPLIES, "iifname \"shl*\" ct state established,related"),
-                rule(REPLIES, "oifname \"shl*\" ct state established,related"),
-                rule(PUBLISHED, "oifname \"shl*\" ct status dnat"),
+                rule(
+                    REPLIES,
+                    "oifname \"shl*\" ct state established,related ct direction reply",
+                ),
             ],
+            FirewallHook::Published => vec![rule(PUBLISHED, "oifname \"shl*\" ct status dnat")],
+            FirewallHook::Ingress => {
+                let ports = self.ingress_ports(", ");
+                Vec::from_iter(ports.map(|ports| rule(PROXY, &format!("tcp dport {{ {ports} }}"))))
+            }
             FirewallHook::Input => self.input_for_nft(family),
         }
     }
 
     /// Returns the input rules, which allow neighbour discovery and DNS queries from containers, tunnels
-    /// and probes from other nodes, and the ingress proxy's traffic.
+    /// and probes from other nodes, and the replies of tasks to the ingress proxy.
     fn input_for_nft(&self, family: Option<IpFamily>) -> Vec<AcceptRule> {
         let mut rules = Vec::new();
-        if let Some([http, https]) = self.proxy_ports {
-            rules.push(rule(PROXY, &format!("tcp dport {{ {http}, {https} }}")));
+        if self.has_proxy {
             rules.push(rule(PROXY, "iifname \"shl*\" ct state established,related"));
         }
         if family != Some(IpFamily::V4) && self.has_ipv6 {

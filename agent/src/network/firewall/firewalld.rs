@@ -5,7 +5,9 @@
 //! | --- | --- |
 //! | zone `shoal` | holds the `shl*` devices; lets tasks reach the agent's DNS server |
 //! | policy `shoal-forward` | forwards packets that come from that zone |
-//! | policy `shoal-nodes` | opens the UDP ports that nodes use between each other, and the ports of the ingress proxy |
+//! | policy `shoal-nodes` | opens the UDP ports that nodes use between each other |
+//! | policy `shoal-ingress` | opens the ports of the ingress proxy, after the rules of the zones |
+//! | policy `shoal-denied` | closes them for the sources that the operator binds to the zone `drop` or `block` |
 //!
 //! The objects are permanent, so they survive reloads and reboots. They do not depend on the cluster's
 //! members, because each change needs a reload, which discards the operator's runtime settings. Shoal's own
@@ -29,10 +31,12 @@ use crate::network::model::naming::DNS_PORT;
 /// The name of firewalld's nftables table.
 pub(super) const TABLE: &str = "firewalld";
 const CONFIG_DIR: &str = "/etc/firewalld";
-const FILES: [&str; 3] = [
+const FILES: [&str; 5] = [
     "zones/shoal.xml",
     "policies/shoal-forward.xml",
     "policies/shoal-nodes.xml",
+    "policies/shoal-ingress.xml",
+    "policies/shoal-denied.xml",
 ];
 /// Minimum time between reloads while firewalld does not load the zone.
 const RELOAD_RETRY: Duration = Duration::from_secs(60);
@@ -66,7 +70,7 @@ impl Firewalld {
     pub(super) async fn configure(&self, allow_rules: &AllowRules, listing: &str) -> FirewallStatus {
         let mut status = FirewallStatus::default();
         match self.install(allow_rules, listing).await {
-            Ok(true) => status.installed.push("firewalld: zone shoal, policies shoal-forward and shoal-nodes".to_owned()),
+            Ok(true) => status.installed.push("firewalld: zone shoal, and its policies".to_owned()),
             Ok(false) => status.problems.push(
                 "firewalld blocks traffic to the tasks on this node because it has not loaded the zone shoal; run \
                  `firewall-cmd --check-config` and `firewall-cmd --reload`"
@@ -91,11 +95,8 @@ impl Firewalld {
     /// Writes the configuration and reloads firewalld if needed. Returns whether firewalld has loaded the
     /// configuration.
     async fn install(&self, allow_rules: &AllowRules, listing: &str) -> Result<bool, FirewalldError> {
-        let changed = write_files(
-            Path::new(CONFIG_DIR),
-            allow_rules.tunnel_port,
-            allow_rules.proxy_ports,
-        )?;
+        let documents = documents(allow_rules.tunnel_port, allow_rules.proxy_ports, listing);
+        let changed = write_files(Path::new(CONFIG_DIR), documents)?;
         let is_loaded = |listing: &str| listing.contains("shoal-forward");
         let mut last_reload = self.last_reload.lock().await;
         let may_retry = last_reload.is_none_or(|last| last.elapsed() >= RELOAD_RETRY);
@@ -117,7 +118,7 @@ pub(super) async fn remove(is_running: bool) -> Result<(), FirewalldError> {
 }
 
 /// Returns the contents of [`FILES`].
-fn documents(tunnel_port: u16, proxy_ports: Option<[u16; 2]>) -> [String; 3] {
+fn documents(tunnel_port: u16, proxy_ports: Option<[u16; 2]>, listing: &str) -> [String; 5] {
     let port = |protocol: &str, port: u16| format!("  <port port=\"{port}\" protocol=\"{protocol}\"/>\n");
     let zones =
         |from: &str, to: &str| format!("  <ingress-zone name=\"{from}\"/>\n  <egress-zone name=\"{to}\"/>\n");
@@ -139,23 +140,40 @@ fn documents(tunnel_port: u16, proxy_ports: Option<[u16; 2]>) -> [String; 3] {
         port("udp", tunnel_port),
         port("udp", WIREGUARD_PORT),
         port("udp", PROBE_PORT),
+    ];
+    let proxy_ports = proxy_ports.iter().flatten().map(|number| port("tcp", *number));
+    let ingress = [zones("ANY", "HOST"), proxy_ports.clone().collect()];
+    // A zone that holds an interface, or is the default, is a denial by default and not a ban.
+    let is_for_bans = |zone: &&str| {
+        let dispatch = format!(" filter_IN_{zone}");
+        listing
+            .lines()
+            .all(|line| !line.ends_with(&dispatch) || line.contains("saddr"))
+    };
+    let banned = ["drop", "block"].into_iter().filter(is_for_bans);
+    let denied = [
+        banned
+            .map(|zone| format!("  <ingress-zone name=\"{zone}\"/>\n"))
+            .collect(),
+        "  <egress-zone name=\"HOST\"/>\n".to_owned(),
         proxy_ports
-            .iter()
-            .flatten()
-            .map(|number| port("tcp", *number))
+            .map(|port| format!("  <rule>{}<drop/></rule>\n", port.trim()))
             .collect(),
     ];
     [
         document("zone", "", &zone),
         document("policy", " target=\"ACCEPT\"", &[zones("shoal", "ANY")]),
         document("policy", " target=\"CONTINUE\"", &nodes),
+        // A positive priority follows the zone's rules, and precedes its target.
+        document("policy", " priority=\"32001\" target=\"CONTINUE\"", &ingress),
+        document("policy", " priority=\"32000\" target=\"CONTINUE\"", &denied),
     ]
 }
 
 /// Writes the files that differ. Returns whether there were any.
-fn write_files(dir: &Path, tunnel_port: u16, proxy_ports: Option<[u16; 2]>) -> Result<bool, FirewalldError> {
+fn write_files(dir: &Path, documents: [String; 5]) -> Result<bool, FirewalldError> {
     let mut changed = false;
-    for (file, document) in FILES.iter().zip(documents(tunnel_port, proxy_ports)) {
+    for (file, document) in FILES.iter().zip(documents) {
         let path = dir.join(file);
         if fs::read_to_string(&path).is_ok_and(|existing| existing == document) {
             continue;
@@ -185,21 +203,26 @@ fn remove_files(dir: &Path) -> Result<bool, FirewalldError> {
 
 #[cfg(test)]
 mod tests {
-    use super::{is_owned, remove_files, write_files};
+    use super::{documents, is_owned, remove_files, write_files};
 
     #[test]
     fn files_are_written_once_and_removed_once() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        let error = write_files(dir, 4_788, None).unwrap_err().to_string();
+        let error = write_files(dir, documents(4_788, None, ""))
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("zones/shoal.xml"), "{error}");
         for folder in ["zones", "policies"] {
             std::fs::create_dir(dir.join(folder)).unwrap();
         }
-        assert!(write_files(dir, 4_788, None).unwrap());
-        assert!(!write_files(dir, 4_788, None).unwrap(), "no second reload");
-        assert!(write_files(dir, 4_790, None).unwrap());
-        assert!(write_files(dir, 4_790, Some([80, 443])).unwrap());
+        assert!(write_files(dir, documents(4_788, None, "")).unwrap());
+        assert!(
+            !write_files(dir, documents(4_788, None, "")).unwrap(),
+            "no second reload"
+        );
+        assert!(write_files(dir, documents(4_790, None, "")).unwrap());
+        assert!(write_files(dir, documents(4_790, Some([80, 443]), "")).unwrap());
         assert!(remove_files(dir).unwrap());
         assert!(!remove_files(dir).unwrap());
         assert_eq!(std::fs::read_dir(dir.join("policies")).unwrap().count(), 0);

@@ -4,17 +4,22 @@
 //! ```text
 //! raw     PREROUTING    -> SHOAL-PREROUTING   before the Engine's per-container drop rules
 //! filter  INPUT         -> SHOAL-INPUT        first
+//!         INPUT         -> SHOAL-INGRESS      before the default denial
 //!         DOCKER-USER   -> SHOAL-FORWARD      after the operator's rules
 //!         FORWARD       -> SHOAL-FORWARD      right after DOCKER-USER, or first without an Engine
+//!         FORWARD       -> SHOAL-PUBLISHED    before the default denial, without an Engine
 //! ```
 //!
 //! `SHOAL-FORWARD` needs both jumps. The Engine moves its own rules to the top of `FORWARD` when it creates a
 //! network, so only the jump in `DOCKER-USER` always precedes them. An operator's `RETURN` rule skips that
-//! jump.
+//! jump. With an Engine, that chain also admits the clients of published ports, as the Engine's own rules do.
 
-use std::collections::BTreeMap;
+mod foreign;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::allow_rules::{AcceptRule, AllowRules, FirewallHook, RULE_TAG, are_installed, describe};
+use super::default_deny::ForeignChains;
 use crate::network::model::addressing::IpFamily;
 use crate::network::model::naming::DEVICE_PREFIX;
 
@@ -48,14 +53,16 @@ fn managed_chain(hook: FirewallHook) -> &'static str {
         FirewallHook::Prerouting => "SHOAL-PREROUTING",
         FirewallHook::Input => "SHOAL-INPUT",
         FirewallHook::Forward => "SHOAL-FORWARD",
+        FirewallHook::Ingress => "SHOAL-INGRESS",
+        FirewallHook::Published => "SHOAL-PUBLISHED",
     }
 }
 
 fn builtin_chain(hook: FirewallHook) -> &'static str {
     match hook {
         FirewallHook::Prerouting => "PREROUTING",
-        FirewallHook::Input => "INPUT",
-        FirewallHook::Forward => "FORWARD",
+        FirewallHook::Input | FirewallHook::Ingress => "INPUT",
+        FirewallHook::Forward | FirewallHook::Published => "FORWARD",
     }
 }
 
@@ -88,25 +95,48 @@ impl IptablesTable {
         self.rules.get(chain).map_or(&[], Vec::as_slice)
     }
 
+    fn has_drop_policy(&self, chain: &str) -> bool {
+        self.policies.get(chain).is_some_and(|policy| policy != "ACCEPT")
+    }
+
     /// Returns whether the built-in chain of a hook could drop packets: it has foreign rules, or a policy
     /// other than `ACCEPT`.
     fn restricts(&self, hook: FirewallHook) -> bool {
         let chain = builtin_chain(hook);
-        self.policies.get(chain).is_some_and(|policy| policy != "ACCEPT")
-            || !self.foreign_rules(chain, hook).is_empty()
+        self.has_drop_policy(chain) || !self.foreign_rules(chain).is_empty()
     }
 
-    /// Returns the rules of a chain other than the jump to Shoal's chain for `hook`.
-    fn foreign_rules(&self, chain: &str, hook: FirewallHook) -> Vec<&String> {
-        let jump = format!("-j {}", managed_chain(hook));
-        let rules = self.rules(chain).iter();
-        rules.filter(|rule| !rule.ends_with(&jump)).collect()
+    /// Returns the rules of a chain other than the jumps to Shoal's chains.
+    fn foreign_rules(&self, chain: &str) -> Vec<&String> {
+        self.rules(chain)
+            .iter()
+            .filter(|rule| !is_managed(rule))
+            .collect()
+    }
+
+    fn foreign_chains(&self) -> ForeignChains<'_> {
+        let parse = |chain| {
+            let rules = self.foreign_rules(chain).into_iter();
+            (
+                chain,
+                rules
+                    .map(|rule| foreign::parse(rule, |target| self.policies.contains_key(target)))
+                    .collect(),
+            )
+        };
+        ForeignChains(self.rules.keys().map(String::as_str).map(parse).collect())
+    }
+
+    /// Returns the ports that the operator's rules open for some clients only.
+    pub(super) fn restricted_ports(&self) -> BTreeSet<u16> {
+        self.foreign_chains()
+            .restricted_ports(builtin_chain(FirewallHook::Input))
     }
 
     /// Returns the index of the jump to `DOCKER-USER` among the foreign rules of `FORWARD`.
     fn docker_user_jump(&self) -> Option<usize> {
         let jump = format!("-j {DOCKER_USER}");
-        let rules = self.foreign_rules(builtin_chain(FirewallHook::Forward), FirewallHook::Forward);
+        let rules = self.foreign_rules(builtin_chain(FirewallHook::Forward));
         rules.iter().position(|rule| rule.ends_with(&jump))
     }
 
@@ -115,11 +145,11 @@ impl IptablesTable {
         self.docker_user_jump().is_some()
     }
 
-    /// Returns the chains that must jump to Shoal's chain for `hook`, each with the index of the jump.
-    fn jumps(&self, hook: FirewallHook) -> Vec<(&'static str, usize)> {
+    /// Returns the chains that must jump to Shoal's chain for `hook`, each with the number of foreign rules before the jump.
+    fn jumps(&self, hook: FirewallHook) -> Vec<(&str, usize)> {
         // The position before the first foreign rule that satisfies `is_next`, or else the end of the chain.
         let position_before = |chain: &'static str, is_next: &dyn Fn(&str) -> bool| {
-            let rules = self.foreign_rules(chain, hook);
+            let rules = self.foreign_rules(chain);
             (chain, rules.iter().take_while(|rule| !is_next(rule)).count())
         };
         match (hook, self.docker_user_jump()) {
@@ -134,15 +164,25 @@ impl IptablesTable {
                 position_before(DOCKER_USER, &|rule| rule == "-j RETURN"),
                 (builtin_chain(hook), index + 1),
             ],
-            _ => vec![(builtin_chain(hook), 0)],
+            (FirewallHook::Input | FirewallHook::Forward, _) => vec![(builtin_chain(hook), 0)],
+            (FirewallHook::Published, Some(_)) => Vec::new(),
+            (FirewallHook::Ingress | FirewallHook::Published, _) => {
+                let chain = builtin_chain(hook);
+                Vec::from_iter(self.foreign_chains().openings(chain, self.has_drop_policy(chain)))
+            }
         }
     }
 
     /// Plans the changes to the `filter` table that install `allow_rules`, or that remove all of Shoal's
     /// rules for `None`.
     pub(super) fn plan_filter(&self, allow_rules: Option<&AllowRules>, variant: Variant) -> IptablesPlan {
-        let hooks = [FirewallHook::Input, FirewallHook::Forward]
-            .map(|hook| (hook, allow_rules.filter(|_| self.restricts(hook))));
+        let hooks = [
+            FirewallHook::Input,
+            FirewallHook::Forward,
+            FirewallHook::Ingress,
+            FirewallHook::Published,
+        ]
+        .map(|hook| (hook, allow_rules.filter(|_| self.restricts(hook))));
         self.plan("filter", &hooks, variant)
     }
 
@@ -167,74 +207,97 @@ impl IptablesTable {
         (variant, family): Variant,
     ) -> IptablesPlan {
         let mut result = IptablesPlan::default();
-        let mut lines = Vec::new();
+        let (mut lines, mut removals, mut jumps) = (Vec::new(), Vec::new(), Vec::new());
         for &(hook, allow_rules) in hooks {
-            let Some(allow_rules) = allow_rules.filter(|allow_rules| allow_rules.uses_family(family)) else {
-                lines.extend(self.remove_chain(hook));
-                continue;
-            };
-            let rules = allow_rules.for_iptables(hook, family);
-            lines.extend(self.install_chain(hook, &rules));
-            let (from, _) = self.jumps(hook)[0];
-            let to = managed_chain(hook);
-            let allowed = describe(&rules);
-            result
-                .installed
-                .push(format!("{variant} {from} → {to}: {allowed}"));
+            let allow_rules = allow_rules.filter(|allow_rules| allow_rules.uses_family(family));
+            let rules = allow_rules.map_or_else(Vec::new, |allow_rules| {
+                self.accept_rules(allow_rules, hook, family)
+            });
+            let (chain, places) = (managed_chain(hook), self.jumps(hook));
+            if let Some((from, _)) = places.first().filter(|_| !rules.is_empty()) {
+                result
+                    .installed
+                    .push(format!("{variant} {from} → {chain}: {}", describe(&rules)));
+                lines.extend(self.fill_chain(chain, &rules));
+                jumps.extend(places.into_iter().map(|(from, index)| (from, index, jump(hook))));
+            } else if self.policies.contains_key(chain) {
+                removals.extend([format!("-F {chain}"), format!("-X {chain}")]);
+            }
         }
+        lines.extend(self.place_jumps(jumps));
+        lines.extend(removals);
         if !lines.is_empty() {
             result.script = Some(format!("*{table}\n{}\nCOMMIT\n", lines.join("\n")));
         }
         result
     }
 
-    /// Returns the commands that bring Shoal's chain for `hook`, and the jumps to it, up to date.
-    fn install_chain(&self, hook: FirewallHook, rules: &[AcceptRule]) -> Vec<String> {
-        let mut lines = Vec::new();
-        let managed_chain = managed_chain(hook);
-        let comments = self.rules(managed_chain).iter().filter_map(|rule| comment(rule));
-        if !self.policies.contains_key(managed_chain) || !are_installed(rules, &comments.collect::<Vec<_>>())
-        {
-            // Declaring a chain creates it, or flushes it if it exists.
-            lines.push(format!(":{managed_chain} - [0:0]"));
-            lines.extend(rules.iter().map(|rule| {
-                let (matches, comment) = (&rule.matches, rule.comment());
-                format!("-A {managed_chain} {matches} -m comment --comment \"{comment}\" -j ACCEPT")
-            }));
+    fn accept_rules(
+        &self,
+        allow_rules: &AllowRules,
+        hook: FirewallHook,
+        family: IpFamily,
+    ) -> Vec<AcceptRule> {
+        let mut rules = allow_rules.for_iptables(hook, family);
+        if hook == FirewallHook::Forward && self.has_engine() {
+            rules.extend(allow_rules.for_iptables(FirewallHook::Published, family));
         }
-        // If any jump is missing, misplaced or surplus, delete all of them and insert them again.
-        let jumps = self.jumps(hook);
-        let jump = jump(hook);
-        let deletions = self.delete_jumps(hook);
-        let is_in_place = |(chain, index): &(&str, usize)| self.rules(chain).get(*index) == Some(&jump);
-        if deletions.len() != jumps.len() || !jumps.iter().all(is_in_place) {
-            lines.extend(deletions);
-            for (chain, index) in jumps {
-                lines.push(format!("-I {chain} {} {jump}", index + 1));
-            }
-        }
-        lines
+        rules
     }
 
-    /// Returns the commands that delete every jump to Shoal's chain for `hook`.
-    fn delete_jumps(&self, hook: FirewallHook) -> Vec<String> {
-        let jump_suffix = format!("-j {}", managed_chain(hook));
-        let chains = self.rules.iter();
-        let rules = chains.flat_map(|(chain, rules)| rules.iter().map(move |rule| (chain, rule)));
-        let managed_jumps = rules.filter(|(_, rule)| rule.ends_with(&jump_suffix));
-        managed_jumps
-            .map(|(chain, rule)| format!("-D {chain} {rule}"))
-            .collect()
+    /// Returns the commands that bring one of Shoal's chains up to date.
+    fn fill_chain(&self, chain: &str, rules: &[AcceptRule]) -> Vec<String> {
+        let comments: Vec<_> = self
+            .rules(chain)
+            .iter()
+            .filter_map(|rule| comment(rule))
+            .collect();
+        if self.policies.contains_key(chain) && are_installed(rules, &comments) {
+            return Vec::new();
+        }
+        let appends = rules.iter().map(|rule| {
+            let (matches, comment) = (&rule.matches, rule.comment());
+            format!("-A {chain} {matches} -m comment --comment \"{comment}\" -j ACCEPT")
+        });
+        // Declaring a chain creates it, or flushes it if it exists.
+        [format!(":{chain} - [0:0]")].into_iter().chain(appends).collect()
     }
 
-    fn remove_chain(&self, hook: FirewallHook) -> Vec<String> {
-        let managed_chain = managed_chain(hook);
-        let mut lines = self.delete_jumps(hook);
-        if self.policies.contains_key(managed_chain) {
-            lines.extend([format!("-F {managed_chain}"), format!("-X {managed_chain}")]);
+    /// Returns the commands that leave exactly these jumps to Shoal's chains. Each has its chain, the number of foreign rules
+    /// before it, and its text. If any jump is missing, misplaced or surplus, all are deleted and inserted again.
+    fn place_jumps(&self, mut desired: Vec<(&str, usize, String)>) -> Vec<String> {
+        let mut existing = Vec::new();
+        for (chain, rules) in &self.rules {
+            let managed = rules
+                .iter()
+                .enumerate()
+                .filter(|(_, rule)| is_managed(rule))
+                .enumerate();
+            existing.extend(
+                managed.map(|(earlier, (index, rule))| (chain.as_str(), index - earlier, rule.clone())),
+            );
         }
-        lines
+        existing.sort();
+        desired.sort();
+        if existing == desired {
+            return Vec::new();
+        }
+        let deletions = existing
+            .iter()
+            .map(|(chain, _, rule)| format!("-D {chain} {rule}"));
+        // From the end, so that no insertion shifts a later one.
+        let insertions = desired
+            .iter()
+            .rev()
+            .map(|(chain, index, rule)| format!("-I {chain} {} {rule}", index + 1));
+        deletions.chain(insertions).collect()
     }
+}
+
+/// Returns whether a rule jumps to one of Shoal's chains.
+fn is_managed(rule: &str) -> bool {
+    rule.rsplit_once("-j ")
+        .is_some_and(|(_, target)| target.starts_with("SHOAL-"))
 }
 
 /// Returns a rule's comment if it is quoted. `iptables-save` does not quote a single word.

@@ -1,12 +1,15 @@
 //! Support for native nftables firewalls. Finds the foreign base chains that could drop cluster traffic in
-//! the output of `nft -j list`, and computes the `nft -f` commands that put Shoal's rules first in them. Does
+//! the output of `nft -j list`, and computes the `nft -f` commands that put Shoal's rules into them. Does
 //! no I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod foreign;
+
+use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::allow_rules::{AllowRules, FirewallHook, RULE_TAG, are_installed, describe};
+use super::allow_rules::{AcceptRule, AllowRules, FirewallHook, RULE_TAG, are_installed, describe};
+use super::default_deny::ForeignChains;
 use crate::network::model::addressing::IpFamily;
 use crate::network::model::naming::TABLE;
 
@@ -80,6 +83,44 @@ impl ForeignBaseChain {
         allow_rules.filter(|allow_rules| self.family().is_none_or(|family| allow_rules.uses_family(family)))
     }
 
+    /// Returns the rules that the packets of this base chain need, each with its chain and the number of foreign rules before it.
+    fn placed_rules<'c>(
+        &'c self,
+        foreign: &ForeignChains<'c>,
+        allow_rules: Option<&AllowRules>,
+    ) -> Vec<(&'c str, usize, AcceptRule)> {
+        let restricts = self.drops || foreign.may_drop(&self.chain);
+        let (Some(allow_rules), Some(hook), true) =
+            (self.applicable_rules(allow_rules), self.managed_hook(), restricts)
+        else {
+            return Vec::new();
+        };
+        let allow_rules = allow_rules.leaving_ports(&foreign.restricted_ports(&self.chain));
+        let (first, openings) = (
+            (self.chain.as_str(), 0),
+            foreign.openings(&self.chain, self.drops),
+        );
+        let mut places = vec![(hook, first)];
+        match hook {
+            FirewallHook::Input => {
+                places.extend(openings.into_iter().map(|place| (FirewallHook::Ingress, place)))
+            }
+            // The Engine's table has no rules of the operator.
+            FirewallHook::Forward if self.table.1 == ENGINE_TABLE => {
+                places.push((FirewallHook::Published, first))
+            }
+            FirewallHook::Forward => {
+                places.extend(openings.into_iter().map(|place| (FirewallHook::Published, place)))
+            }
+            _ => {}
+        }
+        let at_place = |(hook, (chain, index))| {
+            let rules = allow_rules.for_nft(hook, self.family()).into_iter();
+            rules.map(move |rule| (chain, index, rule))
+        };
+        places.into_iter().flat_map(at_place).collect()
+    }
+
     /// Returns `FAMILY TABLE CHAIN`, as used in `nft` commands and in messages.
     pub(super) fn qualified_name(&self) -> String {
         let ((family, table), chain) = (&self.table, &self.chain);
@@ -121,48 +162,75 @@ impl<'a> TableRules<'a> {
         self.0.get(chain).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns whether any rule that is reachable from `chain` may drop or reject a packet.
-    fn may_drop(&self, chain: &str) -> bool {
-        let mut seen = BTreeSet::new();
-        let mut pending = vec![chain];
-        while let Some(chain) = pending.pop() {
-            let mut rules = self.rules(chain).iter().copied();
-            if seen.insert(chain) && rules.any(|rule| has_drop(&rule["expr"], &mut pending)) {
-                return true;
-            }
-        }
-        false
+    fn foreign_rules(&self, chain: &str) -> impl Iterator<Item = &'a Value> {
+        self.rules(chain).iter().copied().filter(|rule| !is_managed(rule))
     }
 
-    /// Returns the `nft -f` commands that install `allow_rules` in a chain, or that remove Shoal's rules for
-    /// `None`. The second value describes the installed rules.
+    /// Returns the `nft -f` commands that install `allow_rules` below the base chains of this table, or that remove Shoal's
+    /// rules for `None`. The second value describes the installed rules.
     pub(super) fn plan(
         &self,
-        base: &ForeignBaseChain,
+        bases: &[&ForeignBaseChain],
         allow_rules: Option<&AllowRules>,
-    ) -> (Vec<String>, Option<String>) {
-        let existing = self.rules(&base.chain);
-        let restricts = base.drops || self.may_drop(&base.chain);
-        let rules = match (base.applicable_rules(allow_rules), base.managed_hook()) {
-            (Some(allow_rules), Some(hook)) if restricts => allow_rules.for_nft(hook, base.family()),
-            _ => Vec::new(),
-        };
-        let name = base.qualified_name();
-        let installed = (!rules.is_empty()).then(|| format!("nft {name}: {}", describe(&rules)));
-        let is_managed = |rule: &&&Value| comment(rule).split(' ').next() == Some(RULE_TAG);
-        let managed = existing.iter().filter(is_managed);
-        // The chain is up to date if it starts with the desired rules and has no other rules of Shoal's.
-        let leading_comments: Vec<_> = existing.iter().copied().take(rules.len()).map(comment).collect();
-        if managed.clone().count() == rules.len() && are_installed(&rules, &leading_comments) {
-            return (Vec::new(), installed);
+    ) -> (Vec<String>, Vec<String>) {
+        let parse = |chain| (chain, self.foreign_rules(chain).map(foreign::parse).collect());
+        let foreign = ForeignChains(self.0.keys().copied().map(parse).collect());
+        let (mut desired, mut installed) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+        for base in bases {
+            let placed = base.placed_rules(&foreign, allow_rules);
+            if !placed.is_empty() {
+                let rules: Vec<_> = placed.iter().map(|(_, _, rule)| rule.clone()).collect();
+                installed.push(format!("nft {}: {}", base.qualified_name(), describe(&rules)));
+            }
+            for (chain, index, rule) in placed {
+                desired.entry(chain).or_default().push((index, rule));
+            }
         }
-        let deletions = managed.map(|rule| format!("delete rule {name} handle {}", rule["handle"]));
-        // `insert` prepends, so insert the rules in reverse order.
-        let insertions = rules.iter().rev().map(|rule| {
-            let (matches, comment) = (&rule.matches, rule.comment());
-            format!("insert rule {name} {matches} accept comment \"{comment}\"")
+        let Some((family, table)) = bases.first().map(|base| &base.table) else {
+            return Default::default();
+        };
+        let chains = foreign
+            .reachable(bases.iter().map(|base| base.chain.as_str()))
+            .into_iter();
+        let commands = chains.flat_map(|chain| {
+            self.place(
+                chain,
+                &format!("{family} {table} {chain}"),
+                desired.remove(chain).unwrap_or_default(),
+            )
         });
-        (deletions.chain(insertions).collect(), installed)
+        (commands.collect(), installed)
+    }
+
+    /// Returns the commands that leave exactly these rules of Shoal's in a chain, each after its number of foreign rules.
+    fn place(&self, chain: &str, name: &str, mut desired: Vec<(usize, AcceptRule)>) -> Vec<String> {
+        desired.sort_by_key(|(index, _)| *index);
+        let (indexes, rules): (Vec<_>, Vec<_>) = desired.into_iter().unzip();
+        let managed: Vec<_> = self
+            .rules(chain)
+            .iter()
+            .enumerate()
+            .filter(|(_, rule)| is_managed(rule))
+            .collect();
+        let existing_indexes = managed
+            .iter()
+            .enumerate()
+            .map(|(earlier, (index, _))| index - earlier);
+        let comments: Vec<_> = managed.iter().map(|(_, rule)| comment(rule)).collect();
+        if existing_indexes.eq(indexes.iter().copied()) && are_installed(&rules, &comments) {
+            return Vec::new();
+        }
+        let deletions = managed
+            .iter()
+            .map(|(_, rule)| format!("delete rule {name} handle {}", rule["handle"]));
+        let insertions = indexes.into_iter().zip(rules).map(|(index, rule)| {
+            let text = format!("{} accept comment \"{}\"", rule.matches, rule.comment());
+            match self.foreign_rules(chain).nth(index) {
+                Some(next) => format!("insert rule {name} position {} {text}", next["handle"]),
+                None => format!("add rule {name} {text}"),
+            }
+        });
+        deletions.chain(insertions).collect()
     }
 }
 
@@ -170,23 +238,8 @@ fn comment(rule: &Value) -> &str {
     rule["comment"].as_str().unwrap_or_default()
 }
 
-/// Returns whether an expression may drop or reject a packet, also within a verdict map. If not, all chains
-/// that it may jump to are added to `targets`.
-fn has_drop<'a>(expression: &'a Value, targets: &mut Vec<&'a str>) -> bool {
-    match expression {
-        Value::Array(parts) => parts.iter().any(|part| has_drop(part, targets)),
-        Value::Object(parts) => parts.iter().any(|(key, part)| match key.as_str() {
-            "drop" | "reject" => true,
-            // The elements of a named map are not examined, so assume that it can drop.
-            "vmap" if part["data"].is_string() => true,
-            "jump" | "goto" => {
-                targets.extend(part["target"].as_str());
-                false
-            }
-            _ => has_drop(part, targets),
-        }),
-        _ => false,
-    }
+fn is_managed(rule: &Value) -> bool {
+    comment(rule).split(' ').next() == Some(RULE_TAG)
 }
 
 /// Returns the objects of one kind, such as `chain` or `rule`, from the output of `nft -j list`.

@@ -46,6 +46,8 @@ pub async fn repair(
     // Repair each iptables variant that has a `filter` table.
     // `native` collects the base chains to edit with `nft` instead.
     let mut native = Vec::new();
+    // IPv4 comes first, so a port that is restricted there is not opened for IPv6 either.
+    let mut restricted_ports = BTreeSet::new();
     let variants = IpFamily::ALL.map(|family| IptablesBackend::ALL.map(|backend| (backend, family)));
     for (backend, family) in variants.into_iter().flatten() {
         let belongs_to_backend =
@@ -58,7 +60,9 @@ pub async fn repair(
             continue;
         }
         match exec::find_iptables(backend, family).await {
-            Some(program) => status.merge(repair_iptables(&program, backend, family, allow_rules).await),
+            Some(program) => status.merge(
+                repair_iptables(&program, (backend, family), allow_rules, &mut restricted_ports).await,
+            ),
             // The host has no iptables program that would read these chains, so it is safe to edit them with
             // `nft`.
             None => native.extend(bases.iter().filter(belongs_to_backend)),
@@ -175,16 +179,18 @@ async fn repair_firewalld(
 /// `DOCKER-USER`.
 async fn repair_iptables(
     program: &str,
-    backend: IptablesBackend,
-    family: IpFamily,
+    (backend, family): (IptablesBackend, IpFamily),
     allow_rules: Option<&AllowRules>,
+    restricted_ports: &mut BTreeSet<u16>,
 ) -> RepairResult {
     let name = backend.display_name(family);
     let variant = (name.as_str(), family);
     let filter = IptablesTable::parse(&exec::save(program, "filter").await?);
     // The `raw` table and `DOCKER-USER` matter only in the variant that the Engine uses.
     let rules_if_engine = allow_rules.filter(|_| filter.has_engine());
-    let mut plans = vec![filter.plan_filter(allow_rules, variant)];
+    restricted_ports.extend(filter.restricted_ports());
+    let for_filter = allow_rules.map(|allow_rules| allow_rules.leaving_ports(restricted_ports));
+    let mut plans = vec![filter.plan_filter(for_filter.as_ref(), variant)];
     // Listing a legacy table creates it, and the kernel may lack its module.
     if backend == IptablesBackend::Nft || exec::has_legacy_table(family, "raw") {
         // Without a readable `raw` table the Engine has no rules there either.
@@ -217,19 +223,14 @@ async fn repair_nftables(
     status
         .problems
         .extend(applicable.filter_map(|base| base.problem()));
-    let bases = bases.iter().filter(|base| base.managed_hook().is_some());
+    let bases = bases.iter().copied().filter(|base| base.managed_hook().is_some());
     let bases: Vec<_> = bases.collect();
     if bases.is_empty() {
         return Ok(status);
     }
     let listing = exec::list_table(table).await?;
-    let chains = TableRules::parse(&listing);
-    let mut lines = Vec::new();
-    for base in bases {
-        let (commands, installed) = chains.plan(base, allow_rules);
-        lines.extend(commands);
-        status.installed.extend(installed);
-    }
+    let lines;
+    (lines, status.installed) = TableRules::parse(&listing).plan(&bases, allow_rules);
     if lines.is_empty() {
         return Ok(status);
     }

@@ -127,8 +127,8 @@ fn places_forward_jumps_after_operator_rules() {
     let lines = script(&restricted);
     let moved = [
         format!("-D DOCKER-USER {jump}"),
-        format!("-I DOCKER-USER 2 {jump}"),
         format!("-I FORWARD 2 {jump}"),
+        format!("-I DOCKER-USER 2 {jump}"),
         "COMMIT".to_owned(),
     ];
     assert!(lines.ends_with(&moved), "{lines:?}");
@@ -179,7 +179,7 @@ fn ipv6_rules_exist_only_with_a_dual_stack_network() {
     let allow_rules = AllowRules::from_view(&dual_view);
     let plan = IptablesTable::parse(UFW).plan_filter(Some(&allow_rules), IP6TABLES);
     let script = plan.script.expect("a change");
-    assert!(script.contains("-A SHOAL-FORWARD -o shl+ -m conntrack --ctstate DNAT "));
+    assert!(script.contains("-A SHOAL-PUBLISHED -o shl+ -m conntrack --ctstate DNAT "));
     assert!(script.contains("--icmpv6-type 135 ") && script.contains("--icmpv6-type 136 "));
     assert!(
         !script.contains("10.99.0.") && !script.contains("4753"),

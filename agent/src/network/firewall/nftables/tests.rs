@@ -55,11 +55,11 @@ fn adds_ip6_rules_only_with_a_dual_stack_network() {
     let mut ipv6_chain = base("input", "drop");
     ipv6_chain.table.0 = "ip6".to_owned();
     let plan = |base: &ForeignBaseChain, allow_rules: &AllowRules| {
-        TableRules::default().plan(base, Some(allow_rules))
+        TableRules::default().plan(&[base], Some(allow_rules))
     };
     assert_eq!(
         plan(&ipv6_chain, &allow_rules()),
-        (Vec::new(), None),
+        (Vec::new(), Vec::new()),
         "no network has IPv6"
     );
     let mut dual_view = view(3, 1);
@@ -69,13 +69,13 @@ fn adds_ip6_rules_only_with_a_dual_stack_network() {
         "iifname \"shl*\" icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } ip6 hoplimit 255";
     let (lines, installed) = plan(&ipv6_chain, &dual);
     assert!(lines.len() == 1 && lines[0].contains(discovery_rule), "{lines:?}");
-    assert!(installed.is_some());
+    assert!(!installed.is_empty());
     // An `inet` table gets the IPv4 rules and the neighbour discovery rule.
     let inet_chain = base("input", "drop");
     let (ipv4_only, dual_stack) = (plan(&inet_chain, &allow_rules()).0, plan(&inet_chain, &dual).0);
-    assert_eq!(dual_stack[..2], ipv4_only[..]);
+    assert_eq!(dual_stack[1..], ipv4_only[..]);
     assert!(
-        dual_stack.len() == 3 && dual_stack[2].contains(discovery_rule),
+        dual_stack.len() == 3 && dual_stack[0].contains(discovery_rule),
         "{dual_stack:?}"
     );
     let forward = ForeignBaseChain {
@@ -99,13 +99,13 @@ fn adds_rules_only_if_a_drop_rule_is_reachable() {
         let listing = listing(&rules);
         let chains = TableRules::parse(&listing);
         !chains
-            .plan(&base("input", "accept"), Some(&allow_rules()))
+            .plan(&[&base("input", "accept")], Some(&allow_rules()))
             .0
             .is_empty()
     };
     assert!(!gets_rules(&[]) && !gets_rules(&[&jump, &jump_back, &accept]));
     for drops in [&reject, &map, &named] {
-        assert!(gets_rules(&[&jump, &jump_back, drops]), "{drops}");
+        assert!(gets_rules(&[&jump, drops, &jump_back]), "{drops}");
         assert!(!gets_rules(&[drops]), "the rule is unreachable: {drops}");
     }
 }
@@ -115,30 +115,30 @@ fn managed_rules_are_kept_first_in_the_chain() {
     let input = base("input", "drop");
 
     // An empty chain gets two rules.
-    let (lines, installed) = TableRules::default().plan(&input, Some(&allow_rules()));
+    let (lines, installed) = TableRules::default().plan(&[&input], Some(&allow_rules()));
     assert_eq!(lines.len(), 2);
-    let name = "insert rule inet firewalld filter";
-    assert!(lines[0].starts_with(&format!(
+    let name = "add rule inet firewalld filter";
+    assert!(lines[1].starts_with(&format!(
         "{name} ip saddr {{ 10.99.0.12, 10.99.0.13 }} udp dport {{ 4788, 4603 }}"
     )));
-    assert!(lines[1].starts_with(&format!(
+    assert!(lines[0].starts_with(&format!(
         "{name} iifname \"shl*\" meta l4proto {{ tcp, udp }} th dport 4753"
     )));
     let expected = "nft inet firewalld filter: DNS queries from containers, tunnels and probes between nodes";
-    assert_eq!(installed.as_deref(), Some(expected));
+    assert_eq!(installed, [expected]);
 
     // A chain that starts with these rules needs no change, and a cleanup deletes them.
     let comment = |line: &str| line.split('"').rev().nth(1).expect("a comment").to_owned();
     let managed_rule = |handle: u64, line: &str| json!({ "rule": { "chain": "filter", "handle": handle, "expr": [], "comment": comment(line) } });
     let foreign_rule = rule("filter", 9, json!({ "drop": null }));
     let up_to_date = listing(&[
-        managed_rule(1, &lines[1]),
-        managed_rule(2, &lines[0]),
+        managed_rule(1, &lines[0]),
+        managed_rule(2, &lines[1]),
         foreign_rule.clone(),
     ]);
     let chains = TableRules::parse(&up_to_date);
-    assert!(chains.plan(&input, Some(&allow_rules())).0.is_empty());
-    let (deletions, installed) = chains.plan(&input, None);
+    assert!(chains.plan(&[&input], Some(&allow_rules())).0.is_empty());
+    let (deletions, installed) = chains.plan(&[&input], None);
     assert_eq!(
         deletions,
         [
@@ -146,17 +146,17 @@ fn managed_rules_are_kept_first_in_the_chain() {
             "delete rule inet firewalld filter handle 2"
         ]
     );
-    assert!(installed.is_none());
+    assert!(installed.is_empty());
 
     // Behind a foreign rule, both are deleted and inserted again.
     let displaced = listing(&[
         foreign_rule,
-        managed_rule(1, &lines[1]),
-        managed_rule(2, &lines[0]),
+        managed_rule(1, &lines[0]),
+        managed_rule(2, &lines[1]),
     ]);
     assert_eq!(
         TableRules::parse(&displaced)
-            .plan(&input, Some(&allow_rules()))
+            .plan(&[&input], Some(&allow_rules()))
             .0
             .len(),
         4
@@ -175,13 +175,13 @@ fn rules_of_release_0_1_0_are_kept_and_removed() {
     );
     let listing = listing(&rules.collect::<Vec<_>>());
     let (table, input) = (TableRules::parse(&listing), base("input", "drop"));
-    assert_eq!(table.plan(&input, Some(&allow_rules())).0, [""; 0]);
-    assert_eq!(table.plan(&input, None).0.len(), 2);
+    assert_eq!(table.plan(&[&input], Some(&allow_rules())).0, [""; 0]);
+    assert_eq!(table.plan(&[&input], None).0.len(), 2);
 }
 
 #[test]
 fn only_dnat_and_reply_traffic_is_forwarded_from_outside() {
-    let (lines, _) = TableRules::default().plan(&base("forward", "drop"), Some(&allow_rules()));
+    let (lines, _) = TableRules::default().plan(&[&base("forward", "drop")], Some(&allow_rules()));
     let from_outside: Vec<_> = lines.iter().filter(|line| !line.contains("iifname")).collect();
     assert_eq!(from_outside.len(), 2);
     assert!(
