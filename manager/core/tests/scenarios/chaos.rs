@@ -273,11 +273,7 @@ fn apply_event(world: &mut World, event: &Event) {
                 settings.apart_from = vec![rule]
             });
         }
-        Event::Simulate(number) => {
-            let drain = SimulatedEvent::Drain(world.node_named(&node(number)).id);
-            let warnings = simulate(&world.state, &[drain].into(), world.now).warnings;
-            assert!(!warnings.concat().contains("did not finish"), "{warnings:?}");
-        }
+        Event::Simulate(number) => simulate_drain(world, &node(number)),
         Event::LeaderChange => world.change_leader(),
         Event::Step => {
             world.step();
@@ -289,6 +285,12 @@ fn apply_event(world: &mut World, event: &Event) {
         Event::Advance(ms) => world.advance(*ms),
         Event::Return(_) => {}
     }
+}
+
+fn simulate_drain(world: &World, node: &str) {
+    let drain = SimulatedEvent::Drain(world.node_named(node).id);
+    let warnings = simulate(&world.state, &[drain].into(), world.now).warnings;
+    assert!(!warnings.concat().contains("did not finish"), "{warnings:?}");
 }
 
 fn change_settings(world: &mut World, name: &str, change: impl FnOnce(&mut ServiceSettings)) {
