@@ -48,6 +48,7 @@ fn wait_for_clean_firewalld(host: &Host) -> Result<()> {
 /// The client is the switch.
 fn bans_apply_to_routes(cluster: &Cluster) -> Result<()> {
     let (host, client) = (cluster.bed.host(2), cluster.bed.switch_address());
+    host.sh("firewall-cmd --add-port=7777/tcp")?;
     cluster.ok("service create --name site --route host=site.test,port=8000,https=false --no-resolve-image shoal/web:1")?;
     let get = || {
         cluster
@@ -67,7 +68,9 @@ fn bans_apply_to_routes(cluster: &Cluster) -> Result<()> {
         assert!(get().is_err(), "{ban}");
         host.sh(&format!("firewall-cmd --remove-{ban}"))?;
     }
-    Ok(())
+    // A reload would have discarded this setting, and a reload keeps the route open.
+    host.sh("firewall-cmd --query-port=7777/tcp && firewall-cmd --reload")?;
+    get().map(drop)
 }
 
 #[test]

@@ -106,6 +106,12 @@ fn assert_bans_apply(firewalls: Vec<(String, String)>, list: &'static str) {
                     status.problems.is_empty() && connects(0, 20_000),
                     "{status:?}\n{listed}"
                 );
+                let is_restricted = commands.contains("8080,");
+                assert_eq!(
+                    status.installed.concat().contains("port 8443 is open only"),
+                    is_restricted,
+                    "{status:?}"
+                );
                 assert_eq!(
                     connects(1, if is_banned { 200 } else { 20_000 }),
                     !is_banned,

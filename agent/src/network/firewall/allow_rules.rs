@@ -152,6 +152,18 @@ impl AllowRules {
         rules
     }
 
+    /// Describes each port of the proxy that `firewall` leaves to the operator's rules, for the status output.
+    pub(super) fn describe_restricted(&self, firewall: &str) -> Vec<String> {
+        let ports = self
+            .proxy_ports
+            .iter()
+            .flatten()
+            .filter(|port| self.restricted_ports.contains(port));
+        let describe =
+            |port| format!("{firewall}: port {port} is open only to the addresses that your own rules allow");
+        ports.map(describe).collect()
+    }
+
     /// Joins the ports of the proxy that Shoal opens, if there are any.
     fn ingress_ports(&self, separator: &str) -> Option<String> {
         let ports = self

@@ -93,6 +93,13 @@ impl<'a> ForeignChains<'a> {
         openings
     }
 
+    /// Returns whether an accept rule at this index would follow all explicit rules of its chain, and precede any denial.
+    pub(super) fn is_opening(&self, chain: &str, index: usize) -> bool {
+        let first = self.last_explicit(chain, 0).map_or(0, |last| last + 1);
+        let between = self.rules(chain).get(first..index);
+        between.is_some_and(|rules| !rules.iter().any(|rule| self.may(rule, |rule| rule.drops)))
+    }
+
     /// Returns the index of the last rule that can drop some clients or ports and not others.
     fn last_explicit(&self, chain: &str, depth: usize) -> Option<usize> {
         let rules = self.rules(chain);

@@ -105,9 +105,36 @@ pub(super) async fn firewalld_table() -> Result<String, FirewallCommandError> {
     run("nft", &["--terse", "list", "table", "inet", table], "").await
 }
 
-/// Makes firewalld load its permanent configuration.
+/// Makes firewalld load its permanent configuration. That discards the bans of fail2ban, which restores them when it restarts.
 pub(super) async fn reload_firewalld() -> Result<(), FirewallCommandError> {
-    run("firewall-cmd", &["--reload"], "").await.map(drop)
+    run("firewall-cmd", &["--reload"], "").await?;
+    // Most hosts lack that unit.
+    let _ = run(
+        "systemctl",
+        &["--no-block", "try-restart", "fail2ban.service"],
+        "",
+    )
+    .await;
+    Ok(())
+}
+
+/// Sets the TCP ports of a policy in firewalld's running configuration.
+pub(super) async fn set_firewalld_ports(policy: &str, ports: &[u16]) -> Result<(), FirewallCommandError> {
+    let policy = format!("--policy={policy}");
+    let wanted = Vec::from_iter(ports.iter().map(|port| format!("{port}/tcp")));
+    let listed = run("firewall-cmd", &[&policy, "--list-ports"], "").await?;
+    let surplus = listed
+        .split_whitespace()
+        .filter(|open| wanted.iter().all(|port| port != open));
+    let removals = Vec::from_iter(surplus.map(|port| format!("--remove-port={port}")));
+    for change in wanted
+        .iter()
+        .map(|port| format!("--add-port={port}"))
+        .chain(removals)
+    {
+        run("firewall-cmd", &[&policy, &change], "").await?;
+    }
+    Ok(())
 }
 
 async fn list_json(arguments: &[&str]) -> Result<Value, FirewallCommandError> {

@@ -7,11 +7,11 @@
 //! | policy `shoal-forward` | forwards packets that come from that zone |
 //! | policy `shoal-nodes` | opens the UDP ports that nodes use between each other |
 //! | policy `shoal-ingress` | opens the ports of the ingress proxy, after the rules of the zones |
-//! | policy `shoal-denied` | closes them for the sources that the operator binds to the zone `drop` or `block` |
+//! | policy `shoal-denied` | comes before that, and drops the sources that the operator binds to the zone `drop` or `block` |
 //!
 //! The objects are permanent, so they survive reloads and reboots. They do not depend on the cluster's
-//! members, because each change needs a reload, which discards the operator's runtime settings. Shoal's own
-//! table limits the tunnel ports to members and keeps networks apart.
+//! members, because each change needs a reload, which discards the operator's runtime settings. The proxy's
+//! ports change without one. Shoal's own table limits the tunnel ports to members and keeps networks apart.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -35,9 +35,11 @@ const FILES: [&str; 5] = [
     "zones/shoal.xml",
     "policies/shoal-forward.xml",
     "policies/shoal-nodes.xml",
-    "policies/shoal-ingress.xml",
-    "policies/shoal-denied.xml",
+    INGRESS_FILE,
+    DENIED_FILE,
 ];
+const INGRESS_FILE: &str = "policies/shoal-ingress.xml";
+const DENIED_FILE: &str = "policies/shoal-denied.xml";
 /// Minimum time between reloads while firewalld does not load the zone.
 const RELOAD_RETRY: Duration = Duration::from_secs(60);
 
@@ -95,9 +97,17 @@ impl Firewalld {
     /// Writes the configuration and reloads firewalld if needed. Returns whether firewalld has loaded the
     /// configuration.
     async fn install(&self, allow_rules: &AllowRules, listing: &str) -> Result<bool, FirewalldError> {
-        let documents = documents(allow_rules.tunnel_port, allow_rules.proxy_ports, listing);
-        let changed = write_files(Path::new(CONFIG_DIR), documents)?;
-        let is_loaded = |listing: &str| listing.contains("shoal-forward");
+        let is_loaded = |listing: &str| listing.contains("shoal-ingress");
+        let (dir, ports) = (Path::new(CONFIG_DIR), allow_rules.proxy_ports);
+        let documents = documents(allow_rules.tunnel_port, ports, listing);
+        let outdated = outdated_files(dir, documents);
+        if is_loaded(listing) && outdated.iter().any(|(file, _)| *file == INGRESS_FILE) {
+            exec::set_firewalld_ports("shoal-ingress", ports.as_ref().map_or(&[], |ports| ports)).await?;
+        }
+        write_files(dir, &outdated)?;
+        let changed = outdated
+            .iter()
+            .any(|(file, _)| ![INGRESS_FILE, DENIED_FILE].contains(file));
         let mut last_reload = self.last_reload.lock().await;
         let may_retry = last_reload.is_none_or(|last| last.elapsed() >= RELOAD_RETRY);
         if !changed && (is_loaded(listing) || !may_retry) {
@@ -142,7 +152,7 @@ fn documents(tunnel_port: u16, proxy_ports: Option<[u16; 2]>, listing: &str) -> 
         port("udp", PROBE_PORT),
     ];
     let proxy_ports = proxy_ports.iter().flatten().map(|number| port("tcp", *number));
-    let ingress = [zones("ANY", "HOST"), proxy_ports.clone().collect()];
+    let ingress = [zones("ANY", "HOST"), proxy_ports.collect()];
     // A zone that holds an interface, or is the default, is a denial by default and not a ban.
     let is_for_bans = |zone: &&str| {
         let dispatch = format!(" filter_IN_{zone}");
@@ -156,9 +166,6 @@ fn documents(tunnel_port: u16, proxy_ports: Option<[u16; 2]>, listing: &str) -> 
             .map(|zone| format!("  <ingress-zone name=\"{zone}\"/>\n"))
             .collect(),
         "  <egress-zone name=\"HOST\"/>\n".to_owned(),
-        proxy_ports
-            .map(|port| format!("  <rule>{}<drop/></rule>\n", port.trim()))
-            .collect(),
     ];
     [
         document("zone", "", &zone),
@@ -166,24 +173,29 @@ fn documents(tunnel_port: u16, proxy_ports: Option<[u16; 2]>, listing: &str) -> 
         document("policy", " target=\"CONTINUE\"", &nodes),
         // A positive priority follows the zone's rules, and precedes its target.
         document("policy", " priority=\"32001\" target=\"CONTINUE\"", &ingress),
-        document("policy", " priority=\"32000\" target=\"CONTINUE\"", &denied),
+        document("policy", " priority=\"32000\" target=\"DROP\"", &denied),
     ]
 }
 
-/// Writes the files that differ. Returns whether there were any.
-fn write_files(dir: &Path, documents: [String; 5]) -> Result<bool, FirewalldError> {
-    let mut changed = false;
-    for (file, document) in FILES.iter().zip(documents) {
+/// Returns the files that differ from their document.
+fn outdated_files(dir: &Path, documents: [String; 5]) -> Vec<(&'static str, String)> {
+    let is_current = |file: &str, document: &String| {
+        fs::read_to_string(dir.join(file)).is_ok_and(|text| text == *document)
+    };
+    FILES
+        .into_iter()
+        .zip(documents)
+        .filter(|(file, document)| !is_current(file, document))
+        .collect()
+}
+
+fn write_files(dir: &Path, files: &[(&str, String)]) -> Result<(), FirewalldError> {
+    files.iter().try_for_each(|(file, document)| {
         let path = dir.join(file);
-        if fs::read_to_string(&path).is_ok_and(|existing| existing == document) {
-            continue;
-        }
         // A truncated file would make firewalld fail at its next start.
         atomic_file::replace(&path, document.as_bytes())
-            .map_err(|source| FirewalldError::File { path, source })?;
-        changed = true;
-    }
-    Ok(changed)
+            .map_err(|source| FirewalldError::File { path, source })
+    })
 }
 
 /// Deletes the files, the policies before the zone that they refer to. Returns whether there were any.
@@ -203,26 +215,25 @@ fn remove_files(dir: &Path) -> Result<bool, FirewalldError> {
 
 #[cfg(test)]
 mod tests {
-    use super::{documents, is_owned, remove_files, write_files};
+    use super::{FILES, INGRESS_FILE, documents, is_owned, outdated_files, remove_files, write_files};
 
     #[test]
     fn files_are_written_once_and_removed_once() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        let error = write_files(dir, documents(4_788, None, ""))
-            .unwrap_err()
-            .to_string();
+        let write = |tunnel_port, proxy_ports| {
+            let outdated = outdated_files(dir, documents(tunnel_port, proxy_ports, ""));
+            write_files(dir, &outdated).map(|()| Vec::from_iter(outdated.into_iter().map(|(file, _)| file)))
+        };
+        let error = write(4_788, None).unwrap_err().to_string();
         assert!(error.contains("zones/shoal.xml"), "{error}");
         for folder in ["zones", "policies"] {
             std::fs::create_dir(dir.join(folder)).unwrap();
         }
-        assert!(write_files(dir, documents(4_788, None, "")).unwrap());
-        assert!(
-            !write_files(dir, documents(4_788, None, "")).unwrap(),
-            "no second reload"
-        );
-        assert!(write_files(dir, documents(4_790, None, "")).unwrap());
-        assert!(write_files(dir, documents(4_790, Some([80, 443]), "")).unwrap());
+        assert_eq!(write(4_788, None).unwrap(), FILES);
+        assert!(write(4_788, None).unwrap().is_empty(), "no second reload");
+        assert_eq!(write(4_790, None).unwrap(), ["policies/shoal-nodes.xml"]);
+        assert_eq!(write(4_790, Some([80, 443])).unwrap(), [INGRESS_FILE]);
         assert!(remove_files(dir).unwrap());
         assert!(!remove_files(dir).unwrap());
         assert_eq!(std::fs::read_dir(dir.join("policies")).unwrap().count(), 0);

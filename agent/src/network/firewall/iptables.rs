@@ -29,6 +29,9 @@ pub(super) const DOCKER_USER: &str = "DOCKER-USER";
 /// The name of an iptables variant for messages, and its IP family.
 pub(super) type Variant<'a> = (&'a str, IpFamily);
 
+/// A jump to one of Shoal's chains: its chain, the number of foreign rules before it, and its text.
+type Jump<'a> = (&'a str, usize, String);
+
 /// A table parsed from the output of `iptables-save`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct IptablesTable {
@@ -166,11 +169,36 @@ impl IptablesTable {
             ],
             (FirewallHook::Input | FirewallHook::Forward, _) => vec![(builtin_chain(hook), 0)],
             (FirewallHook::Published, Some(_)) => Vec::new(),
-            (FirewallHook::Ingress | FirewallHook::Published, _) => {
-                let chain = builtin_chain(hook);
-                Vec::from_iter(self.foreign_chains().openings(chain, self.has_drop_policy(chain)))
-            }
+            (FirewallHook::Ingress | FirewallHook::Published, _) => self.openings(hook),
         }
+    }
+
+    /// Returns the places before the default denial. ufw reloads in several steps, during which its chains are empty and its
+    /// policy accepts. A jump in the built-in chain therefore stays for as long as its place is right.
+    fn openings(&self, hook: FirewallHook) -> Vec<(&str, usize)> {
+        let (base, foreign) = (builtin_chain(hook), self.foreign_chains());
+        let mut places = BTreeMap::from_iter(foreign.openings(base, self.has_drop_policy(base)));
+        let existing = self.existing_jumps().into_iter();
+        let mut in_base = existing.filter(|(chain, _, rule)| *chain == base && *rule == jump(hook));
+        if let Some((_, index, _)) = in_base.find(|(_, index, _)| foreign.is_opening(base, *index)) {
+            places.insert(base, index);
+        }
+        Vec::from_iter(places)
+    }
+
+    fn existing_jumps(&self) -> Vec<Jump<'_>> {
+        let mut jumps = Vec::new();
+        for (chain, rules) in &self.rules {
+            let managed = rules
+                .iter()
+                .enumerate()
+                .filter(|(_, rule)| is_managed(rule))
+                .enumerate();
+            jumps.extend(
+                managed.map(|(earlier, (index, rule))| (chain.as_str(), index - earlier, rule.clone())),
+            );
+        }
+        jumps
     }
 
     /// Plans the changes to the `filter` table that install `allow_rules`, or that remove all of Shoal's
@@ -183,7 +211,14 @@ impl IptablesTable {
             FirewallHook::Published,
         ]
         .map(|hook| (hook, allow_rules.filter(|_| self.restricts(hook))));
-        self.plan("filter", &hooks, variant)
+        let mut plan = self.plan("filter", &hooks, variant);
+        let denying = allow_rules.filter(|_| !self.jumps(FirewallHook::Ingress).is_empty());
+        plan.installed.extend(
+            denying
+                .iter()
+                .flat_map(|rules| rules.describe_restricted(variant.0)),
+        );
+        plan
     }
 
     /// Like [`Self::plan_filter`], for the `raw` table. The chain is installed before any drop rule exists,
@@ -263,20 +298,10 @@ impl IptablesTable {
         [format!(":{chain} - [0:0]")].into_iter().chain(appends).collect()
     }
 
-    /// Returns the commands that leave exactly these jumps to Shoal's chains. Each has its chain, the number of foreign rules
-    /// before it, and its text. If any jump is missing, misplaced or surplus, all are deleted and inserted again.
-    fn place_jumps(&self, mut desired: Vec<(&str, usize, String)>) -> Vec<String> {
-        let mut existing = Vec::new();
-        for (chain, rules) in &self.rules {
-            let managed = rules
-                .iter()
-                .enumerate()
-                .filter(|(_, rule)| is_managed(rule))
-                .enumerate();
-            existing.extend(
-                managed.map(|(earlier, (index, rule))| (chain.as_str(), index - earlier, rule.clone())),
-            );
-        }
+    /// Returns the commands that leave exactly these jumps. If any is missing, misplaced or surplus, all are deleted and
+    /// inserted again.
+    fn place_jumps(&self, mut desired: Vec<Jump<'_>>) -> Vec<String> {
+        let mut existing = self.existing_jumps();
         existing.sort();
         desired.sort();
         if existing == desired {

@@ -95,7 +95,6 @@ impl ForeignBaseChain {
         else {
             return Vec::new();
         };
-        let allow_rules = allow_rules.leaving_ports(&foreign.restricted_ports(&self.chain));
         let (first, openings) = (
             (self.chain.as_str(), 0),
             foreign.openings(&self.chain, self.drops),
@@ -177,10 +176,19 @@ impl<'a> TableRules<'a> {
         let foreign = ForeignChains(self.0.keys().copied().map(parse).collect());
         let (mut desired, mut installed) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
         for base in bases {
-            let placed = base.placed_rules(&foreign, allow_rules);
+            let allow_rules =
+                allow_rules.map(|rules| rules.leaving_ports(&foreign.restricted_ports(&base.chain)));
+            let placed = base.placed_rules(&foreign, allow_rules.as_ref());
             if !placed.is_empty() {
                 let rules: Vec<_> = placed.iter().map(|(_, _, rule)| rule.clone()).collect();
-                installed.push(format!("nft {}: {}", base.qualified_name(), describe(&rules)));
+                let name = format!("nft {}", base.qualified_name());
+                installed.push(format!("{name}: {}", describe(&rules)));
+                let for_input = allow_rules.filter(|_| base.managed_hook() == Some(FirewallHook::Input));
+                installed.extend(
+                    for_input
+                        .iter()
+                        .flat_map(|rules| rules.describe_restricted(&name)),
+                );
             }
             for (chain, index, rule) in placed {
                 desired.entry(chain).or_default().push((index, rule));

@@ -135,6 +135,22 @@ fn places_forward_jumps_after_operator_rules() {
 }
 
 #[test]
+fn ingress_jump_stays_while_ufw_reloads() {
+    let rules = allow_rules().with_proxy(Some([80, 443]));
+    for policy in ["ACCEPT", "DROP"] {
+        let saved = format!(
+            ":INPUT {policy} [0:0]\n:ufw-before-input - [0:0]\n-A INPUT -m comment --comment shoal -j SHOAL-INPUT\n\
+             -A INPUT -j ufw-before-input\n-A INPUT -m comment --comment shoal -j SHOAL-INGRESS\n"
+        );
+        let script = IptablesTable::parse(&saved)
+            .plan_filter(Some(&rules), IPTABLES)
+            .script
+            .unwrap();
+        assert!(!script.contains("-D INPUT"), "{script}");
+    }
+}
+
+#[test]
 fn skips_an_incompatible_raw_table() {
     let script = |saved| {
         IptablesTable::parse(saved)
