@@ -57,7 +57,7 @@ for unit in shoal-backup.timer shoal-backup.service shoal-agent.service shoal-in
   rm -f "/etc/systemd/system/$unit" "/etc/systemd/system/$unit.d/data-dir.conf"
   rmdir "/etc/systemd/system/$unit.d" 2>/dev/null || true
 done
-rm -rf /run/systemd/system/shoal-ingress.socket.d
+rm -rf /run/systemd/system/shoal-ingress*
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
 stop_daemon shoal-agent
 stop_daemon shoal-ingress

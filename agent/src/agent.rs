@@ -28,7 +28,7 @@ use crate::docker_socket::{DockerSockets, engine_socket, standalone_networks};
 use crate::engine::watcher::{self, EngineObservation};
 use crate::engine::{Engine, ListedContainer};
 use crate::handle::{AgentHandle, AgentProgress, ManagerCommand, Outbox, ShutdownProgress};
-use crate::ingress::NodeIngress;
+use crate::ingress::{self, NodeIngress};
 use crate::network::{Kernel, wireguard};
 use crate::reporter::EngineStatus;
 use crate::secrets::SecretFiles;
@@ -129,7 +129,11 @@ impl Agent {
         let outbox = Arc::new(Outbox::default());
         let (progress, progress_rx) = watch::channel(AgentProgress::default());
         let (applied_index_tx, applied_index) = watch::channel(0);
-        let ingress = NodeIngress::start(deps.files.secrets_dir(), applied_index_tx);
+        let ingress = NodeIngress::start(
+            deps.files.secrets_dir(),
+            deps.store.sibling_path(ingress::SETTINGS_FILE),
+            applied_index_tx,
+        );
         let (saver, state) = watch::channel(Arc::new(saved.clone()));
         let handle = AgentHandle {
             commands: commands_tx,
@@ -263,6 +267,7 @@ impl Agent {
             }
             ManagerCommand::HostShutdown(phase) => {
                 self.local.shutdown = Some(phase);
+                self.ingress.announce_shutdown();
                 self.outbox.reporter().record_engine(EngineStatus::HostShutdown);
             }
         }
@@ -362,8 +367,7 @@ impl Agent {
         }
         let plan = reconcile(&mut self.local, &env);
         // Update the network first, so that traffic is diverted before a container is stopped.
-        let proxy_ports = *self.ingress.open_ports.borrow();
-        self.network.update(&self.local, proxy_ports);
+        self.network.update(&self.local, self.ingress.firewall_ports());
         if self.leaving && self.local.containers.is_empty() {
             self.network.clear();
         }

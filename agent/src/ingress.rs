@@ -30,11 +30,14 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use self::state::{IngressState, SharedIngress, wait_until};
+use self::store::UpdateFiles;
 use self::supervisor::{Launcher, ProxySupervisor};
 use crate::channel::send_if_changed;
 use crate::network::model::routed::RoutedServices;
 
 const UPDATE_FILE: &str = "ingress.json";
+/// The settings, which hold no secret, and so outlive the boot.
+pub(crate) const SETTINGS_FILE: &str = "ingress-settings.json";
 /// Maximum delay of an acknowledgement by the proxy. The leader waits 5 seconds by default.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum time between two reports, so that a faulty proxy cannot flood the leader.
@@ -50,23 +53,32 @@ pub(crate) struct NodeIngress {
 }
 
 impl NodeIngress {
-    /// Resumes from the files in `dir`, which must be on a tmpfs.
-    pub(crate) fn start(dir: &Path, applied_index: watch::Sender<u64>) -> Self {
+    /// Resumes from the files in `dir`, which must be on a tmpfs, or else from `settings_file`.
+    pub(crate) fn start(dir: &Path, settings_file: PathBuf, applied_index: watch::Sender<u64>) -> Self {
         let launcher: Box<dyn Launcher> = match std::env::var_os("NOTIFY_SOCKET") {
             Some(_) => Box::new(systemd::SystemdLauncher),
             None => Box::new(child::ChildLauncher::new(dir)),
         };
-        Self::start_with(launcher, dir, applied_index)
+        Self::start_with(launcher, dir, settings_file, applied_index)
     }
 
-    fn start_with(launcher: Box<dyn Launcher>, dir: &Path, applied_index: watch::Sender<u64>) -> Self {
-        let (state, file) = (SharedIngress::default(), dir.join(UPDATE_FILE));
-        if let Some(update) = store::load(&file) {
+    fn start_with(
+        launcher: Box<dyn Launcher>,
+        dir: &Path,
+        settings_file: PathBuf,
+        applied_index: watch::Sender<u64>,
+    ) -> Self {
+        let state = SharedIngress::default();
+        let files = UpdateFiles {
+            update: dir.join(UPDATE_FILE),
+            settings: settings_file,
+        };
+        if let Some(update) = files.load() {
             state.send_modify(|state| state.set_update(update));
         }
         let supervisor = ProxySupervisor::new(launcher, dir);
         let open_ports = supervisor.open_ports.subscribe();
-        let task = tokio::spawn(run(state.clone(), supervisor, file, applied_index.clone()));
+        let task = tokio::spawn(run(state.clone(), supervisor, files, applied_index.clone()));
         Self {
             state,
             applied_index,
@@ -82,6 +94,21 @@ impl NodeIngress {
     /// Applies an update. One without settings stops the proxy and deletes the keys.
     pub(crate) fn set_update(&self, update: IngressUpdate) {
         self.state.send_modify(|state| state.set_update(update));
+    }
+
+    /// Makes the health path fail, so that a load balancer stops sending clients before the host is gone.
+    pub(crate) fn announce_shutdown(&self) {
+        self.state.send_modify(IngressState::announce_shutdown);
+    }
+
+    /// Returns the ports to open in the host's firewall.
+    pub(crate) fn firewall_ports(&self) -> Option<[u16; 2]> {
+        let is_manual = self
+            .state
+            .borrow()
+            .settings()
+            .is_some_and(|settings| settings.manual_firewall);
+        self.open_ports.borrow().filter(|_| !is_manual)
     }
 
     /// Passes the services of the assignment set `index` to the proxy, and then acknowledges that set.
@@ -176,7 +203,7 @@ impl IngressReports {
 async fn run(
     state: SharedIngress,
     mut supervisor: ProxySupervisor,
-    file: PathBuf,
+    files: UpdateFiles,
     applied_index: watch::Sender<u64>,
 ) {
     wait_until(&state, |state| state.update.is_some()).await;
@@ -184,11 +211,11 @@ async fn run(
         tokio::select! {
             biased;
             () = wait_until(&state, |state| state.ports().is_none()) => {}
-            () = save_updates(&state, &file) => {}
+            () = save_updates(&state, &files) => {}
             () = acknowledge(&state, &applied_index) => {}
             () = supervisor.run(&state) => {}
         }
-        store::delete(&file);
+        files.delete();
         if let Err(error) = supervisor.stop().await {
             tracing::error!("cannot stop the ingress proxy: {error:#}");
         }
@@ -197,10 +224,10 @@ async fn run(
     }
 }
 
-async fn save_updates(state: &SharedIngress, file: &Path) {
+async fn save_updates(state: &SharedIngress, files: &UpdateFiles) {
     loop {
         let update = state.borrow().update.clone();
-        if let Err(error) = store::save(file, &update.as_deref()) {
+        if let Some(Err(error)) = update.as_deref().map(|update| files.save(update)) {
             tracing::error!(
                 "{error:#}; after a restart, this agent needs a manager to configure the ingress proxy"
             );

@@ -13,4 +13,4 @@ systemctl stop "$@"
 # After the agent, which would start the proxy again. A draining worker outlives its unit, so it is killed.
 systemctl stop shoal-ingress.socket shoal-ingress.service
 systemctl kill --signal=KILL shoal-ingress.service 2>/dev/null || true
-rm -rf /run/systemd/system/shoal-ingress.socket.d /run/shoal-ingress /run/shoal/secrets/ingress*
+rm -rf /run/systemd/system/shoal-ingress* /run/shoal-ingress /run/shoal/secrets/ingress*

@@ -29,6 +29,12 @@ pub struct IngressUpdate {
     pub password_files: Vec<PasswordFile>,
     /// The services whose responses the node reports.
     pub watched_services: Vec<ServiceId>,
+    /// Whether the node is being removed or is shutting down.
+    #[serde(default)]
+    pub is_leaving: bool,
+    /// Whether the agent has only the settings from its disk, as after a reboot without a manager.
+    #[serde(default)]
+    pub lacks_keys: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

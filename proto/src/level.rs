@@ -193,6 +193,21 @@ pub const ADDITIONS: &[Addition] = &[
         "kept_for",
         "an earlier registry credential",
     ),
+    added(4, "Route", "sticky", "`sticky`"),
+    added(4, "Route", "strip_prefix", "`strip_prefix`"),
+    added(4, "Route", "redirect_from", "`redirect_from`"),
+    added(4, "Route", "request_headers", "`request_headers`"),
+    added(4, "Route", "response_headers", "`response_headers`"),
+    added(4, "Route", "timeout_ms", "a route's `timeout`"),
+    added(4, "ProxySettings", "proxy_protocol", "the PROXY protocol"),
+    added(
+        4,
+        "ProxySettings",
+        "default_certificate",
+        "`--default-certificate`",
+    ),
+    added(4, "ProxySettings", "manual_firewall", "`--firewall manual`"),
+    added(4, "NodeDescription", "ipv4", "a host's IPv4 addresses"),
 ];
 
 /// Returns a peer's level from the value that it `announced`, which is zero if it announced none.

@@ -208,7 +208,17 @@ const LAYERINGS: &[Layering] = &[
         directory: "agent/ingress/src",
         module: "crate",
         layers: &[
-            &["limits", "log", "refusal", "sockets", "stall", "tls"],
+            &[
+                "limits",
+                "log",
+                "proxy_protocol",
+                "refusal",
+                "sockets",
+                "stall",
+                "sticky",
+                "task_stream",
+                "tls",
+            ],
             &["idle", "routing", "supervisor", "traffic"],
             &["headers"],
             &["client"],

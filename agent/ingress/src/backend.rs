@@ -21,12 +21,14 @@ use tokio::net::TcpStream;
 
 use crate::limits::{
     ACKNOWLEDGE_TIMEOUT, AVOID_TIME, BUFFER_BYTES_MAX, CLOSED_PORT_TIME, CONNECT_TIMEOUT, HEAD_BYTES_MAX,
-    POOL_IDLE_TIMEOUT, STALL_TIMEOUT,
+    HEADERS_MAX, POOL_FRESH_TIME, POOL_IDLE_TIMEOUT, STALL_TIMEOUT,
 };
 use crate::lock;
 use crate::log::Throttle;
 use crate::request_body::RequestBody;
 use crate::stall::StallGuard;
+use crate::sticky;
+use crate::task_stream::TaskStream;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Transport {
@@ -42,6 +44,7 @@ pub(crate) enum Transport {
 pub(crate) struct PoolKey {
     pub(crate) port: u16,
     pub(crate) transport: Transport,
+    pub(crate) timeout: Duration,
 }
 
 pub(crate) enum TaskConnection {
@@ -78,6 +81,8 @@ impl TaskConnection {
 
 pub(crate) struct Backend {
     pub(crate) task: RoutedTask,
+    /// The task's name in a sticky cookie.
+    pub(crate) token: u64,
     pub(crate) warnings: Throttle,
     pub(crate) has_served_grpc: AtomicBool,
     state: Mutex<BackendState>,
@@ -105,6 +110,7 @@ impl Backend {
     pub(crate) fn new(task: RoutedTask) -> Arc<Self> {
         Arc::new(Self {
             task,
+            token: sticky::token(&task.id.to_string()),
             warnings: Throttle::new(),
             has_served_grpc: AtomicBool::new(false),
             state: Mutex::default(),
@@ -160,17 +166,28 @@ impl Backend {
     pub(crate) fn probe_closed_ports(self: &Arc<Self>) {
         let state = lock(&self.state);
         for &port in state.refused_at.keys().filter(|_| state.is_listed) {
-            let (backend, transport) = (self.clone(), Transport::Small);
-            tokio::spawn(async move { drop(backend.connect(PoolKey { port, transport }).await) });
+            let (backend, transport, timeout) = (self.clone(), Transport::Small, STALL_TIMEOUT);
+            tokio::spawn(async move {
+                drop(
+                    backend
+                        .connect(PoolKey {
+                            port,
+                            transport,
+                            timeout,
+                        })
+                        .await,
+                )
+            });
         }
     }
 
     /// Skips the connections that are still finishing their previous request.
-    pub(crate) fn take_idle(&self, key: PoolKey) -> Option<TaskConnection> {
+    pub(crate) fn take_idle(&self, key: PoolKey, is_replayable: bool) -> Option<TaskConnection> {
         let pool = &mut lock(&self.state).idle;
         let index = pool
             .iter()
-            .rposition(|idle| idle.key == key && idle.connection.is_ready());
+            .rposition(|idle| idle.key == key && idle.connection.is_ready())
+            .filter(|index| is_replayable || pool[*index].since.elapsed() < POOL_FRESH_TIME);
         if index.is_none() {
             pool.retain(|idle| !idle.connection.is_closed());
         }
@@ -194,7 +211,7 @@ impl Backend {
         if key.transport == Transport::Small {
             sockopt::set_tcp_user_timeout(&stream, ACKNOWLEDGE_TIMEOUT.as_millis() as u32)?;
         }
-        let stream = TokioIo::new(StallGuard::new(stream, STALL_TIMEOUT));
+        let stream = TokioIo::new(StallGuard::new(TaskStream(stream), key.timeout));
         if key.transport == Transport::Grpc {
             let (sender, driver) = http2::Builder::new(TokioExecutor::new())
                 .max_header_list_size(HEAD_BYTES_MAX as u32)
@@ -208,6 +225,7 @@ impl Backend {
         }
         let (sender, driver) = http1::Builder::new()
             .max_buf_size(BUFFER_BYTES_MAX)
+            .max_headers(HEADERS_MAX)
             .handshake(stream)
             .await
             .map_err(io::Error::other)?;
@@ -278,6 +296,7 @@ mod tests {
         let key = PoolKey {
             port: listener.local_addr().unwrap().port(),
             transport: Transport::Small,
+            timeout: STALL_TIMEOUT,
         };
         let backend = Backend::new(RoutedTask {
             id: "0".repeat(25).parse().unwrap(),

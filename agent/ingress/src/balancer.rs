@@ -1,19 +1,31 @@
 //! Chooses the task for a request.
 //!
 //! Each route numbers its requests. With a weight of 25, the requests 3, 7, 11 and so on go to the preview set, so any
-//! 100 consecutive requests are split exactly. Within a set, the tasks take turns.
+//! 100 consecutive requests are split exactly. Within a set, the tasks take turns. A request with a sticky cookie
+//! stays on its task, or else in its set.
 
 use std::sync::Arc;
 
 use shoal_proto::id::TaskId;
 
 use crate::backend::Backend;
+use crate::sticky::Affinity;
 
 /// A task, and the port on which it serves a route.
 #[derive(Clone)]
 pub(crate) struct Target {
     pub(crate) backend: Arc<Backend>,
     pub(crate) port: u16,
+    pub(crate) is_preview: bool,
+}
+
+impl Target {
+    pub(crate) fn affinity(&self) -> Affinity {
+        Affinity {
+            task: self.backend.token,
+            is_preview: self.is_preview,
+        }
+    }
 }
 
 /// The ready tasks that serve a route.
@@ -26,14 +38,30 @@ pub(crate) struct TaskSets {
 }
 
 impl TaskSets {
-    /// Returns the task whose turn it is, or else another of its set, one of the other set, or an avoided one.
+    /// Returns the task of a sticky client, if it still serves the route.
+    pub(crate) fn find(&self, affinity: Affinity) -> Option<Target> {
+        let mut targets = self.live.iter().chain(&self.preview);
+        targets
+            .find(|target| target.backend.token == affinity.task && !target.backend.is_avoided())
+            .cloned()
+    }
+
+    /// Chooses a set by the weight, and then a task.
     pub(crate) fn choose(&self, request_number: u64, tried: &[TaskId]) -> Option<Target> {
         let previews_before = |number: u64| number * u64::from(self.preview_weight.min(100)) / 100;
         let previews = previews_before(request_number);
-        let (own, other, turn) = if previews_before(request_number + 1) > previews {
-            (&self.preview, &self.live, previews)
+        if previews_before(request_number + 1) > previews {
+            self.choose_in(true, previews, tried)
         } else {
-            (&self.live, &self.preview, request_number - previews)
+            self.choose_in(false, request_number - previews, tried)
+        }
+    }
+
+    /// Returns the task whose turn it is, or else another of its set, one of the other set, or an avoided one.
+    pub(crate) fn choose_in(&self, is_preview: bool, turn: u64, tried: &[TaskId]) -> Option<Target> {
+        let (own, other) = match is_preview {
+            true => (&self.preview, &self.live),
+            false => (&self.live, &self.preview),
         };
         if let Some(due) = at_turn(own, turn).filter(|due| tried.is_empty() && !due.backend.is_avoided()) {
             return Some(due.clone());
@@ -79,6 +107,7 @@ mod tests {
         let target = |number| Target {
             backend: backend(number),
             port: 80,
+            is_preview: number == 3,
         };
         let sets = TaskSets {
             live: (0..3).map(target).collect(),

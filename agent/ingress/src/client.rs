@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -43,6 +44,7 @@ impl Clients {
             client,
             has_two_lengths: AtomicBool::new(false),
             has_progressed: AtomicBool::new(false),
+            silence_s: AtomicU64::new(0),
             requests: AtomicUsize::new(0),
             clients: self.clone(),
             _slot: slot,
@@ -67,6 +69,8 @@ pub(crate) struct ClientConnection {
     /// Whether the latest HTTP/1 request had both `Content-Length` and `Transfer-Encoding`.
     pub(crate) has_two_lengths: AtomicBool,
     has_progressed: AtomicBool,
+    /// The longest timeout among the routes that the connection has used, in seconds.
+    silence_s: AtomicU64,
     requests: AtomicUsize,
     clients: Clients,
     _slot: OwnedSemaphorePermit,
@@ -76,6 +80,14 @@ impl ClientConnection {
     /// Records that a request began, ended or moved data. Pings and partial headers do not count.
     pub(crate) fn note_progress(&self) {
         self.has_progressed.store(true, Relaxed);
+    }
+
+    pub(crate) fn allow_silence(&self, timeout: Duration) {
+        self.silence_s.fetch_max(timeout.as_secs(), Relaxed);
+    }
+
+    pub(crate) fn allowed_silence(&self) -> Duration {
+        Duration::from_secs(self.silence_s.load(Relaxed))
     }
 
     pub(crate) fn take_progress(&self) -> bool {

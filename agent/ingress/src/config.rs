@@ -6,6 +6,8 @@
 use std::collections::{HashMap, HashSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -20,25 +22,35 @@ use tokio::sync::watch;
 use crate::auth::Passwords;
 use crate::backend::Backend;
 use crate::balancer::{Target, TaskSets};
-use crate::headers::AddressSet;
+use crate::headers::{AddressSet, HeaderEdits};
+use crate::limits::STALL_TIMEOUT;
 use crate::routing::PathTable;
+use crate::sticky::StickyCookie;
 use crate::tls::Certificates;
 use crate::traffic::RouteCounters;
 
 #[derive(Default)]
 pub(crate) struct Config {
+    /// A route also appears under each host that redirects to it.
     pub(crate) hosts: HashMap<String, PathTable<Arc<ServedRoute>>>,
     /// The responses to ACME challenges, by token.
     pub(crate) challenges: HashMap<String, Bytes>,
     pub(crate) trusted_proxies: AddressSet,
+    pub(crate) proxy_protocol: AddressSet,
     pub(crate) https_port: u16,
     pub(crate) access_log: bool,
+    /// Whether a load balancer should use other nodes.
+    pub(crate) is_unfit: bool,
 }
 
 pub(crate) struct ServedRoute {
     pub(crate) spec: Route,
     pub(crate) service: String,
     pub(crate) allowed: AddressSet,
+    pub(crate) cookie: Option<StickyCookie>,
+    pub(crate) request_headers: HeaderEdits,
+    pub(crate) response_headers: HeaderEdits,
+    pub(crate) timeout: Duration,
     /// Also `None` if the route's password file is missing or invalid.
     pub(crate) passwords: Option<Arc<Passwords>>,
     /// Shared with later snapshots, so that a retry chooses among the current tasks.
@@ -52,6 +64,10 @@ pub(crate) struct Registry {
     /// `None` until the first snapshot is in place.
     pub(crate) settings: watch::Sender<Option<ProxySettings>>,
     pub(crate) certificates: Certificates,
+    /// Set while the agent is away for so long that the routes may be stale.
+    pub(crate) is_stale: Arc<AtomicBool>,
+    is_leaving: bool,
+    lacks_keys: bool,
     challenges: HashMap<String, Bytes>,
     passwords: HashMap<String, Arc<Passwords>>,
     watched_services: Vec<ServiceId>,
@@ -68,7 +84,12 @@ impl Registry {
         let mut settings = self.settings.borrow().clone();
         if let Some(update) = update {
             settings = update.settings.or(settings);
-            self.certificates.replace(update.certificates);
+            (self.is_leaving, self.lacks_keys) = (update.is_leaving, update.lacks_keys);
+            let default = settings
+                .as_ref()
+                .and_then(|settings| settings.default_certificate.as_deref());
+            self.certificates
+                .replace(update.certificates, default, update.lacks_keys);
             self.passwords = update
                 .password_files
                 .into_iter()
@@ -83,10 +104,13 @@ impl Registry {
         }
         let Some(settings) = settings else { return };
         self.replace_tasks(&services);
+        let mut routes = services.iter().flat_map(|service| &service.routes);
         let mut config = Config {
             hosts: HashMap::new(),
             challenges: self.challenges.clone(),
             trusted_proxies: AddressSet::new(&settings.trusted_proxies),
+            proxy_protocol: AddressSet::new(&settings.proxy_protocol),
+            is_unfit: self.is_leaving || (self.lacks_keys && routes.any(|route| !route.plain_http)),
             https_port: settings.https_port,
             access_log: settings.access_log,
         };
@@ -146,26 +170,34 @@ impl Registry {
     }
 
     fn tasks_of(&self, service: &RoutedService, route: &Route) -> TaskSets {
-        let target = |task: &RoutedTask| {
+        let target = |task: &RoutedTask, is_preview| {
             Some(Target {
+                is_preview,
                 port: TargetPorts::select(&service.earlier_ports, task.earlier_ports).port(route)?,
                 backend: self.backends.get(&(service.id, task.id, task.address))?.clone(),
             })
         };
         let preview = service.preview.iter().filter(|_| service.preview_weight > 0);
         TaskSets {
-            live: service.live.iter().filter_map(target).collect(),
-            preview: preview.filter_map(target).collect(),
+            live: service
+                .live
+                .iter()
+                .filter_map(|task| target(task, false))
+                .collect(),
+            preview: preview.filter_map(|task| target(task, true)).collect(),
             preview_weight: service.preview_weight,
         }
     }
 
-    fn add_routes(&mut self, config: &mut Config, service: RoutedService) {
-        for spec in service.routes {
-            let is_restricted = spec.basic_auth.is_some() || !spec.allow.is_empty();
+    fn add_routes(&mut self, config: &mut Config, mut service: RoutedService) {
+        for spec in std::mem::take(&mut service.routes) {
             let route = Arc::new(ServedRoute {
                 service: service.name.clone(),
                 allowed: AddressSet::new(&spec.allow),
+                cookie: spec.sticky.then(|| StickyCookie::new(&service)),
+                request_headers: HeaderEdits::new(&spec.request_headers),
+                response_headers: HeaderEdits::new(&spec.response_headers),
+                timeout: spec.timeout_ms.map_or(STALL_TIMEOUT, Duration::from_millis),
                 passwords: spec
                     .basic_auth
                     .as_ref()
@@ -179,8 +211,11 @@ impl Registry {
                     .clone(),
                 spec,
             });
-            let paths = config.hosts.entry(route.spec.host.clone()).or_default();
-            paths.insert(&route.spec.path, route.clone(), is_restricted);
+            for host in route.spec.hosts() {
+                let is_restricted = host == route.spec.host && route.spec.is_restricted();
+                let paths = config.hosts.entry(host.to_owned()).or_default();
+                paths.insert(&route.spec.path, route.clone(), is_restricted);
+            }
         }
     }
 

@@ -2,7 +2,8 @@
 
 use std::io;
 use std::path::Path;
-use std::time::Duration;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 use shoal_proto::ingress::proxy::{ProxyCommand, ProxyEvent};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -12,6 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::config::Registry;
+use crate::limits::AGENT_ABSENCE_MAX;
 use crate::log::Throttle;
 
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
@@ -20,7 +22,11 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Follows the agent's commands until `stop`. Without an agent, the last configuration stays in effect.
 pub(crate) async fn run(path: &Path, mut registry: Registry, mut stop: oneshot::Receiver<()>) {
     let warnings = Throttle::new();
-    while let Err(error) = follow(path, &mut registry, &mut stop).await {
+    let mut heard_at = Instant::now();
+    while let Err(error) = follow(path, &mut registry, &mut stop, &mut heard_at).await {
+        registry
+            .is_stale
+            .store(heard_at.elapsed() > AGENT_ABSENCE_MAX, Relaxed);
         if warnings.allows() {
             tracing::warn!(%error, "no connection to {}, so routes cannot change: check that shoal-agent runs", path.display());
         }
@@ -31,7 +37,12 @@ pub(crate) async fn run(path: &Path, mut registry: Registry, mut stop: oneshot::
     }
 }
 
-async fn follow(path: &Path, registry: &mut Registry, stop: &mut oneshot::Receiver<()>) -> io::Result<()> {
+async fn follow(
+    path: &Path,
+    registry: &mut Registry,
+    stop: &mut oneshot::Receiver<()>,
+    heard_at: &mut Instant,
+) -> io::Result<()> {
     let (reader, mut writer) = UnixStream::connect(path).await?.into_split();
     send_heartbeat(&mut writer).await?;
     let mut lines = BufReader::new(reader).lines();
@@ -51,6 +62,7 @@ async fn follow(path: &Path, registry: &mut Registry, stop: &mut oneshot::Receiv
             }
         };
         send(&mut writer, event).await?;
+        *heard_at = Instant::now();
     }
 }
 
@@ -63,6 +75,7 @@ fn apply(registry: &mut Registry, line: &str) -> Option<ProxyEvent> {
         return None;
     };
     registry.apply(command.update, command.services);
+    registry.is_stale.store(false, Relaxed);
     Some(ProxyEvent::Applied(command.sequence))
 }
 

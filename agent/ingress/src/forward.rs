@@ -9,6 +9,7 @@
 //!
 //! A request is replayable if it is idempotent and has no body.
 
+use std::cell::LazyCell;
 use std::error::Error;
 use std::io;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use http::{Request, Response};
 use http_body::Body;
 use hyper::body::Incoming;
 use rustix::io::Errno;
+use shoal_proto::id::TaskId;
 
 use crate::backend::{Backend, Lease, PoolKey, TaskConnection, Transport};
 use crate::balancer::Target;
@@ -26,28 +28,43 @@ use crate::limits::ATTEMPTS_MAX;
 use crate::refusal::Refusal;
 use crate::request_body::RequestBody;
 use crate::response::Content;
+use crate::sticky::Affinity;
 use crate::traffic::AccessEntry;
 
-/// Forwards `request`, and notes the last task that it tried in `entry`.
+/// Forwards `request`, and notes the last task that it tried in `entry`. Returns the response with its task.
 pub(crate) async fn forward(
     route: &ServedRoute,
-    transport: Transport,
+    (transport, affinity): (Transport, Option<Affinity>),
     mut request: Request<RequestBody>,
     mut entry: Option<&mut AccessEntry>,
-) -> Result<Response<Content>, Refusal> {
-    let number = route.counters.next_request_number();
+) -> Result<(Response<Content>, Affinity), Refusal> {
+    // A client that stays on its task takes no turn, so that the weights split the new clients.
+    let number = LazyCell::new(|| route.counters.next_request_number());
+    let choose = move |tried: &[TaskId]| {
+        let tasks = route.tasks.load();
+        match affinity {
+            Some(own) => (tasks.find(own).filter(|_| tried.is_empty()))
+                .or_else(|| tasks.choose_in(own.is_preview, *number, tried)),
+            None => tasks.choose(*number, tried),
+        }
+    };
     let mut tried = Vec::new();
     while tried.len() < ATTEMPTS_MAX {
-        let Some(Target { backend, port }) = route.tasks.load().choose(number, &tried) else {
+        let Some(target) = choose(&tried) else {
             break;
         };
+        let (chosen, Target { backend, port, .. }) = (target.affinity(), target);
         if let Some(entry) = &mut entry {
             entry.set("task", &backend.task.id.to_string());
         }
-        let key = PoolKey { port, transport };
+        let key = PoolKey {
+            port,
+            transport,
+            timeout: route.timeout,
+        };
         let attempt = Attempt { route, backend, key };
         match attempt.run(request).await {
-            Ok(response) => return Ok(response),
+            Ok(response) => return Ok((response, chosen)),
             Err(Failure::Final(refusal)) => return Err(refusal),
             Err(Failure::Retry(returned)) => request = *returned,
         }
@@ -108,7 +125,7 @@ struct Attempt<'a> {
 impl Attempt<'_> {
     async fn run(&self, mut request: Request<RequestBody>) -> Result<Response<Content>, Failure> {
         let awaits_client = request.body().awaits_client();
-        let mut pooled = self.backend.take_idle(self.key);
+        let mut pooled = self.backend.take_idle(self.key, is_replayable(&request));
         loop {
             let is_pooled = pooled.is_some();
             let Some(mut connection) = self.or_connect(pooled.take()).await else {
@@ -191,6 +208,13 @@ impl Attempt<'_> {
                 self.backend.count(true);
                 self.warn(error, "check its node with `shoal cluster status`");
             }
+            Cause::Stalled => {
+                self.backend.count(true);
+                self.warn(
+                    error,
+                    "it was silent for too long, so check its log, or raise the route's timeout",
+                );
+            }
             // Any client can send gRPC to a task that never offered it, which must not abort a release.
             _ if self.key.transport == Transport::Grpc && !self.backend.has_served_grpc.load(Relaxed) => {
                 self.warn(error, "for gRPC, the port must serve HTTP/2 without TLS");
@@ -205,13 +229,17 @@ impl Attempt<'_> {
     fn warn(&self, error: &dyn Error, remedy: &str) {
         if self.backend.warnings.allows() {
             let (task, service, port) = (self.backend.task, &self.route.service, self.key.port);
-            tracing::warn!(%error, "cannot reach task {} of service {service} at {}:{port}: {remedy}", task.id, task.address);
+            tracing::warn!(%error, "no response from task {} of service {service} at {}:{port}: {remedy}", task.id, task.address);
         }
     }
 }
 
+fn is_replayable(request: &Request<RequestBody>) -> bool {
+    request.method().is_idempotent() && request.body().is_end_stream()
+}
+
 fn replayable_copy(request: &Request<RequestBody>) -> Option<Request<RequestBody>> {
-    if !request.method().is_idempotent() || !request.body().is_end_stream() {
+    if !is_replayable(request) {
         return None;
     }
     let mut copy = Request::default();

@@ -1,12 +1,12 @@
-//! The steps of one request: validation, the proxy's own paths, routing, the redirect, access checks and forwarding.
+//! The steps of one request: validation, the proxy's own paths, routing, redirects, access checks and forwarding.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use http::header::{EXPECT, HOST, LOCATION, TE, TRAILER, TRANSFER_ENCODING, UPGRADE};
+use http::header::{EXPECT, HOST, LOCATION, SET_COOKIE, TE, TRAILER, TRANSFER_ENCODING};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
@@ -19,14 +19,13 @@ use crate::backend::Transport;
 use crate::client::{ClientConnection, OpenRequest};
 use crate::config::{Config, ServedRoute};
 use crate::forward::forward;
-use crate::headers::{self, Origin};
-use crate::limits::STALL_TIMEOUT;
+use crate::headers::{self, FORWARDED_PREFIX, Origin};
 use crate::refusal::Refusal;
 use crate::request_body::RequestBody;
 use crate::response::{self, Content, ResponseBody};
-use crate::routing::{PathMatch, host_name};
+use crate::routing::{PathMatch, host_name, strip_prefix};
 use crate::stall::StallGuard;
-use crate::traffic::{AccessEntry, RouteCounters};
+use crate::traffic::AccessEntry;
 
 const HEALTH_PATH: &str = "/.well-known/shoal/health";
 const CHALLENGE_PREFIX: &str = "/.well-known/acme-challenge/";
@@ -36,6 +35,7 @@ const SMALL_BODY_BYTES: u64 = 16 * 1024;
 pub(crate) struct Handler {
     pub(crate) config: Arc<ArcSwap<Config>>,
     pub(crate) is_draining: AtomicBool,
+    pub(crate) is_stale: Arc<AtomicBool>,
 }
 
 impl Handler {
@@ -55,17 +55,26 @@ impl Handler {
             entry: config
                 .access_log
                 .then(|| Box::new(AccessEntry::new(&head, origin.address))),
-            counters: None,
+            is_stale: self.is_stale.load(Relaxed),
+            route: None,
+            cookie: None,
         };
         let mut response = exchange
             .respond(config, head, body)
             .await
             .unwrap_or_else(response::refused);
         let Exchange {
-            mut entry, counters, ..
+            mut entry,
+            route,
+            cookie,
+            ..
         } = exchange;
-        if let Some(counters) = counters {
-            counters.count(response.status(), started.elapsed());
+        if let Some(route) = route {
+            route.counters.count(response.status(), started.elapsed());
+            route.response_headers.apply(response.headers_mut());
+        }
+        if let Some(cookie) = cookie {
+            response.headers_mut().append(SET_COOKIE, cookie);
         }
         if let Some(entry) = &mut entry {
             entry.set_status(response.status());
@@ -86,7 +95,10 @@ struct Exchange<'a> {
     connection: &'a Arc<ClientConnection>,
     origin: Origin,
     entry: Option<Box<AccessEntry>>,
-    counters: Option<Arc<RouteCounters>>,
+    is_stale: bool,
+    route: Option<Arc<ServedRoute>>,
+    /// The sticky cookie, if the client needs a new one.
+    cookie: Option<HeaderValue>,
 }
 
 impl Exchange<'_> {
@@ -97,13 +109,22 @@ impl Exchange<'_> {
         body: Incoming,
     ) -> Result<Response<Content>, Refusal> {
         self.validate(&head)?;
-        if let Some(response) = well_known(&config, head.uri.path()) {
+        if let Some(response) = self.well_known(&config, head.uri.path()) {
             return Ok(response);
         }
         let authority = headers::authority(&head)?;
-        let PathMatch { route, guards } = self.find_route(&config, &authority, head.uri.path())?;
+        let authority_text = authority.to_str().unwrap_or_default();
+        let host = host_name(authority_text)?;
+        let PathMatch { route, guards } = self.find_route(&config, &host, head.uri.path())?;
         if !self.origin.is_https && guards.iter().chain([&route]).any(|route| !route.spec.plain_http) {
-            return redirect(&route.spec.host, config.https_port, &head.uri);
+            let port = Some(config.https_port).filter(|port| *port != 443);
+            return redirect(true, &route.spec.host, port, &head.uri);
+        }
+        if host != route.spec.host {
+            let port = authority_text
+                .rsplit_once(':')
+                .and_then(|(_, port)| port.parse().ok());
+            return redirect(self.origin.is_https, &route.spec.host, port, &head.uri);
         }
         if !guards.is_empty() {
             Box::pin(self.check_access(&guards, &head.headers)).await?;
@@ -112,20 +133,37 @@ impl Exchange<'_> {
         let route = route.clone();
         drop(config);
 
-        let upgrade = head
-            .extensions
-            .remove::<OnUpgrade>()
-            .filter(|_| headers::is_websocket(&head) && body.is_end_stream());
-        let transport = self.rewrite(&mut head, authority, &body, upgrade.is_some())?;
-        let body = RequestBody::new(body, self.connection, transport == Transport::Grpc);
-        let response = forward(
-            &route,
-            transport,
-            Request::from_parts(head, body),
-            self.entry.as_deref_mut(),
-        )
-        .await?;
-        relay(response, upgrade)
+        let affinity = route
+            .cookie
+            .as_ref()
+            .and_then(|cookie| cookie.read(&head.headers));
+        let upgrade = head.extensions.remove::<OnUpgrade>();
+        let upgrade = upgrade.and_then(|client| Some((client, headers::requested_upgrade(&head)?)));
+        let protocols = upgrade.as_ref().map(|(_, protocols)| protocols.clone());
+        self.rewrite(&mut head, authority, &route)?;
+        let transport = frame(&mut head, &body, protocols)?;
+        self.connection.allow_silence(route.timeout);
+        let request = Request::from_parts(
+            head,
+            RequestBody::new(body, self.connection, transport == Transport::Grpc),
+        );
+        let (response, chosen) =
+            forward(&route, (transport, affinity), request, self.entry.as_deref_mut()).await?;
+        let cookie = route.cookie.as_ref().filter(|_| affinity != Some(chosen));
+        self.cookie = cookie.map(|cookie| cookie.write(chosen, self.origin.is_https));
+        relay(response, upgrade, route.timeout)
+    }
+
+    /// Responds to health checks and ACME challenges for any host. An unknown token may be a task's own, and is routed.
+    fn well_known(&self, config: &Config, path: &str) -> Option<Response<Content>> {
+        if path == HEALTH_PATH {
+            return Some(match config.is_unfit || self.is_stale {
+                true => response::refused(Refusal::NodeUnfit),
+                false => response::text(StatusCode::OK, "ok\n"),
+            });
+        }
+        let proof = config.challenges.get(path.strip_prefix(CHALLENGE_PREFIX)?)?;
+        Some(response::text(StatusCode::OK, proof.clone()))
     }
 
     fn validate(&self, head: &Parts) -> Result<(), Refusal> {
@@ -143,18 +181,17 @@ impl Exchange<'_> {
     fn find_route<'c>(
         &mut self,
         config: &'c Config,
-        authority: &HeaderValue,
+        host: &str,
         path: &str,
     ) -> Result<PathMatch<'c, Arc<ServedRoute>>, Refusal> {
-        let host = host_name(authority.to_str().unwrap_or_default())?;
         if let Some(entry) = &mut self.entry {
-            entry.set("host", &host);
+            entry.set("host", host);
         }
-        let found = config.hosts.get(&*host).ok_or(Refusal::NoRoute)?.find(path)?;
+        let found = config.hosts.get(host).ok_or(Refusal::NoRoute)?.find(path)?;
         if let Some(entry) = &mut self.entry {
             entry.set("service", &found.route.service);
         }
-        self.counters = Some(found.route.counters.clone());
+        self.route = Some(found.route.clone());
         Ok(found)
     }
 
@@ -174,15 +211,8 @@ impl Exchange<'_> {
         Ok(())
     }
 
-    /// Turns the client's request head into the one for the task, and returns the transport that it needs.
-    fn rewrite(
-        &self,
-        head: &mut Parts,
-        authority: HeaderValue,
-        body: &Incoming,
-        is_websocket: bool,
-    ) -> Result<Transport, Refusal> {
-        let target = origin_form(&head.uri)?;
+    /// Turns the client's path and headers into those for the task.
+    fn rewrite(&self, head: &mut Parts, authority: HeaderValue, route: &ServedRoute) -> Result<(), Refusal> {
         let fields = &mut head.headers;
         headers::remove_hop_by_hop(fields);
         headers::join_cookies(fields);
@@ -190,55 +220,61 @@ impl Exchange<'_> {
         fields.remove(EXPECT);
         // Without this header hyper drops the trailers, which some servers would merge into the checked headers.
         fields.remove(TRAILER);
-        self.origin
-            .write(fields, &self.connection.peer, authority.clone());
-
-        if !is_websocket && headers::is_grpc(fields) {
-            fields.remove(HOST);
-            fields.insert(TE, HeaderValue::from_static("trailers"));
-            let uri = Uri::builder()
-                .scheme("http")
-                .authority(authority.as_bytes())
-                .path_and_query(target);
-            (head.uri, head.version) = (uri.build().map_err(|_| Refusal::InvalidHost)?, Version::HTTP_2);
-            return Ok(Transport::Grpc);
+        self.origin.write(fields, &self.connection.peer, authority);
+        if route.spec.strip_prefix {
+            let (target, prefix) = (origin_form(&head.uri)?, &route.spec.path);
+            let stripped = strip_prefix(target.as_str(), prefix).parse::<PathAndQuery>();
+            head.uri = stripped.map_err(|_| Refusal::InvalidPath)?.into();
+            fields.insert(
+                &FORWARDED_PREFIX,
+                prefix.parse().map_err(|_| Refusal::InvalidPath)?,
+            );
         }
-        (head.uri, head.version) = (target.into(), Version::HTTP_11);
-        let length = if body.is_end_stream() {
-            Some(0)
-        } else {
-            body.size_hint().exact()
-        };
-        if is_websocket {
-            headers::set_websocket(fields);
-        } else if length.is_none() {
-            // hyper would otherwise drop the body of a GET.
-            fields.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
-        } else if length <= Some(SMALL_BODY_BYTES) {
-            return Ok(Transport::Small);
-        }
-        Ok(Transport::Streaming)
+        route.request_headers.apply(fields);
+        Ok(())
     }
 }
 
-/// Responds to health checks and ACME challenges for any host. An unknown token may be a task's own, and is routed.
-fn well_known(config: &Config, path: &str) -> Option<Response<Content>> {
-    if path == HEALTH_PATH {
-        return Some(response::text(StatusCode::OK, "ok\n"));
+/// Gives the request the form of the transport that it needs, and returns that. `upgrade` has the protocols that it requests.
+fn frame(head: &mut Parts, body: &Incoming, upgrade: Option<HeaderValue>) -> Result<Transport, Refusal> {
+    let (target, fields) = (origin_form(&head.uri)?, &mut head.headers);
+    if upgrade.is_none() && headers::is_grpc(fields) {
+        let authority = fields.remove(HOST).ok_or(Refusal::InvalidHost)?;
+        fields.insert(TE, HeaderValue::from_static("trailers"));
+        let uri = Uri::builder()
+            .scheme("http")
+            .authority(authority.as_bytes())
+            .path_and_query(target);
+        (head.uri, head.version) = (uri.build().map_err(|_| Refusal::InvalidHost)?, Version::HTTP_2);
+        return Ok(Transport::Grpc);
     }
-    let proof = config.challenges.get(path.strip_prefix(CHALLENGE_PREFIX)?)?;
-    Some(response::text(StatusCode::OK, proof.clone()))
+    (head.uri, head.version) = (target.into(), Version::HTTP_11);
+    let length = if body.is_end_stream() {
+        Some(0)
+    } else {
+        body.size_hint().exact()
+    };
+    if length.is_none() {
+        // hyper would otherwise drop the body of a GET.
+        fields.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+    }
+    if let Some(protocols) = upgrade {
+        headers::set_upgrade(fields, protocols);
+    } else if length.is_some_and(|length| length <= SMALL_BODY_BYTES) {
+        return Ok(Transport::Small);
+    }
+    Ok(Transport::Streaming)
 }
 
 fn origin_form(uri: &Uri) -> Result<PathAndQuery, Refusal> {
     uri.path_and_query().cloned().ok_or(Refusal::InvalidPath)
 }
 
-fn redirect(host: &str, https_port: u16, uri: &Uri) -> Result<Response<Content>, Refusal> {
-    let target = origin_form(uri)?;
-    let location = match https_port {
-        443 => format!("https://{host}{target}"),
-        port => format!("https://{host}:{port}{target}"),
+fn redirect(is_https: bool, host: &str, port: Option<u16>, uri: &Uri) -> Result<Response<Content>, Refusal> {
+    let (scheme, target) = (if is_https { "https" } else { "http" }, origin_form(uri)?);
+    let location = match port {
+        None => format!("{scheme}://{host}{target}"),
+        Some(port) => format!("{scheme}://{host}:{port}{target}"),
     };
     Response::builder()
         .status(StatusCode::PERMANENT_REDIRECT)
@@ -247,26 +283,30 @@ fn redirect(host: &str, https_port: u16, uri: &Uri) -> Result<Response<Content>,
         .map_err(|_| Refusal::InvalidPath)
 }
 
-/// Turns the task's response into the one for the client, and starts the tunnel if both sides agree on a WebSocket.
-fn relay(mut response: Response<Content>, upgrade: Option<OnUpgrade>) -> Result<Response<Content>, Refusal> {
-    let upgrade = upgrade.filter(|_| headers::has_item(response.headers(), &UPGRADE, "websocket"));
+/// Turns the task's response into the one for the client, and starts the tunnel if both sides agree on an upgrade.
+fn relay(
+    mut response: Response<Content>,
+    upgrade: Option<(OnUpgrade, HeaderValue)>,
+    timeout: Duration,
+) -> Result<Response<Content>, Refusal> {
+    let upgrade = upgrade.and_then(|(client, requested)| {
+        Some((client, headers::accepted_upgrade(response.headers(), &requested)?))
+    });
     headers::remove_hop_by_hop(response.headers_mut());
     // A task's HTTP/1.0 must not end the client's keep-alive.
     *response.version_mut() = Version::HTTP_11;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        tokio::spawn(tunnel(
-            upgrade.ok_or(Refusal::TaskFailed)?,
-            hyper::upgrade::on(&mut response),
-        ));
-        headers::set_websocket(response.headers_mut());
+        let (client, protocol) = upgrade.ok_or(Refusal::TaskFailed)?;
+        tokio::spawn(tunnel(client, hyper::upgrade::on(&mut response), timeout));
+        headers::set_upgrade(response.headers_mut(), protocol);
         *response.body_mut() = Content::Empty;
     }
     Ok(response)
 }
 
-async fn tunnel(client: OnUpgrade, task: OnUpgrade) {
+async fn tunnel(client: OnUpgrade, task: OnUpgrade, timeout: Duration) {
     if let Ok((client, task)) = tokio::try_join!(client, task) {
-        let mut client = StallGuard::new(TokioIo::new(client), STALL_TIMEOUT);
+        let mut client = StallGuard::new(TokioIo::new(client), timeout);
         let _ = tokio::io::copy_bidirectional(&mut client, &mut TokioIo::new(task)).await;
     }
 }

@@ -4,9 +4,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, TRANSFER_ENCODING, UPGRADE};
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Version};
+use http::{HeaderMap, HeaderName, HeaderValue, Version};
 use ipnet::{IpNet, Ipv4Net};
-use shoal_proto::spec::route::parse_address_range;
+use shoal_proto::spec::route::{HeaderEdit, parse_address_range};
 
 use crate::refusal::Refusal;
 use crate::routing::host_name;
@@ -14,6 +14,7 @@ use crate::routing::host_name;
 static FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 static FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 static FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
+pub(crate) static FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 static FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 static REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 
@@ -39,6 +40,33 @@ impl AddressSet {
 
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
         self.0.iter().any(|range| range.contains(&address))
+    }
+}
+
+/// A route's headers to set, or to remove.
+pub(crate) struct HeaderEdits(Vec<(HeaderName, Option<HeaderValue>)>);
+
+impl HeaderEdits {
+    /// The managers have validated the edits.
+    pub(crate) fn new(edits: &[HeaderEdit]) -> Self {
+        let parse = |edit: &HeaderEdit| {
+            let value = edit.value.as_deref().map(str::parse).transpose().ok()?;
+            Some((edit.name.parse().ok()?, value))
+        };
+        Self(edits.iter().filter_map(parse).collect())
+    }
+
+    pub(crate) fn apply(&self, headers: &mut HeaderMap) {
+        for (name, value) in &self.0 {
+            // CGI reads `_` as `-`, so a client could otherwise send its own value beside this one.
+            remove_where(headers, |other| {
+                other.contains('_') && other.replace('_', "-") == name.as_str()
+            });
+            match value {
+                Some(value) => headers.insert(name, value.clone()),
+                None => headers.remove(name),
+            };
+        }
     }
 }
 
@@ -147,7 +175,7 @@ fn items<'a>(
         .map(<[u8]>::trim_ascii)
 }
 
-pub(crate) fn has_item(headers: &HeaderMap, name: &HeaderName, wanted: &str) -> bool {
+fn has_item(headers: &HeaderMap, name: &HeaderName, wanted: &str) -> bool {
     items(headers, name).any(|item| item.eq_ignore_ascii_case(wanted.as_bytes()))
 }
 
@@ -225,17 +253,32 @@ pub(crate) fn is_length_ambiguous(headers: &HeaderMap, has_two_lengths: bool) ->
     }
 }
 
-/// Other upgrades are ignored. A tunnel with h2c, for one, would carry requests past the routes' checks.
-pub(crate) fn is_websocket(head: &Parts) -> bool {
-    head.version == Version::HTTP_11
-        && head.method == Method::GET
-        && has_item(&head.headers, &UPGRADE, "websocket")
-        && has_item(&head.headers, &CONNECTION, "upgrade")
+/// Returns the protocols to which the client wants to switch. HTTP/2 and TLS are ignored, because such a tunnel would carry
+/// requests past the routes' checks.
+pub(crate) fn requested_upgrade(head: &Parts) -> Option<HeaderValue> {
+    let protocols = head.headers.get(UPGRADE)?;
+    let carries_http = |protocol: &[u8]| {
+        let name = protocol.to_ascii_lowercase();
+        [&b"h2"[..], b"http", b"tls"]
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
+    };
+    let is_upgrade = head.version == Version::HTTP_11 && has_item(&head.headers, &CONNECTION, "upgrade");
+    (is_upgrade && !items(&head.headers, &UPGRADE).any(carries_http)).then(|| protocols.clone())
 }
 
-pub(crate) fn set_websocket(headers: &mut HeaderMap) {
+/// Returns the protocol to which the task switches, if it is one of those that the client has `requested`.
+pub(crate) fn accepted_upgrade(response: &HeaderMap, requested: &HeaderValue) -> Option<HeaderValue> {
+    let accepted = response.get(UPGRADE)?;
+    let mut offers = requested.as_bytes().split(|byte| *byte == b',');
+    offers
+        .any(|offer| offer.trim_ascii().eq_ignore_ascii_case(accepted.as_bytes()))
+        .then(|| accepted.clone())
+}
+
+pub(crate) fn set_upgrade(headers: &mut HeaderMap, protocols: HeaderValue) {
     headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+    headers.insert(UPGRADE, protocols);
 }
 
 /// gRPC-Web does not count, since it works over HTTP/1.1.

@@ -16,6 +16,8 @@ pub(crate) struct Observation {
     pub(crate) is_busy: bool,
     pub(crate) is_draining: bool,
     pub(crate) is_http2: bool,
+    /// The timeout of the routes in use.
+    pub(crate) timeout: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +51,7 @@ impl IdleWatch {
         };
         let (limit, grace) = match (now.is_busy, self.has_served) {
             // The grace lets the task's connection time out first, so that the client gets a 504.
-            (true, _) => (STALL_TIMEOUT, 2 * CHECK_INTERVAL),
+            (true, _) => (now.timeout.max(STALL_TIMEOUT), 2 * CHECK_INTERVAL),
             // A slow client may still be reading the buffered end of a response.
             (false, true) => (KEEP_ALIVE_TIMEOUT, KEEP_ALIVE_TIMEOUT),
             (false, false) => (FIRST_REQUEST_TIMEOUT, CHECK_INTERVAL),
@@ -88,6 +90,8 @@ mod tests {
         assert_eq!(limits(true, now), [Some(75), Some(150)]);
         now.is_busy = true;
         assert_eq!(limits(true, now), [Some(300), Some(310)]);
+        now.timeout = Duration::from_secs(900);
+        assert_eq!(limits(true, now), [Some(900), Some(910)]);
         now.has_progressed = true;
         assert_eq!(limits(true, now), [None, None]);
     }

@@ -16,6 +16,7 @@ pub(crate) enum Refusal {
     TaskFailed,
     NoTask,
     NoPasswordFile,
+    NodeUnfit,
     TaskTimedOut,
 }
 
@@ -51,6 +52,10 @@ impl Refusal {
             Self::NoPasswordFile => (
                 StatusCode::SERVICE_UNAVAILABLE,
                 "The route has no valid password file.\n",
+            ),
+            Self::NodeUnfit => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                "This node is leaving, or cannot serve every route.\n",
             ),
             Self::TaskTimedOut => (
                 StatusCode::GATEWAY_TIMEOUT,

@@ -1,6 +1,6 @@
 //! Matches a request's host and path with the routes (pure).
 //!
-//! The longest prefix of whole segments selects the route, and the task receives the path unchanged. Servers differ
+//! The longest prefix of whole segments selects the route, and the task receives the path as it was sent. Servers differ
 //! in how they read a path, so a request must also pass the checks of each restricted route that *some* server could
 //! take it for. With an open `/` and a restricted `/admin`:
 //!
@@ -39,6 +39,18 @@ pub(crate) fn host_name(authority: &str) -> Result<Cow<'_, str>, Refusal> {
         Ok(name.to_ascii_lowercase().into())
     } else {
         Ok(name.into())
+    }
+}
+
+/// Removes the segments of `prefix` from a path and query that it matches, however the client has encoded them.
+pub(crate) fn strip_prefix<'t>(target: &'t str, prefix: &str) -> Cow<'t, str> {
+    let mut ends = target.match_indices(['/', '?']).map(|(index, _)| index);
+    let rest = ends
+        .nth(prefix.matches('/').count())
+        .map_or("", |index| &target[index..]);
+    match rest.starts_with('/') {
+        true => rest.into(),
+        false => format!("/{rest}").into(),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,7 +14,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use shoal_proto::object::ingress::ProxySettings;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
@@ -24,9 +25,10 @@ use crate::handler::Handler;
 use crate::headers::Peer;
 use crate::idle::{CHECK_INTERVAL, IdleWatch, Observation, Verdict};
 use crate::limits::{
-    BUFFER_BYTES_MAX, CLIENT_CONNECTIONS_MAX, HANDSHAKE_TIMEOUT, HEAD_BYTES_MAX, STREAMS_MAX,
+    BUFFER_BYTES_MAX, CLIENT_CONNECTIONS_MAX, HANDSHAKE_TIMEOUT, HEAD_BYTES_MAX, HEADERS_MAX, STREAMS_MAX,
 };
 use crate::log::Throttle;
+use crate::proxy_protocol;
 
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The HTTP/2 window of one upload. The connection has four, so that a stuck task does not block its other streams.
@@ -48,6 +50,7 @@ impl Server {
             handler: Handler {
                 config: registry.config.clone(),
                 is_draining: false.into(),
+                is_stale: registry.is_stale.clone(),
             },
             settings: registry.settings.subscribe(),
             tls: registry.certificates.acceptor()?,
@@ -81,10 +84,12 @@ impl Server {
                 Ok((stream, address)) => {
                     // After a change of ports, an old socket keeps its protocol until the agent restarts the proxy.
                     is_tls = uses_tls(&self.settings.borrow()).unwrap_or(is_tls);
-                    self.admit(
+                    tokio::spawn(self.clone().admit(
                         stream,
-                        self.clients.register(Peer::new(address.ip(), port, is_tls), slot),
-                    );
+                        (address.ip().to_canonical(), port),
+                        is_tls,
+                        slot,
+                    ));
                 }
                 Err(error) => {
                     self.warn(format_args!("cannot accept a connection on port {port}: {error}"));
@@ -107,16 +112,39 @@ impl Server {
         }
     }
 
-    fn admit(self: &Arc<Self>, stream: TcpStream, connection: Arc<ClientConnection>) {
+    /// Serves a connection from `source`, an address and a local port, unless its client has too many.
+    async fn admit(
+        self: Arc<Self>,
+        mut stream: TcpStream,
+        mut source: (IpAddr, u16),
+        is_tls: bool,
+        slot: OwnedSemaphorePermit,
+    ) -> io::Result<()> {
+        if self.handler.config.load().proxy_protocol.contains(source.0) {
+            let header = timeout(HANDSHAKE_TIMEOUT, Box::pin(proxy_protocol::read(&mut stream))).await?;
+            if header
+                .as_ref()
+                .is_err_and(|error| error.kind() == io::ErrorKind::InvalidData)
+            {
+                self.warn(format_args!(
+                    "{0} sent no PROXY protocol header: turn that on in the load balancer, or remove {0} with \
+                     `shoal ingress update --proxy-protocol-rm`",
+                    source.0
+                ));
+            }
+            source = header?.unwrap_or(source);
+        }
+        let connection = self.clients.register(Peer::new(source.0, source.1, is_tls), slot);
         let address = connection.peer.address;
         if connection.client.has_too_many_connections()
             && !self.handler.config.load().trusted_proxies.contains(address)
         {
             self.warn(format_args!(
-                "{address} exceeds the limit of {CLIENT_CONNECTIONS_MAX} connections: if it is a load balancer, \
-                 run `shoal ingress update --trusted-proxy-add {address}`"
+                "{address} exceeds the limit of {CLIENT_CONNECTIONS_MAX} connections. If it is a TCP load balancer, make it \
+                 send the PROXY protocol, and run `shoal ingress update --proxy-protocol-add {address}`. Only if it is an HTTP \
+                 one, which sets X-Forwarded-For, use --trusted-proxy-add instead"
             ));
-            return;
+            return Ok(());
         }
         if self.slots.available_permits() == 0 {
             self.warn(format_args!(
@@ -124,7 +152,7 @@ impl Server {
                 self.connections_max
             ));
         }
-        tokio::spawn(self.clone().handshake(stream, connection));
+        self.handshake(stream, connection).await
     }
 
     async fn handshake(
@@ -133,14 +161,20 @@ impl Server {
         connection: Arc<ClientConnection>,
     ) -> io::Result<()> {
         stream.set_nodelay(true)?;
+        let mut start = [0; 4];
+        timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut start)).await??;
+        if proxy_protocol::starts_header(start) {
+            self.warn(format_args!(
+                "{0} sent a PROXY protocol header: if it is your load balancer, run `shoal ingress update --proxy-protocol-add {0}`",
+                connection.peer.address
+            ));
+        }
         if connection.peer.is_tls {
             let stream = Box::new(timeout(HANDSHAKE_TIMEOUT, self.tls.accept(stream)).await??);
             let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
             self.serve(stream, connection, is_http2).await;
         } else {
             // A gRPC client without TLS starts with the preface of HTTP/2.
-            let mut start = [0; 4];
-            timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut start)).await??;
             self.serve(stream, connection, &start == b"PRI ").await;
         }
         Ok(())
@@ -161,6 +195,7 @@ impl Server {
             has_progressed: connection.take_progress(),
             is_draining: self.handler.is_draining.load(Relaxed),
             is_http2,
+            timeout: connection.allowed_silence(),
         };
         if is_http2 {
             let driver = http2::Builder::new(TokioExecutor::new())
@@ -175,6 +210,7 @@ impl Server {
             let driver = http1::Builder::new()
                 .header_read_timeout(None)
                 .max_header_size(HEAD_BYTES_MAX)
+                .max_headers(HEADERS_MAX)
                 .max_buf_size(BUFFER_BYTES_MAX)
                 .serve_connection(stream, service)
                 .with_upgrades();

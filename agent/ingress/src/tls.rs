@@ -16,13 +16,21 @@ use shoal_proto::object::certificate::CertificatePem;
 use tokio_rustls::TlsAcceptor;
 
 #[derive(Debug, Default)]
-struct KeysByHost(ArcSwap<HashMap<String, Arc<CertifiedKey>>>);
+struct Keys {
+    by_host: HashMap<String, Arc<CertifiedKey>>,
+    /// For a client that sends no name, or one without a certificate.
+    default: Option<Arc<CertifiedKey>>,
+}
 
-impl ResolvesServerCert for KeysByHost {
+#[derive(Debug, Default)]
+struct KeyResolver(ArcSwap<Keys>);
+
+impl ResolvesServerCert for KeyResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.0
-            .load()
-            .get(hello.server_name()?.trim_end_matches('.'))
+        let (keys, host) = (self.0.load(), hello.server_name().unwrap_or_default());
+        keys.by_host
+            .get(host.trim_end_matches('.'))
+            .or(keys.default.as_ref())
             .cloned()
     }
 }
@@ -30,7 +38,8 @@ impl ResolvesServerCert for KeysByHost {
 #[derive(Default)]
 pub(crate) struct Certificates {
     by_name: HashMap<String, (CertificatePem, Arc<CertifiedKey>)>,
-    by_host: Arc<KeysByHost>,
+    self_signed: Option<Arc<CertifiedKey>>,
+    resolver: Arc<KeyResolver>,
 }
 
 impl Certificates {
@@ -39,14 +48,21 @@ impl Certificates {
         let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
-            .with_cert_resolver(self.by_host.clone());
+            .with_cert_resolver(self.resolver.clone());
         config.alpn_protocols = ["h2", "http/1.1", "http/1.0"].map(Vec::from).into();
         config.ticketer = Ticketer::new()?;
         Ok(Arc::new(config).into())
     }
 
     /// Parses only the certificates that changed. An unusable one leaves its predecessor in place.
-    pub(crate) fn replace(&mut self, certificates: Vec<ServedCertificate>) {
+    ///
+    /// A proxy that `lacks_keys` has no default, so that it presents no wrong certificate for a host that has one.
+    pub(crate) fn replace(
+        &mut self,
+        certificates: Vec<ServedCertificate>,
+        default: Option<&str>,
+        lacks_keys: bool,
+    ) {
         let mut previous = std::mem::take(&mut self.by_name);
         let mut by_host = HashMap::new();
         for ServedCertificate { name, hosts, pem } in certificates {
@@ -64,8 +80,35 @@ impl Certificates {
                 self.by_name.insert(name, (pem, key));
             }
         }
-        self.by_host.0.store(Arc::new(by_host));
+        if self.self_signed.is_none() {
+            let generated = self_signed()
+                .inspect_err(|error| tracing::warn!(%error, "cannot generate a default certificate"));
+            self.self_signed = generated.ok().map(Arc::new);
+        }
+        let chosen = default
+            .and_then(|name| self.by_name.get(name))
+            .map(|(_, key)| key);
+        let default = chosen
+            .or(self.self_signed.as_ref())
+            .filter(|_| !lacks_keys)
+            .cloned();
+        self.resolver.0.store(Arc::new(Keys { by_host, default }));
     }
+}
+
+fn self_signed() -> anyhow::Result<CertifiedKey> {
+    let (key, mut params) = (
+        rcgen::KeyPair::generate()?,
+        rcgen::CertificateParams::new(["shoal.invalid".to_owned()])?,
+    );
+    params
+        .distinguished_name
+        .push(rcgen::DnType::CommonName, "Shoal default certificate");
+    Ok(CertifiedKey::from_der(
+        vec![params.self_signed(&key)?.into()],
+        key.into(),
+        &default_provider(),
+    )?)
 }
 
 fn parse(pem: &CertificatePem) -> anyhow::Result<CertifiedKey> {

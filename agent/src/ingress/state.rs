@@ -6,6 +6,7 @@ use std::sync::Arc;
 use shoal_proto::id::TaskId;
 use shoal_proto::ingress::proxy::ProxyEvent;
 use shoal_proto::ingress::{ClosedPort, IngressReport, IngressUpdate, TaskResponses};
+use shoal_proto::object::ingress::ProxySettings;
 use tokio::net::unix::UCred;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -49,16 +50,44 @@ pub(super) struct IngressState {
     pub(super) metrics: RouteMetrics,
     pub(super) problem: Option<String>,
     pub(super) is_cleared: bool,
+    /// Set from a change of the ports until the supervisor's next attempt has ended.
+    pub(super) is_moving: bool,
+    is_shutting_down: bool,
 }
 
 impl IngressState {
     /// Returns the proxy's ports, if this node is to run one.
     pub(super) fn ports(&self) -> Option<[u16; 2]> {
-        Some(self.update.as_ref()?.settings.as_ref()?.ports())
+        self.settings().map(ProxySettings::ports)
+    }
+
+    pub(super) fn settings(&self) -> Option<&ProxySettings> {
+        self.update.as_ref()?.settings.as_ref()
+    }
+
+    pub(super) fn lacks_keys(&self) -> bool {
+        self.update.as_ref().is_some_and(|update| update.lacks_keys)
+    }
+
+    pub(super) fn has_plain_route(&self) -> bool {
+        let services = self.services.iter().flat_map(|services| services.iter());
+        services
+            .flat_map(|service| &service.routes)
+            .any(|route| route.plain_http)
+    }
+
+    pub(super) fn announce_shutdown(&mut self) {
+        self.is_shutting_down = true;
+        if let Some(update) = self.update.as_deref().filter(|update| update.settings.is_some()) {
+            self.set_update(update.clone());
+        }
     }
 
     pub(super) fn set_update(&mut self, update: IngressUpdate) {
-        let update = update.completed(&self.update.take().unwrap_or_default());
+        let new_ports = update.settings.as_ref().map(ProxySettings::ports);
+        self.is_moving |= self.ports().is_some() && self.ports() != new_ports;
+        let mut update = update.completed(&self.update.take().unwrap_or_default());
+        update.is_leaving |= self.is_shutting_down;
         if update.settings.is_none() {
             *self = Self {
                 sequence: self.sequence,
@@ -95,7 +124,7 @@ impl IngressState {
     /// connected may be serving, as it does after an agent restart.
     pub(super) fn has_applied(&self, sequence: u64) -> bool {
         let oldest = self.workers.values().min();
-        oldest.map_or(self.problem.is_some(), |applied| *applied >= sequence)
+        !self.is_moving && oldest.map_or(self.problem.is_some(), |applied| *applied >= sequence)
     }
 
     pub(super) fn record(&mut self, worker: u64, event: ProxyEvent) {

@@ -31,6 +31,8 @@ const RECORD_FILE: &str = "ingress-launch.json";
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for a started proxy to apply its configuration.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time after a reboot in which a manager may send the keys, before the proxy starts without them.
+const KEYS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay after a failure doubles from the first value to the second.
 const RETRY_MIN: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(8);
@@ -57,8 +59,13 @@ pub(super) trait Launcher: Send + Sync {
         liveness::kill(worker);
     }
 
-    /// Starts the proxy on the addresses of these listeners.
+    /// Starts the proxy on the addresses of these listeners. Those of the HTTP port come first.
     async fn start(&self, listeners: Vec<TcpListener>) -> Result<()>;
+
+    /// Replaces the HTTP port while the HTTPS port stays open. Returns false if that is not possible.
+    async fn move_http(&self, _listeners: Vec<TcpListener>) -> Result<bool> {
+        Ok(false)
+    }
 
     /// Keeps a launched proxy running on its sockets, in a new process if `must_restart`. Returns false if it needs
     /// new sockets.
@@ -104,6 +111,13 @@ impl ProxySupervisor {
     pub(super) async fn run(&mut self, state: &SharedIngress) {
         // With the services, the kernel also has the rules that confine the proxy.
         wait_until(state, |state| state.services.is_some()).await;
+        if self.record.is_none() {
+            // A browser tries another node if this one refuses the connection, but not if the handshake fails.
+            timeout(KEYS_TIMEOUT, wait_until(state, |state| !state.lacks_keys()))
+                .await
+                .ok();
+            wait_until(state, |state| !state.lacks_keys() || state.has_plain_route()).await;
+        }
         let (mut server, mut retry) = (None, RETRY_MIN);
         loop {
             let Some(ports) = state.borrow().ports() else {
@@ -130,7 +144,9 @@ impl ProxySupervisor {
                 Ok(())
             };
             let has_moved = |state: &IngressState| state.ports() != Some(ports);
-            if let Err(error) = attempt.await {
+            let result = attempt.await;
+            state.send_if_modified(|state| !has_moved(state) && std::mem::take(&mut state.is_moving));
+            if let Err(error) = result {
                 if retry >= RETRY_REPORTED {
                     set_problem(state, Some(format!("the ingress proxy cannot run: {error:#}")));
                 }
@@ -167,6 +183,18 @@ impl ProxySupervisor {
             ports,
             program: self.program,
         };
+        if let Some(held) = self
+            .record
+            .map(|record| record.ports)
+            .filter(|held| *held != ports)
+        {
+            // The old ports stay open while another process has a new one.
+            let listeners =
+                listen_on(ports.into_iter().filter(|port| !held.contains(port)).collect()).await?;
+            if held[1] == ports[1] && self.launcher.move_http(listeners).await? {
+                self.save(wanted)?;
+            }
+        }
         let has_ports = self.record.is_some_and(|record| record.ports == ports);
         if !has_ports
             || !self
@@ -181,8 +209,7 @@ impl ProxySupervisor {
                 "{} is missing; install Shoal on this host again",
                 program.display()
             );
-            // Finding the holder of a port can be slow.
-            let listeners = tokio::task::spawn_blocking(move || listen_on(ports)).await??;
+            let listeners = listen_on(ports.into()).await?;
             self.save(wanted)?;
             tracing::info!(?ports, "starting the ingress proxy");
             self.launcher.start(listeners).await?;
@@ -219,8 +246,13 @@ fn set_problem(state: &SharedIngress, problem: Option<String>) {
     }
 }
 
-/// Listens on both ports in each IP family of the host, or on none.
-fn listen_on(ports: [u16; 2]) -> Result<Vec<TcpListener>> {
+/// Listens on all ports in each IP family of the host, or on none.
+async fn listen_on(ports: Vec<u16>) -> Result<Vec<TcpListener>> {
+    // Finding the holder of a port can be slow.
+    tokio::task::spawn_blocking(move || bind_all(ports)).await?
+}
+
+fn bind_all(ports: Vec<u16>) -> Result<Vec<TcpListener>> {
     let mut sockets = Vec::new();
     for port in ports {
         for address in [

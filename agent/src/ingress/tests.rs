@@ -23,7 +23,7 @@ use tokio::time::{Duration, sleep, timeout};
 
 use super::state::SharedIngress;
 use super::supervisor::Launcher;
-use super::{APPLY_TIMEOUT, NodeIngress, UPDATE_FILE, acknowledge, control, store};
+use super::{APPLY_TIMEOUT, NodeIngress, SETTINGS_FILE, UPDATE_FILE, acknowledge, control, store};
 use crate::atomic_file;
 use crate::network::model::routed::RoutedServices;
 use crate::secrets::SecretFiles;
@@ -87,7 +87,12 @@ impl FakeLauncher {
 
     fn agent(&self) -> NodeIngress {
         store::delete(&self.path("socket"));
-        NodeIngress::start_with(Box::new(self.clone()), self.dir.path(), watch::Sender::new(0))
+        NodeIngress::start_with(
+            Box::new(self.clone()),
+            self.dir.path(),
+            self.dir.path().join(SETTINGS_FILE),
+            watch::Sender::new(0),
+        )
     }
 
     async fn serving_agent(&self) -> (NodeIngress, FakeWorker) {
@@ -265,7 +270,11 @@ async fn taken_port_names_its_holder_and_is_retried() {
         problem.contains(&format!("pid {}", std::process::id())),
         "{problem}"
     );
-    assert!(agent.open_ports.borrow().is_none());
+    assert_eq!(
+        *agent.open_ports.borrow(),
+        Some([0, 0]),
+        "the old ports stay open"
+    );
     drop(holder);
     eventually(|| agent.handle().problem().is_none()).await;
     host.expect(&["start", "stop", "start"]).await;

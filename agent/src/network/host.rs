@@ -2,6 +2,7 @@
 
 pub mod command;
 pub mod default_route;
+pub mod ipv4;
 pub mod ipv6;
 mod live_addresses;
 mod port_owner;

@@ -24,6 +24,7 @@ use crate::task::assignments::{AssignedTask, AssignmentUpdate, AssignmentVersion
 
 use crate::engine::{EngineInfo, RegistryCredentials};
 use crate::network::dns::{self, RESOLV_CONF};
+use crate::network::host::ipv4;
 use crate::network::repairs::Repair;
 use crate::reporter::{EngineStatus, Report};
 use crate::task::plan::NodeInfo;
@@ -259,6 +260,7 @@ pub(super) fn description(
                 .then(|| NO_MEMORY_CONTROLLER.to_owned()),
         ),
         restart_due: shoal_daemon::program::is_restart_due(),
+        ipv4: ipv4::host_addresses(),
     }
 }
 

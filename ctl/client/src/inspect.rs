@@ -19,7 +19,7 @@ use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 use shoal_proto::object::{Actor, Meta};
 use shoal_proto::spec::dependency::Dependency;
 use shoal_proto::spec::generic::{GenericResources, ResourceAmount};
-use shoal_proto::spec::route::Route;
+use shoal_proto::spec::route::{HeaderEdit, Route};
 use shoal_proto::spec::separation::Separation;
 use shoal_text::content_template::TEMPLATE_DRIVER;
 
@@ -180,6 +180,9 @@ fn service_spec(name: &str, task: &TaskTemplate, settings: &ServiceSettings) -> 
 }
 
 fn route(route: &Route) -> Value {
+    let headers = |edits: &[HeaderEdit]| {
+        Value::from_iter(edits.iter().map(|edit| (edit.name.clone(), json!(edit.value))))
+    };
     json!({
         "Host": route.host,
         "Path": route.path,
@@ -187,6 +190,12 @@ fn route(route: &Route) -> Value {
         "HTTPS": !route.plain_http,
         "BasicAuth": route.basic_auth,
         "Allow": route.allow,
+        "Sticky": route.sticky,
+        "StripPrefix": route.strip_prefix,
+        "RedirectFrom": route.redirect_from,
+        "RequestHeaders": headers(&route.request_headers),
+        "ResponseHeaders": headers(&route.response_headers),
+        "Timeout": route.timeout_ms.map(|ms| ms.saturating_mul(1_000_000)),
     })
 }
 

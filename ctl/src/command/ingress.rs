@@ -21,12 +21,15 @@ use shoal_text::values::route::{parse_address, parse_port};
 
 use super::warn;
 
+/// Stands for the default certificate that each proxy generates.
+const SELF_SIGNED: &str = "self-signed";
+
 /// Subcommands of `shoal ingress`.
 #[derive(Debug, Subcommand)]
 pub enum IngressCommand {
     /// Show the proxy's settings, and its state on each node
     Status(FormatArgs),
-    /// Change the proxy's ports, nodes, trusted proxies or access log
+    /// Change the proxy's ports, nodes, load balancers, default certificate or access log
     #[command(
         after_help = "Examples:\n  shoal ingress update --http-port 8080 --https-port 8443\n  shoal ingress update \
         --constraint-add node.labels.edge==true"
@@ -53,12 +56,24 @@ pub struct IngressUpdateArgs {
     /// Remove a constraint (repeatable)
     #[arg(long, value_name = "CONSTRAINT", value_parser = parse_constraint)]
     constraint_rm: Vec<String>,
-    /// Accept X-Forwarded-* headers from this address or subnet, such as a load balancer's (repeatable)
+    /// Accept X-Forwarded-* headers from an HTTP load balancer or CDN at this address or subnet; never a TCP one (repeatable)
     #[arg(long, value_name = "CIDR", value_parser = parse_address)]
     trusted_proxy_add: Vec<String>,
     /// Remove a trusted address or subnet (repeatable)
     #[arg(long, value_name = "CIDR", value_parser = parse_address)]
     trusted_proxy_rm: Vec<String>,
+    /// Require a PROXY protocol header from a TCP load balancer at this address or subnet (repeatable)
+    #[arg(long, value_name = "CIDR", value_parser = parse_address)]
+    proxy_protocol_add: Vec<String>,
+    /// Remove an address or subnet that sends the PROXY protocol (repeatable)
+    #[arg(long, value_name = "CIDR", value_parser = parse_address)]
+    proxy_protocol_rm: Vec<String>,
+    /// Certificate for clients that send no hostname or one without a certificate: a name in `shoal cert ls`, or self-signed
+    #[arg(long, value_name = "NAME")]
+    default_certificate: Option<String>,
+    /// Whether the agents open the two ports in a firewall that denies by default; your explicit rules always apply
+    #[arg(long, value_name = "MODE", value_parser = ["auto", "manual"])]
+    firewall: Option<String>,
     /// Log each request to the journal of shoal-ingress
     #[arg(long, value_name = "STATE", value_parser = ["on", "off"])]
     access_log: Option<String>,
@@ -147,6 +162,18 @@ impl IngressUpdateArgs {
         proxy.http_port = self.http_port.unwrap_or(proxy.http_port);
         proxy.https_port = self.https_port.unwrap_or(proxy.https_port);
         proxy.access_log = self.access_log.map_or(proxy.access_log, |state| state == "on");
+        proxy.manual_firewall = self
+            .firewall
+            .map_or(proxy.manual_firewall, |mode| mode == "manual");
+        if let Some(name) = self.default_certificate {
+            proxy.default_certificate = (name != SELF_SIGNED).then(|| name.to_ascii_lowercase());
+        }
+        edit_list(
+            &mut proxy.proxy_protocol,
+            &self.proxy_protocol_rm,
+            self.proxy_protocol_add,
+            parse_address_range,
+        )?;
         edit_list(
             constraints,
             &self.constraint_rm,

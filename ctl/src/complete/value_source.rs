@@ -86,6 +86,7 @@ pub(super) fn for_arg(path: &[&str], arg: &Arg, stack: Option<&str>) -> ValueSou
         "operator" | "audit" if ["operator", "operators"].contains(&id) => names_of(NameQuery::Operators),
         "operator" if id == "stack" => names_of(NameQuery::Stacks),
         "cert" if ["certificate", "certificates"].contains(&id) => names_of(NameQuery::Certificates),
+        "ingress" if id == "default_certificate" => names_of(NameQuery::Certificates),
         "job" if id == "service" => names_of(NameQuery::Services),
         "backup" => for_backup_arg(id),
         "notify" if ["notifier", "notifiers"].contains(&id) => names_of(NameQuery::Notifiers),

@@ -2,7 +2,8 @@
 
 use anyhow::{Error, ensure};
 use shoal_proto::object::service::ServiceSpec;
-use shoal_proto::spec::route::{Route, parse_address_ranges, parse_host, parse_path};
+use shoal_proto::spec::route::{HeaderEdit, Route, parse_host, parse_path};
+use shoal_text::values::parse_duration_ms;
 use shoal_text::values::route::{parse_location, parse_port, parse_short};
 
 use super::FlagAction::Set;
@@ -20,7 +21,9 @@ pub(super) static FLAGS: &[Flag] = &[
         "route",
         ("ROUTE", "shop.example.com:8000"),
         "Serve a hostname over HTTPS, in place of the service's route for that host and path: HOST[/PATH]:PORT, or \
-         host=HOST,port=PORT with the optional fields path=PATH, https=false, basic-auth=SECRET and allow=CIDR (repeatable)",
+         host=HOST,port=PORT with the optional fields path=PATH, https=false, basic-auth=SECRET, allow=CIDR, \
+         sticky=true, strip-prefix=true, timeout=DURATION, redirect-from=HOST, request-header=NAME:VALUE and \
+         response-header=NAME:VALUE; a header without :VALUE is removed (repeatable)",
         Set(route_add),
     )
     .on_update("route-add"),
@@ -58,12 +61,47 @@ fn parse_long(text: &str) -> anyhow::Result<Route> {
         plain_http: !parse_switch(fields.take(&["https"])?.as_deref().unwrap_or("true"))?,
         basic_auth: fields.take(&["basic-auth", "basic_auth"])?,
         allow: fields.take_all(&["allow"]),
+        sticky: parse_switch(fields.take(&["sticky"])?.as_deref().unwrap_or("false"))?,
+        strip_prefix: parse_switch(
+            fields
+                .take(&["strip-prefix", "strip_prefix"])?
+                .as_deref()
+                .unwrap_or("false"),
+        )?,
+        redirect_from: Result::from_iter(
+            fields
+                .take_all(&["redirect-from", "redirect_from"])
+                .iter()
+                .map(|host| parse_host(host)),
+        )?,
+        request_headers: parse_headers(&fields.take_all(&["request-header"])),
+        response_headers: parse_headers(&fields.take_all(&["response-header"])),
+        timeout_ms: fields
+            .take(&["timeout"])?
+            .as_deref()
+            .map(parse_duration_ms)
+            .transpose()?,
     };
-    fields.finish("host, port, path, https, basic-auth and allow")?;
+    fields.finish("host, port, path, https, basic-auth, allow, sticky, strip-prefix, timeout, redirect-from, request-header and \
+         response-header")?;
     ensure!(
         route.basic_auth.as_deref() != Some(""),
         "basic-auth= is empty: name a secret, or remove the field"
     );
-    parse_address_ranges(&route.allow)?;
+    route.validate()?;
     Ok(route)
+}
+
+/// Parses each `NAME:VALUE` or `NAME`.
+fn parse_headers(texts: &[String]) -> Vec<HeaderEdit> {
+    let edit = |text: &String| {
+        let mut parts = text.splitn(2, ':').map(|part| part.trim_matches(' ').to_owned());
+        HeaderEdit {
+            name: parts.next().unwrap_or_default(),
+            value: parts.next(),
+        }
+    };
+    let mut edits: Vec<_> = texts.iter().map(edit).collect();
+    edits.sort();
+    edits
 }

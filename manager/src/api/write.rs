@@ -51,7 +51,13 @@ impl Api {
         mut plan: impl FnMut(&mut PlanContext<'_>) -> Result<Transaction, Status> + Send,
     ) -> Result<WriteOutcome, Status> {
         let mut authorizer = CallerAuthorizer::new(self, context);
-        let result = self.store.write(context, Some(&mut authorizer), &mut plan).await;
+        let before = self.state();
+        let mut result = self.store.write(context, Some(&mut authorizer), &mut plan).await;
+        if let Ok(outcome) = &mut result
+            && !outcome.written.is_empty()
+        {
+            outcome.warnings = self.dispatcher.ingress.confirm_access(&before, outcome).await;
+        }
         // A denial is recorded where it is decided.
         if let (Err(status), Some(caller), false) = (&result, &context.caller, context.dry_run)
             && status.code() != Code::PermissionDenied
@@ -82,7 +88,7 @@ impl WriteOutcome {
     pub(crate) fn to_done(&self) -> wire::Done {
         wire::Done {
             index: self.index,
-            warnings: Vec::new(),
+            warnings: self.warnings.clone(),
         }
     }
 
@@ -94,7 +100,7 @@ impl WriteOutcome {
         Ok(wire::Created {
             id: written.key.id(),
             index: self.index,
-            warnings: Vec::new(),
+            warnings: self.warnings.clone(),
         })
     }
 }

@@ -87,6 +87,8 @@ pub(crate) struct WriteOutcome {
     pub(crate) is_recorded: bool,
     /// The state at or after the write.
     pub(crate) state: Arc<State>,
+    /// The parts of the change that are stored, but may not be in effect.
+    pub(crate) warnings: Vec<String>,
 }
 
 /// Plans a write against a state. It runs again after a conflict.
@@ -149,6 +151,7 @@ impl Store {
                     index,
                     written: Vec::new(),
                     is_recorded: false,
+                    warnings: Vec::new(),
                     state,
                 });
             }
@@ -205,6 +208,7 @@ impl Store {
             index,
             written,
             is_recorded: !repeated,
+            warnings: Vec::new(),
             state,
         })
     }

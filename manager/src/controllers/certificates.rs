@@ -21,7 +21,7 @@ use tokio::time::sleep;
 
 use self::account::CaSession;
 use self::job::HostJob;
-use self::transport::AcmeTransport;
+use self::transport::{AcmeTransport, PollTimes};
 use super::{ControllerContext, MIN_INTERVAL, commit, wait_for_change};
 use crate::clock::system_now;
 use crate::commit::Store;
@@ -39,7 +39,7 @@ pub(crate) async fn check_directory(settings: &AcmeSettings) -> Result<(), Strin
             "invalid ACME directory {url:?}: expected a URL that starts with https://"
         ));
     }
-    AcmeTransport::open(settings)
+    AcmeTransport::open(settings, PollTimes::default())
         .await
         .map(drop)
         .map_err(|error| error.detail)

@@ -1,13 +1,21 @@
 //! The configuration that the sessions send to the ingress proxies, and the proxies' reports.
 
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
-use shoal_core::dispatcher::ingress::configuration;
+use shoal_core::dispatcher::ingress::{changes_access, configuration, lost_restrictions};
 use shoal_core::state::State;
 use shoal_proto::id::{NodeId, SessionId};
 use shoal_proto::ingress::{IngressReport, IngressUpdate};
+use shoal_proto::object::node::{Node, NodeState};
+use tokio::time::{Instant, sleep};
 
+use crate::commit::WriteOutcome;
 use crate::leader::LeaderHandle;
+
+/// The longest time for which a write waits for the proxies.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) struct Proxies {
     leader: LeaderHandle,
@@ -26,7 +34,7 @@ impl Proxies {
         }
     }
 
-    /// Returns the node's configuration for `state` or a later state. An unchanged one is the same allocation.
+    /// Returns the node's configuration for `state` or a later state. An unchanged one is usually the same allocation.
     pub(super) fn configuration(&self, state: &Arc<State>, node: NodeId) -> Arc<IngressUpdate> {
         if !state.has_routes() || !state.node(node).is_some_and(|node| state.is_ingress_node(node)) {
             return self.off.clone();
@@ -40,7 +48,48 @@ impl Proxies {
             }
             *basis = state.clone();
         }
+        if state
+            .node(node)
+            .is_some_and(|node| node.plan.removing_since.is_some())
+        {
+            return Arc::new(IngressUpdate {
+                is_leaving: true,
+                ..IngressUpdate::clone(shared)
+            });
+        }
         shared.clone()
+    }
+
+    /// Waits until the proxies follow the settings, `allow` lists and passwords that a write has changed. Returns a warning for each
+    /// proxy that may not, and for each restriction that the write has removed.
+    pub(crate) async fn confirm_access(&self, before: &State, write: &WriteOutcome) -> Vec<String> {
+        let after = &write.state;
+        if !after.has_routes() || !after.ingress_changed_since(before) {
+            return Vec::new();
+        }
+        let mut warnings = lost_restrictions(before, after);
+        if !changes_access(before, after) {
+            return warnings;
+        }
+        let is_behind = |node: &&Arc<Node>| {
+            let applied = self
+                .leader
+                .with_seen(|seen, _| Some(seen.node(node.id)?.applied_index));
+            applied.flatten().is_none_or(|index| index < write.index)
+        };
+        let behind = || after.ingress_nodes().filter(is_behind);
+        let deadline = Instant::now() + CONFIRM_TIMEOUT;
+        while Instant::now() < deadline && behind().any(|node| node.status.state == NodeState::Ready) {
+            sleep(CONFIRM_INTERVAL).await;
+        }
+        let warning = |node: &Arc<Node>| {
+            format!(
+                "the proxy of node {} has not confirmed the change, and may use the old rules: see `shoal ingress status`",
+                node.name()
+            )
+        };
+        warnings.extend(behind().map(warning));
+        warnings
     }
 
     /// Ignores a node without a proxy, which could otherwise abort releases.

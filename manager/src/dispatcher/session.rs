@@ -429,9 +429,10 @@ impl AgentSession {
         if let Some(verdicts) = self.inbox.verdicts_for_former_strays(&state) {
             self.send(Message::Verdicts(verdicts)).await?;
         }
-        self.send_ingress(&state).await?;
+        // The agent acknowledges assignments only once its proxy follows the configuration that came before them.
+        let needs_ack = self.send_ingress(&state).await?;
         self.processed_index = state.index();
-        let Some(message) = self.next_assignments(&state, entries) else {
+        let Some(message) = self.next_assignments(&state, entries, needs_ack) else {
             self.record_update(AssignmentUpdate::Unchanged(self.processed_index));
             return Ok(());
         };
@@ -442,11 +443,12 @@ impl AgentSession {
     }
 
     /// Updates the node's assignment set. Returns the message for the agent, or `None` if the assignments are
-    /// unchanged.
+    /// unchanged and need no acknowledgement.
     fn next_assignments(
         &mut self,
         state: &State,
         entries: Option<&[Arc<EventBatch>]>,
+        needs_ack: bool,
     ) -> Option<wire::Assignments> {
         let old_incarnation = self.set.incarnation;
         let changes = entries.and_then(|entries| ChangeSet::from_batches(entries, &self.set.view));
@@ -455,7 +457,7 @@ impl AgentSession {
         if self.set.incarnation != old_incarnation {
             return Some(complete(&self.set, self.agent_level()));
         }
-        (!difference.is_empty()).then(|| incremental(&difference, self.agent_level()))
+        (needs_ack || !difference.is_empty()).then(|| incremental(&difference, self.agent_level()))
     }
 
     /// Records an assignment update, and passes the node's resulting acknowledged index to the leader.
@@ -487,8 +489,8 @@ impl AgentSession {
         self.send(Message::Managers(wire::ManagerList { managers })).await
     }
 
-    /// Sends the configuration of the node's proxy if it has changed.
-    async fn send_ingress(&mut self, state: &Arc<State>) -> Result<(), SessionEnd> {
+    /// Sends the configuration of the node's proxy if it has changed. Returns whether a write may wait for that.
+    async fn send_ingress(&mut self, state: &Arc<State>) -> Result<bool, SessionEnd> {
         let current = self
             .inbox
             .dispatcher
@@ -497,13 +499,15 @@ impl AgentSession {
         let is_sent = self
             .sent_ingress
             .as_ref()
-            .is_some_and(|sent| Arc::ptr_eq(sent, &current));
+            .is_some_and(|sent| Arc::ptr_eq(sent, &current) || (sent.is_leaving && *sent == current));
         if is_sent || self.agent_level() < level::THIRD {
-            return Ok(());
+            return Ok(false);
         }
         let previous = self.sent_ingress.replace(current.clone()).unwrap_or_default();
         self.send(Message::Ingress((&current.abridged(&previous)).into()))
-            .await
+            .await?;
+        Ok(current.settings.is_some()
+            && (current.settings != previous.settings || current.password_files != previous.password_files))
     }
 
     /// Sends `Renew` if the agent lacks the current root certificates, once for each set of roots.

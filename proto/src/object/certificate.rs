@@ -12,12 +12,27 @@ use crate::time::Timestamp;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
     pub meta: Meta,
-    /// The first DNS name in the certificate, which may be a wildcard.
+    /// The first DNS name in the certificate, which may be a wildcard. See also [`Self::is_outgoing`].
     pub name: String,
     /// `None` until the first order succeeds.
     pub issued: Option<IssuedCertificate>,
     /// `None` for a supplied certificate.
     pub acme: Option<AcmeProgress>,
+}
+
+/// Ends the name of an outgoing certificate. No DNS name has a `+`.
+const OUTGOING: &str = "+outgoing";
+
+impl Certificate {
+    /// Returns whether this supplied certificate serves its hosts only until ACME has replaced it.
+    pub fn is_outgoing(&self) -> bool {
+        self.name.ends_with(OUTGOING)
+    }
+}
+
+/// Returns the name that a certificate gets when it becomes outgoing. Its own is then free for an order.
+pub fn outgoing_name(name: &str) -> String {
+    format!("{name}{OUTGOING}")
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -33,6 +33,15 @@ pub struct ProxySettings {
     /// The addresses and subnets whose `X-Forwarded-*` headers are believed.
     pub trusted_proxies: Vec<String>,
     pub access_log: bool,
+    /// The addresses and subnets whose connections start with a PROXY protocol header.
+    #[serde(default)]
+    pub proxy_protocol: Vec<String>,
+    /// The name of the certificate for clients whose hostname has none. `None` means a self-signed one.
+    #[serde(default)]
+    pub default_certificate: Option<String>,
+    /// Whether the operator, and not the agent, opens the two ports in the hosts' firewalls.
+    #[serde(default)]
+    pub manual_firewall: bool,
 }
 
 impl IngressSettings {
@@ -42,6 +51,9 @@ impl IngressSettings {
             https_port: 443,
             trusted_proxies: Vec::new(),
             access_log: false,
+            proxy_protocol: Vec::new(),
+            default_certificate: None,
+            manual_firewall: false,
         },
         constraints: Vec::new(),
         acme: None,

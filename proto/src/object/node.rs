@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
 
@@ -214,6 +214,9 @@ pub struct NodeDescription {
     /// Whether the agent's program was replaced after the agent started.
     #[serde(default)]
     pub restart_due: bool,
+    /// The IPv4 addresses of the host's own interfaces. At most [`ADDRESSES_MAX`].
+    #[serde(default)]
+    pub ipv4: Vec<Ipv4Addr>,
 }
 
 impl NodeDescription {
@@ -228,6 +231,9 @@ impl NodeDescription {
         if level < 3 {
             self.host_problems.clear();
             self.restart_due = false;
+        }
+        if level < 4 {
+            self.ipv4.clear();
         }
         self
     }

@@ -1,18 +1,25 @@
 //! Routes: the hostnames and paths at which the ingress proxy serves a service.
 
+mod header;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+pub use self::header::{HeaderEdit, MessageKind};
 use crate::limits::HOSTNAME_MAX;
 
 /// Maximum number of routes of one service.
 pub const ROUTES_MAX: usize = 1_000;
 /// Maximum number of entries in a list of addresses.
 pub const ADDRESS_RANGES_MAX: usize = 200;
+/// Maximum number of a route's redirects, and of its edits to the headers of a request or a response.
+const LIST_MAX: usize = 20;
+const TIMEOUTS_MS: RangeInclusive<u64> = 1_000..=24 * 3_600_000;
 const PATH_BYTES_MAX: usize = 256;
 const LABEL_BYTES_MAX: usize = 63;
 
@@ -21,7 +28,7 @@ const LABEL_BYTES_MAX: usize = 63;
 pub struct Route {
     /// As [`parse_host`] returns it.
     pub host: String,
-    /// As [`parse_path`] returns it. It matches whole segments, and tasks receive it as part of the path.
+    /// As [`parse_path`] returns it. It matches whole segments.
     pub path: String,
     /// The port in the container.
     pub port: u16,
@@ -31,6 +38,22 @@ pub struct Route {
     pub basic_auth: Option<String>,
     /// The addresses and subnets of the allowed clients. Empty allows all.
     pub allow: Vec<String>,
+    /// Keeps each client on one task, by a cookie.
+    #[serde(default)]
+    pub sticky: bool,
+    /// Removes `path` from the start of a request's path.
+    #[serde(default)]
+    pub strip_prefix: bool,
+    /// Other hosts, whose requests for `path` are redirected to `host`.
+    #[serde(default)]
+    pub redirect_from: Vec<String>,
+    #[serde(default)]
+    pub request_headers: Vec<HeaderEdit>,
+    #[serde(default)]
+    pub response_headers: Vec<HeaderEdit>,
+    /// The longest time in which a request moves no data. `None` means the proxy's default.
+    #[serde(default)]
+    pub timeout_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -45,6 +68,14 @@ pub enum RouteError {
     NoPort(String),
     #[error("route {0} is listed twice: remove one, or give it another path")]
     Duplicate(String),
+    #[error("invalid header {0:?}: {1}")]
+    Header(String, &'static str),
+    #[error("{0} is both redirected and served, which would make a loop: remove it from redirect_from")]
+    RedirectLoop(String),
+    #[error("route {0} has no prefix to strip: give it a path, or remove strip_prefix")]
+    NoPrefix(String),
+    #[error("the timeout of route {0} is out of range: expected 1s to 24h")]
+    Timeout(String),
     #[error("{count} {what} exceed the limit of {limit}")]
     TooMany {
         what: &'static str,
@@ -67,6 +98,12 @@ impl Route {
             plain_http: false,
             basic_auth: None,
             allow: Vec::new(),
+            sticky: false,
+            strip_prefix: false,
+            redirect_from: Vec::new(),
+            request_headers: Vec::new(),
+            response_headers: Vec::new(),
+            timeout_ms: None,
         }
     }
 
@@ -75,18 +112,44 @@ impl Route {
         (&self.host, &self.path)
     }
 
+    /// Returns the route's own host, and then those that redirect to it.
+    pub fn hosts(&self) -> impl Iterator<Item = &str> {
+        [&self.host]
+            .into_iter()
+            .chain(&self.redirect_from)
+            .map(String::as_str)
+    }
+
+    /// Returns [`Self::key`] and the keys of the redirects, which are unique too. A redirect thus leads to a route, or to
+    /// a redirect with a longer path, and no loop can form.
+    pub fn keys(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.hosts().map(|host| (host, self.path.as_str()))
+    }
+
+    /// Formats the route's path on one of its hosts, as in `shop.example.com` or `shop.example.com/api`.
+    pub fn location(&self, host: &str) -> String {
+        format!("{host}{}", self.path.trim_end_matches('/'))
+    }
+
+    pub const fn is_restricted(&self) -> bool {
+        self.basic_auth.is_some() || !self.allow.is_empty()
+    }
+
     pub fn is_protected_by(&self, secret: &str) -> bool {
         self.basic_auth
             .as_ref()
             .is_some_and(|name| name.eq_ignore_ascii_case(secret))
     }
 
-    fn validate(&self) -> Result<(), RouteError> {
-        if parse_host(&self.host)? != self.host {
-            return Err(RouteError::Host(
-                self.host.clone(),
-                "write it in lower case, without a final dot",
-            ));
+    pub fn validate(&self) -> Result<(), RouteError> {
+        check_count("redirects", self.redirect_from.len(), LIST_MAX)?;
+        for host in self.hosts() {
+            if parse_host(host)? != host {
+                return Err(RouteError::Host(
+                    host.to_owned(),
+                    "write it in lower case, without a final dot",
+                ));
+            }
         }
         if parse_path(&self.path)? != self.path {
             return Err(RouteError::Path(self.path.clone(), "remove the final slash"));
@@ -94,14 +157,24 @@ impl Route {
         if self.port == 0 {
             return Err(RouteError::NoPort(self.to_string()));
         }
+        if self.redirect_from.contains(&self.host) {
+            return Err(RouteError::RedirectLoop(self.to_string()));
+        }
+        if self.strip_prefix && self.path == "/" {
+            return Err(RouteError::NoPrefix(self.to_string()));
+        }
+        if self.timeout_ms.is_some_and(|ms| !TIMEOUTS_MS.contains(&ms)) {
+            return Err(RouteError::Timeout(self.to_string()));
+        }
+        header::validate(&self.request_headers, MessageKind::Request)?;
+        header::validate(&self.response_headers, MessageKind::Response)?;
         parse_address_ranges(&self.allow).map(drop)
     }
 }
 
-/// Writes `shop.example.com` or `shop.example.com/api`.
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", self.host, self.path.trim_end_matches('/'))
+        f.write_str(&self.location(&self.host))
     }
 }
 
@@ -111,8 +184,8 @@ pub fn validate(routes: &[Route]) -> Result<(), RouteError> {
     let mut seen = BTreeSet::new();
     for route in routes {
         route.validate()?;
-        if !seen.insert(route.key()) {
-            return Err(RouteError::Duplicate(route.to_string()));
+        if let Some((host, _)) = route.keys().find(|key| !seen.insert(*key)) {
+            return Err(RouteError::Duplicate(route.location(host)));
         }
     }
     Ok(())
@@ -269,6 +342,21 @@ mod tests {
             Err(RouteError::Duplicate("a.test".into()))
         );
         assert!(validate(&[Route::new("A.test", 80)]).is_err());
+    }
+
+    #[test]
+    fn redirects_cannot_form_a_loop() {
+        let route = |host: &str, from: &str| Route {
+            redirect_from: vec![from.to_owned()],
+            ..Route::new(host, 80)
+        };
+        assert_eq!(validate(&[route("a.test", "www.a.test")]), Ok(()));
+        assert_eq!(
+            validate(&[route("a.test", "a.test")]),
+            Err(RouteError::RedirectLoop("a.test".into()))
+        );
+        assert!(validate(&[route("a.test", "b.test"), route("b.test", "a.test")]).is_err());
+        assert!(validate(&[route("a.test", "A.test")]).is_err());
     }
 
     #[test]

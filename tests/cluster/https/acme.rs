@@ -4,7 +4,7 @@ use shoal_bed::{Bed, Result, image, wait_for};
 use shoal_tests::cluster::Cluster;
 
 use super::pebble::{self, Pebble};
-use super::site::{HANDSHAKE_FAILED, Site, TIMEOUT};
+use super::site::{Site, TIMEOUT, UNTRUSTED};
 use crate::exit_code::{CHECK_FAILED, SUCCESS, assert_exit};
 
 const LONG_LIFETIME_S: u64 = 90 * 24 * 3_600;
@@ -46,7 +46,7 @@ fn each_host_is_ordered_once_even_if_the_leader_fails() -> Result<()> {
     // These hosts resolve, so an order for one would add to the next step's count.
     for host in ["unknown.example.com", "plain.example.com"] {
         ca.set_record(host, site.host(1).address())?;
-        assert_exit(&site.curl(1, &format!("https://{host}/"))?, HANDSHAKE_FAILED, &[]);
+        assert_exit(&site.curl(1, &format!("https://{host}/"))?, UNTRUSTED, &[]);
         assert_eq!(site.status(1, &format!("http://{host}/"))?, "404");
     }
     site.update("web", "--route-add host=plain.example.com,port=8000,https=false")?

@@ -15,8 +15,8 @@ use shoal_tests::cluster::Cluster;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(180);
 /// curl's exit code for a refused connection.
 pub(super) const REFUSED: i32 = 7;
-/// curl's exit code for a failed TLS handshake.
-pub(super) const HANDSHAKE_FAILED: i32 = 35;
+/// curl's exit code for a certificate that it does not trust, such as the proxy's self-signed default.
+pub(super) const UNTRUSTED: i32 = 60;
 
 pub(super) struct Site {
     pub(super) cluster: Cluster,
@@ -69,13 +69,18 @@ impl Site {
 
     /// Creates a service of `backend.py` at version 0. Its tasks mount Python, which is faster than loading an image.
     pub(super) fn create_backend(&self, name: &str, flags: &str) -> Result<()> {
+        self.create_python(name, flags, "/app/backend.py")
+    }
+
+    /// Creates a service that runs Python with these arguments. The shared directory is `/app`.
+    pub(super) fn create_python(&self, name: &str, flags: &str, arguments: &str) -> Result<()> {
         let (tools, directory) = (self.tools.display(), self.directory.display());
         let command = format!(
             "service create --name {name} --no-resolve-image --update-monitor 0s \
              --env VERSION=0 --env 'NODE={{{{.Node.Hostname}}}}' \
              --mount type=bind,source={tools},target={tools},readonly \
              --mount type=bind,source={directory},target=/app,readonly \
-             {flags} shoal/idle:1 {tools}/bin/python3 /app/backend.py"
+             {flags} shoal/idle:1 {tools}/bin/python3 {arguments}"
         );
         self.cluster.ok(&command).map(drop)
     }

@@ -79,7 +79,7 @@ async fn an_unsent_request_moves_to_another_task() {
         .await;
         assert_eq!(read_to_end(&mut client).await, "data");
     }
-    assert_eq!(rig.terminate().await.matches("cannot reach task").count(), 1);
+    assert_eq!(rig.terminate().await.matches("no response from task").count(), 1);
     assert_eq!(traffic(&mut rig).await, ([0, 6, 0, 0, 0], vec![(6, 0), (3, 3)]));
 }
 
@@ -178,7 +178,7 @@ async fn each_task_is_reached_on_the_port_of_its_revision() {
     for (path, task) in [("/", "1"), ("/", "4"), ("/new", "4"), ("/new", "4")] {
         assert_eq!(rig.get(path, &[]).await.header("task"), task);
     }
-    assert!(!rig.terminate().await.contains("cannot reach task"));
+    assert!(!rig.terminate().await.contains("no response from task"));
 }
 
 #[tokio::test]

@@ -2,7 +2,9 @@
 #![cfg(test)]
 
 mod access;
+mod balancers;
 mod lifecycle;
+mod options;
 mod protocols;
 mod rig;
 mod task;

@@ -112,6 +112,9 @@ async fn a_tunnel_needs_both_sides_and_outlives_the_supervisor() {
     );
     let head = exchange(&mut client, &request("GET", "/socket", &upgrade)).await;
     assert_eq!((head.status(), head.header("got-x-real-ip")), (101, "127.0.0.1"));
+    let other = ["Connection: Upgrade", "Upgrade: tcp", "Content-Length: 0"];
+    let head = rig.raw(&request("POST", "/socket", &other)).await;
+    assert_eq!((head.status(), head.header("upgrade")), (101, "tcp"));
     rig.apply().await;
     rig.terminate().await;
     send(&mut client, "ping").await;

@@ -12,7 +12,7 @@ use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
 use shoal_proto::ingress::proxy::{ProxyCommand, ProxyEvent, RoutedService};
 use shoal_proto::ingress::{IngressUpdate, ServedCertificate};
 use shoal_proto::object::certificate::CertificatePem;
-use shoal_proto::object::ingress::ProxySettings;
+use shoal_proto::object::ingress::{IngressSettings, ProxySettings};
 use shoal_proto::sensitive::Sensitive;
 use shoal_proto::spec::route::Route;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
@@ -106,8 +106,7 @@ impl Rig {
                 settings: Some(ProxySettings {
                     http_port,
                     https_port,
-                    trusted_proxies: Vec::new(),
-                    access_log: false,
+                    ..IngressSettings::DEFAULT.proxy
                 }),
                 watched_services: vec![service.id],
                 ..IngressUpdate::default()

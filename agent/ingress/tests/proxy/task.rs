@@ -51,6 +51,7 @@ async fn serve(stream: TcpStream, number: u8, open: watch::Sender<usize>) {
         }
         _ => {
             http1::Builder::new()
+                .max_headers(500)
                 .serve_connection(stream, service)
                 .with_upgrades()
                 .await
@@ -76,9 +77,13 @@ async fn respond(
         "/error" => response = response.status(500),
         "/consume" => drop(request.collect().await),
         "/socket" => {
-            response = response
-                .status(StatusCode::SWITCHING_PROTOCOLS)
-                .header("upgrade", "websocket");
+            response = response.status(StatusCode::SWITCHING_PROTOCOLS).header(
+                "upgrade",
+                request
+                    .headers()
+                    .get("upgrade")
+                    .map_or("h2c", |name| name.to_str().unwrap()),
+            );
             tokio::spawn(echo(hyper::upgrade::on(&mut request)));
         }
         _ => return Ok(response.body(Either::Left(request.into_body())).unwrap()),

@@ -379,6 +379,12 @@ fn format_route(route: &Route) -> String {
         plain_http,
         basic_auth,
         allow,
+        sticky,
+        strip_prefix,
+        redirect_from,
+        request_headers,
+        response_headers,
+        timeout_ms,
         host: _,
         path: _,
     } = route;
@@ -389,6 +395,19 @@ fn format_route(route: &Route) -> String {
     }
     if !allow.is_empty() {
         text.push_str(&format!(" from {}", allow.join(", ")));
+    }
+    let mut options = Vec::from_iter(sticky.then(|| "sticky".to_owned()));
+    options.extend(strip_prefix.then(|| "without the prefix".to_owned()));
+    options.extend(timeout_ms.map(|ms| format!("timeout {}", format_duration(ms))));
+    options.extend(redirect_from.iter().map(|host| format!("redirect from {host}")));
+    for (kind, edits) in [("request", request_headers), ("response", response_headers)] {
+        options.extend(edits.iter().map(|edit| match &edit.value {
+            Some(value) => format!("{kind} header {}: {value}", edit.name),
+            None => format!("no {kind} header {}", edit.name),
+        }));
+    }
+    for option in options {
+        text.push_str(&format!(", {option}"));
     }
     text
 }

@@ -103,6 +103,7 @@ pub fn long_form_of(pattern: &str) -> Option<LongForm> {
         | "services.*.networks.*.aliases"
         | "services.*.x-shoal.routes"
         | "services.*.x-shoal.routes[].allow"
+        | "services.*.x-shoal.routes[].redirect_from"
         | "services.*.deploy.placement.constraints" => LongForm::List,
         _ => return None,
     };

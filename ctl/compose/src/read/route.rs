@@ -6,7 +6,7 @@
 use std::fmt::Display;
 
 use shoal_proto::object::release::ErrorRateLimit;
-use shoal_proto::spec::route::{Route, parse_host, parse_path};
+use shoal_proto::spec::route::{HeaderEdit, MessageKind, Route, parse_host, parse_path};
 use shoal_text::values::route::{
     parse_address, parse_error_rate_ppm, parse_min_requests, parse_port, parse_short,
 };
@@ -14,7 +14,7 @@ use shoal_text::values::route::{
 use super::{ModelReader, Section};
 use crate::model::{Service, Spanned};
 use crate::yaml::key_path::KeyPath;
-use crate::yaml::tree::Node;
+use crate::yaml::tree::{Entry, Node};
 
 /// Reads both keys into `service`, whose release policy must already be read.
 pub(super) fn read(reader: &mut ModelReader<'_>, extension: &Section<'_, '_>, service: &mut Service) {
@@ -40,7 +40,7 @@ fn route(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option
         return reader.value(item, path, parse_short);
     };
     let entry = &Section { map, path };
-    for key in ["path", "basic_auth", "allow"] {
+    for key in ["path", "basic_auth", "allow", "redirect_from"] {
         if let Some(empty) = map.entry(key).filter(|field| is_empty(&field.value)) {
             reader.error(
                 empty.span,
@@ -55,14 +55,54 @@ fn route(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option
         Some(_) => reader.parse(entry, "path", parse_path),
         None => Some("/".to_owned()),
     };
-    Some(item.span.wrap(Route {
+    let route = Route {
         plain_http: reader.flag(entry, "https") == Some(false),
         basic_auth: reader.text(entry, "basic_auth").filter(|key| !key.is_empty()),
         allow: reader.parse_texts(entry, "allow", |_, text| parse_address(text)),
+        sticky: reader.is_true(entry, "sticky"),
+        strip_prefix: reader.is_true(entry, "strip_prefix"),
+        redirect_from: reader.parse_texts(entry, "redirect_from", |_, text| {
+            parse_host(text).map_err(|error| error.to_string())
+        }),
+        request_headers: headers(reader, entry, "request_headers", MessageKind::Request),
+        response_headers: headers(reader, entry, "response_headers", MessageKind::Response),
+        timeout_ms: reader.duration_ms(entry, "timeout"),
         host: host?,
         path: prefix?,
         port: port?,
-    }))
+    };
+    match route.validate() {
+        Ok(()) => Some(item.span.wrap(route)),
+        Err(error) => reader.reject(item.span, path, error.to_string()),
+    }
+}
+
+/// Reads a mapping from a header's name to its value, or to null for a removal.
+fn headers(
+    reader: &mut ModelReader<'_>,
+    route: &Section<'_, '_>,
+    key: &str,
+    kind: MessageKind,
+) -> Vec<HeaderEdit> {
+    let section = reader.section_or_empty(route, key);
+    let edit = |entry: &Entry| {
+        let path = section.path.key(&entry.key);
+        let value = match entry.value.is_null() {
+            true => None,
+            false => Some(reader.as_text(&entry.value, path)?.value),
+        };
+        let edit = HeaderEdit {
+            name: entry.key.clone(),
+            value,
+        };
+        match edit.validate(kind) {
+            Ok(()) => Some(edit),
+            Err(error) => reader.reject(entry.span, path, error.to_string()),
+        }
+    };
+    let mut edits: Vec<_> = section.map.entries.iter().filter_map(edit).collect();
+    edits.sort();
+    edits
 }
 
 fn error_rate(reader: &mut ModelReader<'_>, extension: &Section<'_, '_>) -> Option<Spanned<ErrorRateLimit>> {

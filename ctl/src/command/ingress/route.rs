@@ -81,6 +81,7 @@ fn to_json(row: &RouteRow) -> Value {
         "Port": row.route.port,
         "BasicAuth": row.route.basic_auth,
         "Allow": row.route.allow,
+        "RedirectFrom": row.route.redirect_from,
         "Service": row.service,
         "Stack": row.stack,
         "Tasks": row.tasks,

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use shoal_client::api::ingress::{IngressNode, IngressStatus};
 use shoal_client::exit::Exit;
 use shoal_client::session::Session;
-use shoal_proto::object::ingress::{AcmeSettings, IngressSettings};
+use shoal_proto::object::ingress::{AcmeSettings, IngressSettings, ProxySettings};
 use shoal_terminal::render::output::{Format, print_line, write_stdout};
 use shoal_terminal::render::table;
 use shoal_text::escape;
@@ -40,6 +40,16 @@ pub(super) fn format_settings(settings: &IngressSettings) -> String {
         ("ACME:", acme),
         ("Constraints:", settings.constraints.join(", ")),
         ("Trusted proxies:", proxy.trusted_proxies.join(", ")),
+        ("PROXY protocol:", proxy.proxy_protocol.join(", ")),
+        (
+            "Default cert:",
+            proxy
+                .default_certificate
+                .as_deref()
+                .unwrap_or(super::SELF_SIGNED)
+                .to_owned(),
+        ),
+        ("Firewall:", firewall_mode(proxy).to_owned()),
         (
             "Access log:",
             if proxy.access_log { "on" } else { "off" }.to_owned(),
@@ -48,6 +58,10 @@ pub(super) fn format_settings(settings: &IngressSettings) -> String {
     lines
         .map(|(label, text)| format!("{label:<17}{}\n", escape::line(or_dash(&text))))
         .concat()
+}
+
+const fn firewall_mode(proxy: &ProxySettings) -> &'static str {
+    if proxy.manual_firewall { "manual" } else { "auto" }
 }
 
 fn to_json(IngressStatus { settings, nodes }: &IngressStatus) -> Value {
@@ -66,6 +80,9 @@ fn to_json(IngressStatus { settings, nodes }: &IngressStatus) -> Value {
         "ACME": settings.acme.as_ref().map(acme),
         "Constraints": settings.constraints,
         "TrustedProxies": settings.proxy.trusted_proxies,
+        "ProxyProtocol": settings.proxy.proxy_protocol,
+        "DefaultCertificate": settings.proxy.default_certificate,
+        "Firewall": firewall_mode(&settings.proxy),
         "AccessLog": settings.proxy.access_log,
         "Nodes": Value::from_iter(nodes.iter().map(node)),
     })

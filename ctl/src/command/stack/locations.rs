@@ -19,8 +19,10 @@ impl ConflictLocations {
             }
             // The final space keeps a name from matching a longer one.
             for route in &service.routes {
-                named.push((format!("route {} ", route.value), route.span));
-                named.push((format!("hostname {} ", route.value.host), route.span));
+                for host in route.value.hosts() {
+                    named.push((format!("route {} ", route.value.location(host)), route.span));
+                    named.push((format!("hostname {host} "), route.span));
+                }
             }
         }
         for backup in loaded

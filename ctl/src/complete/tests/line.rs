@@ -92,6 +92,8 @@ const FREE_FORM_ARGS: &[&str] = &[
     "timeout",
     "to",
     "token",
+    "proxy_protocol_add",
+    "proxy_protocol_rm",
     "trusted_proxy_add",
     "trusted_proxy_rm",
     "until",

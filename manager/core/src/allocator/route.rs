@@ -1,5 +1,7 @@
 //! Finds conflicts over hostnames, routes and the ingress proxy's ports.
 
+use shoal_proto::level;
+use shoal_proto::object::node::Node;
 use shoal_proto::object::service::{Protocol, Service, ServiceSettings, TaskTemplate};
 use shoal_proto::spec::constraint;
 use shoal_proto::spec::route::{Route, parse_passwords};
@@ -18,13 +20,15 @@ pub enum RouteConflict {
     RouteTaken { route: String, service: String },
     #[error(
         "service {publisher} publishes port {port}, which the ingress needs for the routes of service {routed}: \
-         publish another port, or move the ingress with `shoal ingress update --http-port PORT --https-port PORT`"
+         remove that service or its port, or move the ingress with `shoal ingress update --http-port PORT --https-port PORT`"
     )]
     Port {
         port: u16,
         publisher: String,
         routed: String,
     },
+    #[error("the proxy of node {node} is too old for {feature}: upgrade that node")]
+    ProxyTooOld { feature: &'static str, node: String },
     #[error("secret {secret} cannot be the password file of route {route}: {problem}")]
     PasswordFile {
         secret: String,
@@ -36,35 +40,53 @@ pub enum RouteConflict {
 /// Checks that `service` may have these routes beside the other services.
 pub fn check_routes(state: &State, service: &Service, routes: &[Route]) -> Result<(), RouteConflict> {
     for route in routes {
-        for other in state
-            .services_of_host(&route.host)
-            .filter(|other| other.id != service.id)
-        {
-            if other.stack != service.stack {
-                let owner = match other.stack.and_then(|id| state.stack(id)) {
-                    Some(stack) => format!("stack {} (service {})", stack.name, other.name),
-                    None => format!("service {}, which is in no stack", other.name),
-                };
-                return Err(RouteConflict::HostOwned {
-                    host: route.host.clone(),
-                    owner,
-                });
-            }
-            if other
-                .settings
-                .routes
-                .iter()
-                .any(|theirs| theirs.key() == route.key())
-            {
-                return Err(RouteConflict::RouteTaken {
-                    route: route.to_string(),
-                    service: other.name.clone(),
-                });
-            }
-        }
+        route
+            .hosts()
+            .try_for_each(|host| check_host(state, service, route, host))?;
         check_password_file(state, route)?;
     }
     Ok(())
+}
+
+fn check_host(state: &State, service: &Service, route: &Route, host: &str) -> Result<(), RouteConflict> {
+    for other in state
+        .services_of_host(host)
+        .filter(|other| other.id != service.id)
+    {
+        if other.stack != service.stack {
+            let owner = match other.stack.and_then(|id| state.stack(id)) {
+                Some(stack) => format!("stack {} (service {})", stack.name, other.name),
+                None => format!("service {}, which is in no stack", other.name),
+            };
+            let host = host.to_owned();
+            return Err(RouteConflict::HostOwned { host, owner });
+        }
+        let mut taken = other.settings.routes.iter().flat_map(Route::keys);
+        if taken.any(|key| key == (host, &route.path)) {
+            return Err(RouteConflict::RouteTaken {
+                route: route.location(host),
+                service: other.name.clone(),
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the node's proxy knows the settings and all keys of the routes. An older one would ignore them.
+pub fn check_proxy_level(state: &State, node: &Node) -> Result<(), RouteConflict> {
+    let agent = node.status.description.as_ref().map_or(0, |agent| agent.level);
+    // An agent below the third level runs no proxy.
+    if !(level::THIRD..level::CURRENT).contains(&agent) {
+        return Ok(());
+    }
+    let routes = Vec::from_iter(state.routes().map(|(_, route)| route));
+    match level::missing_at(agent, &(&state.ingress_settings().proxy, routes)) {
+        Some(missing) => Err(RouteConflict::ProxyTooOld {
+            feature: missing.feature,
+            node: node.name().into_owned(),
+        }),
+        None => Ok(()),
+    }
 }
 
 pub fn check_password_file(state: &State, route: &Route) -> Result<(), RouteConflict> {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::ingress::{IngressUpdate, PasswordFile, ServedCertificate};
 use shoal_proto::sensitive::Sensitive;
+use shoal_proto::spec::route::Route;
 
 use crate::state::State;
 
@@ -24,22 +25,53 @@ pub fn configuration(state: &State) -> IngressUpdate {
         challenges: orders.filter_map(|order| order.challenge.clone()).collect(),
         password_files: password_files(state),
         watched_services: watched.map(|service| service.id).collect(),
+        ..IngressUpdate::default()
     }
 }
 
+/// Returns whether a write changes who reaches the routes: by the proxy's settings, a restricted route or a password file.
+pub fn changes_access(before: &State, after: &State) -> bool {
+    let [old, new] = [before, after].map(|state| {
+        let routes = state.routes().map(|(_, route)| route);
+        BTreeSet::from_iter(routes.filter(|route| route.is_restricted()))
+    });
+    let old_files = password_files(before);
+    before.ingress_settings().proxy != after.ingress_settings().proxy
+        || !new.is_subset(&old)
+        || password_files(after).iter().any(|file| !old_files.contains(file))
+}
+
+/// Returns a warning for each route that has lost its `allow` list or its password. Replacing a route does that easily.
+pub fn lost_restrictions(before: &State, after: &State) -> Vec<String> {
+    let old = BTreeMap::from_iter(before.routes().map(|(_, route)| (route.key(), route)));
+    let warning = |(_, new): (_, &Route)| {
+        let old = old.get(&new.key())?;
+        let lost = if old.basic_auth.is_some() && new.basic_auth.is_none() {
+            "its password"
+        } else if !old.allow.is_empty() && new.allow.is_empty() {
+            "its list of allowed addresses"
+        } else {
+            return None;
+        };
+        Some(format!("route {new} has lost {lost}"))
+    };
+    after.routes().filter_map(warning).collect()
+}
+
 fn certificates(state: &State) -> Vec<ServedCertificate> {
+    let routed = state
+        .https_hosts()
+        .filter_map(|host| Some((state.served_certificate(host)?, Some(host))));
     let mut by_name = BTreeMap::new();
-    for host in state.https_hosts() {
-        if let Some(certificate) = state.served_certificate(host) {
-            let served = by_name
-                .entry(&certificate.name)
-                .or_insert_with(|| ServedCertificate {
-                    name: certificate.name.clone(),
-                    hosts: Vec::new(),
-                    pem: certificate.issued.as_ref().map(|issued| issued.pem.clone()),
-                });
-            served.hosts.push(host.to_owned());
-        }
+    for (certificate, host) in routed.chain(state.default_certificate().map(|default| (default, None))) {
+        let served = by_name
+            .entry(&certificate.name)
+            .or_insert_with(|| ServedCertificate {
+                name: certificate.name.clone(),
+                hosts: Vec::new(),
+                pem: certificate.issued.as_ref().map(|issued| issued.pem.clone()),
+            });
+        served.hosts.extend(host.map(str::to_owned));
     }
     by_name.into_values().collect()
 }

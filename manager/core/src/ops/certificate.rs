@@ -10,12 +10,16 @@
 //!
 //! A record outlives its route until its certificate and its backoff have run out. Removing a stack and deploying it
 //! again therefore uses none of the CA's limits.
+//!
+//! A supplied certificate becomes *outgoing* when it is removed or about to expire. Its hosts then get records, and it is
+//! deleted once each of them has another certificate.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::sync::Arc;
 
 use shoal_proto::object::certificate::{
-    AcmeFailure, AcmeFailureCause, AcmeProgress, Certificate, IssuedCertificate,
+    AcmeFailure, AcmeFailureCause, AcmeProgress, Certificate, IssuedCertificate, outgoing_name,
 };
 use shoal_proto::object::ingress::AcmeSettings;
 use shoal_proto::time::Timestamp;
@@ -28,6 +32,10 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// Time for which an order survives transient errors.
 pub const ORDER_TIMEOUT_MS: u64 = HOUR_MS;
+/// Time for which an order survives the status 404, which a CA's replica sends while it lags.
+const LAG_MS: u64 = 10 * MINUTE_MS;
+/// ACME takes over from a supplied certificate this long before it expires, or with a tenth of a short lifetime left.
+const HANDOVER_MS: u64 = 2 * DAY_MS;
 /// The delays after attempts that count against the CA's limits. The last one repeats.
 const BACKOFF_MS: [u64; 4] = [MINUTE_MS, 10 * MINUTE_MS, 100 * MINUTE_MS, DAY_MS];
 /// The delay after other attempts doubles from the first value to the second.
@@ -81,7 +89,10 @@ pub fn active_ca(state: &State) -> Option<&AcmeSettings> {
 
 /// Returns whether nothing can become due until a CA is active.
 pub fn is_acme_unused(state: &State) -> bool {
-    active_ca(state).is_none() && state.certificates().all(|record| record.acme.is_none())
+    active_ca(state).is_none()
+        && state
+            .certificates()
+            .all(|record| record.acme.is_none() && !record.is_outgoing())
 }
 
 /// Returns the work that is due at `now`. It visits every HTTPS host, unless ACME is unused.
@@ -94,8 +105,21 @@ pub fn agenda(state: &State, now: Timestamp) -> AcmeAgenda {
     let hosts: BTreeSet<&str> = hosts
         .filter(|host| agenda.is_due(supplied_until(state, host), now))
         .collect();
+    let covering = hosts.iter().flat_map(|host| state.certificates_covering(host));
+    // The default certificate stays, unless an order needs its name. The new certificate is then the default.
+    let gives_way = |covering: &&Arc<Certificate>| {
+        is_supplied(covering)
+            && (state.default_certificate() != Some(covering) || hosts.contains(&*covering.name))
+    };
+    if let Some(expiring) = covering.filter(|_| ca.is_some()).find(gives_way) {
+        hand_over(&mut agenda.records, state, expiring);
+        return agenda;
+    }
     let (mut jobs, mut changed, mut unused) = (Vec::new(), Vec::new(), Vec::new());
     for record in state.certificates() {
+        if record.is_outgoing() && is_replaced(state, record, now) {
+            unused.push(record);
+        }
         let Some(acme) = &record.acme else { continue };
         let is_routed = hosts.contains(record.name.as_str());
         if let Some(ca) = ca.filter(|_| is_routed) {
@@ -136,18 +160,42 @@ pub fn agenda(state: &State, now: Timestamp) -> AcmeAgenda {
     agenda
 }
 
-/// Returns a record for a host that has none. It takes over an expired supplied certificate of the same name.
 fn new_record(state: &State, host: &str) -> Option<Certificate> {
-    let stored = state.certificate(host);
-    stored
-        .is_none_or(|stored| stored.acme.is_none())
-        .then(|| Certificate {
-            name: host.to_owned(),
-            acme: Some(AcmeProgress::default()),
-            ..stored
-                .map(|stored| Certificate::clone(stored))
-                .unwrap_or_default()
-        })
+    state.certificate(host).is_none().then(|| Certificate {
+        name: host.to_owned(),
+        acme: Some(AcmeProgress::default()),
+        ..Certificate::default()
+    })
+}
+
+fn is_supplied(certificate: &Certificate) -> bool {
+    certificate.acme.is_none() && !certificate.is_outgoing()
+}
+
+/// Makes a supplied certificate outgoing.
+pub(super) fn hand_over(transaction: &mut Transaction, state: &State, supplied: &Arc<Certificate>) {
+    let name = outgoing_name(&supplied.name);
+    transaction.delete(supplied.clone());
+    transaction.put(Certificate {
+        meta: state
+            .certificate(&name)
+            .map(|earlier| earlier.meta.clone())
+            .unwrap_or_default(),
+        name,
+        ..Certificate::clone(supplied)
+    });
+}
+
+/// Returns whether each routed host of an outgoing certificate has another valid one.
+fn is_replaced(state: &State, outgoing: &Arc<Certificate>, now: Timestamp) -> bool {
+    state.https_hosts().all(|host| {
+        state
+            .certificates_covering(host)
+            .all(|covering| covering.name != outgoing.name)
+            || state
+                .certificates_covering(host)
+                .any(|other| !other.is_outgoing() && expiry(other) > now)
+    })
 }
 
 fn next_job(acme: &AcmeProgress, ca: &AcmeSettings, now: Timestamp) -> (AcmeJob, Timestamp) {
@@ -160,14 +208,18 @@ fn next_job(acme: &AcmeProgress, ca: &AcmeSettings, now: Timestamp) -> (AcmeJob,
     }
 }
 
+/// Returns the time at which the host's supplied certificates give way to ACME.
 fn supplied_until(state: &State, host: &str) -> Timestamp {
     let supplied = state
         .certificates_covering(host)
-        .filter(|certificate| certificate.acme.is_none());
-    supplied
-        .map(|certificate| expiry(certificate))
-        .max()
-        .unwrap_or_default()
+        .filter(|covering| is_supplied(covering));
+    let ends = supplied
+        .filter_map(|certificate| certificate.issued.as_ref())
+        .map(|issued| {
+            let lifetime = lifetime_ms(issued);
+            issued.not_before + (lifetime - HANDOVER_MS.min(lifetime / 10))
+        });
+    ends.max().unwrap_or_default()
 }
 
 fn expiry(certificate: &Certificate) -> Timestamp {
@@ -245,7 +297,7 @@ pub struct AcmeError {
 pub enum AcmeErrorKind {
     /// The same order may still succeed.
     Transient,
-    /// The CA no longer has the order or the account.
+    /// The CA does not find the order or the account. It may have lost them, or its replica may lag.
     Forgotten,
     /// The order has failed, which counts against the CA's limits.
     Refused,
@@ -271,9 +323,13 @@ pub fn record_failure(record: &mut Certificate, error: &AcmeError, now: Timestam
         // A new order would wait for the same proxies.
         order.deadline = now + ORDER_TIMEOUT_MS;
     }
-    let is_transient = error.kind == AcmeErrorKind::Transient;
-    let dropped = acme.order.take_if(|order| !is_transient || order.deadline <= now);
-    let is_charged = error.kind == AcmeErrorKind::Refused || (is_transient && dropped.is_some());
+    let dropped = acme.order.take_if(|order| match error.kind {
+        AcmeErrorKind::Transient => order.deadline <= now,
+        AcmeErrorKind::Forgotten => order.deadline <= now + (ORDER_TIMEOUT_MS - LAG_MS),
+        AcmeErrorKind::Refused => true,
+    });
+    // A dropped order may have produced a certificate.
+    let is_charged = error.kind == AcmeErrorKind::Refused || dropped.is_some();
     let earlier = acme.failure.as_ref();
     let (count, charged, since) = earlier.map_or((0, 0, now), |failure| {
         (failure.count, failure.charged, failure.since)

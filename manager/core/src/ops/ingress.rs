@@ -2,11 +2,14 @@
 
 use std::sync::Arc;
 
-use shoal_proto::object::certificate::{Certificate, IssuedCertificate, wildcard_of};
+use shoal_proto::object::certificate::{
+    AcmeFailureCause, Certificate, IssuedCertificate, outgoing_name, wildcard_of,
+};
 use shoal_proto::object::ingress::{Ingress, IngressSettings};
 use shoal_proto::suggest::suggest_names;
 use shoal_proto::time::Timestamp;
 
+use super::certificate::{active_ca, hand_over};
 use super::{ErrorKind, PlanError};
 use crate::state::{State, Transaction};
 use crate::status::NO_INGRESS_NODE;
@@ -25,6 +28,11 @@ pub fn update(
     let mut transaction = Transaction::new();
     if stored.settings == *settings {
         return Ok(transaction);
+    }
+    if let Some(name) = &settings.proxy.default_certificate
+        && settings.proxy.default_certificate != stored.settings.proxy.default_certificate
+    {
+        find_certificate(state, name)?;
     }
     let mut account = stored.account;
     if let Some(acme) = settings
@@ -48,7 +56,9 @@ pub fn update(
             let mut certificate = Certificate::clone(stored);
             let progress = certificate.acme.as_mut()?;
             progress.order.take_if(|_| is_new_ca);
-            if let Some(failure) = &mut progress.failure {
+            if let Some(failure) = &mut progress.failure
+                && (is_new_ca || failure.cause != AcmeFailureCause::RateLimited)
+            {
                 failure.retry_at = Timestamp::ZERO;
             }
             (certificate != **stored).then_some(certificate)
@@ -136,7 +146,7 @@ pub fn add_certificate(
 }
 
 /// Returns the routed hosts whose only certificate has this name.
-pub fn hosts_depending_on<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = &'a str> {
+fn hosts_depending_on<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = &'a str> {
     state.https_hosts().filter(move |host| {
         let mut covering = state.certificates_covering(host).peekable();
         covering.peek().is_some() && covering.all(|certificate| certificate.name == name)
@@ -144,7 +154,7 @@ pub fn hosts_depending_on<'a>(state: &'a State, name: &'a str) -> impl Iterator<
 }
 
 /// Makes an order due now.
-pub fn order_certificate(state: &State, name: &str) -> Result<Transaction, PlanError> {
+pub fn order_certificate(state: &State, name: &str, wall_now: Timestamp) -> Result<Transaction, PlanError> {
     let refuse = |problem: &str| {
         Err(ErrorKind::FailedPrecondition.error(format!("cannot renew certificate {name}: {problem}")))
     };
@@ -163,6 +173,12 @@ pub fn order_certificate(state: &State, name: &str) -> Result<Transaction, PlanE
     }
     progress.renew_at = Timestamp::ZERO;
     if let Some(failure) = &mut progress.failure {
+        if failure.cause == AcmeFailureCause::RateLimited && failure.retry_at > wall_now {
+            let wait = text::since(failure.retry_at, wall_now);
+            return refuse(&format!(
+                "the CA's rate limit ends in {wait}, and the leader then orders it by itself"
+            ));
+        }
         failure.retry_at = Timestamp::ZERO;
     }
     let mut transaction = Transaction::new();
@@ -170,10 +186,32 @@ pub fn order_certificate(state: &State, name: &str) -> Result<Transaction, PlanE
     Ok(transaction)
 }
 
-pub fn remove_certificate(state: &State, name: &str) -> Result<Transaction, PlanError> {
-    let mut transaction = Transaction::new();
-    transaction.delete(find_certificate(state, name)?.clone());
-    Ok(transaction)
+/// Returns the transaction and its warnings. A supplied certificate that ACME can replace becomes outgoing instead.
+pub fn remove_certificate(state: &State, name: &str) -> Result<(Transaction, Vec<String>), PlanError> {
+    let (certificate, mut transaction) = (find_certificate(state, name)?, Transaction::new());
+    let hosts: Vec<_> = hosts_depending_on(state, name).collect();
+    let mut warnings = Vec::new();
+    if state.default_certificate() == Some(certificate) {
+        warnings.push(
+            "this was the default certificate: choose another with `shoal ingress update --default-certificate NAME`".to_owned(),
+        );
+    }
+    let is_supplied = certificate.acme.is_none() && !certificate.is_outgoing();
+    if is_supplied && !hosts.is_empty() && active_ca(state).is_some() {
+        hand_over(&mut transaction, state, certificate);
+        warnings.push(format!(
+            "the proxies serve {name} until ACME has replaced it; `shoal cert rm {}` ends that at once",
+            text::shell_quote(&outgoing_name(name))
+        ));
+    } else {
+        transaction.delete(certificate.clone());
+        warnings.extend(
+            hosts
+                .iter()
+                .map(|host| format!("{host} has no valid HTTPS until it has another certificate")),
+        );
+    }
+    Ok((transaction, warnings))
 }
 
 fn find_certificate<'s>(state: &'s State, name: &str) -> Result<&'s Arc<Certificate>, PlanError> {

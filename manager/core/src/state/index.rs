@@ -13,6 +13,7 @@ use shoal_proto::object::certificate::Certificate;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::service::{NetworkTarget, Protocol, Service, SlotKey, TaskTemplate};
 use shoal_proto::object::task::Task;
+use shoal_proto::spec::route::Route;
 use shoal_proto::time::Timestamp;
 
 use super::object::{Object, ObjectKey};
@@ -232,8 +233,14 @@ impl Indexes {
         {
             edit.apply_to_multi(&mut self.ports, (port.protocol, port.published_port), service.id);
         }
-        for route in service.settings.routes.iter().filter(|_| live) {
-            edit.apply_to_multi(&mut self.routed_hosts, route.host.clone(), service.id);
+        for host in service
+            .settings
+            .routes
+            .iter()
+            .filter(|_| live)
+            .flat_map(Route::hosts)
+        {
+            edit.apply_to_multi(&mut self.routed_hosts, host.to_owned(), service.id);
         }
         for backup in service.settings.backups.iter().filter(|_| live) {
             edit.apply_to_multi(&mut self.services_with_backups, backup.volume.clone(), service.id);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_proto::object::certificate::{Certificate, wildcard_of};
+use shoal_proto::object::certificate::{Certificate, outgoing_name, wildcard_of};
 use shoal_proto::object::ingress::{Ingress, IngressSettings};
 use shoal_proto::object::node::Node;
 use shoal_proto::object::service::Service;
@@ -56,12 +56,20 @@ impl State {
     /// Returns the hosts that need a certificate, in order.
     pub fn https_hosts(&self) -> impl Iterator<Item = &str> {
         let secure = self.routes().filter(|(_, route)| !route.plain_http);
-        let hosts: BTreeSet<&str> = secure.map(|(_, route)| route.host.as_str()).collect();
+        let hosts: BTreeSet<&str> = secure.flat_map(|(_, route)| route.hosts()).collect();
         hosts.into_iter()
     }
 
     pub fn certificate(&self, name: &str) -> Option<&Arc<Certificate>> {
         self.tables.certificates.get(name)
+    }
+
+    pub fn default_certificate(&self) -> Option<&Arc<Certificate>> {
+        let name = self.ingress_settings().proxy.default_certificate.as_ref()?;
+        let issued = self
+            .certificate(name)
+            .filter(|certificate| certificate.issued.is_some());
+        issued.or_else(|| self.certificate(&outgoing_name(name)))
     }
 
     pub fn certificates(&self) -> impl Iterator<Item = &Arc<Certificate>> {

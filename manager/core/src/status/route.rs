@@ -16,6 +16,7 @@ use shoal_proto::spec::route::Route;
 use shoal_proto::time::Timestamp;
 
 use super::StatusEvaluator;
+use crate::allocator::route::check_proxy_level;
 use crate::state::predicates::{accepts_connections, is_lost, is_reachable};
 use crate::{ports, text};
 
@@ -34,9 +35,11 @@ impl<'a> StatusEvaluator<'a> {
     pub(super) fn hosts(&self) -> impl Iterator<Item = (&'a str, Health)> {
         let (mut hosts, closed) = (BTreeMap::<_, Health>::new(), self.closed_ports());
         for (service, route) in self.state.routes() {
-            let (host, health) = (route.host.as_str(), self.route(service, route, &closed));
-            if hosts.get(host).is_none_or(|worst| worst.state < health.state) {
-                hosts.insert(host, health);
+            for host in route.hosts() {
+                let health = self.route(service, route, host, &closed);
+                if hosts.get(host).is_none_or(|worst| worst.state < health.state) {
+                    hosts.insert(host, health);
+                }
             }
         }
         hosts.into_iter()
@@ -99,7 +102,8 @@ impl<'a> StatusEvaluator<'a> {
         })
     }
 
-    fn route(&self, service: &Service, route: &Route, closed: &BTreeSet<ClosedPort>) -> Health {
+    /// Returns the health of a route on one of its hosts.
+    fn route(&self, service: &Service, route: &Route, host: &str, closed: &BTreeSet<ClosedPort>) -> Health {
         let since = service
             .settings_changed_at
             .get("routes")
@@ -125,7 +129,7 @@ impl<'a> StatusEvaluator<'a> {
             );
             return Updating.with_reason(reason, since);
         }
-        match self.certificate_of(route) {
+        match self.certificate_of(route, host) {
             Some(certificate) => self.certificate(certificate),
             None if route.plain_http => Healthy.with_reason("", since),
             None if self.state.ingress_settings().acme.is_some() => {
@@ -149,8 +153,16 @@ impl<'a> StatusEvaluator<'a> {
         });
         let closed = self.closed_ports();
         service.settings.routes.iter().map(move |route| {
-            let parts = [proxies.clone(), self.route(service, route, &closed)]
-                .into_iter()
+            let redirects = route.redirect_from.iter().map(|host| {
+                let Health {
+                    state, reason, since, ..
+                } = self.route(service, route, host, &closed);
+                state
+                    .min(Degraded)
+                    .with_reason(format!("redirect from {host}: {reason}"), since)
+            });
+            let parts = redirects
+                .chain([proxies.clone(), self.route(service, route, &route.host, &closed)])
                 .chain(no_task.clone());
             let worst = parts.max_by_key(|health| health.state).unwrap_or_default();
             (route, self.unknown_if_stale(worst))
@@ -179,6 +191,8 @@ impl<'a> StatusEvaluator<'a> {
                 "its agent is too old to run the ingress: upgrade the node",
                 health.since,
             )
+        } else if let Err(conflict) = check_proxy_level(self.state, node) {
+            Degraded.with_reason(conflict.to_string(), health.since)
         } else if !self.state.has_routes() || report.flatten().is_some_and(|report| report.is_serving) {
             Healthy.with_reason("", health.since)
         } else if let Some(agent) = description.filter(|agent| !agent.host_problems.is_empty()) {
@@ -212,24 +226,29 @@ impl<'a> StatusEvaluator<'a> {
         }
     }
 
-    /// Returns the certificate that a route uses, or the one that it waits for.
-    pub fn certificate_of(&self, route: &Route) -> Option<&'a Arc<Certificate>> {
-        let served = self.state.served_certificate(&route.host);
-        let valid = served.filter(|served| {
+    /// Returns the certificate that one of a route's hosts uses, or the one that it waits for.
+    pub fn certificate_of(&self, route: &Route, host: &str) -> Option<&'a Arc<Certificate>> {
+        let served = self.state.served_certificate(host);
+        let valid = served.filter(|served| !served.is_outgoing()).filter(|served| {
             served
                 .issued
                 .as_ref()
                 .is_some_and(|issued| issued.not_after > self.wall_now)
         });
         valid
-            .or(self.state.certificate(&route.host))
+            .or(self.state.certificate(host))
             .or(served)
             .filter(|_| !route.plain_http)
     }
 
     /// Returns the health of a certificate that a route uses or waits for.
     pub fn certificate(&self, certificate: &Certificate) -> Health {
-        let (issued, since) = (certificate.issued.as_ref(), certificate.meta.updated_at);
+        // An outgoing certificate serves the host until the first order completes.
+        let served = || self.state.served_certificate(&certificate.name)?.issued.as_ref();
+        let (issued, since) = (
+            certificate.issued.as_ref().or_else(served),
+            certificate.meta.updated_at,
+        );
         let is_valid = issued.is_some_and(|issued| issued.not_after > self.wall_now);
         let severity = if is_valid { Degraded } else { Down };
         let expiry = self.describe_expiry(issued);
@@ -297,7 +316,7 @@ impl<'a> StatusEvaluator<'a> {
                 format!("{host} has no DNS record; point it to the ingress nodes ({nodes})")
             }
             AcmeFailureCause::PointsElsewhere(found) => format!(
-                "the DNS record of {host} points to {}; point it to the ingress nodes ({nodes}), or forward port 80 from there to them",
+                "the DNS record of {host} points to {}; point it to the ingress nodes ({nodes}), or open port 80 there and forward it to them",
                 text::list(found)
             ),
             AcmeFailureCause::PortBlocked => match self.state.ingress_settings().proxy.http_port {

@@ -72,7 +72,7 @@ pub(super) async fn order(
     let context = WriteContext::new(&caller, &request.request_id, format!("cert renew {name}"))?;
     let outcome = api
         .write(&context, |plan| {
-            ingress::order_certificate(plan.state, &name).map_err(from_rejection)
+            ingress::order_certificate(plan.state, &name, system_now()).map_err(from_rejection)
         })
         .await?;
     Ok(Response::new(outcome.to_done()))
@@ -85,11 +85,10 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> 
     let mut warnings = Vec::new();
     let outcome = api
         .write(&context, |plan| {
-            let hosts = ingress::hosts_depending_on(plan.state, &name);
-            warnings = hosts
-                .map(|host| format!("{host} refuses HTTPS until it has another certificate"))
-                .collect();
-            ingress::remove_certificate(plan.state, &name).map_err(from_rejection)
+            let transaction;
+            (transaction, warnings) =
+                ingress::remove_certificate(plan.state, &name).map_err(from_rejection)?;
+            Ok(transaction)
         })
         .await?;
     Ok(Response::new(wire::Done {
@@ -100,14 +99,19 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> 
 
 fn rows(view: &ReadView) -> impl Iterator<Item = wire::CertificateRow> {
     let status = view.status();
-    let used: BTreeSet<&String> = view
-        .state
-        .routes()
-        .filter_map(|(_, route)| Some(&status.certificate_of(route)?.name))
+    let routes = view.state.routes().map(|(_, route)| route);
+    let routed = routes.flat_map(|route| {
+        route
+            .hosts()
+            .filter_map(|host| status.certificate_of(route, host))
+    });
+    let used: BTreeSet<&String> = routed
+        .chain(view.state.default_certificate())
+        .map(|used| &used.name)
         .collect();
     view.state.certificates().map(move |certificate| {
         let row = row_in_use(view, certificate);
-        if used.contains(&certificate.name) {
+        if used.contains(&certificate.name) || certificate.is_outgoing() {
             return row;
         }
         let health = HealthState::Healthy.with_reason("", certificate.meta.updated_at);

@@ -7,8 +7,9 @@ use shoal_proto::wire;
 use tonic::{Request, Response, Status};
 
 use super::certificate;
+use super::service::port_conflicts;
 use crate::api::filters::Filters;
-use crate::api::write::split_request;
+use crate::api::write::{client_level, keep_newer_fields, split_request};
 use crate::api::{Api, refs};
 use crate::commit::WriteContext;
 use crate::controllers::certificates::check_directory;
@@ -38,10 +39,18 @@ pub(super) async fn get(
 }
 
 pub(super) async fn update(api: &Api, request: Request<wire::UpdateIngressRequest>) -> RpcResult<wire::Done> {
+    let level = client_level(&request);
     let (caller, request) = split_request(request)?;
-    let settings: IngressSettings = required("settings", request.settings)?;
-    let expected = request.expected.map(IngressSettings::try_from).transpose()?;
     let state = api.state();
+    let stored = wire::IngressSettings::from(state.ingress_settings());
+    let complete = |sent: Option<_>| {
+        sent.map(|sent| keep_newer_fields(&stored, sent, level))
+            .transpose()
+    };
+    let settings: IngressSettings = required("settings", complete(request.settings)?)?;
+    let expected = complete(request.expected)?
+        .map(IngressSettings::try_from)
+        .transpose()?;
     let action = match &settings.acme {
         acme if *acme == state.ingress_settings().acme => "ingress update".to_owned(),
         None => "ingress acme disable".to_owned(),
@@ -52,6 +61,7 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateIngressReques
             format!("ingress acme enable --directory {}", acme.directory)
         }
     };
+    port_conflicts::check_proxy_ports(api, &state, &settings.proxy).await?;
     let context = WriteContext::new(&caller, &request.request_id, action)?;
     let outcome = api
         .write(&context, |plan| {
@@ -67,7 +77,7 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateIngressReques
         })
         .await?;
     Ok(Response::new(wire::Done {
-        warnings: ingress::warnings(&outcome.state),
+        warnings: [ingress::warnings(&outcome.state), outcome.warnings.clone()].concat(),
         ..outcome.to_done()
     }))
 }
@@ -91,7 +101,7 @@ pub(super) async fn list_routes(
         let tasks = status.routed_tasks(service);
         let routes = status
             .routes(service, &proxies)
-            .filter(|(route, _)| matches("host", &route.host));
+            .filter(|(route, _)| route.hosts().any(|host| matches("host", host)));
         rows.extend(routes.map(|(route, health)| {
             let row = wire::RouteRow {
                 route: Some(route.into()),
@@ -100,7 +110,7 @@ pub(super) async fn list_routes(
                 url: url(route, &state.ingress_settings().proxy),
                 tasks: tasks.clone(),
                 certificate: status
-                    .certificate_of(route)
+                    .certificate_of(route, &route.host)
                     .map(|used| certificate::row_in_use(&view, used)),
                 health: Some(health.into()),
             };

@@ -484,7 +484,7 @@ fn to_response(outcome: &WriteOutcome, service_id: Option<ServiceId>) -> RpcResu
             .unwrap_or_default(),
         revision: revision.map(|revision| revision.number).unwrap_or_default(),
         index: outcome.index,
-        warnings: warnings.unwrap_or_default(),
+        warnings: [warnings.unwrap_or_default(), outcome.warnings.clone()].concat(),
     }))
 }
 

@@ -302,7 +302,9 @@ async fn commit_plan(
         // The closure did not run, so this is a retry of a request that was already committed.
         None => rebuild_response(&outcome, stack)?,
     };
-    Ok(Response::new(response::deployed(response, outcome.index)))
+    let mut deployed = response::deployed(response, outcome.index);
+    deployed.warnings.extend(outcome.warnings);
+    Ok(Response::new(deployed))
 }
 
 /// Rebuilds the response for a retried request from the objects that the original request wrote.

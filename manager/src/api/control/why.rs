@@ -16,6 +16,7 @@ use tonic::{Code, Request, Status};
 
 use super::{node, task};
 use crate::api::read::ReadView;
+use crate::api::write::split_request;
 use crate::api::{Api, refs};
 use crate::names::with_names;
 use crate::rpc::{RpcResult, error};
@@ -32,7 +33,7 @@ pub(super) async fn explain(
     api: &Api,
     request: Request<wire::GetExplanationRequest>,
 ) -> RpcResult<wire::Explanation> {
-    let request = request.into_inner();
+    let (caller, request) = split_request(request)?;
     let view = api.view(request.stale).await?;
     let target = ExplainTarget::resolve(api, &view.state, &request)?;
     let (state, now) = (Arc::clone(&view.state), api.store.leader.now());
@@ -49,31 +50,43 @@ pub(super) async fn explain(
     let mut explanation =
         explanation.ok_or_else(|| Status::not_found(format!("{:?} no longer exists", request.r#ref)))?;
     if let ExplainTarget::Service(id) = target {
-        add_routes(&mut explanation, &view, id, &fold_name(&request.r#ref));
+        add_routes(
+            &mut explanation,
+            &view,
+            id,
+            &fold_name(&request.r#ref),
+            caller.restricted().is_none(),
+        );
     }
     explanation.facts.extend(unreplicated_facts(api, &view, target));
     Ok(view.respond(explanation_to_wire(&view, target, explanation)))
 }
 
 /// Adds the service's routes or, if `reference` is one of its hosts, all routes of that host.
-fn add_routes(explanation: &mut Explanation, view: &ReadView, id: ServiceId, reference: &str) {
+fn add_routes(
+    explanation: &mut Explanation,
+    view: &ReadView,
+    id: ServiceId,
+    reference: &str,
+    is_admin: bool,
+) {
     if view
         .state
         .services_of_host(reference)
         .any(|service| service.id == id)
     {
         for service in view.state.services_of_host(reference) {
-            explanation.add_routes(&view.status(), service, Some(reference));
+            explanation.add_routes(&view.status(), service, Some(reference), is_admin);
         }
     } else if let Some(service) = view.state.service(id) {
-        explanation.add_routes(&view.status(), service, None);
+        explanation.add_routes(&view.status(), service, None, is_admin);
     }
 }
 
 fn routed_hosts(state: &State) -> Vec<&str> {
     let live = state.services().filter(|service| service.removed_at.is_none());
     let routes = live.flat_map(|service| &service.settings.routes);
-    routes.map(|route| route.host.as_str()).collect()
+    routes.flat_map(|route| route.hosts()).collect()
 }
 
 impl ExplainTarget {

@@ -17,7 +17,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::commit;
-use super::transport::{AcmeTransport, from_library};
+use super::transport::{AcmeTransport, PollTimes, from_library};
 use crate::commit::Store;
 
 /// Time for which the waiting jobs share a failed registration instead of repeating it, unless the CA sets a longer one.
@@ -25,6 +25,7 @@ const FAILURE_REUSE: Duration = Duration::from_secs(4);
 
 pub(super) struct CaSession {
     pub(super) settings: AcmeSettings,
+    pub(super) polls: PollTimes,
     store: Store,
     registration: Mutex<Option<(Instant, Result<Account, AcmeError>)>>,
 }
@@ -33,6 +34,7 @@ impl CaSession {
     pub(super) fn new(store: Store, settings: AcmeSettings) -> Self {
         Self {
             settings,
+            polls: PollTimes::default(),
             store,
             registration: Mutex::default(),
         }
@@ -84,7 +86,9 @@ impl CaSession {
                 .serialize_der(),
         );
         let key = Key::from_pkcs8_der(der.clone_key()).map_err(from_library)?;
-        let builder = Account::builder_with_http(Box::new(AcmeTransport::open(&self.settings).await?));
+        let builder = Account::builder_with_http(Box::new(
+            AcmeTransport::open(&self.settings, self.polls.clone()).await?,
+        ));
         let created = builder
             .create_from_key((key, der.into()), directory.clone())
             .await;

@@ -81,12 +81,11 @@ async fn resolve(host: &str) -> BTreeSet<IpAddr> {
 fn ingress_addresses(state: &State) -> BTreeSet<IpAddr> {
     let mut addresses = BTreeSet::new();
     for node in state.ingress_nodes() {
-        let ipv6 = node
-            .status
-            .description
-            .iter()
-            .flat_map(|description| description.ipv6.iter().flatten());
-        addresses.extend(ipv6.copied().map(IpAddr::V6).chain(node.status.addr));
+        addresses.extend(node.status.addr);
+        if let Some(host) = &node.status.description {
+            addresses.extend(host.ipv4.iter().copied().map(IpAddr::V4));
+            addresses.extend(host.ipv6.iter().flatten().copied().map(IpAddr::V6));
+        }
     }
     addresses
 }

@@ -125,11 +125,14 @@ impl HostJob {
         let (started, mut delay) = (Instant::now(), POLL_MIN);
         loop {
             match order.state().status {
-                OrderStatus::Valid => return self.download(&mut order, stored.key_pem).await,
-                OrderStatus::Invalid => return Err(self.explain(order.url()).await?),
-                _ if started.elapsed() > ATTEMPT_TIMEOUT => {
-                    return Err(Transient.error(Other, "the CA has not finished the order yet"));
+                // The CA has issued the certificate, so no error justifies another order.
+                OrderStatus::Valid => {
+                    return self
+                        .download(&mut order, stored.key_pem)
+                        .await
+                        .map_err(as_transient);
                 }
+                OrderStatus::Invalid => return Err(self.explain(order.url()).await?),
                 OrderStatus::Ready => {
                     let request =
                         signing_request(&self.record.name, &stored.key_pem).map_err(from_key_error)?;
@@ -138,9 +141,21 @@ impl HostJob {
                 }
                 OrderStatus::Pending | OrderStatus::Processing => {}
             }
-            sleep(delay).await;
+            let finalize_url = order.state().finalize.clone();
+            let requested = self.session.polls.delay(&[order.url(), &finalize_url]);
+            if started.elapsed() + requested > ATTEMPT_TIMEOUT {
+                return Err(AcmeError {
+                    retry_after_ms: requested.as_millis().try_into().unwrap_or(u64::MAX),
+                    ..Transient.error(Other, "the CA has not finished the order yet")
+                });
+            }
+            sleep(delay.max(requested)).await;
             delay = (delay * 2).min(POLL_MAX);
-            order.refresh().await.map_err(from_library)?;
+            order
+                .refresh()
+                .await
+                .map_err(from_library)
+                .map_err(as_transient)?;
         }
     }
 
@@ -211,10 +226,11 @@ impl HostJob {
         }
         wait_for_proxies(|| self.confirmations(&offered.token)).await?;
         // The CA may refuse because an earlier request started the validation. The order's status decides.
-        offered.set_ready().await.map_err(|error| AcmeError {
-            kind: Transient,
-            ..from_library(error)
-        })
+        offered
+            .set_ready()
+            .await
+            .map_err(from_library)
+            .map_err(as_transient)
     }
 
     /// Returns, for each live ingress node, whether its proxy serves the token.
@@ -297,6 +313,14 @@ impl HostJob {
             transaction
         })
         .await;
+    }
+}
+
+/// Makes an error keep the stored order, until that times out.
+fn as_transient(error: AcmeError) -> AcmeError {
+    AcmeError {
+        kind: Transient,
+        ..error
     }
 }
 

@@ -8,8 +8,8 @@ use data_encoding::BASE64URL_NOPAD;
 use http::{StatusCode, Uri};
 use rcgen::{CertificateParams, CertificateSigningRequestParams, Issuer, KeyPair};
 use serde_json::{Value, json};
-use shoal_core::ops::PlanContext;
 use shoal_core::ops::service::revise;
+use shoal_core::ops::{PlanContext, ingress};
 use shoal_core::state::Transaction;
 use shoal_proto::object::certificate::{AcmeFailure, AcmeFailureCause, AcmeProgress, Certificate};
 use shoal_proto::object::ingress::Ingress;
@@ -30,6 +30,9 @@ struct FakeCa {
     chain: String,
     /// The status and the problem type of the response to the next request that concerns an order.
     next_error: Option<(u16, &'static str)>,
+    /// The number of requests for the certificate that still get the status 404.
+    lagging_downloads: u32,
+    poll_delay_s: u32,
     requests: Vec<(String, Value)>,
 }
 
@@ -40,15 +43,20 @@ impl FakeCa {
         let error = self.next_error.take_if(|_| path.ends_with("order"));
         let (status, body) = match error.or(payload.get("replaces").map(|_| (409, "alreadyReplaced"))) {
             Some((status, kind)) => (status, json!({"type": kind}).to_string()),
+            None if path == "/chain" && self.lagging_downloads > 0 => {
+                self.lagging_downloads -= 1;
+                (404, json!({"type": "malformed"}).to_string())
+            }
             None if path == "/chain" => (200, self.chain.clone()),
             None => (200, self.resource(path, &payload).to_string()),
         };
         self.requests.push((path.to_owned(), payload));
         let location = format!("{}{}", self.url, path.replace("new-", ""));
+        let retry_after = if status == 429 { 7_200 } else { self.poll_delay_s }.to_string();
         let headers = [
             ("replay-nonce", "n"),
             ("location", &location),
-            ("retry-after", if status == 429 { "7200" } else { "0" }),
+            ("retry-after", &retry_after),
         ];
         (StatusCode::from_u16(status).unwrap(), headers, body).into_response()
     }
@@ -226,6 +234,29 @@ async fn one_order_survives_cancellations_and_an_outage() {
 }
 
 #[tokio::test]
+async fn lagging_ca_issues_one_certificate() {
+    let bed = AcmeBed::start("ready", None).await;
+    bed.finalized().await;
+    bed.ca().lagging_downloads = 1;
+    bed.issue().await;
+    assert_eq!(
+        ["/new-order", "/chain"].map(|path| bed.payloads(path).len()),
+        [1, 2]
+    );
+}
+
+#[tokio::test]
+async fn poll_follows_retry_after() {
+    let bed = AcmeBed::start("processing", None).await;
+    bed.ca().poll_delay_s = 600;
+    let failure = bed.failure().await;
+    assert!(
+        failure.retry_at > failure.since + 590_000 && bed.progress().order.is_some(),
+        "{failure:?}"
+    );
+}
+
+#[tokio::test]
 async fn advice_starts_a_renewal_even_if_the_ca_refuses_the_replacement() {
     let bed = AcmeBed::start("ready", None).await;
     bed.issue().await;
@@ -259,6 +290,8 @@ async fn rate_limit_sets_the_next_attempt() {
     let failure = bed.failure().await;
     assert_eq!(failure.cause, AcmeFailureCause::RateLimited);
     assert_eq!(failure.retry_at, failure.since + 7_200_000);
+    let renewal = ingress::order_certificate(&bed.store().state(), HOST, system_now());
+    assert!(renewal.unwrap_err().to_string().contains("rate limit ends in"));
 }
 
 #[tokio::test]
@@ -277,6 +310,9 @@ async fn directory_needs_https_and_the_acme_resources() {
             .unwrap_err()
             .contains("https://")
     );
-    let error = AcmeTransport::open(&bed.settings("/other")).await.err().unwrap();
+    let error = AcmeTransport::open(&bed.settings("/other"), PollTimes::default())
+        .await
+        .err()
+        .unwrap();
     assert!(error.detail.contains("is not an ACME directory"));
 }

@@ -1,5 +1,9 @@
 //! Connects `instant_acme` to the manager's HTTP client, and converts its errors.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::header::RETRY_AFTER;
@@ -12,6 +16,7 @@ use shoal_core::ops::certificate::AcmeErrorKind::{Forgotten, Refused, Transient}
 use shoal_proto::object::certificate::AcmeFailureCause::{CaUnreachable, Other, RateLimited};
 use shoal_proto::object::ingress::AcmeSettings;
 use shoal_proto::time::Timestamp;
+use tokio::time::Instant;
 
 use crate::clock::system_now;
 use crate::x509::from_unix_seconds;
@@ -21,19 +26,45 @@ use shoal_remote::http_client::HttpClient;
 const RETRY_AFTER_MAX_MS: u64 = 7 * 24 * 3_600_000;
 const DETAIL_CHARS_MAX: usize = 600;
 
+/// The earliest time of the next poll, for each resource whose last response had `Retry-After`. The library hides that header.
+#[derive(Clone, Default)]
+pub(super) struct PollTimes(Arc<Mutex<BTreeMap<String, Instant>>>);
+
+impl PollTimes {
+    fn record(&self, url: String, delay_ms: u64) {
+        let (mut times, now) = (
+            self.0.lock().unwrap_or_else(PoisonError::into_inner),
+            Instant::now(),
+        );
+        times.retain(|_, at| *at > now);
+        times.insert(url, now + Duration::from_millis(delay_ms));
+    }
+
+    /// Returns the time for which the CA wants none of these URLs to be requested.
+    pub(super) fn delay(&self, urls: &[&str]) -> Duration {
+        let times = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let latest = urls.iter().filter_map(|url| times.get(*url)).max();
+        latest.map_or(Duration::ZERO, |at| at.duration_since(Instant::now()))
+    }
+}
+
 #[derive(Clone)]
-pub(super) struct AcmeTransport(HttpClient);
+pub(super) struct AcmeTransport {
+    client: HttpClient,
+    polls: PollTimes,
+}
 
 impl AcmeTransport {
     /// Fetches and validates the directory. The library would panic at an invalid URL.
-    pub(super) async fn open(settings: &AcmeSettings) -> Result<Self, AcmeError> {
+    pub(super) async fn open(settings: &AcmeSettings, polls: PollTimes) -> Result<Self, AcmeError> {
         let url = &settings.directory;
         let invalid = || {
             let detail = format!("{url} is not an ACME directory: check the URL in the CA's documentation");
             Transient.error(CaUnreachable, detail)
         };
         let client = HttpClient::new(settings.roots_pem.as_deref());
-        let transport = Self(client.map_err(|detail| Transient.error(CaUnreachable, detail))?);
+        let client = client.map_err(|detail| Transient.error(CaUnreachable, detail))?;
+        let transport = Self { client, polls };
         let request = Request::get(url).body(Bytes::new()).map_err(|_| invalid())?;
         let response = match transport.send(request).await {
             Err(error) if error.kind == Forgotten => return Err(invalid()),
@@ -61,11 +92,15 @@ impl AcmeTransport {
     /// Turns an error status into an error, because the library would drop its `Retry-After`. Status 400 passes, so
     /// that the library can retry after a bad nonce.
     async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, AcmeError> {
-        let response = self.0.send(request).await;
+        let url = request.uri().to_string();
+        let response = self.client.send(request).await;
         let mut response = response.map_err(|detail| Transient.error(CaUnreachable, detail))?;
         let (status, header) = (response.status(), response.headers_mut().remove(RETRY_AFTER));
         let delay = header.and_then(|value| retry_after_ms(value.to_str().ok()?, system_now()));
         if status.is_success() || status == StatusCode::BAD_REQUEST {
+            if let Some(delay) = delay {
+                self.polls.record(url, delay);
+            }
             // The library gets the bounded value, because a huge one overflows its clock.
             response
                 .headers_mut()
@@ -122,7 +157,7 @@ pub(super) fn from_library(error: instant_acme::Error) -> AcmeError {
 
 fn from_response(status: StatusCode, problem: Option<&Problem>, retry_after_ms: u64) -> AcmeError {
     let (kind, cause) = match (status.as_u16(), problem.map_or("", problem_type)) {
-        (429, _) | (_, "rateLimited") if retry_after_ms > 0 => (Transient, RateLimited),
+        (429 | 503, _) | (_, "rateLimited") if retry_after_ms > 0 => (Transient, RateLimited),
         (429, _) | (_, "rateLimited") => (Refused, RateLimited),
         (404, _) | (_, "accountDoesNotExist") => (Forgotten, Other),
         (_, "badNonce" | "orderNotReady") => (Transient, Other),

@@ -10,11 +10,15 @@ use crate::object::certificate::{AcmeChallenge, CertificatePem};
 use crate::object::ingress::{AcmeSettings, IngressSettings, ProxySettings};
 use crate::sensitive::Sensitive;
 use crate::spec::constraint;
-use crate::spec::route::{Route, parse_address_ranges};
+use crate::spec::route::{HeaderEdit, Route, parse_address_ranges};
 use crate::wire;
 
 messages! {
-    Route = Route { host, path or("/".to_owned()), port, plain_http, basic_auth, allow };
+    Route = Route {
+        host, path or("/".to_owned()), port, plain_http, basic_auth, allow, sticky, strip_prefix, redirect_from,
+        request_headers, response_headers, timeout_ms,
+    };
+    HeaderEdit = HeaderEdit { name, value };
     IngressSettings = IngressSettings {
         proxy or(Self::DEFAULT.proxy), constraints where valid_constraints, acme,
     };
@@ -23,10 +27,15 @@ messages! {
         https_port where nonzero_port,
         trusted_proxies where valid_ranges,
         access_log,
+        proxy_protocol where valid_ranges,
+        default_certificate,
+        manual_firewall,
     };
     AcmeSettings = AcmeSettings { directory where https_url, email, roots_pem };
     CertificatePem = CertificatePem { chain, key };
-    IngressUpdate = IngressUpdate { settings, certificates, challenges, password_files, watched_services };
+    IngressUpdate = IngressUpdate {
+        settings, certificates, challenges, password_files, watched_services, is_leaving as leaving,
+    } withholding(lacks_keys);
     ServedCertificate = ServedCertificate { name, hosts, pem };
     AcmeChallenge = AcmeChallenge { token, response };
     PasswordFile = PasswordFile { secret, content };

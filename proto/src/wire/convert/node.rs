@@ -13,7 +13,7 @@ use super::field::Convert;
 use crate::limits::HOSTNAME_MAX;
 use crate::net::overlay::{InvalidOverlayNumber, OverlayNumber};
 use crate::object::node::{
-    ManagerMembership, Node, NodeDescription, NodeKeys, NodePlan, NodeStatus, ROUTES_MAX,
+    ADDRESSES_MAX, ManagerMembership, Node, NodeDescription, NodeKeys, NodePlan, NodeStatus, ROUTES_MAX,
 };
 use crate::wire;
 
@@ -33,6 +33,7 @@ messages! {
         routes where max_entries::<String>(ROUTES_MAX),
         wireguard_key as tunnel_key,
         ipv6, generic, level, network_problems, full_disk, host_problems, restart_due,
+        ipv4 where max_entries::<String>(ADDRESSES_MAX),
     };
 }
 

@@ -9,6 +9,7 @@ use crate::operators::{add_operator, run_as};
 
 const HOST: &str = "shop.example.com";
 const URL: &str = "https://shop.example.com";
+const HEALTH: &str = "http://any.test/.well-known/shoal/health";
 const STACK: &str = "services:
   web:
     image: shoal/web:1
@@ -26,7 +27,10 @@ shoal_tests::scenarios!(
         foreign_listener_is_a_problem_of_its_node,
         hostname_belongs_to_one_stack_and_needs_a_grant,
         serves_without_a_manager_after_restarts,
+        https_stays_open_while_the_http_port_moves,
+        plain_route_serves_after_a_reboot_without_a_manager,
         hung_proxy_is_reported_and_restarted,
+        bans_of_ufw_and_fail2ban_apply,
         agent_without_systemd_starts_the_proxy_itself,
     ]
 );
@@ -235,6 +239,106 @@ fn serves_without_a_manager_after_restarts(site: &Site) -> Result<()> {
     }
     site.host(1).sh("systemctl start shoal-manager")?;
     site.cluster.wait_ready(2)?;
+    remove_web(site)
+}
+
+fn https_stays_open_while_the_http_port_moves(site: &Site) -> Result<()> {
+    create_web(site)?;
+    site.wait_on_every_node(URL, "status 200")?;
+    let curl = site.curl_command(2, &format!("--fail -o /dev/null {URL}"));
+    let _client = site.spawn(
+        "moves.log",
+        &format!("until [ -e moved ]; do {curl}; done; echo ended"),
+    )?;
+    for port in [8080, 80] {
+        site.cluster.ok(&format!("ingress update --http-port {port}"))?;
+        site.wait_on_every_node(&format!("http://{HOST}:{port}"), "status 308")?;
+    }
+    let taken = site.cluster.shoal("ingress update --https-port 4600")?;
+    assert_exit(&taken, FAILURE, &["node h1: ", "4600"]);
+    site.sh("touch moved")?;
+    site.wait_for_log("moves.log", "ended")?;
+    assert_eq!(site.sh("cat moves.log")?, "ended");
+    remove_web(site)
+}
+
+fn plain_route_serves_after_a_reboot_without_a_manager(site: &Site) -> Result<()> {
+    create_web(site)?;
+    site.update("web", "--route-add host=plain.test,port=8000,https=false")?
+        .ok()?;
+    site.wait_on_every_node("http://plain.test", "status 200")?;
+    let (manager, worker) = (site.host(1), site.host(2));
+    // A drain and a lost quorum leave the node fit, and a stopped agent does not.
+    site.cluster.ok("node update --availability drain h2")?;
+    manager.sh("systemctl stop shoal-manager")?;
+    assert_eq!(site.status(2, HEALTH)?, "200");
+    worker.sh("systemctl stop shoal-agent")?;
+    site.wait_for_response(2, HEALTH, "status 503")?;
+    assert_eq!(site.status(1, HEALTH)?, "200");
+
+    worker.power_off()?;
+    worker.boot()?;
+    site.wait_for_response(2, "http://plain.test", "h1 version")?;
+    assert_eq!(site.status(2, HEALTH)?, "503");
+    manager.sh("systemctl start shoal-manager")?;
+    site.wait_for_response(2, URL, "status 200")?;
+    assert_eq!(site.status(2, HEALTH)?, "200");
+    site.cluster.ok("node update --availability active h2")?;
+    remove_web(site)
+}
+
+/// The clients are the switch, which gets banned, and h1. The task is on h1 too, so a request to h2 crosses the tunnel.
+fn bans_of_ufw_and_fail2ban_apply(site: &Site) -> Result<()> {
+    create_web(site)?;
+    let (edge, client) = (site.host(2), site.cluster.bed.switch_address());
+    edge.apt_install("ufw fail2ban")?;
+    let jail = |action: &str| {
+        format!(
+            "[{action}]\nenabled = true\nfilter = nginx-http-auth\nlogpath = /dev/null\nbackend = polling\nport = 80,443\nbanaction = {action}\n"
+        )
+    };
+    let jails = ["iptables-multiport", "nftables", "ufw"];
+    edge.put(
+        "/etc/fail2ban/jail.local",
+        format!("[sshd]\nenabled = false\n{}", jails.map(jail).concat()),
+    )?;
+    edge.sh("ufw logging off && ufw --force enable && systemctl restart fail2ban")?;
+    edge.wait_sh("fail2ban", TIMEOUT, "fail2ban-client status ufw")?;
+    let by_fail2ban =
+        |jail| ["banip", "unbanip"].map(|verb| format!("fail2ban-client set {jail} {verb} {client}"));
+    let by_ufw = |rule: String| [format!("ufw {rule}"), format!("ufw delete {rule}")];
+    let only_h1 = format!("allow from {} to any port 443 proto tcp", site.host(1).address());
+    let from_h1 = site
+        .curl_command(2, &format!("--fail --insecure {URL}"))
+        .replace("--cacert roots.pem", "");
+    for [ban, lift] in jails
+        .map(by_fail2ban)
+        .into_iter()
+        .chain([by_ufw(format!("deny from {client}")), by_ufw(only_h1)])
+    {
+        site.wait_for_response(2, URL, "status 200")?;
+        edge.sh(&ban)?;
+        // The agent restores a rule of its own in the pass in which it would also outrank the ban.
+        edge.sh("iptables -D INPUT -m comment --comment shoal -j SHOAL-INPUT")?;
+        edge.wait_sh(
+            "the agent's pass",
+            TIMEOUT,
+            "iptables -S INPUT | grep SHOAL-INPUT",
+        )?;
+        site.wait_for_text("curl: (", || site.curl(2, &format!("-m 1 {URL}")))?;
+        site.host(1).sh(&from_h1)?;
+        edge.sh(&lift)?;
+    }
+    site.cluster.ok("ingress update --firewall manual")?;
+    edge.wait_sh(
+        "no rule for the proxy",
+        TIMEOUT,
+        "! iptables -S | grep SHOAL-INGRESS",
+    )?;
+    edge.sh("ufw allow 443/tcp")?;
+    site.wait_for_response(2, URL, "status 200")?;
+    edge.sh("systemctl stop fail2ban && ufw disable")?;
+    site.cluster.ok("ingress update --firewall auto")?;
     remove_web(site)
 }
 

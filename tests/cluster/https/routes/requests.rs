@@ -4,9 +4,13 @@ use serde_json::Value;
 use shoal_bed::registry::{HASH, PASSWORD, USER};
 use shoal_bed::{Engine, Result};
 
+use super::peers::{
+    haproxy_reports_its_clients_by_the_proxy_protocol, redirected_host_has_its_certificate,
+    socket_io_on_gunicorn_works_with_a_sticky_route, traefik_treats_the_same_requests_alike,
+};
 use crate::deploys::{run, write};
 use crate::exit_code::{SUCCESS, assert_exit};
-use crate::https::site::{HANDSHAKE_FAILED, Site};
+use crate::https::site::{Site, UNTRUSTED};
 
 const HOST: &str = "web.example.com";
 const URL: &str = "https://web.example.com";
@@ -25,6 +29,11 @@ shoal_tests::scenarios!(
         wrong_port_is_a_problem_of_the_route,
         proxy_reaches_only_the_routed_port_on_each_kind_of_network,
         metrics_and_the_access_log_record_requests,
+        socket_io_on_gunicorn_works_with_a_sticky_route,
+        haproxy_reports_its_clients_by_the_proxy_protocol,
+        traefik_treats_the_same_requests_alike,
+        redirected_host_has_its_certificate,
+        restriction_applies_when_its_command_returns,
     ]
 );
 
@@ -76,7 +85,7 @@ fn http_redirects_unless_the_route_is_plain(site: &Site) -> Result<()> {
         site.status(1, "http://unknown.test/.well-known/shoal/health")?,
         "200"
     );
-    assert_exit(&site.curl(1, "https://unknown.test/")?, HANDSHAKE_FAILED, &[]);
+    assert_exit(&site.curl(1, "https://unknown.test/")?, UNTRUSTED, &[]);
     Ok(())
 }
 
@@ -309,5 +318,30 @@ fn metrics_and_the_access_log_record_requests(site: &Site) -> Result<()> {
     let entry: Value = serde_json::from_str(line).expect("JSON");
     assert_eq!(entry["status"], 200, "{entry}");
     assert_eq!(entry["client"], site.cluster.bed.switch_address(), "{entry}");
+    Ok(())
+}
+
+/// The agent of h1 is frozen, so its proxy cannot learn of the change.
+fn restriction_applies_when_its_command_returns(site: &Site) -> Result<()> {
+    let restrict = |range: &str| {
+        site.update(
+            "web",
+            &format!("--detach --route-add host=late.example.com,port=8000,allow={range}"),
+        )
+    };
+    site.host(1).sh("pkill -STOP -x shoal-agent")?;
+    let output = restrict("0.0.0.0/0")?;
+    site.host(1).sh("pkill -CONT -x shoal-agent")?;
+    assert_exit(&output, SUCCESS, &["the proxy of node h1 has not confirmed"]);
+    site.wait_on_every_node("https://late.example.com", "status 200")?;
+    let output = restrict("192.0.2.1")?.text();
+    for node in [1, 2]
+        .into_iter()
+        .filter(|node| !output.contains(&format!("node h{node}")))
+    {
+        assert_eq!(site.status(node, "https://late.example.com")?, "403");
+    }
+    let opened = site.update("web", "--route-add late.example.com:8000")?;
+    assert_exit(&opened, SUCCESS, &["late.example.com has lost its list"]);
     Ok(())
 }

@@ -80,14 +80,10 @@ impl Permissions<'_> {
         rules.chain(priority).collect()
     }
 
-    /// Returns the grants required for a route's hostname, and for a password file of another owner.
+    /// Returns the grants required for a route's hostnames, and for a password file of another owner.
     fn grants_for_route(&self, service: &Service, route: &Route) -> Vec<RequiredGrant> {
-        let host = &route.host;
-        let mut required = vec![RequiredGrant::new(
-            format!("the hostname {host}"),
-            GrantKind::Host,
-            host,
-        )];
+        let for_host = |host| RequiredGrant::new(format!("the hostname {host}"), GrantKind::Host, host);
+        let mut required: Vec<_> = route.hosts().map(for_host).collect();
         if let Some(secret) = route
             .basic_auth
             .as_ref()

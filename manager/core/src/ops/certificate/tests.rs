@@ -111,17 +111,31 @@ fn orders_only_while_acme_is_enabled_and_the_cluster_is_not_paused() {
 }
 
 #[test]
-fn supplied_certificate_prevents_orders_until_it_expires() {
-    for name in [HOST, "*.example.com"] {
+fn supplied_certificate_serves_until_acme_has_replaced_it() {
+    for (name, is_removed) in [(HOST, false), ("*.example.com", false), (HOST, true)] {
         let supplied = Certificate {
             name: name.to_owned(),
-            issued: Some(issued(name, DAY_MS)),
+            issued: Some(issued(name, 100 * DAY_MS)),
             ..Certificate::default()
         };
-        let mut fixture = cluster(Some(CA), &[HOST], Some(supplied));
-        assert_eq!(settle(&mut fixture, START), (None, Some(day(1))));
-        assert_eq!(settle(&mut fixture, day(1)), (Some(Order), None));
-        assert!(fixture.state.certificate(name).unwrap().issued.is_some());
+        let mut fixture = cluster(Some(CA), &[HOST], Some(supplied.clone()));
+        assert_eq!(settle(&mut fixture, START), (None, Some(day(98))));
+        if is_removed {
+            let (removal, _) = ingress::remove_certificate(&fixture.state, name).unwrap();
+            fixture.transactions(vec![removal]);
+        }
+        let now = if is_removed { START } else { day(98) };
+        assert_eq!(settle(&mut fixture, now), (Some(Order), None));
+        assert_eq!(
+            fixture.state.served_certificate(HOST).unwrap().issued,
+            supplied.issued
+        );
+
+        let mut record = Certificate::clone(fixture.state.certificate(HOST).unwrap());
+        record_issued(&mut record, issued(HOST, 99 * DAY_MS), CA, now);
+        fixture.put(record);
+        settle(&mut fixture, now);
+        assert!(fixture.state.certificates().map(|left| &left.name).eq([HOST]));
     }
 }
 
@@ -201,7 +215,7 @@ fn backoff_fits_the_remaining_life_unless_the_ca_sets_a_time() {
 }
 
 #[test]
-fn order_survives_only_transient_errors_before_its_deadline() {
+fn order_survives_transient_errors_and_a_lagging_ca() {
     let outcome = |kind, now| {
         let mut record = ordering();
         (
@@ -211,7 +225,8 @@ fn order_survives_only_transient_errors_before_its_deadline() {
     };
     assert_eq!(outcome(Transient, START), (5, true));
     assert_eq!(outcome(Transient, day(1)), (60, false));
-    assert_eq!(outcome(Forgotten, START), (5, false));
+    assert_eq!(outcome(Forgotten, START), (5, true));
+    assert_eq!(outcome(Forgotten, START + LAG_MS), (60, false));
     assert_eq!(outcome(Refused, START), (60, false));
 }
 
