@@ -146,6 +146,10 @@ impl IngressHandle {
         state.problem.clone().or_else(|| has_hung.then(liveness::report))
     }
 
+    pub(crate) fn is_serving(&self) -> bool {
+        self.0.borrow().is_serving()
+    }
+
     /// Renders the routes' traffic in Prometheus's text format.
     pub(crate) fn metrics(&self) -> String {
         self.0.borrow().metrics.to_string()

@@ -7,13 +7,15 @@
 //! 2. waits until its network view reflects that, and then for requests in flight;
 //! 3. stops all tasks in parallel, each with its own `pre_stop` hooks, stop signal and grace period.
 //!
+//! The ingress proxy's health path fails from the start, and the agent stays until load balancers have seen that.
+//!
 //! Every wait has a timeout, and step 2 is skipped without a session. The unit is ordered after the Engine,
-//! the network and the local manager, so systemd stops those only after the agent has exited.
+//! the network, the proxy and the local manager, so systemd stops those only after the agent has exited.
 
 use std::time::Duration;
 
 use sd_notify::NotifyState;
-use shoal_proto::ingress::proxy::REQUEST_DRAIN_MS;
+use shoal_proto::ingress::proxy::{BALANCER_NOTICE_MS, REQUEST_DRAIN_MS};
 use shoal_proto::object::service::DEFAULT_DRAIN_MS;
 use tokio::process::Command;
 use tokio::sync::watch;
@@ -70,8 +72,13 @@ pub(crate) async fn announce_restart(agent: &AgentHandle) {
 
 /// Drains traffic from the node's tasks and stops them. `has_session` is whether a manager is connected.
 pub(crate) async fn stop_tasks(agent: &AgentHandle, has_session: bool) {
+    let notice = Duration::from_millis(if agent.ingress.is_serving() {
+        BALANCER_NOTICE_MS
+    } else {
+        0
+    });
     tokio::select! {
-        () = drain_and_stop(agent, has_session) => {}
+        _ = futures::future::join(drain_and_stop(agent, has_session), sleep(notice)) => {}
         () = extend_stop_timeout() => {}
     }
 }

@@ -21,6 +21,7 @@ const DROP_IN: &str = "/run/systemd/system/shoal-ingress.socket.d/ports.conf";
 const HTTP_SOCKET: &str = "shoal-ingress-http.socket";
 const HTTP_UNIT: &str = "/run/systemd/system/shoal-ingress-http.socket";
 const HTTP_SETTINGS: &str = "[Unit]\nDescription=Shoal ingress proxy HTTP port\nPartOf=shoal-ingress.socket\n\
+    DefaultDependencies=no\nConflicts=shutdown.target\nBefore=shutdown.target\n\
     [Socket]\nService=shoal-ingress.service\nBindIPv6Only=ipv6-only\nBacklog=65535\n";
 const LOG: &str = "`journalctl -u 'shoal-ingress.*'`";
 

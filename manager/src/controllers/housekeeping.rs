@@ -6,11 +6,14 @@ use std::time::Duration;
 
 use shoal_core::ops::housekeeping::{DepartureStep, collect_garbage, demoted, departure_step};
 use shoal_core::ops::stack::outcome::reconcile_stack_with_proxies;
+use shoal_core::state::predicates::is_lost;
 use shoal_core::state::{Proposal, State, Transaction};
 use shoal_proto::id::NodeId;
+use shoal_proto::ingress::proxy::BALANCER_NOTICE_MS;
 use shoal_proto::object::Actor;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::stack::DeployState;
+use shoal_proto::time::Timestamp;
 
 use super::ControllerContext;
 use crate::ca::rotation;
@@ -21,8 +24,8 @@ use crate::state_machine::new_cause;
 
 /// Interval between passes while the state does not change. Blobs and tokens expire with time alone.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
-/// The same during a deploy, whose outcome also depends on time and on the reports of proxies.
-const DEPLOY_INTERVAL: Duration = Duration::from_secs(1);
+/// The same during a deploy or the removal of a node, which also depend on time and on the reports of proxies.
+const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between passes. A pass visits every node and stack, so a burst of writes is handled in
 /// one.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
@@ -55,8 +58,8 @@ pub(super) async fn run(ControllerContext { store, .. }: ControllerContext) {
         last_error.clear();
         failures = 0;
         tokio::time::sleep(MIN_INTERVAL).await;
-        let interval = if is_deploying(&store.state()) {
-            DEPLOY_INTERVAL
+        let interval = if depends_on_time(&store.state()) {
+            BUSY_INTERVAL
         } else {
             IDLE_INTERVAL
         };
@@ -64,11 +67,22 @@ pub(super) async fn run(ControllerContext { store, .. }: ControllerContext) {
     }
 }
 
-fn is_deploying(state: &State) -> bool {
+/// Returns whether a node that is being removed must keep serving, until load balancers have seen its health path fail.
+fn is_giving_notice(state: &State, node: &Node, now: Timestamp) -> bool {
+    node.plan
+        .removing_since
+        .is_some_and(|since| now < since + BALANCER_NOTICE_MS)
+        && !is_lost(node)
+        && state.has_routes()
+        && state.is_ingress_node(node)
+}
+
+fn depends_on_time(state: &State) -> bool {
     let mut outcomes = state
         .stacks()
         .filter_map(|stack| stack.revisions.last()?.outcome.as_ref());
     outcomes.any(|outcome| outcome.state == DeployState::InProgress)
+        || state.nodes().any(|node| node.plan.removing_since.is_some())
 }
 
 /// Runs one pass. A failed job, such as a demotion that would lose quorum, does not block the others.
@@ -79,7 +93,7 @@ async fn run_pass(store: &Store, state: &State) -> Result<(), String> {
         .all()
         .filter_map(|member| Some((member.node.parse().ok()?, member.raft_id)))
         .collect();
-    for node in state.nodes() {
+    for node in state.nodes().filter(|node| !is_giving_notice(state, node, now)) {
         results.push(
             match departure_step(state, node, raft_ids.get(&node.id).copied(), now) {
                 Some(DepartureStep::Demote { raft_id }) => demote(store, node, raft_id).await,

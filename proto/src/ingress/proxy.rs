@@ -18,6 +18,9 @@ pub const DURATION_BUCKETS_MS: [u64; 10] = [5, 10, 25, 50, 100, 250, 500, 1_000,
 /// The time that open requests and streams get when a task or a proxy stops, in milliseconds.
 pub const REQUEST_DRAIN_MS: u64 = 30_000;
 
+/// The time for which a leaving node still serves while its health path fails, in milliseconds.
+pub const BALANCER_NOTICE_MS: u64 = 10_000;
+
 /// Replaces the proxy's configuration. The first command on a connection stands alone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProxyCommand {

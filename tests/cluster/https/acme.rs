@@ -6,10 +6,12 @@ use shoal_tests::cluster::Cluster;
 use super::pebble::{self, Pebble};
 use super::site::{Site, TIMEOUT, UNTRUSTED};
 use crate::exit_code::{CHECK_FAILED, SUCCESS, assert_exit};
+use crate::operators::{add_operator, run_as};
 
 const LONG_LIFETIME_S: u64 = 90 * 24 * 3_600;
 const SHORT_LIFETIME_S: u64 = 120;
 const SHOP: &str = "shop.example.com";
+const SECOND_ADDRESS: &str = "10.99.0.111";
 const BLOG: &str = "blog.example.com";
 
 fn wait_until_served(site: &Site, host: &str) -> Result<()> {
@@ -129,6 +131,8 @@ fn short_certificate_renews_and_a_failing_renewal_degrades_the_cluster() -> Resu
 fn failed_orders_are_explained_and_a_restore_keeps_the_certificate() -> Result<()> {
     let bed = Bed::new(2)?;
     image::load(bed.hosts())?;
+    bed.host(1)
+        .sh(&format!("ip address add {SECOND_ADDRESS}/32 dev eth0"))?;
     let site = Site::new(Cluster::form_with(bed, 1, 1)?)?;
     let ca = Pebble::start(&site, LONG_LIFETIME_S)?;
     site.create_backend("web", &format!("--route {SHOP}:8000"))?;
@@ -149,9 +153,15 @@ fn why_names_each_obstacle(site: &Site, ca: &Pebble<'_>) -> Result<()> {
     site.wait_for_shoal("why web", &format!("points to {elsewhere}"))?;
 
     block_port_80(site)?;
-    ca.set_record(SHOP, site.host(1).address())?;
+    ca.set_record(SHOP, SECOND_ADDRESS)?;
     retry()?;
     site.wait_for_shoal(&why, "cannot connect to port 80")?;
+    add_operator(&site.cluster, "ann", "--role deployer --stack shop")?;
+    let advice = run_as(&site.cluster, "ann", &format!("shoal {why}"))?.text();
+    assert!(
+        advice.contains("have an admin") && !advice.contains("shoal cert renew"),
+        "{advice}"
+    );
 
     unblock_port_80(site)?;
     assert_exit(

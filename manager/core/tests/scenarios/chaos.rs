@@ -237,12 +237,7 @@ fn apply_event(world: &mut World, event: &Event) {
         Event::Lose(number) => world.disconnect(&node(number)),
         Event::Return(number) if !alive(world, number) => world.reconnect(&node(number), Rebooted::No),
         Event::Reboot(number) => world.reconnect(&node(number), Rebooted::Yes),
-        Event::Label(number, is_skipped) => {
-            let skip = if *is_skipped { "yes" } else { "no" };
-            world.change_node(&node(number), |node| {
-                node.plan.labels.insert("skip".to_owned(), skip.to_owned());
-            });
-        }
+        Event::Label(number, is_skipped) => set_label(world, &node(number), *is_skipped),
         Event::Fail(nth) => fail_task(world, *nth, Fault::Own, None),
         Event::EngineRestart(nth) => fail_task(world, *nth, Fault::None, Some(Reason::EngineRestarted)),
         Event::ImageBehavior(image, behavior) => {
@@ -285,6 +280,13 @@ fn apply_event(world: &mut World, event: &Event) {
         Event::Advance(ms) => world.advance(*ms),
         Event::Return(_) => {}
     }
+}
+
+fn set_label(world: &mut World, name: &str, is_skipped: bool) {
+    let skip = if is_skipped { "yes" } else { "no" };
+    world.change_node(name, |node| {
+        node.plan.labels.insert("skip".to_owned(), skip.to_owned());
+    });
 }
 
 fn simulate_drain(world: &World, node: &str) {

@@ -31,6 +31,7 @@ shoal_tests::scenarios!(
         plain_route_serves_after_a_reboot_without_a_manager,
         hung_proxy_is_reported_and_restarted,
         bans_of_ufw_and_fail2ban_apply,
+        health_fails_before_a_shutdown_or_a_removal_closes_the_ports,
         agent_without_systemd_starts_the_proxy_itself,
     ]
 );
@@ -352,6 +353,27 @@ fn hung_proxy_is_reported_and_restarted(site: &Site) -> Result<()> {
     site.wait_on_every_node(URL, "status 200")?;
     remove_web(site)?;
     (1..=2).try_for_each(|node| wait_for_no_proxy(site, node))
+}
+
+fn health_fails_before_a_shutdown_or_a_removal_closes_the_ports(site: &Site) -> Result<()> {
+    create_web(site)?;
+    let serves_with_notice = |command: &dyn Fn() -> Result<String>| {
+        site.wait_for_response(2, HEALTH, "status 200")?;
+        let probe = site.curl_command(
+            2,
+            &format!("-m 5 -o /dev/null -w '%{{http_code}} ' {HEALTH} -o /dev/null {URL}"),
+        );
+        let _balancer = site.spawn("health.log", &format!("while :; do {probe}; sleep 0.5; done"))?;
+        command()?;
+        site.wait_for_log("health.log", "503 200")
+    };
+    serves_with_notice(&|| site.cluster.ok("node rm --detach h2"))?;
+    site.cluster.ok("node update --availability active h2")?;
+    serves_with_notice(&|| site.host(2).sh("systemctl poweroff --no-block"))?;
+    site.host(2).power_off()?;
+    site.host(2).boot()?;
+    site.cluster.wait_ready(2)?;
+    remove_web(site)
 }
 
 /// Starts the agent of h2 by hand, as `deploy/quickstart` does.
