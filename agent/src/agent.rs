@@ -13,6 +13,8 @@
 //! After the Engine restarts or stops responding, the loop acts on no container until it has a new list. A task
 //! whose container differs from the cache then also waits for its own inspection, but for no other.
 
+mod saver;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -182,7 +184,7 @@ impl Agent {
             self.deps.node_info.cluster,
             watch_tx,
         ));
-        let saver = tokio::spawn(save(self.deps.store.clone(), self.saver.subscribe()));
+        let saver = tokio::spawn(saver::run(self.deps.store.clone(), self.saver.subscribe()));
         let mut next_pass_in = Duration::ZERO;
         let pulse = LoopPulse::start();
         loop {
@@ -466,23 +468,6 @@ impl Agent {
             }
             !same
         });
-    }
-}
-
-/// Writes the state to disk on a blocking thread after each change. If changes outpace the disk, only the
-/// latest is written.
-async fn save(store: StateStore, mut states: watch::Receiver<Arc<PersistedState>>) {
-    while store.is_persistent() {
-        let is_closed = states.changed().await.is_err();
-        let saved = states.borrow_and_update().clone();
-        let store = store.clone();
-        let written = tokio::task::spawn_blocking(move || store.save(&saved)).await;
-        if let Ok(Err(error)) = written {
-            tracing::error!(%error, "failed to save agent state");
-        }
-        if is_closed {
-            return;
-        }
     }
 }
 

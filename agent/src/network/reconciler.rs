@@ -16,8 +16,7 @@
 //! cache does not explain triggers a full read, which is rate-limited. A failed pass discards the cache and
 //! is retried with exponential backoff.
 //!
-//! The cost of a pass grows with the number of peers, so passes that only add or update remote peers are
-//! rate-limited. A burst of joins then shares one pass.
+//! The cost of a pass grows with the view, so `batching` lets bursts of harmless changes share one.
 //!
 //! Operations that are needed although the desired state has not changed are repairs, and are reported to the
 //! operator.
@@ -27,6 +26,7 @@
 //!
 //! The host firewalls and the WireGuard device have reconcilers of their own, in `firewall` and `wireguard`.
 
+mod batching;
 pub mod desired;
 pub mod diff;
 mod firewall;
@@ -45,6 +45,7 @@ use shoal_proto::id::{ServiceId, TaskId};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
+use self::batching::batch_delay;
 use self::desired::desired;
 use self::diff::diff;
 pub use self::firewall::FirewallReconciler;
@@ -91,10 +92,6 @@ const EVENT_BATCH_MAX: usize = 1_024;
 /// How long the events of containers' devices are collected for one pass. A start causes about ten, and the
 /// kernel watcher has already set the mode of the new bridge port.
 const CONTAINER_LINK_DELAY: Duration = Duration::from_millis(500);
-/// Minimum time, per peer, between a pass and a following one that only adds or updates remote peers.
-const PEER_BATCH_MS_PER_PEER: u64 = 1;
-/// Upper limit of that time. It must stay well below `handle::SETUP_TIMEOUT`.
-const PEER_BATCH_MAX_MS: u64 = 1_000;
 
 /// The state that the reconciler works towards.
 #[derive(Debug, Clone, Default)]
@@ -207,10 +204,7 @@ impl ReconcileLoop {
                 tokio::select! {
                     changed = self.targets.changed() => match changed {
                         Ok(()) if self.acknowledge_if_unchanged(view.as_ref()) => continue,
-                        Ok(()) => {
-                            let delay = batch_delay(view.as_deref(), self.targets.borrow().view().as_deref());
-                            next_pass = next_pass.min(finished + delay);
-                        }
+                        Ok(()) => next_pass = next_pass.min(finished + self.postpone(view.as_deref())),
                         Err(_) => return,
                     },
                     event = next_event(&mut events) => {
@@ -241,6 +235,21 @@ impl ReconcileLoop {
                 }
                 is_settled
             })
+    }
+
+    /// Returns how long the pass for a new target may wait. A target that can wait changes no port, so the tasks that
+    /// wait for their ports are released.
+    fn postpone(&self, applied: Option<&View>) -> Duration {
+        let (Some(applied), NetworkTarget::Apply { view, index }) = (applied, self.targets.borrow().clone())
+        else {
+            return Duration::ZERO;
+        };
+        let delay = batch_delay(applied, &view);
+        if !delay.is_zero() {
+            self.status
+                .send_if_modified(|status| std::mem::replace(&mut status.ports_index, index) != index);
+        }
+        delay
     }
 
     /// Handles a kernel event and any others that are already queued. Returns how long the next pass may wait.
@@ -547,20 +556,6 @@ impl ReconcileLoop {
         };
         Duration::from_millis(wait_ms)
     }
-}
-
-/// Returns the minimum time between the passes for two views. It is zero unless the only changes are new or
-/// updated remote peers.
-fn batch_delay(before: Option<&View>, after: Option<&View>) -> Duration {
-    let (Some(before), Some(after)) = (before, after) else {
-        return Duration::ZERO;
-    };
-    let mut change = before.diff(after);
-    let peers = std::mem::take(&mut change.peers.changed);
-    if peers.is_empty() || peers.contains_key(&after.node) || !change.is_empty() {
-        return Duration::ZERO;
-    }
-    Duration::from_millis((after.peers.len() as u64 * PEER_BATCH_MS_PER_PEER).min(PEER_BATCH_MAX_MS))
 }
 
 /// Receives the next kernel event. Never completes if there is no subscription.

@@ -360,15 +360,6 @@ fn unpublishing_the_last_port_drains_the_flows_of_its_tasks() {
     );
 }
 
-#[test]
-fn delays_only_new_or_updated_remote_peers() {
-    let delay = |after: Option<&View>| super::batch_delay(Some(&view(2, 0)), after).as_millis();
-    assert_eq!(delay(Some(&view(5, 0))), 5);
-    assert_eq!(delay(Some(&view(1, 0))), 0, "a peer was removed");
-    assert_eq!(delay(Some(&view(5, 1))), 0, "a network was added");
-    assert_eq!(delay(None), 0, "the node is leaving");
-}
-
 #[tokio::test]
 async fn applies_new_peers_without_a_further_event() {
     let mut scenario = ReconcilerScenario::new();
