@@ -183,7 +183,7 @@ impl IngressReports {
     pub(crate) async fn next(&mut self) -> IngressReport {
         let status = |state: &IngressState| {
             Some((
-                state.is_serving(),
+                state.has_clients(),
                 state.served_update,
                 state.closed_ports.clone(),
             ))

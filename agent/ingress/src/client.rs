@@ -43,6 +43,7 @@ impl Clients {
             peer,
             client,
             has_two_lengths: AtomicBool::new(false),
+            is_truncated: AtomicBool::new(false),
             has_progressed: AtomicBool::new(false),
             silence_s: AtomicU64::new(0),
             requests: AtomicUsize::new(0),
@@ -68,6 +69,8 @@ pub(crate) struct ClientConnection {
     pub(crate) client: Arc<Client>,
     /// Whether the latest HTTP/1 request had both `Content-Length` and `Transfer-Encoding`.
     pub(crate) has_two_lengths: AtomicBool,
+    /// Whether a task has broken off a response.
+    pub(crate) is_truncated: AtomicBool,
     has_progressed: AtomicBool,
     /// The longest timeout among the routes that the connection has used, in seconds.
     silence_s: AtomicU64,

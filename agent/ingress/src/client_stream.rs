@@ -1,4 +1,5 @@
-//! A client's byte stream, with two things that hyper lacks: a check for two body lengths, and a lingering close.
+//! A client's byte stream, with what hyper lacks: a check for two body lengths, a lingering close, and a reset after
+//! a truncated response.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -8,7 +9,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
+use tokio_rustls::server::TlsStream;
 
 use crate::client::ClientConnection;
 use crate::limits::HEAD_BYTES_MAX;
@@ -55,14 +58,31 @@ impl HeadScanner {
     }
 }
 
-pub(crate) struct ClientStream<T> {
+/// A TCP connection, with or without TLS.
+pub(crate) trait Transport: AsyncRead + AsyncWrite + Unpin + Send + 'static {
+    fn tcp(&self) -> &TcpStream;
+}
+
+impl Transport for TcpStream {
+    fn tcp(&self) -> &TcpStream {
+        self
+    }
+}
+
+impl Transport for Box<TlsStream<TcpStream>> {
+    fn tcp(&self) -> &TcpStream {
+        self.get_ref().0
+    }
+}
+
+pub(crate) struct ClientStream<T: Transport> {
     stream: T,
     connection: Arc<ClientConnection>,
     scanner: Option<HeadScanner>,
     linger: Option<Pin<Box<Sleep>>>,
 }
 
-impl<T> ClientStream<T> {
+impl<T: Transport> ClientStream<T> {
     pub(crate) fn new(stream: T, connection: Arc<ClientConnection>, is_http2: bool) -> Self {
         Self {
             stream,
@@ -73,7 +93,18 @@ impl<T> ClientStream<T> {
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for ClientStream<T> {
+impl<T: Transport> Drop for ClientStream<T> {
+    /// An HTTP/1.0 client takes an orderly close for the end of the body.
+    fn drop(&mut self) {
+        let is_http1 = self.scanner.is_some();
+        if is_http1 && self.connection.is_truncated.load(Relaxed) {
+            // The connection may be gone already.
+            self.stream.tcp().set_zero_linger().ok();
+        }
+    }
+}
+
+impl<T: Transport> AsyncRead for ClientStream<T> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -89,7 +120,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for ClientStream<T> {
     }
 }
 
-impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<T> {
+impl<T: Transport> AsyncWrite for ClientStream<T> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(data)])
     }

@@ -141,11 +141,17 @@ impl Exchange<'_> {
         let upgrade = upgrade.and_then(|client| Some((client, headers::requested_upgrade(&head)?)));
         let protocols = upgrade.as_ref().map(|(_, protocols)| protocols.clone());
         self.rewrite(&mut head, authority, &route)?;
+        let client_version = head.version;
         let transport = frame(&mut head, &body, protocols)?;
         self.connection.allow_silence(route.timeout);
         let request = Request::from_parts(
             head,
-            RequestBody::new(body, self.connection, transport == Transport::Grpc),
+            RequestBody::new(
+                body,
+                client_version,
+                self.connection,
+                transport == Transport::Grpc,
+            ),
         );
         let (response, chosen) =
             forward(&route, (transport, affinity), request, self.entry.as_deref_mut()).await?;

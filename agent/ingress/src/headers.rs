@@ -63,9 +63,11 @@ impl HeaderEdits {
                 other.contains('_') && other.replace('_', "-") == name.as_str()
             });
             match value {
-                Some(value) => headers.insert(name, value.clone()),
-                None => headers.remove(name),
-            };
+                // Each of these lines is a cookie of its own.
+                Some(value) if name == http::header::SET_COOKIE => _ = headers.append(name, value.clone()),
+                Some(value) => _ = headers.insert(name, value.clone()),
+                None => _ = headers.remove(name),
+            }
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Responses on their way to a client: a task's, or the proxy's own.
 
 use std::pin::Pin;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -70,6 +71,9 @@ impl Body for ResponseBody {
             Content::Text(_) | Content::Empty => None,
         };
         self.request.connection.note_progress();
+        if matches!(frame, Some(Err(_))) {
+            self.request.connection.is_truncated.store(true, Relaxed);
+        }
         if let (Some(entry), Some(Ok(frame))) = (&mut self.entry, &frame) {
             entry.body_bytes += frame.data_ref().map_or(0, Bytes::len);
         }

@@ -12,14 +12,13 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use shoal_proto::object::ingress::ProxySettings;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::client::{ClientConnection, Clients, OpenRequest};
-use crate::client_stream::ClientStream;
+use crate::client_stream::{ClientStream, Transport};
 use crate::config::Registry;
 use crate::handler::Handler;
 use crate::headers::Peer;
@@ -180,10 +179,12 @@ impl Server {
         Ok(())
     }
 
-    async fn serve<T>(self: Arc<Self>, stream: T, connection: Arc<ClientConnection>, is_http2: bool)
-    where
-        T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
+    async fn serve(
+        self: Arc<Self>,
+        stream: impl Transport,
+        connection: Arc<ClientConnection>,
+        is_http2: bool,
+    ) {
         let stream = TokioIo::new(ClientStream::new(stream, connection.clone(), is_http2));
         let service = service_fn(|request| {
             let (server, open) = (self.clone(), OpenRequest::new(connection.clone()));

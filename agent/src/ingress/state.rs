@@ -117,7 +117,12 @@ impl IngressState {
     }
 
     pub(super) fn is_serving(&self) -> bool {
-        self.ports().is_some() && self.problem.is_none() && self.has_configured_worker()
+        self.ports().is_some() && self.has_clients()
+    }
+
+    /// Returns whether the proxy serves, or was stopped and still finishes its requests.
+    pub(super) fn has_clients(&self) -> bool {
+        self.problem.is_none() && self.has_configured_worker()
     }
 
     /// Returns whether no request follows an older configuration. Without a known problem, a proxy that is not
@@ -174,7 +179,7 @@ impl IngressState {
     }
 
     pub(super) fn take_report(&mut self) -> IngressReport {
-        let is_serving = self.is_serving();
+        let is_serving = self.has_clients();
         IngressReport {
             is_serving,
             closed_ports: self.closed_ports.clone(),

@@ -90,6 +90,8 @@ pub(super) struct ProxySupervisor {
     program: Option<ProgramVersion>,
     file: PathBuf,
     record: Option<LaunchRecord>,
+    /// Serves the control socket. It outlasts a stop, so that the agent knows of a worker that still drains.
+    server: Option<AbortOnDropHandle<()>>,
     pub(super) open_ports: watch::Sender<Option<[u16; 2]>>,
 }
 
@@ -103,6 +105,7 @@ impl ProxySupervisor {
             program: program.map(|program| (program.ino(), program.mtime())),
             file,
             record,
+            server: None,
             open_ports: watch::Sender::new(record.map(|record| record.ports)),
         }
     }
@@ -118,7 +121,10 @@ impl ProxySupervisor {
                 .ok();
             wait_until(state, |state| !state.lacks_keys() || state.has_plain_route()).await;
         }
-        let (mut server, mut retry) = (None, RETRY_MIN);
+        // A stop of the units removes the socket's file.
+        self.server = None;
+        state.send_modify(|state| state.hung_workers.clear());
+        let mut retry = RETRY_MIN;
         loop {
             let Some(ports) = state.borrow().ports() else {
                 return;
@@ -127,9 +133,9 @@ impl ProxySupervisor {
             let is_hung = (self.kill_hung_workers(state) || retry >= RETRY_RESTARTED)
                 && state.borrow().workers.is_empty();
             let attempt = async {
-                if server.is_none() {
+                if self.server.is_none() {
                     let serving = control::serve(self.launcher.bind_control()?, state.clone());
-                    server = Some(AbortOnDropHandle::new(tokio::spawn(serving)));
+                    self.server = Some(AbortOnDropHandle::new(tokio::spawn(serving)));
                 }
                 self.launch(ports, is_hung).await?;
                 let configured = timeout(

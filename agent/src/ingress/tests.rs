@@ -234,6 +234,18 @@ async fn stopped_proxy_is_repaired_until_the_node_is_deselected() {
 }
 
 #[tokio::test]
+async fn stopped_proxy_is_reported_as_serving_until_its_worker_has_drained() {
+    let host = FakeLauncher::new();
+    let (agent, worker) = host.serving_agent().await;
+    agent.set_update(IngressUpdate::default());
+    eventually(|| agent.is_cleared()).await;
+    let mut reports = agent.handle().reports();
+    assert!(reports.next().await.is_serving);
+    drop(worker);
+    assert!(!reports.next().await.is_serving);
+}
+
+#[tokio::test]
 async fn silent_worker_is_killed_and_reported_unless_its_release_has_no_heartbeats() {
     let host = FakeLauncher::new();
     let (agent, _older) = host.serving_agent().await;

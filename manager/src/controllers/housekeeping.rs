@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_core::ops::housekeeping::{DepartureStep, collect_garbage, demoted, departure_step};
+use shoal_core::ops::housekeeping::{
+    DepartureStep, collect_garbage, demoted, departure_step, has_given_notice, is_ready_for_deletion,
+};
 use shoal_core::ops::stack::outcome::reconcile_stack_with_proxies;
+use shoal_core::seen::Seen;
 use shoal_core::state::predicates::is_lost;
 use shoal_core::state::{Proposal, State, Transaction};
 use shoal_proto::id::NodeId;
-use shoal_proto::ingress::proxy::BALANCER_NOTICE_MS;
 use shoal_proto::object::Actor;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::stack::DeployState;
@@ -67,14 +69,14 @@ pub(super) async fn run(ControllerContext { store, .. }: ControllerContext) {
     }
 }
 
-/// Returns whether a node that is being removed must keep serving, until load balancers have seen its health path fail.
-fn is_giving_notice(state: &State, node: &Node, now: Timestamp) -> bool {
-    node.plan
-        .removing_since
-        .is_some_and(|since| now < since + BALANCER_NOTICE_MS)
+/// Returns whether a node's deletion waits for its proxy, which first gives notice and then finishes its requests.
+fn awaits_proxy(store: &Store, state: &State, node: &Node, now: Timestamp) -> bool {
+    let is_serving = |seen: &mut Seen, _| seen.proxy(node.id).is_some_and(|report| report.is_serving);
+    is_ready_for_deletion(state, node)
         && !is_lost(node)
         && state.has_routes()
         && state.is_ingress_node(node)
+        && (!has_given_notice(node, now) || store.leader.with_seen(is_serving) == Some(true))
 }
 
 fn depends_on_time(state: &State) -> bool {
@@ -93,7 +95,10 @@ async fn run_pass(store: &Store, state: &State) -> Result<(), String> {
         .all()
         .filter_map(|member| Some((member.node.parse().ok()?, member.raft_id)))
         .collect();
-    for node in state.nodes().filter(|node| !is_giving_notice(state, node, now)) {
+    for node in state
+        .nodes()
+        .filter(|node| !awaits_proxy(store, state, node, now))
+    {
         results.push(
             match departure_step(state, node, raft_ids.get(&node.id).copied(), now) {
                 Some(DepartureStep::Demote { raft_id }) => demote(store, node, raft_id).await,

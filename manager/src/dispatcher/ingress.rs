@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use shoal_core::dispatcher::ingress::{changes_access, configuration, lost_restrictions};
+use shoal_core::ops::housekeeping::{has_given_notice, is_ready_for_deletion};
 use shoal_core::state::State;
 use shoal_proto::id::{NodeId, SessionId};
 use shoal_proto::ingress::{IngressReport, IngressUpdate};
@@ -36,7 +37,11 @@ impl Proxies {
 
     /// Returns the node's configuration for `state` or a later state. An unchanged one is usually the same allocation.
     pub(super) fn configuration(&self, state: &Arc<State>, node: NodeId) -> Arc<IngressUpdate> {
-        if !state.has_routes() || !state.node(node).is_some_and(|node| state.is_ingress_node(node)) {
+        let is_selected = |node: &&Arc<Node>| state.has_routes() && state.is_ingress_node(node);
+        let Some(node) = state.node(node).filter(is_selected) else {
+            return self.off.clone();
+        };
+        if is_ready_for_deletion(state, node) && has_given_notice(node, self.leader.now()) {
             return self.off.clone();
         }
         let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
@@ -48,10 +53,7 @@ impl Proxies {
             }
             *basis = state.clone();
         }
-        if state
-            .node(node)
-            .is_some_and(|node| node.plan.removing_since.is_some())
-        {
+        if node.plan.removing_since.is_some() {
             return Arc::new(IngressUpdate {
                 is_leaving: true,
                 ..IngressUpdate::clone(shared)

@@ -23,7 +23,7 @@ use shoal_proto::ingress::IngressUpdate;
 use shoal_proto::level;
 use shoal_proto::wire::{self, session_down::Message};
 use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
@@ -45,6 +45,8 @@ const REDIRECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// maximum.
 const UPDATES_PER_S: f64 = 1_000.0;
 const UPDATE_INTERVAL_MAX: Duration = Duration::from_millis(500);
+/// Interval of the updates while a proxy gives notice of its removal, which ends with time alone.
+const LEAVING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sender for messages to the agent. They are boxed because a channel allocates space for 32 messages at a
 /// time.
@@ -355,6 +357,7 @@ impl AgentSession {
         applied.mark_changed();
         let mut not_before = Instant::now();
         loop {
+            let is_leaving = self.sent_ingress.as_ref().is_some_and(|sent| sent.is_leaving);
             let work = tokio::select! {
                 up = inbound.message() => self.handle_message(up).boxed(),
                 changed = changed_after(not_before, &mut applied) => match changed {
@@ -364,6 +367,10 @@ impl AgentSession {
                     }
                     Err(_) => return SessionEnd::Disconnected,
                 },
+                () = sleep_until(not_before + LEAVING_INTERVAL), if is_leaving => {
+                    not_before = Instant::now();
+                    self.send_updates().boxed()
+                }
                 command = commands.recv() => self.forward_command(command.map(|command| *command)).boxed(),
                 _ = &mut ended => return SessionEnd::Redirect,
                 () = self.out.closed() => return SessionEnd::Disconnected,

@@ -131,9 +131,10 @@ fn short_certificate_renews_and_a_failing_renewal_degrades_the_cluster() -> Resu
 fn failed_orders_are_explained_and_a_restore_keeps_the_certificate() -> Result<()> {
     let bed = Bed::new(2)?;
     image::load(bed.hosts())?;
-    bed.host(1)
-        .sh(&format!("ip address add {SECOND_ADDRESS}/32 dev eth0"))?;
     let site = Site::new(Cluster::form_with(bed, 1, 1)?)?;
+    site.host(1).sh(&format!(
+        "ip address add {SECOND_ADDRESS}/32 dev eth0 && systemctl restart shoal-agent"
+    ))?;
     let ca = Pebble::start(&site, LONG_LIFETIME_S)?;
     site.create_backend("web", &format!("--route {SHOP}:8000"))?;
     ca.enable()?;

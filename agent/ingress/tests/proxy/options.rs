@@ -87,11 +87,14 @@ async fn headers_are_set_and_removed_in_both_directions() {
     };
     let mut rig = Rig::start().await;
     rig.service.routes[0].request_headers = vec![edit("X-Role", Some("guest")), edit("Cookie", None)];
-    rig.service.routes[0].response_headers =
-        vec![edit("X-Frame-Options", Some("DENY")), edit("Target", None)];
+    rig.service.routes[0].response_headers = vec![
+        edit("X-Frame-Options", Some("DENY")),
+        edit("Target", None),
+        edit("Set-Cookie", Some("b=2")),
+    ];
     rig.apply().await;
     let head = rig
-        .get("/", &["X-Role: admin", "X_Role: admin", "Cookie: a=1"])
+        .get("/login", &["X-Role: admin", "X_Role: admin", "Cookie: a=1"])
         .await;
     let seen = [
         "got-x-role",
@@ -102,6 +105,7 @@ async fn headers_are_set_and_removed_in_both_directions() {
     ]
     .map(|name| head.header(name));
     assert_eq!(seen, ["guest", "", "", "", "DENY"]);
+    assert!(["session=1", "b=2"].iter().all(|cookie| head.0.contains(cookie)));
     rig.service.live.clear();
     rig.apply().await;
     let head = rig.get("/", &[]).await;

@@ -10,7 +10,7 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::HandshakeKind;
 use rustls::version::{TLS12, TLS13};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 use crate::rig::{Rig, exchange, read_until, request, send, soon};
 
@@ -141,4 +141,13 @@ async fn bodies_stream_both_ways_after_100_continue() {
         send(&mut client, &format!("5\r\n{word}\r\n")).await;
         read_until(&mut client, word).await;
     }
+}
+
+#[tokio::test]
+async fn truncated_response_resets_a_client_that_reads_until_the_close() {
+    let rig = Rig::start().await;
+    let mut client = rig.connect().await;
+    send(&mut client, "CUT / HTTP/1.0\r\nHost: plain.test\r\n\r\n").await;
+    let error = soon(client.read_to_end(&mut Vec::new())).await.unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
 }

@@ -11,6 +11,8 @@ use shoal_proto::ingress::proxy::RoutedTask;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
+use crate::rig::{read_until, send};
+
 pub(crate) fn routed(number: u8) -> RoutedTask {
     RoutedTask {
         id: format!("{number:025}").parse().unwrap(),
@@ -30,10 +32,20 @@ pub(crate) fn start(listener: TcpListener, number: u8) -> watch::Receiver<usize>
     connections
 }
 
-async fn serve(stream: TcpStream, number: u8, open: watch::Sender<usize>) {
+async fn serve(mut stream: TcpStream, number: u8, open: watch::Sender<usize>) {
     open.send_modify(|count| *count += 1);
     let mut start = [0; 3];
     let _ = stream.peek(&mut start).await;
+    // The method CUT gets half a response.
+    if &start == b"CUT" {
+        read_until(&mut stream, "\r\n\r\n").await;
+        send(
+            &mut stream,
+            "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n",
+        )
+        .await;
+        return open.send_modify(|count| *count -= 1);
+    }
     let is_used = std::sync::atomic::AtomicBool::new(false);
     let service = hyper::service::service_fn(move |request| {
         respond(
@@ -74,6 +86,7 @@ async fn respond(
     }
     match request.uri().path() {
         "/stale" if is_reused => return Err(std::io::ErrorKind::ConnectionAborted.into()),
+        "/login" => response = response.header("set-cookie", "session=1"),
         "/error" => response = response.status(500),
         "/consume" => drop(request.collect().await),
         "/socket" => {

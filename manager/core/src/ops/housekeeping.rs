@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use shoal_proto::ingress::proxy::BALANCER_NOTICE_MS;
 use shoal_proto::object::cluster::{Cluster, REMOVED_NODES_MAX};
 use shoal_proto::object::node::{Node, NodeRole};
 use shoal_proto::time::Timestamp;
@@ -56,10 +57,17 @@ pub fn departure_step(
 
 /// Returns whether a node is being removed, its tasks have stopped, and it holds no volume that a service still uses.
 /// A lost node's tasks are not waited for, because it will never report that they have stopped.
-fn is_ready_for_deletion(state: &State, node: &Node) -> bool {
+pub fn is_ready_for_deletion(state: &State, node: &Node) -> bool {
     node.plan.removing_since.is_some()
         && (is_lost(node) || all_terminal(state.tasks_on_node(node.id)))
         && needed_volumes_on(state, node.id).is_empty()
+}
+
+/// Returns whether load balancers have had the time to see the health path of a node fail that is being removed.
+pub fn has_given_notice(node: &Node, now: Timestamp) -> bool {
+    node.plan
+        .removing_since
+        .is_some_and(|since| now >= since + BALANCER_NOTICE_MS)
 }
 
 /// Returns the node as it is after its manager has left the Raft group: a worker, with its manager keys

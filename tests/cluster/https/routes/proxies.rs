@@ -33,6 +33,7 @@ shoal_tests::scenarios!(
         bans_of_ufw_and_fail2ban_apply,
         health_fails_before_a_shutdown_or_a_removal_closes_the_ports,
         agent_without_systemd_starts_the_proxy_itself,
+        removal_ends_once_the_proxy_has_stopped,
     ]
 );
 
@@ -367,8 +368,12 @@ fn health_fails_before_a_shutdown_or_a_removal_closes_the_ports(site: &Site) -> 
         command()?;
         site.wait_for_log("health.log", "503 200")
     };
-    serves_with_notice(&|| site.cluster.ok("node rm --detach h2"))?;
-    site.cluster.ok("node update --availability active h2")?;
+    site.wait_for_response(2, URL, "status 200")?;
+    site.while_streaming(2, HOST, || {
+        serves_with_notice(&|| site.cluster.ok("node rm --detach h2"))?;
+        site.wait_for_response(2, HEALTH, "status 000")?;
+        site.cluster.ok("node update --availability active h2").map(drop)
+    })?;
     serves_with_notice(&|| site.host(2).sh("systemctl poweroff --no-block"))?;
     site.host(2).power_off()?;
     site.host(2).boot()?;
@@ -393,5 +398,13 @@ fn agent_without_systemd_starts_the_proxy_itself(site: &Site) -> Result<()> {
     assert_eq!(site.status(2, URL)?, "200");
     start_agent()?;
     remove_web(site)?;
+    wait_for_no_proxy(site, 2)
+}
+
+fn removal_ends_once_the_proxy_has_stopped(site: &Site) -> Result<()> {
+    create_web(site)?;
+    site.wait_for_response(2, URL, "status 200")?;
+    site.cluster.ok("node rm h2")?;
+    assert_eq!(site.cluster.list("node ls")?.len(), 1);
     wait_for_no_proxy(site, 2)
 }
