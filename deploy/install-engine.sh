@@ -16,6 +16,18 @@ engine_responds() { docker version --format '{{.Server.APIVersion}}' >/dev/null 
 
 has() { command -v "$1" >/dev/null 2>&1; }
 
+# Runs apt-get, and waits up to ten minutes for its locks, which a new cloud host's own updates hold. apt's option for
+# that covers only one of them.
+apt_get() {
+  tries=0
+  until output=$(LC_ALL=C apt-get "$@" 2>&1); do
+    tries=$((tries + 1))
+    case $output in *'Could not get lock'*) [ "$tries" -lt 300 ] ;; *) false ;; esac || fail "apt-get $1 failed: $output"
+    [ "$tries" != 1 ] || info "waiting for another apt process to finish"
+    sleep 2
+  done
+}
+
 install_missing() {
   packages=
   if ! has dockerd; then
@@ -33,7 +45,7 @@ install_missing() {
   fi
   has apt-get || fail "this host has no apt-get; install Docker Engine, its CLI, nftables and iproute2 with its own package manager"
   export DEBIAN_FRONTEND=noninteractive
-  apt-get update -qq
+  apt_get update -qq
   # Debian 13 ships the CLI in a package of its own. On older releases it is part of docker.io.
   if ! has docker && apt-cache show docker-cli 2>/dev/null | grep -q '^Package:'; then
     packages="$packages docker-cli"
@@ -41,7 +53,7 @@ install_missing() {
   [ -n "$packages" ] || fail "dockerd is installed but the docker CLI is not; install the CLI package that matches it"
   info "installing ${packages# }"
   # shellcheck disable=SC2086 # one word per package
-  apt-get install -y -qq --no-install-recommends $packages >/dev/null
+  apt_get install -y -qq --no-install-recommends $packages
 }
 
 start_engine() {

@@ -60,6 +60,14 @@ pub use image_locks::ImageHold;
 pub use placeholder::PlaceholderValues;
 pub use shoal_proto::usage::Usage;
 
+/// One run of a container's health check.
+#[derive(Debug)]
+pub struct HealthResult {
+    pub at_ms: u64,
+    pub exit_code: i64,
+    pub output: String,
+}
+
 /// Label with the cluster's id. The agent never modifies a container or network without it.
 pub const LABEL_CLUSTER: &str = "io.shoal.cluster";
 pub const LABEL_NODE: &str = "io.shoal.node";
@@ -156,6 +164,15 @@ pub enum Health {
     Healthy,
     /// The check fails. Holds a message with its last output.
     Unhealthy(String),
+}
+
+/// The type of a path in a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PathKind {
+    Directory,
+    /// A symbolic link, with its final, absolute target.
+    Link(String),
+    Other,
 }
 
 /// The result of inspecting a task's container.
@@ -418,6 +435,18 @@ pub trait Engine: Send + Sync + 'static {
     /// Reads a small file from a container, which need not be running. Returns `None` if the file does not
     /// exist.
     async fn read_file(&self, container: &str, path: &str) -> EngineResult<Option<Vec<u8>>>;
+
+    /// Describes a path in a container. Returns `None` if it does not exist.
+    async fn stat_path(&self, container: &str, path: &str) -> EngineResult<Option<PathKind>>;
+
+    /// Streams a file or directory of a container as a tar archive.
+    async fn read_path(&self, container: &str, path: &str) -> EngineResult<EngineStream<bytes::Bytes>>;
+
+    /// Extracts a tar archive into a directory of a container. A file never replaces a directory, or the reverse.
+    async fn write_path(&self, container: &str, directory: &str, archive: Upload) -> EngineResult<()>;
+
+    /// Returns the recent results of a container's health check, oldest first.
+    async fn health_log(&self, container: &str) -> EngineResult<Vec<HealthResult>>;
 
     /// Starts a container. Succeeds if it is already running.
     async fn start(&self, container: &str) -> EngineResult<()>;

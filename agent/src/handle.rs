@@ -6,6 +6,7 @@ use std::time::Duration;
 use shoal_proto::id::TaskId;
 use shoal_proto::ingress::IngressUpdate;
 use shoal_proto::net::view::EndpointState;
+use shoal_proto::spec::container::Mount;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
@@ -154,6 +155,15 @@ impl AgentHandle {
     /// Returns a task's name for a message, or its id if the task is not assigned to this node.
     pub fn task_name(&self, task: TaskId) -> String {
         self.state.borrow().assignments.task_name(task)
+    }
+
+    /// Returns the mounts of a task that is assigned to this node.
+    pub(crate) fn mounts(&self, task: TaskId) -> Vec<Mount> {
+        let state = self.state.borrow();
+        let assigned = state.assignments.tasks.get(&task);
+        assigned
+            .map(|assigned| assigned.template.container.mounts.clone())
+            .unwrap_or_default()
     }
 }
 

@@ -1,10 +1,14 @@
 //! The top level of the `shoal` command line: global options and dispatch to the subcommands.
 
+mod help;
+mod short_names;
+
 use clap::error::{ContextKind, ContextValue};
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use shoal_client::api::{ContentKind, Freshness};
 use shoal_client::exit::{Exit, usage_error};
 use shoal_client::session::Session;
+use shoal_terminal::wait::WaitArgs;
 
 use crate::command::backup::BackupCommand;
 use crate::command::backup::target::TargetCommand;
@@ -26,8 +30,8 @@ use crate::command::stack::deploy::{self, StackDeployArgs};
 use crate::command::task::FILTERS_HELP;
 use crate::command::volume::VolumeCommand;
 use crate::command::{
-    audit, completion, context, docker_api, events, exec, migrate, rebalance, registry, run, simulate, top,
-    ui, version, why,
+    audit, backup, completion, context, cp, docker_api, events, exec, migrate, port_forward, rebalance,
+    registry, run, simulate, top, ui, version, why,
 };
 
 /// Shoal: a cluster scheduler for Docker Engines
@@ -65,6 +69,12 @@ pub enum TopLevelCommand {
         mut_arg("only", project::as_service_list)
     )]
     Deploy(Box<StackDeployArgs>),
+    /// Remove the Compose project in this directory from the cluster; keeps its volumes
+    #[command(after_help = project::DOWN_HELP)]
+    Down(project::DownArgs),
+    /// Replace the tasks of the Compose project in this directory with a rolling update
+    #[command(after_help = project::RESTART_HELP)]
+    Restart(ProjectArgs<WaitArgs>),
     /// List the tasks of the Compose project in this directory
     #[command(after_help = format!("{FILTERS_HELP}\n\n{}", project::PS_HELP))]
     Ps(ProjectArgs<ProjectPsFlags>),
@@ -94,6 +104,12 @@ pub enum TopLevelCommand {
     /// Run a command in a task's container, on any node
     #[command(after_help = exec::HELP)]
     Exec(exec::ExecArgs),
+    /// Forward local ports to a task, on any node
+    #[command(after_help = port_forward::HELP)]
+    PortForward(port_forward::PortForwardArgs),
+    /// Copy files between this machine and a task's container
+    #[command(after_help = cp::HELP)]
+    Cp(cp::CpArgs),
     /// Display the CPU, memory and network usage of tasks; updates live on a terminal
     #[command(after_help = top::HELP)]
     Top(top::TopArgs),
@@ -137,7 +153,7 @@ pub enum TopLevelCommand {
     #[command(subcommand)]
     Volume(VolumeCommand),
     /// Back up volumes and the cluster to a bucket, and restore volumes
-    #[command(subcommand)]
+    #[command(subcommand, after_help = backup::HELP)]
     Backup(BackupCommand),
     /// Manage notifications about failures and recoveries
     #[command(subcommand)]
@@ -165,8 +181,21 @@ pub enum TopLevelCommand {
 }
 
 impl Cli {
+    /// Parses the program's arguments, or exits with the help or an error.
+    pub fn from_arguments() -> Self {
+        let parsed = Self::grouped_command()
+            .try_get_matches()
+            .and_then(|mut matches| Self::from_arg_matches_mut(&mut matches));
+        parsed.unwrap_or_else(|error| Self::suggest_group(error).exit())
+    }
+
+    /// Returns the command with a help that lists its subcommands by task.
+    pub fn grouped_command() -> clap::Command {
+        help::group(Self::command())
+    }
+
     /// Adds a tip to the error for a subcommand that lacks its group, such as `scale` for `service scale`.
-    pub fn suggest_group(mut error: clap::Error) -> clap::Error {
+    fn suggest_group(mut error: clap::Error) -> clap::Error {
         let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else {
             return error;
         };
@@ -194,7 +223,7 @@ impl Cli {
     /// Runs the command.
     ///
     /// Returns the command's error. [`shoal_client::exit::from_error`] maps it to an exit code.
-    pub async fn run(self) -> anyhow::Result<Exit> {
+    pub async fn run(mut self) -> anyhow::Result<Exit> {
         if self.stale && !self.command.is_read_only() {
             let message = "--stale only applies to read-only commands: status, ls, ps, inspect, services, history, \
                  why, audit, version";
@@ -210,8 +239,13 @@ impl Cli {
             context: self.context,
             freshness,
         };
+        short_names::expand(&session, &mut self.command).await?;
         match self.command {
             TopLevelCommand::Deploy(args) => deploy::run(&session, *args).await,
+            TopLevelCommand::Down(args) => project::down(&session, args).await,
+            TopLevelCommand::Restart(args) => project::restart(&session, args).await,
+            TopLevelCommand::PortForward(args) => port_forward::run(&session, args).await,
+            TopLevelCommand::Cp(args) => cp::run(&session, args).await,
             TopLevelCommand::Ps(args) => project::ps(&session, args).await,
             TopLevelCommand::Logs(args) => project::logs(&session, args).await,
             TopLevelCommand::Ui(args) => ui::run(&session, args).await,

@@ -2,15 +2,14 @@
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
 use shoal_client::exit::{self, Exit};
 use shoal_client::notice;
 use shoal_ctl::cli::Cli;
-use shoal_terminal::render::output;
+use shoal_terminal::render::{fit, output};
 use shoal_text::escape;
 
 fn main() -> ExitCode {
-    let cli = Cli::try_parse().unwrap_or_else(|error| Cli::suggest_group(error).exit());
+    let cli = Cli::from_arguments();
     notice::set_handler(|notice| anstream::eprintln!("{notice}"));
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -40,7 +39,10 @@ fn main() -> ExitCode {
             None => exit.into(),
         },
         Err(error) => {
-            anstream::eprintln!("error: {}", escape::paragraph(&format!("{error:#}")));
+            anstream::eprintln!(
+                "{}",
+                fit::message(&format!("error: {}", escape::paragraph(&format!("{error:#}"))))
+            );
             exit::from_error(&error).into()
         }
     }

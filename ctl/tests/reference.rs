@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use clap::{Command, CommandFactory as _};
+use clap::Command;
 use shoal_ctl::cli::Cli;
 
 const INTRODUCTION: &str = "\
@@ -31,7 +31,7 @@ fn sections(command: &Command, name: &str) -> String {
 #[test]
 fn command_reference_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/guide/commands.md");
-    let expected = INTRODUCTION.to_owned() + &sections(&Cli::command(), "shoal");
+    let expected = INTRODUCTION.to_owned() + &sections(&Cli::grouped_command(), "shoal");
     if std::env::var_os("SHOAL_BLESS").is_some() {
         fs::write(&path, &expected).unwrap();
     }

@@ -35,6 +35,8 @@ pub(crate) mod notices;
 mod read;
 mod redact;
 mod refs;
+mod task_access;
+mod task_stream;
 mod watch;
 mod write;
 
@@ -99,6 +101,7 @@ struct RequestLimits {
     log_readers: ConcurrencyLimit,
     simulations: ConcurrencyLimit,
     backups: ConcurrencyLimit,
+    task_streams: task_stream::OperatorShares,
 }
 
 impl Api {
@@ -119,6 +122,7 @@ impl Api {
                 log_readers: ConcurrencyLimit::new(logs::READERS_MAX, "log and pull requests"),
                 simulations: ConcurrencyLimit::new(control::SIMULATIONS_MAX, "simulations"),
                 backups: ConcurrencyLimit::new(control::BACKUPS_MAX, "cluster backups"),
+                task_streams: task_stream::OperatorShares::default(),
             },
         }))
     }

@@ -68,6 +68,8 @@ pub fn local_time(schedule: &Schedule, time: Timestamp) -> String {
 fn parse(cron: &str) -> Result<Cron, ScheduleError> {
     let parser = CronParser::builder()
         .fixed_time_rule(FixedTimeRule::NoWildcard)
+        // Accepts `0/15`, as Kubernetes and Quartz do.
+        .sloppy_ranges(true)
         .build();
     // A sixth field means seconds to some tools and the year to others.
     let fields = cron.split_whitespace().count();

@@ -208,6 +208,7 @@ pub const ADDITIONS: &[Addition] = &[
     ),
     added(4, "ProxySettings", "manual_firewall", "`--firewall manual`"),
     added(4, "NodeDescription", "ipv4", "a host's IPv4 addresses"),
+    added(4, "SecretUse", "variable", "a secret in a variable"),
 ];
 
 /// Returns a peer's level from the value that it `announced`, which is zero if it announced none.

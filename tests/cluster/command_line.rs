@@ -4,7 +4,9 @@
 mod across_nodes;
 mod bad_input;
 mod daily_use;
+mod project;
 mod tables;
+mod task_access;
 mod waiting;
 
 use std::time::Duration;

@@ -148,6 +148,7 @@ impl World {
                 secret: None,
                 version: None,
                 file,
+                variable: None,
             };
             template.container.secrets.push(used);
         }

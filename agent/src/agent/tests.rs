@@ -282,6 +282,7 @@ fn task_with_secret(version: VersionId, bytes: &[u8]) -> AssignedTask {
         secret: None,
         version: Some(version),
         file,
+        variable: None,
     }];
     task.contents.insert(version, Digest::of(bytes));
     task

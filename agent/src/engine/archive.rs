@@ -21,7 +21,7 @@ pub(crate) fn whole_archive(chunks: EngineStream<Bytes>) -> EngineStream<Bytes> 
                 }
                 None if offset == 0 && zeros >= 2 * BLOCK_BYTES => Ok(None),
                 None => Err(EngineError::Rejected(
-                    "the volume's archive ended early: see the node's journal, and try again".to_owned(),
+                    "the Engine's archive ended early: see the node's journal, and try again".to_owned(),
                 )),
             }
         },

@@ -13,6 +13,7 @@ mod convert;
 mod create;
 mod error_message;
 mod exec;
+mod files;
 mod health_check;
 mod image;
 mod interfaces;
@@ -372,6 +373,22 @@ impl Engine for DockerEngine {
 
     async fn read_file(&self, container: &str, path: &str) -> EngineResult<Option<Vec<u8>>> {
         container::read_file(self, container, path).await
+    }
+
+    async fn stat_path(&self, container: &str, path: &str) -> EngineResult<Option<super::PathKind>> {
+        files::stat(self, container, path).await
+    }
+
+    async fn read_path(&self, container: &str, path: &str) -> EngineResult<EngineStream<bytes::Bytes>> {
+        files::read(self, container, path)
+    }
+
+    async fn write_path(&self, container: &str, directory: &str, archive: Upload) -> EngineResult<()> {
+        files::write(self, container, directory, archive).await
+    }
+
+    async fn health_log(&self, container: &str) -> EngineResult<Vec<super::HealthResult>> {
+        health_check::log(self, container).await
     }
 
     async fn start(&self, container: &str) -> EngineResult<()> {

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use futures::{Stream, StreamExt as _};
+use shoal_proto::id::TaskId;
 use shoal_proto::object::service::IngressPort;
 use shoal_proto::wire::dispatcher_client::DispatcherClient;
 use shoal_proto::wire::{self, bulk_down::Message as Down, bulk_up::Message as Up};
@@ -20,7 +21,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{SessionContext, convert, exec, image, logs, status_error, upload, usage, volume};
+use super::{
+    SessionContext, convert, exec, host_usage, image, logs, status_error, task_stream, upload, usage, volume,
+};
 use crate::engine::exec::ATTACHED;
 use crate::network::port_conflict;
 use crate::network::reconciler::desired::encrypted_mtu;
@@ -217,6 +220,9 @@ async fn route(
         Down::LookAtNetwork(_) => report_network(context, out).await,
         Down::Measure(_) => usage::measure(context, out).await,
         Down::Run(params) => exec::run(context, out, params, input).await,
+        Down::OpenStream(params) => task_stream::open(context, out, params, input).await,
+        Down::ReadHealthLog(task) => report_health_log(context, out, task.parse()?).await,
+        Down::MeasureHost(_) => host_usage::measure(&**engine, out).await,
         Down::LookAtVolumes(params) => volume::list(context, out, params).await,
         Down::RemoveVolume(params) => Ok(crate::volumes::remove(&**engine, cluster, &params.name).await?),
         Down::MarkVolume(params) => Ok(engine.mark_volume(&params.name, params.mark.parse()?).await?),
@@ -236,6 +242,23 @@ async fn route(
         // These start no request. `dispatch` handles them.
         Down::Cancel(_) | Down::Input(_) | Down::InputEnd(_) | Down::Resize(_) | Down::PartUrl(_) => Ok(()),
     }
+}
+
+/// Reports the results of a task's health check, or none if its container is gone.
+async fn report_health_log(context: &SessionContext, out: &Responder, task: TaskId) -> Result<()> {
+    let containers = context.engine.list(context.node_info.cluster).await?;
+    let results = match containers.iter().find(|container| container.task == task) {
+        Some(container) => context.engine.health_log(&container.id).await?,
+        None => Vec::new(),
+    };
+    let results = results.into_iter().map(|result| wire::HealthResult {
+        at_ms: result.at_ms,
+        exit_code: result.exit_code,
+        output: result.output,
+    });
+    let (request, results) = (out.request, results.collect());
+    out.send(Up::HealthLog(wire::HealthLog { request, results }))
+        .await
 }
 
 /// Reports which of the requested host paths do not exist. A path that cannot be checked is not reported as

@@ -220,7 +220,7 @@ pub(super) fn description(
     let memory_bytes = if info.memory_bytes > 0 {
         info.memory_bytes
     } else {
-        total_memory_bytes()
+        meminfo_bytes("MemTotal:")
     };
     let non_empty_or = |text: String, fallback: &str| {
         if text.is_empty() {
@@ -286,13 +286,14 @@ fn generic_resources(node_info: &NodeInfo) -> Option<GenericResources> {
     }
 }
 
-fn cpu_count() -> u64 {
+pub(super) fn cpu_count() -> u64 {
     std::thread::available_parallelism().map_or(1, |n| n.get() as u64)
 }
 
-fn total_memory_bytes() -> u64 {
+/// Returns the value after `label` in `/proc/meminfo`, or 0 if it cannot be read.
+pub(super) fn meminfo_bytes(label: &str) -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
+    let line = text.lines().find_map(|line| line.strip_prefix(label));
     let kib = line.and_then(|line| line.trim().trim_end_matches("kB").trim().parse::<u64>().ok());
     kib.unwrap_or(0).saturating_mul(1_024)
 }

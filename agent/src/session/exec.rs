@@ -32,12 +32,7 @@ pub(super) async fn run(
     let task: TaskId = params.task_id.parse()?;
     let command = CommandSpec::try_from(params.command.unwrap_or_default())?;
     let name = context.agent.task_name(task);
-    let containers = context.engine.list(context.node_info.cluster).await?;
-    let container = match containers.iter().find(|container| container.task == task) {
-        Some(container) if container.state == ContainerState::Running => container,
-        Some(_) => bail!("the container of task {name} is not running"),
-        None => bail!("task {name} has not started yet, or has ended: see `shoal why {task}`"),
-    };
+    let container = running_container(context, task).await?;
     tracing::info!(
         operator = params.operator,
         task = name,
@@ -46,7 +41,18 @@ pub(super) async fn run(
         privileged = command.privileged,
         "running a command in a task's container"
     );
-    run_command(&context.engine, &container.id, &command, out, input).await
+    run_command(&context.engine, &container, &command, out, input).await
+}
+
+/// Returns the id of a task's container. Fails unless that is running.
+pub(super) async fn running_container(context: &SessionContext, task: TaskId) -> Result<String> {
+    let name = context.agent.task_name(task);
+    let containers = context.engine.list(context.node_info.cluster).await?;
+    match containers.into_iter().find(|container| container.task == task) {
+        Some(container) if container.state == ContainerState::Running => Ok(container.id),
+        Some(_) => bail!("the container of task {name} is not running"),
+        None => bail!("task {name} has not started yet, or has ended: see `shoal why {task}`"),
+    }
 }
 
 /// Returns the command's program for the log, without the arguments, which may contain a password. A client may

@@ -310,8 +310,7 @@ fn volume_plans(spec: &ContainerSpec, assigned: &AssignedTask) -> Vec<VolumePlan
 /// Returns the secret files, then the config files. The executor sets their host paths when it writes them.
 fn file_mounts(spec: &ContainerSpec) -> Vec<FileMount> {
     let secrets = spec
-        .secrets
-        .iter()
+        .secret_files()
         .map(|secret| container_path(&secret.file, &secret.name, "/run/secrets/"));
     let configs = spec
         .configs

@@ -137,12 +137,14 @@ fn mounts_secrets_and_configs_and_removes_them_with_the_task() {
                 secret: None,
                 version: Some(version(1)),
                 file: file("", "55", "66", 0o440),
+                variable: None,
             },
             SecretUse {
                 name: "key".into(),
                 secret: None,
                 version: Some(version(1)),
                 file: file("/etc/named", "user1", "user1", 0o400),
+                variable: None,
             },
         ];
         t.container.configs = vec![ConfigUse {

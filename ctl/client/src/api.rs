@@ -39,6 +39,7 @@ mod route;
 mod service;
 pub mod simulate;
 mod stack;
+pub mod task_stream;
 mod types;
 mod unavailable;
 pub mod usage;

@@ -133,6 +133,40 @@ pub fn from_deployment(deployed: &DeployResult) -> Vec<PlannedChange> {
     deployed.changes.iter().map(change).collect()
 }
 
+/// Builds the plan that changes one service from `before` to `after`.
+pub fn for_service(
+    before: ServiceSpec,
+    after: ServiceSpec,
+    names: SpecNames,
+    reverts_release: bool,
+) -> Vec<PlannedChange> {
+    let replaces_tasks = after.template != before.template;
+    let change = StackChange {
+        kind: "service".to_owned(),
+        name: after.name.clone(),
+        action: if after == before { "unchanged" } else { "updated" }.to_owned(),
+        replaces_tasks,
+        starts_release: replaces_tasks && after.settings.release.is_some(),
+        reverts_release,
+        before: Some(before),
+        after: Some(after),
+        ..StackChange::default()
+    };
+    from_deployment(&DeployResult {
+        changes: vec![change],
+        names,
+        ..DeployResult::default()
+    })
+}
+
+/// Returns the Compose key and the value of each setting that differs from its default.
+pub fn settings_of(spec: &ServiceSpec, names: &SpecNames) -> Vec<(String, String)> {
+    let fields = diff_specs(None, Some(spec), names, names).into_iter();
+    fields
+        .filter_map(|change| Some((change.field, change.after?)))
+        .collect()
+}
+
 /// Returns the remarks on a change: reverted drift (changes made outside the stack's deploys), replica counts,
 /// new image digests, scheduled times, the steps of a canary or blue-green release, and predicted placement.
 fn notes(change: &StackChange) -> Vec<String> {

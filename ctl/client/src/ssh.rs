@@ -5,6 +5,7 @@
 
 mod destination;
 pub mod failure;
+mod sharing;
 mod tunnel;
 
 use std::io::IsTerminal as _;
@@ -13,6 +14,7 @@ use std::os::fd::OwnedFd;
 pub use destination::Destination;
 pub(crate) use destination::SCHEME;
 pub use failure::PromptNeeded;
+pub use sharing::{SshSettings, lend_connection};
 pub use tunnel::SshTunnel;
 
 /// Whether `ssh` and `sudo` may prompt on the terminal, for a password or to accept a host key.

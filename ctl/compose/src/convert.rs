@@ -202,6 +202,12 @@ impl Converter<'_> {
             .filter_map(|mount| self.mount(&mount.value))
             .collect();
         container.secrets = self.secrets(service);
+        // A secret overrides the value of a file that is also used for development.
+        container.env.retain(|entry| {
+            !service
+                .secret_env
+                .contains_key(entry.split('=').next().unwrap_or_default())
+        });
         container.configs = self.configs(service);
         settings.labels.extend(self.stack_label());
         settings

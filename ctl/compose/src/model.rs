@@ -110,6 +110,8 @@ pub struct Service {
     pub mounts: Vec<Spanned<Mount>>,
     /// Secrets mounted in the container.
     pub secrets: Vec<Spanned<ContentReference>>,
+    /// The key of the secret that fills each variable.
+    pub secret_env: BTreeMap<String, Spanned<String>>,
     /// Configs mounted in the container.
     pub configs: Vec<Spanned<ContentReference>>,
     /// Published ports, with ranges expanded.

@@ -8,7 +8,9 @@ use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context as _, bail};
-use shoal_client::ssh::{Destination, PromptNeeded, Prompts, attach_stream, failure};
+use shoal_client::ssh::{
+    Destination, PromptNeeded, Prompts, SshSettings, attach_stream, failure, lend_connection,
+};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
@@ -17,6 +19,7 @@ use tokio::process::{Child, Command};
 /// The remote command of the master. The scripts here are single lines without backslashes, because the login shell,
 /// which may be csh or fish, reads them first.
 const HOLD_STAGING: &str = r#"dir=$(mktemp -d /var/tmp/shoal-setup.XXXXXX) || exit; echo "shoal-ready $(id -u) $dir"; cat >/dev/null; flock "$dir" rm -rf "$dir""#;
+const SOCKET: &str = "ssh";
 const READY_MARK: &str = "shoal-ready ";
 
 /// Wraps every root command. The output is collected, so that a lost connection cannot kill the command halfway with
@@ -69,6 +72,9 @@ impl RemoteShell {
 
     /// Also returns whether the user is root.
     async fn log_in(destination: &Destination, prompts: Prompts) -> anyhow::Result<(Self, bool)> {
+        if prompts == Prompts::Never {
+            SshSettings::read(destination).await.check_unattended()?;
+        }
         let control = tempfile::tempdir().context("cannot create a temporary directory")?;
         let socket = control_path(control.path());
         let options = [
@@ -93,6 +99,7 @@ impl RemoteShell {
                 &String::from_utf8_lossy(&output.stderr)
             ));
         };
+        lend_connection(destination, control.path().join(SOCKET));
         let shell = Self {
             destination: destination.clone(),
             control,
@@ -219,7 +226,7 @@ impl RemoteShell {
 
 /// Returns the socket's path in the syntax of `ControlPath`, where `%` starts a placeholder.
 fn control_path(directory: &Path) -> String {
-    directory.join("ssh").to_string_lossy().replace('%', "%%")
+    directory.join(SOCKET).to_string_lossy().replace('%', "%%")
 }
 
 /// Starts `ssh` with `words` as the remote command.

@@ -11,9 +11,11 @@
 mod address;
 mod bundle;
 mod facts;
+mod firewall;
 mod host;
 mod logins;
 mod package;
+mod package_header;
 mod plan;
 mod progress;
 mod survey;
@@ -26,6 +28,7 @@ use tokio::time::{Instant, sleep};
 
 pub use self::address::AddressRule;
 pub(crate) use self::bundle::INSTALL_ENGINE;
+pub use self::firewall::open_ports;
 pub use self::host::{Host, HostArgument};
 pub use self::logins::Logins;
 pub use self::package::{Package, Packages};

@@ -26,7 +26,7 @@ pub struct ServiceWaitArgs {
     wait: WaitArgs,
     /// Service names, IDs or unique prefixes
     #[arg(required = true)]
-    services: Vec<String>,
+    pub(crate) services: Vec<String>,
 }
 
 /// Arguments of `stack wait`.

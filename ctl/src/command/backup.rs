@@ -22,6 +22,14 @@ use shoal_client::exit::Exit;
 use shoal_client::session::Session;
 use shoal_terminal::render::listing::ViewArgs;
 
+pub(crate) const HELP: &str = "\
+To protect a volume, add a bucket once, give the volume `x-shoal.backup` in its Compose file, and try a restore:
+  shoal backup target add --help
+  shoal backup run shop_data
+  shoal backup restore shop_data --identity backup.key
+
+Without a bucket, `shoal volume backup` and `shoal cluster backup` write one local file.";
+
 /// Subcommands of `shoal backup`.
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {

@@ -59,7 +59,7 @@ pub struct ExecArgs {
     privileged: bool,
     /// A task such as web.2, or a service to use its first running task
     #[arg(value_name = "TASK|SERVICE")]
-    task: String,
+    pub(crate) task: String,
     /// Command and arguments
     #[arg(
         value_name = "COMMAND",

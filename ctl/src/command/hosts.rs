@@ -2,6 +2,7 @@
 
 pub(crate) mod health;
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use shoal_client::api::{ClusterClient, TokenKind};
 use shoal_client::exit::{Exit, ExitError, usage_error};
 use shoal_hosts::setup::{self, AddressRule, HostArgument, Logins, PlannedHost, Problems, for_all};
 use shoal_proto::object::node::{NodeRole, NodeState};
+use shoal_terminal::confirm;
 use tokio::time::Instant;
 
 /// Leaves time for a slow package mirror. The token never leaves this process and the host's standard input.
@@ -29,6 +31,9 @@ pub(crate) struct HostsArgs {
     /// Interface or subnet of the cluster address, for hosts with several addresses
     #[arg(long, value_name = "IFACE|SUBNET")]
     advertise: Option<AddressRule>,
+    /// Open port 4600/tcp in the managers' ufw or firewalld without asking, if it is blocked
+    #[arg(long)]
+    open_firewall: bool,
     /// Check the hosts and show the plan, but change nothing
     #[arg(long)]
     pub(crate) dry_run: bool,
@@ -42,6 +47,30 @@ impl HostsArgs {
             ));
         }
         Ok(self.advertise.as_ref())
+    }
+
+    /// Opens the firewalls that the plan names, with the operator's consent. `managers` are the current ones.
+    pub(crate) async fn open_firewalls(
+        &self,
+        hosts: &[PlannedHost<'_>],
+        managers: &[IpAddr],
+    ) -> anyhow::Result<()> {
+        let command = |planned: &PlannedHost<'_>| {
+            Some(format!(
+                "`{}` on {}",
+                planned.plan.opens?.open_command(),
+                planned.host.label
+            ))
+        };
+        let commands = Vec::from_iter(hosts.iter().filter_map(command)).join(", ");
+        if !commands.is_empty() && !self.open_firewall {
+            confirm::ask(
+                &format!("a firewall blocks the cluster's port, so the plan runs {commands}"),
+                "--open-firewall",
+            )
+            .await?;
+        }
+        setup::open_ports(hosts, managers).await
     }
 }
 

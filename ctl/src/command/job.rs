@@ -72,7 +72,7 @@ pub struct JobRunArgs {
     #[arg(short, long)]
     detach: bool,
     /// Name of the scheduled job
-    service: String,
+    pub(crate) service: String,
 }
 
 impl JobCommand {

@@ -1,5 +1,5 @@
-//! `shoal deploy`, `shoal ps` and `shoal logs`: the stack commands in the form of `docker compose`. The stack is the
-//! current directory's project or `-p`, and the positional arguments are services.
+//! `shoal deploy`, `down`, `restart`, `ps` and `logs`: the stack commands in the form of `docker compose`. The stack is
+//! the current directory's project or `-p`, and the positional arguments are services.
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Arg, Args};
@@ -7,9 +7,12 @@ use shoal_client::api::{ClusterClient, NotFound};
 use shoal_client::exit::{Exit, usage_error};
 use shoal_client::session::Session;
 use shoal_terminal::render::output::ListArgs;
+use shoal_terminal::wait::WaitArgs;
 
 use super::service::logs::{LogFlags, print_logs, stack_services};
 use super::stack::files::ProjectFileArgs;
+use super::stack::restart::{self, StackRestartArgs};
+use super::stack::rm::{self, RemovalFlags, StackRmArgs};
 use super::task::read_tasks;
 
 pub(crate) const DEPLOY_HELP: &str = "\
@@ -17,6 +20,16 @@ Examples:
   shoal deploy
   shoal deploy web
   shoal deploy -c compose.prod.yaml -p shop";
+
+pub(crate) const DOWN_HELP: &str = "\
+Examples:
+  shoal down
+  shoal down --volumes    # with its data";
+
+pub(crate) const RESTART_HELP: &str = "\
+Examples:
+  shoal restart
+  shoal restart web";
 
 pub(crate) const PS_HELP: &str = "\
 Outside a project, it lists the tasks of the whole cluster, and takes full service names.
@@ -72,6 +85,47 @@ pub struct ProjectPsFlags {
     all: bool,
     #[command(flatten)]
     list: ListArgs,
+}
+
+/// Arguments of `shoal down`. It takes no names, because a service's name must not remove a stack.
+#[derive(Debug, Args)]
+#[command(mut_arg("stack", as_project_option))]
+pub struct DownArgs {
+    #[command(flatten)]
+    flags: RemovalFlags,
+    #[command(flatten)]
+    files: ProjectFileArgs,
+    stack: Option<String>,
+}
+
+pub(crate) async fn down(session: &Session, args: DownArgs) -> anyhow::Result<Exit> {
+    let (stacks, flags) = (vec![required_stack(&args.files, args.stack)?], args.flags);
+    rm::run(session, StackRmArgs { stacks, flags }).await
+}
+
+pub(crate) async fn restart(session: &Session, args: ProjectArgs<WaitArgs>) -> anyhow::Result<Exit> {
+    let (wait, stack, services) = (
+        args.flags,
+        required_stack(&args.files, args.stack)?,
+        args.services,
+    );
+    restart::run(
+        session,
+        StackRestartArgs {
+            wait,
+            stack,
+            services,
+        },
+        None,
+    )
+    .await
+}
+
+fn required_stack(files: &ProjectFileArgs, stack: Option<String>) -> anyhow::Result<String> {
+    let stack = files.stack_name(stack)?;
+    stack.ok_or_else(|| {
+        usage_error("this directory has no Compose file: name a stack from `shoal stack ls` with -p")
+    })
 }
 
 pub(crate) async fn ps(session: &Session, args: ProjectArgs<ProjectPsFlags>) -> anyhow::Result<Exit> {

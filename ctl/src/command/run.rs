@@ -47,7 +47,7 @@ const SINGLE_TASK_JOB: SchedulingMode = SchedulingMode::ReplicatedJob {
 pub struct RunArgs {
     /// Use this service's image, networks, secrets and other task settings
     #[arg(long, value_name = "SERVICE")]
-    service: Option<String>,
+    pub(crate) service: Option<String>,
     /// Name of the job
     #[arg(long)]
     name: Option<String>,

@@ -51,6 +51,9 @@ pub enum ServiceCommand {
                       shoal service update --pause web"
     )]
     Update(Box<update::ServiceUpdateArgs>),
+    /// Replace the tasks of one or more services with a rolling update
+    #[command(after_help = "Example:\n  shoal service restart web")]
+    Restart(ServicesArgs),
     /// Roll a service back to an earlier revision
     #[command(after_help = "Example:\n  shoal service rollback --to 3 web")]
     Rollback(update::ServiceRollbackArgs),
@@ -88,7 +91,7 @@ pub enum ServiceCommand {
     Logs(logs::ServiceLogsArgs),
     /// Remove one or more services
     #[command(visible_alias = "remove", after_help = "Example:\n  shoal service rm web api")]
-    Rm(ServiceRmArgs),
+    Rm(ServicesArgs),
     /// List the revisions of a service
     #[command(after_help = "Example:\n  shoal service history web")]
     History(list::ServiceHistoryArgs),
@@ -99,17 +102,17 @@ pub enum ServiceCommand {
 pub struct ScaleArgs {
     /// Services and their new replica counts
     #[arg(required = true, value_name = "SERVICE=REPLICAS")]
-    scales: Vec<String>,
+    pub(crate) scales: Vec<String>,
     #[command(flatten)]
     wait: WaitArgs,
 }
 
-/// Arguments of `service rm`.
+/// Arguments of `service rm` and `service restart`.
 #[derive(Debug, Args)]
-pub struct ServiceRmArgs {
+pub struct ServicesArgs {
     /// Service names, IDs or unique prefixes
     #[arg(required = true)]
-    services: Vec<String>,
+    pub(crate) services: Vec<String>,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -127,7 +130,17 @@ impl ServiceCommand {
                 .await
             }
             Self::Scale(args) => args.wait.run(scale(session, args)).await,
-            Self::Update(args) => args.wait.run(update::update(session, *args)).await,
+            Self::Restart(args) => {
+                args.wait
+                    .run(update::restart(session, &args.services, args.wait))
+                    .await
+            }
+            Self::Update(args) => {
+                args.wait
+                    .with_dry_run(args.dry_run)
+                    .run(update::update(session, *args))
+                    .await
+            }
             Self::Rollback(args) => args.wait.run(update::rollback(session, args)).await,
             Self::Wait(args) => attach::services(session, args).await,
             Self::Promote { args, service } => {
@@ -166,7 +179,7 @@ async fn scale(session: &Session, args: ScaleArgs) -> anyhow::Result<Exit> {
     wait::services(&mut cluster, ids, Goal::Settled, args.wait).await
 }
 
-async fn remove(session: &Session, args: ServiceRmArgs) -> anyhow::Result<Exit> {
+async fn remove(session: &Session, args: ServicesArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let mut ids = Vec::new();
     let result = for_each(&args.services, async |service| {

@@ -78,7 +78,7 @@ pub enum StackCommand {
     Inspect(history::StackInspectArgs),
     /// Show the differences between two revisions, or between a file and the running stack
     #[command(
-        after_help = "Examples:\n  shoal stack diff shop 3 5\n  shoal stack diff --exit-code -c compose.yaml shop"
+        after_help = "Examples:\n  shoal stack diff             # the project in this directory\n  shoal stack diff shop        # the last two revisions\n  shoal stack diff shop 3 5\n  shoal stack diff --exit-code -c compose.yaml shop"
     )]
     Diff(Box<diff::StackDiffArgs>),
     /// Roll a stack back to an earlier revision and wait for the result

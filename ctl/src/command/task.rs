@@ -62,7 +62,7 @@ pub struct ServicePsArgs {
     flags: PsFlags,
     /// Service names, IDs or unique prefixes
     #[arg(required = true)]
-    services: Vec<String>,
+    pub(crate) services: Vec<String>,
 }
 
 /// Arguments of `node ps`.

@@ -10,7 +10,7 @@ use shoal_text::values::{format_duration, parse_duration_ms};
 #[derive(Debug, Args)]
 pub struct WithTimeout<A: Args> {
     #[command(flatten)]
-    args: A,
+    pub(crate) args: A,
     /// Maximum time to wait; exits with code 4 on timeout
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     timeout: Option<u64>,

@@ -62,7 +62,7 @@ pub struct TopArgs {
     format: ListFormat,
     /// Services, nodes or tasks to show (default: all tasks)
     #[arg(value_name = "SERVICE|NODE|TASK")]
-    wanted: Vec<String>,
+    pub(crate) wanted: Vec<String>,
 }
 
 /// A task's latest sample and its rates since the previous sample.

@@ -52,14 +52,16 @@ pub enum VolumeCommand {
     /// Back up a volume to a local file
     #[command(
         after_help = "The backup is a standard gzipped tar archive that ends with its checksum. The file gets its \
-             final name only when it is complete.\n\
+             final name only when it is complete. For scheduled backups to a bucket, see `shoal backup`.\n\
              \n\
              Examples:\n  shoal volume backup -o data.tar.gz shop_data\n  shoal volume backup --before \
              'pg_dump -U shop -f /data/dump.sql' -o db.tar.gz shop_db"
     )]
     Backup(WithTimeout<BackupArgs>),
     /// Restore a volume atomically from a backup file
-    #[command(after_help = "Example:\n  shoal volume restore shop_data data.tar.gz")]
+    #[command(
+        after_help = "For a backup in a bucket, see `shoal backup restore`.\n\nExample:\n  shoal volume restore shop_data data.tar.gz"
+    )]
     Restore(WithTimeout<RestoreArgs>),
     /// Move local volumes to another node, with the tasks that use them
     #[command(after_help = relocate::HELP)]

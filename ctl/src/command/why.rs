@@ -27,7 +27,7 @@ pub const HELP: &str = "Examples:\n  shoal why web            # a service: each 
 pub struct WhyArgs {
     /// Task (such as web.2), service or node, by name, ID or a unique part of it; or a route's hostname
     #[arg(value_name = "TASK|SERVICE|NODE|HOSTNAME")]
-    wanted: String,
+    pub(crate) wanted: String,
     /// Object type, if the name is ambiguous: task, service or node
     #[arg(long, value_name = "KIND", hide_possible_values = true, value_parser = ["task", "service", "node"])]
     kind: Option<String>,

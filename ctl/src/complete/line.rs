@@ -196,7 +196,7 @@ impl<'a> PartialCommandLine<'a> {
     /// directories or object names. `project_name` reads the stack's name from a Compose project.
     pub(super) fn value_source(&self, project_name: fn(LoadOptions) -> Option<String>) -> ValueSource {
         let stack = match self.path[..] {
-            ["deploy" | "ps" | "logs"] => project_name(self.project.clone()),
+            ["deploy" | "down" | "restart" | "ps" | "logs"] => project_name(self.project.clone()),
             ["stack", ..] => self.positionals.first().cloned(),
             _ => None,
         };

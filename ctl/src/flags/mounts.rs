@@ -39,6 +39,19 @@ pub(super) static FLAGS: &[Flag] = &[
     )
     .on_update("secret-add"),
     Flag::update(
+        "secret-env-rm",
+        ("NAME", "DB_PASSWORD"),
+        "Remove a variable that a secret fills",
+        Set(secret_env_rm),
+    ),
+    Flag::create(
+        "secret-env",
+        ("NAME=SECRET", "DB_PASSWORD=db_password"),
+        "Fill an environment variable from a secret",
+        Set(secret_env_add),
+    )
+    .on_update("secret-env-add"),
+    Flag::update(
         "config-rm",
         ("NAME", "conf"),
         "Remove a config",
@@ -173,13 +186,35 @@ fn secret_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
             file.path
         );
     }
-    list.push(SecretUse {
-        name,
-        secret: None,
-        version: None,
-        file,
-    });
+    list.push(SecretUse::as_file(name, file));
     Ok(())
+}
+
+/// Replaces an earlier value or secret of the variable.
+fn secret_env_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
+    let Some((variable, secret)) = text.split_once('=') else {
+        bail!("expected NAME=SECRET, with a secret from `shoal secret ls`");
+    };
+    let container = container(spec);
+    container
+        .env
+        .retain(|entry| entry.split('=').next() != Some(variable));
+    container
+        .secrets
+        .retain(|used| used.variable.as_deref() != Some(variable));
+    container
+        .secrets
+        .push(SecretUse::as_variable(secret.to_owned(), variable.to_owned()));
+    Ok(())
+}
+
+fn secret_env_rm(spec: &mut ServiceSpec, variable: &str) -> anyhow::Result<()> {
+    remove_by(
+        &mut container(spec).secrets,
+        "secret variable",
+        variable,
+        |used| used.variable.as_deref().unwrap_or_default(),
+    )
 }
 
 fn config_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {

@@ -21,14 +21,20 @@ impl ConfirmArgs {
         if self.force {
             return Ok(());
         }
-        if !std::io::stdin().is_terminal() {
-            let message = format!("{description}: no terminal to confirm on; pass --force");
-            return Err(usage_error(message));
-        }
-        anstream::eprint!("{description}. Continue? [y/N] ");
-        std::io::stderr().flush()?;
-        read_confirmation(BufReader::new(std::io::stdin())).await
+        ask(description, "--force").await
     }
+}
+
+/// Prompts for confirmation. Without a terminal, the error names the `flag` that confirms instead.
+pub async fn ask(description: &str, flag: &str) -> anyhow::Result<()> {
+    if !std::io::stdin().is_terminal() {
+        return Err(usage_error(format!(
+            "{description}: no terminal to confirm on; pass {flag}"
+        )));
+    }
+    anstream::eprint!("{description}. Continue? [y/N] ");
+    std::io::stderr().flush()?;
+    read_confirmation(BufReader::new(std::io::stdin())).await
 }
 
 /// Reads one line and succeeds only if it is `y` or `yes`.

@@ -373,8 +373,8 @@ async fn file_options_require_a_compose_file() {
         ("stack pull --strict shop", "--strict requires a Compose file"),
         ("stack pull --pull always shop", "--compose-file"),
         ("stack diff --profile x shop", "--profile requires a Compose file"),
-        ("stack diff --prune shop", "--compose-file"),
-        ("stack diff --pull always shop", "--compose-file"),
+        ("stack diff --prune shop", "apply only to a file"),
+        ("stack diff --pull always shop", "apply only to a file"),
     ] {
         let output = run(args, |_| Ok(Vec::new())).await;
         let stderr = String::from_utf8_lossy(&output.stderr);

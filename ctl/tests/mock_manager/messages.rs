@@ -291,8 +291,9 @@ async fn task_listing_starts_with_the_active_task_in_its_reported_state() {
     newer.task = Some((&failed).into());
     listing.tasks[0].progress = "starting: waiting for the health check".to_owned();
     listing.tasks.push(newer);
-    let output = run("service ps --format json shop_api", move |_| {
-        Ok(listing.encode_to_vec())
+    let output = run("service ps --format json shop_api", move |method| match method {
+        "ListServices" => Ok(Vec::new()),
+        _ => Ok(listing.encode_to_vec()),
     })
     .await;
     let rows = lines(&output);

@@ -1,30 +1,21 @@
 //! Handles `Exec`: resolves the task and its node, checks and audits the access, and relays the streams
 //! between the client and the node's agent.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use futures::StreamExt as _;
 use shoal_core::ops::service::privilege;
 use shoal_core::state::State;
 use shoal_proto::object::audit::AuditResult;
 use shoal_proto::object::grant::GrantKind;
-use shoal_proto::object::node::Node;
-use shoal_proto::object::release::TaskRole;
-use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::spec::command::{AttachMode, CommandSpec, MARKS_INPUT_END_METADATA, TerminalSize};
 use shoal_proto::wire::{self, InvalidField, bulk_down, bulk_up, exec_down, exec_up};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Api;
-use super::control::{ServiceOrTask, service_or_task};
+use super::task_access::{self, START_TIMEOUT, connected_node, resolve_task, until_end_marker};
 use super::write::split_request;
 use crate::dispatcher::Pipe;
 use crate::names::{actor_name, task_name};
 use crate::rpc::{ResponseStream, RpcResult, first_message};
-
-/// Time limit for the client's start message.
-const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs a command in a task's container. The client sends `Start`, and then input and terminal sizes. It
 /// receives `Started` and, unless the command is detached, the output and the exit code.
@@ -51,15 +42,7 @@ pub(super) async fn exec(
         "exec{flag} {name} {}",
         command.argv.first().map_or("", String::as_str)
     );
-    let removed = || Status::not_found(format!("task {name} was removed"));
-    let service = view.state.service(task.plan.service).ok_or_else(removed)?;
-    let template = view.state.template_of(&task).ok_or_else(removed)?;
-    let facts = api.facts_for_service(&view.state, &caller, service).await;
-    api.authorize(&view.state, &caller, &action, |permissions| {
-        permissions
-            .with_facts(&facts)
-            .check_exec(service, template, command.privileged)
-    })?;
+    task_access::authorize(api, &caller, &action, &task, command.privileged).await?;
     let object = format!("task {name}");
     check_policy(&view.state, &command).inspect_err(|status| {
         let record = api.auditor.record(&caller, &action, &object);
@@ -91,16 +74,6 @@ pub(super) async fn exec(
         input = until_end_marker(input);
     }
     Ok(Response::new(pipe.relay(first, input, to_client)))
-}
-
-/// Ends the input at an empty chunk, and fails if it ends without one. tonic reports a cancelled request as a normal
-/// end, and the command would take a part of its input for the whole.
-fn until_end_marker(input: ResponseStream<bulk_down::Message>) -> ResponseStream<bulk_down::Message> {
-    let interrupted = Status::aborted("the command was terminated because its input was interrupted");
-    let input = input.chain(futures::stream::iter([Err(interrupted)]));
-    Box::pin(input.take_while(|message| {
-        std::future::ready(!matches!(message, Ok(bulk_down::Message::Input(bytes)) if bytes.is_empty()))
-    }))
 }
 
 /// Receives the client's first message, which specifies the task and the command.
@@ -153,62 +126,5 @@ fn check_policy(state: &State, command: &CommandSpec) -> Result<(), Status> {
     Err(Status::failed_precondition(format!(
         "this cluster refuses access to the host: omit --privileged, or allow it with `shoal cluster update {}`",
         grant.to_flag()
-    )))
-}
-
-/// Resolves a reference to a task that may have a container. For a service, prefers running tasks, then those
-/// that serve its traffic during a canary or blue-green update, then the lowest replica number, then the
-/// newest.
-fn resolve_task(state: &State, reference: &str) -> Result<Arc<Task>, Status> {
-    match service_or_task(state, reference)? {
-        ServiceOrTask::Service(service) => {
-            let live = state.tasks_of_service(service.id).filter(|task| is_live(task));
-            let first = live.min_by_key(|task| {
-                let is_serving = service.role_of(&task.plan) == TaskRole::Live;
-                (
-                    !is_running(task),
-                    !is_serving,
-                    task.plan.slot,
-                    std::cmp::Reverse(task.id),
-                )
-            });
-            first.cloned().ok_or_else(|| {
-                Status::failed_precondition(format!(
-                    "service {} has no running task: run `shoal why {}` for details",
-                    service.name, service.name
-                ))
-            })
-        }
-        ServiceOrTask::Task(task) if is_live(&task) => Ok(task),
-        ServiceOrTask::Task(task) => Err(Status::failed_precondition(format!(
-            "task {reference:?} is not running (state: {}): run `shoal why {reference:?}` for details",
-            task.status.state
-        ))),
-    }
-}
-
-/// Returns whether the task may have a container. This includes tasks that are not healthy yet; the node
-/// decides whether the container is running.
-fn is_live(task: &Task) -> bool {
-    task.plan.node.is_some() && !task.status.state.is_terminal()
-}
-
-fn is_running(task: &Task) -> bool {
-    task.status.state == TaskState::Running
-}
-
-/// Returns the task's node. Fails if the node has no session with this manager.
-fn connected_node(api: &Api, state: &State, task: &Task) -> Result<Arc<Node>, Status> {
-    let node = task.plan.node.and_then(|id| state.node(id)).cloned();
-    let node = node
-        .ok_or_else(|| Status::failed_precondition(format!("task {} is not assigned to a node", task.id)))?;
-    if api.dispatcher.sessions.is_open(node.id) {
-        return Ok(node);
-    }
-    Err(Status::unavailable(format!(
-        "node {}, which has task {}, is unreachable: run `shoal why {}` for details",
-        node.name(),
-        task.id,
-        node.name()
     )))
 }

@@ -91,6 +91,7 @@ fn rule(method: &str) -> ForwardRule {
         "/shoal.v1.Control/Exec"
         | "/shoal.v1.Control/BackupCluster"
         | "/shoal.v1.Control/BackupVolume"
+        | "/shoal.v1.Control/OpenTaskStream"
         | "/shoal.v1.Control/RestoreVolume"
         | "/shoal.v1.Control/ReadServiceLogs"
         | "/shoal.v1.Control/SendImage" => ForwardRule::LeaderDedicated,
@@ -468,10 +469,11 @@ mod tests {
     }
 
     /// Streaming methods that need a dedicated connection, so that a slow reader cannot block other requests.
-    const DEDICATED: [&str; 6] = [
+    const DEDICATED: [&str; 7] = [
         "BackupCluster",
         "BackupVolume",
         "Exec",
+        "OpenTaskStream",
         "ReadServiceLogs",
         "RestoreVolume",
         "SendImage",

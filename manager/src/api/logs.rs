@@ -138,7 +138,11 @@ impl LogSelection {
         let service_tasks = self.services.iter().flat_map(|id| state.tasks_of_service(*id));
         let named = self.tasks.iter().filter_map(|id| state.task(*id));
         let all = service_tasks.chain(named);
-        let mut tasks: Vec<Arc<Task>> = all.filter(|task| has_container(api, task)).cloned().collect();
+        // The containers of a removed node are out of reach for good.
+        let is_readable = |task: &&Arc<Task>| {
+            task.plan.node.is_some_and(|node| state.node(node).is_some()) && has_container(api, task)
+        };
+        let mut tasks: Vec<Arc<Task>> = all.filter(is_readable).cloned().collect();
         tasks.sort_by_key(|task| Reverse(task.id));
         tasks.dedup_by_key(|task| task.id);
         tasks
@@ -155,7 +159,7 @@ fn has_container(api: &Api, task: &Task) -> bool {
             .with_seen(|seen, _| seen.progress(task.id).map(|progress| progress.state));
         progress.flatten() == Some(TaskState::Starting)
     };
-    task.plan.node.is_some() && (task.status.container.is_some() || is_starting())
+    task.status.container.is_some() || is_starting()
 }
 
 /// The position at which to start reading a task's log.
@@ -227,8 +231,7 @@ impl ServiceLogReader {
         poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.poll_tasks(self.options.tail).await;
         if self.streams.is_empty() && !self.options.follow && !self.selection.tasks.is_empty() {
-            let notice =
-                "no logs yet: the selected tasks have no container; run `shoal why TASK` for details";
+            let notice = "no logs yet: the selected tasks have no container on a node of the cluster; run `shoal why TASK` for details";
             self.send_notice(notice.to_owned()).await;
         }
         loop {

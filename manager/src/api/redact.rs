@@ -2,7 +2,7 @@
 //! outside their own stacks.
 //!
 //! The hidden values are those of environment variables and of the options of log and volume drivers, the commands of
-//! backups, and the content of configs.
+//! backups, the output of health checks, and the content of configs.
 //!
 //! Digests of content and of templates are masked too, because they would let a reader test guesses of a
 //! password offline. Equal digests stay equal.
@@ -15,6 +15,7 @@ use shoal_core::ops::content::ContentId;
 use shoal_core::state::{ObjectKey, State};
 use shoal_identity::Caller;
 use shoal_proto::digest::Digest;
+use shoal_proto::id::ServiceId;
 use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::object::content::Content;
 use shoal_proto::object::operator::Operator;
@@ -108,6 +109,20 @@ impl Redactor {
                 command.values = vec![HIDDEN.to_owned()];
             }
         }
+    }
+
+    pub(crate) fn health_log(
+        &self,
+        state: &State,
+        service: ServiceId,
+        mut log: wire::HealthLog,
+    ) -> wire::HealthLog {
+        if self.hides(state, &ObjectKey::Service(service)) {
+            log.results
+                .iter_mut()
+                .for_each(|result| HIDDEN.clone_into(&mut result.output));
+        }
+        log
     }
 
     /// Converts a secret or a config.

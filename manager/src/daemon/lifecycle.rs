@@ -18,7 +18,7 @@ use crate::daemon::identity::NewCluster;
 use crate::daemon::manager::{Manager, StartError};
 use crate::daemon::membership::{
     Eviction, check_membership, eviction_from_status, is_member_with_leader, is_permanent, leave,
-    request_join,
+    request_join, withdraw,
 };
 use crate::daemon::{Daemon, DaemonError, PendingJoin, StartMode, outcome};
 use crate::daemon::{internal, recovery};
@@ -266,6 +266,7 @@ async fn join_group(daemon: &Daemon, manager: &Manager, joining: Option<JoinStat
         let should_fail = is_permanent(&status) || Instant::now() > deadline;
         // A join that resumes after a restart has no command to fail, and keeps retrying.
         if should_fail && let Some(PendingJoin { responder, .. }) = pending.take() {
+            withdraw(manager, &membership).await;
             respond(responder, Err(status));
             return GroupJoinResult::Rejected;
         }

@@ -66,6 +66,19 @@ pub(crate) async fn request_join(
     Err(last_error)
 }
 
+/// Has the cluster forget a manager whose join has failed. Its node would otherwise stay, without a host.
+pub(crate) async fn withdraw(manager: &Manager, membership: &Membership) {
+    for address in &membership.managers {
+        let expected_peer = ExpectedPeer::manager(membership.cluster);
+        if let Ok(channel) = dial(address, expected_peer, &manager.live_credentials).await
+            && leave_raft(channel).await.is_ok()
+        {
+            return;
+        }
+    }
+    tracing::warn!("cannot withdraw the failed join; `shoal node ls` may list this host");
+}
+
 /// Returns whether this manager is in the Raft group and knows a leader.
 pub(crate) fn is_member_with_leader(manager: &Manager) -> bool {
     let members = manager.store.raft.members();

@@ -254,11 +254,14 @@ async fn route_responses(dispatcher: &Dispatcher, node: NodeId, inbound: &mut St
             AgentResponse::Ports(report) => report.request,
             AgentResponse::ForeignNetworks(report) => report.request,
             AgentResponse::LocalImage(image) => image.request,
+            AgentResponse::HealthLog(log) => log.request,
+            AgentResponse::HostUsage(usage) => usage.request,
             AgentResponse::End(end) => end.request,
             // These messages are valid only in a pipe or as the first message, so close the connection.
             AgentResponse::Attach(_)
             | AgentResponse::Open(_)
             | AgentResponse::Piece(_)
+            | AgentResponse::PathFound(_)
             | AgentResponse::Log(_)
             | AgentResponse::WantCheckedPart(_)
             | AgentResponse::WantPart(_)

@@ -178,6 +178,9 @@ impl RequestError {
 /// An error from changing the Raft membership.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
+    /// The leader cannot connect to a new manager.
+    #[error("the leader cannot connect to the new manager at {}: open that TCP port in its firewalls, or advertise another address", .0.address)]
+    Unreachable(RaftMember),
     /// This manager is not the leader, or is not ready to lead yet.
     #[error("this manager is not the leader{}", leader_hint(leader))]
     NotLeader {

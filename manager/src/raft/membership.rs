@@ -25,6 +25,8 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Time limit for the first response of a new manager. A firewall that drops the connection must not cost a full catch-up.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval for polling a learner's replication progress.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -119,6 +121,12 @@ impl RaftHandle {
             return Ok(());
         }
         validate_addition(&members, &manager)?;
+        if !self
+            .wait_for_greeting(&manager, catch_up_timeout.min(CONTACT_TIMEOUT))
+            .await
+        {
+            return Err(MembershipError::Unreachable(manager));
+        }
         self.change_membership(ChangeMembers::AddNodes(BTreeMap::from([(
             manager.raft_id,
             manager.clone(),
@@ -131,6 +139,16 @@ impl RaftHandle {
         }
         self.change_membership(ChangeMembers::AddVoterIds(BTreeSet::from([manager.raft_id])))
             .await
+    }
+
+    /// Returns whether a new manager responds within `limit`.
+    async fn wait_for_greeting(&self, manager: &RaftMember, limit: Duration) -> bool {
+        let greeted = async {
+            while !self.greet(manager).await {
+                sleep(CATCH_UP_POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(limit, greeted).await.is_ok()
     }
 
     // Waits for the learner to catch up, then checks its round trip. A voter with heartbeats that time out

@@ -82,6 +82,8 @@ impl From<MembershipError> for Status {
             MembershipError::WouldLoseQuorum(_)
             | MembershipError::NotCaughtUp { .. }
             | MembershipError::TooSlow(_) => Code::FailedPrecondition,
+            // A joining manager does not retry after this code.
+            MembershipError::Unreachable(_) => Code::InvalidArgument,
             MembershipError::Unknown(_) => Code::NotFound,
             MembershipError::Conflict(_) => Code::AlreadyExists,
         };

@@ -141,15 +141,57 @@ pub fn to_familiar(image: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
     use shoal_proto::sample::ignored_fields;
+    use shoal_proto::spec::container::SecretUse;
 
-    use super::{from_json, inspect, to_json};
+    use super::{form, from_json, inspect, to_json};
 
     #[test]
     fn every_container_option_of_swarm_survives_a_round_trip() {
         let lost = ignored_fields(|spec| from_json(&to_json(spec), None).unwrap().spec);
         let not_in_swarm = "/devices /engine /hooks /privileged /pull /shm_bytes";
         assert_eq!(lost.join(" "), not_in_swarm);
+    }
+
+    #[test]
+    fn secret_in_a_variable_survives_a_change_of_the_mounted_ones() {
+        let spec = |secrets: &[&str]| {
+            let secrets = Vec::from_iter(
+                secrets
+                    .iter()
+                    .map(|name| json!({"SecretName": name, "File": {"Name": name}})),
+            );
+            json!({"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "web:1", "Secrets": secrets}}})
+                .to_string()
+        };
+        let mut stored = from_json(spec(&["a"]).as_bytes(), None).unwrap().spec;
+        let variable = SecretUse::as_variable("key".to_owned(), "KEY".to_owned());
+        stored.template.container.secrets.insert(0, variable);
+        assert_eq!(from_json(&to_json(&stored), Some(&stored)).unwrap().spec, stored);
+        let changed = from_json(spec(&["b"]).as_bytes(), Some(&stored)).unwrap().spec;
+        let names = Vec::from_iter(changed.template.container.secrets.iter().map(|used| &used.name));
+        assert_eq!(names, ["key", "b"]);
+    }
+
+    #[test]
+    fn named_resource_reads_back_as_written() {
+        let generic = json!([{"NamedResourceSpec": {"Kind": "gpu", "Value": "a"}}, {"DiscreteResourceSpec": {"Kind": "ssd", "Value": 2}}]);
+        let task = json!({"ContainerSpec": {"Image": "web:1"}, "Resources": {"Reservations": {"GenericResources": generic}}});
+        let requested = from_json(
+            json!({"Name": "web", "TaskTemplate": task})
+                .to_string()
+                .as_bytes(),
+            None,
+        )
+        .unwrap();
+        assert!(requested.warnings[0].contains("[0].NamedResourceSpec, so it has no effect"));
+        let mut shown = serde_json::from_slice(&to_json(&requested.spec)).unwrap();
+        form::restore(&mut shown, &requested.form, false);
+        assert_eq!(
+            json!(shown)["TaskTemplate"]["Resources"]["Reservations"]["GenericResources"],
+            generic
+        );
     }
 
     #[test]

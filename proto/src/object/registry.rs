@@ -67,18 +67,15 @@ impl fmt::Debug for Registry {
     }
 }
 
-/// Words with which registries and the Engine report a denial. Some registries hide private images as missing.
-const DENIALS: [&str; 6] = [
-    "denied",
-    "unauthorized",
-    "forbidden",
-    "auth",
-    "password",
-    "not found",
-];
-
-/// Returns whether a registry's error might not occur with another credential.
-pub fn is_denial(message: &str) -> bool {
+/// Returns whether an error of a registry or the Engine reports a missing or wrong credential.
+pub fn demands_login(message: &str) -> bool {
     let message = message.to_lowercase();
-    DENIALS.iter().any(|word| message.contains(word))
+    ["denied", "forbidden", "auth", "password"]
+        .iter()
+        .any(|word| message.contains(word))
+}
+
+/// Returns whether a registry's error might not occur with another credential. Some hide private images as missing.
+pub fn is_denial(message: &str) -> bool {
+    demands_login(message) || message.to_lowercase().contains("not found")
 }

@@ -51,7 +51,7 @@ pub struct ContainerSpec {
     pub health: Option<HealthCheck>,
     /// Bind, volume, tmpfs and image mounts.
     pub mounts: Vec<Mount>,
-    /// Secrets mounted as files.
+    /// Secrets mounted as files, or passed in variables.
     pub secrets: Vec<SecretUse>,
     /// Configs mounted as files.
     pub configs: Vec<ConfigUse>,
@@ -89,6 +89,18 @@ pub struct ContainerSpec {
 }
 
 impl ContainerSpec {
+    /// Returns the secrets that are mounted as files.
+    pub fn secret_files(&self) -> impl Iterator<Item = &SecretUse> {
+        self.secrets.iter().filter(|used| used.variable.is_none())
+    }
+
+    /// Returns the secrets that are passed in variables, each after its variable's name.
+    pub fn secret_variables(&self) -> impl Iterator<Item = (&str, &SecretUse)> {
+        self.secrets
+            .iter()
+            .filter_map(|used| Some((used.variable.as_deref()?, used)))
+    }
+
     /// Returns the reference to pull and run, pinned to the digest if there is one.
     pub fn image_reference(&self) -> String {
         match &self.image_digest {
@@ -303,7 +315,7 @@ pub enum BindRecursion {
 }
 
 /// The location and permissions of a secret or config file in the container.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileTarget {
     /// An absolute path, or a name relative to `/run/secrets` (secrets) or `/` (configs).
     pub path: String,
@@ -315,7 +327,7 @@ pub struct FileTarget {
     pub mode: u32,
 }
 
-/// A secret mounted as a file.
+/// A secret mounted as a file, or passed in an environment variable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretUse {
     /// The secret's name in the request.
@@ -326,6 +338,49 @@ pub struct SecretUse {
     pub version: Option<VersionId>,
     /// The file in the container.
     pub file: FileTarget,
+    /// The variable that gets the content. If set, no file is mounted, and its name is the target for templates.
+    #[serde(default)]
+    pub variable: Option<String>,
+}
+
+impl SecretUse {
+    /// Creates the request to mount a secret.
+    pub const fn as_file(name: String, file: FileTarget) -> Self {
+        Self {
+            name,
+            secret: None,
+            version: None,
+            file,
+            variable: None,
+        }
+    }
+
+    /// Creates the request to pass a secret in a variable.
+    pub fn as_variable(name: String, variable: String) -> Self {
+        let target = FileTarget {
+            path: variable.clone(),
+            ..FileTarget::default()
+        };
+        Self {
+            variable: Some(variable),
+            ..Self::as_file(name, target)
+        }
+    }
+}
+
+/// Returns the value of a variable for a secret's content, which loses one trailing line break. The error completes the
+/// phrase "the secret", and quotes nothing of it.
+pub fn variable_value(content: &[u8]) -> Result<&str, &'static str> {
+    let text = str::from_utf8(content).map_err(|_| "is not UTF-8 text")?;
+    match text {
+        _ if text.contains('\0') => Err("contains a NUL byte"),
+        // The kernel's limit is 128 KiB, including the name.
+        _ if text.len() > 127 << 10 => Err("is larger than 127 KiB"),
+        _ => Ok(text
+            .strip_suffix("\r\n")
+            .or_else(|| text.strip_suffix('\n'))
+            .unwrap_or(text)),
+    }
 }
 
 /// A config mounted as a file.

@@ -41,7 +41,9 @@ fn normalize_container(container: &mut ContainerSpec) {
         .secrets
         .iter_mut()
         .for_each(|used| normalize_file(&mut used.file, "/run/secrets/"));
-    container.secrets.sort_by(|a, b| a.file.path.cmp(&b.file.path));
+    container
+        .secrets
+        .sort_by(|a, b| (&a.file.path, &a.variable).cmp(&(&b.file.path, &b.variable)));
     container
         .configs
         .iter_mut()

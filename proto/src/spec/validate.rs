@@ -155,6 +155,10 @@ pub enum SpecError {
     /// Two mounts, secrets or configs have the same path in the container.
     #[error("{0:?} is mounted twice")]
     DuplicateMount(String),
+    #[error("{0:?} cannot name the variable of a secret: use letters, digits, dots, dashes and underscores")]
+    SecretVariable(String),
+    #[error("two secrets fill the variable {0}: remove one")]
+    DuplicateSecretVariable(String),
     /// The Engine would reject an option on every node.
     #[error("{key}: {problem}")]
     Engine {
@@ -550,15 +554,29 @@ fn check_container(template: &TaskTemplate) -> Result<(), SpecError> {
             return Err(SpecError::DuplicateMount(mount.destination.clone()));
         }
     }
+    check_secret_variables(container)?;
     check_files(container, used_paths)
+}
+
+fn check_secret_variables(container: &ContainerSpec) -> Result<(), SpecError> {
+    let mut seen = BTreeSet::new();
+    for (name, _) in container.secret_variables() {
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+        if !(1..=255).contains(&name.len()) || !name.chars().all(is_plain) {
+            return Err(SpecError::SecretVariable(name.to_owned()));
+        }
+        if !seen.insert(name) {
+            return Err(SpecError::DuplicateSecretVariable(name.to_owned()));
+        }
+    }
+    Ok(())
 }
 
 /// Checks that every secret and config has a unique path in the container. `used_paths` holds the mount
 /// destinations.
 fn check_files(container: &ContainerSpec, mut used_paths: BTreeSet<String>) -> Result<(), SpecError> {
     let secrets = container
-        .secrets
-        .iter()
+        .secret_files()
         .map(|secret| container_path(&secret.file, &secret.name, "/run/secrets/"));
     let configs = container
         .configs

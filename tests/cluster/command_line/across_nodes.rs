@@ -9,6 +9,7 @@ use shoal_bed::{Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
 use super::tables::lists_fit_the_terminal_and_follow_changes;
+use super::task_access::{cp_keeps_its_memory_and_its_target, port_forward_outlives_a_reset_and_a_task};
 use super::{TIMEOUT, expect_output, interrupted_after};
 use crate::exit_code::{EXEC_FAILED, FAILURE, INTERRUPTED, SUCCESS, USAGE};
 
@@ -18,6 +19,8 @@ shoal_tests::scenarios!(
     [
         volume_survives_backup_and_restore,
         exec_works_in_a_task_on_another_node,
+        port_forward_outlives_a_reset_and_a_task,
+        cp_keeps_its_memory_and_its_target,
         lists_fit_the_terminal_and_follow_changes,
         stored_credentials_are_used_after_a_reschedule,
     ]

@@ -39,6 +39,8 @@ configs:
 ";
 /// Prints the rows, and fails if there are none.
 const READ_ROWS: &str = "shoal exec notes_db psql -Atc 'SELECT * FROM notes ORDER BY id' | grep .";
+const READ_ROWS_FROM_OUTSIDE: &str = "timeout 60 shoal port-forward notes_db 15432:5432 | { read -r _ && \
+    PGPASSWORD=made-up-password psql -h localhost -p 15432 -U postgres -Atc 'SELECT * FROM notes ORDER BY id' && pkill -f 'shoal [p]ort'; }";
 /// A table with `COUNT` rows of 2 kB that compress badly. A dump ends with its constraints.
 const CREATE_PAGES: &str = "shoal exec notes_db psql -c 'CREATE TABLE pages AS \
     SELECT id, (SELECT min(id) FROM notes) AS note, \
@@ -64,7 +66,10 @@ fn command_from_why_restores_the_files_on_another_node() -> Result<()> {
         );
         site.sh(command)?;
         // After a copy of live files, PostgreSQL would log that it was interrupted.
-        site.wait_sh(READ_ROWS)?;
+        let rows = site.wait_sh(READ_ROWS)?;
+        site.host(1).apt_install("postgresql-client")?;
+        let forwarded = site.sh(READ_ROWS_FROM_OUTSIDE)?;
+        assert!(forwarded.starts_with(&rows), "{forwarded}");
         let log = site
             .host(3)
             .sh("docker logs $(docker ps -q --filter volume=notes_data) 2>&1")?;

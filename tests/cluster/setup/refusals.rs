@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use shoal_bed::{Bed, Engine, Result, package, ssh};
 
-use super::{assert_output, bed_with_workstation, shoal, workstation};
+use super::{SETUP_TIMEOUT, assert_output, bed_with_workstation, shoal, workstation};
 
 shoal_tests::scenarios!(
     checks: Bed,
@@ -17,12 +17,13 @@ shoal_tests::scenarios!(
         unsuitable_hosts_and_packages_are_refused,
         sudo_password_is_asked_only_on_a_terminal,
         member_of_another_cluster_is_refused_in_any_position,
+        password_login_and_ufw_are_handled_with_prompts,
     ]
 );
 
-/// No scenario may change h1.
+/// Only the last scenario may change h1.
 fn bed() -> Result<Bed> {
-    bed_with_workstation(&[Engine::V26, Engine::V20])
+    bed_with_workstation(&[Engine::V26, Engine::V20, Engine::V26])
 }
 
 /// Runs `cluster create`, and asserts its result and that neither h1 nor the workstation has changed.
@@ -105,10 +106,13 @@ fn unsuitable_hosts_and_packages_are_refused(bed: &Bed) -> Result<()> {
         2,
         &["/etc/hosts is not a Shoal package"],
     )?;
-    workstation(bed).sh("touch shoal_9.0.0-1_riscv64.deb")?;
+    workstation(bed).sh(
+        "mkdir -p deb/DEBIAN && chmod 755 deb/DEBIAN && printf 'Package: shoal\\nVersion: 9.0.0-1\\nArchitecture: riscv64\\n' >deb/DEBIAN/control \
+         && dpkg-deb -Zgzip --build deb renamed",
+    )?;
     assert_unchanged(
         bed,
-        "--package shoal_9.0.0-1_riscv64.deb h1",
+        "--package renamed h1",
         1,
         &["h1: there is no package for it"],
     )?;
@@ -164,5 +168,27 @@ fn member_of_another_cluster_is_refused_in_any_position(bed: &Bed) -> Result<()>
             &["h2: it already belongs to cluster", "shoal node add"],
         )?;
     }
+    Ok(())
+}
+
+fn password_login_and_ufw_are_handled_with_prompts(bed: &Bed) -> Result<()> {
+    let first = bed.host(1);
+    ssh::add_user(first, "eve", "NOPASSWD: ALL")?;
+    first.apt_install("ufw")?;
+    first.sh("echo 'eve:open sesame' | chpasswd && rm /home/eve/.ssh/authorized_keys && ufw logging off && ufw allow ssh && ufw --force enable")?;
+    assert_unchanged(
+        bed,
+        "h1 h3 </dev/null",
+        2,
+        &["ufw allow 4600/tcp", "--open-firewall"],
+    )?;
+    let typed = "rm -f screen; answer() { timeout 200 sh -c \"until grep -qs '$1' screen; do sleep 0.2; done; sleep 1\"; echo \"$2\"; }; \
+        (answer password 'open sesame'; answer 'a firewall blocks' y; \
+        timeout 400 sh -c 'until [ $(grep -c password: screen) = 2 ]; do sleep 0.2; done; sleep 1'; echo 'open sesame') | \
+        script -qfec 'shoal cluster create eve@h1 h3 && shoal node ls && shoal service ls' screen";
+    let output = workstation(bed).exec_with_timeout(SETUP_TIMEOUT, typed)?;
+    assert_output(&output, 0, &["2 nodes with 1 manager", "HOSTNAME"]);
+    // One login is for the setup, and the later commands share another.
+    assert_eq!(output.text().matches("password:").count(), 2, "{}", output.text());
     Ok(())
 }

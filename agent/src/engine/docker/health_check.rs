@@ -8,7 +8,7 @@ use std::time::Duration;
 use bollard::models::{ContainerInspectResponse, Health, HealthStatusEnum};
 
 use super::DockerEngine;
-use crate::engine::{EngineError, EngineResult};
+use crate::engine::{EngineError, EngineResult, HealthResult};
 
 /// The API version of Engine 23, the first that resumes health checks.
 const API_THAT_RESUMES: (u32, u32) = (1, 42);
@@ -106,6 +106,23 @@ fn is_abandoned(before: &ContainerInspectResponse, after: &ContainerInspectRespo
     health(before)
         .zip(health(after))
         .is_some_and(|(before, after)| before.log == after.log)
+}
+
+/// Returns the results that the Engine has kept.
+pub(super) async fn log(engine: &DockerEngine, container: &str) -> EngineResult<Vec<HealthResult>> {
+    let inspected = engine.check(engine.client()?.inspect_container(container, None).await)?;
+    let results = inspected
+        .state
+        .and_then(|state| state.health?.log)
+        .unwrap_or_default();
+    let results = results.into_iter().map(|result| HealthResult {
+        at_ms: result
+            .start
+            .map_or(0, |at| u64::try_from(at.unix_timestamp()).unwrap_or(0) * 1_000),
+        exit_code: result.exit_code.unwrap_or_default(),
+        output: result.output.unwrap_or_default(),
+    });
+    Ok(results.collect())
 }
 
 #[cfg(test)]

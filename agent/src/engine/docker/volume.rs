@@ -5,15 +5,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use bollard::models::{
     ContainerCreateBody, ContainerSummary, HostConfig, Mount, MountPoint, MountType, MountVolumeOptions,
     Volume, VolumeCreateRequest,
 };
 use bollard::query_parameters::{
-    CreateContainerOptions, CreateImageOptionsBuilder, DownloadFromContainerOptionsBuilder,
-    ListContainersOptionsBuilder, ListPluginsOptionsBuilder, ListVolumesOptionsBuilder, RemoveVolumeOptions,
+    CreateContainerOptions, CreateImageOptionsBuilder, ListContainersOptionsBuilder,
+    ListPluginsOptionsBuilder, ListVolumesOptionsBuilder, RemoveVolumeOptions,
     UploadToContainerOptionsBuilder,
 };
 use bytes::Bytes;
@@ -24,8 +23,8 @@ use shoal_proto::id::ClusterId;
 use shoal_proto::object::volume::{CopyMark, FoundCopy};
 use shoal_proto::time::Timestamp;
 
+use super::files::{self, FILE_OPERATION_TIMEOUT};
 use super::{DockerEngine, Filters, container, convert, mark};
-use crate::engine::archive::whole_archive;
 use crate::engine::{
     ContainerOwner, ContainerState, EngineError, EngineResult, EngineStream, LABEL_CLUSTER, LABEL_TASK,
     LABEL_VOLUME_HELPER, LOCAL_DRIVER, ObservedVolume, Upload, VolumePlan, VolumeUser, bind,
@@ -39,8 +38,6 @@ const EMPTY_ARCHIVE: [u8; 1_024] = [0; 1_024];
 /// The volume's mount point in the helper container. It is also the top-level directory of archives, so the
 /// owner and mode of the volume's root are preserved.
 const MOUNT_POINT: &str = "/data";
-/// Timeout for writing or deleting the files of a volume.
-const FILE_OPERATION_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 /// Stands for all plugins if their names cannot be read.
 const UNNAMED_PLUGINS: &str = "(name unknown)";
@@ -367,17 +364,10 @@ pub(super) async fn read(
     name: &str,
 ) -> EngineResult<EngineStream<Bytes>> {
     let helper = HelperContainer::new(engine, cluster, name).await?;
-    let options = DownloadFromContainerOptionsBuilder::new()
-        .path(MOUNT_POINT)
-        .build();
-    let files = engine
-        .client()?
-        .download_from_container(&helper.id, Some(options));
-    let detached = engine.detached();
-    let files = files.map(move |chunk| detached.check(chunk));
+    let files = files::read(engine, &helper.id, MOUNT_POINT)?;
     // The stream ends only after the volume is released. Dropping the stream early releases it too.
     let closing = futures::stream::once(helper.close()).filter_map(async |()| None);
-    Ok(whole_archive(files.boxed()).chain(closing).boxed())
+    Ok(files.chain(closing).boxed())
 }
 
 /// Extracts a plain or compressed tar archive into a volume. An error in the stream aborts the upload.

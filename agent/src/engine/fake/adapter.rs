@@ -191,6 +191,26 @@ impl Engine for FakeEngine {
         Ok(None)
     }
 
+    async fn stat_path(
+        &self,
+        _container: &str,
+        _path: &str,
+    ) -> EngineResult<Option<crate::engine::PathKind>> {
+        Ok(None)
+    }
+
+    async fn read_path(&self, _container: &str, path: &str) -> EngineResult<EngineStream<bytes::Bytes>> {
+        Err(EngineError::NotFound(path.to_owned()))
+    }
+
+    async fn write_path(&self, _container: &str, directory: &str, _archive: Upload) -> EngineResult<()> {
+        Err(EngineError::NotFound(directory.to_owned()))
+    }
+
+    async fn health_log(&self, _container: &str) -> EngineResult<Vec<crate::engine::HealthResult>> {
+        Ok(Vec::new())
+    }
+
     async fn start(&self, container: &str) -> EngineResult<()> {
         self.wait_while_hung(container).await;
         self.with(|core| core.start(container))

@@ -1,5 +1,5 @@
 //! Fetches a task's secrets and configs from a manager, renders those that are templates, and writes the
-//! files that the container mounts.
+//! files that the container mounts. A secret for a variable goes into the plan instead.
 //!
 //! This is one step of preparing a task. `plan` is the container's Engine configuration, and `plan.files` has
 //! one mount for each secret and config. A deferred task is retried later, whereas `EngineError::Rejected`
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use shoal_proto::digest::Digest;
 use shoal_proto::id::VersionId;
-use shoal_proto::spec::container::FileTarget;
+use shoal_proto::spec::container::{FileTarget, SecretUse, variable_value};
 
 use super::Executor;
 use crate::engine::{ContainerPlan, EngineError};
@@ -19,7 +19,7 @@ use crate::task::JobOutcome;
 use crate::task::assignments::AssignedTask;
 
 impl Executor {
-    /// Fetches, renders and writes the task's files, and sets their host paths in `plan`.
+    /// Fetches, renders and writes the task's files, and sets their host paths and the secret variables in `plan`.
     pub(super) async fn write_files(
         &self,
         assigned: &AssignedTask,
@@ -27,18 +27,19 @@ impl Executor {
     ) -> Result<(), JobOutcome> {
         // Fetch all files before rendering any, because a template can include the others.
         let mut sources = Vec::new();
-        for (file, mount) in files_of(assigned).zip(&plan.files) {
+        for (index, file) in contents_of(assigned).enumerate() {
+            let destination = plan.files.get(index).map(|mount| mount.destination.clone());
             sources.push(SourceFile {
                 kind: file.kind,
                 name: file.name.to_owned(),
-                paths: [file.target.path.clone(), mount.destination.clone()],
+                paths: [file.target.path.clone(), destination.unwrap_or_default()],
                 bytes: self.fetch_content(assigned, file.version, file.name).await?,
             });
         }
         let sources = Arc::new(sources);
         // Render the templates. The entry of any other file is `None`.
         let mut rendered = Vec::new();
-        for (index, file) in files_of(assigned).enumerate() {
+        for (index, file) in contents_of(assigned).enumerate() {
             let is_template = file
                 .version
                 .is_some_and(|version| assigned.templates.contains(&version));
@@ -49,15 +50,29 @@ impl Executor {
             rendered.push(result.transpose().map_err(EngineError::Rejected)?);
         }
         // Write the files. A rendered file replaces its source.
-        let contents = files_of(assigned).zip(sources.iter().zip(&rendered));
-        let new_files = contents.map(|(file, (source, rendered))| NewFile {
+        let contents = contents_of(assigned).zip(sources.iter().zip(&rendered));
+        let contents = contents.map(|(file, (source, rendered))| NewFile {
             kind: rendered.as_ref().map_or(source.kind, |rendered| rendered.kind),
             target: file.target,
             bytes: rendered
                 .as_ref()
                 .map_or(&source.bytes, |rendered| &rendered.bytes),
         });
-        let paths = self.files.write(assigned.task, &new_files.collect::<Vec<_>>());
+        let contents: Vec<_> = contents.collect();
+        let (files, variables) = contents.split_at(plan.files.len());
+        for ((variable, used), content) in assigned.template.container.secret_variables().zip(variables) {
+            let value = variable_value(content.bytes).map_err(|problem| {
+                EngineError::Rejected(format!(
+                    "secret {} {problem}, so it cannot fill {variable}: mount it as a file",
+                    used.name
+                ))
+            })?;
+            plan.spec
+                .env
+                .retain(|entry| entry.split('=').next() != Some(variable));
+            plan.spec.env.push(format!("{variable}={value}"));
+        }
+        let paths = self.files.write(assigned.task, files);
         let paths = paths.map_err(|error| EngineError::Rejected(error.to_string()))?;
         for (file, path) in plan.files.iter_mut().zip(paths) {
             file.source = path.to_string_lossy().into_owned();
@@ -95,7 +110,7 @@ impl Executor {
         plan: &ContainerPlan,
         container: &str,
     ) -> Result<(), EngineError> {
-        for (TaskFile { name, target, .. }, file) in files_of(assigned).zip(&plan.files) {
+        for (TaskFile { name, target, .. }, file) in contents_of(assigned).zip(&plan.files) {
             if is_number(&target.uid) && is_number(&target.gid) {
                 continue;
             }
@@ -148,20 +163,31 @@ struct TaskFile<'a> {
     target: &'a FileTarget,
 }
 
-/// Iterates over the secrets, then the configs, which is the order of `ContainerPlan::files`.
-fn files_of(assigned: &AssignedTask) -> impl Iterator<Item = TaskFile<'_>> {
+impl<'a> From<&'a SecretUse> for TaskFile<'a> {
+    fn from(secret: &'a SecretUse) -> Self {
+        Self {
+            version: secret.version,
+            name: secret.name.as_str(),
+            kind: FileKind::Secret,
+            target: &secret.file,
+        }
+    }
+}
+
+/// Iterates over the mounted secrets and the configs, in the order of `ContainerPlan::files`, and then over the secrets
+/// for variables.
+fn contents_of(assigned: &AssignedTask) -> impl Iterator<Item = TaskFile<'_>> {
     let container = &assigned.template.container;
-    let secrets = container.secrets.iter().map(|secret| TaskFile {
-        version: secret.version,
-        name: secret.name.as_str(),
-        kind: FileKind::Secret,
-        target: &secret.file,
-    });
     let configs = container.configs.iter().map(|config| TaskFile {
         version: config.version,
         name: config.name.as_str(),
         kind: FileKind::Config,
         target: &config.file,
     });
-    secrets.chain(configs)
+    let variables = container.secret_variables().map(|(_, used)| used.into());
+    container
+        .secret_files()
+        .map(TaskFile::from)
+        .chain(configs)
+        .chain(variables)
 }

@@ -1,7 +1,7 @@
 //! Pulls the images that a task needs: its own image and any mounted images. If the task's own image cannot be
 //! pulled, another node may have it.
 
-use shoal_proto::object::registry::registry_of;
+use shoal_proto::object::registry::{demands_login, registry_of};
 use shoal_proto::spec::container::{Mount, MountKind, PullPolicy};
 
 use super::{Executor, ExecutorEvent, ImageCopyError, JobOutcome};
@@ -48,7 +48,9 @@ impl Executor {
                 PullPolicy::Never => Err(EngineError::Rejected(format!(
                     "image {image} is not on this node and its pull policy is never"
                 ))),
-                _ => with_each_credential(credentials.unwrap_or_default(), pull).await,
+                _ => with_each_credential(credentials.unwrap_or_default(), pull)
+                    .await
+                    .map_err(|error| with_login_advice(error, image)),
             };
             match pulled {
                 Err(error)
@@ -78,6 +80,19 @@ impl Executor {
                 }
             })
     }
+}
+
+/// Adds the remedy to the error of a registry that demands a credential.
+fn with_login_advice(mut error: EngineError, image: &str) -> EngineError {
+    if let EngineError::Rejected(message) | EngineError::NotFound(message) = &mut error
+        && demands_login(message)
+    {
+        message.push_str(&format!(
+            "; if the image is private, run `shoal registry login --username USER {}`",
+            registry_of(image)
+        ));
+    }
+    error
 }
 
 /// Returns each required image with the credential for it. The credential is sent only to the registry of the

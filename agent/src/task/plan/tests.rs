@@ -179,6 +179,7 @@ fn secrets_and_configs_use_swarm_paths() {
             secret: None,
             version: None,
             file: file(path),
+            variable: None,
         });
     }
     container.configs.push(ConfigUse {

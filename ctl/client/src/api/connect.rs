@@ -244,9 +244,14 @@ async fn dial_any(
     };
     let dialing = race::dial_first(addresses.clone(), delay, |address| {
         let credentials = credentials.clone();
-        async move { route::dial(&address, &credentials, Prompts::Never).await }
+        async move {
+            if matches!(mode, ConnectMode::Full) {
+                route::check_unattended(&address).await?;
+            }
+            route::dial(&address, &credentials, Prompts::Never).await
+        }
     });
-    let errors = match dialing.await {
+    let mut errors = match dialing.await {
         Ok(connected) => return Ok(connected),
         Err(errors) => errors,
     };
@@ -255,9 +260,11 @@ async fn dial_any(
         && Prompts::detect() == Prompts::Allowed
         && errors.iter().any(anyhow::Error::is::<ssh::PromptNeeded>)
     {
+        errors.clear();
         for address in addresses {
-            if let Ok(channel) = route::dial(&address, credentials, Prompts::Allowed).await {
-                return Ok((address, channel));
+            match route::dial(&address, credentials, Prompts::Allowed).await {
+                Ok(channel) => return Ok((address, channel)),
+                Err(error) => errors.push(error),
             }
         }
     }

@@ -22,6 +22,14 @@ pub fn parse_manager_address(text: &str) -> anyhow::Result<String> {
     Ok(with_default_port(text.strip_prefix("tcp://").unwrap_or(text)))
 }
 
+/// Fails with [`crate::ssh::PromptNeeded`] if the address should be dialled only with prompts.
+pub(super) async fn check_unattended(address: &str) -> anyhow::Result<()> {
+    match address.parse::<SshTunnel>() {
+        Ok(ssh) if is_ssh(address) && Prompts::detect() == Prompts::Allowed => ssh.check_unattended().await,
+        _ => Ok(()),
+    }
+}
+
 pub(super) async fn dial(
     address: &str,
     credentials: &LiveCredentials,

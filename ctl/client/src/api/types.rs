@@ -11,7 +11,7 @@ use shoal_proto::object::health::{Health, Problem, ServiceHealth};
 use shoal_proto::object::network::Network;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::release::TaskRole;
-use shoal_proto::object::service::{HostPort, Revision, Service, SlotKey};
+use shoal_proto::object::service::{HostPort, Revision, Service, ServiceSpec, SlotKey};
 use shoal_proto::object::stack::Stack;
 use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::update::{Approval, RolloutState};
@@ -169,6 +169,15 @@ impl ServiceRow {
             Some(rollout) if rollout.state == RolloutState::Paused => format!("{status}, paused"),
             _ => status,
         })
+    }
+}
+
+impl ServiceDetail {
+    /// Returns the spec that replaces every task and changes nothing else.
+    pub fn forced_spec(&self) -> ServiceSpec {
+        let mut spec = self.spec();
+        spec.template.force_update += 1;
+        spec
     }
 }
 

@@ -1,7 +1,8 @@
-//! The RPC behind `shoal top`: resource usage of tasks, as measured by the agents.
+//! The RPCs for values that the agents measure on request: the usage of tasks and hosts, and health check results.
 
 use shoal_proto::usage::Usage;
 use shoal_proto::wire;
+pub use shoal_proto::wire::{HealthResult, HostUsage};
 
 use super::ClusterClient;
 
@@ -30,6 +31,17 @@ pub struct TaskUsage {
 }
 
 impl ClusterClient {
+    pub async fn host_usage(&mut self, node: &str) -> anyhow::Result<HostUsage> {
+        self.call(self.get_request(node), async |c, r| c.get_host_usage(r).await)
+            .await
+    }
+
+    /// Returns the recent results of a task's health check, oldest first.
+    pub async fn health_log(&mut self, task_id: &str) -> anyhow::Result<Vec<HealthResult>> {
+        let log = self.call(self.get_request(task_id), async |c, r| c.get_health_log(r).await);
+        Ok(log.await?.results)
+    }
+
     /// Measures the tasks selected by the given services, nodes and tasks. An empty list selects all tasks.
     ///
     /// Fails if a name is unknown or no manager responds. An unresponsive node is not an error, and is listed

@@ -62,7 +62,24 @@ pub(super) fn add(fields: &mut SpecFields, container: &ContainerSpec, names: &Sp
     for mount in &container.mounts {
         fields.entry("volumes", &mount.destination, format_mount(mount));
     }
-    for reference in &container.secrets {
+    add_contents(fields, container, names);
+    if let Some(check) = &container.health {
+        add_healthcheck(fields, check);
+    }
+    add_hooks(fields, "post_start", &container.hooks.post_start);
+    add_hooks(fields, "pre_stop", &container.hooks.pre_stop);
+    add_engine_options(fields, container);
+}
+
+fn add_contents(fields: &mut SpecFields, container: &ContainerSpec, names: &SpecNames) {
+    for (variable, used) in container.secret_variables() {
+        let version = format_version(used.version, names);
+        fields.scalar(
+            &format!("x-shoal.secret_env.{variable}"),
+            format!("{version} of {}", used.name),
+        );
+    }
+    for reference in container.secret_files() {
         let value = format_content(reference.version, &reference.file, names);
         fields.entry(
             &format!("secrets.{}", reference.name),
@@ -78,12 +95,6 @@ pub(super) fn add(fields: &mut SpecFields, container: &ContainerSpec, names: &Sp
             value,
         );
     }
-    if let Some(check) = &container.health {
-        add_healthcheck(fields, check);
-    }
-    add_hooks(fields, "post_start", &container.hooks.post_start);
-    add_hooks(fields, "pre_stop", &container.hooks.pre_stop);
-    add_engine_options(fields, container);
 }
 
 fn add_engine_options(fields: &mut SpecFields, container: &ContainerSpec) {
@@ -140,16 +151,19 @@ fn add_hooks(fields: &mut SpecFields, phase: &str, hooks: &[Hook]) {
     }
 }
 
-/// Formats the version, target path, mode and owner of a secret or config.
-fn format_content(version: Option<VersionId>, file: &FileTarget, names: &SpecNames) -> String {
-    let FileTarget { path, uid, gid, mode } = file;
-    let version = match version.map(|version| version.to_string()) {
+fn format_version(version: Option<VersionId>, names: &SpecNames) -> String {
+    match version.map(|version| version.to_string()) {
         None => "latest version".to_owned(),
         Some(id) => match names.versions.get(&id) {
             Some(number) => format!("version {number}"),
             None => format!("version {id}"),
         },
-    };
+    }
+}
+
+/// Formats the version, target path, mode and owner of a secret or config.
+fn format_content(version: Option<VersionId>, file: &FileTarget, names: &SpecNames) -> String {
+    let (FileTarget { path, uid, gid, mode }, version) = (file, format_version(version, names));
     let mut parts = vec![format!("{version} at {path}, mode {mode:o}")];
     parts.extend(labelled("uid ", uid).filter(|_| uid != "0"));
     parts.extend(labelled("gid ", gid).filter(|_| gid != "0"));

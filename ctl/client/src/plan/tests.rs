@@ -84,6 +84,7 @@ fn secret(number: u128) -> SecretUse {
             gid: String::new(),
             mode: 0o444,
         },
+        variable: None,
     }
 }
 

@@ -39,6 +39,11 @@ pub fn explain(destination: &Destination, stderr: &str) -> anyhow::Error {
         anyhow!(
             "its sshd forbids port forwarding, which an ssh:// context needs: set `AllowTcpForwarding local` there"
         )
+    } else if stderr.contains("Session open refused by peer") {
+        // A shared connection does not report the reason.
+        anyhow!(
+            "SSH works, but the manager does not accept connections, or its sshd lacks `AllowTcpForwarding local`"
+        )
     } else if let Some(line) = line_with("open failed") {
         let cause = line.rsplit(": ").next().unwrap_or(line);
         anyhow!("SSH works, but the manager does not accept connections ({cause})")

@@ -16,11 +16,13 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::destination::split_host_port;
-use super::{Destination, Prompts, SCHEME, failure};
+use super::{Destination, Prompts, SCHEME, SshSettings, failure};
 
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The limit for a login during which a person may have to type.
 const PROMPT_TIMEOUT: Duration = Duration::from_secs(120);
+/// The limit for a tunnel through an open login, whose host may have died since.
+const SHARED_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long `ssh` may take to exit after its stream has ended.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -39,22 +41,44 @@ impl SshTunnel {
         Self { destination, manager }
     }
 
+    /// Fails if a login is needed, and cannot be tried without prompts.
+    pub(crate) async fn check_unattended(&self) -> anyhow::Result<()> {
+        let settings = SshSettings::read(&self.destination).await;
+        Ok(if settings.is_logged_in() {
+            Ok(())
+        } else {
+            settings.check_unattended()
+        }?)
+    }
+
     /// Runs `dial` with this tunnel. If `ssh` fails, the error has its reason instead of that of the broken stream.
-    pub async fn connect<T, F>(&self, prompts: Prompts, dial: impl FnOnce(Tunnel) -> F) -> anyhow::Result<T>
+    pub async fn connect<T, F>(&self, prompts: Prompts, dial: impl Fn(Tunnel) -> F) -> anyhow::Result<T>
     where
         F: Future<Output = Result<T, DialError>>,
     {
-        let (stderr, mut exited) = watch::channel(None);
-        let this = self.clone();
-        let tunnel = Tunnel {
-            name: self.destination.url(),
-            timeout: if prompts == Prompts::Allowed {
-                PROMPT_TIMEOUT
-            } else {
-                LOGIN_TIMEOUT
-            },
-            open: Arc::new(move || this.open(prompts, stderr.clone())),
+        let settings = SshSettings::read(&self.destination).await;
+        let tunnel = |prompts, timeout, stderr: watch::Sender<_>| {
+            let (this, shared) = (self.clone(), settings.options());
+            Tunnel {
+                name: self.destination.url(),
+                timeout,
+                open: Arc::new(move || this.open(prompts, &shared, stderr.clone())),
+            }
         };
+        if settings.is_logged_in() {
+            match dial(tunnel(Prompts::Never, SHARED_TIMEOUT, watch::Sender::new(None))).await {
+                Ok(connected) => return Ok(connected),
+                Err(error @ DialError::Untrusted { .. }) => bail!("{error}"),
+                Err(_) => settings.log_out(&self.destination).await,
+            }
+        }
+        let (stderr, mut exited) = watch::channel(None);
+        let limit = if prompts == Prompts::Allowed {
+            PROMPT_TIMEOUT
+        } else {
+            LOGIN_TIMEOUT
+        };
+        let tunnel = tunnel(prompts, limit, stderr);
         let error = match dial(tunnel).await {
             Ok(connected) => return Ok(connected),
             Err(error @ DialError::Untrusted { .. }) => bail!("{error}"),
@@ -90,9 +114,16 @@ impl SshTunnel {
     fn open(
         &self,
         prompts: Prompts,
+        shared: &[String],
         stderr: watch::Sender<Option<String>>,
     ) -> io::Result<tokio::net::UnixStream> {
-        let mut command = self.command(prompts.ssh_options());
+        let options = Vec::from_iter(
+            shared
+                .iter()
+                .map(String::as_str)
+                .chain(prompts.ssh_options().iter().copied()),
+        );
+        let mut command = self.command(&options);
         let stream = super::attach_stream(command.stderr(Stdio::piped()))?;
         if prompts == Prompts::Never {
             // Ctrl-C must not cut the connection of a command that cleans up afterwards.

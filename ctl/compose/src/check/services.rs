@@ -7,6 +7,7 @@ use shoal_proto::limits::LIST_ENTRIES_MAX;
 use shoal_proto::object::service::RestartCondition;
 use shoal_proto::spec::constraint::SeparationError;
 use shoal_proto::spec::container::MountKind;
+use shoal_proto::spec::container::variable_value;
 use shoal_proto::spec::dependency::Condition;
 use shoal_proto::spec::route::parse_passwords;
 use shoal_proto::spec::separation::SEPARATIONS_MAX;
@@ -20,6 +21,7 @@ pub(super) fn check(model: &ComposeModel, findings: &mut Findings) {
     for (name, service) in &model.services {
         check_references(model, name, service, findings);
         check_password_files(model, name, service, findings);
+        check_secret_variables(model, name, service, findings);
         check_targets(name, service, findings);
         check_dependencies(model, name, service, findings);
         check_separations(model, name, service, findings);
@@ -110,6 +112,28 @@ fn check_password_files(model: &ComposeModel, name: &str, service: &Service, fin
         };
         if let Some(message) = problem {
             findings.error(route.span, format!("services.{name}.x-shoal.routes"), message);
+        }
+    }
+}
+
+/// Reports the entries of `secret_env` whose secret is undeclared, or does not fit a variable.
+fn check_secret_variables(model: &ComposeModel, name: &str, service: &Service, findings: &mut Findings) {
+    for (variable, Spanned { value: key, span }) in &service.secret_env {
+        let problem = match model.secrets.get(key) {
+            None => Some(undeclared_message("secrets", key, &model.secrets, findings)),
+            Some(secret) => secret.bytes.as_ref().and_then(|bytes| {
+                Some(format!(
+                    "secret {key} {}; mount it as a file instead",
+                    variable_value(bytes).err()?
+                ))
+            }),
+        };
+        if let Some(message) = problem {
+            findings.error(
+                *span,
+                format!("services.{name}.x-shoal.secret_env.{variable}"),
+                message,
+            );
         }
     }
 }

@@ -108,13 +108,17 @@ impl Converter<'_> {
     pub(super) fn secrets(&self, service: &Service) -> Vec<SecretUse> {
         let private = local_files(service).filter(|(_, local)| local.owner.is_some());
         let files = self.files(&service.secrets, &self.model.secrets, private);
-        let to_use = |(name, file)| SecretUse {
-            name,
-            secret: None,
-            version: None,
-            file,
-        };
-        files.into_iter().map(to_use).collect()
+        let variables = service.secret_env.iter().map(|(variable, key)| {
+            SecretUse::as_variable(
+                self.content_name(&key.value, &self.model.secrets),
+                variable.clone(),
+            )
+        });
+        files
+            .into_iter()
+            .map(|(name, file)| SecretUse::as_file(name, file))
+            .chain(variables)
+            .collect()
     }
 
     /// Returns a service's config references, including mounted local files that are not shipped as secrets.

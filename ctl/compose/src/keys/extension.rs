@@ -48,6 +48,7 @@ pub(super) const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.x-shoal.schedule.overlap", Supported),
     ("services.*.x-shoal.schedule.time_zone", Supported),
     ("services.*.x-shoal.schedule.timeout", Supported),
+    ("services.*.x-shoal.secret_env", Supported),
     ("services.*.x-shoal.update_config", Supported),
     ("services.*.x-shoal.update_config.check", Supported),
     ("services.*.x-shoal.update_config.check.command", Supported),

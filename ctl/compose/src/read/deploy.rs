@@ -38,6 +38,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, serv
     }
     service.restart = restart_policy(reader, deploy).or(restart(reader, section));
     settings.priority = priority(reader, shoal);
+    service.secret_env = super::reference::read_variables(reader, shoal);
     let rules = &reader.section_or_empty(deploy, "placement");
     let shoal_rules = &extension::section(reader, shoal, rules, "placement");
     template.placement = placement(reader, section, rules, shoal_rules);

@@ -1,9 +1,11 @@
-//! Reads a service's `secrets:` and `configs:` in the short and long syntax.
+//! Reads a service's `secrets:` and `configs:` in the short and long syntax, and `x-shoal.secret_env`.
+
+use std::collections::BTreeMap;
 
 use shoal_proto::spec::container::FileTarget;
 use shoal_text::values::DEFAULT_FILE_MODE;
 
-use super::ModelReader;
+use super::{ModelReader, Section};
 use crate::model::{ContentReference, Spanned};
 use crate::yaml::key_path::KeyPath;
 use crate::yaml::tree::Node;
@@ -37,4 +39,21 @@ pub(super) fn read(
         mode: reader.file_mode(&long, "mode").unwrap_or(DEFAULT_FILE_MODE),
     };
     Some(item.span.wrap(ContentReference { source, file }))
+}
+
+/// Reads the mapping from variables to the keys of secrets.
+pub(super) fn read_variables(
+    reader: &mut ModelReader<'_>,
+    extension: &Section<'_, '_>,
+) -> BTreeMap<String, Spanned<String>> {
+    let section = reader.section_or_empty(extension, "secret_env");
+    let entries = section.map.entries.iter().filter_map(|entry| {
+        let path = section.path.key(&entry.key);
+        let source = match entry.value.is_null() {
+            true => reader.reject(entry.span, path, "expected the name of a secret"),
+            false => reader.as_text(&entry.value, path),
+        };
+        Some((entry.key.clone(), source?))
+    });
+    entries.collect()
 }

@@ -39,6 +39,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, entry: &Entry, path: KeyPath<'_
         restart: None,
         mounts: mount::read(reader, section),
         secrets: reader.list(section, "secrets", reference::read),
+        secret_env: BTreeMap::new(),
         configs: reader.list(section, "configs", reference::read),
         ports: port::read(reader, section, "ports"),
         apart_from: Vec::new(),

@@ -3,6 +3,7 @@
 use ipnet::IpNet;
 
 use super::address::InterfaceAddress;
+use super::firewall::Firewall;
 use super::package::PackageFormat;
 
 pub(super) const SCRIPT: &str = include_str!("facts.sh");
@@ -22,6 +23,8 @@ pub struct HostFacts {
     /// The prerequisites that are missing, such as `the Docker Engine`.
     pub(super) lacks: Vec<String>,
     pub(super) is_engine_stopped: bool,
+    /// The active firewall, if Shoal can open a port in it.
+    pub(super) firewall: Option<Firewall>,
     pub(super) addresses: Vec<InterfaceAddress>,
     pub installation: Option<Installation>,
     pub membership: Option<HostMembership>,
@@ -89,6 +92,9 @@ impl HostFacts {
             native_format: PackageFormat::named(&one("native")),
             lacks: all("lacks").map(str::to_owned).collect(),
             is_engine_stopped: has("engine", "stopped"),
+            firewall: [Firewall::Ufw, Firewall::Firewalld]
+                .into_iter()
+                .find(|firewall| has("firewall", firewall.name())),
             addresses: all("address").filter_map(parse_address).collect(),
             installation,
             membership,

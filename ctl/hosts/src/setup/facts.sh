@@ -14,6 +14,11 @@ if has apt-get; then echo native=deb; elif has rpm; then echo native=rpm; fi
 if ! has docker; then echo 'lacks=the Docker Engine'; elif ! timeout 30 docker version >/dev/null 2>&1; then echo engine=stopped; fi
 has nft || echo lacks=nftables
 has ip || echo lacks=iproute2
+if grep -qsx ENABLED=yes /etc/ufw/ufw.conf && has ufw; then
+  echo firewall=ufw
+elif systemctl --quiet is-active firewalld 2>/dev/null; then
+  echo firewall=firewalld
+fi
 ip -o address show scope global 2>/dev/null | awk '!/ (temporary|deprecated) / { print "address=" $2, $4 }'
 
 if [ -x /usr/local/bin/shoal ]; then

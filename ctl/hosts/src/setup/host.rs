@@ -6,12 +6,13 @@ use std::str::FromStr;
 use anyhow::{Context as _, anyhow};
 use shoal_client::api::LOCAL_SOCKET;
 use shoal_client::ssh::{Destination, PromptNeeded, Prompts};
-use shoal_identity::JoinToken;
+use shoal_identity::{DEFAULT_PORT, JoinToken};
 use shoal_text::values::format_bytes;
 
 use super::address::{self, AddressRule, ClusterAddress};
 use super::bundle::{CHECK_HOST, INSTALL_ENGINE};
 use super::facts::{self, HostFacts, HostMembership};
+use super::firewall::Firewall;
 use super::package::{Package, PackageFormat};
 use super::progress::HostProgress;
 use crate::remote_shell::RemoteShell;
@@ -51,6 +52,8 @@ pub struct Host<'p> {
     pub label: String,
     /// The facts from before the first step.
     pub facts: HostFacts,
+    /// Whether the login could prompt, in which case another one would prompt again.
+    pub is_attended: bool,
     shell: RemoteShell,
     progress: &'p HostProgress,
 }
@@ -66,6 +69,7 @@ impl<'p> Host<'p> {
             argument: argument.clone(),
             label: argument.destination.to_string(),
             facts: HostFacts::parse(&shell.run_script(facts::SCRIPT, &[]).await?),
+            is_attended: prompts == Prompts::Allowed,
             shell,
             progress,
         })
@@ -105,6 +109,32 @@ impl<'p> Host<'p> {
         self.report(self.shell.run_script(INSTALL_ENGINE, &["--install-only"]).await)
     }
 
+    /// Returns those of `addresses` at which a firewall keeps this host from the managers' port. Nothing has to listen yet.
+    pub(super) async fn blocked_managers(&self, addresses: &[IpAddr]) -> anyhow::Result<Vec<IpAddr>> {
+        let words = Vec::from_iter(
+            [DEFAULT_PORT.to_string()]
+                .into_iter()
+                .chain(addresses.iter().map(IpAddr::to_string)),
+        );
+        let output = self
+            .shell
+            .run_script(
+                include_str!("probe.sh"),
+                &Vec::from_iter(words.iter().map(String::as_str)),
+            )
+            .await?;
+        Ok(output
+            .lines()
+            .filter_map(|line| line.strip_prefix("blocked=")?.parse().ok())
+            .collect())
+    }
+
+    /// Opens the managers' port in the host's firewall, also for later boots.
+    pub(super) async fn open_port(&self, firewall: Firewall) -> anyhow::Result<()> {
+        self.step(&format!("opening {DEFAULT_PORT}/tcp in {}", firewall.name()));
+        self.report(self.shell.run_script(&firewall.open_command(), &[]).await)
+    }
+
     /// Uploads and installs a package, and starts or restarts the daemons.
     pub async fn install(&self, package: &Package) -> anyhow::Result<()> {
         let content = package.content()?;
@@ -120,7 +150,7 @@ impl<'p> Host<'p> {
                     "install",
                     "-qqy",
                     "--no-install-recommends",
-                    "-oDPkg::Lock::Timeout=120",
+                    "-oDPkg::Lock::Timeout=600",
                 ],
             ),
             PackageFormat::Rpm => ("shoal.rpm", &["rpm", "--upgrade", "--replacepkgs"]),

@@ -10,8 +10,8 @@ use anyhow::{Context as _, bail, ensure};
 use flate2::read::GzDecoder;
 use shoal_client::exit::usage_error;
 
-use super::bundle;
 use super::facts::{HostFacts, Installation};
+use super::{bundle, package_header};
 
 /// The first release whose hosts have `shoal cluster join`.
 const VERSION_MIN: &str = "0.3.0";
@@ -80,19 +80,13 @@ impl Package {
         })
     }
 
-    /// Describes a `.deb` or an `.rpm` by its conventional name.
+    /// Describes a `.deb` or an `.rpm` by its header.
     fn native(file: &Path) -> Option<Self> {
-        let name = file.file_name()?.to_str()?;
-        let (format, (build, arch)) = match name.strip_suffix(".deb") {
-            Some(stem) => (PackageFormat::Deb, stem.strip_prefix("shoal_")?.split_once('_')?),
-            None => (
-                PackageFormat::Rpm,
-                name.strip_suffix(".rpm")?
-                    .strip_prefix("shoal-")?
-                    .rsplit_once('.')?,
-            ),
-        };
-        let arch = match arch {
+        let (format, [name, build, arch]) = package_header::read(File::open(file).ok()?)?;
+        if name != "shoal" {
+            return None;
+        }
+        let arch = match arch.as_str() {
             "amd64" => "x86_64",
             "arm64" => "aarch64",
             other => other,
@@ -101,7 +95,7 @@ impl Package {
             format,
             arch: arch.to_owned(),
             version: build.split_once('-')?.0.to_owned(),
-            build: build.to_owned(),
+            build,
             glibc: String::new(),
             file: Some(file.to_owned()),
             content: OnceCell::new(),
@@ -113,7 +107,10 @@ impl Package {
         let package = Self::native(file)
             .or_else(|| Self::tarball(&read_metadata(content).ok()?, Some(file.to_owned())));
         let package = package.with_context(|| {
-            format!("{} is not a Shoal package: pass a .tar.gz from deploy/package, or a .deb or .rpm under its original name", file.display())
+            format!(
+                "{} is not a Shoal package: pass a .tar.gz, .deb or .rpm from deploy/package",
+                file.display()
+            )
         })?;
         ensure!(
             !is_older(&package.version, VERSION_MIN),
@@ -257,22 +254,58 @@ pub(super) fn is_older(version: &str, than: &str) -> bool {
 mod tests {
     use std::fs;
 
+    use flate2::write::GzEncoder;
+
     use super::{Packages, is_older};
     use crate::setup::facts::HostFacts;
 
+    /// Returns the start of the package that `name` describes as `FORMAT PACKAGE VERSION REVISION ARCH`.
+    fn content(name: &str) -> Vec<u8> {
+        match name.split(' ').collect::<Vec<_>>()[..] {
+            ["deb", package, version, revision, arch] => {
+                let control =
+                    format!("Package: {package}\nVersion: {version}-{revision}\nArchitecture: {arch}\n");
+                let start = format!("!<arch>\n{:124}", "").into_bytes();
+                let mut archive = tar::Builder::new(GzEncoder::new(start, Default::default()));
+                let mut header = tar::Header::new_gnu();
+                header.set_size(control.len() as u64);
+                archive
+                    .append_data(&mut header, "./control", control.as_bytes())
+                    .unwrap();
+                archive.into_inner().unwrap().finish().unwrap()
+            }
+            ["rpm", ref values @ ..] => {
+                let (mut numbers, mut offset) = ([&[0xedab_eedb][..], &[0; 27], &[0, 0, 4, 0]].concat(), 0);
+                for (tag, value) in [1000, 1001, 1002, 1022].into_iter().zip(values) {
+                    numbers.extend([tag, 6, offset, 1]);
+                    offset += value.len() as u32 + 1;
+                }
+                numbers
+                    .into_iter()
+                    .flat_map(u32::to_be_bytes)
+                    .chain(values.join("\0").into_bytes())
+                    .collect()
+            }
+            _ => name.into(),
+        }
+    }
+
     fn open(names: &[&str]) -> Result<Packages, String> {
         let directory = tempfile::tempdir().unwrap();
-        let files: Vec<_> = names.iter().map(|name| directory.path().join(name)).collect();
-        files.iter().for_each(|file| fs::write(file, "text").unwrap());
-        Packages::open(&files).map_err(|error| error.to_string())
+        let write = |name: &&str| {
+            let file = directory.path().join(name);
+            fs::write(&file, content(name)).unwrap();
+            file
+        };
+        Packages::open(&Vec::from_iter(names.iter().map(write))).map_err(|error| error.to_string())
     }
 
     #[test]
     fn selects_by_architecture_and_package_manager() {
         let packages = open(&[
-            "shoal_0.3.0-1_amd64.deb",
-            "shoal_0.3.0-2_arm64.deb",
-            "shoal-0.3.0-3.x86_64.rpm",
+            "deb shoal 0.3.0 1 amd64",
+            "deb shoal 0.3.0 2 arm64",
+            "rpm shoal 0.3.0 3 x86_64",
         ])
         .unwrap();
         let select = |facts| {
@@ -303,10 +336,10 @@ mod tests {
     fn rejects_other_files_old_releases_and_mixed_versions() {
         for (names, expected) in [
             (&["notes.tar.gz"][..], "is not a Shoal package"),
-            (&["renamed.deb"], "under its original name"),
-            (&["shoal_0.2.0-1_amd64.deb"], "needs 0.3.0 or newer"),
+            (&["deb nginx 1.0 1 amd64"], "is not a Shoal package"),
+            (&["deb shoal 0.2.0 1 amd64"], "needs 0.3.0 or newer"),
             (
-                &["shoal_0.3.0-1_amd64.deb", "shoal_0.4.0-1_arm64.deb"],
+                &["deb shoal 0.3.0 1 amd64", "deb shoal 0.4.0 1 arm64"],
                 "pass only one version",
             ),
         ] {

@@ -3,11 +3,13 @@
 use std::net::IpAddr;
 
 use anyhow::{bail, ensure};
+use shoal_identity::DEFAULT_PORT;
 use shoal_proto::object::node::NodeRole;
 use shoal_terminal::render::table;
 
 use super::address::{self, AddressRule, ClusterAddress};
 use super::facts::HostFacts;
+use super::firewall::{self, Firewall};
 use super::host::Host;
 use super::package::{Package, PackageFormat, Packages};
 use super::survey::{Problems, for_all};
@@ -41,11 +43,20 @@ pub struct JoinPlan<'a> {
     pub package: Option<&'a Package>,
     /// The address to join with, or `None` if the host is a complete and running node.
     pub join: Option<ClusterAddress>,
+    /// The firewall in which to open the managers' port.
+    pub opens: Option<Firewall>,
 }
 
 pub struct PlannedHost<'a> {
     pub host: Host<'a>,
     pub plan: JoinPlan<'a>,
+}
+
+impl PlannedHost<'_> {
+    pub(super) fn has_address(&self, address: IpAddr) -> bool {
+        let mut own = self.host.facts.addresses.iter();
+        self.plan.join.is_some_and(|join| join.ip == address) || own.any(|own| own.network.addr() == address)
+    }
 }
 
 /// Plans each host, and runs the installer's checks on those that will change.
@@ -72,6 +83,7 @@ pub async fn plan_joins<'a>(
     {
         problems.keep(label, result);
     }
+    firewall::plan(&mut planned, &options.manager_addresses, problems).await;
     planned
 }
 
@@ -119,7 +131,12 @@ fn plan_host<'a>(
         let has_role = member.has_agent && (member.has_manager || role == NodeRole::Worker);
         if has_role && installed.is_some_and(|installed| installed.is_running) {
             let (package, join) = (None, None);
-            return Ok(JoinPlan { role, package, join });
+            return Ok(JoinPlan {
+                role,
+                package,
+                join,
+                opens: None,
+            });
         }
         ensure!(
             role == NodeRole::Worker || installed.is_none_or(|installed| installed.has_manager),
@@ -138,7 +155,12 @@ fn plan_host<'a>(
         rule,
         &options.manager_addresses,
     )?);
-    Ok(JoinPlan { role, package, join })
+    Ok(JoinPlan {
+        role,
+        package,
+        join,
+        opens: None,
+    })
 }
 
 /// Renders the plan as a table. With `creates`, the first host creates the cluster.
@@ -147,7 +169,10 @@ pub fn render_plan(hosts: &[PlannedHost<'_>], creates: bool) -> String {
         .iter()
         .enumerate()
         .map(|(index, PlannedHost { host, plan })| {
-            let mut steps = Vec::new();
+            let mut steps = Vec::from_iter(
+                plan.opens
+                    .map(|firewall| format!("open {DEFAULT_PORT}/tcp in {}", firewall.name())),
+            );
             if plan.join.is_some() {
                 steps.extend(
                     host.facts

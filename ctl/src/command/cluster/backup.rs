@@ -20,7 +20,8 @@ use crate::command::output_file::OutputFile;
 
 pub(super) const HELP: &str = "\
 The backup holds the whole state of the cluster, including its secrets and its CA key, and is always encrypted in the age
-format. It does not hold the data in volumes: see `shoal volume backup`. To restore it, run `shoal-manager restore`.
+format. It does not hold the data in volumes. To restore it, run `shoal-manager restore`.
+For scheduled backups of the state and the volumes, see `shoal backup`.
 
 Examples:
   shoal cluster backup -o cluster.age

@@ -77,21 +77,20 @@ pub(super) async fn run(session: &Session, args: CreateArgs) -> anyhow::Result<E
         .first()
         .filter(|host| host.argument.destination == args.hosts.hosts[0].destination);
     let cluster = context.own_cluster(first)?;
-    if let Some(first) = first.filter(|_| context.cluster.is_none() && !args.direct) {
-        let forwarding = SshTunnel::to_host(first.argument.destination.clone())
-            .check_forwarding()
-            .await;
-        problems.keep(
-            &first.label,
-            forwarding.map_err(|error| anyhow::anyhow!("{error}, or pass --direct")),
-        );
+    if let Some(first) = first.filter(|first| context.cluster.is_none() && !args.direct && !first.is_attended)
+    {
+        problems.keep(&first.label, check_forwarding(first).await);
     }
+    // An earlier run may have created the first manager.
+    let created = first.filter(|_| cluster.is_some());
+    let manager_addresses =
+        Vec::from_iter(created.and_then(|first| first.cluster_address(address_rule).ok()));
     let options = PlanOptions {
         packages: &packages,
         cluster: cluster.as_deref(),
         managers: ManagerChoice::UpTo(managers),
         address_rule,
-        manager_addresses: Vec::new(),
+        manager_addresses,
     };
     let planned = setup::plan_joins(surveyed, &options, &mut problems).await;
     problems.end_checks()?;
@@ -100,6 +99,9 @@ pub(super) async fn run(session: &Session, args: CreateArgs) -> anyhow::Result<E
         return Ok(Exit::Success);
     }
 
+    args.hosts
+        .open_firewalls(&planned, &options.manager_addresses)
+        .await?;
     hosts::install(&planned).await?;
     let joining = match context.cluster {
         Some(_) => &planned[..],
@@ -131,6 +133,14 @@ pub(super) async fn run(session: &Session, args: CreateArgs) -> anyhow::Result<E
         context.command(session)
     ));
     Ok(Exit::Success)
+}
+
+async fn check_forwarding(host: &Host<'_>) -> anyhow::Result<()> {
+    let tunnel = SshTunnel::to_host(host.argument.destination.clone());
+    tunnel
+        .check_forwarding()
+        .await
+        .map_err(|error| anyhow::anyhow!("{error}, or pass --direct"))
 }
 
 /// Describes the result. `changed_since` is the command's start, unless it has changed nothing.

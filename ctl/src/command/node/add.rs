@@ -57,6 +57,9 @@ pub(super) async fn run(session: &Session, args: NodeAddArgs) -> anyhow::Result<
         return Ok(Exit::Success);
     }
 
+    args.hosts
+        .open_firewalls(&planned, &options.manager_addresses)
+        .await?;
     hosts::install(&planned).await?;
     hosts::join(&cluster, &planned).await?;
     hosts::finish(&mut cluster, &planned).await?;

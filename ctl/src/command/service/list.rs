@@ -22,7 +22,7 @@ pub struct ServiceHistoryArgs {
     #[command(flatten)]
     view: ViewArgs,
     /// Service name, ID or unique prefix
-    service: String,
+    pub(crate) service: String,
 }
 
 pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {

@@ -58,7 +58,7 @@ pub struct ServiceLogsArgs {
     #[command(flatten)]
     flags: LogFlags,
     /// Service or task, such as web, web.2 or an ID
-    service: String,
+    pub(crate) service: String,
 }
 
 /// Arguments of `stack logs`.

@@ -5,20 +5,25 @@
 //! as the replica count. When waiting, `Goal::Converged` treats a rollback as a failure, and `Goal::Settled`
 //! accepts it.
 
+use std::collections::BTreeMap;
+
+use anyhow::ensure;
 use clap::{Arg, ArgMatches, Args, FromArgMatches};
 use shoal_client::api::{ClusterClient, RegistryCredential, RollbackOptions, ServiceDetail, ServiceRow};
 use shoal_client::exit::{self, Exit, usage_error};
-use shoal_client::plan::interruption;
+use shoal_client::plan::{self, interruption};
 use shoal_client::registry_auth;
 use shoal_client::session::Session;
 use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::registry::registry_of;
-use shoal_proto::object::service::{NetworkTarget, ServiceSettings, ServiceSpec, TaskTemplate};
+use shoal_proto::object::service::{NetworkTarget, Service, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_proto::object::update::{Rollout, RolloutAction, RolloutDirection};
+use shoal_terminal::render::output::{Format, print_line};
 use shoal_terminal::wait::{self, Goal, WaitArgs, WaitSummary};
 use shoal_text::image;
 
 use crate::command::images::{self, ImageResolver};
+use crate::command::stack::deploy::print_plan;
 use crate::command::warn;
 use crate::flags::{self, FlagScope};
 
@@ -48,13 +53,16 @@ pub struct ServiceUpdateArgs {
     image: ImageArgs,
     #[command(flatten)]
     pub(super) wait: WaitArgs,
+    /// Only show the planned changes
+    #[arg(long, conflicts_with = "action")]
+    pub(super) dry_run: bool,
     /// Roll back to the previous revision
     #[arg(long, group = "action")]
     rollback: bool,
     #[command(flatten)]
     action: RolloutActionArgs,
     /// Service name, ID or unique prefix
-    service: String,
+    pub(crate) service: String,
 }
 
 /// Flags that control an update in progress.
@@ -114,7 +122,7 @@ pub struct ServiceRollbackArgs {
     #[command(flatten)]
     pub(super) wait: WaitArgs,
     /// Service name, ID or unique prefix
-    service: String,
+    pub(crate) service: String,
 }
 
 /// The spec flags of `service create` or `service update`, generated from the table in the `flags` module.
@@ -252,6 +260,9 @@ pub(crate) async fn update(session: &Session, args: ServiceUpdateArgs) -> anyhow
     } else {
         None
     };
+    if args.dry_run {
+        return dry_run(&mut cluster, &detail, spec, args.wait.format).await;
+    }
     let response = cluster
         .update_service(&id, detail.row.service.meta.version, &spec, credential)
         .await?;
@@ -266,6 +277,64 @@ pub(crate) async fn update(session: &Session, args: ServiceUpdateArgs) -> anyhow
         Goal::Converged
     };
     wait::services(&mut cluster, vec![id], goal, args.wait).await
+}
+
+/// Has the manager validate an update, and prints its plan.
+async fn dry_run(
+    cluster: &mut ClusterClient,
+    detail: &ServiceDetail,
+    spec: ServiceSpec,
+    format: Format,
+) -> anyhow::Result<Exit> {
+    // Version zero matches any.
+    cluster
+        .validate_service(&spec, Some((&detail.row.service.id.text(), 0)))
+        .await?;
+    if detail.row.running > 0 && spec.settings.release.is_none() {
+        let (before, tasks) = (&detail.revision.template, detail.row.desired);
+        warn(interruption::for_change(before, &spec, tasks, RolloutDirection::Update).as_slice());
+    }
+    print_plan(
+        &plan::for_service(detail.spec(), spec, cluster.spec_names().await?, false),
+        format,
+    );
+    if format == Format::Table {
+        print_line("dry run: no changes made");
+    }
+    Ok(Exit::Success)
+}
+
+/// Replaces the tasks of each service, as `service update --force` does. Changes none unless all have tasks to replace.
+pub(crate) async fn restart(session: &Session, names: &[String], wait: WaitArgs) -> anyhow::Result<Exit> {
+    let mut cluster = session.cluster().await?;
+    let mut details = BTreeMap::new();
+    for name in names {
+        let detail = cluster.service(name).await?;
+        let Service {
+            id, name, settings, ..
+        } = &detail.row.service;
+        ensure!(
+            settings.schedule.is_none(),
+            "{name} is a scheduled job: start a run with `shoal job run {name}`"
+        );
+        ensure!(
+            settings.mode.scale() != Some(0),
+            "{name} has no replicas: start one with `shoal service scale {name}=1`"
+        );
+        details.insert(id.to_string(), detail);
+    }
+    for (id, detail) in &details {
+        let (service, spec) = (&detail.row.service, detail.forced_spec());
+        warn(
+            &cluster
+                .update_service(id, service.meta.version, &spec, None)
+                .await?
+                .warnings,
+        );
+        wait.print_accepted(&format!("{}\n", service.name));
+        warn_about_interruption(&mut cluster, &detail.row).await;
+    }
+    wait::services(&mut cluster, details.into_keys().collect(), Goal::Converged, wait).await
 }
 
 /// Warns if the rollout that has just started interrupts the service. The change is committed, so a failed read is

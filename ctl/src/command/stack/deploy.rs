@@ -373,7 +373,7 @@ fn print_lines(lines: impl IntoIterator<Item: std::fmt::Display>) {
 }
 
 /// Prints a plan or a diff.
-pub(super) fn print_plan(changes: &[PlannedChange], format: Format) {
+pub(crate) fn print_plan(changes: &[PlannedChange], format: Format) {
     match format {
         Format::Table if std::io::stdout().is_terminal() => {
             write_stdout(&short_digests(&plan::render::text(changes)));

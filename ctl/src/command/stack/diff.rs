@@ -21,20 +21,20 @@ use crate::command::warn;
 pub struct StackDiffArgs {
     #[command(flatten)]
     files: ComposeFileArgs,
-    /// With -c, show services that are no longer in the file as removed
-    #[arg(long, requires = "files")]
+    /// Show services that are no longer in the file as removed
+    #[arg(long)]
     prune: bool,
     #[command(flatten)]
     select: SelectArgs,
-    /// With -c, when to resolve image tags to digests, as in `stack deploy`
-    #[arg(long, visible_alias = "pull", value_name = "WHEN", requires = "files")]
+    /// When to resolve the file's image tags to digests, as in `stack deploy`
+    #[arg(long, visible_alias = "pull", value_name = "WHEN")]
     resolve_image: Option<ResolvePolicy>,
     /// Exit with code 8 if there are differences
     #[arg(long)]
     exit_code: bool,
     #[command(flatten)]
     output: FormatArgs,
-    /// Stack name; optional with -c, as in `stack deploy`
+    /// Stack whose revisions to compare; with -c, the stack to compare the file with
     stack: Option<String>,
     /// Old revision; defaults to the one before the latest
     #[arg(value_name = "FROM")]
@@ -45,10 +45,9 @@ pub struct StackDiffArgs {
 }
 
 pub(super) async fn run(session: &Session, args: StackDiffArgs) -> anyhow::Result<Exit> {
-    let changes = if args.files.has_files() {
-        diff_files(session, &args).await?
-    } else {
-        diff_revisions(session, &args).await?
+    let changes = match &args.stack {
+        Some(stack) if !args.files.has_files() => diff_revisions(session, stack, &args).await?,
+        _ => diff_files(session, &args).await?,
     };
     print_plan(&changes, args.output.format);
     let differs = changes
@@ -88,12 +87,16 @@ async fn diff_files(session: &Session, args: &StackDiffArgs) -> anyhow::Result<V
     Ok(plan::from_deployment(&planned))
 }
 
-async fn diff_revisions(session: &Session, args: &StackDiffArgs) -> anyhow::Result<Vec<PlannedChange>> {
-    let Some(stack) = &args.stack else {
-        let message = "a stack or file is required: use `shoal stack diff STACK` to compare revisions, or -c FILE to \
-             compare a file";
-        return Err(usage_error(message));
-    };
+async fn diff_revisions(
+    session: &Session,
+    stack: &str,
+    args: &StackDiffArgs,
+) -> anyhow::Result<Vec<PlannedChange>> {
+    if args.prune || args.resolve_image.is_some() {
+        return Err(usage_error(
+            "--prune and --resolve-image apply only to a file: name one with -c, or leave out the stack",
+        ));
+    }
     args.files.reject_file_flags()?;
     let mut cluster = session.cluster().await?;
     // Revision 0 selects the latest.

@@ -74,6 +74,15 @@ pub struct StackCheckArgs {
     stack: Option<String>,
 }
 
+/// Returns the stack of the project in this directory. A project whose files cannot be read counts as none.
+pub(crate) fn current_project() -> Option<String> {
+    let options = LoadOptions {
+        env: process_env(),
+        ..LoadOptions::default()
+    };
+    find_stack_name(&options, &mut Vec::new()).ok().flatten()
+}
+
 impl ProjectFileArgs {
     /// Returns `stack` or the name that a deploy would choose without it, or `None` outside a project.
     pub(crate) fn stack_name(&self, stack: Option<String>) -> anyhow::Result<Option<String>> {

@@ -16,15 +16,15 @@ use crate::command::warn;
 #[derive(Debug, Args)]
 pub struct StackRestartArgs {
     #[command(flatten)]
-    wait: WaitArgs,
+    pub(crate) wait: WaitArgs,
     /// Stack name
-    stack: String,
+    pub(crate) stack: String,
     /// Only these services of the stack, such as web or shop_web
-    services: Vec<String>,
+    pub(crate) services: Vec<String>,
 }
 
 /// Stops or starts the services, or restarts them if `state` is `None`.
-pub(super) async fn run(
+pub(crate) async fn run(
     session: &Session,
     args: StackRestartArgs,
     state: Option<StackRunState>,

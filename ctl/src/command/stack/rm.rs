@@ -26,7 +26,14 @@ const IN_USE_TIMEOUT: Duration = Duration::from_secs(15);
 pub struct StackRmArgs {
     /// Stack names
     #[arg(required = true)]
-    stacks: Vec<String>,
+    pub(crate) stacks: Vec<String>,
+    #[command(flatten)]
+    pub(crate) flags: RemovalFlags,
+}
+
+/// Flags of `stack rm` and `down`.
+#[derive(Debug, Args)]
+pub struct RemovalFlags {
     /// Also remove the volumes that the stacks created, with their data; prompts for confirmation
     #[arg(short, long, conflicts_with = "detach")]
     volumes: bool,
@@ -40,20 +47,23 @@ pub struct StackRmArgs {
 ///
 /// Fails if a stack does not exist or some of its objects remain.
 pub(crate) async fn run(session: &Session, args: StackRmArgs) -> anyhow::Result<Exit> {
-    args.wait.run(remove(session, args)).await
+    args.flags
+        .wait
+        .run(remove(session, &args.stacks, args.flags))
+        .await
 }
 
-async fn remove(session: &Session, args: StackRmArgs) -> anyhow::Result<Exit> {
+async fn remove(session: &Session, stacks: &[String], args: RemovalFlags) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let (mut service_ids, mut stack_names) = (Vec::new(), Vec::new());
-    let mut volumes = find_volumes(&mut cluster, &args.stacks).await?;
+    let mut volumes = find_volumes(&mut cluster, stacks).await?;
     if args.volumes
         && let Some(consequence) = volumes.deletion_prompt()
     {
         args.confirm.confirm(&consequence).await?;
     }
     // Remove the stacks.
-    let result = for_each(&args.stacks, async |stack| {
+    let result = for_each(stacks, async |stack| {
         let target = find(&mut cluster, stack).await?;
         match &target.id {
             Some(id) => warn(&cluster.remove_stack(id).await?.warnings),

@@ -71,6 +71,7 @@ const FREE_FORM_ARGS: &[&str] = &[
     "options",
     "overlay_subnet",
     "port",
+    "ports",
     "profiles",
     "rebalance_after",
     "recipient",

@@ -159,6 +159,37 @@ fn row_block(columns: &[TableColumn], row: usize, width: usize) -> String {
         .collect()
 }
 
+/// Breaks a message for standard error between its words, if that is a terminal.
+pub fn message(text: &str) -> String {
+    match console::Term::stderr().size_checked() {
+        Some((_, columns)) => wrap_message(text, columns.into()),
+        None => text.to_owned(),
+    }
+}
+
+/// Never breaks between backticks, so that a command can be pasted.
+fn wrap_message(text: &str, width: usize) -> String {
+    let (mut wrapped, mut column, mut is_in_command) = (String::new(), 0, false);
+    let words = text.split_inclusive(|character| {
+        is_in_command ^= character == '`';
+        character == '\n' || (character == ' ' && !is_in_command)
+    });
+    for word in words {
+        if column > 2 && column + text_width(word.trim_end()) >= width {
+            wrapped.truncate(wrapped.trim_end().len());
+            wrapped.push_str("\n  ");
+            column = 2;
+        }
+        wrapped.push_str(word);
+        column = if word.ends_with('\n') {
+            0
+        } else {
+            column + text_width(word)
+        };
+    }
+    wrapped
+}
+
 /// Splits text into lines of at most `width` terminal columns, at spaces where possible.
 pub(super) fn wrap(text: &str, width: usize) -> Vec<&str> {
     let mut lines = Vec::new();

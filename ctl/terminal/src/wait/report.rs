@@ -114,6 +114,21 @@ fn print_manual_pause(snapshots: &[Progress], instructions: &BTreeSet<String>) {
     }
 }
 
+async fn report_last_failures(cluster: &mut ClusterClient, waiting: &mut WaitState) {
+    let failures = clone_failures(waiting.failed_services());
+    report(cluster, waiting, failures).await;
+    if let Some((progress, failure)) = waiting.failed_services().next() {
+        let log_hint = format!(
+            ", or `shoal service logs {}` for the failed task's full log",
+            failure.task
+        );
+        let log_hint = if failure.has_log { log_hint.as_str() } else { "" };
+        waiting
+            .display
+            .print(&format!("next: `shoal why {}`{log_hint}", progress.name));
+    }
+}
+
 /// Stops the display, prints any remaining failures, and converts the outcome into the result of the command.
 pub(super) async fn finish(
     cluster: &mut ClusterClient,
@@ -125,18 +140,7 @@ pub(super) async fn finish(
         outcome,
         WaitOutcome::RolledBack(_) | WaitOutcome::Failed(_) | WaitOutcome::Crashing(_)
     ) {
-        let failures = clone_failures(waiting.failed_services());
-        report(cluster, waiting, failures).await;
-        if let Some((progress, failure)) = waiting.failed_services().next() {
-            let log_hint = format!(
-                ", or `shoal service logs {}` for the failed task's full log",
-                failure.task
-            );
-            let log_hint = if failure.has_log { log_hint.as_str() } else { "" };
-            waiting
-                .display
-                .print(&format!("next: `shoal why {}`{log_hint}", progress.name));
-        }
+        report_last_failures(cluster, waiting).await;
     }
     let unfinished = waiting.first_unfinished();
     let hint = unfinished.map_or(String::new(), |progress| {
@@ -180,7 +184,15 @@ pub(super) async fn finish(
             Exit::NoManager,
             format!("{cause}. The change is saved, and continues whenever the managers have a quorum{hint}"),
         ),
-        WaitOutcome::Interrupted => (Exit::Interrupted, format!("interrupted; {continues}")),
+        WaitOutcome::Interrupted => {
+            let undo = unfinished
+                .and_then(Progress::undo_command)
+                .map(|command| format!(", or undo it with `{command}`"));
+            (
+                Exit::Interrupted,
+                format!("interrupted; {continues}{}", undo.unwrap_or_default()),
+            )
+        }
     };
     Err(ExitError::with(exit, escape::line(&message)))
 }

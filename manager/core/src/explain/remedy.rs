@@ -187,7 +187,7 @@ impl SuggestedChange {
                 format!("install the plugin {plugin} on node {}", name(node))
             }
             Self::NewNode(suggested) => {
-                command = Some("shoal cluster join-token worker".to_owned());
+                command = Some("shoal node add USER@HOST".to_owned());
                 suggested.describe()
             }
         };

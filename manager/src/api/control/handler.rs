@@ -19,7 +19,7 @@ use super::{
     ingress, job, network, node, notifier, operator, rebalance, registry, release, secret, service, simulate,
     stack, task, volume, why,
 };
-use crate::api::{blob, exec, logs, watch};
+use crate::api::{blob, exec, logs, task_stream, watch};
 use crate::rpc::{ResponseStream, RpcResult};
 
 /// Implements `Control` from rows of the form `method(Request) -> Response = handler;`.
@@ -29,6 +29,7 @@ macro_rules! routes {
         impl Control for ControlService {
             type ReadServiceLogsStream = ResponseStream<wire::LogLine>;
             type ExecStream = ResponseStream<wire::ExecDown>;
+            type OpenTaskStreamStream = ResponseStream<wire::TaskStreamDown>;
             type BackupVolumeStream = ResponseStream<wire::VolumePiece>;
             type BackupClusterStream = ResponseStream<wire::BackupChunk>;
             type ListTaskPagesStream = ResponseStream<wire::ListTasksResponse>;
@@ -88,6 +89,9 @@ routes! {
     get_task(wire::GetRequest) -> wire::TaskDetail = task::get;
     read_service_logs(wire::ReadServiceLogsRequest) -> Self::ReadServiceLogsStream = logs::read;
     exec(Streaming<wire::ExecUp>) -> Self::ExecStream = exec::exec;
+    open_task_stream(Streaming<wire::TaskStreamUp>) -> Self::OpenTaskStreamStream = task_stream::open;
+    get_health_log(wire::GetRequest) -> wire::HealthLog = usage::health_log;
+    get_host_usage(wire::GetRequest) -> wire::HostUsage = usage::host;
     measure_tasks(wire::MeasureTasksRequest) -> wire::TasksMeasured = usage::measure;
     upload_blob(Streaming<wire::BlobChunk>) -> wire::BlobUploaded = blob::upload;
     list_secrets(wire::ListRequest) -> wire::ListSecretsResponse = secret::list;

@@ -57,6 +57,7 @@ fn web_with_secret(name: &str) -> wire::ServiceSpec {
         secret: None,
         version: None,
         file: Some(file),
+        variable: None,
     };
     spec.template
         .as_mut()

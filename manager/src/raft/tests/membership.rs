@@ -57,7 +57,7 @@ async fn removes_a_learner_that_never_catches_up() {
         .await
         .unwrap_err();
     assert!(
-        matches!(&error, MembershipError::NotCaughtUp { manager, .. } if *manager == unreachable),
+        matches!(&error, MembershipError::Unreachable(manager) if *manager == unreachable),
         "{error}"
     );
     let members = group.hosts[0].raft().members();

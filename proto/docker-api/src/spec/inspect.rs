@@ -104,13 +104,17 @@ fn container_spec(spec: &ContainerSpec) -> Value {
     let mut docker = write::container_spec(spec);
     docker.dns.get_or_insert_default();
     docker.image = write::image(spec);
-    let secrets = docker.secrets.iter().zip(&spec.secrets).map(|(json, used)| {
-        let id = unless_zero(json.id.clone());
-        amend(
-            json,
-            json!({"SecretID": id, "File": file(&json.file, &used.file)}),
-        )
-    });
+    let secrets = docker
+        .secrets
+        .iter()
+        .zip(spec.secret_files())
+        .map(|(json, used)| {
+            let id = unless_zero(json.id.clone());
+            amend(
+                json,
+                json!({"SecretID": id, "File": file(&json.file, &used.file)}),
+            )
+        });
     let configs = docker.configs.iter().zip(&spec.configs).map(|(json, used)| {
         let id = unless_zero(json.id.clone());
         amend(
@@ -123,6 +127,9 @@ fn container_spec(spec: &ContainerSpec) -> Value {
         "Hostname": spec.hostname, "Dir": spec.dir, "User": spec.user, "StopSignal": spec.stop_signal,
         "Mounts": spec.mounts.iter().map(mount).collect::<Value>(),
         "Secrets": secrets.collect::<Value>(),
+        "SecretEnv": spec.secret_variables()
+            .map(|(name, used)| json!({"Name": name, "SecretName": used.name}))
+            .collect::<Vec<_>>(),
         "Configs": configs.collect::<Value>(),
         "Privileged": spec.privileged,
         "SecurityOpt": spec.security_opt,

@@ -10,7 +10,8 @@
 //! identical, and replaces no task. The merge works on the serialized values, so it needs no list of fields.
 
 use serde_json::{Map, Value};
-use shoal_proto::object::service::ServiceSpec;
+use shoal_proto::object::service::{IngressPort, ServiceSpec};
+use shoal_proto::spec::container::SecretUse;
 
 use crate::response::{ApiError, ApiResult};
 
@@ -20,9 +21,14 @@ pub(super) fn apply_changes(
     shown: &ServiceSpec,
     requested: &ServiceSpec,
 ) -> ApiResult<ServiceSpec> {
-    // Docker's form omits preview ports. Without them, the stored and the shown ports correspond by position.
+    // Docker's form omits these entries. Without them, the stored and the shown lists correspond by position.
+    let (is_preview, is_variable) = (
+        |port: &IngressPort| port.preview,
+        |used: &SecretUse| used.variable.is_some(),
+    );
     let mut base = stored.clone();
-    base.settings.ingress_ports.retain(|port| !port.preview);
+    base.settings.ingress_ports.retain(|port| !is_preview(port));
+    base.template.container.secrets.retain(|used| !is_variable(used));
     let [base, shown, requested] = [&base, shown, requested]
         .map(|spec| serde_json::to_value(spec).expect("a spec has only string keys"));
     let mut merged: ServiceSpec = serde_json::from_value(merge(&base, &shown, requested)).map_err(|error| {
@@ -30,13 +36,24 @@ pub(super) fn apply_changes(
             "cannot combine the change with the service's Shoal settings ({error}): use `shoal service update`"
         ))
     })?;
-    let ports = &mut merged.settings.ingress_ports;
-    for (index, port) in stored.settings.ingress_ports.iter().enumerate() {
-        if port.preview {
-            ports.insert(index.min(ports.len()), port.clone());
-        }
-    }
+    put_back(
+        &mut merged.settings.ingress_ports,
+        &stored.settings.ingress_ports,
+        is_preview,
+    );
+    put_back(
+        &mut merged.template.container.secrets,
+        &stored.template.container.secrets,
+        is_variable,
+    );
     Ok(merged)
+}
+
+/// Inserts the hidden entries of `stored` at their earlier positions.
+fn put_back<T: Clone>(merged: &mut Vec<T>, stored: &[T], is_hidden: impl Fn(&T) -> bool) {
+    for (index, entry) in stored.iter().enumerate().filter(|(_, entry)| is_hidden(entry)) {
+        merged.insert(index.min(merged.len()), entry.clone());
+    }
 }
 
 fn merge(stored: &Value, shown: &Value, requested: Value) -> Value {

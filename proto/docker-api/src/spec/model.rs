@@ -86,7 +86,13 @@ json_objects! {
     }
 
     struct GenericResource {
+        "NamedResourceSpec" named: Option<NamedResource>,
         "DiscreteResourceSpec" discrete: Option<DiscreteResource>,
+    }
+
+    struct NamedResource {
+        "Kind" kind: String,
+        "Value" name: String,
     }
 
     struct DiscreteResource {

@@ -55,6 +55,18 @@ pub(super) fn unsupported_fields(json: &model::ServiceSpec) -> IgnoredFields {
         if resources.swappiness.is_some() {
             fields.push("TaskTemplate.Resources.MemorySwappiness".to_owned());
         }
+        let generic = resources
+            .reservations
+            .iter()
+            .flat_map(|reserved| &reserved.generic);
+        for (index, _) in generic
+            .enumerate()
+            .filter(|(_, resource)| resource.named.is_some())
+        {
+            fields.push(format!(
+                "TaskTemplate.Resources.Reservations.GenericResources[{index}].NamedResourceSpec"
+            ));
+        }
     }
     for (index, port) in json
         .endpoint
@@ -242,12 +254,10 @@ fn container_spec(json: model::ContainerSpec) -> ApiResult<ContainerSpec> {
     let (image, image_digest) = split_image(&json.image);
     let dns = json.dns.unwrap_or_default();
     // The manager finds secrets and configs by name, and pins their current version.
-    let secrets = json.secrets.into_iter().map(|used| SecretUse {
-        name: used.name,
-        secret: None,
-        version: None,
-        file: file_target(used.file),
-    });
+    let secrets = json
+        .secrets
+        .into_iter()
+        .map(|used| SecretUse::as_file(used.name, file_target(used.file)));
     let configs = json.configs.into_iter().map(|used| ConfigUse {
         name: used.name,
         config: None,

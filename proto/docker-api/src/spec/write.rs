@@ -131,6 +131,7 @@ pub(crate) fn task_spec(template: &TaskTemplate) -> model::TaskSpec {
             Quantity::All | Quantity::Specific(_) => None,
         });
     let generic = counted.map(|resource| model::GenericResource {
+        named: None,
         discrete: Some(resource),
     });
     // The manager attaches the ingress network by itself.
@@ -199,7 +200,7 @@ pub(super) fn network_attachment(attachment: &TaskNetwork) -> model::NetworkAtta
 }
 
 pub(super) fn container_spec(container: &ContainerSpec) -> model::ContainerSpec {
-    let secrets = container.secrets.iter().map(|used| model::SecretReference {
+    let secrets = container.secret_files().map(|used| model::SecretReference {
         file: file_target(&used.file),
         id: used.secret.map(|id| id.to_string()).unwrap_or_default(),
         name: used.name.clone(),

@@ -155,7 +155,9 @@ fn expected_role(name: &str) -> OperatorRole {
         "AcceptBackups" => OperatorRole::Deployer,
         _ if is_read => OperatorRole::Viewer,
         "DiagnoseNetwork" | "MeasureTasks" | "Simulate" | "Watch" | "WhoAmI" => OperatorRole::Viewer,
-        "Exec" | "RemoveVolume" | "StartBackup" | "SteerJob" | "UploadBlob" => OperatorRole::Deployer,
+        "Exec" | "OpenTaskStream" | "RemoveVolume" | "StartBackup" | "SteerJob" | "UploadBlob" => {
+            OperatorRole::Deployer
+        }
         _ if is_about(&["Service", "Stack", "Secret", "Config", "Network", "Image"]) => {
             OperatorRole::Deployer
         }

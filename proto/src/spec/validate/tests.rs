@@ -164,6 +164,7 @@ fn secret(name: &str, path: &str) -> SecretUse {
         secret: None,
         version: None,
         file: file(path),
+        variable: None,
     }
 }
 

@@ -18,7 +18,7 @@ use crate::wire;
 messages! {
     Mount = Mount { kind, destination where absolute_path, read_only };
     FileTarget = FileTarget { path where target_path, uid, gid, mode where file_mode };
-    SecretUse = SecretUse { name where valid_name(NAME_MAX), secret, version, file };
+    SecretUse = SecretUse { name where valid_name(NAME_MAX), secret, version, file, variable };
     ConfigUse = ConfigUse { name where valid_name(NAME_MAX), config, version, file };
 }
 

@@ -170,7 +170,7 @@ fn compare_mounts(
             .configs
             .iter()
             .map(|used| &used.file)
-            .chain(files.secrets.iter().map(|used| &used.file));
+            .chain(files.secret_files().map(|used| &used.file));
         match mount_at(target).map(|mount| (&mount.kind, mount.read_only)) {
             Some((MountKind::Bind { source: own, .. }, _)) if Path::new(own) == Path::new(source) => {}
             // The user has confirmed the copy with `:ro`.

@@ -60,3 +60,12 @@ proptest! {
         prop_assert_eq!(text.matches(['x', '日']).count(), row.concat().matches(['x', '日']).count());
     }
 }
+
+#[test]
+fn message_breaks_between_words_and_not_in_a_command() {
+    let wrapped = super::wrap_message("error: no such node: run `shoal node ls --all` first\n  next", 16);
+    assert_eq!(
+        wrapped,
+        "error: no such\n  node: run\n  `shoal node ls --all`\n  first\n  next"
+    );
+}

@@ -56,6 +56,9 @@ fn pinned_note(row: &TaskRow) -> Option<String> {
             "volume {volume} is on this node and cannot move: scale {} down",
             row.service
         ),
-        false => format!("volume {volume} is on this node: run `shoal volume move --to NODE {volume}`"),
+        false => format!(
+            "volume {volume} is on this node: `shoal why {}` prints the commands that move it",
+            row.name()
+        ),
     })
 }

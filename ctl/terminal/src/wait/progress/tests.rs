@@ -495,7 +495,7 @@ fn drain_that_waits_on_a_volume_names_the_command_that_moves_it() {
     pinned.task.plan.pending = Some(Box::new(Reason::NoSuitableNode(obstacles)));
     let summary = super::for_drain(&node.to_string(), "h1", &[pinned]).summary();
     assert!(
-        summary.ends_with("run `shoal volume move --to NODE data`"),
+        summary.ends_with("`shoal why web.1` prints the commands that move it"),
         "{summary}"
     );
 }

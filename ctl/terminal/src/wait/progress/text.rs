@@ -37,6 +37,15 @@ impl Progress {
         }
     }
 
+    /// Returns the command that reverses the update in progress.
+    pub fn undo_command(&self) -> Option<String> {
+        match self.phase {
+            Phase::Updated if self.release.is_some() => Some(format!("shoal service abort {}", self.name)),
+            Phase::Updated => Some(format!("shoal service update --abort {}", self.name)),
+            _ => None,
+        }
+    }
+
     /// Returns the subject for messages, such as `service web` or `node h3`.
     pub fn subject(&self) -> String {
         format!("{} {}", self.kind(), self.name)

@@ -64,6 +64,7 @@ fn template(fixture: &mut Fixture) -> (TaskTemplate, VersionId) {
         secret: Some(secret),
         version: Some(version),
         file,
+        variable: None,
     };
     let container = ContainerSpec {
         image: "reg.example:5000/web:1".to_owned(),

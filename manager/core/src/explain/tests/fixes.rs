@@ -204,7 +204,7 @@ fn port_held_by_the_same_service_needs_a_new_node() {
     let task = pending_task(&mut fixture, web);
     let explanation = explain_task(&fixture, task);
     assert_eq!(explanation.fixes.len(), 1, "{:?}", explanation.fixes);
-    assert_eq!(commands(&explanation), ["shoal cluster join-token worker"]);
+    assert_eq!(commands(&explanation), ["shoal node add USER@HOST"]);
 }
 
 #[test]

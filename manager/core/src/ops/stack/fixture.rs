@@ -166,6 +166,7 @@ pub(in crate::ops) fn shop(secret: Digest, config: Digest) -> StackSpec {
         secret: None,
         version: None,
         file: file("x"),
+        variable: None,
     };
     web.template.container.secrets = vec![secret_use("shop_key")];
     let config_use = ConfigUse {

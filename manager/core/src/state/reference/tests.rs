@@ -51,6 +51,7 @@ fn template_using(fixture: &Fixture, id: SecretId) -> TaskTemplate {
         secret: Some(id),
         version: Some(version),
         file,
+        variable: None,
     };
     let container = ContainerSpec {
         secrets: vec![used],

@@ -1,5 +1,5 @@
-//! Handles `MeasureTasks`: queries the agents concurrently for the resource usage of tasks, and lists the
-//! nodes that did not respond.
+//! Handles the calls that query agents for values that the cluster does not store: the usage of tasks and hosts, and the
+//! results of health checks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,11 +7,14 @@ use std::sync::Arc;
 use futures::future::join_all;
 use shoal_core::state::State;
 use shoal_proto::id::{NodeId, TaskId};
+use shoal_proto::object::node::Node;
 use shoal_proto::object::task::Task;
 use shoal_proto::wire;
 use tonic::{Request, Response, Status};
 
 use crate::api::control::{node, task};
+use crate::api::redact::Redactor;
+use crate::api::task_access::{connected_node, require_current_agent};
 use crate::api::{Api, refs};
 use crate::dispatcher::{AgentRequest, AgentResponse};
 use crate::names::{node_name, task_name};
@@ -20,6 +23,7 @@ use crate::rpc::RpcResult;
 /// Maximum number of services, nodes and tasks in one request.
 const REFS_MAX: usize = 1_000;
 
+/// Queries the agents concurrently, and lists the nodes that did not respond.
 pub(crate) async fn measure(
     api: &Api,
     request: Request<wire::MeasureTasksRequest>,
@@ -80,6 +84,32 @@ pub(crate) async fn measure(
         measured.missing.push(message);
     }
     Ok(Response::new(measured))
+}
+
+pub(crate) async fn host(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::HostUsage> {
+    let node = node::resolve(api, &api.state(), &request.into_inner().r#ref)?;
+    match query(api, &node, AgentRequest::MeasureHost(true)).await? {
+        AgentResponse::HostUsage(usage) => Ok(Response::new(usage)),
+        _ => Err(Status::internal("the agent sent an unexpected response")),
+    }
+}
+
+pub(crate) async fn health_log(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::HealthLog> {
+    let (redactor, state) = (Redactor::for_request(&request)?, api.state());
+    let task = refs::task(&state, &request.into_inner().r#ref)?;
+    let node = connected_node(api, &state, &task)?;
+    match query(api, &node, AgentRequest::ReadHealthLog(task.id.to_string())).await? {
+        AgentResponse::HealthLog(log) => {
+            Ok(Response::new(redactor.health_log(&state, task.plan.service, log)))
+        }
+        _ => Err(Status::internal("the agent sent an unexpected response")),
+    }
+}
+
+async fn query(api: &Api, node: &Node, request: AgentRequest) -> Result<AgentResponse, Status> {
+    require_current_agent(node)?;
+    let response = api.dispatcher.query_agent(node.id, request).await;
+    response.map_err(|error| Status::failed_precondition(format!("node {}: {error}", node.name())))
 }
 
 /// Resolves each reference to the tasks of a service, the tasks on a node, or one task. Without references,

@@ -10,6 +10,8 @@ services:
         mode: 0400
       - token
       - legacy
+    environment: {PASSWORD: overridden}
+    x-shoal: {secret_env: {PASSWORD: db_password, OLD: legacy}}
 secrets:
   db_password: {file: ./password.txt}
   key: {file: ./key.pem, labels: {turn: "1"}}

@@ -2,6 +2,7 @@ services:
   page:
     image: caddy
     secrets: [missing, {source: a, mode: 440}, {source: b, mode: "rw"}]
+    x-shoal: {secret_env: {A: undeclared, B: null}}
 secrets:
   a: {file: none.txt}
   b: {environment: NOT_SET}

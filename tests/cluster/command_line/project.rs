@@ -1,0 +1,71 @@
+//! A day in a project's directory, with a secret in a variable.
+
+use shoal_bed::Result;
+use shoal_tests::cluster::Cluster;
+
+use super::expect_output;
+use crate::exit_code::SUCCESS;
+
+const PASSWORD: &str = "made-up-$password";
+const COMPOSE_FILE: &str = r"
+services:
+  db:
+    image: shoal/idle:1
+    environment: {PASSWORD: for-development}
+    volumes: ['data:/data']
+    deploy: {update_config: {monitor: 0s}}
+    x-shoal: {secret_env: {PASSWORD: password}}
+volumes:
+  data:
+secrets:
+  password: {file: ./password}
+";
+
+pub(super) fn project_commands_take_short_names_and_keep_the_secret(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(1);
+    host.sh("mkdir desk")?;
+    host.put("/root/desk/compose.yaml", COMPOSE_FILE)?;
+    host.put("/root/desk/password", format!("{PASSWORD}\n"))?;
+    let shoal = |arguments: &str, expected: &[&str]| {
+        expect_output(
+            cluster,
+            &format!("cd desk && shoal {arguments}"),
+            SUCCESS,
+            expected,
+        )
+    };
+    let deploy = "deploy --resolve-image never";
+    let mut printed = shoal(&format!("{deploy} --dry-run"), &["secret_env.PASSWORD"])?;
+    printed += &shoal(deploy, &["converged"])?;
+    shoal(
+        "exec db sh -c 'touch /data/kept; echo \"<$PASSWORD>\"'",
+        &[&format!("<{PASSWORD}>")],
+    )?;
+
+    let container = || host.sh("docker ps --quiet --filter volume=desk_data");
+    let first = container()?;
+    printed += &shoal(
+        "service update --dry-run --no-resolve-image --env-add A=1 db",
+        &["environment.A", "dry run"],
+    )?;
+    assert_eq!(container()?, first);
+    shoal("restart db", &[])?;
+    assert_ne!(container()?, first);
+    for command in [
+        "service inspect db",
+        "stack diff",
+        "audit",
+        "events --since 1h --until 0s",
+    ] {
+        printed += &host.exec(&format!("cd desk && shoal {command}"))?.ok()?;
+    }
+    printed += &(host.log("shoal-manager")? + &host.log("shoal-agent")?);
+    assert!(!printed.contains(PASSWORD), "{printed}");
+    host.expect_failure(&format!("grep -rF '{PASSWORD}' /var/lib/shoal"))?;
+
+    shoal("down", &[])?;
+    assert_eq!(container()?, "");
+    shoal(deploy, &["converged"])?;
+    shoal("exec db ls /data", &["kept"])?;
+    shoal("down", &[]).map(drop)
+}
