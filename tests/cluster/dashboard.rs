@@ -25,6 +25,7 @@ browser_scenarios!(
         command_opens_the_browser_and_cleans_up_at_ctrl_c,
         plots_fill_over_one_stream_without_list_calls,
         roles_limit_the_actions,
+        roles_limit_the_settings_and_the_output_of_a_task,
         stack_shows_a_diff_and_rolls_back,
         actions_show_their_command_and_are_audited,
         keyboard_reaches_and_runs_an_action,

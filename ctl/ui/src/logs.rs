@@ -1,4 +1,4 @@
-//! Follows the merged log of a service for one tab.
+//! Follows the log of a task, or the merged log of a service, for one tab.
 //!
 //! The manager merges the tasks' lines and picks up new tasks. The follower reads at full speed into a bounded
 //! queue, from which the tab's stream takes batches. A flood overflows the queue: the oldest lines are dropped
@@ -32,6 +32,13 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The managers' denials, shared by all tabs. Each denial is audited, so a denied request is not repeated.
 pub(super) type LogDenials = RefCell<BTreeMap<LogAccess, String>>;
 
+/// A service by name, or a task by ID.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LogSource<'a> {
+    Service(&'a str),
+    Task(&'a str),
+}
+
 /// A service, and the rights with which its log is requested.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LogAccess {
@@ -42,9 +49,12 @@ pub(super) struct LogAccess {
 }
 
 impl LogAccess {
-    fn find(snapshot: &Snapshot, service: &str) -> Option<Self> {
+    fn find(snapshot: &Snapshot, source: LogSource<'_>) -> Option<Self> {
         Some(Self {
-            service: snapshot.service(service)?.service.id,
+            service: match source {
+                LogSource::Service(name) => snapshot.service(name)?.service.id,
+                LogSource::Task(id) => snapshot.task(id)?.task.plan.service,
+            },
             role: snapshot.operator.role.clone(),
             stacks: snapshot.operator.stacks.clone(),
             grants: snapshot.operator.grants.clone(),
@@ -81,14 +91,14 @@ impl<'a> LogFollower<'a> {
 
     /// Fills the queue until the future is dropped. Starts again when the service is created or replaced, and
     /// when the operator's rights change.
-    pub(super) async fn follow(&self, service: &str) {
+    pub(super) async fn follow(&self, source: LogSource<'_>) {
         let mut changes = self.cluster.changes();
-        let current = || LogAccess::find(&self.cluster.snapshot(), service);
+        let current = || LogAccess::find(&self.cluster.snapshot(), source);
         loop {
             let access = current();
             let reading = async {
                 if let Some(access) = &access {
-                    let denial = self.read_until_denied(access).await;
+                    let denial = self.read_until_denied(access, source).await;
                     self.set_note(format!("Logs are not available: {denial}"));
                 }
                 std::future::pending().await
@@ -100,12 +110,12 @@ impl<'a> LogFollower<'a> {
         }
     }
 
-    async fn read_until_denied(&self, access: &LogAccess) -> String {
+    async fn read_until_denied(&self, access: &LogAccess, source: LogSource<'_>) -> String {
         loop {
             if let Some(denial) = access.denial(self.denials) {
                 return denial;
             }
-            if let Err(error) = self.read(access.service).await {
+            if let Err(error) = self.read(access.service, source).await {
                 if exit::from_error(&error) == Exit::Denied {
                     self.denials
                         .borrow_mut()
@@ -118,17 +128,17 @@ impl<'a> LogFollower<'a> {
         }
     }
 
-    async fn read(&self, service: ServiceId) -> anyhow::Result<()> {
+    async fn read(&self, service: ServiceId, source: LogSource<'_>) -> anyhow::Result<()> {
+        let id = match source {
+            LogSource::Service(_) => service.to_string(),
+            LogSource::Task(id) => id.to_owned(),
+        };
         let options = LogOptions {
             follow: true,
             tail: Some(TAIL_LINES),
             ..LogOptions::default()
         };
-        let lines = self
-            .cluster
-            .client()
-            .logs(&[service.to_string()], options)
-            .await?;
+        let lines = self.cluster.client().logs(&[id], options).await?;
         let mut lines = std::pin::pin!(lines);
         self.queue.replace(LogQueue::replay(service));
         while let Some(line) = lines.next().await {

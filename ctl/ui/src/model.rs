@@ -43,6 +43,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const PAGE_WAIT: Duration = Duration::from_millis(400);
 /// Longer than the leader waits for the volumes of a dead node.
 const PAGE_READ_TIMEOUT: Duration = Duration::from_secs(15);
+/// A little less than the shortest interval of the usage samples, each of which has the pages rendered.
+const MEASUREMENT_AGE_MAX: Duration = Duration::from_secs(4);
 const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(250);
 const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(4);
 /// The mirror gives up after this many denials in a row, because each one adds an audit record.
@@ -165,6 +167,16 @@ impl LiveCluster {
             self.start_read(key, read).await;
         }
         self.cache.get(key)
+    }
+
+    /// Like [`Self::cached`], for a value that an agent measures, and that changes without an event.
+    pub(crate) async fn measured<T: 'static>(
+        &self,
+        key: &str,
+        read: impl AsyncFnOnce(&mut ClusterClient) -> Result<T> + 'static,
+    ) -> Result<Rc<T>> {
+        self.cache.expire(key, MEASUREMENT_AGE_MAX);
+        self.cached(key, read).await
     }
 
     /// Starts a read in its own task, unless one is running for this key.

@@ -11,13 +11,17 @@ mod node;
 mod node_map;
 mod overview;
 mod problem;
+mod resources;
 mod revisions;
 mod rollout;
 mod service;
 mod services;
+mod settings;
 mod stack;
 mod table;
+mod task;
 mod tasks;
+mod volumes;
 
 use std::collections::BTreeMap;
 
@@ -26,6 +30,8 @@ use percent_encoding::percent_decode_str;
 use shoal_proto::suggest::near_names;
 
 use self::cell::Cell;
+use self::settings::Values;
+use super::logs::LogSource;
 use super::model::LiveCluster;
 use super::usage::UsageHistory;
 
@@ -37,7 +43,9 @@ pub(super) enum Page {
     Overview,
     Services { search: String },
     Stack(String, PageQuery),
-    Service(String),
+    Service(String, Values),
+    Task(String),
+    Resources,
     Node(String),
     Audit(PageQuery),
 }
@@ -85,17 +93,19 @@ impl Page {
                 search: query.remove("q").unwrap_or_default(),
             },
             ["stacks", name] => Self::Stack(decode(name), query),
-            ["services", name] => Self::Service(decode(name)),
+            ["services", name] => Self::Service(decode(name), Values::from_query(&query)),
+            ["tasks", id] => Self::Task(decode(id)),
+            ["resources"] => Self::Resources,
             ["nodes", name] => Self::Node(decode(name)),
             ["audit"] => Self::Audit(query),
             _ => return None,
         })
     }
 
-    /// Returns the service whose logs the page shows.
-    pub(super) fn logged_service(&self) -> Option<&str> {
+    pub(super) fn log_source(&self) -> Option<LogSource<'_>> {
         match self {
-            Self::Service(name) => Some(name),
+            Self::Service(name, _) => Some(LogSource::Service(name)),
+            Self::Task(id) => Some(LogSource::Task(id)),
             _ => None,
         }
     }
@@ -109,7 +119,9 @@ impl Page {
             Self::Overview => ("Overview", overview::render(live).await),
             Self::Services { search } => ("Services", services::render(&live.snapshot(), search)),
             Self::Stack(name, query) => (name.as_str(), stack::render(live, name, query).await),
-            Self::Service(name) => (name.as_str(), service::render(live, usage, name).await),
+            Self::Service(name, values) => (name.as_str(), service::render(live, usage, name, *values).await),
+            Self::Task(id) => ("Task", task::render(live, id).await),
+            Self::Resources => ("Resources", resources::render(live).await),
             Self::Node(name) => (name.as_str(), node::render(live, usage, name).await),
             Self::Audit(query) => ("Audit log", audit::render(live, query).await),
         };

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -45,13 +46,13 @@ pub(super) fn open(sources: Rc<TabSources>, page: Page) -> ReceiverStream<Bytes>
     let (tab, lines) = mpsc::channel(1);
     tokio::task::spawn_local(async move {
         let logs = LogFollower::new(&sources.cluster, &sources.log_denials);
-        let service = page.logged_service();
+        let source = page.log_source();
         tokio::select! {
             biased;
             () = tab.closed() => {}
             () = send_status(&tab, &sources.cluster) => {}
             () = send_updates(&tab, &sources, &page, &logs) => {}
-            () = logs.follow(service.unwrap_or_default()), if service.is_some() => {}
+            Some(()) = OptionFuture::from(source.map(|source| logs.follow(source))) => {}
         }
     });
     ReceiverStream::new(lines)

@@ -97,6 +97,40 @@ export async function rolesLimitTheActions(workstation) {
 }
 
 /** @param {Workstation} workstation */
+export async function rolesLimitTheSettingsAndTheOutputOfATask(workstation) {
+  await shoal("secret create vault_key /etc/hostname");
+  const check = "--health-cmd 'echo fit-$((6*7))' --health-interval 1s";
+  await createService(
+    "vault",
+    `--env PIN=4711 --secret vault_key --limit-memory 64M ${check} shoal/idle:1 sh -c 'echo opened; sleep 9999'`,
+  );
+  for (const role of /** @type {const} */ (["admin", "deployer", "viewer"])) {
+    const { tab } = await workstation.signIn(role, { operator: `vault-${role}` });
+    const mayRead = role !== "viewer";
+    await tab.visit("/services/vault");
+    await tab.sees("#settings", /limits.memory.*environment.PIN\s*hidden/s);
+    assert(!(await tab.page.content()).includes(">4711<"), "the page has the value");
+    await tab.page.click("#values a");
+    await tab.sees("#values", "Hide");
+    await tab.seesCount('#settings code:text-is("4711")', mayRead ? 1 : 0);
+
+    await tab.page.click("#tasks a >> nth=0");
+    await tab.sees("#health", "passed");
+    assert.equal((await tab.page.content()).includes("fit-42"), mayRead);
+    await tab.sees("#logs", mayRead ? "opened" : "Logs are not available");
+
+    await tab.visit("/resources");
+    await tab.sees("#secrets", /vault_key.*vault/s);
+    await tab.sees("#volumes", /shop_data.*h1.*shop_db/s);
+    await tab.sees("#networks", /shop_default.*shop_web/s);
+    await tab.sees("#routes", /shop.example.com.*shop_web/s);
+    await tab.visit("/nodes/h2");
+    await tab.sees("#host table", /Memory\s*[1-9].*disk\s*[1-9]/s);
+  }
+  await shoal("service rm vault");
+}
+
+/** @param {Workstation} workstation */
 export async function commandOpensTheBrowserAndCleansUpAtCtrlC(workstation) {
   const directory = mkdtempSync(`${tmpdir()}/shoal-opener-`);
   process.once("exit", () => rmSync(directory, { recursive: true }));

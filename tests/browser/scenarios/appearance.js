@@ -21,6 +21,7 @@ const PAGES = [
   ["job", "/services/shop_report", ".log-line"],
   ["service", "/services/shop_web", ".plot svg"],
   ["node", "/nodes/h1", "#volumes table"],
+  ["resources", "/resources", "#networks table"],
   ["audit", "/audit?object=search", "#audit table"],
   ["missing", "/services/web", "#missing"],
 ];
@@ -41,6 +42,10 @@ export async function pagesAreAccessibleInBothThemesAndFitAPhone(workstation) {
     await tab.sees(content);
     findings.push(...(await inspect(tab, name)));
   }
+  await tab.visit("/services/shop_report");
+  await tab.page.click("#ended-tasks a >> nth=0");
+  await tab.sees("#health", "No health check");
+  findings.push(...(await inspect(tab, "task")));
   for (const [name, path, button] of [
     ["dialog-drain", "/nodes/h1", "Drain"],
     ["dialog-rollback", "/stacks/shop", "Roll back"],

@@ -1,14 +1,11 @@
 //! The write behind each action: its RPC, the rights that it needs, and the command that makes the same call.
 
 use anyhow::Context as _;
-use shoal_client::api::{
-    ClusterClient, NodeUpdate, OperatorRow, ReleaseTarget, RollbackOptions, ServiceDetail,
-};
+use shoal_client::api::{ClusterClient, NodeUpdate, OperatorRow, ReleaseTarget, RollbackOptions};
 use shoal_client::exit::{Exit, ExitError};
 use shoal_proto::object::job::JobAction;
 use shoal_proto::object::operator::{OperatorRole, Rights};
 use shoal_proto::object::release::ReleaseAction;
-use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::object::update::RolloutAction;
 
 use super::request::Verb;
@@ -140,7 +137,7 @@ impl ActionCall {
             Self::Restart | Self::RerunJob => {
                 let detail = cluster.service(name).await?;
                 let (id, version) = (detail.row.service.id.to_string(), detail.row.service.meta.version);
-                let spec = forced_spec(&detail);
+                let spec = detail.forced_spec();
                 cluster.update_service(&id, version, &spec, None).await?.warnings
             }
             Self::RollBack(to) => cluster.rollback_service(name, rollback_to(to)).await?.warnings,
@@ -172,11 +169,4 @@ pub(super) const fn rollback_to(to_revision: u64) -> RollbackOptions {
         to_revision,
         settings: false,
     }
-}
-
-/// Returns the spec that `service update --force` submits.
-pub(super) fn forced_spec(detail: &ServiceDetail) -> ServiceSpec {
-    let mut spec = detail.spec();
-    spec.template.force_update += 1;
-    spec
 }

@@ -25,6 +25,12 @@ pub(crate) struct ActionButtons {
 impl askama::filters::HtmlSafe for ActionButtons {}
 
 impl ActionButtons {
+    pub(crate) const NONE: Self = Self {
+        kind: ActionTarget::Service,
+        name: String::new(),
+        calls: Vec::new(),
+    };
+
     pub(crate) fn is_empty(&self) -> bool {
         self.calls.is_empty()
     }

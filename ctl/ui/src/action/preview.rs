@@ -7,11 +7,9 @@ use std::fmt::Debug;
 
 use anyhow::Context as _;
 use shoal_client::api::simulate::TaskOutcome;
-use shoal_client::api::{
-    ClusterClient, DeployResult, OperatorRow, ServiceDetail, ServiceRow, SpecNames, StackChange,
-};
+use shoal_client::api::{ClusterClient, DeployResult, OperatorRow, ServiceDetail, ServiceRow, SpecNames};
 use shoal_client::exit::{Exit, ExitError};
-use shoal_client::plan::{PlannedChange, from_deployment, interruption};
+use shoal_client::plan::{self, PlannedChange, from_deployment, interruption};
 use shoal_client::view;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::RevisionId;
@@ -20,7 +18,7 @@ use shoal_proto::object::service::{Service, ServiceSpec};
 use shoal_proto::object::update::{RolloutDirection, UpdateOrder, UpdatePolicy};
 use shoal_text::words::{count_of, short_digests};
 
-use super::call::{ActionCall, forced_spec, rollback_to};
+use super::call::{ActionCall, rollback_to};
 use super::offer;
 use super::request::{ActionRequest, ActionTarget, Verb};
 
@@ -76,7 +74,7 @@ async fn plan_service(
         ActionCall::Restart | ActionCall::RerunJob => {
             // Version zero matches any, so the progress of a rollout cannot fail the dry run.
             cluster
-                .validate_service(&forced_spec(&detail), Some((&service.name, 0)))
+                .validate_service(&detail.forced_spec(), Some((&service.name, 0)))
                 .await?;
             plan.restart(&detail);
         }
@@ -115,7 +113,15 @@ async fn plan_stack(
     plan.depend_on((stack.id, stack.revisions.last().map(|newest| newest.number)));
     match plan.call {
         ActionCall::RollBackStack(to) => {
+            let target = stack
+                .revisions
+                .iter()
+                .find(|revision| Some(revision.number) == request.to.or(default_target));
+            let failure = target.and_then(|revision| revision.outcome.as_ref()?.failure.as_ref());
             plan.roll_back_stack(cluster.rollback_stack(&stack.name, rollback_to(to), true).await?);
+            plan.warnings.extend(failure.map(|(service, reason)| {
+                format!("This revision failed when it was deployed, in {service}: {reason}")
+            }));
         }
         ActionCall::RestartStack => {
             for row in &rows {
@@ -202,20 +208,8 @@ impl ActionPlan {
 
     /// Adds the difference between a service's current spec and `after`.
     fn diff(&mut self, detail: &ServiceDetail, after: ServiceSpec, names: SpecNames, reverts_release: bool) {
-        let change = StackChange {
-            kind: "service".to_owned(),
-            name: after.name.clone(),
-            replaces_tasks: after.template != *detail.revision.template,
-            reverts_release,
-            before: Some(detail.spec()),
-            after: Some(after),
-            ..StackChange::default()
-        };
-        self.changes.extend(from_deployment(&DeployResult {
-            changes: vec![change],
-            names,
-            ..DeployResult::default()
-        }));
+        self.changes
+            .extend(plan::for_service(detail.spec(), after, names, reverts_release));
     }
 
     fn scale(&mut self, detail: &ServiceDetail, current: u64, count: u64) -> anyhow::Result<()> {

@@ -35,6 +35,7 @@ struct CachedRead {
     result: Result<Rc<dyn Any>>,
     /// The last generation for which the result holds. `None` if the read reached no manager.
     valid_through: Option<u64>,
+    read_at: Instant,
     rests_until: Instant,
     used_at: Instant,
 }
@@ -42,6 +43,16 @@ struct CachedRead {
 impl ReadCache {
     pub(super) fn invalidate(&self) {
         self.generation.set(self.generation.get() + 1);
+    }
+
+    /// Marks a result as outdated once it has this age, unless it is a denial.
+    pub(super) fn expire(&self, key: &str, age: Duration) {
+        if let Some(entry) = self.entries.borrow_mut().get_mut(key)
+            && entry.read_at.elapsed() >= age
+            && entry.valid_through != Some(u64::MAX)
+        {
+            entry.valid_through = None;
+        }
     }
 
     /// Drops all results, including denials.
@@ -92,6 +103,7 @@ impl ReadCache {
         let entry = CachedRead {
             result: result.map(|value| value as Rc<dyn Any>),
             valid_through,
+            read_at: Instant::now(),
             rests_until: Instant::now() + rest,
             used_at: started_at,
         };
@@ -147,6 +159,8 @@ mod tests {
         assert_eq!(get(&cache, Err(Exit::NoManager)).await, Ok(1));
         assert!(cache.retry_at.get().is_some());
         assert_eq!(get(&cache, Ok(3)).await, Ok(3));
+        cache.expire("key", Duration::ZERO);
+        assert_eq!(get(&cache, Ok(4)).await, Ok(4));
     }
 
     #[tokio::test]
@@ -154,6 +168,7 @@ mod tests {
         let cache = ReadCache::default();
         assert_eq!(get(&cache, Err(Exit::Denied)).await, Err(Exit::Denied));
         cache.invalidate();
+        cache.expire("key", Duration::ZERO);
         assert_eq!(get(&cache, Ok(1)).await, Err(Exit::Denied));
         cache.clear();
         assert_eq!(get(&cache, Ok(1)).await, Ok(1));

@@ -56,6 +56,14 @@ impl Snapshot {
         self.stacks.iter().find(|row| row.stack.name == name)
     }
 
+    pub(crate) fn task(&self, id: &str) -> Option<&TaskRow> {
+        let id = id.parse::<TaskId>().ok()?;
+        self.by_service
+            .values()
+            .find_map(|tasks| tasks.get(&id))
+            .map(Rc::as_ref)
+    }
+
     /// Returns all tasks, including those that have ended.
     pub(crate) fn tasks(&self) -> impl Iterator<Item = &TaskRow> {
         self.by_service

@@ -1,14 +1,14 @@
 //! The page of a node: its tasks, usage and volumes, and the simulation of its failure.
 
 use askama::Template;
-use shoal_client::api::backup_target::BackupSeriesRow;
+use shoal_client::api::NodeRow;
 use shoal_client::api::simulate::Simulation;
-use shoal_client::api::volume::{VolumeRow, VolumeSizes};
-use shoal_client::api::{Freshness, NodeRow};
+use shoal_client::api::usage::HostUsage;
 use shoal_client::view;
 use shoal_client::view::node::{capacity, list_item};
 use shoal_proto::object::health::HealthState;
 use shoal_proto::object::node::NodeState;
+use shoal_proto::spec::resources::Resources;
 use shoal_text::values::format_bytes;
 
 use super::cell::Cell;
@@ -18,6 +18,7 @@ use super::problem::ProblemCard;
 use super::render_missing;
 use super::table::TableSection;
 use super::tasks::{TaskOwner, task_tables};
+use super::volumes::read_volumes;
 use crate::action;
 use crate::model::{LiveCluster, Snapshot};
 use crate::plot::{self, Plot};
@@ -29,6 +30,7 @@ struct NodePage {
     header: PageHeader,
     problem: Option<ProblemCard>,
     tasks: TableSection,
+    host: TableSection,
     plots: [Plot; 2],
     volumes: TableSection,
     failure: TableSection,
@@ -41,9 +43,10 @@ pub(super) async fn render(live: &LiveCluster, usage: &UsageHistory, name: &str)
         return render_missing("node", name, snapshot.nodes.iter().map(|row| row.node.name()));
     };
     let reference = node_reference(&snapshot, row);
-    let (problem, volumes, failure) = futures::join!(
+    let (problem, host, volumes, failure) = futures::join!(
         ProblemCard::read(live, "node", &reference, &row.health),
-        read_volumes(live, &snapshot, row),
+        read_host_usage(live, row),
+        read_volumes(live, &snapshot, vec![format!("node={}", row.node.id)]),
         read_failure_simulation(live, row),
     );
     let (tasks, ended_tasks) = task_tables(
@@ -56,6 +59,7 @@ pub(super) async fn render(live: &LiveCluster, usage: &UsageHistory, name: &str)
         header: header(&snapshot, row),
         problem,
         tasks,
+        host,
         plots: [plot::cpu(&samples, since), plot::memory(&samples, since)],
         volumes: volumes.if_cut(format!("`shoal volume ls -f node={reference}` lists them all.")),
         failure: failure.if_cut(format!("`shoal simulate --kill {reference}` lists them all.")),
@@ -83,8 +87,8 @@ fn header(snapshot: &Snapshot, row: &NodeRow) -> PageHeader {
             ("Availability", Cell::listed(&item, "Availability")),
             ("Manager", Cell::listed(&item, "ManagerStatus")),
             ("Address", Cell::listed(&item, "Addr")),
-            ("CPU free", Cell::text(cpu)),
-            ("Memory free", Cell::text(memory)),
+            ("CPU unreserved", Cell::text(cpu)),
+            ("Memory unreserved", Cell::text(memory)),
             ("Engine", Cell::listed(&item, "EngineVersion")),
             ("Shoal", Cell::listed(&item, "AgentVersion")),
             ("Labels", Cell::code(&labels.collect::<Vec<_>>().join(" "))),
@@ -92,81 +96,63 @@ fn header(snapshot: &Snapshot, row: &NodeRow) -> PageHeader {
     }
 }
 
-/// Lists the volumes that the cluster has recorded. The read is stale, so it queries no node.
-async fn read_volumes(live: &LiveCluster, snapshot: &Snapshot, row: &NodeRow) -> TableSection {
-    let filter = format!("node={}", row.node.id);
-    let key = format!("volumes {filter}");
-    let volumes = live.cached(&key, async move |client| {
-        client
-            .single_attempt(Freshness::Stale)
-            .volumes(vec![filter], VolumeSizes::Skip)
-            .await
-    });
-    let backups = async {
-        if snapshot
-            .services
-            .iter()
-            .all(|row| row.service.settings.backups.is_empty())
-        {
-            return Ok(Default::default());
-        }
-        live.cached("backups", async |client| client.backup_series().await)
-            .await
+/// Lists what the whole host uses, beside what its tasks reserve.
+async fn read_host_usage(live: &LiveCluster, row: &NodeRow) -> TableSection {
+    let table = TableSection::new("host", "Host");
+    let (NodeState::Ready, Some(description), Some(unreserved)) = (
+        row.node.status.state,
+        &row.node.status.description,
+        &row.unreserved,
+    ) else {
+        return table;
     };
-    let table = TableSection::new("volumes", "Volumes");
-    match futures::join!(volumes, backups) {
-        (Ok(volumes), Ok(backups)) => volume_table(table, &volumes.rows, Some(&backups)),
-        (Ok(volumes), Err(error)) => {
-            volume_table(table, &volumes.rows, None).with_error("the backups", &error)
-        }
-        (Err(error), _) => table.with_error("the volumes", &error),
+    let id = row.node.id.to_string();
+    let key = format!("host {id}");
+    match live
+        .measured(&key, async move |client| client.host_usage(&id).await)
+        .await
+    {
+        Ok(used) => host_table(table, &used, &description.resources, unreserved),
+        Err(error) => table.with_error("the host's usage", &error),
     }
 }
 
-/// `backups` is `None` if they could not be read.
-pub(super) fn volume_table(
+pub(super) fn host_table(
     table: TableSection,
-    volumes: &[VolumeRow],
-    backups: Option<&[BackupSeriesRow]>,
+    used: &HostUsage,
+    total: &Resources,
+    unreserved: &Resources,
 ) -> TableSection {
-    let rows = volumes.iter().map(|volume| {
-        let series = backups.and_then(|all| all.iter().find(|series| series.volume == volume.name));
-        // Several nodes can have a volume of this name, and a backup holds the data of only one.
-        let success = series
-            .and_then(|series| series.last_success.as_ref())
-            .filter(|success| {
-                let record = volume.record.as_ref().map(|record| record.id);
-                success
-                    .source
-                    .is_none_or(|(id, node)| Some(id) == record || node.to_string() == volume.node_id)
-            });
-        let last_backup = match success {
-            Some(success) => Cell::time(success.ended_at).with_note(&format!(
-                "{} in {}",
-                format_bytes(success.size_bytes),
-                success.target
-            )),
-            None if backups.is_none() => Cell::text("unknown"),
-            None if series.is_none() => Cell::text("not configured"),
-            None => Cell::text("none"),
-        };
-        let cells = [
-            Cell::text(&volume.name),
-            Cell::object("service", &volume.service),
-            last_backup,
-            series
-                .map(|series| Cell::health(&series.health))
-                .unwrap_or_default(),
-            Cell::time(series.and_then(|series| series.next_at)),
-        ];
-        (volume.name.clone(), cells)
-    });
-    table
-        .with_rows(
-            ["Volume", "Service", "Last backup", "Backup status", "Next backup"],
-            rows,
+    let cores = |nano_cpus: u64| format!("{:.2}", nano_cpus as f64 / 1e9);
+    let cpu = [
+        used.nano_cpus,
+        total.nano_cpus.saturating_sub(unreserved.nano_cpus),
+        total.nano_cpus,
+    ];
+    let memory = [
+        used.memory_bytes,
+        total.memory_bytes.saturating_sub(unreserved.memory_bytes),
+        total.memory_bytes,
+    ];
+    let rows = [
+        ("CPU cores", cpu.map(cores)),
+        ("Memory", memory.map(format_bytes)),
+        (
+            "The Engine's disk",
+            [
+                format_bytes(used.disk_bytes),
+                String::new(),
+                format_bytes(used.disk_total_bytes),
+            ],
+        ),
+    ];
+    let rows = rows.into_iter().map(|(name, [used, reserved, total])| {
+        (
+            name.to_owned(),
+            [name.to_owned(), used, reserved, total].map(Cell::text),
         )
-        .if_empty("No service keeps a volume on this node.")
+    });
+    table.with_rows(["Resource", "In use", "Reserved", "Total"], rows)
 }
 
 async fn read_failure_simulation(live: &LiveCluster, row: &NodeRow) -> TableSection {

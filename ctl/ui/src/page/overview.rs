@@ -150,7 +150,14 @@ fn totals(status: &ClusterStatus) -> [(&'static str, Cell); 4] {
             Cell::text(format!("{reachable} of {}", status.managers.len())).with_note(&tolerance),
         ),
         ("Services", Cell::text(status.services)),
-        ("Tasks running", Cell::text(status.tasks_running)),
+        match status.quorum_lost {
+            true => (
+                "Tasks running",
+                Cell::text("unknown")
+                    .with_note(&format!("{} when the quorum was lost", status.tasks_running)),
+            ),
+            false => ("Tasks running", Cell::text(status.tasks_running)),
+        },
     ]
 }
 

@@ -10,6 +10,7 @@ use super::header::PageHeader;
 use super::problem::ProblemCard;
 use super::render_missing;
 use super::rollout::RolloutSection;
+use super::settings::{SettingsSection, Values};
 use super::stack::read_routes;
 use super::table::TableSection;
 use super::tasks::{TaskOwner, task_tables};
@@ -26,11 +27,17 @@ struct ServicePage {
     rollout: Option<RolloutSection>,
     tasks: TableSection,
     plots: [Plot; 3],
+    settings: SettingsSection,
     routes: TableSection,
     ended_tasks: TableSection,
 }
 
-pub(super) async fn render(live: &LiveCluster, usage: &UsageHistory, name: &str) -> askama::Result<String> {
+pub(super) async fn render(
+    live: &LiveCluster,
+    usage: &UsageHistory,
+    name: &str,
+    values: Values,
+) -> askama::Result<String> {
     let snapshot = live.snapshot();
     let Some(row) = snapshot.service(name) else {
         return render_missing(
@@ -39,9 +46,10 @@ pub(super) async fn render(live: &LiveCluster, usage: &UsageHistory, name: &str)
             snapshot.services.iter().map(|row| &row.service.name),
         );
     };
-    let (problem, routes) = futures::join!(
+    let (problem, settings, routes) = futures::join!(
         ProblemCard::read(live, "service", name, &row.status.health),
-        read_routes(live, format!("service={name}"), std::slice::from_ref(row)),
+        SettingsSection::read(live, name, values),
+        read_routes(live, vec![format!("service={name}")], std::slice::from_ref(row)),
     );
     let (tasks, ended_tasks) = task_tables(
         &snapshot,
@@ -55,6 +63,7 @@ pub(super) async fn render(live: &LiveCluster, usage: &UsageHistory, name: &str)
         rollout: RolloutSection::new(&snapshot, row),
         tasks,
         plots: [plot::cpu, plot::memory, plot::requests].map(|plot| plot(&samples, since)),
+        settings,
         routes: routes.unwrap_or_default(),
         ended_tasks,
     };

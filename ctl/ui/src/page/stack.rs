@@ -37,7 +37,7 @@ pub(super) async fn render(live: &LiveCluster, name: &str, query: &PageQuery) ->
         .filter(|service| service.service.stack == Some(row.stack.id));
     let services: Vec<ServiceRow> = services.cloned().collect();
     let (routes, schedules, diff) = futures::join!(
-        read_routes(live, format!("stack={name}"), &services),
+        read_routes(live, vec![format!("stack={name}")], &services),
         read_schedules(live, &snapshot, &services),
         DiffSection::read(live, &row.stack, query),
     );
@@ -76,38 +76,40 @@ fn header(snapshot: &Snapshot, row: &StackRow) -> PageHeader {
     }
 }
 
-/// Lists the routes of `services`, which `filter` selects. Returns `None`, without a call, if they have none.
+/// Lists the routes of `services`, which `filters` select. Returns `None`, without a call, if they have none.
 pub(super) async fn read_routes(
     live: &LiveCluster,
-    filter: String,
+    filters: Vec<String>,
     services: &[ServiceRow],
 ) -> Option<TableSection> {
     if services.iter().all(|row| row.service.settings.routes.is_empty()) {
         return None;
     }
-    let table =
-        TableSection::new("routes", "Routes").if_cut(format!("`shoal route ls -f {filter}` lists them all."));
-    let key = format!("routes {filter}");
-    let routes = live.cached(&key, async move |client| client.routes(vec![filter]).await);
+    let table = TableSection::new("routes", "Routes").if_cut("`shoal route ls` lists them all.");
+    let key = format!("routes {filters:?}");
+    let routes = live.cached(&key, async move |client| client.routes(filters).await);
     let routes = match routes.await {
         Ok(routes) => routes,
         Err(error) => return Some(table.with_error("the routes", &error)),
     };
     let rows = routes.iter().map(|row| {
+        let certificate = row.certificate.as_ref();
         let cells = [
             Cell::code(&row.url),
             Cell::health(&row.health),
             Cell::object("service", &row.service),
             Cell::text(row.tasks.len()),
-            Cell::time(
-                row.certificate
-                    .as_ref()
-                    .and_then(|certificate| certificate.expires_at),
-            ),
+            certificate
+                .map(|certificate| Cell::text(&certificate.name).with_note(&certificate.issuer))
+                .unwrap_or_default(),
+            Cell::time(certificate.and_then(|certificate| certificate.expires_at)),
         ];
         (row.url.clone(), cells)
     });
-    Some(table.with_rows(["URL", "Status", "Service", "Tasks", "Certificate expires"], rows))
+    Some(table.with_rows(
+        ["URL", "Status", "Service", "Tasks", "Certificate", "Expires"],
+        rows,
+    ))
 }
 
 /// Lists the scheduled jobs and volume backups of `services`.

@@ -58,18 +58,9 @@ pub(super) fn task_tables<'a>(
 
 fn cells(snapshot: &Snapshot, owner: TaskOwner<'_>, row: &TaskRow) -> [Cell; 7] {
     let status = &row.task.status;
-    let (name, node) = match owner {
-        TaskOwner::Service(_) => (Cell::text(row.name()), Cell::object("node", &row.node)),
-        TaskOwner::Node(_) => (
-            Cell::link(&row.name(), path_of("service", &row.service)),
-            Cell::default(),
-        ),
-    };
-    let (state, word) = task_state(row);
-    let note = match error_text(row) {
-        _ if row.unknown_since.is_some() => format!("was {}; node marked down", status.state),
-        error if error.is_empty() && row.progress != word => row.progress.clone(),
-        error => name_nodes(snapshot, error),
+    let node = match owner {
+        TaskOwner::Service(_) => Cell::object("node", &row.node),
+        TaskOwner::Node(_) => Cell::default(),
     };
     let revision = match row.role {
         TaskRole::Live | TaskRole::Retired => row.revision.to_string(),
@@ -77,14 +68,24 @@ fn cells(snapshot: &Snapshot, owner: TaskOwner<'_>, row: &TaskRow) -> [Cell; 7] 
         role => format!("{} ({role})", row.revision),
     };
     [
-        name,
-        Cell::badge(state, word).with_note(&note),
+        Cell::link(&row.name(), path_of("task", &row.task.id.to_string())),
+        state_cell(snapshot, row),
         Cell::time(row.unknown_since.unwrap_or(status.since)),
         node,
         Cell::text(revision),
         Cell::code(&row.image),
         Cell::code(&ports::host(&row.host_ports, &status.host_ports)),
     ]
+}
+
+pub(super) fn state_cell(snapshot: &Snapshot, row: &TaskRow) -> Cell {
+    let (state, word) = task_state(row);
+    let note = match error_text(row) {
+        _ if row.unknown_since.is_some() => format!("was {}; node marked down", row.task.status.state),
+        error if error.is_empty() && row.progress != word => row.progress.clone(),
+        error => name_nodes(snapshot, error),
+    };
+    Cell::badge(state, word).with_note(&note)
 }
 
 /// Returns the word for a task's state, and the health state whose shape and colour go with it.

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use askama::Template as _;
 use serde_json::json;
 use shoal_client::api::backup_target::BackupSeriesRow;
+use shoal_client::api::usage::HostUsage;
 use shoal_client::api::volume::VolumeRow;
 use shoal_client::api::why::{Explanation, Fix};
 use shoal_client::api::{ClusterStatus, NodeRow, ServiceRow, TaskRow};
@@ -17,15 +18,18 @@ use shoal_proto::object::release::{Release, ReleasePhase, ReleasePolicy, Release
 use shoal_proto::object::service::{ServiceSettings, SlotKey};
 use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::object::update::Approval;
+use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
 
 use super::cell::path_of;
 use super::overview::OverviewPage;
 use super::problem::ProblemCard;
 use super::rollout::RolloutSection;
+use super::settings::{SettingsSection, Values};
 use super::table::TableSection;
 use super::tasks::{TaskOwner, task_tables};
-use super::{Page, audit, node, render_missing, services};
+use super::{Page, audit, node, render_missing, services, volumes};
+use crate::logs::LogSource;
 use crate::model::Snapshot;
 
 const EPOCH: Timestamp = Timestamp::ZERO;
@@ -168,8 +172,8 @@ fn a_link_leads_back_to_any_name() {
     );
     assert_eq!(Page::parse("/"), Some(Page::Overview));
     assert_eq!(
-        Page::parse("/services/web/").unwrap().logged_service(),
-        Some("web")
+        Page::parse("/services/web/").unwrap().log_source(),
+        Some(LogSource::Service("web"))
     );
     for path in ["", "/nodes", "/nodes/a/b", "/api/stream"] {
         assert_eq!(Page::parse(path), None, "{path}");
@@ -347,7 +351,7 @@ fn a_backup_counts_only_for_the_node_that_it_came_from() {
             node_id: node.to_string(),
             ..Default::default()
         };
-        node::volume_table(TableSection::default(), &[volume], backups).to_string()
+        volumes::volume_table(TableSection::default(), &[volume], backups).to_string()
     };
     assert_in_order(&html(source, Some(&series[..])), &["data-ms=\"77\""]);
     assert_in_order(&html(NodeId::new(EPOCH, 2), Some(&series[..])), &[">none<"]);
@@ -371,4 +375,47 @@ fn the_overview_links_a_rollout_that_waits_for_an_operator() {
     let mut snapshot = cluster(1, 2);
     snapshot.services[1].service.rollout.as_mut().unwrap().approval = Approval::Pending;
     assert_in_order(&overview(&snapshot), &[">web1</a>", "waits for approval"]);
+}
+
+#[test]
+fn values_of_variables_reach_the_page_only_on_request() {
+    let settings = [("environment.KEY", "<hunter2>"), ("user", "nobody")]
+        .map(|(key, value)| (key.to_owned(), value.to_owned()));
+    let html = |values| SettingsSection::new("web", &settings, values).to_string();
+    assert_in_order(
+        &html(Values::Hidden),
+        &[
+            "environment.KEY",
+            "hidden",
+            "nobody",
+            "/services/web?values=shown",
+        ],
+    );
+    assert!(!html(Values::Hidden).contains("hunter2"));
+    assert_in_order(&html(Values::Shown), &["&#60;hunter2&#62;", "Hide the values"]);
+}
+
+#[test]
+fn host_shows_its_usage_beside_the_reservations() {
+    let cores = |count: u64| Resources {
+        nano_cpus: count * 1_000_000_000,
+        ..Resources::default()
+    };
+    let used = HostUsage {
+        nano_cpus: 250_000_000,
+        ..HostUsage::default()
+    };
+    let html = node::host_table(TableSection::default(), &used, &cores(4), &cores(3)).to_string();
+    assert_in_order(&html, &["CPU cores", "0.25", "1.00", "4.00"]);
+}
+
+#[test]
+fn running_tasks_are_unknown_without_a_quorum() {
+    let mut snapshot = cluster(1, 1);
+    (snapshot.status.quorum_lost, snapshot.status.tasks_running) = (true, 10);
+    let html = OverviewPage::new(&snapshot, Vec::new()).render().unwrap();
+    assert_in_order(
+        &html,
+        &["Tasks running", "unknown", "10 when the quorum was lost"],
+    );
 }
