@@ -69,7 +69,7 @@ pub enum TopLevelCommand {
         mut_arg("only", project::as_service_list)
     )]
     Deploy(Box<StackDeployArgs>),
-    /// Remove the Compose project in this directory from the cluster; keeps its volumes
+    /// Remove the Compose project in this directory from the cluster; keeps its named volumes
     #[command(after_help = project::DOWN_HELP)]
     Down(project::DownArgs),
     /// Replace the tasks of the Compose project in this directory with a rolling update

@@ -33,6 +33,21 @@ fn init_and_join_are_idempotent() -> Result<()> {
 }
 
 #[test]
+fn manager_behind_a_firewall_fails_to_join_and_leaves_no_node() -> Result<()> {
+    let cluster = Cluster::form_with(Bed::new(2)?, 1, 1)?;
+    let (first, second) = (cluster.bed.host(1), cluster.bed.host(2));
+    let token = cluster.ok("cluster join-token manager --quiet")?;
+    let join = format!("shoal-manager join {}:{PORT} --token {token}", first.address());
+    second.sh(&format!("iptables -I INPUT -p tcp --dport {PORT} -j DROP"))?;
+    let error = second.expect_failure(&join)?;
+    assert!(error.contains("firewall"), "{error}");
+    first.wait_sh("one node", TIMEOUT, "test $(shoal node ls --quiet | wc -l) = 1")?;
+    second.sh(&format!("iptables -D INPUT 1 && {join}"))?;
+    assert_eq!(cluster.list("node ls")?.len(), 2);
+    Ok(())
+}
+
+#[test]
 fn rejects_a_token_of_another_cluster() -> Result<()> {
     let other_cluster = Cluster::new(1, 1)?;
     let cluster = Cluster::new(1, 1)?;

@@ -196,6 +196,9 @@ fn notes(change: &StackChange) -> Vec<String> {
         notes.push(format!(
             "keeping {kept} (scaled by {writer}); the file's value{declared} has not changed"
         ));
+        if matches!(change.kept_replicas, Some((0, _))) {
+            notes.push("to run it, use `shoal stack start` or `shoal service scale`".to_owned());
+        }
     }
     if let Some((before, after)) = &change.digests {
         notes.push(format!("image {before} → {after}"));

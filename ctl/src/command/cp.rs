@@ -156,6 +156,14 @@ async fn download(session: &Session, task: &str, args: &CpArgs) -> anyhow::Resul
     Ok(())
 }
 
+/// Returns a note if `reference` names a service with several tasks. The copy is done, so a failed read is no error.
+async fn note_on_other_tasks(session: &Session, reference: &str) -> Option<String> {
+    let row = session.cluster().await.ok()?.service(reference).await.ok()?.row;
+    let (name, count) = (row.service.name, row.running);
+    (count > 1)
+        .then(|| format!("only one of the {count} tasks of {name} has the copy, unless they share a volume"))
+}
+
 async fn upload(session: &Session, task: &str, args: &CpArgs) -> anyhow::Result<()> {
     let (source, destination) = (&args.source.path, &args.destination.path);
     let local = match source.as_str() {
@@ -196,6 +204,7 @@ async fn upload(session: &Session, task: &str, args: &CpArgs) -> anyhow::Result<
     };
     stored?;
     warn(&warnings);
+    warn(note_on_other_tasks(session, task).await.as_slice());
     report(
         bytes,
         &format!("to {}:{destination} on {}", started.task_name, started.node_name),

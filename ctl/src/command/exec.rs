@@ -34,7 +34,8 @@ const PARTIAL_INPUT_WARNING: &str =
 #[derive(Debug, Args)]
 pub struct ExecArgs {
     /// Forward standard input to the command
-    #[arg(short, long, conflicts_with = "detach")]
+    // Compose's -T is for a command that reads a pipe.
+    #[arg(short, short_alias = 'T', long, conflicts_with = "detach")]
     interactive: bool,
     /// Allocate a pseudo-TTY
     #[arg(short, long)]
@@ -93,6 +94,7 @@ pub(crate) async fn run(session: &Session, args: ExecArgs) -> anyhow::Result<Exi
             // Wait only for the first response, which confirms that the command started.
             (AttachMode::Detached, _) => responses.next().await.transpose().map(|_| Exit::Success),
             (AttachMode::Output, _) => {
+                warn_about_unread_input();
                 let result = print_output(responses).await;
                 // Keep the sender alive until here, because dropping it terminates the command.
                 drop(requests);
@@ -104,6 +106,16 @@ pub(crate) async fn run(session: &Session, args: ExecArgs) -> anyhow::Result<Exi
         result = execution => result.map_err(exit::into_exec_failure),
         // Dropping the call terminates the remote command.
         _ = tokio::signal::ctrl_c() => Ok(Exit::Interrupted),
+    }
+}
+
+/// Compose forwards the input by default, so its users expect that.
+fn warn_about_unread_input() {
+    let stdin = std::io::stdin();
+    if !std::io::IsTerminal::is_terminal(&stdin)
+        && rustix::io::ioctl_fionread(&stdin).is_ok_and(|bytes| bytes > 0)
+    {
+        warn(&["the command does not get the standard input: pass -i for that".to_owned()]);
     }
 }
 

@@ -11,14 +11,14 @@ use anyhow::Context as _;
 use clap::Args;
 use futures::StreamExt as _;
 use futures::stream::{FuturesUnordered, select_all};
-use rustix::net::sockopt::set_socket_linger;
+use rustix::net::sockopt::{set_socket_keepalive, set_socket_linger, set_tcp_keepidle, set_tcp_keepintvl};
 use shoal_client::api::task_stream::{StreamTarget, TargetKind, TaskStream};
 use shoal_client::exit::{self, Exit};
 use shoal_client::session::Session;
 use shoal_proto::limits::CHUNK_BYTES_MAX;
 use shoal_terminal::render::output::print_line;
 use shoal_text::escape;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_stream::wrappers::TcpListenerStream;
 
@@ -35,6 +35,8 @@ Examples:
 
 /// The pause after a failed `accept`, which usually lacks file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Only a probe tells a client that has gone from one that has closed its sending side.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Arguments of `port-forward`.
 #[derive(Debug, Args)]
@@ -129,6 +131,9 @@ async fn open(session: &Session, task: &str, port: u16, dry_run: bool) -> anyhow
 async fn forward(session: &Session, task: &str, port: u16, mut socket: TcpStream) -> anyhow::Result<()> {
     socket.set_zero_linger()?;
     socket.set_nodelay(true)?;
+    set_socket_keepalive(&socket, true)?;
+    set_tcp_keepidle(&socket, KEEPALIVE_INTERVAL)?;
+    set_tcp_keepintvl(&socket, KEEPALIVE_INTERVAL)?;
     let closed = || format!("a connection to port {port} of {task} was closed");
     let TaskStream {
         input, mut output, ..
@@ -139,9 +144,10 @@ async fn forward(session: &Session, task: &str, port: u16, mut socket: TcpStream
         loop {
             let length = reader.read(&mut bytes).await?;
             if input.send(bytes[..length].to_vec()).await.is_err() || length == 0 {
-                return std::io::Result::Ok(());
+                break;
             }
         }
+        reader.ready(Interest::ERROR).await.map(drop)
     };
     let receiving = async {
         while let Some(bytes) = output.chunk().await.with_context(closed)? {
@@ -159,7 +165,7 @@ async fn forward(session: &Session, task: &str, port: u16, mut socket: TcpStream
     tokio::select! {
         result = receiving => result?,
         // A client's own reset needs no warning.
-        Err(_) = sending => return Ok(()),
+        _ = sending => return Ok(()),
     }
     Ok(set_socket_linger(&socket, None)?)
 }

@@ -1,8 +1,10 @@
 //! `shoal deploy`, `down`, `restart`, `ps` and `logs`: the stack commands in the form of `docker compose`. The stack is
 //! the current directory's project or `-p`, and the positional arguments are services.
 
+use anyhow::bail;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Arg, Args};
+use shoal_client::api::volume::VolumeSizes;
 use shoal_client::api::{ClusterClient, NotFound};
 use shoal_client::exit::{Exit, usage_error};
 use shoal_client::session::Session;
@@ -109,6 +111,7 @@ pub(crate) async fn restart(session: &Session, args: ProjectArgs<WaitArgs>) -> a
         required_stack(&args.files, args.stack)?,
         args.services,
     );
+    check_restart(session, &stack, &services).await?;
     restart::run(
         session,
         StackRestartArgs {
@@ -119,6 +122,37 @@ pub(crate) async fn restart(session: &Session, args: ProjectArgs<WaitArgs>) -> a
         None,
     )
     .await
+}
+
+/// Refuses where Compose's restart does more: it starts a stopped service, and keeps anonymous volumes.
+async fn check_restart(session: &Session, stack: &str, names: &[String]) -> anyhow::Result<()> {
+    let mut cluster = session.cluster().await?;
+    let volumes = cluster.volumes(Vec::new(), VolumeSizes::Skip).await?.rows;
+    let anonymous = volumes.iter().filter(|row| row.is_anonymous());
+    let mounts = Vec::from_iter(
+        anonymous
+            .flat_map(|row| &row.observed)
+            .flat_map(|volume| &volume.mounts),
+    );
+    for row in cluster.services(vec![format!("stack={stack}")]).await? {
+        let name = &row.service.name;
+        let is_named = |wanted: &String| name == wanted || *name == format!("{stack}_{wanted}");
+        if !names.is_empty() && !names.iter().any(is_named) {
+            continue;
+        }
+        if row.service.stopped_replicas.is_some() {
+            bail!("{name} is stopped: start it with `shoal stack start {stack} {name}`");
+        }
+        if let Some((_, path)) = mounts
+            .iter()
+            .find(|(container, _)| container.starts_with(&format!("{name}.")))
+        {
+            bail!(
+                "{name} would lose the files in {path}, an anonymous volume: mount a named volume there, or discard them with `shoal stack restart {stack} {name}`"
+            );
+        }
+    }
+    Ok(())
 }
 
 fn required_stack(files: &ProjectFileArgs, stack: Option<String>) -> anyhow::Result<String> {

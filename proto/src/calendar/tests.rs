@@ -154,7 +154,7 @@ fn a_fixed_time_occurs_once_on_the_days_of_a_change() {
 fn refuses_schedules_that_cannot_run() {
     for cron in super::NICKNAMES
         .into_iter()
-        .chain(["0 0 29 2 *", "0 9 * jan mon-fri"])
+        .chain(["0 0 29 2 *", "0 9 * jan mon-fri", "0/15 * * * *"])
     {
         assert_eq!(validate(&schedule(cron, "UTC")), Ok(()));
     }

@@ -4,7 +4,7 @@ use shoal_bed::Result;
 use shoal_tests::cluster::Cluster;
 
 use super::expect_output;
-use crate::exit_code::SUCCESS;
+use crate::exit_code::{FAILURE, SUCCESS};
 
 const PASSWORD: &str = "made-up-$password";
 const COMPOSE_FILE: &str = r"
@@ -63,9 +63,35 @@ pub(super) fn project_commands_take_short_names_and_keep_the_secret(cluster: &Cl
     assert!(!printed.contains(PASSWORD), "{printed}");
     host.expect_failure(&format!("grep -rF '{PASSWORD}' /var/lib/shoal"))?;
 
+    shoal("exec db true <compose.yaml", &["pass -i"])?;
+    shoal("exec -T db cat <compose.yaml", &["secret_env"])?;
+    shoal("stack stop desk", &[])?;
+    expect_output(
+        cluster,
+        "cd desk && shoal restart",
+        FAILURE,
+        &["shoal stack start desk desk_db"],
+    )?;
+
     shoal("down", &[])?;
     assert_eq!(container()?, "");
     shoal(deploy, &["converged"])?;
     shoal("exec db ls /data", &["kept"])?;
-    shoal("down", &[]).map(drop)
+    shoal(
+        "service update --no-resolve-image --mount-add type=volume,target=/cache db",
+        &[],
+    )?;
+    expect_output(
+        cluster,
+        "cd desk && shoal restart db",
+        FAILURE,
+        &["would lose the files in /cache"],
+    )?;
+    shoal("down", &["anonymous volumes are deleted"])?;
+    shoal(deploy, &["converged"])?;
+    shoal(
+        "service update --no-resolve-image --mount-add type=volume,target=/cache db",
+        &[],
+    )?;
+    shoal("down --volumes --force", &[]).map(drop)
 }

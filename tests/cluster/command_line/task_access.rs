@@ -45,6 +45,8 @@ pub(super) fn port_forward_outlives_a_reset_and_a_task(cluster: &Cluster) -> Res
     host.sh("systemctl stop forward")?;
     expect_output(cluster, "shoal audit", SUCCESS, &["port-forward"])?;
 
+    abandoned_connection_is_closed(cluster)?;
+
     add_operator(cluster, "vera", "--role viewer")?;
     add_operator(cluster, "dan", "--role deployer --stack other")?;
     for operator in ["vera", "dan"] {
@@ -54,6 +56,20 @@ pub(super) fn port_forward_outlives_a_reset_and_a_task(cluster: &Cluster) -> Res
         }
     }
     cluster.ok("service rm site").map(drop)
+}
+
+fn abandoned_connection_is_closed(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(1);
+    cluster.ok("service create --name mute --no-resolve-image --update-monitor 0s --stop-grace-period 1s shoal/idle:1 nc -ll -p 83 -e sleep 999")?;
+    host.sh("echo 1 >/proc/sys/net/ipv4/tcp_fin_timeout && systemd-run --unit mute --collect --property RuntimeMaxSec=600 shoal port-forward mute 18083:83")?;
+    host.wait_sh(
+        "a timeout",
+        TIMEOUT,
+        "curl -sS -m 2 http://127.0.0.1:18083/; test $? = 28",
+    )?;
+    let descriptors = format!("ss -Htnp sport = :18083 | grep pid={}", host.unit_pid("mute")?);
+    host.wait_sh("the connection to close", TIMEOUT, &format!("! {descriptors}"))?;
+    host.sh("systemctl stop mute && shoal service rm mute").map(drop)
 }
 
 pub(super) fn cp_keeps_its_memory_and_its_target(cluster: &Cluster) -> Result<()> {
@@ -82,5 +98,12 @@ pub(super) fn cp_keeps_its_memory_and_its_target(cluster: &Cluster) -> Result<()
             host.unit_pid(unit)?
         ))?;
     }
+    cluster.ok("service scale box=2")?;
+    expect_output(
+        cluster,
+        "shoal cp tree box:/",
+        SUCCESS,
+        &["only one of the 2 tasks"],
+    )?;
     cluster.ok("service rm box").map(drop)
 }

@@ -48,6 +48,9 @@ fn created() -> Result<Bed> {
         .map(drop)
     })?;
 
+    // apt holds its lock while it waits for the answer.
+    bed.host(2)
+        .sh("systemd-run sh -c '(sleep 30; echo n) | apt-get remove sudo'")?;
     for (step, signal) in [
         ("h2: installing the Docker", "KILL"),
         ("h2: installing Shoal", "INT"),

@@ -4,13 +4,15 @@
 //! archive therefore passes through a spool, so that a slow client cannot prolong that. An interrupted upload also changes
 //! no file.
 
+use std::io::Read;
 use std::path::{Component, Path, PathBuf};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use futures::TryStreamExt as _;
 use shoal_proto::spec::container::{Mount, MountKind};
 use shoal_proto::wire::{self, bulk_up::Message as Up};
 use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
 
 use super::spool::Spool;
 use crate::engine::{Engine, PathKind};
@@ -76,6 +78,8 @@ impl ContainerFiles<'_> {
                 _ => bail!("the upload was interrupted"),
             }
         }
+        let (reader, mounts, base) = (spool.reader().await?, self.mounts.clone(), directory.clone());
+        spawn_blocking(move || check_archive(reader, &mounts, &base)).await??;
         let archive = spool.into_chunks().await?;
         Ok(self
             .engine
@@ -91,8 +95,8 @@ impl ContainerFiles<'_> {
                 (real, kind) = self.stat(target.into()).await?;
             }
             if kind != Some(PathKind::Directory) {
-                self.check_reachable(Path::new(path))?;
-                self.check_reachable(&real)?;
+                check_reachable(&self.mounts, Path::new(path))?;
+                check_reachable(&self.mounts, &real)?;
                 bail!("{} is not a directory in the task's container", real.display());
             }
             match component {
@@ -107,7 +111,7 @@ impl ContainerFiles<'_> {
         {
             (real, kind) = self.stat(target.into()).await?;
         }
-        self.check_reachable(&real)?;
+        check_reachable(&self.mounts, &real)?;
         Ok((real, kind))
     }
 
@@ -118,25 +122,69 @@ impl ContainerFiles<'_> {
             .await?;
         Ok((path, kind))
     }
+}
 
-    /// Fails for a path in memory. The Engine would report success, and use the directory that the mount hides.
-    fn check_reachable(&self, path: &Path) -> Result<()> {
-        let own = self.mounts.iter().map(|mount| {
-            (
-                mount.destination.as_str(),
-                matches!(mount.kind, MountKind::Tmpfs { .. }),
-            )
-        });
-        let above = VIRTUAL_MOUNTS
-            .map(|point| (point, true))
-            .into_iter()
-            .chain(own)
-            .filter(|(point, _)| path.starts_with(point));
-        match above.max_by_key(|(point, _)| point.len()) {
-            Some((point, true)) => bail!(
-                "{point} is a file system in memory, which the Docker Engine cannot copy to or from: use another directory, or `shoal exec -i` with cat or tar"
-            ),
-            _ => Ok(()),
+/// Fails for a path in memory. The Engine would report success, and use the directory that the mount hides.
+fn check_reachable(mounts: &[Mount], path: &Path) -> Result<()> {
+    let own = mounts.iter().map(|mount| {
+        (
+            mount.destination.as_str(),
+            matches!(mount.kind, MountKind::Tmpfs { .. }),
+        )
+    });
+    let above = VIRTUAL_MOUNTS
+        .map(|point| (point, true))
+        .into_iter()
+        .chain(own)
+        .filter(|(point, _)| path.starts_with(point));
+    match above.max_by_key(|(point, _)| point.len()) {
+        Some((point, true)) => bail!(
+            "{point} is a file system in memory, which the Docker Engine cannot copy to or from: use another directory, or `shoal exec -i` with cat or tar"
+        ),
+        _ => Ok(()),
+    }
+}
+
+/// Fails unless the archive is complete and all its files can be stored. The Engine would extract a part of it.
+fn check_archive(reader: impl Read, mounts: &[Mount], directory: &Path) -> Result<()> {
+    let incomplete =
+        |_| anyhow!("the input is not a complete, uncompressed tar archive; no file was changed");
+    let mut archive = tar::Archive::new(reader);
+    for entry in archive.entries()? {
+        let entry = entry.map_err(incomplete)?;
+        if !entry.header().entry_type().is_dir() {
+            let path = entry.path()?;
+            check_reachable(mounts, &directory.join(path.strip_prefix("/").unwrap_or(&path)))?;
         }
+    }
+    // The entries end at the first of two blocks of zeros, or at the end of the input.
+    archive.into_inner().read_exact(&mut [0; 512]).map_err(incomplete)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn archive(path: &str) -> Vec<u8> {
+        let (mut builder, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
+        header.set_size(600);
+        builder.append_data(&mut header, path, &[1; 600][..]).unwrap();
+        builder.into_inner().unwrap()
+    }
+
+    #[test]
+    fn upload_must_be_whole_and_stay_out_of_memory() {
+        let check = |bytes: &[u8]| check_archive(bytes, &[], Path::new("/"));
+        let whole = archive("srv/a");
+        check(&whole).unwrap();
+        for length in [0, 100, 700, 1_536, 2_048] {
+            assert!(check(&whole[..length]).is_err(), "{length}");
+        }
+        assert!(
+            check(&archive("./dev/shm/a"))
+                .unwrap_err()
+                .to_string()
+                .contains("in memory")
+        );
     }
 }

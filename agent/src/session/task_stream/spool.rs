@@ -1,6 +1,6 @@
 //! Holds an archive between a fast and a slow side, in constant memory.
 
-use std::io::{self, Cursor};
+use std::io::{self, BufReader, Cursor, Read};
 
 use anyhow::{Result, ensure};
 use futures::{StreamExt as _, stream};
@@ -50,6 +50,18 @@ impl Spool {
             None => self.rest.insert(tempfile::tempfile_in(&self.directory)?.into()),
         };
         Ok(file.write_all(bytes).await?)
+    }
+
+    /// Returns a blocking reader of the content. It shares its position with [`Self::into_chunks`], so it must end first.
+    pub(super) async fn reader(&mut self) -> io::Result<Box<dyn Read + Send>> {
+        let start = Cursor::new(self.start.clone());
+        let Some(file) = &mut self.rest else {
+            return Ok(Box::new(start));
+        };
+        file.flush().await?;
+        file.rewind().await?;
+        let rest = BufReader::new(file.try_clone().await?.into_std().await);
+        Ok(Box::new(Read::chain(start, rest)))
     }
 
     /// Returns the content, in chunks that fit a message.

@@ -40,6 +40,13 @@ pub struct VolumeRow {
     pub stack: String,
 }
 
+impl VolumeRow {
+    /// Returns whether the Engine has named the volume. Such a volume is deleted with its task.
+    pub fn is_anonymous(&self) -> bool {
+        self.name.len() == 64 && self.name.bytes().all(|byte| byte.is_ascii_hexdigit())
+    }
+}
+
 /// A volume as reported by the Engine on its node.
 #[derive(Debug, Clone, Default)]
 pub struct EngineVolume {

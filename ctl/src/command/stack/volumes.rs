@@ -1,8 +1,8 @@
 //! Volume handling for `stack rm`. Volumes are kept and listed by default, and deleted with `--volumes` after
 //! confirmation.
 
-use shoal_client::api::ClusterClient;
 use shoal_client::api::volume::{VolumeRow, VolumeSizes};
+use shoal_client::api::{ClusterClient, NotFound};
 use shoal_client::exit::{Exit, ExitError};
 
 use crate::command::volume::warn_unresponsive_nodes;
@@ -64,7 +64,12 @@ impl StackVolumes {
     /// `deletes_owned` is set.
     pub(super) fn print_kept(&self, deletes_owned: bool) {
         let owned = self.owned.iter().filter(|_| !deletes_owned);
-        let names = describe(owned.chain(&self.external));
+        let (anonymous, named): (Vec<_>, Vec<_>) = owned.partition(|row| row.is_anonymous());
+        if !anonymous.is_empty() {
+            let names = describe(anonymous.into_iter());
+            warn(&[format!("anonymous volumes are deleted with their tasks: {names}")]);
+        }
+        let names = describe(named.into_iter().chain(&self.external));
         if !names.is_empty() {
             anstream::eprintln!("volumes kept with their data: {names} (remove with `shoal volume rm`)");
         }
@@ -76,6 +81,7 @@ impl StackVolumes {
         for row in &self.owned {
             match cluster.remove_volume(&row.name, &row.node_id).await {
                 Ok(done) => warn(&done.warnings),
+                Err(error) if row.is_anonymous() && error.is::<NotFound>() => {}
                 Err(error) => failed.push(format!("{error:#}")),
             }
         }

@@ -8,9 +8,12 @@ use shoal_client::api::OperatorRow;
 use shoal_client::exit::{self, Exit};
 use shoal_ctl::cli::Cli;
 use shoal_proto::object::node::Availability;
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::ReleasePhase;
 use shoal_proto::object::service::SchedulingMode;
+use shoal_proto::object::stack::{DeployOutcome, DeployState};
 use shoal_proto::object::update::RolloutDirection;
+use shoal_proto::time::Timestamp;
 use tonic::Status;
 
 use self::fixture::{MockCluster, MockState, revision_id};
@@ -114,6 +117,23 @@ async fn every_action_sends_the_same_request_as_its_command() {
         run_command(plan.call.command(&mock.client.target_flags(), &plan.name) + " --detach").await;
         assert_eq!(mock.take_request(plan.call.method()), sent, "{action}");
     }
+}
+
+#[tokio::test]
+async fn a_rollback_to_a_failed_revision_says_so() {
+    let mock = MockCluster::start(|state| {
+        state.deploy_outcome = Some(DeployOutcome {
+            state: DeployState::Failed,
+            since: Timestamp::ZERO,
+            failure: Some(("shop_api".to_owned(), Reason::Other("it crashed".to_owned()))),
+        });
+    })
+    .await;
+    let dialog = mock.show("rollback&stack=shop&to=1").await.unwrap();
+    assert!(
+        dialog.contains("failed when it was deployed, in shop_api: it crashed"),
+        "{dialog}"
+    );
 }
 
 #[tokio::test]

@@ -404,7 +404,15 @@ fn agent_without_systemd_starts_the_proxy_itself(site: &Site) -> Result<()> {
 fn removal_ends_once_the_proxy_has_stopped(site: &Site) -> Result<()> {
     create_web(site)?;
     site.wait_for_response(2, URL, "status 200")?;
+    site.create_backend("everywhere", "--mode global")?;
     site.cluster.ok("node rm h2")?;
+    assert_eq!(
+        site.cluster
+            .shoal("service logs --tail 0 everywhere")?
+            .text()
+            .trim(),
+        ""
+    );
     assert_eq!(site.cluster.list("node ls")?.len(), 1);
     wait_for_no_proxy(site, 2)
 }

@@ -16,6 +16,7 @@ use shoal_proto::id::{NodeId, RevisionId};
 use shoal_proto::object::node::Node;
 use shoal_proto::object::release::{Release, ReleasePhase, ReleasePolicy, Strategy};
 use shoal_proto::object::service::{Revision, SchedulingMode, Service, TaskTemplate};
+use shoal_proto::object::stack::{DeployOutcome, StackRevision};
 use shoal_proto::spec::schedule::{JobSchedule, Overlap, Schedule};
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
@@ -34,6 +35,7 @@ pub(super) struct MockState {
     pub(super) service: Service,
     pub(super) node: Node,
     pub(super) stack_revisions: u64,
+    pub(super) deploy_outcome: Option<DeployOutcome>,
     /// The simulated result of a drain for the service's task.
     pub(super) drain_result: &'static str,
     pub(super) failure: Option<Status>,
@@ -51,6 +53,7 @@ impl MockState {
                 status: Default::default(),
             },
             stack_revisions: 2,
+            deploy_outcome: None,
             drain_result: "moves",
             failure: None,
         };
@@ -127,7 +130,10 @@ impl MockState {
             to_node_name: "<b>h2".to_owned(),
             ..Default::default()
         };
-        let history = (1..=self.stack_revisions).map(|number| responses::revision(number, number.into()));
+        let history = (1..=self.stack_revisions).map(|number| StackRevision {
+            outcome: self.deploy_outcome.clone(),
+            ..responses::revision(number, number.into())
+        });
         Ok(match method {
             "GetClusterStatus" => wire::ClusterStatus {
                 level: shoal_proto::level::CURRENT.into(),
