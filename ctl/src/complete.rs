@@ -23,7 +23,7 @@ use clap::Command;
 pub use script::Shell;
 use shoal_client::api::{ClusterClient, ConnectTarget, Freshness, NameQuery, ObjectName};
 use shoal_client::context::ContextStore;
-use shoal_compose::load::{ComposeInput, LoadOptions, find_stack_name, process_env};
+use shoal_compose::load::{ComposeInput, LoadOptions, outline, process_env};
 use shoal_text::words::natural_cmp;
 use tokio::time::timeout;
 
@@ -115,7 +115,7 @@ fn project_name(mut options: LoadOptions) -> Option<String> {
     options
         .files
         .retain(|file| matches!(file, ComposeInput::File(path) if path.is_file()));
-    find_stack_name(&options, &mut Vec::new()).ok()?
+    Some(outline::find(&options, &mut Vec::new()).ok()??.name)
 }
 
 fn render(candidates: &[Candidate], directive: Directive) -> String {

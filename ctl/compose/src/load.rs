@@ -13,6 +13,7 @@ pub mod include;
 pub mod interpolate;
 pub mod merge;
 pub mod normalise;
+pub mod outline;
 pub(super) mod project;
 mod relocate;
 pub mod state;
@@ -28,7 +29,7 @@ use self::relocate::{mapping_values, relocate};
 use self::state::{ExternalIncludes, LoadState, Variables};
 use self::unset::UnsetUse;
 use super::build::{self, ImageBuild, ImageSource};
-use super::finding::{Finding, Findings, Severity};
+use super::finding::{Finding, Findings};
 use super::model::ComposeModel;
 use super::source::Sources;
 use super::yaml::tree::{Entry, Node, Value};
@@ -157,40 +158,6 @@ pub fn load(options: &LoadOptions) -> Result<LoadedStack, Box<LoadReport>> {
     }
 }
 
-/// Returns the stack name that [`load`] would choose, or `None` if there is no project. It does not interpolate or
-/// validate the services. An error in an environment file may hide the name, and is added to `warnings`.
-///
-/// Returns the report if the name depends on a Compose file that cannot be parsed.
-pub fn find_stack_name(
-    options: &LoadOptions,
-    warnings: &mut Vec<String>,
-) -> Result<Option<String>, Box<LoadReport>> {
-    let mut report = LoadReport::default();
-    let mut env_findings = Findings::default();
-    let inputs = find_inputs(
-        options,
-        &mut LoadState::new(&mut report.sources, &mut env_findings),
-    );
-    let errors = env_findings
-        .sorted()
-        .into_iter()
-        .filter(|finding| finding.level == Severity::Error);
-    warnings.extend(errors.map(|error| match error.span {
-        Some(span) => format!("{}: {}", report.sources.location(span), error.message),
-        None => error.message.clone(),
-    }));
-    let explicit = explicit_name(options, &inputs.variables);
-    if explicit.is_some() || inputs.files.is_empty() {
-        return Ok(explicit);
-    }
-    let mut state = LoadState::new(&mut report.sources, &mut report.findings);
-    let documents = project::parse_files(&mut state, &inputs.files);
-    if !report.findings.can_deploy() {
-        return Err(Box::new(report));
-    }
-    Ok(Some(inputs.default_name(&documents)))
-}
-
 /// Returns the process environment for [`LoadOptions::env`], without the variables that are not valid UTF-8.
 pub fn process_env() -> Variables {
     std::env::vars_os()
@@ -297,6 +264,7 @@ fn without_inactive(mut tree: Node, active: &[String]) -> Node {
 }
 
 /// The files and variables of the top-level project.
+#[derive(Debug)]
 struct ProjectInputs {
     files: Vec<ComposeInput>,
     /// The base directory for relative paths.

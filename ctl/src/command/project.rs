@@ -4,7 +4,6 @@
 use anyhow::bail;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Arg, Args};
-use shoal_client::api::volume::VolumeSizes;
 use shoal_client::api::{ClusterClient, NotFound};
 use shoal_client::exit::{Exit, usage_error};
 use shoal_client::session::Session;
@@ -12,6 +11,7 @@ use shoal_terminal::render::output::ListArgs;
 use shoal_terminal::wait::WaitArgs;
 
 use super::service::logs::{LogFlags, print_logs, stack_services};
+use super::service::restart::{ensure_has_tasks, ensure_only_restarts};
 use super::stack::files::ProjectFileArgs;
 use super::stack::restart::{self, StackRestartArgs};
 use super::stack::rm::{self, RemovalFlags, StackRmArgs};
@@ -101,16 +101,43 @@ pub struct DownArgs {
 }
 
 pub(crate) async fn down(session: &Session, args: DownArgs) -> anyhow::Result<Exit> {
-    let (stacks, flags) = (vec![required_stack(&args.files, args.stack)?], args.flags);
-    rm::run(session, StackRmArgs { stacks, flags }).await
+    let ((stack, declared), flags) = (args.files.stack_to_change(args.stack)?, args.flags);
+    if let Some(declared) = &declared {
+        // Another project may have the same name, and Compose would leave its services alone.
+        let rows = session
+            .cluster()
+            .await?
+            .services(vec![format!("stack={stack}")])
+            .await?;
+        let mut others = Vec::from_iter(rows.iter().map(|row| row.service.name.as_str()));
+        others.retain(|name| {
+            !declared
+                .services
+                .iter()
+                .any(|short| *name == format!("{stack}_{short}"))
+        });
+        if !others.is_empty() {
+            let others = others.join(", ");
+            let consequence =
+                format!("this also removes services of stack {stack} that are not in the file: {others}");
+            flags.confirm.confirm(&consequence).await?;
+        }
+    }
+    let external_volumes = declared.unwrap_or_default().external_volumes;
+    rm::run(
+        session,
+        StackRmArgs {
+            stacks: vec![stack],
+            flags,
+            external_volumes,
+        },
+    )
+    .await
 }
 
 pub(crate) async fn restart(session: &Session, args: ProjectArgs<WaitArgs>) -> anyhow::Result<Exit> {
-    let (wait, stack, services) = (
-        args.flags,
-        required_stack(&args.files, args.stack)?,
-        args.services,
-    );
+    let (stack, _) = args.files.stack_to_change(args.stack)?;
+    let (wait, services) = (args.flags, args.services);
     check_restart(session, &stack, &services).await?;
     restart::run(
         session,
@@ -124,42 +151,28 @@ pub(crate) async fn restart(session: &Session, args: ProjectArgs<WaitArgs>) -> a
     .await
 }
 
-/// Refuses where Compose's restart does more: it starts a stopped service, and keeps anonymous volumes.
+/// Refuses where Compose's restart has another result. For example, it starts a stopped service.
 async fn check_restart(session: &Session, stack: &str, names: &[String]) -> anyhow::Result<()> {
     let mut cluster = session.cluster().await?;
-    let volumes = cluster.volumes(Vec::new(), VolumeSizes::Skip).await?.rows;
-    let anonymous = volumes.iter().filter(|row| row.is_anonymous());
-    let mounts = Vec::from_iter(
-        anonymous
-            .flat_map(|row| &row.observed)
-            .flat_map(|volume| &volume.mounts),
-    );
-    for row in cluster.services(vec![format!("stack={stack}")]).await? {
-        let name = &row.service.name;
-        let is_named = |wanted: &String| name == wanted || *name == format!("{stack}_{wanted}");
-        if !names.is_empty() && !names.iter().any(is_named) {
+    let rows = cluster.services(vec![format!("stack={stack}")]).await?;
+    let mut selected = Vec::new();
+    for service in rows.iter().map(|row| &row.service) {
+        let name = &service.name;
+        let is_named = names
+            .iter()
+            .any(|wanted| name == wanted || *name == format!("{stack}_{wanted}"));
+        if !is_named && !names.is_empty() {
             continue;
         }
-        if row.service.stopped_replicas.is_some() {
+        if service.stopped_replicas.is_some() {
             bail!("{name} is stopped: start it with `shoal stack start {stack} {name}`");
         }
-        if let Some((_, path)) = mounts
-            .iter()
-            .find(|(container, _)| container.starts_with(&format!("{name}.")))
-        {
-            bail!(
-                "{name} would lose the files in {path}, an anonymous volume: mount a named volume there, or discard them with `shoal stack restart {stack} {name}`"
-            );
+        if is_named {
+            ensure_has_tasks(service)?;
         }
+        selected.push(service);
     }
-    Ok(())
-}
-
-fn required_stack(files: &ProjectFileArgs, stack: Option<String>) -> anyhow::Result<String> {
-    let stack = files.stack_name(stack)?;
-    stack.ok_or_else(|| {
-        usage_error("this directory has no Compose file: name a stack from `shoal stack ls` with -p")
-    })
+    ensure_only_restarts(&mut cluster, &selected).await
 }
 
 pub(crate) async fn ps(session: &Session, args: ProjectArgs<ProjectPsFlags>) -> anyhow::Result<Exit> {

@@ -2,6 +2,7 @@
 
 pub mod list;
 pub mod logs;
+pub(super) mod restart;
 pub mod update;
 
 use clap::{Args, Subcommand};
@@ -132,7 +133,7 @@ impl ServiceCommand {
             Self::Scale(args) => args.wait.run(scale(session, args)).await,
             Self::Restart(args) => {
                 args.wait
-                    .run(update::restart(session, &args.services, args.wait))
+                    .run(restart::run(session, &args.services, args.wait))
                     .await
             }
             Self::Update(args) => {

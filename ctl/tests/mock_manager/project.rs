@@ -101,6 +101,31 @@ async fn ps_warns_about_an_environment_file_that_may_hide_the_name() {
 }
 
 #[tokio::test]
+async fn down_and_restart_refuse_a_name_in_doubt() {
+    for (files, flags) in [
+        (&[VALID][..], " --env-file absent.env"),
+        (&[VALID, (".env", "A='open\nCOMPOSE_PROJECT_NAME=blog\n")], ""),
+        (&[("compose.yaml", "name: ${NO_STACK:?}\nservices: {}")], ""),
+        (&[("compose.yaml", "name: ${NO_STACK}\nservices: {}")], ""),
+    ] {
+        for command in ["down --force", "restart"] {
+            let (_, output) = run_in(files, &format!("{command}{flags}")).await;
+            assert_exit(&output, USAGE, "or pass it with -p");
+        }
+    }
+}
+
+#[tokio::test]
+async fn down_asks_before_it_removes_the_services_of_another_file() {
+    let other = (
+        "compose.yaml",
+        "name: shop\nservices: {cache: {image: '${NO_IMAGE:?}'}}",
+    );
+    let (_, output) = run_in(&[other], "down").await;
+    assert_exit(&output, USAGE, "not in the file: shop_api");
+}
+
+#[tokio::test]
 async fn logs_take_short_names_in_a_project() {
     for (files, args, expected) in [
         (&[UNDEPLOYABLE][..], "logs", "shop_api"),

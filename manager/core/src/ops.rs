@@ -173,6 +173,7 @@ impl From<ReviseError> for PlanError {
             | ReviseError::PinnedWithoutLabel { .. }
             | ReviseError::NoPreviousRevision(_)
             | ReviseError::SameTemplate { .. }
+            | ReviseError::OnlyRestarted(_)
             | ReviseError::RolloutAction(_)
             | ReviseError::Release(_)
             | ReviseError::Job(_)

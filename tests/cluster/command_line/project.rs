@@ -77,21 +77,73 @@ pub(super) fn project_commands_take_short_names_and_keep_the_secret(cluster: &Cl
     assert_eq!(container()?, "");
     shoal(deploy, &["converged"])?;
     shoal("exec db ls /data", &["kept"])?;
-    shoal(
-        "service update --no-resolve-image --mount-add type=volume,target=/cache db",
-        &[],
-    )?;
+    host.sh("sed -i 's|:/data.|&, /cache|' desk/compose.yaml")?;
+    shoal(deploy, &["converged"])?;
     expect_output(
         cluster,
         "cd desk && shoal restart db",
         FAILURE,
         &["would lose the files in /cache"],
     )?;
+    expect_output(
+        cluster,
+        "shoal service restart desk_db",
+        FAILURE,
+        &["would lose the files"],
+    )?;
+    shoal("service update --force db", &["converged"])?;
+    expect_output(
+        cluster,
+        "shoal service rollback desk_db",
+        FAILURE,
+        &["was a restart"],
+    )?;
     shoal("down", &["anonymous volumes are deleted"])?;
     shoal(deploy, &["converged"])?;
-    shoal(
-        "service update --no-resolve-image --mount-add type=volume,target=/cache db",
-        &[],
+    shoal("down --volumes --force", &[])?;
+    host.expect_failure("docker volume inspect desk_data").map(drop)
+}
+
+pub(super) fn down_keeps_a_volume_that_is_external_or_shared(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(1);
+    let file = |volumes: &str| {
+        format!(
+            "services: {{a: {{image: 'shoal/idle:1', volumes: ['x:/x', 'y:/y', 'z:/z', 'own:/own'], \
+             deploy: {{update_config: {{monitor: 0s}}}}}}}}\nvolumes: {{own: null, z: null, {volumes}}}"
+        )
+    };
+    let external = |key: &str| format!("{key}: {{external: true, name: lend_{key}}}");
+    let deploy = "cd lend && shoal deploy --resolve-image never";
+    host.put("/root/lend/compose.yaml", file("x: null, y: null"))?;
+    host.sh(deploy)?;
+    host.put(
+        "/root/lend/compose.yaml",
+        file(&format!("{}, y: null", external("x"))),
     )?;
-    shoal("down --volumes --force", &[]).map(drop)
+    host.sh(deploy)?;
+    // Only the deployed revision has x as external, and only the file has y.
+    host.put(
+        "/root/lend/compose.yaml",
+        file(&format!("x: null, {}", external("y"))),
+    )?;
+    cluster.ok("service create --name borrow --replicas 0 --no-resolve-image --mount source=lend_z,target=/z shoal/idle:1")?;
+
+    host.sh("cd lend && shoal service scale a=0")?;
+    expect_output(
+        cluster,
+        "cd lend && shoal restart a",
+        FAILURE,
+        &["has no replicas"],
+    )?;
+    expect_output(
+        cluster,
+        "cd lend && shoal down --volumes --force",
+        SUCCESS,
+        &["volumes kept"],
+    )?;
+    assert_eq!(
+        host.sh("docker volume ls -qf name=lend_ | sort | xargs")?,
+        "lend_x lend_y lend_z"
+    );
+    cluster.ok("service rm borrow").map(drop)
 }

@@ -31,7 +31,7 @@ pub(super) struct RawDocument {
     file: FileId,
     /// The canonical path, or `None` if the input was passed as text.
     path: Option<PathBuf>,
-    tree: Node,
+    pub(super) tree: Node,
 }
 
 /// Parses and merges `files`. Returns `None` if none of them could be parsed.

@@ -5,9 +5,6 @@
 //! as the replica count. When waiting, `Goal::Converged` treats a rollback as a failure, and `Goal::Settled`
 //! accepts it.
 
-use std::collections::BTreeMap;
-
-use anyhow::ensure;
 use clap::{Arg, ArgMatches, Args, FromArgMatches};
 use shoal_client::api::{ClusterClient, RegistryCredential, RollbackOptions, ServiceDetail, ServiceRow};
 use shoal_client::exit::{self, Exit, usage_error};
@@ -16,7 +13,7 @@ use shoal_client::registry_auth;
 use shoal_client::session::Session;
 use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::registry::registry_of;
-use shoal_proto::object::service::{NetworkTarget, Service, ServiceSettings, ServiceSpec, TaskTemplate};
+use shoal_proto::object::service::{NetworkTarget, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_proto::object::update::{Rollout, RolloutAction, RolloutDirection};
 use shoal_terminal::render::output::{Format, print_line};
 use shoal_terminal::wait::{self, Goal, WaitArgs, WaitSummary};
@@ -304,42 +301,9 @@ async fn dry_run(
     Ok(Exit::Success)
 }
 
-/// Replaces the tasks of each service, as `service update --force` does. Changes none unless all have tasks to replace.
-pub(crate) async fn restart(session: &Session, names: &[String], wait: WaitArgs) -> anyhow::Result<Exit> {
-    let mut cluster = session.cluster().await?;
-    let mut details = BTreeMap::new();
-    for name in names {
-        let detail = cluster.service(name).await?;
-        let Service {
-            id, name, settings, ..
-        } = &detail.row.service;
-        ensure!(
-            settings.schedule.is_none(),
-            "{name} is a scheduled job: start a run with `shoal job run {name}`"
-        );
-        ensure!(
-            settings.mode.scale() != Some(0),
-            "{name} has no replicas: start one with `shoal service scale {name}=1`"
-        );
-        details.insert(id.to_string(), detail);
-    }
-    for (id, detail) in &details {
-        let (service, spec) = (&detail.row.service, detail.forced_spec());
-        warn(
-            &cluster
-                .update_service(id, service.meta.version, &spec, None)
-                .await?
-                .warnings,
-        );
-        wait.print_accepted(&format!("{}\n", service.name));
-        warn_about_interruption(&mut cluster, &detail.row).await;
-    }
-    wait::services(&mut cluster, details.into_keys().collect(), Goal::Converged, wait).await
-}
-
 /// Warns if the rollout that has just started interrupts the service. The change is committed, so a failed read is
 /// not an error.
-async fn warn_about_interruption(cluster: &mut ClusterClient, before: &ServiceRow) {
+pub(super) async fn warn_about_interruption(cluster: &mut ClusterClient, before: &ServiceRow) {
     if let Ok(after) = cluster.service(&before.service.id.text()).await {
         warn(interruption::for_started(before, &after).as_slice());
     }

@@ -10,8 +10,9 @@ use shoal_compose::build::ImageSource;
 use shoal_compose::diagnostic::{self, ColorMode};
 use shoal_compose::finding::Severity;
 use shoal_compose::load::interpolate::UnsetPolicy;
+use shoal_compose::load::outline::{self, Declared, Outline};
+use shoal_compose::load::process_env;
 use shoal_compose::load::state::ExternalIncludes;
-use shoal_compose::load::{find_stack_name, process_env};
 use shoal_compose::{ComposeInput, LoadOptions, LoadReport, LoadedStack};
 use shoal_terminal::render::output::{Format, FormatArgs, print_line, write_stdout};
 use shoal_text::escape;
@@ -80,19 +81,44 @@ pub(crate) fn current_project() -> Option<String> {
         env: process_env(),
         ..LoadOptions::default()
     };
-    find_stack_name(&options, &mut Vec::new()).ok().flatten()
+    Some(outline::find(&options, &mut Vec::new()).ok()??.name)
+}
+
+/// Prints the doubts about the stack's name. With `must_be_certain`, they are errors.
+fn find_outline(options: &LoadOptions, must_be_certain: bool) -> anyhow::Result<Option<Outline<'_>>> {
+    let mut doubts = Vec::new();
+    let found = outline::find(options, &mut doubts);
+    warn(&doubts);
+    match found {
+        Ok(found) if doubts.is_empty() || !must_be_certain => return Ok(found),
+        Ok(_) => {}
+        Err(report) => print_report(&report),
+    }
+    Err(usage_error(
+        "cannot read the stack's name: fix the problems above, or pass it with -p",
+    ))
 }
 
 impl ProjectFileArgs {
     /// Returns `stack` or the name that a deploy would choose without it, or `None` outside a project.
     pub(crate) fn stack_name(&self, stack: Option<String>) -> anyhow::Result<Option<String>> {
-        let mut warnings = Vec::new();
-        let name = find_stack_name(&self.load_options(stack)?, &mut warnings);
-        warn(&warnings);
-        name.map_err(|report| {
-            print_report(&report);
-            usage_error("cannot read the stack's name: fix the errors above, or pass it with -p")
-        })
+        let options = self.load_options(stack)?;
+        Ok(find_outline(&options, false)?.map(|project| project.name))
+    }
+
+    /// Returns the stack that a command may change, and the objects in its files if those are readable.
+    ///
+    /// Fails outside a project, and if the name is in doubt, because the default name may be another stack's.
+    pub(crate) fn stack_to_change(
+        &self,
+        stack: Option<String>,
+    ) -> anyhow::Result<(String, Option<Declared>)> {
+        let options = self.load_options(stack)?;
+        let project = find_outline(&options, options.stack_name.is_none())?.ok_or_else(|| {
+            usage_error("this directory has no Compose file: name a stack from `shoal stack ls` with -p")
+        })?;
+        let declared = project.declared();
+        Ok((project.name, declared))
     }
 
     fn load_options(&self, stack: Option<String>) -> anyhow::Result<LoadOptions> {

@@ -29,6 +29,9 @@ pub struct StackRmArgs {
     pub(crate) stacks: Vec<String>,
     #[command(flatten)]
     pub(crate) flags: RemovalFlags,
+    /// Volumes that stay, even if one of the stacks created them.
+    #[arg(skip)]
+    pub(crate) external_volumes: Vec<String>,
 }
 
 /// Flags of `stack rm` and `down`.
@@ -38,7 +41,7 @@ pub struct RemovalFlags {
     #[arg(short, long, conflicts_with = "detach")]
     volumes: bool,
     #[command(flatten)]
-    confirm: ConfirmArgs,
+    pub(crate) confirm: ConfirmArgs,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -47,20 +50,21 @@ pub struct RemovalFlags {
 ///
 /// Fails if a stack does not exist or some of its objects remain.
 pub(crate) async fn run(session: &Session, args: StackRmArgs) -> anyhow::Result<Exit> {
-    args.flags
-        .wait
-        .run(remove(session, &args.stacks, args.flags))
-        .await
+    args.flags.wait.run(remove(session, args)).await
 }
 
-async fn remove(session: &Session, stacks: &[String], args: RemovalFlags) -> anyhow::Result<Exit> {
+async fn remove(session: &Session, removal: StackRmArgs) -> anyhow::Result<Exit> {
+    let (stacks, args) = (&removal.stacks, removal.flags);
     let mut cluster = session.cluster().await?;
     let (mut service_ids, mut stack_names) = (Vec::new(), Vec::new());
     let mut volumes = find_volumes(&mut cluster, stacks).await?;
-    if args.volumes
-        && let Some(consequence) = volumes.deletion_prompt()
-    {
-        args.confirm.confirm(&consequence).await?;
+    if args.volumes {
+        volumes
+            .spare_shared(&mut cluster, removal.external_volumes)
+            .await?;
+        if let Some(consequence) = volumes.deletion_prompt() {
+            args.confirm.confirm(&consequence).await?;
+        }
     }
     // Remove the stacks.
     let result = for_each(stacks, async |stack| {
@@ -83,17 +87,17 @@ async fn remove(session: &Session, stacks: &[String], args: RemovalFlags) -> any
     }
     // Wait for their containers, then for their other objects. Volumes can be deleted only after that.
     wait::services(&mut cluster, service_ids, Goal::Removed, args.wait).await?;
-    tokio::select! {
-        waited = wait_until_gone(&mut cluster, &stack_names) => waited?,
+    let gone = tokio::select! {
+        gone = wait_until_gone(&mut cluster, &stack_names) => gone,
         _ = tokio::signal::ctrl_c() => {
             return Err(ExitError::with(Exit::Interrupted, "interrupted; the removal continues in the background"));
         }
-    }
+    };
     volumes.print_kept(args.volumes);
     if args.volumes {
         volumes.remove(&mut cluster).await?;
     }
-    result
+    gone.and(result)
 }
 
 struct StackToRemove {

@@ -4,6 +4,8 @@
 use shoal_client::api::volume::{VolumeRow, VolumeSizes};
 use shoal_client::api::{ClusterClient, NotFound};
 use shoal_client::exit::{Exit, ExitError};
+use shoal_proto::object::stack::NAMESPACE_LABEL;
+use shoal_proto::spec::container::MountKind;
 
 use crate::command::volume::warn_unresponsive_nodes;
 use crate::command::warn;
@@ -11,6 +13,8 @@ use crate::command::warn;
 /// The volumes of stacks that are about to be removed.
 #[derive(Debug, Default)]
 pub(super) struct StackVolumes {
+    /// The names of the stacks.
+    stacks: Vec<String>,
     /// Volumes that the stacks created. Only these may be deleted.
     owned: Vec<VolumeRow>,
     /// Volumes that the stacks use but did not create: `external` ones, and those that Swarm or Compose left.
@@ -33,7 +37,10 @@ impl StackVolumes {
     /// Splits `rows` into the volumes that one of `stacks` (names) created, and the other volumes whose data
     /// belongs to one of `services` (ids) or that are named after one of `stacks`. Drops the rest.
     fn classify(rows: Vec<VolumeRow>, stacks: &[String], services: &[String]) -> Self {
-        let mut volumes = Self::default();
+        let mut volumes = Self {
+            stacks: stacks.to_vec(),
+            ..Self::default()
+        };
         for row in rows {
             let record = row.record.as_ref();
             let used = record.is_some_and(|volume| services.contains(&volume.service.to_string()));
@@ -48,10 +55,40 @@ impl StackVolumes {
         volumes
     }
 
+    /// Exempts the volumes in `spared` from deletion, and those that a service mounts as external or from another stack.
+    pub(super) async fn spare_shared(
+        &mut self,
+        cluster: &mut ClusterClient,
+        mut spared: Vec<String>,
+    ) -> anyhow::Result<()> {
+        if self.owned.is_empty() {
+            return Ok(());
+        }
+        for row in cluster.services(Vec::new()).await? {
+            let detail = match cluster.service(&row.service.id.to_string()).await {
+                Err(error) if error.is::<NotFound>() => continue,
+                detail => detail?,
+            };
+            let is_removed = self.stacks.contains(&row.stack);
+            for mount in &detail.revision.template.container.mounts {
+                if let MountKind::Volume { name, labels, .. } = &mount.kind
+                    && !(is_removed && labels.contains_key(NAMESPACE_LABEL))
+                {
+                    spared.push(name.clone());
+                }
+            }
+        }
+        self.external
+            .extend(self.owned.extract_if(.., |row| spared.contains(&row.name)));
+        Ok(())
+    }
+
     /// Keeps only the volumes of these stacks and services, which are the ones that were removed.
     pub(super) fn keep_only(&mut self, stacks: &[String], services: &[String]) {
-        let rows = self.owned.drain(..).chain(self.external.drain(..)).collect();
-        *self = Self::classify(rows, stacks, services);
+        self.owned.retain(|row| stacks.contains(&row.stack));
+        let others = Self::classify(std::mem::take(&mut self.external), stacks, services);
+        // A spared volume was created by its stack, and stays spared.
+        self.external = [others.external, others.owned].concat();
     }
 
     /// Returns the confirmation prompt that lists the volumes to delete, or `None` if there are none.

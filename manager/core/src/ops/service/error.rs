@@ -62,6 +62,12 @@ pub enum ReviseError {
         /// The requested revision number.
         number: u64,
     },
+    /// The default target of a rollback is the version that runs.
+    #[error(
+        "the last change of service {0} was a restart, so a rollback would keep its version: choose a revision from \
+         `shoal service history {0}` with --to"
+    )]
+    OnlyRestarted(String),
     /// The `depends_on` list is invalid.
     #[error(transparent)]
     Dependency(#[from] DependencyError),

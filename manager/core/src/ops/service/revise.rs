@@ -400,7 +400,22 @@ fn rollback_target(state: &State, service: &Service, to: Option<u64>) -> Result<
             number: older.number,
         });
     }
+    if to.is_none() && would_only_undo_a_restart(state, service, older) {
+        return Err(ReviseError::OnlyRestarted(name()));
+    }
     Ok(Revision::clone(older))
+}
+
+/// Returns whether `target` is the version that a finished restart has kept, while the history has another version.
+fn would_only_undo_a_restart(state: &State, service: &Service, target: &Revision) -> bool {
+    let is_same_version =
+        |other: &TaskTemplate| super::release::restarted_like(other, &target.template) == *target.template;
+    let current = state.revision(service.revision);
+    service.good_revision == Some(service.revision)
+        && current.is_some_and(|current| is_same_version(&current.template))
+        && !state
+            .revisions_of(service.id)
+            .all(|revision| is_same_version(&revision.template))
 }
 
 /// Returns the revision that a new update starts from and would roll back to. This is never the target of an

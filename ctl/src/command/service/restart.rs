@@ -1,0 +1,92 @@
+//! `shoal service restart`, and the checks that it shares with `shoal restart`.
+
+use std::collections::BTreeMap;
+
+use anyhow::{bail, ensure};
+use shoal_client::api::ClusterClient;
+use shoal_client::api::volume::VolumeSizes;
+use shoal_client::exit::Exit;
+use shoal_client::session::Session;
+use shoal_proto::object::service::Service;
+use shoal_proto::object::update::RolloutState;
+use shoal_terminal::wait::{self, Goal, WaitArgs};
+
+use super::update::warn_about_interruption;
+use crate::command::warn;
+
+/// Replaces the tasks of each service, as `service update --force` does. Changes none unless all can be restarted.
+pub(crate) async fn run(session: &Session, names: &[String], wait: WaitArgs) -> anyhow::Result<Exit> {
+    let mut cluster = session.cluster().await?;
+    let mut details = BTreeMap::new();
+    for name in names {
+        let detail = cluster.service(name).await?;
+        ensure_has_tasks(&detail.row.service)?;
+        details.insert(detail.row.service.id.to_string(), detail);
+    }
+    let services = Vec::from_iter(details.values().map(|detail| &detail.row.service));
+    ensure_only_restarts(&mut cluster, &services).await?;
+    for (id, detail) in &details {
+        let (service, spec) = (&detail.row.service, detail.forced_spec());
+        let updated = cluster
+            .update_service(id, service.meta.version, &spec, None)
+            .await?;
+        warn(&updated.warnings);
+        wait.print_accepted(&format!("{}\n", service.name));
+        warn_about_interruption(&mut cluster, &detail.row).await;
+    }
+    wait::services(&mut cluster, details.into_keys().collect(), Goal::Converged, wait).await
+}
+
+/// Fails if a restart would replace no task of the service.
+pub(crate) fn ensure_has_tasks(Service { name, settings, .. }: &Service) -> anyhow::Result<()> {
+    ensure!(
+        settings.schedule.is_none(),
+        "{name} is a scheduled job: start a run with `shoal job run {name}`"
+    );
+    ensure!(
+        settings.mode.scale() != Some(0),
+        "{name} has no replicas: start one with `shoal service scale {name}=1`"
+    );
+    Ok(())
+}
+
+/// Fails if new tasks would differ from restarted containers: they would finish a paused update, or lose an anonymous volume.
+pub(crate) async fn ensure_only_restarts(
+    cluster: &mut ClusterClient,
+    services: &[&Service],
+) -> anyhow::Result<()> {
+    let volumes = cluster.volumes(Vec::new(), VolumeSizes::Skip).await?.rows;
+    let anonymous = volumes
+        .iter()
+        .filter(|row| row.is_anonymous())
+        .flat_map(|row| &row.observed);
+    let in_use = anonymous.filter(|volume| !volume.users.is_empty());
+    let mounts = Vec::from_iter(in_use.flat_map(|volume| &volume.mounts));
+    for Service {
+        name,
+        rollout,
+        release,
+        ..
+    } in services
+    {
+        // The managers refuse a restart during a release, with the remedy for that.
+        ensure!(
+            release.is_some()
+                || rollout
+                    .as_ref()
+                    .is_none_or(|rollout| rollout.state != RolloutState::Paused),
+            "{name} has a paused update, which a restart would continue: see `shoal why {name}`"
+        );
+        let task_prefix = format!("{name}.");
+        if let Some((_, path)) = mounts
+            .iter()
+            .find(|(container, _)| container.starts_with(&task_prefix))
+        {
+            bail!(
+                "{name} would lose the files in {path}, an anonymous volume: mount a named volume there, or discard \
+                 them with `shoal service update --force {name}`"
+            );
+        }
+    }
+    Ok(())
+}
