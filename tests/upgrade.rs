@@ -342,7 +342,7 @@ fn assert_newer_features_refused(host: &Host, release: Release) -> Result<()> {
 /// Upgrades h1 to h3 as the guide describes, checking the mixed versions on the way, and raises the level.
 fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
     let [first, second, third] = [1, 2, 3].map(|number| cluster.bed.host(number));
-    run_section(&cluster.bed, "upgrade.md", "Upgrade the first manager")?;
+    run_section(&cluster.bed, "operate/upgrade.md", "Upgrade the first manager")?;
     install(second, "shoal")?;
     wait_healthy(cluster)?;
 
@@ -381,7 +381,7 @@ fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
     make_leader(cluster, 1)?;
     install(first, "shoal")?;
     wait_healthy(cluster)?;
-    run_section(&cluster.bed, "upgrade.md", "Upgrade the other hosts")?;
+    run_section(&cluster.bed, "operate/upgrade.md", "Upgrade the other hosts")?;
 
     // Finishing the upgrade needs every manager to be reachable.
     third.sh("systemctl stop shoal-manager")?;
@@ -404,7 +404,7 @@ fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
     // Release 0.1.0 does not read the write-ahead log, so it must not exist while a downgrade is possible.
     let has_wal = "test -e /var/lib/shoal/manager/log.wal";
     assert_eq!(first.exec(has_wal)?.success(), release.level >= 2);
-    run_section(&cluster.bed, "upgrade.md", "Finish the upgrade")?;
+    run_section(&cluster.bed, "operate/upgrade.md", "Finish the upgrade")?;
     first.wait_sh("the write-ahead log to start", TIMEOUT, has_wal)?;
     assert_eq!(cluster.list("cluster status")?[0]["Level"], LEVEL);
     first.sh("SHOAL_CREDENTIAL=$(shoal operator add ann --role viewer --credential) shoal operator whoami | grep viewer")?;

@@ -8,8 +8,8 @@
 //!                       workers' events
 //! ```
 //!
-//! All parts share one watch channel. Until the agent has both an update and routed services, it leaves a running
-//! proxy alone. `deploy/guide/architecture/ingress.md` has the design.
+//! All parts share one watch channel. Until the agent has both an update and routed services, it leaves a running proxy
+//! alone. `deploy/guide/internals/ingress.md` has the design.
 
 mod child;
 mod control;

@@ -30,13 +30,13 @@ fn sections(command: &Command, name: &str) -> String {
 
 #[test]
 fn command_reference_is_up_to_date() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/guide/commands.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/guide/reference/commands.md");
     let expected = INTRODUCTION.to_owned() + &sections(&Cli::grouped_command(), "shoal");
     if std::env::var_os("SHOAL_BLESS").is_some() {
         fs::write(&path, &expected).unwrap();
     }
     assert!(
         fs::read_to_string(&path).unwrap() == expected,
-        "regenerate deploy/guide/commands.md with SHOAL_BLESS=1"
+        "regenerate deploy/guide/reference/commands.md with SHOAL_BLESS=1"
     );
 }

@@ -16,6 +16,16 @@
 //! immediately. `rotation` replaces the root certificate in stages.
 //!
 //! This module only reads the state and signs. The gRPC handlers own the connections and make the proposals.
+//!
+//! Join tokens come in three kinds:
+//!
+//! | token | secret | stored |
+//! | --- | --- | --- |
+//! | reusable, one per role | an HMAC of the role and a generation, keyed with the CA's key | the generation |
+//! | one-use, for an operator's request | an HMAC of the request id, so a retry returns the same token | a digest |
+//! | one-use, for a promotion | random, bound to one node and valid for 10 minutes | a digest |
+//!
+//! Rotating a role's token also revokes its one-use tokens, except those of promotions.
 
 mod admit;
 mod authority;

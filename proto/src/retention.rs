@@ -9,6 +9,17 @@
 //! keep: 2    9 GB   9 GB │ 1 kB   1 kB      1 kB   1 kB
 //!            protected   │ stays  expires   the last two
 //! ```
+//!
+//! `keep` counts back from the backup just written. A backup with a later time neither counts nor expires, so a wrong
+//! clock cannot delete the newest data. A failed deletion does not fail the backup.
+//!
+//! Sizes are compared with the largest backup since the previous change, so a loss that spans several backups counts
+//! too, and pruning waits while each backup loses a quarter or more. The rule for sizes also protects backups of the
+//! cluster's state, but a download of the latest one only warns.
+//!
+//! `History` in `proto/remote/src/history.rs` also spares everything up to the last *proved* backup, which ended
+//! without a warning, and the first backup after it. The next proved backup ends that protection, so warnings at most
+//! double the number of backups, plus one.
 
 use std::ops::Range;
 

@@ -97,8 +97,8 @@ fn database_is_restored_after_the_loss_of_all_managers() -> Result<()> {
     )?;
 
     // Take the backups, copy them to the replacement host, and lose all managers.
-    let run_file_section = |heading| guide::run_section(&cluster.bed, "backup-files.md", heading);
-    let run_section = |heading| guide::run_section(&cluster.bed, "recovery.md", heading);
+    let run_file_section = |heading| guide::run_section(&cluster.bed, "operate/backup-files.md", heading);
+    let run_section = |heading| guide::run_section(&cluster.bed, "operate/recovery.md", heading);
     run_file_section("Back up the cluster")?;
     run_file_section("Schedule backups")?;
     assert!(first.sh("ls /var/backups/shoal")?.ends_with(".age"));

@@ -153,7 +153,7 @@ fn documented_nftables_rules_restrict_a_port_on_ipv4_and_ipv6(cluster: &Cluster)
         cluster.bed.host(EXTERNAL_HOST),
         cluster.bed.host(2),
     );
-    let guide = page("networks.md");
+    let guide = page("operate/firewalls.md");
     let mut blocks = guide
         .split("```")
         .filter_map(|block| block.strip_prefix("text\n"));

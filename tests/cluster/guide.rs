@@ -19,11 +19,11 @@ fn cluster() -> Result<Cluster> {
 }
 
 fn stacks_page_commands_succeed(cluster: &Cluster) -> Result<()> {
-    run_page(&cluster.bed, "stacks.md")
+    run_page(&cluster.bed, "run/stacks.md")
 }
 
 fn networks_page_commands_succeed(cluster: &Cluster) -> Result<()> {
-    run_page(&cluster.bed, "networks.md")
+    run_page(&cluster.bed, "run/networks.md")
 }
 
 #[test]
@@ -32,14 +32,14 @@ fn install_and_operations_page_commands_succeed() -> Result<()> {
     image::load(bed.hosts())?;
     let cluster = Cluster::from_guide(bed)?;
     let pages = [
-        "nodes.md",
-        "placement.md",
-        "secrets.md",
-        "logs.md",
-        "quorum.md",
-        "settings.md",
-        "operators.md",
-        "audit.md",
+        "operate/nodes.md",
+        "run/placement.md",
+        "run/secrets.md",
+        "run/debugging.md",
+        "operate/managers.md",
+        "reference/settings.md",
+        "operate/operators.md",
+        "operate/audit.md",
     ];
     pages
         .into_iter()
@@ -51,7 +51,7 @@ fn every_command_in_the_migration_table_exists() -> Result<()> {
     let bed = Bed::new(1)?;
     let host = bed.host(1);
     package::install(host, "--no-start")?.ok()?;
-    let table = page("swarm-differences.md");
+    let table = page("reference/docker-commands.md");
     let rows: Vec<&str> = table
         .lines()
         .filter(|line| line.starts_with("| `docker"))
@@ -103,7 +103,7 @@ fn troubleshooting_messages_exist_in_the_source() {
             }
         }
     }
-    let table = page("troubleshooting.md");
+    let table = page("reference/messages.md");
     let messages: Vec<&str> = table
         .lines()
         .filter(|l| l.starts_with("| `"))

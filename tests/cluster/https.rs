@@ -9,7 +9,7 @@
 //! | `pebble` | the CA and its DNS server |
 
 mod acme;
-mod pebble;
+pub(crate) mod pebble;
 mod rollouts;
 mod routes;
-mod site;
+pub(crate) mod site;

@@ -54,9 +54,9 @@ fn service_down_alert_fires_and_resolves() -> Result<()> {
             std::fs::read(example.join(file)).expect("the example contains the file"),
         )?;
     }
-    guide::run_section(&cluster.bed, "monitoring.md", "Open the metrics port")?;
+    guide::run_section(&cluster.bed, "operate/monitoring.md", "Open the metrics port")?;
     cluster.ok("service create --name db --no-resolve-image -e PASSWORD=hunter2 --constraint node.hostname==h2 --mount source=db,target=/data shoal/idle:1")?;
-    guide::run_section(&cluster.bed, "monitoring.md", "Deploy Prometheus")?;
+    guide::run_section(&cluster.bed, "operate/monitoring.md", "Deploy Prometheus")?;
 
     let query = |expression: &str| {
         format!(

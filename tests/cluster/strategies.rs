@@ -48,7 +48,7 @@ fn cluster() -> Result<Cluster> {
 
 #[test]
 fn guide_commands_succeed() -> Result<()> {
-    guide::run_page(&Cluster::new(1, 1)?.bed, "releases.md")
+    guide::run_page(&Cluster::new(1, 1)?.bed, "run/releases.md")
 }
 
 /// Copies a file of `deploy/examples/releases` to `/root` on a host.

@@ -61,8 +61,8 @@ impl Cluster {
         })?;
         bed.on_all(|host| host.put("/root/shoal.tar.gz", &tarball))?;
         let cluster = Self { bed, managers: 3 };
-        guide::run_section(&cluster.bed, "install.md", "By hand, or from cloud-init")?;
-        guide::run_section(&cluster.bed, "install.md", "Connect a workstation")?;
+        guide::run_section(&cluster.bed, "start/install.md", "By hand, or from cloud-init")?;
+        guide::run_section(&cluster.bed, "start/install.md", "Connect a workstation")?;
         cluster.wait_ready(3)?;
         Ok(cluster)
     }
@@ -117,6 +117,11 @@ impl Cluster {
         }
         cluster.wait_ready(agents)?;
         Ok(cluster)
+    }
+
+    /// Wraps a bed whose first `managers` hosts are already the managers of a cluster.
+    pub fn existing(bed: Bed, managers: usize) -> Self {
+        Self { bed, managers }
     }
 
     /// Returns the hosts that run a manager.

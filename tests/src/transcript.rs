@@ -1,13 +1,14 @@
 //! Replays the terminal sessions that a page shows, and checks that their output is real.
 //!
-//! A `yaml` block is saved as `compose.yaml`. In a `console` block, a line that starts with `$ ` is a command, and the
-//! following lines are its output. Some text varies between runs and is not compared: words with a digit, lines that
-//! start with one, as progress lines do, and lines with an ellipsis.
+//! A `yaml` block is saved as `compose.yaml`, and a `diff` block edits that file. In a `console` block, a line that starts
+//! with `$ ` is a command, and the following lines are its output. Some text varies between runs and is not compared:
+//! words with a digit, lines that start with one, as progress lines do, and lines with an ellipsis.
 
 use std::time::Duration;
 
 use shoal_bed::{BedError, Host, Result};
 
+const FILE: &str = "/root/compose.yaml";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Runs the page's commands on `host`, and prints their real output for the page's author. A command may fail only if
@@ -20,7 +21,9 @@ pub fn replay(host: &Host, page: &str) -> Result<()> {
     let mut differences = Vec::new();
     for block in page.split("```").skip(1).step_by(2) {
         if let Some(file) = block.strip_prefix("yaml\n") {
-            host.put("/root/compose.yaml", file)?;
+            host.put(FILE, file)?;
+        } else if let Some(diff) = block.strip_prefix("diff\n") {
+            host.put(FILE, patched(&host.get(FILE)?, diff))?;
         }
         for step in block
             .strip_prefix("console")
@@ -47,6 +50,16 @@ pub fn replay(host: &Host, page: &str) -> Result<()> {
         return Ok(());
     }
     Err(BedError::Other(differences.join("\n")))
+}
+
+/// Applies one hunk of a unified diff, without its header.
+fn patched(file: &str, diff: &str) -> String {
+    let without = |sign| {
+        let lines = diff.split_inclusive('\n').filter(|line| !line.starts_with(sign));
+        lines.map(|line| &line[1..]).collect::<String>()
+    };
+    assert!(file.contains(&without('+')), "this diff does not apply:\n{diff}");
+    file.replacen(&without('+'), &without('-'), 1)
 }
 
 fn is_compared(line: &str) -> bool {

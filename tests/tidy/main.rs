@@ -4,6 +4,7 @@
 
 mod conformance;
 mod layers;
+mod links;
 mod mutants;
 
 use std::collections::BTreeSet;

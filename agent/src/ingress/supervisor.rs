@@ -2,6 +2,16 @@
 //!
 //! A record of each launch, written beforehand, shows the next agent process whether there is a proxy to keep,
 //! restart or stop.
+//!
+//! | Event | Effect |
+//! | --- | --- |
+//! | The service restarts | The supervisor exits, and its worker drains. New clients queue until the next worker has its configuration from the agent. |
+//! | The agent restarts | The proxy keeps serving. The agent restarts it only if its program was replaced. |
+//! | A worker sends no heartbeat for 10 seconds | The agent kills it, and restarts the service if no other worker is connected. The node reports this as a problem for 30 seconds. |
+//! | No worker connects | After three attempts of 5 seconds, the node reports a problem, and each further attempt restarts the service. |
+//! | A port changes | The agent waits until the new port is free. It then restarts the service. For HTTP the other port stays open, and for HTTPS both are reopened. |
+//! | Another process holds a port | The node reports the holder as a problem, and the agent retries with a backoff of up to 8 seconds. |
+//! | The last route goes, or the node is deselected or leaves | The agent stops the units and deletes the keys. |
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener};

@@ -14,6 +14,14 @@
 //!
 //! The source address of a query identifies the client, which sees only the names on its own networks. Lookup
 //! tables are built once per view. The sockets survive an agent restart in systemd's descriptor store.
+//!
+//! The Engine gives standalone containers the host's resolvers, and `arrive` redirects their queries for the first one
+//! to the agent. Engine 28 and later send those queries from the host's namespace, where the rule cannot match, so the
+//! containers need `--dns GATEWAY`. Serving the host's queries would expose every network's names to every container,
+//! and the agent does not edit a `resolv.conf` that it does not own.
+//!
+//! `hickory-proto` parses and encodes messages, and the agent has its own socket loop. `hickory-server` cannot close
+//! one socket while others stay open, has no per-client limit, and would re-encode upstream responses.
 
 mod fd_store;
 mod forward;

@@ -1,5 +1,16 @@
 //! Shoal's nftables tables. `ruleset` builds the desired table from a view, `diff` compares it with the
 //! observed one, and `script` renders the changes for `nft`. Does no I/O.
+//!
+//! - **Text in, JSON out.** The agent writes `nft` scripts, because with nft 1.0.6 only that syntax can declare a map keyed
+//!   by `numgen`. With such a map, adding or removing a task changes one or two elements and one rule.
+//! - **Fingerprints.** `nft` lists rules in a different form than it was given, so the agent compares them by a hash in
+//!   their comment.
+//! - **One `nft` process per transaction.** Starting it is cheap enough that a long-lived process is not needed.
+//! - **Few sets.** The kernel finds a set by linear search, so published ports share their virtual IP's pool if possible.
+//! - **Short base chains.** Every packet of the host traverses them, so they test cheap, rarely true conditions first and
+//!   dispatch on the input interface.
+//! - **A built-in conntrack client.** The agent needs little of the netlink protocol. The `conntrack` tool would be another
+//!   package to install, and only recent versions of `netlink-packet-netfilter` support these messages.
 
 mod balance;
 mod chains;

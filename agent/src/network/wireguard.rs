@@ -14,6 +14,13 @@
 //!
 //! The view determines which networks are encrypted. If WireGuard fails, their traffic is dropped and never
 //! sent in the clear.
+//!
+//! - **In a rotation,** the node keeps using its old key until its own view shows the new one, which is
+//!   when the peers learn it too. This needs no agreement between nodes, and a manager outage interrupts no traffic.
+//! - **The node always advertises its key,** also right after a restart and while WireGuard is failing. Otherwise every
+//!   peer would remove the node and have to add it again.
+//! - **A peer's endpoint is set once,** and again only if the view changes it. WireGuard can thus follow a peer whose
+//!   packets come from another address.
 
 pub(super) mod diff;
 mod gso;

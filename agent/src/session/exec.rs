@@ -4,6 +4,13 @@
 //!
 //! The bulk connection is the agent's separate connection to a manager for operators' requests. `Up` is a
 //! message to the manager.
+//!
+//! The Engine has no API to terminate a command, so the agent signals the process group itself, after checking that the
+//! process belongs to the container's cgroup. It sends SIGHUP, then SIGKILL after 5 seconds.
+//!
+//! The command's input closes only after it has been terminated. systemd's descriptor store holds the connection to the
+//! Engine, so the input outlasts a killed agent, and the next agent terminates the command. The CLI marks the true end
+//! of the input with an empty chunk, because the manager's gRPC server reports a cancelled stream as a normal end.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -16,6 +16,17 @@
 //!
 //! Looking up an image costs the containerd image store almost as much as creating a container. A task without
 //! mounts therefore skips step 2 at first, and starts again from there if the Engine lacks the image.
+//!
+//! An Engine call that hangs must not hold up others:
+//!
+//! | Call | What the agent does |
+//! | --- | --- |
+//! | Inspecting a container | After 5 seconds, the task's status and the node's health name the container. Its list entry stands in for it, so its successor and the users of its volumes still wait. |
+//! | Creating, starting or removing a container | 24 of these run at once. A call stops counting after 15 seconds. |
+//! | Creating a volume | It does not count towards that limit. After 5 seconds, the task's status names the driver. |
+//! | Listing volumes | Each driver is listed separately. A plugin that takes more than 4 seconds is named and left out. |
+//!
+//! systemd's watchdog restarts a daemon whose runtime, or the agent's event loop, has stalled for about a minute.
 
 mod bridges;
 mod files;

@@ -6,6 +6,10 @@
 //! A resource is either named, such as the GPU `GPU-1`, or discrete, such as four interchangeable licences.
 //! The managers allocate them to tasks. `attach` then adds the devices of a task's allocation to its
 //! `ContainerPlan`, the Engine configuration of its container.
+//!
+//! An invalid `/etc/shoal/resources` makes the resources unknown instead of empty, or a typo would evict every task
+//! that holds a GPU. The Engine's `node-generic-resources` setting is not used, because it is unavailable while the
+//! Engine is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -2,6 +2,23 @@
 //!
 //! The container is compared with its assignment, so a change made while the agent was down is found too. The task
 //! is not at fault, and its replacement uses no restart attempt.
+//!
+//! In each case below, the task is reported as unhealthy after 3 seconds.
+//!
+//! | The container | Detection | The agent stops it after |
+//! | --- | --- | --- |
+//! | Has lost a network or its assigned address | The Engine's list, and the addresses and routes in `/proc/PID/net`, every 10 seconds | 3 seconds |
+//! | Has a veth whose host end is down or on no bridge | The container's and the host's `/sys/class/net`, every 10 seconds; needs Linux 5.6 | 3 seconds |
+//! | Is paused | The Engine's event or list | 30 seconds |
+//!
+//! Only the Engine's list counts for a container that may rearrange its own interfaces: one that is privileged, has a
+//! capability such as `NET_ADMIN`, or uses a runtime other than runc.
+//!
+//! A bridge that is down ends no task, because the replacement would join the same bridge. The agent brings the bridges
+//! of cluster networks up again, unless they conflict with the host's addresses.
+//!
+//! A pause also makes the Engine report `unhealthy` without a failed check. The agent therefore accepts that status
+//! only once the check has failed as often as its `retries` allow.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -2,6 +2,16 @@
 //!
 //! `Fault::Own` means that the task ended by itself, even with exit code 0. `Fault::None` means that the
 //! cause was external, such as a reboot. `seen` is the Engine's inspection of the exited container.
+//!
+//! | External cause | Detection |
+//! | --- | --- |
+//! | Host reboot | The kernel's boot id has changed. |
+//! | Engine restart | The id of the Engine's default `bridge` network has changed. |
+//! | Engine shutdown | The Engine refuses a new connection that the agent opens after inspecting the exited container. |
+//! | `docker rm -f` | The container disappears within 300 ms of exit code 137. A forced removal kills it first. |
+//!
+//! The Engine recreates its default network at each start that keeps no container running. An Engine with `bridge:
+//! none` has no such network, so exits caused by its restarts count against the tasks.
 
 use shoal_proto::limits::MESSAGE_BYTES_MAX;
 use shoal_proto::object::reason::Reason;

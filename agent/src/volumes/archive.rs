@@ -2,6 +2,17 @@
 //! chunk. The volume's labels are stored as JSON in the comment of the first gzip member.
 //!
 //! The archive holds the volume's files under `data/`.
+//!
+//! It always keeps owners, modes, hard links and file capabilities.
+//!
+//! | Volume | Copied by | ACLs, extended attributes and holes |
+//! | --- | --- | --- |
+//! | Plain local, or a bound directory without mounts below it | The agent, in the volume's directory | Kept, except for SELinux, IMA and EVM labels |
+//! | With a driver or other mount options, or on an Engine with `userns-remap` | The Engine's archive API, on a helper container that is never started | Lost |
+//!
+//! A marker in the gzip header identifies the agent's own archives. The agent extracts those itself, one path component
+//! at a time and without following links, and passes all others to the Engine. The helper container needs no registry,
+//! because the agent creates an empty image.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};

@@ -1,8 +1,24 @@
-//! Restores a volume from a backup. The files are unpacked into a staging volume, verified and then swapped
-//! in atomically. A task never sees a partial restore, and the old data is kept until the swap has succeeded.
+//! Restores a volume from a backup. A task never sees a partial restore, and the old data is kept until the swap has
+//! succeeded.
 //!
 //! A backup is a gzipped tar archive with the files under `data/`, followed by a checksum trailer. A
 //! `VolumePlan` holds the name, driver and labels with which the Engine creates a volume.
+//!
+//! A restore has these steps:
+//!
+//! 1. The agent unpacks the backup into a staging volume and verifies its checksum.
+//! 2. It blocks container starts and swaps the two volumes' directories with `RENAME_EXCHANGE`. On a file system without
+//!    that call, it uses three renames.
+//! 3. It checks that no container started with the old files. If one did, or the check fails, it swaps them back.
+//! 4. It allows starts again and removes the staging volume. A failure here does not fail the restore: the next agent start
+//!    finds the volume by its label and removes it.
+//!
+//! The swap requires the agent to run on the Engine's host, as bind mounts do. Two kinds of volume have no directory to
+//! swap:
+//!
+//! - A bound directory may be a mount point. The agent stages the files inside it, in `.shoal-restore`, and moves the entries.
+//!   After a crash it completes or undoes the moves before a task starts, and deletes that directory.
+//! - Any other mounted volume must be empty. The Engine copies the verified files into it, which is not atomic.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,4 +1,6 @@
 //! Measures the disk usage of directories within a time limit, because a volume may hold millions of files.
+//!
+//! The Engine's `system df` has no time limit, and older versions also scan all images.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;

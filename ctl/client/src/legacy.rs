@@ -2,8 +2,8 @@
 //!
 //! Commands build their output with the current names only. [`with_old_keys`] then copies each renamed key to its old
 //! name, with the old spelling of its value, so that existing scripts and templates keep working. A key whose values
-//! were renamed is itself renamed, because one key cannot hold both spellings. `deploy/guide/output.md` lists all
-//! of them for users.
+//! were renamed is itself renamed, because one key cannot hold both spellings. `deploy/guide/reference/output.md` lists
+//! all of them for users.
 
 use serde_json::Value;
 
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn guide_lists_every_legacy_name() {
-        let guide = include_str!("../../../deploy/guide/output.md");
+        let guide = include_str!("../../../deploy/guide/reference/output.md");
         let keys = KEYS.iter().map(|(_, key, old)| (key, old));
         for (current, old) in keys.chain(VALUES.iter().map(|(_, value, old)| (value, old))) {
             let pair = format!("`{old}` → `{current}`");

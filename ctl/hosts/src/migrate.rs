@@ -14,6 +14,23 @@
 //!
 //! The record of a move holds the origin's specs and the current phase. It is written before each phase, and every phase
 //! can be repeated. In both directions, one side starts only after the other side's tasks have ended.
+//!
+//! The Engine's responses are read into typed views, in which a missing field is an error. Raw JSON is kept only to
+//! convert a spec and to create the origin's objects again. `hosts/src/migrate/plan/cases/` holds the plan's golden
+//! scripts.
+//!
+//! | risk | measure |
+//! | --- | --- |
+//! | a task starts on a stale copy of its volume | The deploy carries a `VolumePin` for each service, from which the manager writes the slots' records. The template gets no constraint. |
+//! | Swarm's history names a stale copy | Only a running task, a single copy or the operator selects the copy. |
+//! | a tag names another image on each node | Anonymous volumes are read from the task's container. Images are compared by their layers and settings, because ids differ between the Engine's image stores. |
+//! | a task changes hosts after the plan | The plan is made again after the preparation, and the hosts are checked before the services are removed. |
+//! | two tasks write to one volume | One side starts only after the other reports its tasks as ended. A down node with such a task stops the command. |
+//! | the user's own file replaces every task | A stack deploy keeps a template that differs only in spelling (`proto/src/spec/spelling.rs`). |
+//! | Shoal's bridge holds a network's name during an undo | On a node of a Swarm, the agent removes an unused bridge within seconds. |
+//! | a colleague ends the Swarm during a move | A config in the Swarm marks each unfinished move. |
+//! | a finished job runs again | It moves, and returns, with 0 replicas. |
+//! | an exported file loses a setting | The file is loaded back and compared with the specs. |
 
 mod check;
 mod cutover;

@@ -7,6 +7,14 @@
 //!
 //! A plan depends only on the hosts' facts, so a repeated run skips what is done. Each step on a host is a command
 //! that an operator could also type there.
+//!
+//! | risk | measure |
+//! | --- | --- |
+//! | a name becomes an option or shell syntax | Users and hosts have a narrow alphabet and follow `--`. Every remote word is quoted. |
+//! | a token is seen | Each host gets a one-use token on standard input. |
+//! | the connection is lost during a step | The step runs to its end, under a lock for which the next run waits. |
+//! | a repeated `create` adopts another cluster | The context names its cluster. Until it exists, a marker names the first host's machine id. |
+//! | unattended upgrades restart all managers | Packages restart nothing. A daemon reports when its program has been replaced. |
 
 mod address;
 mod bundle;

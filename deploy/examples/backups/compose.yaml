@@ -1,4 +1,4 @@
-# PostgreSQL with a nightly backup and a weekly job. First add a target named offsite, as deploy/guide/backup.md shows.
+# PostgreSQL with a nightly backup and a weekly job. First add a target named offsite, as deploy/guide/operate/backup.md shows.
 #
 #   openssl rand -hex 16 | shoal secret create shop_db_password -
 #   shoal stack deploy -c compose.yaml shop

@@ -1,4 +1,4 @@
-# Two services behind one hostname, over HTTPS. deploy/guide/https.md explains the settings.
+# Two services behind one hostname, over HTTPS. deploy/guide/run/https.md explains the settings.
 #
 #   shoal ingress acme enable --directory letsencrypt --accept-terms
 #   htpasswd -nB ann | shoal secret create shop_admins -

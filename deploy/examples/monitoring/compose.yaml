@@ -1,4 +1,4 @@
-# Prometheus with alert rules for Shoal, and node-exporter on every node. See guide/monitoring.md.
+# Prometheus with alert rules for Shoal, and node-exporter on every node. See guide/operate/monitoring.md.
 services:
   prometheus:
     image: prom/prometheus:v3.5.0

@@ -1,4 +1,4 @@
-# Two services that switch together. See guide/releases.md.
+# Two services that switch together. See guide/run/releases.md.
 #
 #   shoal stack deploy -c blue-green.yaml shop
 #   IMAGE=nginx:1.28-alpine shoal stack deploy -c blue-green.yaml shop

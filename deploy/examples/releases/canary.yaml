@@ -1,4 +1,4 @@
-# A canary with a smoke test. See guide/releases.md.
+# A canary with a smoke test. See guide/run/releases.md.
 #
 #   shoal stack deploy -c canary.yaml shop
 #   IMAGE=nginx:1.28-alpine shoal stack deploy -c canary.yaml shop

@@ -1,4 +1,4 @@
-# A canary and a blue-green service behind Traefik. See guide/releases.md.
+# A canary and a blue-green service behind Traefik. See guide/run/releases.md.
 #
 #   shoal stack deploy -c traefik.yaml edge
 #   curl -H 'Host: canary.example.com' http://NODE/

@@ -12,6 +12,18 @@
 //! ├── 10.1.0.1   - 10.1.0.127   task addresses and virtual IPs, allocated round-robin
 //! └── 10.1.0.128 - 10.1.0.254   one block per node: its gateway and standalone containers
 //! ```
+//!
+//! - **Task history** holds no addresses. Otherwise 300 slots with five ended tasks each would exhaust a network.
+//! - **Quarantine.** Clients may have cached a released address. The quarantine is
+//!   derived from the task's end time. The network records it only if the holder is deleted earlier.
+//! - **Search order.** The search for a free address starts after the address of the newest task. A stored cursor would be
+//!   one object that every placement writes.
+//! - **Write order.** A step writes each network once, before the task transactions that rely on its new version.
+//! - **Overlay numbers** come from the leader's step and not from the join handler. They thus have a single writer, and any
+//!   node without a number gets one.
+//! - **Port modes.** A request is rejected if it publishes a port in ingress mode that another service publishes in host
+//!   mode, or the reverse. This check has no guard, so two concurrent requests can both pass. The node then reports the
+//!   conflict.
 
 pub mod address;
 pub mod block;

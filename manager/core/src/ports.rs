@@ -14,6 +14,10 @@
 //!
 //! Every change of a service's revision or frontends passes through [`record`]. The network views read the result
 //! through [`earlier`], and a rollback applies it with [`PortRollback`].
+//!
+//! A view below level 4 has only one target for each port and route. The leader chooses the targets that most of the
+//! ready live tasks serve, and takes the other tasks out of that node's routing mesh. A cluster below level 4 stores no
+//! record, and infers the previous version's ports from the settings that it saved for a rollback.
 
 mod rebase;
 mod rollback;

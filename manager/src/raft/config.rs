@@ -1,4 +1,20 @@
 //! Raft configuration: timeouts, size limits and the snapshot policy.
+//!
+//! The round trip between two managers is limited. openraft derives its request timeouts from its timers, so the timers
+//! here follow from that limit.
+//!
+//! | timer | value | note |
+//! | --- | --- | --- |
+//! | heartbeat interval | 100 ms | triggered by Shoal, because openraft has one setting for interval and timeout |
+//! | heartbeat timeout | 380 ms | openraft's `heartbeat_interval` |
+//! | shortest election timeout | 400 ms | also the timeout of a vote request |
+//! | longest election timeout | 600 ms | also the leader lease |
+//!
+//! A follower campaigns when the lease and then a random election timeout have passed, 1.0 to 1.2 s after the last
+//! heartbeat.
+//!
+//! Elections begin with a pre-vote. When two pre-votes cross on the network, the manager with the lower Raft id
+//! abandons its round, which avoids a split vote.
 
 use std::path::PathBuf;
 use std::sync::Arc;

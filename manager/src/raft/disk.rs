@@ -3,6 +3,8 @@
 //!
 //! While the reserve is released, new commands are rejected. The freed space is for the writes that Raft
 //! cannot skip: votes, entries that were already accepted, and a snapshot that lets the log shrink.
+//!
+//! The manager also stops campaigning and transfers the leadership, unless it is the only voter.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

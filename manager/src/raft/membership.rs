@@ -1,7 +1,13 @@
-//! Raft membership changes and leadership transfer. A new manager joins as a learner before it becomes a
-//! voter, and a voter is removed only if a reachable quorum remains.
+//! Raft membership changes and leadership transfer.
 //!
-//! Raft ids are never reused. A manager that has lost its data joins as a new member.
+//! - **Adding.** A manager joins as a learner. It becomes a voter if it catches up within 60 s and responds within the
+//!   heartbeat timeout. A slower voter would raise the quorum without ever counting towards it.
+//! - **Removing.** The leader probes every voter, and rejects a removal that would leave no reachable quorum. To remove
+//!   itself, it first transfers the leadership.
+//! - **Raft ids** are random and never reused. A manager that has lost its data joins as a new member.
+//!
+//! A leader also transfers the leadership when it shuts down, and when no other manager can connect to it. Raft would
+//! keep such a leader, although agents and forwarded requests cannot reach it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

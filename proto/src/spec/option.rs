@@ -1,7 +1,20 @@
 //! The table of plain container options: single values that reach the Docker Engine unchanged.
 //!
 //! The Compose reader and its key table, the service flags, plans, `inspect` and the Docker API all iterate over
-//! [`PLAIN_OPTIONS`]. `deploy/guide/architecture/compose.md` lists the steps to add an option.
+//! [`PLAIN_OPTIONS`]. An option such as `oom_score_adj` thus needs one row here, and these additions:
+//!
+//! | path from the repository root | add |
+//! | --- | --- |
+//! | `proto/src/spec/container.rs` | the field, last in `ContainerSpec`, with `#[serde(default)]` |
+//! | `proto/src/spec/option.rs` | the row, and a constant for an integer's range |
+//! | `proto/shoal/v1/specs.proto` | the wire field, with its level |
+//! | `proto/src/wire/convert/container.rs` | the field's name, with the same range or validation function as the row |
+//! | `proto/src/level.rs` | the entry in `ADDITIONS` |
+//! | `agent/src/engine/docker/create.rs` | the field of the Engine's request |
+//!
+//! If `keys.rs` lists the key as rejected or ignored, delete that row. Then regenerate the key and command references.
+//! An option with its own syntax, such as `ulimits`, needs code in each interface instead of a row. Tests fail until
+//! `proto/src/sample.rs` has the field, and plans, `inspect`, the Docker API and `migrate export` handle it.
 
 use std::fmt;
 use std::ops::RangeInclusive;

@@ -7,17 +7,17 @@ use shoal_tests::certificate;
 
 use super::site::Site;
 
-pub(super) const LOG: &str = "pebble.log";
+pub(crate) const LOG: &str = "pebble.log";
 
 /// A running CA. The site's clients trust its root.
-pub(super) struct Pebble<'a> {
+pub(crate) struct Pebble<'a> {
     site: &'a Site,
     _processes: [Process; 2],
 }
 
 impl<'a> Pebble<'a> {
     /// Starts a CA whose certificates last `lifetime_s` seconds. It validates every order, and no name resolves yet.
-    pub(super) fn start(site: &'a Site, lifetime_s: u64) -> Result<Self> {
+    pub(crate) fn start(site: &'a Site, lifetime_s: u64) -> Result<Self> {
         let address = site.cluster.bed.switch_address();
         certificate::issue(&site.directory, "pebble", &format!("IP:{address}"))?;
         let config = json!({"pebble": {
@@ -52,14 +52,14 @@ impl<'a> Pebble<'a> {
     }
 
     /// Returns the arguments of `shoal` that enable ACME with this CA, without the consent to its terms.
-    pub(super) fn enable_command(&self) -> String {
+    pub(crate) fn enable_command(&self) -> String {
         let (address, roots) = (self.site.cluster.bed.switch_address(), self.site.path("ca.pem"));
         format!(
             "ingress acme enable --directory https://{address}:14000/dir --ca-file {roots} --email ops@example.com"
         )
     }
 
-    pub(super) fn enable(&self) -> Result<()> {
+    pub(crate) fn enable(&self) -> Result<()> {
         self.site
             .cluster
             .ok(&format!("{} --accept-terms", self.enable_command()))
@@ -67,7 +67,7 @@ impl<'a> Pebble<'a> {
     }
 
     /// Sets the only A record of `host`.
-    pub(super) fn set_record(&self, host: &str, address: &str) -> Result<()> {
+    pub(crate) fn set_record(&self, host: &str, address: &str) -> Result<()> {
         let record = json!({"host": host, "addresses": [address]});
         self.site
             .sh(&format!(
@@ -76,19 +76,19 @@ impl<'a> Pebble<'a> {
             .map(drop)
     }
 
-    pub(super) fn requests(&self) -> Result<usize> {
+    pub(crate) fn requests(&self) -> Result<usize> {
         self.count_in_log("-> calling handler()")
     }
 
-    pub(super) fn accounts(&self) -> Result<usize> {
+    pub(crate) fn accounts(&self) -> Result<usize> {
         self.count_in_log("accounts in memory")
     }
 
-    pub(super) fn orders(&self) -> Result<usize> {
+    pub(crate) fn orders(&self) -> Result<usize> {
         self.count_in_log("Added order")
     }
 
-    pub(super) fn count_in_log(&self, text: &str) -> Result<usize> {
+    pub(crate) fn count_in_log(&self, text: &str) -> Result<usize> {
         Ok(self.site.sh(&format!("cat {LOG}"))?.matches(text).count())
     }
 }

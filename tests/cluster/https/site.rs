@@ -12,20 +12,20 @@ use shoal_bed::{Bed, BedError, Engine, Host, Output, Result, image, rootfs, wait
 use shoal_tests::certificate;
 use shoal_tests::cluster::Cluster;
 
-pub(super) const TIMEOUT: Duration = Duration::from_secs(180);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(180);
 /// curl's exit code for a refused connection.
-pub(super) const REFUSED: i32 = 7;
+pub(crate) const REFUSED: i32 = 7;
 /// curl's exit code for a certificate that it does not trust, such as the proxy's self-signed default.
-pub(super) const UNTRUSTED: i32 = 60;
+pub(crate) const UNTRUSTED: i32 = 60;
 
-pub(super) struct Site {
-    pub(super) cluster: Cluster,
-    pub(super) directory: PathBuf,
+pub(crate) struct Site {
+    pub(crate) cluster: Cluster,
+    pub(crate) directory: PathBuf,
     tools: PathBuf,
 }
 
 impl Site {
-    pub(super) fn new(cluster: Cluster) -> Result<Self> {
+    pub(crate) fn new(cluster: Cluster) -> Result<Self> {
         // All nodes share one machine's cores, so allow for a node that is merely slow.
         cluster.ok("cluster update --ack-timeout 20s")?;
         let site = Self {
@@ -39,26 +39,26 @@ impl Site {
     }
 
     /// Creates a node for each Engine. h1 is the only manager.
-    pub(super) fn with_engines(engines: &[Engine]) -> Result<Self> {
+    pub(crate) fn with_engines(engines: &[Engine]) -> Result<Self> {
         let bed = Bed::with_engines(engines)?;
         image::load(bed.hosts())?;
         Self::new(Cluster::form(bed, 1)?)
     }
 
-    pub(super) fn host(&self, number: usize) -> &Host {
+    pub(crate) fn host(&self, number: usize) -> &Host {
         self.cluster.bed.host(number)
     }
 
-    pub(super) fn path(&self, file: &str) -> String {
+    pub(crate) fn path(&self, file: &str) -> String {
         self.directory.join(file).display().to_string()
     }
 
-    pub(super) fn put(&self, file: &str, content: &str) -> Result<()> {
+    pub(crate) fn put(&self, file: &str, content: &str) -> Result<()> {
         self.host(1).put(&self.path(file), content)
     }
 
     /// Creates a certificate for `*.example.com` as `own.pem` and `own.key`, and adds it to the cluster.
-    pub(super) fn add_wildcard(&self) -> Result<()> {
+    pub(crate) fn add_wildcard(&self) -> Result<()> {
         certificate::issue(&self.directory, "own", "DNS:*.example.com")?;
         self.sh("cp ca.pem roots.pem")?;
         let own = self.path("own");
@@ -68,12 +68,12 @@ impl Site {
     }
 
     /// Creates a service of `backend.py` at version 0. Its tasks mount Python, which is faster than loading an image.
-    pub(super) fn create_backend(&self, name: &str, flags: &str) -> Result<()> {
+    pub(crate) fn create_backend(&self, name: &str, flags: &str) -> Result<()> {
         self.create_python(name, flags, "/app/backend.py")
     }
 
     /// Creates a service that runs Python with these arguments. The shared directory is `/app`.
-    pub(super) fn create_python(&self, name: &str, flags: &str, arguments: &str) -> Result<()> {
+    pub(crate) fn create_python(&self, name: &str, flags: &str, arguments: &str) -> Result<()> {
         let (tools, directory) = (self.tools.display(), self.directory.display());
         let command = format!(
             "service create --name {name} --no-resolve-image --update-monitor 0s \
@@ -85,13 +85,13 @@ impl Site {
         self.cluster.ok(&command).map(drop)
     }
 
-    pub(super) fn update(&self, service: &str, flags: &str) -> Result<Output> {
+    pub(crate) fn update(&self, service: &str, flags: &str) -> Result<Output> {
         self.cluster
             .shoal(&format!("service update --no-resolve-image {flags} {service}"))
     }
 
     /// Returns the row of `shoal route ls` for a URL without a final slash.
-    pub(super) fn route(&self, url: &str) -> Result<Value> {
+    pub(crate) fn route(&self, url: &str) -> Result<Value> {
         let rows = self.cluster.list("route ls")?;
         let row = rows.iter().find(|row| {
             row["URL"]
@@ -108,16 +108,16 @@ impl Site {
     }
 
     /// Runs a shell command on the switch, in the shared directory.
-    pub(super) fn exec(&self, command: &str) -> Result<Output> {
+    pub(crate) fn exec(&self, command: &str) -> Result<Output> {
         self.cluster.bed.at_switch(&self.script(command))
     }
 
-    pub(super) fn sh(&self, command: &str) -> Result<String> {
+    pub(crate) fn sh(&self, command: &str) -> Result<String> {
         self.exec(command)?.ok()
     }
 
     /// Like [`Site::exec`], but does not wait, and writes all output to the file `log`.
-    pub(super) fn spawn(&self, log: &str, command: &str) -> Result<Process> {
+    pub(crate) fn spawn(&self, log: &str, command: &str) -> Result<Process> {
         self.put(log, "")?;
         self.cluster
             .bed
@@ -125,23 +125,23 @@ impl Site {
     }
 
     /// Returns a curl command that connects to a node, whatever the URL's host is.
-    pub(super) fn curl_command(&self, node: usize, arguments: &str) -> String {
+    pub(crate) fn curl_command(&self, node: usize, arguments: &str) -> String {
         let address = self.host(node).address();
         format!("curl -sS --no-buffer -m 100 --cacert roots.pem --connect-to ::{address}: {arguments}")
     }
 
-    pub(super) fn curl(&self, node: usize, arguments: &str) -> Result<Output> {
+    pub(crate) fn curl(&self, node: usize, arguments: &str) -> Result<Output> {
         self.exec(&self.curl_command(node, arguments))
     }
 
     /// Returns the status code of one request.
-    pub(super) fn status(&self, node: usize, arguments: &str) -> Result<String> {
+    pub(crate) fn status(&self, node: usize, arguments: &str) -> Result<String> {
         self.curl(node, &format!("-o /dev/null -w '%{{http_code}}' {arguments}"))?
             .ok()
     }
 
     /// Returns the serial number of the certificate that a node presents, if the certificate is valid for `host`.
-    pub(super) fn serial(&self, node: usize, host: &str) -> Result<String> {
+    pub(crate) fn serial(&self, node: usize, host: &str) -> Result<String> {
         let chain = self
             .curl(node, &format!("-o /dev/null -w '%{{certs}}' https://{host}/"))?
             .ok()?;
@@ -150,28 +150,28 @@ impl Site {
     }
 
     /// Repeats a request until curl's output contains `text`. The output ends with `status CODE`.
-    pub(super) fn wait_for_response(&self, node: usize, arguments: &str, text: &str) -> Result<()> {
+    pub(crate) fn wait_for_response(&self, node: usize, arguments: &str, text: &str) -> Result<()> {
         self.wait_for_text(text, || {
             self.curl(node, &format!("-m 20 -w 'status %{{http_code}}' {arguments}"))
         })
     }
 
     /// Like [`Site::wait_for_response`], on every host that is powered on.
-    pub(super) fn wait_on_every_node(&self, arguments: &str, text: &str) -> Result<()> {
+    pub(crate) fn wait_on_every_node(&self, arguments: &str, text: &str) -> Result<()> {
         let mut hosts = self.cluster.bed.hosts().iter().filter(|host| host.is_on());
         hosts.try_for_each(|host| self.wait_for_response(host.number(), arguments, text))
     }
 
-    pub(super) fn wait_for_shoal(&self, arguments: &str, text: &str) -> Result<()> {
+    pub(crate) fn wait_for_shoal(&self, arguments: &str, text: &str) -> Result<()> {
         self.wait_for_text(text, || self.cluster.shoal(arguments))
     }
 
-    pub(super) fn wait_for_log(&self, log: &str, text: &str) -> Result<()> {
+    pub(crate) fn wait_for_log(&self, log: &str, text: &str) -> Result<()> {
         self.wait_for_text(text, || self.exec(&format!("cat {log}")))
     }
 
     /// Repeats a command until its output contains `text`. A timeout reports the routes and the daemons' logs.
-    pub(super) fn wait_for_text(&self, text: &str, command: impl Fn() -> Result<Output>) -> Result<()> {
+    pub(crate) fn wait_for_text(&self, text: &str, command: impl Fn() -> Result<Output>) -> Result<()> {
         let found = wait_for(&format!("{text:?}"), TIMEOUT, || match command() {
             Ok(output) if output.text().contains(text) => Ok(()),
             Ok(output) => Err(format!("{}\n{}", output.command, output.text())),
@@ -189,7 +189,7 @@ impl Site {
     }
 
     /// Runs `action`, and waits until the proxy processes from before it have exited.
-    pub(super) fn replace_proxy(&self, node: usize, action: impl FnOnce() -> Result<()>) -> Result<()> {
+    pub(crate) fn replace_proxy(&self, node: usize, action: impl FnOnce() -> Result<()>) -> Result<()> {
         let old = self.host(node).sh("pgrep -d , -u shoal-ingress")?;
         action()?;
         self.host(node)
@@ -198,7 +198,7 @@ impl Site {
     }
 
     /// Runs `action` while `backend.py` is in the middle of a response, and checks that the response then finishes.
-    pub(super) fn while_streaming(
+    pub(crate) fn while_streaming(
         &self,
         node: usize,
         host: &str,

@@ -14,7 +14,7 @@ fn traefik_and_its_application_serve_the_same_rows() -> Result<()> {
     let bed = live_swarm::start()?;
     let workstation = bed.host(4);
     let follow = |heading: &str| {
-        guide::run_section(&bed, "from-swarm.md", heading)?;
+        guide::run_section(&bed, "start/from-swarm.md", heading)?;
         let rows = workstation.wait_sh("the rows", Duration::from_secs(90), READ_NOTES);
         assert_eq!(
             rows.map_err(|error| error.to_string()).as_deref(),
@@ -28,7 +28,7 @@ fn traefik_and_its_application_serve_the_same_rows() -> Result<()> {
     ssh::add_user(bed.host(2), "ann", "")?;
     bed.host(2).sh("usermod --append --groups docker ann")?;
     ssh::add_user(bed.host(3), "bob", "NOPASSWD: ALL")?;
-    let page = guide::page("from-swarm.md");
+    let page = guide::page("start/from-swarm.md");
     let shown = page
         .split("```")
         .find_map(|block| block.strip_prefix("text\nstack"))

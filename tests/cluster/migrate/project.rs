@@ -22,7 +22,7 @@ fn compose_project_keeps_its_volume_and_its_data_directory() -> Result<()> {
     cluster.bed.host(2).sh("docker volume create blog_uploads")?;
     incomplete_files_are_refused(&cluster)?;
 
-    guide::run_section(&cluster.bed, "from-swarm.md", "Move a Compose project")?;
+    guide::run_section(&cluster.bed, "start/from-swarm.md", "Move a Compose project")?;
     assert_eq!(
         host.sh("shoal exec blog_web cat /uploads/file && shoal exec blog_db cat /var/lib/mysql/table")?,
         "photo\nrows"

@@ -40,7 +40,8 @@ configs:
 /// Prints the rows, and fails if there are none.
 const READ_ROWS: &str = "shoal exec notes_db psql -Atc 'SELECT * FROM notes ORDER BY id' | grep .";
 const READ_ROWS_FROM_OUTSIDE: &str = "timeout 60 shoal port-forward notes_db 15432:5432 | { read -r _ && \
-    PGPASSWORD=made-up-password psql -h localhost -p 15432 -U postgres -Atc 'SELECT * FROM notes ORDER BY id' && pkill -f 'shoal [p]ort'; }";
+    docker run --rm --network host -e PGPASSWORD=made-up-password notes/postgres:1 \
+    psql -h localhost -p 15432 -U postgres -Atc 'SELECT * FROM notes ORDER BY id' && pkill -x shoal; }";
 /// A table with `COUNT` rows of 2 kB that compress badly. A dump ends with its constraints.
 const CREATE_PAGES: &str = "shoal exec notes_db psql -c 'CREATE TABLE pages AS \
     SELECT id, (SELECT min(id) FROM notes) AS note, \
@@ -61,13 +62,12 @@ fn command_from_why_restores_the_files_on_another_node() -> Result<()> {
             .find_map(|line| line.find("shoal backup restore").map(|start| &line[start..]));
         let command = command.unwrap_or_else(|| panic!("no restore command in {why}"));
         assert!(
-            guide::page("backup.md").contains(command),
+            guide::page("operate/backup.md").contains(command),
             "the guide lacks `{command}`"
         );
         site.sh(command)?;
         // After a copy of live files, PostgreSQL would log that it was interrupted.
         let rows = site.wait_sh(READ_ROWS)?;
-        site.host(1).apt_install("postgresql-client")?;
         let forwarded = site.sh(READ_ROWS_FROM_OUTSIDE)?;
         assert!(forwarded.starts_with(&rows), "{forwarded}");
         let log = site
@@ -81,11 +81,11 @@ fn command_from_why_restores_the_files_on_another_node() -> Result<()> {
 #[test]
 fn dump_loads_on_another_node_as_the_guide_shows() -> Result<()> {
     let method = "command: pg_dump -U postgres --clean --if-exists postgres";
-    assert!(guide::page("backup.md").contains(method));
+    assert!(guide::page("operate/backup.md").contains(method));
     // The dump exceeds the two parts that the agent buffers, so a slow bucket blocks it.
     survives_the_loss_of_its_host(method, 20_000, |site, why| {
         assert!(why.contains("shoal backup download notes_data"), "{why}");
-        guide::run_section(&site.cluster.bed, "backup.md", "Load a dump")
+        guide::run_section(&site.cluster.bed, "operate/backup.md", "Load a dump")
     })
 }
 
@@ -169,7 +169,7 @@ fn survives_the_loss_of_its_host(
     );
     assert_eq!(site.sh(READ_PAGES)?, pages);
     proxy.replace_faults("")?;
-    guide::run_section(&site.cluster.bed, "backup.md", "Check the backups")
+    guide::run_section(&site.cluster.bed, "operate/backup.md", "Check the backups")
 }
 
 fn cluster_with_image() -> Result<Cluster> {
@@ -177,7 +177,7 @@ fn cluster_with_image() -> Result<Cluster> {
     let bed = Bed::new(3)?;
     bed.on_all(|host| {
         copy_stack(host, "notes")?;
-        let build = format!("sh notes/build-postgres {} 'h[23]'", apps.display());
+        let build = format!("sh notes/build-postgres {} 'h[123]'", apps.display());
         host.exec_with_timeout(TIMEOUT, &build)?.ok().map(drop)
     })?;
     Cluster::form(bed, 1)

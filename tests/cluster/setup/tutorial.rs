@@ -1,58 +1,107 @@
 //! Replays the tutorial and the README's first screen on three bare hosts.
 //!
-//! The pages name images on Docker Hub. The hosts pull stand-ins, made of Debian's nginx, from a mirror on the switch.
+//! The hosts cannot reach the servers that the pages name. Pebble stands in for Let's Encrypt, MinIO for the bucket, and
+//! a mirror on the switch for Docker Hub. Its images are made of Debian's packages.
 
 use shoal_bed::registry::{Access, Registry};
-use shoal_bed::{Bed, Engine, Result, rootfs};
+use shoal_bed::{Bed, Engine, Host, Result, package, rootfs, ssh};
+use shoal_tests::cluster::Cluster;
+use shoal_tests::s3::S3Server;
+use shoal_tests::stacks::copy_stack;
 use shoal_tests::{guide, transcript};
 
-use super::{bed_with_workstation, workstation};
+use crate::https::pebble::Pebble;
+use crate::https::site::Site;
 
-/// Each image, and the port on which the original listens.
-const IMAGES: [(&str, u16); 3] = [
-    ("library/nginx:1.28-alpine", 80),
-    ("library/nginx:1.29-alpine", 80),
-    ("nginxinc/nginx-unprivileged:1.29-alpine", 8080),
-];
+const WORKSTATION: usize = 4;
+const CA_LIFETIME_S: u64 = 90 * 24 * 3_600;
 
 #[test]
 fn pages_show_real_sessions() -> Result<()> {
-    let bed = bed_with_workstation(&[Engine::V26; 3])?;
+    let bed = Bed::with_engines(&[Engine::V26; WORKSTATION])?;
+    package::install_cli(ssh::set_up(&bed)?)?;
     let _mirror = start_mirror(&bed)?;
-    transcript::replay(workstation(&bed), &guide::page("first-stack.md"))?;
+    let workstation = bed.host(WORKSTATION);
+    workstation.put("/root/Dockerfile", guide::page("../examples/notes/Dockerfile"))?;
+    workstation.sh("cp notes/notes.py notes/schema.sql .")?;
+    let tutorial = guide::page("start/tutorial.md");
+    let (start, rest) = tutorial
+        .split_once("\n## Add HTTPS")
+        .expect("the tutorial has that section");
+    transcript::replay(workstation, start)?;
+
+    let site = Site::new(Cluster::existing(bed, 3))?;
+    let (bed, workstation) = (&site.cluster.bed, site.host(WORKSTATION));
+    let (ca, s3) = (Pebble::start(&site, CA_LIFETIME_S)?, S3Server::start(bed)?);
+    ca.set_record("notes.example.com", site.host(1).address())?;
+    workstation.put("/root/.curlrc", format!("cacert = {}\n", site.path("roots.pem")))?;
+    workstation
+        .sh(&s3.script("cp credentials /root/s3.env && ln -s $(command -v age-keygen) /usr/local/bin/"))?;
+    let rest = rest
+        .replace(
+            "ingress acme enable --directory letsencrypt",
+            &ca.enable_command(),
+        )
+        .replace("https://s3.example.com", &s3.endpoint);
+    transcript::replay(workstation, &rest)?;
+
     let readme = guide::page("../../README.md");
-    let (first_screen, _) = readme.split_once("\n## ").expect("the README has sections");
-    transcript::replay(workstation(&bed), first_screen)
+    let (first_screen, _) = readme
+        .split_once("\n## Limits")
+        .expect("the README has that section");
+    transcript::replay(workstation, first_screen)
 }
 
 fn start_mirror(bed: &Bed) -> Result<Registry> {
     let registry = Registry::start(bed, 5000, Access::Open)?;
-    let (builder, mirror) = (bed.host(1), registry.address());
+    let (builder, mirror) = (bed.host(WORKSTATION), registry.address());
+    let apps = rootfs::build("apps")?.join("apps");
+    copy_stack(builder, "notes")?;
     builder.sh(&format!(
-        "docker import {}/apps/nginx.tar debian/nginx",
-        rootfs::build("apps")?.display()
+        "cd {0} && docker import nginx.tar debian/nginx && docker import flask.tar debian/flask && \
+         sh /root/notes/build-postgres {0} h{WORKSTATION}",
+        apps.display()
     ))?;
-    for (image, port) in IMAGES {
-        let config = format!(
-            "daemon off; events {{}} http {{ server {{ listen {port}; root /usr/share/nginx/html; }} }}"
-        );
-        let start = format!(
-            "mkdir -p /var/lib/nginx /var/log/nginx; echo '{config}' >/etc/nginx/nginx.conf; exec nginx"
-        );
-        builder.put(
-            "/root/image/Dockerfile",
-            format!("FROM debian/nginx\nLABEL name={image}\nCMD [\"sh\", \"-c\", \"{start}\"]\n"),
-        )?;
-        builder.sh(&format!(
-            "DOCKER_BUILDKIT=0 docker build -q -t {mirror}/{image} image && docker push -q {mirror}/{image}"
-        ))?;
+    // The image already has the packages that the tutorial's Dockerfile installs.
+    build(
+        builder,
+        "python:3.13-slim",
+        "FROM debian/flask\nRUN echo '#!/bin/sh' >/bin/pip && chmod +x /bin/pip",
+    )?;
+    for (image, dockerfile) in [
+        (
+            "library/postgres:17",
+            "FROM notes/postgres:1\nENV PGHOST=/tmp".to_owned(),
+        ),
+        ("library/nginx:1.29-alpine", nginx(80)),
+        ("nginxinc/nginx-unprivileged:1.29-alpine", nginx(8080)),
+    ] {
+        build(builder, image, &dockerfile)?;
+        registry.push(builder, image)?;
     }
-    for host in &bed.hosts()[..3] {
+    bed.on_all(|host| {
         host.put(
             "/etc/docker/daemon.json",
             format!("{{\"registry-mirrors\": [\"http://{mirror}\"]}}"),
         )?;
-        host.sh("systemctl restart docker")?;
-    }
+        host.sh("systemctl restart docker").map(drop)
+    })?;
     Ok(registry)
+}
+
+fn nginx(port: u16) -> String {
+    let config =
+        format!("daemon off; events {{}} http {{ server {{ listen {port}; root /usr/share/nginx/html; }} }}");
+    let start =
+        format!("mkdir -p /var/lib/nginx /var/log/nginx; echo '{config}' >/etc/nginx/nginx.conf; exec nginx");
+    format!("FROM debian/nginx\nCMD [\"sh\", \"-c\", \"{start}\"]")
+}
+
+fn build(builder: &Host, image: &str, dockerfile: &str) -> Result<()> {
+    builder.put("/tmp/image/Dockerfile", dockerfile)?;
+    builder
+        .sh(&format!(
+            "DOCKER_BUILDKIT=0 docker build -q -t {image} /tmp/image"
+        ))
+        .map(drop)
 }

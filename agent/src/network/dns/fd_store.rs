@@ -6,6 +6,12 @@
 //!
 //! An address cannot be bound again while systemd holds its socket, and systemd closes a removed one only some time
 //! later. The agent therefore has a copy of every socket that systemd may hold, and reuses it if the gateway returns.
+//!
+//! The next agent serves the queued queries from its stored view, without waiting for the Engine or a manager. The
+//! Engine's resolver waits 4 seconds for a response. A refused query would go to the fallback resolver, which knows no
+//! service. Without systemd, cluster names fail while no agent runs; a separate DNS process would avoid that, but would
+//! need its own supervision. Tasks have up to two fallback resolvers that bypass the agent, so external names still
+//! resolve.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

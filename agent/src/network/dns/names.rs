@@ -19,6 +19,11 @@
 //! A release runs a service's new (*preview*) tasks beside its old (*live*) ones. During a release the other
 //! names select live tasks. For a new task of a blue-green stack, they select that stack's new tasks, and for
 //! a *standby* task, which is an old one after promotion, that stack's standby tasks.
+//!
+//! A service name takes precedence over an alias, and an alias over a hostname. An alias of several services resolves
+//! to one virtual IP, chosen at random and weighted by ready tasks. Given several addresses, clients would take the
+//! first, rotate or sort them (RFC 6724, rule 9), and the weights would not hold. The cost is that a client that caches
+//! the response stays with one service.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -1,10 +1,8 @@
 //! Finds foreign nftables rules that drop traffic between nodes at hooks where Shoal inserts no accept rules,
 //! such as prerouting, output and postrouting. Does no I/O.
 //!
-//! The module runs sample packets through the rules that `nft -j` lists, which include those of
-//! `iptables-nft`. It reports a rule only if it understands all of the rule's matches.
-//!
-//! A rule's `expr` is a list of statements. For example, `udp dport 4788 drop` is listed as:
+//! The module runs sample packets through the rules that `nft -j` lists, which include those of `iptables-nft`. A
+//! rule's `expr` is a list of statements. For example, `udp dport 4788 drop` is listed as:
 //!
 //! ```text
 //! [{"match": {"op": "==", "left": {"payload": {"protocol": "udp", "field": "dport"}}, "right": 4788}},
@@ -12,6 +10,10 @@
 //! ```
 //!
 //! Matching is three-valued: `Some(true)`, `Some(false)`, or `None` for a match that is not understood.
+//!
+//! Only while probes fail does the agent search foreign rules for the cause, because a host may have thousands. It
+//! reports a rule only if it understands all of the rule's matches and no earlier rule may accept the packet. This
+//! search does not cover legacy iptables.
 
 use std::net::Ipv4Addr;
 

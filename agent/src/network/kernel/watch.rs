@@ -2,6 +2,13 @@
 //!
 //! The watcher also sets the mode of each new port on a managed bridge. That must happen before the task
 //! sends its first packet, so it cannot wait for the reconciler.
+//!
+//! Every packet between two local tasks must pass the ruleset, so a bridge port is isolated if
+//! `bridge-nf-call-iptables` is 0, and in hairpin mode otherwise.
+//!
+//! With the setting at 0, the table `bridge shoal` also drops port-to-port traffic, which covers ports that appear
+//! while no agent runs. That table matches addresses, because matching bridge names needs `nft_meta_bridge`, which some
+//! kernels lack.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -26,6 +26,19 @@
 //! | `@selves` | each load-balanced address of a local task, paired with itself |
 //! | `@virtual`, `@balanced` | all virtual IPs; the DNAT chains of those with ready tasks |
 //! | `@claimed`, `@open` | the same for published ports, with `_at` for ports bound to one address |
+//!
+//! The `leave` chain masquerades the source in these cases:
+//!
+//! | Connection | Reason |
+//! | --- | --- |
+//! | A task is balanced to itself | The task would reply to itself and bypass the reverse NAT. |
+//! | From `127.0.0.1` | A task cannot reply to the host's loopback address. |
+//! | From another node's host address, into a tunnel | The task may run on that host, which would keep the reply local. |
+//! | From an encrypted network, into the plain tunnel | Addresses of encrypted networks must stay off that tunnel. |
+//! | From a task to the outside | Cluster addresses are not routable there. |
+//!
+//! `127.0.0.1:8100` works because the agent sets `route_localnet` on its own devices. `guard` drops all packets from
+//! those devices to `127.0.0.0/8`, so tasks cannot reach the host's loopback services.
 
 use std::collections::BTreeMap;
 

@@ -13,6 +13,9 @@
 //!
 //! A zone for every connection would save the retransmission, which takes a second. But a connection breaks when its
 //! zone changes, as it would when the agent is upgraded or downgraded, or a floating address moves to another node.
+//!
+//! A connection in such a zone does not receive ICMP errors such as "packet too big". Every packet from a client
+//! updates its connection's mark, so a flow can move to another ingress node, as it does behind a UDP load balancer.
 
 use crate::network::model::ConntrackZones;
 use crate::network::model::naming::{MARK_FLAG, MARK_MASK, VXLAN_DEVICE};

@@ -5,6 +5,29 @@
 //! Traffic to other nodes is routed through one of two VXLAN tunnels: the plain one, or the encrypted one
 //! that runs over WireGuard. A node's *overlay address* is its address on the plain tunnel. A node's *block*
 //! is its part of a network's subnet, which holds its gateway and its standalone containers.
+//!
+//! IPv6 needs more than a second run of the same code:
+//!
+//! - **Proxy NDP.** The kernel needs one entry per proxied address. A userspace responder would need none, but tasks would
+//!   lose connectivity whenever it was down.
+//! - **Link-local address.** Each bridge gets `fe80::5348` without duplicate address detection. The kernel's own address
+//!   would still be tentative when the first task starts.
+//! - **Forwarding.** `net.ipv6.conf.all.forwarding=1` makes a host ignore router advertisements. The agent first sets
+//!   `accept_ra=2` on the node's own interface and on those with an advertised route. It skips this if forwarding was
+//!   already on, because the host's configuration then accounts for it. Like `ip_forward`, both stay set after a leave.
+//!   `ingress` is dual-stack, so a published port is enough to enable forwarding on every node. The setting does not
+//!   survive a reboot, because a host that boots with it may never accept an advertisement. An Engine with the nftables
+//!   backend then fails to restore dual-stack bridges, and the agent recreates their networks once forwarding is on.
+//! - **Encrypted tunnel.** The IPv6 address of `shlvxe` has the upper half of the overlay subnet on-link, while its IPv4
+//!   address is a /32. Linux rejects an IPv6 gateway that is on-link on another device, even with `onlink`.
+//! - **Hosts without IPv6.** The agent checks once at startup, because containers keep the addresses that they were created
+//!   with. It never enables IPv6. The tasks of such a host are left out of IPv6 pools and `AAAA` responses.
+//! - **Small MTUs.** A network with an MTU below 1280 has no IPv6 on that node. The kernel would remove the addresses, and
+//!   the Engine would reject the container.
+//! - **Host addresses.** Each node reports its IPv6 addresses, so that peers masquerade its connections as they do in IPv4.
+//! - **Published ports.** `0.0.0.0` and `::` each cover one family, as in the Engine. A port without an address is reserved
+//!   in both if its tasks have IPv6, and a conflict in either makes it unavailable. Connections to `::1` are rejected,
+//!   because IPv6 has no `route_localnet`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};

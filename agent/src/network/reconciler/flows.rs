@@ -1,5 +1,13 @@
 //! Derives conntrack filters from views: the connections that reach a task, and those to delete after a view
 //! change.
+//!
+//! The agent deletes the UDP conntrack entries of a draining task, so that those flows move to another task. For a
+//! removed task it deletes all entries except those in `TIME_WAIT`, which a new connection may be reusing. Each search
+//! walks the whole conntrack table, so the agent skips tasks that no virtual IP or published port leads to.
+//!
+//! A `ct timeout` object expires closed TCP connections to tasks after 1 second instead of 2 minutes. When a container
+//! stops, the Engine lists its conntrack entries and deletes them later, by port. A client that had reused such a port
+//! in between would lose its new connection.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

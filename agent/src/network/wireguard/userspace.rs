@@ -2,6 +2,11 @@
 //!
 //! The agent starts this process, which outlives it. The arguments name the device and the control socket,
 //! and all other configuration arrives over that socket. The process exits when its device is deleted.
+//!
+//! The process uses `gotatun` (MPL-2.0), Mullvad's maintained fork of boringtun, which batches datagrams per system
+//! call. Version 0.10 cannot change its key or port in place: it may lose its socket and still report success. The
+//! agent therefore replaces the process for such a change or after a failed one. Each key rotation interrupts traffic
+//! for about a second.
 
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};

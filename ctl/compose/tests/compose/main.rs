@@ -249,7 +249,7 @@ fn config_output_round_trips() {
 
 #[test]
 fn guide_key_table_is_up_to_date() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/guide/compose.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/guide/reference/compose.md");
     let expected = shoal_compose::keys::markdown();
     if std::env::var_os("SHOAL_BLESS").is_some() {
         fs::write(&path, &expected).unwrap();

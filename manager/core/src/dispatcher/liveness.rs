@@ -7,6 +7,12 @@
 //!
 //! An *epoch* numbers a node's sessions. The leader keeps it with the session and also commits it to the
 //! node's status.
+//!
+//! A new leader extends the deadlines while agents arrive, but that alone does not protect a large cluster. An agent
+//! closes its session when a heartbeat takes longer than 1.5 periods, and its next session adds to the load that
+//! delayed the heartbeat. Only a node's first session with a leader extends the deadline, so that a flapping agent
+//! cannot keep dead nodes up. The extension therefore ends while agents are still reconnecting. For this reason the
+//! default period grows with the cluster.
 
 use std::collections::BTreeSet;
 

@@ -14,6 +14,17 @@
 //! [`Permissions::check_transaction`] applies both rules to the planned changes, not to the request. It therefore
 //! covers every method that writes, and denies the kinds of change that it does not know. A stack's automatic rollback
 //! goes through the same function (see `rollback`). It and exec both judge a spec with [`Permissions::check_service`].
+//!
+//! | indirect route | defence |
+//! | --- | --- |
+//! | guess a password from a digest of content or of a template | digests outside the operator's stacks are hashed again with the CA's key |
+//! | create a config from the digest of another stack's secret | the deployer must have uploaded that content to the current leader |
+//! | confirm a guessed spec by an update that changes nothing | the handler checks the object before it plans |
+//! | fail a deploy, so that the leader's rollback restores a withdrawn secret | the rollback is planned and checked at the deploy, and checked again, without a query to the nodes, before it is committed |
+//! | claim another stack's DNS name, to lock that stack out of its service | only new claims are compared, and the later one is denied |
+//! | exhaust the agent with a config template | `proto/src/template.rs` limits its steps and the size of its values |
+//! | hide further tags in a shipped image archive | the manager rebuilds the archive from its layers, with one tag |
+//! | follow a symbolic link out of an allowed directory | a path grant covers no path below it |
 
 mod backup;
 mod dns;

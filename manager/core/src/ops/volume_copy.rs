@@ -11,6 +11,25 @@
 //!
 //! If the cluster is then recovered with the first record, either mark shows that h1 is stale. Tasks wait until an
 //! operator [`choose`]s a copy. No function here deletes data.
+//!
+//! | part of the identity | changes when | used to |
+//! | --- | --- | --- |
+//! | `lineage` | never; each replica has its own | find the copies that compete for one slot |
+//! | `since` | the volume is moved, restored, chosen or started afresh | order those copies |
+//! | `data` | the volume is restored or started afresh, or a stale or unknown copy is chosen | tell the backups of different data apart |
+//!
+//! A move or restore leaves a placeholder in a volume that has no mark yet, so an empty volume of the same name cannot
+//! take its place before the mark arrives.
+//!
+//! The leader surveys a node when its session, its volume records or their tasks change, and all nodes in `cluster
+//! resume` or when a copy is replaced or in doubt. A survey adopts unmarked volumes, stores the other copies for `shoal
+//! why`, and marks replaced copies as superseded. A recovered cluster therefore detects a stale copy from either end of
+//! a move. It cannot if the old copy's node was down ever since that copy was replaced, and the new copy's node is down
+//! now. The two then differ in `data`, so the stale copy's backups do not replace the newer ones.
+//!
+//! A record that no active slot uses, while another of its name is used, is a spare. The flag outlives the service, so
+//! a new deploy takes the copy that was last in use, or waits if it cannot run there. Only further replicas take
+//! spares.
 
 mod choice;
 mod deploy;

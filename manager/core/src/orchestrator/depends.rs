@@ -4,6 +4,19 @@
 //!
 //! `Service::waits_for` lists the dependencies that are not met yet. One that is met is removed from that
 //! list permanently, so a later failure of that dependency does not block the service.
+//!
+//! | Condition | Met when every slot of the dependency has a task that |
+//! | --- | --- |
+//! | `service_started` | has reached `running`, even if it has ended since |
+//! | `service_healthy` | is running now |
+//! | `service_completed_successfully` | has exited with code 0 |
+//!
+//! A task with a health check reaches `running` only when it is healthy. `service_started` cannot use the earlier
+//! `starting` state, which is not replicated.
+//!
+//! An update waits only for dependencies that are being deployed or have no good revision. A dependency that is merely
+//! unhealthy does not block it, because the update may be the fix. A rollback does not wait, unless the service has
+//! never run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

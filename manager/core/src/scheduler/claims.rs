@@ -21,6 +21,13 @@
 //! an update replaces it by 4 GiB    4 GiB          10 GiB
 //! the update completes              4 GiB
 //! ```
+//!
+//! Three rules keep claims from blocking each other:
+//!
+//! - A claim counts only if it fits, so a node that returns with less memory runs as many slots as it can.
+//! - A slot whose pending task could not use its restart claim gives it up.
+//! - While a slot runs or stays empty, the service's other slots may take its claim for a rollback. So may another service
+//!   with such claims, if both wait for capacity.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,19 @@
 //! Enforces `max_skew`, a hard limit on the difference in replica counts between the values of a service's
 //! first spread label. A spread preference alone is only best effort.
+//!
+//! It compares only zones with an available node that meets the constraints. A zone that is down or excluded therefore
+//! blocks no placement, but a full zone does.
+//!
+//! A scale-down removes running tasks from the fullest zone first, and there from the fullest node. A stop-first update
+//! keeps each slot on its node. With `--force`, it moves a slot if that makes the spread more even.
+//!
+//! A slot has two tasks during a replacement:
+//!
+//! | Rule | Counts the slot |
+//! | --- | --- |
+//! | Ranking | Once, on the new task's node; nowhere while the new task is pending |
+//! | `max_skew` | Once, on the new task's node; on the old task's node while the new task is pending |
+//! | `max_replicas_per_node` | Twice, because both tasks exist, unless they share a reservation |
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,6 +2,23 @@
 //!
 //! A row of the list gives a kind its variants of [`Object`] and [`ObjectKey`], its table and its lookups. Writes,
 //! snapshots, checksums and watches work on those. The two matches below the list hold the differences between kinds.
+//!
+//! For example:
+//!
+//! ```text
+//! Network(id: NetworkId) in networks, by_id network(NetworkId), by_name network_named;
+//! ```
+//!
+//! The row gives `Object::Network`, `ObjectKey::Network`, the table, and the methods `network`, `networks` and
+//! `network_named` of `State`. To add a kind:
+//!
+//! 1. Define the type, with a `meta` field, in `proto/src/object/`, and its id in `proto/src/id.rs`.
+//! 2. Append a variant to `ObjectKind` and a row to the list. Both go last, because the order is stored.
+//! 3. List the variant in `ADDITIONS` in `proto/src/level.rs`, for `Kind`, `Object` and `ObjectKey`. `tests/compat` checks this.
+//! 4. Complete the matches that the compiler reports. They decide the kind's name and owners, whether its events reach
+//!    agents, its indexes and referrers, a deployer's access, its removal from a stack, and its message in the watch API.
+//!
+//! A snapshot holds one list of objects, so an older snapshot opens with the new table empty.
 
 mod expand;
 

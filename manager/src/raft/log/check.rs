@@ -1,6 +1,14 @@
 //! Startup validation of the log file. Reads and authenticates every record.
 //!
 //! Every inconsistency is an error. The check must never repair, skip or truncate records.
+//!
+//! | risk | defence |
+//! | --- | --- |
+//! | redb falls back to its previous commit if the last is damaged | a log behind its high-water mark is rejected |
+//! | redb may repair a file while opening it | every record is first verified through an in-memory copy-on-write layer |
+//! | a WAL record is damaged | the log is rejected if a later record or the high-water mark proves that it was acknowledged |
+//! | a write or fsync of the WAL fails | its entries go to the database from memory, and it stays unused until a restart |
+//! | a retried fsync of the database can succeed without the data | writes stop, and the next start copies the log to a new file |
 
 use std::path::Path;
 

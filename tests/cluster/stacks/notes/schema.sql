@@ -1,1 +1,1 @@
-CREATE TABLE notes (id serial PRIMARY KEY, body text NOT NULL);
+../../../../deploy/examples/notes/schema.sql

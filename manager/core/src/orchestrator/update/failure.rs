@@ -4,6 +4,14 @@
 //!
 //! A *rollout* is one update or rollback of a service, and a *slot* is one of its replicas. A *revision* is
 //! one version of the service's task template. A rollback copies an older revision under a new number.
+//!
+//! A slot has failed if its new task ends through its own fault before the monitor period is over. After that period,
+//! it fails with its third crash, or when the restart policy gives up. A successful exit is not a failure if the
+//! restart policy does not restart it.
+//!
+//! A slot has also failed if its new task is not running within the progress deadline, 10 minutes by default. The
+//! deadline excludes the restart delay, the old task's shutdown, time before a resume, and waits for dependencies or at
+//! the stop gate. Each progress report from the agent, such as for an image pull, restarts it.
 
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::Service;

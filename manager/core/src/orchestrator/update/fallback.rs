@@ -7,6 +7,18 @@
 //! To predict whether the template fits, this module runs the scheduler's filters and reserves the capacity
 //! tentatively for the current *step* (reconcile pass). In a slot, `main` is the current task and `next` its
 //! replacement. A `NodeView` is a node with its current usage.
+//!
+//! An outdated task that ends during an update or a pause restarts with its own revision, because only the rollout
+//! updates slots. A running rollout takes such a slot first, since the new template may fix the failure. During a
+//! rollback the slot gets the restored revision at once, so the failed one never starts again.
+//!
+//! A rollout whose new task fits on no node cannot finish, and reports the obstacle. Two kinds of slot do not hold it
+//! up:
+//!
+//! - A slot that a volume pins to an unavailable node. It is updated when the node is available again. If that
+//!   applies to every slot, the update waits, because no task has tested the new template.
+//! - A slot that the restart policy had left empty and whose new task is pending. It has no running task to protect, and
+//!   the other slots may need the fix.
 
 use std::sync::Arc;
 
