@@ -46,22 +46,28 @@ impl Observer {
         request: impl Fn(&Host) -> Version + Sync,
         steps: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let request = &request;
+        let respond = &|host: &Host| Response {
+            host: host.number(),
+            version: request(host),
+        };
         thread::scope(|scope| {
             let (_stop_on_drop, stop) = mpsc::channel();
             scope.spawn(move || {
                 let hosts = bed.hosts().iter().cycle().filter(|host| host.is_on());
                 for (_, host) in ticks(REQUEST_INTERVAL, stop).zip(hosts) {
-                    let (sender, receiver) = mpsc::channel();
-                    self.responses.lock().expect("no holder panics").push(receiver);
-                    scope.spawn(move || {
-                        let (host, version) = (host.number(), request(host));
-                        sender.send(Response { host, version })
-                    });
+                    let sender = self.expect_response();
+                    scope.spawn(move || sender.send(respond(host)));
                 }
             });
             steps()
         })
+    }
+
+    /// Reserves the next place in the order of responses.
+    fn expect_response(&self) -> mpsc::Sender<Response> {
+        let (sender, receiver) = mpsc::channel();
+        self.responses.lock().expect("no holder panics").push(receiver);
+        sender
     }
 
     /// Runs a command. Returns it with the responses from the end of the last step to [`RESULT_REQUESTS`] after its exit.

@@ -77,30 +77,29 @@ pub(super) fn project_commands_take_short_names_and_keep_the_secret(cluster: &Cl
     assert_eq!(container()?, "");
     shoal(deploy, &["converged"])?;
     shoal("exec db ls /data", &["kept"])?;
+    anonymous_volume_is_not_lost_silently(cluster)
+}
+
+fn anonymous_volume_is_not_lost_silently(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(1);
     host.sh("sed -i 's|:/data.|&, /cache|' desk/compose.yaml")?;
-    shoal(deploy, &["converged"])?;
-    expect_output(
-        cluster,
-        "cd desk && shoal restart db",
-        FAILURE,
-        &["would lose the files in /cache"],
-    )?;
-    expect_output(
-        cluster,
-        "shoal service restart desk_db",
-        FAILURE,
-        &["would lose the files"],
-    )?;
-    shoal("service update --force db", &["converged"])?;
-    expect_output(
-        cluster,
-        "shoal service rollback desk_db",
-        FAILURE,
-        &["was a restart"],
-    )?;
-    shoal("down", &["anonymous volumes are deleted"])?;
-    shoal(deploy, &["converged"])?;
-    shoal("down --volumes --force", &[])?;
+    for (arguments, code, expected) in [
+        ("deploy --resolve-image never", SUCCESS, "converged"),
+        ("restart db", FAILURE, "would lose the files in /cache"),
+        ("service restart db", FAILURE, "would lose the files in /cache"),
+        ("service update --force db", SUCCESS, "converged"),
+        ("service rollback db", FAILURE, "was a restart"),
+        ("down", SUCCESS, "anonymous volumes are deleted"),
+        ("deploy --resolve-image never", SUCCESS, "converged"),
+        ("down --volumes --force", SUCCESS, "removed"),
+    ] {
+        expect_output(
+            cluster,
+            &format!("cd desk && shoal {arguments}"),
+            code,
+            &[expected],
+        )?;
+    }
     host.expect_failure("docker volume inspect desk_data").map(drop)
 }
 
