@@ -47,6 +47,8 @@ fn node_behind_one_to_one_nat_joins_the_overlay() {
         "ip link set eth0 mtu 1460 && ip route add default via 10.99.0.1 && ip route add 10.99.0.11 via 10.99.0.1",
     );
     for (index, namespace) in bed.nodes.iter().enumerate() {
+        // A network card completes the inner checksum. A veth leaves it open, and the switch's NAT then breaks the outer one.
+        namespace.run("ethtool --offload eth0 tx off");
         let mut view = cluster(index, &READY);
         view.peers.get_mut(&node(2)).expect("a peer").host = public;
         let host = view.local_peer().expect("the local node is in the view").host;
