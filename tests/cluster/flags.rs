@@ -32,6 +32,7 @@ type Row = (&'static str, &'static str, Expectation);
 /// All flags that can be combined in one service.
 const CREATE_FLAGS: &[Row] = &[
     ("env", "COLOR=blue", InContainer("echo $COLOR", "blue")),
+    ("secret-env", "KEY=pin", InContainer("echo $KEY", "1234")),
     ("env-file", "/root/vars", InContainer("echo $SIZE", "big")),
     ("hostname", "web-{{.Task.Slot}}", InContainer("hostname", "web-1")),
     ("workdir", "/tmp", InContainer("pwd", "/tmp")),
@@ -375,6 +376,7 @@ const UPDATE_FLAGS: &[Row] = &[
         "/bin/web",
         Stored("/Spec/TaskTemplate/ContainerSpec/Args/0", "/bin/web"),
     ),
+    ("secret-env-add", "KEY=pin", InContainer("echo $KEY", "1234")),
     ("env-add", "COLOR=green", InContainer("echo $COLOR", "green")),
     ("group-add", "50", InContainer("id -G", "50")),
     (
@@ -477,6 +479,7 @@ const UPDATE_FLAGS: &[Row] = &[
 
 /// Flags and values that undo the `-add` flags in `UPDATE_FLAGS`.
 const REMOVE_FLAGS: &[(&str, &str)] = &[
+    ("secret-env-rm", "KEY"),
     ("env-rm", "COLOR"),
     ("group-rm", "50"),
     ("container-label-rm", "tier"),
@@ -606,6 +609,7 @@ fn cluster() -> Result<Cluster> {
         is_advertised,
     )?;
     host.sh("printf %s hunter2 | shoal secret create key -")?;
+    host.sh("printf %s 1234 | shoal secret create pin -")?;
     host.sh("printf %s colour=red | shoal config create conf -")?;
     cluster.ok("network create --attachable back")?;
     cluster.ok("service create --name base --no-resolve-image shoal/web:1")?;

@@ -112,7 +112,9 @@ fn update_on_a_terminal_shows_changing_tasks_and_ends_with_totals(cluster: &Clus
     // `shoal/web:3` fails its health check.
     let update = on_terminal("service update --no-resolve-image --image shoal/web:3 solo_web");
     let screen = expect_output(cluster, &update, ROLLED_BACK, &[warning, "web:2 → 3"])?;
-    let last = last_line(&screen);
+    // A terminal gets a long error in several lines.
+    let (_, error) = screen.rsplit_once("error: ").unwrap_or_default();
+    let last = Vec::from_iter(error.split_whitespace()).join(" ");
     assert!(
         last.contains("was rolled back") && last.ends_with(", 1 task replaced)"),
         "{screen}"
