@@ -33,9 +33,11 @@ pub(super) async fn run(session: &Session, args: NodeAddArgs) -> anyhow::Result<
     let mut cluster = session.cluster().await?;
     cluster.require_admin("adding a node").await?;
     let status = cluster.status().await?;
+    // A manager that is down must not keep its replacement from joining.
     let managers = status
         .managers
         .iter()
+        .filter(|manager| manager.reachable)
         .filter_map(|manager| manager.addr.parse::<SocketAddr>().ok());
     let options = PlanOptions {
         packages: &packages,
