@@ -163,6 +163,9 @@ fn killed_commands_continue_or_go_back(cluster: &Cluster) -> Result<()> {
         kill_at(host, MOVE, step, "KILL")?;
         assert_output(&migrate(host, "finish --force")?, 1, &["the move is unfinished"]);
         migrate(host, UNDO)?.ok()?;
+        // Swarm stops a removed service's container in the background.
+        let is_gone = "! docker ps | grep shoal-migrate-secrets";
+        host.wait_sh("the secret reader to stop", TIMEOUT, is_gone)?;
         assert_eq!(placement(cluster, "docker")?, before, "{step}");
     }
     for step in steps {
