@@ -21,7 +21,6 @@ use std::time::Duration;
 
 use shoal_daemon::watchdog::LoopPulse;
 use shoal_proto::id::TaskId;
-use shoal_proto::ingress::IngressUpdate;
 use tokio::sync::{mpsc, watch};
 
 use crate::channel::send_if_changed;
@@ -264,7 +263,7 @@ impl Agent {
                 assignments.networks.clear();
                 assignments.view = None;
                 self.leaving = true;
-                self.ingress.set_update(IngressUpdate::default());
+                self.ingress.stop();
                 self.sweeper.skip_grace_period();
             }
             ManagerCommand::HostShutdown(phase) => {

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use shoal_proto::ingress::{ClosedPort, IngressReport, IngressUpdate};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use self::state::{IngressState, SharedIngress, wait_until};
@@ -91,9 +91,19 @@ impl NodeIngress {
         IngressHandle(self.state.clone())
     }
 
-    /// Applies an update. One without settings stops the proxy and deletes the keys.
+    /// Applies an update. One without settings stops the proxy, after a notice to load balancers.
     pub(crate) fn set_update(&self, update: IngressUpdate) {
-        self.state.send_modify(|state| state.set_update(update));
+        self.state.send_modify(|state| {
+            if update.settings.is_some() || !state.give_notice() {
+                state.set_update(update);
+            }
+        });
+    }
+
+    /// Stops the proxy without a notice, and deletes the keys.
+    pub(crate) fn stop(&self) {
+        self.state
+            .send_modify(|state| state.set_update(IngressUpdate::default()));
     }
 
     /// Makes the health path fail, so that a load balancer stops sending clients before the host is gone.
@@ -115,6 +125,10 @@ impl NodeIngress {
     pub(crate) fn apply(&self, services: Option<RoutedServices>, index: u64) {
         // The leader deselects the node along with the last route, so an empty list is never meant for a proxy.
         let services = services.filter(|services| !services.is_empty());
+        // Without a route there is nothing to serve, and a service may be waiting for the ports.
+        if services.is_none() && self.state.borrow().notice_ends_at.is_some() {
+            self.stop();
+        }
         let is_selected = self.state.borrow().ports().is_some();
         match services.filter(|_| is_selected) {
             Some(services) => {
@@ -215,6 +229,7 @@ async fn run(
         tokio::select! {
             biased;
             () = wait_until(&state, |state| state.ports().is_none()) => {}
+            () = end_notice(&state) => {}
             () = save_updates(&state, &files) => {}
             () = acknowledge(&state, &applied_index) => {}
             () = supervisor.run(&state) => {}
@@ -225,6 +240,19 @@ async fn run(
         }
         state.send_modify(|state| state.is_cleared = state.ports().is_none());
         wait_until(&state, |state| !state.is_cleared).await;
+    }
+}
+
+/// Deselects the node once its notice has ended. An update that selects it again cancels the notice.
+async fn end_notice(state: &SharedIngress) {
+    loop {
+        let deadline = state.borrow().notice_ends_at;
+        let changed = wait_until(state, |state| state.notice_ends_at != deadline);
+        match deadline {
+            None => changed.await,
+            Some(deadline) if timeout_at(deadline, changed).await.is_ok() => {}
+            Some(_) => return state.send_modify(|state| state.set_update(IngressUpdate::default())),
+        }
     }
 }
 

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use shoal_proto::id::TaskId;
-use shoal_proto::ingress::proxy::ProxyEvent;
+use shoal_proto::ingress::proxy::{BALANCER_NOTICE_MS, ProxyEvent};
 use shoal_proto::ingress::{ClosedPort, IngressReport, IngressUpdate, TaskResponses};
 use shoal_proto::object::ingress::ProxySettings;
 use tokio::net::unix::UCred;
@@ -53,6 +54,8 @@ pub(super) struct IngressState {
     /// Set from a change of the ports until the supervisor's next attempt has ended.
     pub(super) is_moving: bool,
     is_shutting_down: bool,
+    /// Set while the proxy of a deselected node still serves, so that load balancers see its health path fail.
+    pub(super) notice_ends_at: Option<Instant>,
 }
 
 impl IngressState {
@@ -83,7 +86,21 @@ impl IngressState {
         }
     }
 
+    /// Starts the notice to load balancers, unless they have had it. Returns whether the proxy must keep serving.
+    pub(super) fn give_notice(&mut self) -> bool {
+        let update = self.update.as_deref().filter(|update| !update.is_leaving);
+        if let Some(update) = update.filter(|_| self.is_serving()) {
+            self.set_update(IngressUpdate {
+                is_leaving: true,
+                ..update.clone()
+            });
+            self.notice_ends_at = Some(Instant::now() + Duration::from_millis(BALANCER_NOTICE_MS));
+        }
+        self.notice_ends_at.is_some()
+    }
+
     pub(super) fn set_update(&mut self, update: IngressUpdate) {
+        self.notice_ends_at = None;
         let new_ports = update.settings.as_ref().map(ProxySettings::ports);
         self.is_moving |= self.ports().is_some() && self.ports() != new_ports;
         let mut update = update.completed(&self.update.take().unwrap_or_default());

@@ -11,7 +11,8 @@
 //! | No worker connects | After three attempts of 5 seconds, the node reports a problem, and each further attempt restarts the service. |
 //! | A port changes | The agent waits until the new port is free. It then restarts the service. For HTTP the other port stays open, and for HTTPS both are reopened. |
 //! | Another process holds a port | The node reports the holder as a problem, and the agent retries with a backoff of up to 8 seconds. |
-//! | The last route goes, or the node is deselected or leaves | The agent stops the units and deletes the keys. |
+//! | The last route goes, or the node leaves | The agent stops the units and deletes the keys. |
+//! | The node is deselected | The same, after the health path has failed for 10 seconds. |
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener};

@@ -9,7 +9,9 @@ use anyhow::Result;
 use async_trait::async_trait;
 use futures::FutureExt as _;
 use shoal_proto::id::ServiceId;
-use shoal_proto::ingress::proxy::{ProxyCommand, ProxyEvent, RouteTraffic, RoutedService, RoutedTask};
+use shoal_proto::ingress::proxy::{
+    BALANCER_NOTICE_MS, ProxyCommand, ProxyEvent, RouteTraffic, RoutedService, RoutedTask,
+};
 use shoal_proto::ingress::{IngressUpdate, ServedCertificate, TaskResponses};
 use shoal_proto::object::certificate::{AcmeChallenge, CertificatePem};
 use shoal_proto::object::ingress::{IngressSettings, ProxySettings};
@@ -19,7 +21,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
-use tokio::time::{Duration, sleep, timeout};
+use tokio::time::{Duration, Instant, sleep, timeout};
 
 use super::state::SharedIngress;
 use super::supervisor::Launcher;
@@ -234,10 +236,38 @@ async fn stopped_proxy_is_repaired_until_the_node_is_deselected() {
 }
 
 #[tokio::test]
+async fn deselected_proxy_serves_with_a_failing_health_path_until_its_notice_ends() {
+    let host = FakeLauncher::new();
+    let (agent, mut worker) = host.serving_agent().await;
+    for (update, is_leaving) in [(IngressUpdate::default(), true), (update(0), false)] {
+        agent.set_update(update);
+        assert_eq!(worker.apply().await.update.unwrap().is_leaving, is_leaving);
+        assert_eq!(agent.state.borrow().notice_ends_at.is_some(), is_leaving);
+    }
+    tokio::time::pause();
+    let deselected_at = Instant::now();
+    agent.set_update(IngressUpdate::default());
+    // Each new session repeats the update.
+    agent.set_update(IngressUpdate::default());
+    eventually(|| agent.is_cleared()).await;
+    assert!(deselected_at.elapsed() >= Duration::from_millis(BALANCER_NOTICE_MS));
+}
+
+#[tokio::test]
+async fn last_route_stops_the_proxy_without_a_notice() {
+    let host = FakeLauncher::new();
+    let (agent, _worker) = host.serving_agent().await;
+    agent.set_update(IngressUpdate::default());
+    agent.apply(Some(Arc::default()), 2);
+    assert_eq!(agent.state.borrow().ports(), None);
+    assert_eq!(*agent.applied_index.borrow(), 2);
+}
+
+#[tokio::test]
 async fn stopped_proxy_is_reported_as_serving_until_its_worker_has_drained() {
     let host = FakeLauncher::new();
     let (agent, worker) = host.serving_agent().await;
-    agent.set_update(IngressUpdate::default());
+    agent.stop();
     eventually(|| agent.is_cleared()).await;
     let mut reports = agent.handle().reports();
     assert!(reports.next().await.is_serving);

@@ -31,7 +31,7 @@ shoal_tests::scenarios!(
         plain_route_serves_after_a_reboot_without_a_manager,
         hung_proxy_is_reported_and_restarted,
         bans_of_ufw_and_fail2ban_apply,
-        health_fails_before_a_shutdown_or_a_removal_closes_the_ports,
+        health_fails_before_a_node_closes_its_ports,
         agent_without_systemd_starts_the_proxy_itself,
         removal_ends_once_the_proxy_has_stopped,
     ]
@@ -356,7 +356,7 @@ fn hung_proxy_is_reported_and_restarted(site: &Site) -> Result<()> {
     (1..=2).try_for_each(|node| wait_for_no_proxy(site, node))
 }
 
-fn health_fails_before_a_shutdown_or_a_removal_closes_the_ports(site: &Site) -> Result<()> {
+fn health_fails_before_a_node_closes_its_ports(site: &Site) -> Result<()> {
     create_web(site)?;
     let serves_with_notice = |command: &dyn Fn() -> Result<String>| {
         site.wait_for_response(2, HEALTH, "status 200")?;
@@ -368,12 +368,20 @@ fn health_fails_before_a_shutdown_or_a_removal_closes_the_ports(site: &Site) -> 
         command()?;
         site.wait_for_log("health.log", "503 200")
     };
-    site.wait_for_response(2, URL, "status 200")?;
-    site.while_streaming(2, HOST, || {
-        serves_with_notice(&|| site.cluster.ok("node rm --detach h2"))?;
-        site.wait_for_response(2, HEALTH, "status 000")?;
-        site.cluster.ok("node update --availability active h2").map(drop)
-    })?;
+    for (close, reopen) in [
+        (
+            "ingress update --constraint-add node.hostname==h1",
+            "ingress update --constraint-rm node.hostname==h1",
+        ),
+        ("node rm --detach h2", "node update --availability active h2"),
+    ] {
+        site.wait_for_response(2, URL, "status 200")?;
+        site.while_streaming(2, HOST, || {
+            serves_with_notice(&|| site.cluster.ok(close))?;
+            site.wait_for_response(2, HEALTH, "status 000")?;
+            site.cluster.ok(reopen).map(drop)
+        })?;
+    }
     serves_with_notice(&|| site.host(2).sh("systemctl poweroff --no-block"))?;
     site.host(2).power_off()?;
     site.host(2).boot()?;
