@@ -28,6 +28,9 @@ use crate::names::task_name;
 /// Maximum number of matches listed in an ambiguity error.
 const LISTED_MAX: usize = 10;
 
+/// Minimum length of an id's suffix. An id ends with random characters, which a name such as `db` matches by chance.
+const SUFFIX_CHARS_MIN: usize = 4;
+
 /// An object that a reference may resolve to.
 struct Candidate<'a, T, I> {
     id: I,
@@ -80,7 +83,7 @@ fn find<T, I: AsRef<str>>(
 
 /// Returns whether `partial` is a prefix or suffix of `id`.
 pub(crate) fn is_partial_id(id: &str, partial: &str) -> bool {
-    id.starts_with(partial) || id.ends_with(partial)
+    id.starts_with(partial) || (partial.len() >= SUFFIX_CHARS_MIN && id.ends_with(partial))
 }
 
 /// Returns the single match, `None` if there is no match, or an error that lists the ambiguous matches.
@@ -316,9 +319,10 @@ mod tests {
     }
 
     #[test]
-    fn matches_an_id_suffix() {
-        assert_eq!(resolve("yz", ALL).unwrap(), "xyz");
-        assert_eq!(resolve("c2", ALL).unwrap(), "abc2");
+    fn matches_an_id_suffix_unless_it_could_be_a_short_name() {
+        let all = [("01xweb", Some("mail"))];
+        assert_eq!(resolve("xweb", &all).unwrap(), "01xweb");
+        assert!(resolve("web", &all).unwrap_err().contains("not found"));
     }
 
     #[test]
