@@ -11,7 +11,7 @@ use super::project::{
     down_keeps_a_volume_that_is_external_or_shared, project_commands_take_short_names_and_keep_the_secret,
 };
 use super::{TIMEOUT, expect_output, interrupted_after};
-use crate::exit_code::{EXEC_FAILED, FAILURE, INTERRUPTED, STALE_PLAN, SUCCESS, USAGE};
+use crate::exit_code::{EXEC_FAILED, FAILURE, INTERRUPTED, ROLLED_BACK, STALE_PLAN, SUCCESS, USAGE};
 
 shoal_tests::scenarios!(
     one_node,
@@ -23,6 +23,8 @@ shoal_tests::scenarios!(
         logs_can_be_followed_and_filtered,
         run_passes_on_output_and_exit_code,
         update_continues_after_the_client_is_interrupted,
+        repeated_update_has_the_result_of_the_first,
+        restart_refuses_to_continue_a_paused_update,
     ]
 );
 
@@ -305,4 +307,33 @@ fn update_continues_after_the_client_is_interrupted(cluster: &Cluster) -> Result
             Err(format!("{running:?}"))
         }
     })
+}
+
+fn repeated_update_has_the_result_of_the_first(cluster: &Cluster) -> Result<()> {
+    cluster
+        .bed
+        .host(1)
+        .sh("echo 1234 | shoal secret create again -")?;
+    cluster.ok(
+        "service create --name again --secret-env KEY=again --stop-grace-period 1s --update-monitor 20s \
+         --rollback-monitor 0s --update-failure-action rollback --no-resolve-image shoal/idle:1",
+    )?;
+    let failing = "shoal service update --args \"sh -c 'sleep 4; exit 1'\" again";
+    let repeated = format!("{failing} --detach && {failing}");
+    expect_output(cluster, &repeated, ROLLED_BACK, &["again was rolled back"])?;
+    let unchanged = "shoal service update --secret-env-add KEY=again again";
+    expect_output(cluster, unchanged, SUCCESS, &[])?;
+    cluster.ok("service rm again").map(drop)
+}
+
+fn restart_refuses_to_continue_a_paused_update(cluster: &Cluster) -> Result<()> {
+    cluster.ok(
+        "service create --name paused --replicas 2 --stop-grace-period 1s --update-monitor 0s --update-delay 1h \
+         --no-resolve-image shoal/idle:1",
+    )?;
+    cluster.ok("service update --detach --env-add NEW=1 paused")?;
+    cluster.ok("service update --pause paused")?;
+    let refusal = ["has a paused update", "shoal why paused"];
+    expect_output(cluster, "shoal service restart paused", FAILURE, &refusal)?;
+    cluster.ok("service rm paused").map(drop)
 }

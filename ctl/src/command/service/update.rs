@@ -13,8 +13,8 @@ use shoal_client::registry_auth;
 use shoal_client::session::Session;
 use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::registry::registry_of;
-use shoal_proto::object::service::{NetworkTarget, ServiceSettings, ServiceSpec, TaskTemplate};
-use shoal_proto::object::update::{Rollout, RolloutAction, RolloutDirection};
+use shoal_proto::object::service::{NetworkTarget, Service, ServiceSettings, ServiceSpec, TaskTemplate};
+use shoal_proto::object::update::{RolloutAction, RolloutDirection};
 use shoal_terminal::render::output::{Format, print_line};
 use shoal_terminal::wait::{self, Goal, WaitArgs, WaitSummary};
 use shoal_text::image;
@@ -265,15 +265,25 @@ pub(crate) async fn update(session: &Session, args: ServiceUpdateArgs) -> anyhow
         .await?;
     warn(&response.warnings);
     args.wait.print_accepted(&format!("{}\n", args.service));
-    // A change to the settings alone starts no rollout, so an earlier rollback must not count as this
-    // update's failure.
-    let goal = if spec.template == *detail.revision.template {
-        Goal::Settled
-    } else {
+    // The templates cannot be compared here, because the manager replaces the names in them with IDs.
+    let has_new_revision = response.revision != detail.revision.number;
+    if has_new_revision {
         warn_about_interruption(&mut cluster, &detail.row).await;
+    }
+    // A rollback is this command's failure only if it has started the update, or repeats the command that did.
+    let service = &detail.row.service;
+    let goal = if has_new_revision || (spec.settings == service.settings && !has_rollback(service)) {
         Goal::Converged
+    } else {
+        Goal::Settled
     };
     wait::services(&mut cluster, vec![id], goal, args.wait).await
+}
+
+/// Returns whether the service's latest rollout is a rollback.
+fn has_rollback(service: &Service) -> bool {
+    let rollout = service.rollout.as_ref();
+    rollout.is_some_and(|rollout| rollout.direction == RolloutDirection::Rollback)
 }
 
 /// Has the manager validate an update, and prints its plan.
@@ -371,7 +381,6 @@ async fn control_rollout(
     let response = cluster.control_rollout(&args.service, action).await?;
     warn(&response.warnings);
     args.wait.print_accepted(&format!("{}\n", args.service));
-    let is_rollback = |rollout: &Rollout| rollout.direction == RolloutDirection::Rollback;
     let goal = match action {
         // Replacements in progress finish on their own, so there is no goal to wait for.
         RolloutAction::Pause => return Ok(Exit::Success),
@@ -380,7 +389,7 @@ async fn control_rollout(
             return wait::aborted(&mut cluster, vec![response.id], args.wait).await;
         }
         // When the resumed rollout is itself a rollback, completing it is not a failure.
-        _ if detail.row.service.rollout.as_ref().is_some_and(is_rollback) => Goal::Settled,
+        _ if has_rollback(&detail.row.service) => Goal::Settled,
         _ => Goal::Converged,
     };
     wait::services(&mut cluster, vec![response.id], goal, args.wait).await
