@@ -18,10 +18,11 @@ shoal_tests::scenarios!(
         sudo_password_is_asked_only_on_a_terminal,
         member_of_another_cluster_is_refused_in_any_position,
         password_login_and_ufw_are_handled_with_prompts,
+        passphrase_is_asked_once_for_a_jump_host_and_once_for_its_target,
     ]
 );
 
-/// Only the last scenario may change h1.
+/// Only the last two scenarios may change h1.
 fn bed() -> Result<Bed> {
     bed_with_workstation(&[Engine::V26, Engine::V20, Engine::V26])
 }
@@ -190,5 +191,42 @@ fn password_login_and_ufw_are_handled_with_prompts(bed: &Bed) -> Result<()> {
     assert_output(&output, 0, &["2 nodes with 1 manager", "HOSTNAME"]);
     // One login is for the setup, and the later commands share another.
     assert_eq!(output.text().matches("password:").count(), 2, "{}", output.text());
+    Ok(())
+}
+
+fn passphrase_is_asked_once_for_a_jump_host_and_once_for_its_target(bed: &Bed) -> Result<()> {
+    let workstation = workstation(bed);
+    let config = format!(
+        "Host hidden\n  HostName {}\n  ProxyJump h3\n",
+        bed.host(1).address()
+    );
+    workstation.put("/root/.ssh/config", config)?;
+    workstation.sh("ssh-keygen -q -p -P '' -N 'open sesame' -f .ssh/id_ed25519")?;
+    for (commands, code, expected) in [
+        (
+            "shoal cluster create --dry-run hidden",
+            1,
+            "hidden: it already belongs",
+        ),
+        (
+            "export SHOAL_HOST=ssh://hidden; shoal node ls && shoal service ls",
+            0,
+            "HOSTNAME",
+        ),
+    ] {
+        let typed = format!(
+            "rm -f screen; for n in 1 2; do \
+             timeout 100 sh -c \"until [ \\$(cat screen | grep -c passphrase) = $n ]; do sleep 0.2; done; sleep 1\"; \
+             echo 'open sesame'; done | script -qfec '{commands}' screen"
+        );
+        let output = workstation.exec_with_timeout(SETUP_TIMEOUT, &typed)?;
+        assert_output(&output, code, &[expected]);
+        assert_eq!(
+            output.text().matches("passphrase").count(),
+            2,
+            "{}",
+            output.text()
+        );
+    }
     Ok(())
 }
