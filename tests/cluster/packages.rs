@@ -129,6 +129,8 @@ fn rpm_installs_upgrades_and_erases() -> Result<()> {
     host.apt_install("rpm")?;
     let printed = host.sh(&format!("rpm --install --nodeps {}", first.rpm))?;
     assert!(printed.contains("shoal cluster init"), "{printed}");
+    // A closed pipe does not stop the command.
+    host.sh("shoal cluster init 2>&1 | true; shoal node inspect h1")?;
     assert!(
         host.sh("shoal cluster init")?
             .contains("| shoal cluster join 10.99.0.11:4600")

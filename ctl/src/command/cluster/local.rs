@@ -185,10 +185,13 @@ impl LocalNodeArgs {
     async fn prepare_host(&self) -> anyhow::Result<()> {
         let script = programs_dir()?.join("../lib/shoal/prepare-host.sh");
         if self.installer.is_none() && script.exists() {
-            let status = Command::new(&script).stdin(Stdio::null()).status().await;
-            let status = status.with_context(|| format!("cannot run {}", script.display()))?;
+            // On this process's streams, a reader such as `head` would kill the script midway.
+            let output = Command::new(&script).stdin(Stdio::null()).output().await;
+            let output = output.with_context(|| format!("cannot run {}", script.display()))?;
+            anstream::eprint!("{}", String::from_utf8_lossy(&output.stderr));
+            write_stdout(&String::from_utf8_lossy(&output.stdout));
             ensure!(
-                status.success(),
+                output.status.success(),
                 "this host cannot be a node yet: fix the problems above, and run the command again"
             );
         }
