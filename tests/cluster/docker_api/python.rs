@@ -29,6 +29,8 @@ fn docker_py_and_ansible_manage_services() -> Result<()> {
 
     run("python", "docker_py.py");
     run("ansible-playbook", "playbook.yaml");
+    // Ansible's task list fails on a task that has no container yet, and Swarm's API omits that status too.
+    cluster.ok("service wait web")?;
     let second_run = run("ansible-playbook", "playbook.yaml");
     assert!(second_run.contains(" changed=0 "), "{second_run}");
     run("ansible-playbook", "playbook_changes.yaml");
