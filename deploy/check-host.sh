@@ -33,7 +33,7 @@ check_host() {
   family=$(. /etc/os-release 2>/dev/null && echo "${ID:-} ${ID_LIKE:-}")
   case " $family " in
     *" debian "* | *" ubuntu "*) ;;
-    *) warn "Shoal is tested only on Debian and Ubuntu; this host runs ${family:-an unknown distribution}" ;;
+    *) warn "Shoal is made for Debian and Ubuntu; this host runs ${family:-an unknown distribution}" ;;
   esac
   if [ ! -s /etc/machine-id ]; then
     error "/etc/machine-id is empty, and the node's identity is bound to it; run systemd-machine-id-setup"

@@ -26,8 +26,9 @@ macro_rules! grants_help {
   name:NAME            an object name without the stack's prefix, or a DNS name on a shared network
   host:NAME            a hostname in a route, such as shop.example.com or *.example.com
   registry:HOST        the cluster's credentials for a registry
+  backup-target:NAME   a bucket for backups
   port:N, subnet:CIDR  a system port other than 80 and 443; a subnet outside the address pools
-  path:PATH, path-ro:PATH, device:PATH, capability:NAME, option:KEY   access to the host
+  path:PATH, path-ro:PATH, device:PATH, capability:NAME, option:KEY   access to the host, and other restricted options
 A denied command prints the grants that it needs.\n\n"
     };
 }

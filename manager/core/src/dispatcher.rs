@@ -11,8 +11,8 @@
 //! it incrementally from the state's events and sends only the diff. The incremental result must equal a full
 //! recomputation.
 //!
-//! An agent never removes a container merely because its task is missing from a set. Every removal is
-//! explicit.
+//! An agent never removes a running container merely because its task is missing from a set. That takes an
+//! explicit removal.
 //!
 //! A node's *network view* lists the networks, services and endpoints that the node must reach. `Seen` is the
 //! leader's unreplicated record of sessions and heartbeats.

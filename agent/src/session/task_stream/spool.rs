@@ -42,8 +42,9 @@ impl Spool {
         let disk = rustix::fs::statvfs(&self.directory)?;
         ensure!(
             disk.f_bavail.saturating_mul(disk.f_frsize) > self.length + RESERVE_BYTES,
-            "the node has too little space in {}: a copy needs twice its size there",
-            self.directory
+            "the node has too little space in {}: a copy needs twice its size there, plus {} MiB",
+            self.directory,
+            RESERVE_BYTES >> 20
         );
         let file = match &mut self.rest {
             Some(file) => file,
