@@ -67,9 +67,15 @@ impl ClusterClient {
             brief: detail == StatusDetail::Brief,
             without_spare: detail == StatusDetail::Health,
         };
-        // Skips the compatibility check: a manager that ignores `brief` or `without_spare` only sends more.
-        self.call_with_retries(request, wire::schema::is_write, async |c, r| {
-            c.get_cluster_status(r).await
+        // Skips the compatibility check, which needs a leader. A manager of 0.2.0 rejects `without_spare`.
+        self.call_with_retries(request, wire::schema::is_write, async |c, mut r| {
+            match c.get_cluster_status(r).await {
+                Err(status) if r.without_spare && status.code() == tonic::Code::InvalidArgument => {
+                    r.without_spare = false;
+                    c.get_cluster_status(r).await
+                }
+                response => response,
+            }
         })
         .await
     }
