@@ -17,7 +17,7 @@ use rand::seq::SliceRandom as _;
 use shoal_bed::{Host, Output, Result};
 
 use self::application::{Application, DATABASE_HOST};
-use self::usage::Usage;
+use self::usage::{Usage, flush_event_buffers};
 use crate::exit_code::{ROLLED_BACK, assert_exit};
 use crate::observer::{Observer, Step};
 
@@ -88,6 +88,9 @@ fn application_survives_deploys_and_faults() -> Result<()> {
         for (count, event) in events.enumerate() {
             if count >= ROUND.len() && started.elapsed() > length {
                 break;
+            }
+            if count % ROUND.len() == 0 {
+                flush_event_buffers(application.host(STEADY_HOST))?;
             }
             soak.run(event, &format!("{} s: {event:?}", started.elapsed().as_secs()))?;
             usage.sample(application.host(STEADY_HOST))?;

@@ -1,13 +1,30 @@
 //! Samples the memory and the file descriptors of a host's daemons, to find leaks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use shoal_bed::{Host, Result};
 
 const UNITS: [&str; 3] = ["shoal-manager", "shoal-agent", "shoal-ingress"];
-/// A leader needs more of both than a follower, and the manager's bounded histories are still filling.
-const SLACK_KIB: u64 = 8 * 1024;
+/// A leader needs more of both than a follower, and the events of one round take about 2 MiB.
+const SLACK_KIB: u64 = 4 * 1024;
 const SLACK_DESCRIPTORS: u64 = 12;
+
+/// Replaces the managers' recent events by a fixed set. An event holds a whole object, so the buffer would otherwise grow
+/// like a leak until it is full, which takes hours.
+pub(super) fn flush_event_buffers(manager: &Host) -> Result<()> {
+    manager.sh(
+        "shoal service create --detach --name filler --replicas 0 --constraint node.hostname==none \
+         --no-resolve-image shoal/idle:1",
+    )?;
+    // Each step has an event for each task, and a buffer holds 20,000.
+    for replicas in [1_000, 0].repeat(10) {
+        manager.sh(&format!("shoal service scale --detach filler={replicas}"))?;
+        let is_scaled = format!("test $(shoal service ps -q filler | wc -l) = {replicas}");
+        manager.wait_sh("the scaled service", Duration::from_secs(120), &is_scaled)?;
+    }
+    manager.sh("shoal service rm filler").map(drop)
+}
 
 #[derive(Default)]
 pub(super) struct Usage(BTreeMap<&'static str, Series>);
@@ -16,7 +33,7 @@ pub(super) struct Usage(BTreeMap<&'static str, Series>);
 struct Series {
     /// The main process of the unit.
     pids: BTreeSet<u32>,
-    resident_kib: Vec<u64>,
+    heap_kib: Vec<u64>,
     descriptors: Vec<u64>,
 }
 
@@ -36,7 +53,10 @@ impl Usage {
             };
             let series = self.0.entry(unit).or_default();
             series.pids.insert(pid);
-            series.resident_kib.push(sum("ps -o rss= -p $p")?);
+            // The kernel drops the pages of the program at any time, which would hide growth.
+            series
+                .heap_kib
+                .push(sum("grep RssAnon /proc/$p/status | tr -dc '0-9\\n'")?);
             series.descriptors.push(sum("ls /proc/$p/fd | wc -l")?);
         }
         Ok(())
@@ -49,7 +69,7 @@ impl Usage {
         }
         for (unit, series) in &self.0 {
             assert_eq!(series.pids.len(), 1, "{unit} has restarted");
-            assert!(growth(&series.resident_kib) <= SLACK_KIB, "{unit} leaks memory");
+            assert!(growth(&series.heap_kib) <= SLACK_KIB, "{unit} leaks memory");
             assert!(
                 growth(&series.descriptors) <= SLACK_DESCRIPTORS,
                 "{unit} leaks descriptors"
