@@ -4,7 +4,7 @@
 use anyhow::bail;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Arg, Args};
-use shoal_client::api::{ClusterClient, NotFound};
+use shoal_client::api::{ClusterClient, NotFound, ServiceRow};
 use shoal_client::exit::{Exit, usage_error};
 use shoal_client::session::Session;
 use shoal_terminal::render::output::ListArgs;
@@ -13,7 +13,7 @@ use shoal_terminal::wait::WaitArgs;
 use super::service::logs::{LogFlags, print_logs, stack_services};
 use super::service::restart::{ensure_has_tasks, ensure_only_restarts};
 use super::stack::files::ProjectFileArgs;
-use super::stack::restart::{self, StackRestartArgs};
+use super::stack::restart::{self, StackSelection};
 use super::stack::rm::{self, RemovalFlags, StackRmArgs};
 use super::task::read_tasks;
 
@@ -137,42 +137,33 @@ pub(crate) async fn down(session: &Session, args: DownArgs) -> anyhow::Result<Ex
 
 pub(crate) async fn restart(session: &Session, args: ProjectArgs<WaitArgs>) -> anyhow::Result<Exit> {
     let (stack, _) = args.files.stack_to_change(args.stack)?;
-    let (wait, services) = (args.flags, args.services);
-    check_restart(session, &stack, &services).await?;
-    restart::run(
-        session,
-        StackRestartArgs {
-            wait,
-            stack,
-            services,
-        },
-        None,
-    )
-    .await
+    let selection = StackSelection {
+        wait: args.flags,
+        stack,
+        services: args.services,
+    };
+    let check = async |cluster: &mut ClusterClient, rows: &[ServiceRow]| {
+        check_restart(cluster, &selection, rows).await
+    };
+    restart::run(session, &selection, None, check).await
 }
 
 /// Refuses where Compose's restart has another result. For example, it starts a stopped service.
-async fn check_restart(session: &Session, stack: &str, names: &[String]) -> anyhow::Result<()> {
-    let mut cluster = session.cluster().await?;
-    let rows = cluster.services(vec![format!("stack={stack}")]).await?;
-    let mut selected = Vec::new();
-    for service in rows.iter().map(|row| &row.service) {
-        let name = &service.name;
-        let is_named = names
-            .iter()
-            .any(|wanted| name == wanted || *name == format!("{stack}_{wanted}"));
-        if !is_named && !names.is_empty() {
-            continue;
-        }
+async fn check_restart(
+    cluster: &mut ClusterClient,
+    selection: &StackSelection,
+    rows: &[ServiceRow],
+) -> anyhow::Result<()> {
+    for service in selection.select(rows) {
+        let (stack, name) = (&selection.stack, &service.name);
         if service.stopped_replicas.is_some() {
             bail!("{name} is stopped: start it with `shoal stack start {stack} {name}`");
         }
-        if is_named {
+        if !selection.services.is_empty() {
             ensure_has_tasks(service)?;
         }
-        selected.push(service);
     }
-    ensure_only_restarts(&mut cluster, &selected).await
+    ensure_only_restarts(cluster, &selection.restarted(rows)).await
 }
 
 pub(crate) async fn ps(session: &Session, args: ProjectArgs<ProjectPsFlags>) -> anyhow::Result<Exit> {

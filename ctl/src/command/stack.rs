@@ -21,7 +21,7 @@ mod volumes;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use shoal_client::api::{ClusterClient, ReleaseTarget, StackRow, StackRunState};
+use shoal_client::api::{ClusterClient, ReleaseTarget, StackRow};
 use shoal_client::exit::Exit;
 use shoal_client::inspect;
 use shoal_client::legacy::{Output, with_old_keys};
@@ -106,14 +106,16 @@ pub enum StackCommand {
     #[command(after_help = "Example:\n  shoal stack logs -f --tail 20 shop web api")]
     Logs(logs::StackLogsArgs),
     /// Replace the tasks of a stack with a rolling update
-    #[command(after_help = "Example:\n  shoal stack restart shop web")]
+    #[command(
+        after_help = "The new tasks have the current spec, so a restart also finishes a paused update.\n\nExample:\n  shoal stack restart shop web"
+    )]
     Restart(restart::StackRestartArgs),
-    /// Stop the replicas of a stack; keeps its settings, networks, volumes and replica counts
+    /// Stop the replicas of a stack; keeps its settings, networks, named volumes and replica counts
     #[command(after_help = "Examples:\n  shoal stack stop shop\n  shoal stack stop shop worker")]
     Stop(restart::StackRestartArgs),
     /// Start a stopped stack with its previous replica counts
     #[command(after_help = "Example:\n  shoal stack start shop")]
-    Start(restart::StackRestartArgs),
+    Start(restart::StackSelection),
     /// Pull a stack's images on every node that could run it, ahead of a deploy
     #[command(
         after_help = "Examples:\n  shoal stack pull -c compose.yaml shop   # the images in the file\n  shoal stack \
@@ -159,9 +161,9 @@ impl StackCommand {
             }
             Self::Abort { wait, stack } => release::abort(session, ReleaseTarget::Stack(&stack), wait).await,
             Self::Logs(args) => logs::stack(session, args).await,
-            Self::Restart(args) => restart::run(session, args, None).await,
-            Self::Stop(args) => restart::run(session, args, Some(StackRunState::Stopped)).await,
-            Self::Start(args) => restart::run(session, args, Some(StackRunState::Started)).await,
+            Self::Restart(args) => restart::restart(session, args).await,
+            Self::Stop(args) => restart::stop(session, args).await,
+            Self::Start(args) => restart::start(session, args).await,
             Self::Pull(timed) => timed.run(|args| pull::run(session, args)).await,
             Self::Wait(args) => attach::stack(session, args).await,
             Self::Rm(args) => rm::run(session, args).await,

@@ -50,6 +50,7 @@ async fn stack_commands_print_both_replica_counts_of_a_change() {
         let output = run(&format!("{command} --detach"), move |method| match method {
             "ListServices" if calls.fetch_add(1, Ordering::Relaxed) == 0 => Ok(scaled_to(3)),
             "ListServices" => Ok(scaled_to(1)),
+            "GetStack" => Ok(stack(&[])),
             "DeployStack" | "RollbackStack" | "StopStack" => Ok(deployed_service("updated")),
             _ => Ok(Vec::new()),
         })

@@ -103,6 +103,47 @@ fn anonymous_volume_is_not_lost_silently(cluster: &Cluster) -> Result<()> {
     host.expect_failure("docker volume inspect desk_data").map(drop)
 }
 
+pub(super) fn stack_restart_and_stop_keep_the_files_of_an_anonymous_volume(cluster: &Cluster) -> Result<()> {
+    let service = "image: 'shoal/idle:1', stop_grace_period: 1s, deploy: {update_config: {monitor: 0s}}";
+    let file = format!(
+        "services:\n  db: {{{service}}}\n  other: {{{service}}}\n  \
+         web: {{{service}, volumes: [/cache], depends_on: {{db: {{condition: service_started, restart: true}}}}}}"
+    );
+    cluster.bed.host(1).put("/root/scratch/compose.yaml", file)?;
+    let write = "exec web sh -c 'echo kept >/cache/file'";
+    let loss = "scratch_web would lose the files in /cache";
+    for (arguments, code, expected) in [
+        ("deploy --resolve-image never", SUCCESS, "converged"),
+        ("stack restart scratch web", SUCCESS, "which is empty now"),
+        (write, SUCCESS, ""),
+        ("stack restart scratch", FAILURE, loss),
+        ("stack restart SCRATCH DB", FAILURE, loss),
+        ("restart db", FAILURE, loss),
+        ("stack stop scratch", FAILURE, "pass --discard-anonymous-volumes"),
+        ("stack restart scratch other", SUCCESS, "converged"),
+        ("stack stop scratch db", SUCCESS, ""),
+        ("stack start scratch", SUCCESS, ""),
+        ("exec web cat /cache/file", SUCCESS, "kept"),
+        (
+            "stack restart --discard-anonymous-volumes scratch web",
+            SUCCESS,
+            "",
+        ),
+        ("exec web test ! -e /cache/file", SUCCESS, ""),
+        (write, SUCCESS, ""),
+        ("stack stop --discard-anonymous-volumes scratch", SUCCESS, ""),
+        ("down", SUCCESS, "removed"),
+    ] {
+        expect_output(
+            cluster,
+            &format!("cd scratch && shoal {arguments}"),
+            code,
+            &[expected],
+        )?;
+    }
+    Ok(())
+}
+
 pub(super) fn down_keeps_a_volume_that_is_external_or_shared(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     let file = |volumes: &str| {

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use anyhow::{bail, ensure};
 use shoal_client::api::ClusterClient;
-use shoal_client::api::volume::VolumeSizes;
 use shoal_client::exit::Exit;
 use shoal_client::session::Session;
 use shoal_proto::object::service::Service;
@@ -55,38 +54,23 @@ pub(crate) async fn ensure_only_restarts(
     cluster: &mut ClusterClient,
     services: &[&Service],
 ) -> anyhow::Result<()> {
-    let volumes = cluster.volumes(Vec::new(), VolumeSizes::Skip).await?.rows;
-    let anonymous = volumes
-        .iter()
-        .filter(|row| row.is_anonymous())
-        .flat_map(|row| &row.observed);
-    let in_use = anonymous.filter(|volume| !volume.users.is_empty());
-    let mounts = Vec::from_iter(in_use.flat_map(|volume| &volume.mounts));
-    for Service {
-        name,
-        rollout,
-        release,
-        ..
-    } in services
-    {
+    for service in services {
+        let name = &service.name;
+        let is_paused =
+            (service.rollout.as_ref()).is_some_and(|rollout| rollout.state == RolloutState::Paused);
         // The managers refuse a restart during a release, with the remedy for that.
         ensure!(
-            release.is_some()
-                || rollout
-                    .as_ref()
-                    .is_none_or(|rollout| rollout.state != RolloutState::Paused),
+            !is_paused || service.release.is_some(),
             "{name} has a paused update, which a restart would continue: see `shoal why {name}`"
         );
-        let task_prefix = format!("{name}.");
-        if let Some((_, path)) = mounts
-            .iter()
-            .find(|(container, _)| container.starts_with(&task_prefix))
-        {
-            bail!(
-                "{name} would lose the files in {path}, an anonymous volume: mount a named volume there, or discard \
-                 them with `shoal service update --force {name}`"
-            );
-        }
+    }
+    // An empty volume counts too, because a program such as Redis writes its data when it stops.
+    if let Some(volume) = cluster.anonymous_volumes(services).await?.first() {
+        let name = &volume.service;
+        bail!(
+            "{name} would lose the files in {volume}: mount a named volume there, or discard them with \
+             `shoal service update --force {name}`"
+        );
     }
     Ok(())
 }

@@ -146,7 +146,7 @@ async fn rollback_and_wait(session: &Session, args: StackRollbackArgs) -> anyhow
         print_plan(&plan::from_deployment(&planned), args.wait.format);
         return Ok(Exit::Success);
     }
-    let result = replicas::track_changes(&mut cluster, &args.stack, async |cluster| {
+    let result = replicas::track_changes(&mut cluster, &args.stack, async |cluster, _| {
         cluster.rollback_stack(&args.stack, options, false).await
     });
     let result = result.await?;

@@ -1,10 +1,12 @@
 //! `shoal stack restart`, `stop` and `start`. A restart replaces the tasks according to each service's update
 //! policy. A stop scales the services to zero, and a start restores their replica counts.
 
+use anyhow::ensure;
 use clap::Args;
-use shoal_client::api::StackRunState;
+use shoal_client::api::{ClusterClient, ServiceRow, StackRunState};
 use shoal_client::exit::Exit;
 use shoal_client::session::Session;
+use shoal_proto::object::service::Service;
 use shoal_terminal::wait::{self, WaitArgs};
 
 use super::deploy::print_result;
@@ -12,9 +14,9 @@ use super::history::goals;
 use super::replicas;
 use crate::command::warn;
 
-/// Arguments of `stack restart`, `stack stop` and `stack start`.
+/// The services that `stack restart`, `stack stop` or `stack start` changes, and how the command waits.
 #[derive(Debug, Args)]
-pub struct StackRestartArgs {
+pub struct StackSelection {
     #[command(flatten)]
     pub(crate) wait: WaitArgs,
     /// Stack name
@@ -23,27 +25,129 @@ pub struct StackRestartArgs {
     pub(crate) services: Vec<String>,
 }
 
-/// Stops or starts the services, or restarts them if `state` is `None`.
+/// Arguments of `stack restart` and `stack stop`, which end running tasks.
+#[derive(Debug, Args)]
+pub struct StackRestartArgs {
+    /// Accept that the data in anonymous volumes is lost
+    #[arg(long)]
+    discard_anonymous_volumes: bool,
+    #[command(flatten)]
+    selection: StackSelection,
+}
+
+impl StackSelection {
+    /// Returns the selected services among the stack's `rows`.
+    pub(crate) fn select<'r>(&self, rows: &'r [ServiceRow]) -> Vec<&'r Service> {
+        let is_named = |row: &ServiceRow| {
+            let spellings = |name: &String| [name.clone(), format!("{}_{name}", row.stack)];
+            let mut names = self.services.iter().flat_map(spellings);
+            names.any(|name| name.eq_ignore_ascii_case(&row.service.name))
+        };
+        let selected = rows
+            .iter()
+            .filter(|row| self.services.is_empty() || is_named(row));
+        selected.map(|row| &row.service).collect()
+    }
+
+    /// Returns the selected services, and those that `depends_on` restarts with them.
+    pub(crate) fn restarted<'r>(&self, rows: &'r [ServiceRow]) -> Vec<&'r Service> {
+        let mut restarted = self.select(rows);
+        loop {
+            let is_restarted = |name: &str| {
+                restarted
+                    .iter()
+                    .any(|other| other.name.eq_ignore_ascii_case(name))
+            };
+            let dependent = rows.iter().map(|row| &row.service).find(|service| {
+                let mut dependencies = service.settings.depends_on.iter();
+                !is_restarted(&service.name)
+                    && dependencies.any(|dependency| dependency.restart && is_restarted(&dependency.service))
+            });
+            match dependent {
+                Some(service) => restarted.push(service),
+                None => return restarted,
+            }
+        }
+    }
+}
+
+pub(super) async fn restart(session: &Session, args: StackRestartArgs) -> anyhow::Result<Exit> {
+    let check = async |cluster: &mut ClusterClient, rows: &[ServiceRow]| {
+        args.check_data_loss(cluster, &args.selection.restarted(rows))
+            .await
+    };
+    run(session, &args.selection, None, check).await
+}
+
+pub(super) async fn stop(session: &Session, args: StackRestartArgs) -> anyhow::Result<Exit> {
+    let check = async |cluster: &mut ClusterClient, rows: &[ServiceRow]| {
+        let mut stopped = args.selection.select(rows);
+        // A global service keeps running.
+        stopped.retain(|service| service.settings.mode.scale().is_some());
+        args.check_data_loss(cluster, &stopped).await
+    };
+    run(session, &args.selection, Some(StackRunState::Stopped), check).await
+}
+
+pub(super) async fn start(session: &Session, selection: StackSelection) -> anyhow::Result<Exit> {
+    run(session, &selection, Some(StackRunState::Started), async |_, _| {
+        Ok(())
+    })
+    .await
+}
+
+impl StackRestartArgs {
+    /// Fails if the services' tasks have data in an anonymous volume. An empty one passes, so that a script keeps working
+    /// with an image that declares a volume without using it.
+    async fn check_data_loss(
+        &self,
+        cluster: &mut ClusterClient,
+        services: &[&Service],
+    ) -> anyhow::Result<()> {
+        if self.discard_anonymous_volumes {
+            return Ok(());
+        }
+        let mut warnings = Vec::new();
+        for volume in cluster.anonymous_volumes(services).await? {
+            let name = &volume.service;
+            ensure!(
+                volume.is_empty,
+                "{name} would lose the files in {volume}: mount a named volume there, or pass \
+                 --discard-anonymous-volumes"
+            );
+            warnings.push(format!("{name} does not keep {volume}, which is empty now"));
+        }
+        warn(&warnings);
+        Ok(())
+    }
+}
+
+/// Stops or starts the services, or restarts them if `state` is `None`. `check` receives the stack's services first.
 pub(crate) async fn run(
     session: &Session,
-    args: StackRestartArgs,
-    state: Option<StackRunState>,
-) -> anyhow::Result<Exit> {
-    let StackRestartArgs {
+    StackSelection {
         wait,
         stack,
         services,
-    } = args;
+    }: &StackSelection,
+    state: Option<StackRunState>,
+    check: impl AsyncFnOnce(&mut ClusterClient, &[ServiceRow]) -> anyhow::Result<()>,
+) -> anyhow::Result<Exit> {
     let change = async {
         let mut cluster = session.cluster().await?;
-        let result = replicas::track_changes(&mut cluster, &stack, async |cluster| match state {
-            Some(state) => cluster.set_stack_run_state(&stack, services, state).await,
-            None => cluster.restart_stack(&stack, services).await,
+        // The argument may be an id, but services are listed by their stack's name.
+        let name = cluster.stack(stack).await?.name;
+        let result = replicas::track_changes(&mut cluster, &name, async |cluster, before| {
+            check(cluster, before).await?;
+            match state {
+                Some(state) => cluster.set_stack_run_state(stack, services.clone(), state).await,
+                None => cluster.restart_stack(stack, services.clone()).await,
+            }
         });
         let result = result.await?;
         warn(&result.warnings);
-        print_result(&stack, &result, wait.format);
-        wait::all(&mut cluster, goals(&result), wait).await
+        print_result(stack, &result, wait.format);
+        wait::all(&mut cluster, goals(&result), *wait).await
     };
     wait.run(change).await
 }

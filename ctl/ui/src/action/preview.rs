@@ -77,6 +77,7 @@ async fn plan_service(
                 .validate_service(&detail.forced_spec(), Some((&service.name, 0)))
                 .await?;
             plan.restart(&detail);
+            plan.warn_about_lost_files(cluster, &[service]).await?;
         }
         ActionCall::RunScheduledJob => plan.run_job(&detail.row),
         ActionCall::RollBack(_) => {
@@ -129,6 +130,8 @@ async fn plan_stack(
                 plan.depend_on_spec(&detail.row.service);
                 plan.restart(&detail);
             }
+            let services = Vec::from_iter(rows.iter().map(|row| &row.service));
+            plan.warn_about_lost_files(cluster, &services).await?;
         }
         _ => plan.control_releases(cluster, &rows).await?,
     }
@@ -252,6 +255,18 @@ impl ActionPlan {
                 ));
             }
         }
+    }
+
+    async fn warn_about_lost_files(
+        &mut self,
+        cluster: &mut ClusterClient,
+        services: &[&Service],
+    ) -> anyhow::Result<()> {
+        for volume in cluster.anonymous_volumes(services).await? {
+            self.warnings
+                .push(format!("{} loses the files in {volume}.", volume.service));
+        }
+        Ok(())
     }
 
     fn run_job(&mut self, row: &ServiceRow) {
