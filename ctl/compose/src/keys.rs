@@ -171,8 +171,8 @@ const KEYS: &[(&str, KeySupport)] = &[
     (
         "services.*.depends_on.*.condition",
         DependsOnValue(
-            "applied when the stack is deployed; a service with a health check counts as started once the \
-             check passes",
+            "applied when the stack is deployed or started; a service with a health check counts as started \
+             once the check passes",
         ),
     ),
     ("services.*.depends_on.*.required", Supported),

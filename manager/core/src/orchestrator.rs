@@ -134,6 +134,10 @@ fn reconcile_live(
         draft.wake_by(draft.now);
         return slots.keys().copied().collect();
     }
+    if is_stopped(service) && dependents_are_stopping(draft, service.id) {
+        draft.wake_by(draft.now + DEPENDENTS_POLL_MS);
+        return slots.keys().copied().collect();
+    }
     let desired_slots = match &service.settings.mode {
         SchedulingMode::Replicated { replicas } => {
             replicated::desired_slots(draft, &scope, &slots, *replicas)
@@ -256,8 +260,13 @@ fn remove_all_tasks(draft: &mut Draft<'_>, service: ServiceId) {
     }
 }
 
-/// Returns whether a dependent service that was removed together with this one still has a running task.
-/// Tasks past their stop timeout are ignored.
+/// Returns whether `stack stop` has scaled the service to zero.
+fn is_stopped(service: &Service) -> bool {
+    service.stopped_replicas.is_some() && service.settings.mode.scale() == Some(0)
+}
+
+/// Returns whether a dependent service that was removed together with this one, or is stopped like it, still has a
+/// running task. Tasks past their stop timeout are ignored.
 fn dependents_are_stopping(draft: &Draft<'_>, id: ServiceId) -> bool {
     let state = draft.state;
     let Some(service) = state.service(id) else {
@@ -270,6 +279,7 @@ fn dependents_are_stopping(draft: &Draft<'_>, id: ServiceId) -> bool {
     let others = members.filter(|other| other.id != id);
     let is_dependent = |other: &&Arc<Service>| {
         other.removed_at == service.removed_at
+            && (other.removed_at.is_some() || is_stopped(other))
             && other
                 .settings
                 .depends_on

@@ -14,9 +14,9 @@
 //! A task with a health check reaches `running` only when it is healthy. `service_started` cannot use the earlier
 //! `starting` state, which is not replicated.
 //!
-//! An update waits only for dependencies that are being deployed or have no good revision. A dependency that is merely
-//! unhealthy does not block it, because the update may be the fix. A rollback does not wait, unless the service has
-//! never run.
+//! `stack start` waits for the dependencies that it also starts. An update waits only for dependencies that are being
+//! deployed or have no good revision. A dependency that is merely unhealthy does not block it, because the update may
+//! be the fix. A rollback does not wait, unless the service has never run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -192,6 +192,11 @@ fn evaluate(state: &State, waiting: &Service, dependency: &Dependency) -> Depend
     last.map_or(DependencyState::Pending, |last| {
         DependencyState::Stuck(restart::end_reason(last))
     })
+}
+
+/// Returns whether a dependency on `target` would wait for a rollout, instead of for its condition.
+pub(crate) fn is_decided_by_rollout(waiting: &Service, target: &Service) -> bool {
+    state_from_rollout(waiting, target).is_some()
 }
 
 /// Returns the dependency's state if the rollout of `target`, the service that `waiting` depends on,

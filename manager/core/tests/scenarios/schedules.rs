@@ -256,11 +256,11 @@ fn a_stopped_stack_runs_nothing() {
     let id = job.service().id;
     assert_eq!(job.after(70), "running");
     job.world
-        .operator(|request| stop::set_run_state(request, id, RunState::Stopped));
+        .operator(|request| stop::set_run_state(request, id, RunState::Stopped, &[]));
     assert_eq!(job.after(60), "stopped");
     assert!(job.running().is_empty() && !job.steer(JobAction::Run));
     job.world
-        .operator(|request| stop::set_run_state(request, id, RunState::Started));
+        .operator(|request| stop::set_run_state(request, id, RunState::Started, &[]));
     assert_eq!(job.after(60), "stopped running");
 }
 

@@ -1,10 +1,11 @@
 //! Stops a service by scaling it to zero, and starts it again by restoring its replica count.
 
 use shoal_proto::id::ServiceId;
-use shoal_proto::object::service::SchedulingMode;
+use shoal_proto::object::service::{SchedulingMode, Service};
 
 use super::revise::{ReviseError, ReviseRequest, finish_plan, live_service, scale};
 use super::{ServiceEffect, ServicePlan, scheduled};
+use crate::orchestrator::depends::is_decided_by_rollout;
 use crate::state::Transaction;
 
 /// Whether to stop or start a service.
@@ -17,13 +18,14 @@ pub enum RunState {
 }
 
 /// Plans to stop a service and save its replica count, or to restore that count. A count that was set while
-/// the service was stopped is kept.
+/// the service was stopped is kept. The new tasks wait for their dependencies among the `starting` services.
 ///
 /// Fails if the service is neither replicated nor a scheduled job.
 pub fn set_run_state(
     request: &mut ReviseRequest<'_>,
     id: ServiceId,
     run_state: RunState,
+    starting: &[&Service],
 ) -> Result<ServicePlan, ReviseError> {
     let before = live_service(request.state, id)?;
     if before.runs.is_some() {
@@ -43,5 +45,16 @@ pub fn set_run_state(
     }
     // `scale` has cleared the saved count. Set it, and build a new transaction with that service.
     planned.service.stopped_replicas = (run_state == RunState::Stopped).then_some(replicas);
+    for dependency in &before.settings.depends_on {
+        let mut targets = starting
+            .iter()
+            .filter(|target| target.name.eq_ignore_ascii_case(&dependency.service));
+        // A failed update of the dependency holds back a deploy, but must not keep the service down.
+        if targets.any(|target| !is_decided_by_rollout(before, target))
+            && !before.waits_for.contains(dependency)
+        {
+            planned.service.waits_for.push(dependency.clone());
+        }
+    }
     Ok(finish_plan(before, planned.service, Transaction::new()))
 }

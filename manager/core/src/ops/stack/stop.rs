@@ -1,7 +1,7 @@
 //! Stops and starts a stack. A stopped service is scaled to zero and keeps its other settings. Starting it
 //! restores its previous replica count.
 
-use shoal_proto::object::service::SchedulingMode;
+use shoal_proto::object::service::{SchedulingMode, Service};
 use shoal_proto::object::stack::Stack;
 
 use super::history;
@@ -27,7 +27,14 @@ pub fn set_run_state(
         RunState::Stopped => ChangeKind::Stopped,
         RunState::Started => ChangeKind::Started,
     };
-    for service in live.iter().filter(|service| selected.contains(&service.id)) {
+    let selected = live
+        .iter()
+        .map(AsRef::as_ref)
+        .filter(|service| selected.contains(&service.id));
+    let is_starting =
+        |service: &&Service| run_state == RunState::Started && service.stopped_replicas.is_some();
+    let starting = Vec::from_iter(selected.clone().filter(is_starting));
+    for service in selected {
         if service.runs.is_none() && !matches!(service.settings.mode, SchedulingMode::Replicated { .. }) {
             if run_state == RunState::Stopped {
                 planner.warnings.push(format!(
@@ -38,7 +45,7 @@ pub fn set_run_state(
             continue;
         }
         planner.revise(plan.ids, (&service.name, action), |request| {
-            stop::set_run_state(request, service.id, run_state)
+            stop::set_run_state(request, service.id, run_state, &starting)
         })?;
     }
     let newest = history::find(stack, 0)?.number;

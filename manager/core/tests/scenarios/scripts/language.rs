@@ -10,12 +10,10 @@
 use std::collections::BTreeMap;
 
 use shoal_core::explain::ExplainContext;
-use shoal_core::ops::PlanContext;
 use shoal_core::ops::rebalance;
 use shoal_core::ops::service::revise::{self, ReviseError, RollbackScope};
+use shoal_core::ops::service::stop::RunState;
 use shoal_core::ops::service::{ServiceEffect, ServicePlan, rollout_action};
-use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
-use shoal_core::ops::stack::{RequestMode, StackCaller};
 use shoal_core::state::Transaction;
 use shoal_proto::id::ServiceId;
 use shoal_proto::object::node::{Availability, NodeRole};
@@ -24,11 +22,9 @@ use shoal_proto::object::service::{
     HostPort, Placement, Platform, Protocol, RestartCondition, SchedulingMode, Service, ServiceSpec, Slot,
     TaskTemplate,
 };
-use shoal_proto::object::stack::StackSpec;
 use shoal_proto::object::task::{Fault, Task, TaskState};
 use shoal_proto::object::update::{FailureAction, RolloutAction, UpdateOrder, UpdatePolicy};
 use shoal_proto::object::volume::Volume;
-use shoal_proto::object::{Actor, Cause};
 use shoal_proto::spec::container::{LogDriver, Mount, MountKind};
 use shoal_proto::spec::dependency::{Condition, Dependency};
 use shoal_proto::spec::resources::Resources;
@@ -41,6 +37,7 @@ use crate::world::{FailoverTimeouts, World, parse_generic_request, parse_generic
 mod placement;
 mod ports;
 mod release;
+mod stack;
 
 /// One run of a script, on its own cluster.
 pub(crate) struct Scenario {
@@ -117,6 +114,8 @@ impl Scenario {
             "responses" => self.report_responses(first, &rest[1..]),
             "targets" => self.show_targets(first),
             "stack-rollback" => self.roll_back_stack(first, rest[1]),
+            "stack-stop" => self.set_run_state(first, RunState::Stopped),
+            "stack-start" => self.set_run_state(first, RunState::Started),
             "routes" => self.show_routes(first),
             "abandon-volumes" => self.abandon_volumes(first),
             "restore" => self.restore(first, &rest[1..]),
@@ -297,39 +296,6 @@ impl Scenario {
     fn create(&mut self, name: &str, rest: &[&str]) {
         self.world
             .operator(|request| revise::create(request, parse_spec(name, rest), None));
-    }
-
-    /// Handles `deploy shop db image=db:1 + web replicas=2`.
-    fn deploy(&mut self, name: &str, rest: &[&str]) {
-        let services = rest
-            .split(|word| *word == "+")
-            .map(|tokens| parse_spec(tokens[0], &tokens[1..]));
-        let spec = StackSpec {
-            name: name.to_owned(),
-            services: services.collect(),
-            ..StackSpec::default()
-        };
-        let cause = Cause {
-            actor: Actor::Operator("ann".to_owned()),
-            action: String::new(),
-        };
-        let stack_request = DeployRequest {
-            spec: &spec,
-            prune: Prune::Services,
-            caller: StackCaller {
-                writer: "ann",
-                cause: &cause,
-                mode: RequestMode::Apply,
-            },
-        };
-        let world = &mut self.world;
-        let mut plan = PlanContext {
-            state: &world.state,
-            ids: &mut world.ids,
-            now: world.now,
-        };
-        let planned = deploy(&mut plan, &stack_request).expect("a stack that can be deployed");
-        world.apply_for(cause, vec![planned.transaction]);
     }
 
     fn update(&mut self, name: &str, rest: &[&str]) {

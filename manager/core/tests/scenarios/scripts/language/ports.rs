@@ -1,15 +1,10 @@
 //! The script commands and settings for the ports on which tasks are reached.
 
 use shoal_core::dispatcher::view::{routes_to, view_for};
-use shoal_core::ops::PlanContext;
-use shoal_core::ops::service::revise::RollbackScope;
-use shoal_core::ops::stack::rollback::{RollbackCause, StackRollbackRequest, rollback};
-use shoal_core::ops::stack::{RequestMode, StackCaller};
 use shoal_proto::id::ServiceId;
 use shoal_proto::net::view::View;
 use shoal_proto::object::service::ServiceSettings;
 use shoal_proto::object::target::Frontend;
-use shoal_proto::object::{Actor, Cause};
 use shoal_proto::spec::route::Route;
 
 use super::Scenario;
@@ -53,32 +48,6 @@ impl Scenario {
         let mut targets: Vec<_> = targets.collect();
         targets.sort();
         format!("{} -> {}", frontend.frontend_name(), targets.join(", "))
-    }
-
-    /// Handles `stack-rollback shop 1`.
-    pub(super) fn roll_back_stack(&mut self, name: &str, to: &str) {
-        let world = &mut self.world;
-        let cause = Cause {
-            actor: Actor::Operator("ann".to_owned()),
-            action: String::new(),
-        };
-        let request = StackRollbackRequest {
-            stack: world.state.stack_named(name).expect("a stack"),
-            to: to.parse().expect("a revision"),
-            cause: RollbackCause::Requested(RollbackScope::Template),
-            caller: StackCaller {
-                writer: "ann",
-                cause: &cause,
-                mode: RequestMode::Apply,
-            },
-        };
-        let mut plan = PlanContext {
-            state: &world.state,
-            ids: &mut world.ids,
-            now: world.now,
-        };
-        let planned = rollback(&mut plan, &request).expect("a stack that can be rolled back");
-        world.apply_for(cause, vec![planned.transaction]);
     }
 }
 
