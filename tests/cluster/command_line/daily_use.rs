@@ -27,6 +27,7 @@ shoal_tests::scenarios!(
         update_continues_after_the_client_is_interrupted,
         repeated_update_has_the_result_of_the_first,
         restart_refuses_to_continue_a_paused_update,
+        slot_name_selects_the_task_that_outlived_its_replacement,
     ]
 );
 
@@ -338,4 +339,19 @@ fn restart_refuses_to_continue_a_paused_update(cluster: &Cluster) -> Result<()> 
     let refusal = ["has a paused update", "shoal why paused"];
     expect_output(cluster, "shoal service restart paused", FAILURE, &refusal)?;
     cluster.ok("service rm paused").map(drop)
+}
+
+fn slot_name_selects_the_task_that_outlived_its_replacement(cluster: &Cluster) -> Result<()> {
+    cluster.ok(
+        "service create --name kept --stop-grace-period 1s --update-order start-first --update-monitor 0s \
+         --update-failure-action rollback --no-resolve-image shoal/idle:1",
+    )?;
+    expect_output(
+        cluster,
+        "shoal service update --entrypoint /absent kept",
+        ROLLED_BACK,
+        &[],
+    )?;
+    cluster.ok("exec kept.1 true")?;
+    cluster.ok("service rm kept").map(drop)
 }

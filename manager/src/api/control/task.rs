@@ -113,14 +113,18 @@ pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcRes
     Ok(view.respond(detail))
 }
 
-/// Resolves a name such as `web.2`, or `web.HOST` for a global service, to the newest task of that slot.
+/// Resolves a name such as `web.2`, or `web.HOST` for a global service, to the newest task of that slot. A
+/// replacement that was abandoned gives way to the older task that still runs.
 pub(crate) fn by_name(state: &State, reference: &str) -> Option<Arc<Task>> {
     let (service, slot) = reference.split_once('.')?;
     let service = state.service_named(service)?;
     let is_match = |task: &&Arc<Task>| {
         fold_name(&task_name(state, task)) == fold_name(reference) || task.plan.slot.to_string() == slot
     };
-    state.tasks_of_service(service.id).rev().find(is_match).cloned()
+    let tasks = state.tasks_of_service(service.id).filter(is_match);
+    tasks
+        .max_by_key(|task| (task.plan.desired.wants_to_run(), task.id))
+        .cloned()
 }
 
 /// The target of a command that accepts either a service or a task.
