@@ -1,7 +1,6 @@
 //! `shoal deploy`, `down`, `restart`, `ps` and `logs`: the stack commands in the form of `docker compose`. The stack is
 //! the current directory's project or `-p`, and the positional arguments are services.
 
-use anyhow::bail;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Arg, Args};
 use shoal_client::api::{ClusterClient, NotFound, ServiceRow};
@@ -11,7 +10,7 @@ use shoal_terminal::render::output::ListArgs;
 use shoal_terminal::wait::WaitArgs;
 
 use super::service::logs::{LogFlags, print_logs, stack_services};
-use super::service::restart::{ensure_has_tasks, ensure_only_restarts};
+use super::service::restart::{ensure_has_tasks, ensure_not_stopped, ensure_only_restarts};
 use super::stack::files::ProjectFileArgs;
 use super::stack::restart::{self, StackSelection};
 use super::stack::rm::{self, RemovalFlags, StackRmArgs};
@@ -155,10 +154,7 @@ async fn check_restart(
     rows: &[ServiceRow],
 ) -> anyhow::Result<()> {
     for service in selection.select(rows) {
-        let (stack, name) = (&selection.stack, &service.name);
-        if service.stopped_replicas.is_some() {
-            bail!("{name} is stopped: start it with `shoal stack start {stack} {name}`");
-        }
+        ensure_not_stopped(&selection.stack, service)?;
         if !selection.services.is_empty() {
             ensure_has_tasks(service)?;
         }

@@ -3,7 +3,7 @@
 use shoal_bed::Result;
 use shoal_tests::cluster::Cluster;
 
-use super::expect_output;
+use super::{TIMEOUT, expect_output};
 use crate::exit_code::{FAILURE, SUCCESS};
 
 const PASSWORD: &str = "made-up-$password";
@@ -66,12 +66,15 @@ pub(super) fn project_commands_take_short_names_and_keep_the_secret(cluster: &Cl
     shoal("exec db true <compose.yaml", &["pass -i"])?;
     shoal("exec -T db cat <compose.yaml", &["secret_env"])?;
     shoal("stack stop desk", &[])?;
-    expect_output(
-        cluster,
-        "cd desk && shoal restart",
-        FAILURE,
-        &["shoal stack start desk desk_db"],
-    )?;
+    for restart in ["restart", "service restart db"] {
+        let remedy = "shoal stack start desk desk_db";
+        expect_output(
+            cluster,
+            &format!("cd desk && shoal {restart}"),
+            FAILURE,
+            &[remedy],
+        )?;
+    }
 
     shoal("down", &[])?;
     assert_eq!(container()?, "");
@@ -85,8 +88,8 @@ fn anonymous_volume_is_not_lost_silently(cluster: &Cluster) -> Result<()> {
     host.sh("sed -i 's|:/data.|&, /cache|' desk/compose.yaml")?;
     for (arguments, code, expected) in [
         ("deploy --resolve-image never", SUCCESS, "converged"),
-        ("restart db", FAILURE, "would lose the files in /cache"),
-        ("service restart db", FAILURE, "would lose the files in /cache"),
+        ("restart db", FAILURE, "does not keep /cache"),
+        ("service restart db", FAILURE, "does not keep /cache"),
         ("service update --force db", SUCCESS, "converged"),
         ("service rollback db", FAILURE, "was a restart"),
         ("down", SUCCESS, "anonymous volumes are deleted"),
@@ -114,7 +117,7 @@ pub(super) fn stack_restart_and_stop_keep_the_files_of_an_anonymous_volume(clust
     let loss = "scratch_web would lose the files in /cache";
     for (arguments, code, expected) in [
         ("deploy --resolve-image never", SUCCESS, "converged"),
-        ("stack restart scratch web", SUCCESS, "which is empty now"),
+        ("stack restart scratch web", SUCCESS, "that is empty now"),
         (write, SUCCESS, ""),
         ("stack restart scratch", FAILURE, loss),
         ("stack restart SCRATCH DB", FAILURE, loss),
@@ -142,6 +145,34 @@ pub(super) fn stack_restart_and_stop_keep_the_files_of_an_anonymous_volume(clust
         )?;
     }
     Ok(())
+}
+
+pub(super) fn stack_stop_refuses_while_an_anonymous_volume_is_out_of_reach(cluster: &Cluster) -> Result<()> {
+    let service = "image: 'shoal/idle:1', stop_grace_period: 1s, deploy: {update_config: {monitor: 0s}, \
+                   placement: {constraints: [node.hostname==h2]}}";
+    let file = format!("services: {{plain: {{{service}}}, web: {{{service}, volumes: [/cache]}}}}");
+    cluster.bed.host(1).put("/root/away.yaml", file)?;
+    cluster.ok("stack deploy --resolve-image never -c away.yaml away")?;
+    cluster.ok("exec away_web sh -c 'echo kept >/cache/file'")?;
+
+    let h2 = cluster.bed.host(2);
+    h2.sh("systemctl stop shoal-agent")?;
+    let refusal = ["away_web may lose files in /cache", "h2, which does not respond"];
+    for command in [
+        "stack stop away",
+        "stack restart away web",
+        "service restart away_web",
+    ] {
+        expect_output(cluster, &format!("shoal {command}"), FAILURE, &refusal)?;
+    }
+    cluster.ok("stack stop --detach away plain")?;
+    h2.sh("systemctl start shoal-agent")?;
+    let read = "shoal exec away_web grep kept /cache/file";
+    cluster
+        .bed
+        .host(1)
+        .wait_sh("the file is still there", TIMEOUT, read)?;
+    cluster.ok("stack rm away").map(drop)
 }
 
 pub(super) fn down_keeps_a_volume_that_is_external_or_shared(cluster: &Cluster) -> Result<()> {

@@ -1,10 +1,8 @@
 //! RPCs for volumes. Listings combine the cluster's records with the volumes that the nodes report.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use futures::{Stream, StreamExt as _};
-use shoal_proto::object::service::Service;
 use shoal_proto::object::volume::Volume;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire::{self, restore_volume_up as up};
@@ -21,52 +19,6 @@ pub struct VolumeList {
     pub rows: Vec<VolumeRow>,
     /// The name of each node that did not respond, with the reason.
     pub unresponsive: Vec<(String, String)>,
-}
-
-/// An anonymous volume of a running task. The task's replacement gets a new one.
-#[derive(Debug, Clone)]
-pub struct AnonymousVolume {
-    /// The name of the task's service.
-    pub service: String,
-    /// The path in the container. Agents before level 4 leave it empty.
-    path: String,
-    /// Whether the volume was measured, and holds no data.
-    pub is_empty: bool,
-}
-
-impl fmt::Display for AnonymousVolume {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.path.as_str() {
-            "" => write!(f, "an anonymous volume"),
-            path => write!(f, "{path}, an anonymous volume"),
-        }
-    }
-}
-
-impl VolumeList {
-    fn anonymous_volumes(&self, services: &[&Service]) -> Vec<AnonymousVolume> {
-        let anonymous = self.rows.iter().filter(|row| row.is_anonymous());
-        let mut found = Vec::new();
-        for volume in anonymous.flat_map(|row| &row.observed) {
-            let running = volume
-                .mounts
-                .iter()
-                .filter(|(user, _)| volume.users.contains(user));
-            for (container, path) in running {
-                // A container is named SERVICE.SLOT.TASK.
-                let owner = container.rsplitn(3, '.').nth(2);
-                let service = services.iter().find(|service| owner == Some(&service.name));
-                found.extend(service.map(|service| AnonymousVolume {
-                    service: service.name.clone(),
-                    path: path.clone(),
-                    is_empty: volume.size_bytes == Some(0),
-                }));
-            }
-        }
-        found.sort_by(|a, b| (&a.service, &a.path, a.is_empty).cmp(&(&b.service, &b.path, b.is_empty)));
-        found.dedup_by(|a, b| a.service == b.service && a.path == b.path);
-        found
-    }
 }
 
 /// One volume on one node.
@@ -202,24 +154,6 @@ impl ClusterClient {
             rows: rows.collect::<anyhow::Result<_>>()?,
             unresponsive: unresponsive.collect(),
         })
-    }
-
-    /// Lists the anonymous volumes of the services' running tasks, once for each service and path. Leaves out jobs,
-    /// whose tasks end anyway.
-    ///
-    /// Fails if no manager responds.
-    pub async fn anonymous_volumes(&mut self, services: &[&Service]) -> anyhow::Result<Vec<AnonymousVolume>> {
-        let mut services = services.to_vec();
-        services.retain(|service| !service.settings.mode.is_job());
-        let mut list = async |sizes| {
-            let volumes = self.volumes(Vec::new(), sizes).await?;
-            anyhow::Ok(volumes.anonymous_volumes(&services))
-        };
-        // Most services have none, and measuring reads every volume of the cluster.
-        if list(VolumeSizes::Skip).await?.is_empty() {
-            return Ok(Vec::new());
-        }
-        list(VolumeSizes::Compute).await
     }
 
     /// Removes a volume and its data. `node` may be empty if only one node has the volume.

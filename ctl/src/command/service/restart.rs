@@ -19,6 +19,7 @@ pub(crate) async fn run(session: &Session, names: &[String], wait: WaitArgs) -> 
     let mut details = BTreeMap::new();
     for name in names {
         let detail = cluster.service(name).await?;
+        ensure_not_stopped(&detail.row.stack, &detail.row.service)?;
         ensure_has_tasks(&detail.row.service)?;
         details.insert(detail.row.service.id.to_string(), detail);
     }
@@ -34,6 +35,16 @@ pub(crate) async fn run(session: &Session, names: &[String], wait: WaitArgs) -> 
         warn_about_interruption(&mut cluster, &detail.row).await;
     }
     wait::services(&mut cluster, details.into_keys().collect(), Goal::Converged, wait).await
+}
+
+/// Fails if `stack stop` has stopped the service.
+pub(crate) fn ensure_not_stopped(stack: &str, service: &Service) -> anyhow::Result<()> {
+    let name = &service.name;
+    ensure!(
+        service.stopped_replicas.is_none(),
+        "{name} is stopped: start it with `shoal stack start {stack} {name}`"
+    );
+    Ok(())
 }
 
 /// Fails if a restart would replace no task of the service.
@@ -68,8 +79,7 @@ pub(crate) async fn ensure_only_restarts(
     if let Some(volume) = cluster.anonymous_volumes(services).await?.first() {
         let name = &volume.service;
         bail!(
-            "{name} would lose the files in {volume}: mount a named volume there, or discard them with \
-             `shoal service update --force {name}`"
+            "{volume}: mount a named volume there, or discard it with `shoal service update --force {name}`"
         );
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! `shoal stack restart`, `stop` and `start`. A restart replaces the tasks according to each service's update
 //! policy. A stop scales the services to zero, and a start restores their replica counts.
 
-use anyhow::ensure;
+use anyhow::bail;
 use clap::Args;
 use shoal_client::api::{ClusterClient, ServiceRow, StackRunState};
 use shoal_client::exit::Exit;
@@ -107,17 +107,11 @@ impl StackRestartArgs {
         if self.discard_anonymous_volumes {
             return Ok(());
         }
-        let mut warnings = Vec::new();
-        for volume in cluster.anonymous_volumes(services).await? {
-            let name = &volume.service;
-            ensure!(
-                volume.is_empty,
-                "{name} would lose the files in {volume}: mount a named volume there, or pass \
-                 --discard-anonymous-volumes"
-            );
-            warnings.push(format!("{name} does not keep {volume}, which is empty now"));
+        let volumes = cluster.anonymous_volumes(services).await?;
+        if let Some(volume) = volumes.iter().find(|volume| !volume.is_empty()) {
+            bail!("{volume}: mount a named volume there, or pass --discard-anonymous-volumes");
         }
-        warn(&warnings);
+        warn(&Vec::from_iter(volumes.iter().map(ToString::to_string)));
         Ok(())
     }
 }

@@ -263,8 +263,7 @@ impl ActionPlan {
         services: &[&Service],
     ) -> anyhow::Result<()> {
         for volume in cluster.anonymous_volumes(services).await? {
-            self.warnings
-                .push(format!("{} loses the files in {volume}.", volume.service));
+            self.warnings.push(format!("{volume}."));
         }
         Ok(())
     }

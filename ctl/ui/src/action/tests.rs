@@ -124,7 +124,10 @@ async fn a_restart_warns_of_the_files_that_it_discards() {
     let mock = MockCluster::start(MockState::anonymous_volume).await;
     for action in ["restart&service=shop_api", "restart&stack=shop"] {
         let dialog = mock.show(action).await.unwrap();
-        assert!(dialog.contains("shop_api loses the files in /cache"), "{dialog}");
+        assert!(
+            dialog.contains("shop_api would lose the files in /cache"),
+            "{dialog}"
+        );
     }
 }
 
