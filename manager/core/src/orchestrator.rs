@@ -277,23 +277,18 @@ fn dependents_are_stopping(draft: &Draft<'_>, id: ServiceId) -> bool {
         .into_iter()
         .flat_map(|stack| state.stack_services(stack));
     let others = members.filter(|other| other.id != id);
-    let is_dependent = |other: &&Arc<Service>| {
-        other.removed_at == service.removed_at
-            && (other.removed_at.is_some() || is_stopped(other))
-            && other
-                .settings
-                .depends_on
-                .iter()
-                .any(|dependency| dependency.service.eq_ignore_ascii_case(&service.name))
+    let is_stopping = |task: &Arc<Task>| {
+        let is_overdue = task
+            .plan
+            .stop_since
+            .is_some_and(|since| since + slot::stop_timeout_ms(state, task) <= draft.now);
+        is_running(state, task) && !is_overdue
     };
     others
-        .filter(is_dependent)
-        .flat_map(|other| state.tasks_of_service(other.id))
-        .any(|task| {
-            let is_overdue = task
-                .plan
-                .stop_since
-                .is_some_and(|since| since + slot::stop_timeout_ms(state, task) <= draft.now);
-            is_running(state, task) && !is_overdue
+        .filter(|other| {
+            other.removed_at == service.removed_at && (other.removed_at.is_some() || is_stopped(other))
         })
+        .filter(|other| state.tasks_of_service(other.id).any(is_stopping))
+        .flat_map(|other| depends::transitive(state, other))
+        .any(|dependency| dependency.service.eq_ignore_ascii_case(&service.name))
 }

@@ -276,6 +276,25 @@ pub(crate) fn last_exhausted_task<'a>(scope: &ServiceContext<'a>) -> Option<&'a 
     last.min_by_key(|task| task.status.state == TaskState::Complete)
 }
 
+/// Returns the direct and indirect dependencies of a service, by way of its stack's services, including removed ones.
+pub(crate) fn transitive<'s>(state: &'s State, service: &'s Service) -> Vec<&'s Dependency> {
+    let members = service
+        .stack
+        .into_iter()
+        .flat_map(|stack| state.stack_services(stack));
+    let mut unvisited: BTreeMap<String, &Arc<Service>> =
+        members.map(|member| (fold_name(&member.name), member)).collect();
+    let mut found = Vec::from_iter(&service.settings.depends_on);
+    let mut next = 0;
+    while let Some(dependency) = found.get(next) {
+        if let Some(member) = unvisited.remove(&fold_name(&dependency.service)) {
+            found.extend(&member.settings.depends_on);
+        }
+        next += 1;
+    }
+    found
+}
+
 /// Returns a dependency path from the service `name` back to itself, if one exists.
 pub fn find_cycle_through(state: &State, name: &str, dependencies: &[Dependency]) -> Option<Vec<String>> {
     let extend_path = |path: &[String], edges: &[Dependency]| -> Vec<Vec<String>> {

@@ -5,7 +5,7 @@ use shoal_proto::object::service::{SchedulingMode, Service};
 
 use super::revise::{ReviseError, ReviseRequest, finish_plan, live_service, scale};
 use super::{ServiceEffect, ServicePlan, scheduled};
-use crate::orchestrator::depends::is_decided_by_rollout;
+use crate::orchestrator::depends::{is_decided_by_rollout, transitive};
 use crate::state::Transaction;
 
 /// Whether to stop or start a service.
@@ -45,14 +45,13 @@ pub fn set_run_state(
     }
     // `scale` has cleared the saved count. Set it, and build a new transaction with that service.
     planned.service.stopped_replicas = (run_state == RunState::Stopped).then_some(replicas);
-    for dependency in &before.settings.depends_on {
+    for dependency in transitive(request.state, before) {
         let mut targets = starting
             .iter()
             .filter(|target| target.name.eq_ignore_ascii_case(&dependency.service));
-        // A failed update of the dependency holds back a deploy, but must not keep the service down.
-        if targets.any(|target| !is_decided_by_rollout(before, target))
-            && !before.waits_for.contains(dependency)
-        {
+        // An optional dependency, or one whose update has failed, must not keep the service down.
+        let is_awaited = dependency.required && targets.any(|target| !is_decided_by_rollout(before, target));
+        if is_awaited && !planned.service.waits_for.contains(dependency) {
             planned.service.waits_for.push(dependency.clone());
         }
     }
