@@ -12,7 +12,9 @@ use super::project::{
     stack_restart_and_stop_keep_the_files_of_an_anonymous_volume,
 };
 use super::{TIMEOUT, expect_output, interrupted_after};
-use crate::exit_code::{EXEC_FAILED, FAILURE, INTERRUPTED, ROLLED_BACK, STALE_PLAN, SUCCESS, USAGE};
+use crate::exit_code::{
+    EXEC_FAILED, FAILURE, INTERRUPTED, ROLLED_BACK, ROLLOUT_FAILED, STALE_PLAN, SUCCESS, USAGE,
+};
 
 shoal_tests::scenarios!(
     one_node,
@@ -26,6 +28,7 @@ shoal_tests::scenarios!(
         run_passes_on_output_and_exit_code,
         update_continues_after_the_client_is_interrupted,
         repeated_update_has_the_result_of_the_first,
+        stop_does_not_wait_for_a_failed_dependency,
         restart_refuses_to_continue_a_paused_update,
         slot_name_selects_the_task_that_outlived_its_replacement,
     ]
@@ -354,4 +357,20 @@ fn slot_name_selects_the_task_that_outlived_its_replacement(cluster: &Cluster) -
     )?;
     cluster.ok("exec kept.1 true")?;
     cluster.ok("service rm kept").map(drop)
+}
+
+fn stop_does_not_wait_for_a_failed_dependency(cluster: &Cluster) -> Result<()> {
+    let file = "services:\n  \
+        migrate: {image: 'shoal/idle:1', entrypoint: 'false', deploy: {mode: replicated-job, restart_policy: {condition: none}}}\n  \
+        web: {image: 'shoal/idle:1', depends_on: {migrate: {condition: service_completed_successfully}}}";
+    cluster.bed.host(1).put("/root/blocked.yaml", file)?;
+    let deploy = "shoal stack deploy --resolve-image never -c blocked.yaml blocked";
+    expect_output(
+        cluster,
+        deploy,
+        ROLLOUT_FAILED,
+        &["is waiting for blocked_migrate"],
+    )?;
+    cluster.ok("stack stop --timeout 30s blocked")?;
+    cluster.ok("stack rm blocked").map(drop)
 }

@@ -473,7 +473,8 @@ fn state(
     is_monitored: bool,
 ) -> ProgressState {
     let service = &row.service;
-    if !service.waits_for.is_empty() {
+    let is_waiting = !service.waits_for.is_empty();
+    if is_waiting && service.settings.mode.scale() != Some(0) {
         let names: Vec<&str> = service
             .waits_for
             .iter()
@@ -486,11 +487,12 @@ fn state(
     if let Some(rollout) = &service.rollout {
         let reason_text = text_or_empty(rollout.reason.as_ref());
         match (rollout.state, rollout.direction) {
-            (RolloutState::Running, _) => return ProgressState::InProgress,
+            (RolloutState::Running, _) if !is_waiting => return ProgressState::InProgress,
             (RolloutState::Paused, _) if row.desired > 0 => return ProgressState::Paused(reason_text),
             (RolloutState::Completed, RolloutDirection::Rollback) => rolled_back = Some(reason_text),
-            // A service scaled to zero needs no updated tasks, so a paused update does not block it.
-            (RolloutState::Paused, _) | (RolloutState::Completed, RolloutDirection::Update) => {}
+            // A service scaled to zero needs no updated tasks, so a paused or waiting update does not block it.
+            (RolloutState::Running | RolloutState::Paused, _)
+            | (RolloutState::Completed, RolloutDirection::Update) => {}
         }
     }
     // With enough slots done, only the monitor period and tasks that must still stop delay the result.
