@@ -261,7 +261,7 @@ fn remove_all_tasks(draft: &mut Draft<'_>, service: ServiceId) {
 }
 
 /// Returns whether `stack stop` has scaled the service to zero.
-fn is_stopped(service: &Service) -> bool {
+pub(crate) fn is_stopped(service: &Service) -> bool {
     service.stopped_replicas.is_some() && service.settings.mode.scale() == Some(0)
 }
 

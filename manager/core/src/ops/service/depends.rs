@@ -127,6 +127,10 @@ pub(super) fn waits_after_update(
 
 /// Returns the unmet dependencies that remain after a change of the settings alone.
 pub(super) fn waits_after_settings_change(before: &Service, settings: &ServiceSettings) -> Vec<Dependency> {
+    if settings.depends_on == before.settings.depends_on {
+        // After `stack start`, the list may also have indirect dependencies.
+        return before.waits_for.clone();
+    }
     let dependencies = settings.depends_on.iter();
     dependencies
         .filter(|dependency| contains_dependency(&before.waits_for, dependency))

@@ -22,6 +22,7 @@ use super::rollback::{RollbackCause, StackRollbackRequest, rollback};
 use crate::ids::IdSource;
 use crate::ops::access::check_leaders_rollback;
 use crate::ops::{PlanContext, route};
+use crate::orchestrator::is_stopped;
 use crate::seen::Seen;
 use crate::settings::AUTOMATIC_WRITER;
 use crate::state::{State, Transaction};
@@ -84,6 +85,8 @@ pub fn reconcile_stack_with_proxies(
                 transition(DeployState::Failed, Some((service.unwrap_or_default(), combined)))
             }))
         }
+        // A stopped service has no task that could fail, which does not show a repair.
+        DeployState::Failed if has_stopped_culprit(state, outcome) => None,
         DeployState::Failed => match progress() {
             // The failure was repaired.
             DeployProgress::Converged => Some(transition(DeployState::Converged, None)),
@@ -97,6 +100,15 @@ pub fn reconcile_stack_with_proxies(
         },
         DeployState::Converged | DeployState::RolledBack => None,
     }
+}
+
+/// Returns whether the service that failed the deployment is stopped.
+fn has_stopped_culprit(state: &State, outcome: &DeployOutcome) -> bool {
+    let culprit = outcome
+        .failure
+        .as_ref()
+        .and_then(|(name, _)| state.service_named(name));
+    culprit.is_some_and(|service| is_stopped(service))
 }
 
 /// Marks the newest revision as converged if it is still in progress but all of its services match it. Called

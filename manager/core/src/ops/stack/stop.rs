@@ -38,7 +38,7 @@ pub fn set_run_state(
         if service.runs.is_none() && !matches!(service.settings.mode, SchedulingMode::Replicated { .. }) {
             if run_state == RunState::Stopped {
                 planner.warnings.push(format!(
-                    "skipping service {}, which is not replicated: use `shoal service rm` to remove it",
+                    "skipping service {}, which is global or a job: use `shoal service rm` to remove it",
                     service.name
                 ));
             }

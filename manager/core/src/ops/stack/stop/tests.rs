@@ -71,7 +71,7 @@ fn skips_a_global_service_with_a_warning() {
     assert_eq!(planned.response.changes.len(), 2);
     let warning = &planned.response.warnings[0];
     assert!(
-        warning.starts_with("skipping service shop_agent, which is not replicated"),
+        warning.starts_with("skipping service shop_agent, which is global"),
         "{warning}"
     );
     let started = fixture.plan_stop(&[], Started).unwrap();
