@@ -3,7 +3,8 @@
 //! - Traffic moves only to a set that runs: a weight rises only once the step's tasks run, and a promotion needs
 //!   all replicas.
 //! - A step ends only after its pause and its check, and never while a new task has failed.
-//! - Until promotion, no task of the new revision joins the live set.
+//! - Until promotion, no task of the new revision joins the live set. Only a canary that serves alone when its release
+//!   ends becomes the live set.
 //! - The blue-green services of a stack are promoted in one log entry.
 //! - In a settled cluster, every task that should run is live or belongs to a release.
 //!
@@ -20,7 +21,7 @@ use shoal_proto::object::update::Approval;
 use super::rules::{is_live, replica_set};
 use super::{Transition, changed_services, changed_tasks};
 use crate::state::State;
-use crate::state::predicates::is_reachable;
+use crate::state::predicates::{accepts_connections, is_reachable};
 
 /// Checks that a log entry changes the live set of an unpromoted release only by promotion, and promotes a
 /// stack's blue-green services together.
@@ -34,7 +35,10 @@ pub(super) fn check_switch(transition: &Transition<'_>, violations: &mut Vec<Str
             .release
             .as_ref()
             .is_some_and(|release| release.is_promoted());
-        if before.live_set != after.live_set && !is_promoted && before.unpromoted_release().is_some() {
+        let unpromoted = before
+            .unpromoted_release()
+            .filter(|_| before.live_set != after.live_set && !is_promoted);
+        if unpromoted.is_some_and(|release| !canary_takes_over(transition.before, before, release, after)) {
             violations.push(format!(
                 "the live set of service {} changed without a promotion",
                 after.name
@@ -53,6 +57,25 @@ pub(super) fn check_switch(transition: &Transition<'_>, violations: &mut Vec<Str
             ));
         }
     }
+}
+
+/// Returns whether the release has ended while only its canary served, and the canary has become the live set.
+fn canary_takes_over(state: &State, before: &Service, release: &Release, after: &Service) -> bool {
+    let serves = |set: u64| {
+        let mut tasks = state.tasks_of_service(before.id);
+        tasks.any(|task| {
+            replica_set(task) == (set, false) && accepts_connections(task) && is_reachable(state, task)
+        })
+    };
+    let has_ended = after
+        .release
+        .as_ref()
+        .is_none_or(|next| next.other_set != release.other_set);
+    has_ended
+        && after.live_set == release.other_set
+        && release.weight > 0
+        && serves(release.other_set)
+        && !serves(before.live_set)
 }
 
 /// Checks the weights, ended steps and new tasks of releases against the state that the leader read.
