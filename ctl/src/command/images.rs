@@ -300,11 +300,10 @@ pub(super) async fn warn_about_anonymous_volumes(
                 let volumes = cluster.image_volumes(&image, false, None).await;
                 declared.insert(image.clone(), volumes.unwrap_or_default());
             }
-            let is_mounted = |path: &&String| {
-                let mut mounts = container.mounts.iter();
-                mounts.any(|mount| is_same_path(&mount.destination, path))
-            };
-            for path in declared[&image].iter().filter(|path| !is_mounted(path)) {
+            for path in declared[&image]
+                .iter()
+                .filter(|path| !container.has_mount_at(path))
+            {
                 warn(&[format!(
                     "{} stores {path} in an anonymous volume, which is recreated for every new task: mount \
                  a named volume there to keep the data",

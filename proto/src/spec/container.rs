@@ -101,6 +101,26 @@ impl ContainerSpec {
             .filter_map(|used| Some((used.variable.as_deref()?, used)))
     }
 
+    /// Returns whether a mount has this path in the container as its destination.
+    pub fn has_mount_at(&self, path: &str) -> bool {
+        let mut mounts = self.mounts.iter();
+        mounts.any(|mount| Path::new(&mount.destination) == Path::new(path))
+    }
+
+    /// Returns the paths at which the container gets anonymous volumes, given the paths of its image's `VOLUME`s.
+    pub fn anonymous_volume_paths(&self, of_image: &[String]) -> Vec<String> {
+        let of_mounts = self
+            .mounts
+            .iter()
+            .filter(|mount| matches!(&mount.kind, MountKind::Volume { name, .. } if name.is_empty()));
+        let of_image = of_image.iter().filter(|path| !self.has_mount_at(path));
+        of_mounts
+            .map(|mount| &mount.destination)
+            .chain(of_image)
+            .cloned()
+            .collect()
+    }
+
     /// Returns the reference to pull and run, pinned to the digest if there is one.
     pub fn image_reference(&self) -> String {
         match &self.image_digest {

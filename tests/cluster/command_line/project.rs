@@ -83,26 +83,36 @@ pub(super) fn project_commands_take_short_names_and_keep_the_secret(cluster: &Cl
     anonymous_volume_is_not_lost_silently(cluster)
 }
 
-fn anonymous_volume_is_not_lost_silently(cluster: &Cluster) -> Result<()> {
-    let host = cluster.bed.host(1);
-    host.sh("sed -i 's|:/data.|&, /cache|' desk/compose.yaml")?;
-    for (arguments, code, expected) in [
-        ("deploy --resolve-image never", SUCCESS, "converged"),
-        ("restart db", FAILURE, "does not keep /cache"),
-        ("service restart db", FAILURE, "does not keep /cache"),
-        ("service update --force db", SUCCESS, "converged"),
-        ("service rollback db", FAILURE, "was a restart"),
-        ("down", SUCCESS, "anonymous volumes are deleted"),
-        ("deploy --resolve-image never", SUCCESS, "converged"),
-        ("down --volumes --force", SUCCESS, "removed"),
-    ] {
+/// Runs commands of `shoal` in a project's directory. Each has its arguments, its exit code, and a part of its output.
+fn run_in(cluster: &Cluster, directory: &str, commands: &[(&str, i32, &str)]) -> Result<()> {
+    for (arguments, code, expected) in commands {
         expect_output(
             cluster,
-            &format!("cd desk && shoal {arguments}"),
-            code,
+            &format!("cd {directory} && shoal {arguments}"),
+            *code,
             &[expected],
         )?;
     }
+    Ok(())
+}
+
+fn anonymous_volume_is_not_lost_silently(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(1);
+    host.sh("sed -i 's|:/data.|&, /cache|' desk/compose.yaml")?;
+    run_in(
+        cluster,
+        "desk",
+        &[
+            ("deploy --resolve-image never", SUCCESS, "converged"),
+            ("restart db", FAILURE, "would lose the files in /cache"),
+            ("service restart db", FAILURE, "would lose the files in /cache"),
+            ("service update --force db", SUCCESS, "converged"),
+            ("service rollback db", FAILURE, "was a restart"),
+            ("down", SUCCESS, "anonymous volumes are deleted"),
+            ("deploy --resolve-image never", SUCCESS, "converged"),
+            ("down --volumes --force", SUCCESS, "removed"),
+        ],
+    )?;
     host.expect_failure("docker volume inspect desk_data").map(drop)
 }
 
@@ -115,36 +125,34 @@ pub(super) fn stack_restart_and_stop_keep_the_files_of_an_anonymous_volume(clust
     cluster.bed.host(1).put("/root/scratch/compose.yaml", file)?;
     let write = "exec web sh -c 'echo kept >/cache/file'";
     let loss = "scratch_web would lose the files in /cache";
-    for (arguments, code, expected) in [
-        ("deploy --resolve-image never", SUCCESS, "converged"),
-        ("stack restart scratch web", SUCCESS, "that is empty now"),
-        (write, SUCCESS, ""),
-        ("stack restart scratch", FAILURE, loss),
-        ("stack restart SCRATCH DB", FAILURE, loss),
-        ("restart db", FAILURE, loss),
-        ("stack stop scratch", FAILURE, "pass --discard-anonymous-volumes"),
-        ("stack restart scratch other", SUCCESS, "converged"),
-        ("stack stop scratch db", SUCCESS, ""),
-        ("stack start scratch", SUCCESS, ""),
-        ("exec web cat /cache/file", SUCCESS, "kept"),
-        (
-            "stack restart --discard-anonymous-volumes scratch web",
-            SUCCESS,
-            "",
-        ),
-        ("exec web test ! -e /cache/file", SUCCESS, ""),
-        (write, SUCCESS, ""),
-        ("stack stop --discard-anonymous-volumes scratch", SUCCESS, ""),
-        ("down", SUCCESS, "removed"),
-    ] {
-        expect_output(
-            cluster,
-            &format!("cd scratch && shoal {arguments}"),
-            code,
-            &[expected],
-        )?;
-    }
-    Ok(())
+    run_in(
+        cluster,
+        "scratch",
+        &[
+            ("deploy --resolve-image never", SUCCESS, "converged"),
+            // A program may write its files only when it stops.
+            ("stack restart scratch web", FAILURE, loss),
+            ("stack stop scratch web", FAILURE, loss),
+            (write, SUCCESS, ""),
+            ("stack restart scratch", FAILURE, loss),
+            ("stack restart SCRATCH DB", FAILURE, loss),
+            ("restart db", FAILURE, loss),
+            ("stack stop scratch", FAILURE, "pass --discard-anonymous-volumes"),
+            ("stack restart scratch other", SUCCESS, "converged"),
+            ("stack stop scratch db", SUCCESS, ""),
+            ("stack start scratch", SUCCESS, ""),
+            ("exec web cat /cache/file", SUCCESS, "kept"),
+            (
+                "stack restart --discard-anonymous-volumes scratch web",
+                SUCCESS,
+                "",
+            ),
+            ("exec web test ! -e /cache/file", SUCCESS, ""),
+            (write, SUCCESS, ""),
+            ("stack stop --discard-anonymous-volumes scratch", SUCCESS, ""),
+            ("down", SUCCESS, "removed"),
+        ],
+    )
 }
 
 pub(super) fn stack_stop_refuses_while_an_anonymous_volume_is_out_of_reach(cluster: &Cluster) -> Result<()> {

@@ -1,14 +1,13 @@
-//! Finds the anonymous volumes that a restart or a stop would discard. Such a volume is deleted with its task.
+//! Finds the anonymous volumes that a restart or a stop would discard. Such a volume is deleted with its task. An
+//! empty one counts too, because a program such as Redis writes its data when it stops.
 //!
 //! The nodes report the volumes of their containers. For a task whose node does not respond, the volumes are inferred
 //! from the service's mounts and its image.
 
 use std::fmt;
-use std::path::Path;
 
 use shoal_proto::object::service::Service;
 use shoal_proto::object::task::TaskState;
-use shoal_proto::spec::container::MountKind;
 
 use super::volume::{VolumeList, VolumeSizes};
 use super::{ClusterClient, TaskRow};
@@ -20,26 +19,8 @@ pub struct AnonymousVolume {
     pub service: String,
     /// The path in the container, or empty if it is unknown.
     path: String,
-    content: VolumeContent,
-}
-
-/// What an anonymous volume holds, most serious first.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum VolumeContent {
-    /// It has data, or could not be measured.
-    Files,
-    /// Its node does not respond.
-    Unchecked {
-        node: String,
-    },
-    Empty,
-}
-
-impl AnonymousVolume {
-    /// Returns whether the volume is known to hold no data, in every task of the service.
-    pub fn is_empty(&self) -> bool {
-        self.content == VolumeContent::Empty
-    }
+    /// The volume's node, if that does not respond.
+    silent_node: Option<String>,
 }
 
 impl fmt::Display for AnonymousVolume {
@@ -49,15 +30,12 @@ impl fmt::Display for AnonymousVolume {
             "" => "an anonymous volume".to_owned(),
             path => format!("{path}, an anonymous volume"),
         };
-        match &self.content {
-            VolumeContent::Files => write!(f, "{service} would lose the files in {volume}"),
-            VolumeContent::Unchecked { node } => {
-                write!(
-                    f,
-                    "{service} may lose files in {volume} on {node}, which does not respond"
-                )
-            }
-            VolumeContent::Empty => write!(f, "{service} does not keep {volume} that is empty now"),
+        match &self.silent_node {
+            None => write!(f, "{service} would lose the files in {volume}"),
+            Some(node) => write!(
+                f,
+                "{service} may lose files in {volume} on {node}, which does not respond"
+            ),
         }
     }
 }
@@ -70,11 +48,7 @@ impl ClusterClient {
     pub async fn anonymous_volumes(&mut self, services: &[&Service]) -> anyhow::Result<Vec<AnonymousVolume>> {
         let mut services = services.to_vec();
         services.retain(|service| !service.settings.mode.is_job());
-        let mut list = self.volumes(Vec::new(), VolumeSizes::Skip).await?;
-        // Most services have none, and measuring reads every volume of the cluster.
-        if !reported(&list, &services).is_empty() {
-            list = self.volumes(Vec::new(), VolumeSizes::Compute).await?;
-        }
+        let list = self.volumes(Vec::new(), VolumeSizes::Skip).await?;
         let mut found = reported(&list, &services);
         if !list.unresponsive.is_empty() {
             for service in services {
@@ -104,9 +78,7 @@ impl ClusterClient {
         let volume = |path| AnonymousVolume {
             service: service.to_owned(),
             path,
-            content: VolumeContent::Unchecked {
-                node: row.node.clone(),
-            },
+            silent_node: Some(row.node.clone()),
         };
         Ok(self
             .anonymous_paths(service)
@@ -121,18 +93,7 @@ impl ClusterClient {
     async fn anonymous_paths(&mut self, service: &str) -> anyhow::Result<Vec<String>> {
         let container = self.service(service).await?.spec().template.container;
         let image = self.inspect_image(&container.image_reference()).await?;
-        let mut paths = image.volumes;
-        paths.retain(|path| {
-            !container
-                .mounts
-                .iter()
-                .any(|mount| Path::new(&mount.destination) == Path::new(path))
-        });
-        for mount in container.mounts {
-            if matches!(&mount.kind, MountKind::Volume { name, .. } if name.is_empty()) {
-                paths.push(mount.destination);
-            }
-        }
+        let mut paths = container.anonymous_volume_paths(&image.volumes);
         if paths.is_empty() && image.node_ids.is_empty() {
             paths.push(String::new());
         }
@@ -156,10 +117,7 @@ fn reported(list: &VolumeList, services: &[&Service]) -> Vec<AnonymousVolume> {
             found.extend(service.map(|service| AnonymousVolume {
                 service: service.name.clone(),
                 path: path.clone(),
-                content: match volume.size_bytes {
-                    Some(0) => VolumeContent::Empty,
-                    _ => VolumeContent::Files,
-                },
+                silent_node: None,
             }));
         }
     }

@@ -75,7 +75,6 @@ pub(crate) async fn ensure_only_restarts(
             "{name} has a paused update, which a restart would continue: see `shoal why {name}`"
         );
     }
-    // An empty volume counts too, because a program such as Redis writes its data when it stops.
     if let Some(volume) = cluster.anonymous_volumes(services).await?.first() {
         let name = &volume.service;
         bail!(

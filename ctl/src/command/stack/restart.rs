@@ -97,8 +97,7 @@ pub(super) async fn start(session: &Session, selection: StackSelection) -> anyho
 }
 
 impl StackRestartArgs {
-    /// Fails if the services' tasks have data in an anonymous volume. An empty one passes, so that a script keeps working
-    /// with an image that declares a volume without using it.
+    /// Fails if the services' tasks have an anonymous volume.
     async fn check_data_loss(
         &self,
         cluster: &mut ClusterClient,
@@ -107,11 +106,9 @@ impl StackRestartArgs {
         if self.discard_anonymous_volumes {
             return Ok(());
         }
-        let volumes = cluster.anonymous_volumes(services).await?;
-        if let Some(volume) = volumes.iter().find(|volume| !volume.is_empty()) {
+        if let Some(volume) = cluster.anonymous_volumes(services).await?.first() {
             bail!("{volume}: mount a named volume there, or pass --discard-anonymous-volumes");
         }
-        warn(&Vec::from_iter(volumes.iter().map(ToString::to_string)));
         Ok(())
     }
 }

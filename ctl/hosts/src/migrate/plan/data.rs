@@ -1,7 +1,6 @@
 //! Finds the host of a service's volumes and host paths, and the data that a move would lose.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use shoal_proto::spec::container::{Mount, MountKind, SHARED_VOLUME_LABEL};
 
@@ -209,26 +208,7 @@ impl ServicePlanner<'_> {
     /// Returns the anonymous volumes that are likely in a container that cannot be inspected.
     fn declared_anonymous_volumes(&self) -> Vec<String> {
         let container = &self.service.template.container;
-        let of_image = self
-            .observed
-            .declared_volumes
-            .get(&container.image_reference())
-            .into_iter()
-            .flatten();
-        let of_image = of_image.filter(|path| {
-            container
-                .mounts
-                .iter()
-                .all(|mount| Path::new(&mount.destination) != Path::new(path))
-        });
-        let of_spec = container
-            .mounts
-            .iter()
-            .filter(|mount| matches!(&mount.kind, MountKind::Volume { name, .. } if name.is_empty()));
-        of_spec
-            .map(|mount| &mount.destination)
-            .chain(of_image)
-            .cloned()
-            .collect()
+        let of_image = self.observed.declared_volumes.get(&container.image_reference());
+        container.anonymous_volume_paths(of_image.map_or(&[], Vec::as_slice))
     }
 }
