@@ -8,6 +8,13 @@ use super::{Phase, Progress, ProgressState};
 pub(super) fn qualify(mut progress: Progress, row: &ServiceRow) -> Progress {
     let (name, health) = (&row.service.name, &row.status.health);
     progress.caveat = match health.state {
+        // The managers cannot tell a dead node from one that is cut off.
+        _ if row.desired == 0 && !progress.down_nodes.is_empty() => {
+            let nodes = Vec::from_iter(progress.down_nodes.iter().cloned()).join(", ");
+            Some(format!(
+                "{name} may keep running on {nodes} until the managers reach its tasks there"
+            ))
+        }
         Degraded | Down => Some(format!("{name} is {}", health.state)),
         Healthy if !health.reason.is_empty() => {
             Some(format!("all tasks of {name} are stopped: {}", health.reason))

@@ -168,6 +168,17 @@ fn converges_only_after_the_manager_reports_the_slot_updated() {
 }
 
 #[test]
+fn a_stop_names_the_down_node_on_which_a_task_may_still_run() {
+    let task = TaskRow {
+        unknown_since: Some(Timestamp::ZERO),
+        ..task(0, 1, NEW, DesiredState::Remove, TaskState::Running)
+    };
+    let progress = for_service(&service(0, None), &[task]);
+    assert_eq!(progress.state, ProgressState::Converged);
+    assert!(progress.caveat.unwrap().contains("may keep running on h1"));
+}
+
+#[test]
 fn ignores_tasks_on_a_down_node() {
     let on_down_node = |revision_number, desired| TaskRow {
         unknown_since: Some(Timestamp::ZERO),
