@@ -261,7 +261,7 @@ fn remove_all_tasks(draft: &mut Draft<'_>, service: ServiceId) {
 }
 
 /// Returns whether `stack stop` has scaled the service to zero.
-pub(crate) fn is_stopped(service: &Service) -> bool {
+fn is_stopped(service: &Service) -> bool {
     service.stopped_replicas.is_some() && service.settings.mode.scale() == Some(0)
 }
 
@@ -289,6 +289,6 @@ fn dependents_are_stopping(draft: &Draft<'_>, id: ServiceId) -> bool {
             other.removed_at == service.removed_at && (other.removed_at.is_some() || is_stopped(other))
         })
         .filter(|other| state.tasks_of_service(other.id).any(is_stopping))
-        .flat_map(|other| depends::transitive(state, other))
+        .flat_map(|other| depends::transitive(state, other, |_| true))
         .any(|dependency| dependency.service.eq_ignore_ascii_case(&service.name))
 }

@@ -137,6 +137,11 @@ fn is_unfinished_release(revision: &StackRevision) -> bool {
 /// operator's name follows.
 pub const ROLLED_BACK_BY: &str = "rolled back by ";
 
+/// Returns whether the reason for a deploy's failure is that an operator rolled back one of its services.
+pub fn is_operators_rollback(reason: &Reason) -> bool {
+    matches!(reason, Reason::Operator(text) if text.starts_with(ROLLED_BACK_BY))
+}
+
 /// Maximum number of revisions that a stack retains.
 pub const STACK_REVISIONS_MAX: usize = 20;
 /// Maximum encoded size of a stack and its revisions, in bytes. Each deployment writes the whole history in

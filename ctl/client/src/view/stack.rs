@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use shoal_proto::id::ServiceId;
-use shoal_proto::object::reason::Reason;
-use shoal_proto::object::stack::{DeployOutcome, DeployState, ROLLED_BACK_BY, Stack, StackRevision};
+use shoal_proto::object::stack::{DeployOutcome, DeployState, Stack, StackRevision, is_operators_rollback};
 use shoal_proto::object::update::RolloutDirection;
 
 use crate::api::ServiceRow;
@@ -57,5 +56,5 @@ pub fn status_label(stack: &Stack, revision: &StackRevision) -> String {
 
 /// Returns whether an operator rolled back one of the deploy's services.
 pub fn was_rolled_back_by_operator(outcome: &DeployOutcome) -> bool {
-    matches!(&outcome.failure, Some((_, Reason::Operator(text))) if text.starts_with(ROLLED_BACK_BY))
+    matches!(&outcome.failure, Some((_, reason)) if is_operators_rollback(reason))
 }

@@ -16,7 +16,8 @@
 //!
 //! `stack start` waits for the dependencies that it also starts. An update waits only for dependencies that are being
 //! deployed or have no good revision. A dependency that is merely unhealthy does not block it, because the update may
-//! be the fix. A rollback does not wait, unless the service has never run.
+//! be the fix. A rollback does not wait, unless the service has never run. An optional dependency is awaited only until
+//! it is in trouble.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -158,14 +159,53 @@ pub fn reason(state: &State, service: &Service) -> Option<Reason> {
     })
 }
 
-/// Evaluates one dependency of the service `waiting`. A missing optional dependency counts as met.
+/// Evaluates one dependency of the service `waiting`. An optional one that is stuck or in trouble counts as met.
 fn evaluate(state: &State, waiting: &Service, dependency: &Dependency) -> DependencyState {
-    let Some(target) = state.service_named(&dependency.service) else {
-        return if dependency.required {
-            DependencyState::Stuck(Reason::ServiceRemoved)
-        } else {
+    match evaluate_condition(state, waiting, dependency) {
+        DependencyState::Stuck(_) if !dependency.required => DependencyState::Met,
+        DependencyState::Pending if !dependency.required && is_in_trouble(state, dependency) => {
             DependencyState::Met
+        }
+        result => result,
+    }
+}
+
+/// Returns whether a dependency, or a service that it waits for in turn, has a task of its desired template that has failed
+/// or fits on no node, or needs an operator. Such a wait may never end.
+fn is_in_trouble(state: &State, dependency: &Dependency) -> bool {
+    let (mut unvisited, mut seen) = (vec![dependency], BTreeSet::new());
+    while let Some(dependency) = unvisited.pop() {
+        let target = state.service_named(&dependency.service);
+        let Some(scope) = target
+            .filter(|target| seen.insert(target.id))
+            .and_then(|target| ServiceContext::new(state, target))
+        else {
+            continue;
         };
+        let service: &Service = scope.service;
+        let has_problem = |task: &Arc<Task>| {
+            scope.has_desired_template(task.plan.revision)
+                && (matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
+                    || matches!(task.plan.pending.as_deref(), Some(Reason::NoSuitableNode(_))))
+        };
+        let is_stuck = |other| {
+            matches!(
+                evaluate_condition(state, service, other),
+                DependencyState::Stuck(_)
+            )
+        };
+        if state.tasks_of_service(service.id).any(has_problem) || service.waits_for.iter().any(is_stuck) {
+            return true;
+        }
+        unvisited.extend(&service.waits_for);
+    }
+    false
+}
+
+/// Evaluates a dependency as if it were required.
+fn evaluate_condition(state: &State, waiting: &Service, dependency: &Dependency) -> DependencyState {
+    let Some(target) = state.service_named(&dependency.service) else {
+        return DependencyState::Stuck(Reason::ServiceRemoved);
     };
     // A deploy starts no run of a scheduled job, so it would wait until the schedule does.
     if target.runs.is_some() {
@@ -263,7 +303,7 @@ fn meets_condition(state: &State, task: &Task, condition: Condition) -> bool {
 }
 
 /// Returns the last task of a slot that has exhausted its restart attempts. Prefers a task that did not
-/// complete successfully.
+/// complete successfully, and then the latest.
 pub(crate) fn last_exhausted_task<'a>(scope: &ServiceContext<'a>) -> Option<&'a Arc<Task>> {
     let (state, id) = (scope.state, scope.service.id);
     let policy = &scope.service.settings.restart;
@@ -273,22 +313,34 @@ pub(crate) fn last_exhausted_task<'a>(scope: &ServiceContext<'a>) -> Option<&'a 
         let tasks = state.tasks_of_slot(id, slot.key);
         tasks.max_by_key(|task| task.id)
     });
-    last.min_by_key(|task| task.status.state == TaskState::Complete)
+    last.max_by_key(|task| (task.status.state != TaskState::Complete, task.status.since))
 }
 
 /// Returns the direct and indirect dependencies of a service, by way of its stack's services, including removed ones.
-pub(crate) fn transitive<'s>(state: &'s State, service: &'s Service) -> Vec<&'s Dependency> {
+/// Only those that pass `follows` are returned and followed.
+pub(crate) fn transitive<'s>(
+    state: &'s State,
+    service: &'s Service,
+    follows: fn(&Dependency) -> bool,
+) -> Vec<&'s Dependency> {
+    let edges = |service: &'s Service| {
+        service
+            .settings
+            .depends_on
+            .iter()
+            .filter(move |edge| follows(edge))
+    };
     let members = service
         .stack
         .into_iter()
         .flat_map(|stack| state.stack_services(stack));
     let mut unvisited: BTreeMap<String, &Arc<Service>> =
         members.map(|member| (fold_name(&member.name), member)).collect();
-    let mut found = Vec::from_iter(&service.settings.depends_on);
+    let mut found = Vec::from_iter(edges(service));
     let mut next = 0;
     while let Some(dependency) = found.get(next) {
         if let Some(member) = unvisited.remove(&fold_name(&dependency.service)) {
-            found.extend(&member.settings.depends_on);
+            found.extend(edges(member));
         }
         next += 1;
     }

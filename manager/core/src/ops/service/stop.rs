@@ -45,12 +45,12 @@ pub fn set_run_state(
     }
     // `scale` has cleared the saved count. Set it, and build a new transaction with that service.
     planned.service.stopped_replicas = (run_state == RunState::Stopped).then_some(replicas);
-    for dependency in transitive(request.state, before) {
+    // An optional dependency, or one whose update has failed, must not keep the service down.
+    for dependency in transitive(request.state, before, |dependency| dependency.required) {
         let mut targets = starting
             .iter()
             .filter(|target| target.name.eq_ignore_ascii_case(&dependency.service));
-        // An optional dependency, or one whose update has failed, must not keep the service down.
-        let is_awaited = dependency.required && targets.any(|target| !is_decided_by_rollout(before, target));
+        let is_awaited = targets.any(|target| !is_decided_by_rollout(before, target));
         if is_awaited && !planned.service.waits_for.contains(dependency) {
             planned.service.waits_for.push(dependency.clone());
         }

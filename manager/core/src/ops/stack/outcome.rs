@@ -12,7 +12,9 @@
 
 use shoal_proto::object::Cause;
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::stack::{DeployOutcome, DeployState, Stack, StackFailureAction};
+use shoal_proto::object::stack::{
+    DeployOutcome, DeployState, Stack, StackFailureAction, is_operators_rollback,
+};
 use shoal_proto::time::Timestamp;
 
 use super::planner::{RequestMode, StackCaller};
@@ -22,7 +24,6 @@ use super::rollback::{RollbackCause, StackRollbackRequest, rollback};
 use crate::ids::IdSource;
 use crate::ops::access::check_leaders_rollback;
 use crate::ops::{PlanContext, route};
-use crate::orchestrator::is_stopped;
 use crate::seen::Seen;
 use crate::settings::AUTOMATIC_WRITER;
 use crate::state::{State, Transaction};
@@ -61,7 +62,7 @@ pub fn reconcile_stack_with_proxies(
             DeployProgress::InProgress => None,
             DeployProgress::Converged => Some(transition(DeployState::Converged, None)),
             DeployProgress::Failed(service, reason) => {
-                // An operator who rolls back one service has taken over, so there is no automatic rollback.
+                // An operator who stops or rolls back a service has taken over, so there is no automatic rollback.
                 let is_automatic = !matches!(reason, Reason::Operator(_));
                 let rolls_back = is_automatic
                     && newest.on_failure == StackFailureAction::Rollback
@@ -85,14 +86,13 @@ pub fn reconcile_stack_with_proxies(
                 transition(DeployState::Failed, Some((service.unwrap_or_default(), combined)))
             }))
         }
-        // A stopped service has no task that could fail, which does not show a repair.
-        DeployState::Failed if has_stopped_culprit(state, outcome) => None,
         DeployState::Failed => match progress() {
             // The failure was repaired.
             DeployProgress::Converged => Some(transition(DeployState::Converged, None)),
             // An operator rolled it back after the failure.
-            DeployProgress::Failed(service, reason @ Reason::Operator(_))
-                if outcome.failure.as_ref().is_none_or(|(_, known)| *known != reason) =>
+            DeployProgress::Failed(service, reason)
+                if is_operators_rollback(&reason)
+                    && outcome.failure.as_ref().is_none_or(|(_, known)| *known != reason) =>
             {
                 Some(transition(DeployState::Failed, Some((service, reason))))
             }
@@ -100,15 +100,6 @@ pub fn reconcile_stack_with_proxies(
         },
         DeployState::Converged | DeployState::RolledBack => None,
     }
-}
-
-/// Returns whether the service that failed the deployment is stopped.
-fn has_stopped_culprit(state: &State, outcome: &DeployOutcome) -> bool {
-    let culprit = outcome
-        .failure
-        .as_ref()
-        .and_then(|(name, _)| state.service_named(name));
-    culprit.is_some_and(|service| is_stopped(service))
 }
 
 /// Marks the newest revision as converged if it is still in progress but all of its services match it. Called

@@ -103,7 +103,7 @@ fn evaluate_stack(
 }
 
 /// Evaluates one service of the deployment `revision`. The first check that applies decides: a rollback by an
-/// operator, the rollout, unmet dependencies, exhausted slots, convergence, and then the progress deadline.
+/// operator, the rollout, a stop, unmet dependencies, exhausted slots, convergence, and then the progress deadline.
 fn evaluate_service(
     state: &State,
     revision: &StackRevision,
@@ -147,6 +147,11 @@ fn evaluate_service(
         return DeployProgress::InProgress;
     };
     let preexisting = PreexistingProblems { ctx: &ctx, revision };
+    if was_emptied_unproven(&preexisting) {
+        return failed(Reason::Operator(
+            "stopped or scaled to zero before the deploy converged".to_owned(),
+        ));
+    }
     // The service is waiting for its dependencies.
     if !service.waits_for.is_empty() {
         return converged_if(preexisting.has_stuck_dependency());
@@ -175,9 +180,7 @@ fn evaluate_service(
         return DeployProgress::Converged;
     }
     // A revision becomes the good one once all its tasks have passed the monitoring period.
-    let is_monitored = service
-        .good_revision
-        .is_some_and(|good| ctx.has_desired_template(good));
+    let is_monitored = has_good_template(&ctx);
     let has_crashed = |slot: &Arc<Slot>| slot.crashes.is_some() && ctx.has_desired_template(slot.revision);
     let skips_monitoring = rule == ConvergenceRule::Immediate && !state.slots_of(service.id).any(has_crashed);
     if (is_monitored || skips_monitoring) && is_converged {
@@ -187,6 +190,28 @@ fn evaluate_service(
         return failed(reason);
     }
     converged_if(preexisting.are_the_only_problems())
+}
+
+fn has_good_template(ctx: &ServiceContext<'_>) -> bool {
+    let good = ctx.service.good_revision;
+    good.is_some_and(|good| ctx.has_desired_template(good))
+}
+
+/// Returns whether the service was scaled to zero after it had failed the deployment, or before its new template had
+/// proved itself. It then has no task that could fail, which is no evidence that the deployment works.
+fn was_emptied_unproven(preexisting: &PreexistingProblems<'_, '_>) -> bool {
+    let PreexistingProblems { ctx, revision } = *preexisting;
+    let service = ctx.service;
+    let scaled_at = service.settings_changed_at.get("replicas");
+    let failure = revision
+        .outcome
+        .as_ref()
+        .and_then(|outcome| outcome.failure.as_ref());
+    let has_failed = failure.is_some_and(|(name, _)| *name == service.name);
+    let is_untested = !has_good_template(ctx) && !preexisting.predates_deploy(ctx.desired.meta.created_at);
+    service.settings.mode.scale() == Some(0)
+        && scaled_at.is_some_and(|at| *at > revision.created_at)
+        && (has_failed || is_untested)
 }
 
 /// Returns whether the service has a rollback for which the deployment answers.

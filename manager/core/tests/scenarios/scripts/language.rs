@@ -576,14 +576,17 @@ fn apply_service_setting(spec: &mut ServiceSpec, key: &str, value: &str) -> bool
                 _ => RestartCondition::Any,
             }
         }
-        "depends-on" => {
+        "depends-on" | "optional" => {
             let (service, condition) = value.split_once(':').unwrap_or((value, "started"));
             let condition = match condition {
                 "healthy" => Condition::Healthy,
                 "completed" => Condition::Completed,
                 _ => Condition::Started,
             };
-            settings.depends_on.push(Dependency::on(service, condition));
+            settings.depends_on.push(Dependency {
+                required: key == "depends-on",
+                ..Dependency::on(service, condition)
+            });
         }
         "min-available" => settings.min_available = value.parse().expect("a number"),
         "restart-delay" => settings.restart.delay_ms = duration_ms(value),
