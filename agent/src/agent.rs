@@ -232,6 +232,7 @@ impl Agent {
         match command {
             ManagerCommand::Update(update) => {
                 let (kind, index) = (update.kind, update.index);
+                self.outbox.reporter().repeat_for(update.newly_assigned());
                 match assignments.apply(*update) {
                     ApplyResult::Applied => self.local.has_complete_set |= kind == UpdateKind::Complete,
                     rejection => {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_proto::id::TaskId;
-use shoal_proto::object::task::TaskStatus;
+use shoal_proto::object::task::{TaskState, TaskStatus};
 
 /// Maximum number of task statuses in one message.
 pub const BATCH_MAX: usize = 500;
@@ -56,6 +56,20 @@ impl Reporter {
             self.latest.insert(task, status.clone());
             self.changed.insert(task);
         }
+    }
+
+    /// Queues the statuses of tasks again that the managers take for newly assigned, if they have progressed here.
+    ///
+    /// A cluster that was restored from a backup may place a task a second time. It ignored the status in the hello
+    /// message, because the task had no node then.
+    pub fn repeat_for(&mut self, newly_assigned: impl IntoIterator<Item = TaskId>) {
+        let has_progressed = |task: &TaskId| {
+            self.latest
+                .get(task)
+                .is_some_and(|latest| latest.state > TaskState::Assigned)
+        };
+        self.changed
+            .extend(newly_assigned.into_iter().filter(has_progressed));
     }
 
     /// Drops the tasks for which `known` returns false.
@@ -164,6 +178,17 @@ mod tests {
         assert_eq!(batch, vec![(task_id(1), status(TaskState::Running))]);
         reporter.record_task(task_id(1), &status(TaskState::Running));
         assert_eq!(reporter.take_next(), None);
+    }
+
+    #[test]
+    fn repeats_the_status_of_a_task_that_is_placed_again() {
+        let mut reporter = Reporter::default();
+        reporter.record_task(task_id(1), &status(TaskState::Failed));
+        reporter.record_task(task_id(2), &status(TaskState::Failed));
+        reporter.start_session();
+        reporter.repeat_for([task_id(1), task_id(3)]);
+        let expected = vec![(task_id(1), status(TaskState::Failed))];
+        assert_eq!(reporter.take_next(), Some(Report::Tasks(expected)));
     }
 
     #[test]

@@ -643,6 +643,7 @@ impl World {
                 let kind = update.kind;
                 let affects_tasks =
                     kind == UpdateKind::Complete || !update.tasks.is_empty() || !update.removed.is_empty();
+                host.reporter.repeat_for(update.newly_assigned());
                 match host.local.assignments.apply(*update) {
                     ApplyResult::Applied => host.local.has_complete_set |= kind == UpdateKind::Complete,
                     refused => {

@@ -125,6 +125,17 @@ pub struct AssignmentUpdate {
     pub view: Option<ViewChange>,
 }
 
+impl AssignmentUpdate {
+    /// Returns the tasks for which the managers have stored no progress yet.
+    pub fn newly_assigned(&self) -> impl Iterator<Item = TaskId> {
+        let new = self
+            .tasks
+            .iter()
+            .filter(|task| task.status.state <= TaskState::Assigned);
+        new.map(|task| task.task)
+    }
+}
+
 /// The result of applying an update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ApplyResult {
