@@ -239,7 +239,7 @@ pub(crate) static GUARANTEE_MUTANTS: [Mutant; 11] = [
     Mutant {
         name: "G7: the source of a move is not marked as stale",
         file: "manager/core/src/ops/volume_copy/reports.rs",
-        from: "own.since > mark.identity.since",
+        from: "own.since > idle.since",
         to: "false",
     },
     Mutant {

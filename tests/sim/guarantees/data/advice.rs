@@ -5,6 +5,7 @@ use shoal_core::explain::{ExplainContext, Explanation};
 use super::events::SETTLE_MS;
 use super::model::Journal;
 use super::site::{Reply, SERVICE, Site, refuse_if};
+use super::story::HOSTS;
 
 impl Site<'_> {
     /// Returns `None` unless the service should be running.
@@ -44,6 +45,12 @@ impl Site<'_> {
         let mut fixes = self.explanation().unwrap_or_default().fixes;
         // These need a host that is down, or send the operator to a listing that is empty.
         fixes.retain(|fix| fix.changes.is_empty() && !fix.description.contains("once that is back"));
+        // This one is for a paused update, not for the wait.
+        fixes.retain(|fix| {
+            !fix.commands
+                .iter()
+                .any(|command| command.starts_with("shoal service rollback"))
+        });
         fixes.retain(|fix| !(self.bucket.is_empty() && fix.description.contains("shoal backup ls")));
         let offers: Vec<String> = fixes
             .iter()
@@ -61,6 +68,15 @@ impl Site<'_> {
             );
             let is_named = is_offered(&format!("volume use --node h{}", host + 1));
             self.forbid(!is_named, "`why` does not offer the newest copy");
+        }
+        // The operator has removed the live copy, and the two others are on lost hosts. `why` names both hosts.
+        let is_undecidable = self.model.live_host().is_none()
+            && (0..HOSTS)
+                .filter(|host| !self.is_up(*host) && self.disk(*host).is_some())
+                .count()
+                > 1;
+        if offers.is_empty() && is_undecidable {
+            return;
         }
         self.forbid(offers.is_empty(), "`why` offers no command that ends a wait");
         self.forbid(
@@ -80,6 +96,11 @@ impl Site<'_> {
             self.run_for(500);
         }
         let is_serving = self.run_until(|site| site.serving_host().is_some());
+        // The slot may have had copies on two lost hosts, which the operator gives up one at a time.
+        let has_lost_host = (0..HOSTS).any(|host| !self.is_up(host) && !self.removed.contains(&host));
+        if !is_serving && has_lost_host && offer.contains("shoal node rm") && self.violation.is_none() {
+            return self.follow_advice(position);
+        }
         self.forbid(!is_serving, "the commands of `why` do not end the wait");
     }
 
@@ -124,6 +145,7 @@ impl Site<'_> {
             }
             ["shoal", "backup", "run", ..] => self.back_up(Ok(())),
             ["shoal", "backup", "accept", ..] => self.accept(),
+            ["shoal", "service", "wait", ..] => refuse_if(!self.await_rollouts(), "the update does not end"),
             ["until", "shoal", "exec", ..] => refuse_if(
                 !self.run_until(|site| site.serving_host().is_some()),
                 "the database never starts",

@@ -172,7 +172,8 @@ impl Site<'_> {
             transaction.is_empty() && self.disk(host).is_none(),
             "there is no such volume",
         )?;
-        let is_last_trace = self.disk(host).is_none() && self.reachable_live_host().is_none();
+        let has_mark = |host: usize| self.world.agents[host].engine.found_copy(VOLUME).mark().is_some();
+        let is_last_trace = !has_mark(host) && !self.reachable_live_host().is_some_and(has_mark);
         if self.state().node(node).is_some() {
             self.check_idle(host)?;
             self.delete_copy(host)?;

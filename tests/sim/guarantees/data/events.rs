@@ -134,6 +134,11 @@ impl Site<'_> {
                     self.world.power_on(host);
                 }
             }
+            Incident::Wipe(host) | Incident::Recreate(host)
+                if !self.is_up(host) && self.has_new_volume(host) =>
+            {
+                return Err("G7 does not cover a volume that its host could not report yet".to_owned());
+            }
             Incident::Wipe(host) => self.wipe(host)?,
             Incident::Recreate(host) => {
                 self.wipe(host)?;
@@ -192,13 +197,15 @@ impl Site<'_> {
         self.unreported.contains(&host) && (!is_reported || is_starting)
     }
 
+    fn has_new_volume(&self, host: usize) -> bool {
+        self.state()
+            .volumes_on_node(self.node(host))
+            .any(|volume| matches!(volume.copy_record().stage, CopyStage::New | CopyStage::Empty))
+    }
+
     pub(super) fn wipe(&mut self, host: usize) -> Reply {
         // G7 covers a new volume from its node's first report, which must follow the task's start at once.
-        let is_new = self
-            .state()
-            .volumes_on_node(self.node(host))
-            .any(|volume| matches!(volume.copy_record().stage, CopyStage::New | CopyStage::Empty));
-        if is_new && self.is_running(host) {
+        if self.has_new_volume(host) && self.is_running(host) {
             self.run_for(REPORT_MS);
         }
         let engine = &mut self.world.agents[host].engine;
@@ -206,6 +213,25 @@ impl Site<'_> {
             engine.remove(container).map_err(|error| error.to_string())?;
         }
         self.delete_copy(host)
+    }
+
+    /// Returns whether all updates ended in time.
+    pub(super) fn await_rollouts(&mut self) -> bool {
+        self.run_until(|site| {
+            site.state().services().all(|service| {
+                let mut tasks = site.state().tasks_of_service(service.id);
+                match rollout_state(service) {
+                    RolloutState::Running => false,
+                    RolloutState::Paused => true,
+                    // An update skips a slot whose volume is unavailable, and replaces its task later.
+                    RolloutState::Completed => tasks.all(|task| {
+                        let is_updated =
+                            task.plan.revision == service.revision && task.status.state == TaskState::Running;
+                        is_updated || !task.plan.desired.wants_to_run()
+                    }),
+                }
+            })
+        })
     }
 
     fn end(&mut self) -> Reply {
@@ -229,11 +255,16 @@ impl Site<'_> {
             self.perform(Incident::Crash).ok();
         }
         self.follow_advice(self.story.seed as usize);
-        self.run_until(|site| {
-            site.state()
-                .services()
-                .all(|service| rollout_state(service) != RolloutState::Running)
-        });
+        self.await_rollouts();
+        if self
+            .state()
+            .services()
+            .any(|service| rollout_state(service) == RolloutState::Paused)
+        {
+            // A crash has failed an update, which holds back a backup that stops the service.
+            self.deploy()?;
+            self.await_rollouts();
+        }
         for _ in 0..=self.story.keep {
             self.run_for(1_000);
             self.back_up(Ok(()))?;

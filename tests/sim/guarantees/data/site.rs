@@ -152,7 +152,12 @@ impl<'s> Site<'s> {
 
     pub(super) fn write(&mut self, host: usize, kind: char) {
         let before = self.disk(host).unwrap_or_default();
+        let permitted = self.model.permitted.clone();
         let after = self.model.write(host, &before, kind);
+        // Nobody knows of a write on a host that is cut off, so it cannot overrule the operator's choice.
+        if !self.is_up(host) {
+            self.model.permitted = permitted;
+        }
         self.fill(host, &after);
     }
 
@@ -379,7 +384,9 @@ impl<'s> Site<'s> {
             .filter(|copy| self.model.permitted.contains(copy))
             .collect();
         self.write(host, 's');
-        self.model.permitted = kept;
+        if self.is_up(host) {
+            self.model.permitted = kept;
+        }
     }
 
     /// Records an operator's choice of the content on a host.

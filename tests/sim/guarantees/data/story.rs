@@ -66,6 +66,31 @@ pub(super) const NAMED: &[&str] = &[
     // A restore races with a move, or with the first placement.
     "seed=68809 cold backup move-rm:3@0 stop@1500 restore-oldest:3",
     "seed=23548 backup rm-stack rm:1 deploy@0 restore-use:3",
+    // A recovered cluster meets the traces of later commands.
+    "backup restore-use:3@0 rm:3 lose:3 recover",
+    "backup lose:1 restore-use:3 stop rm:3 start heal lose:3 recover",
+    "backup move:3 recover save recreate:3 restore-oldest:3 recover",
+    "seed=26420683672 cold backup recover move:3@1500 save lose:3 rm:2 start follow:3 recover",
+    "seed=24874 backup cut:1 rm-stack@1500 rm:1 deploy@500 recover-early deploy@1500 write",
+    "stop use-empty:2 save lose:2 recover-use:3",
+    "use-empty:3@0 lose:3 save recover",
+    "seed=5808656 backup rm-stack wipe:1 deploy@0 cut:1 save restore:2 recover",
+    "backup lose:1 follow:3 recover heal restore-oldest:2",
+    "backup wipe:1 restore-use:3@0 recover stop rm:1",
+    "seed=5814917 keep=2 dump adopted backup recreate:1@0 restore-use:2 rm-stack deploy@4000 truncate lose:2 recover@2500 stop rm:1 start@0",
+    "lose:1 follow:3 stop rm:2 start lose:2 follow:2",
+    "stop rm:1 start@500 cut:1 recreate:1",
+    "move:2 stop rm:2 start save recover wipe:1",
+    "backup lose:1 restore:3 lose:3 follow:1 stop rm:2 start follow:2",
+    "backup restore:3 save recreate:3 rm-stack rm:1 deploy recover",
+    "backup cut:1 follow:3 save use:2 lose:2 recover follow:3",
+    "backup restore:3 save stop rm:1 start recover-use:2 rm-stack",
+    "seed=62580804 cold backup backup lose:1 use-empty:2@500 cut:2@0 recover move-rm:3@1500",
+    // An update waits for the volume too.
+    "seed=62569898 dump backup lose:1 restore:2@2500 restore:1 recreate:1 recover-use:3 follow:1 recover deploy election",
+    "seed=5791109 cold backup crash deploy@1500 crash wipe:1 use-empty:2",
+    "seed=5812027 move:3 lose:3 follow:2 save move:3 deploy@2500 crash recreate:2",
+    "seed=26420684170 dump backup election recreate:1 save lose:1 deploy move:2@2500 cancel@4000 crash",
 ];
 
 /// The phrases of random stories. Each `H` becomes a host, and `D` the host that probably has the data.

@@ -3,6 +3,7 @@
 use shoal_proto::id::NodeId;
 use shoal_proto::object::backup::SeriesSubject;
 use shoal_proto::object::service::Service;
+use shoal_proto::object::update::RolloutState;
 use shoal_proto::object::volume::CopyProblem;
 use shoal_proto::spec::backup::BackupMethod;
 use shoal_proto::time::Timestamp;
@@ -11,7 +12,7 @@ use super::load::DumpLoad;
 use crate::ops::volume_copy::{empty_start_commands, idle_copies};
 use crate::ops::volume_move::{best_destination, suggest_destination};
 use crate::state::State;
-use crate::state::predicates::is_lost;
+use crate::state::predicates::{is_lost, rollout_state};
 use crate::text;
 
 /// Volumes of one service whose node is down or removed, or no longer has them.
@@ -197,12 +198,16 @@ impl LostVolumes<'_> {
                 continue;
             }
             let owner = state.service_backing_up(name);
-            let service = owner.map_or(&self.service.name, |owner| &owner.name);
-            let dump = DumpLoad::new(service, dump_command(state, name), &format!("{name}.dump"));
+            let database = owner.map_or(self.service, |owner| owner);
+            let dump = DumpLoad::new(&database.name, dump_command(state, name), &format!("{name}.dump"));
             commands.push(format!(
                 "shoal backup download {name}{id} --identity backup.key -o {name}.dump"
             ));
             commands.extend(dump.check);
+            // The outdated task may start first, and the update would stop it in the middle of the load.
+            if awaits_update(state, database) {
+                loads.push(format!("shoal service wait {}", database.name));
+            }
             loads.extend([dump.wait, dump.load]);
             loads.extend(owner.map(|_| format!("shoal backup run {name}")));
             // After a choice between two backups, the operator should see the data before the other one expires.
@@ -235,6 +240,13 @@ impl LostVolumes<'_> {
             commands: vec![line],
         }
     }
+}
+
+/// Returns whether the service has a task that an update is going to replace.
+fn awaits_update(state: &State, service: &Service) -> bool {
+    let mut tasks = state.tasks_of_service(service.id);
+    rollout_state(service) != RolloutState::Paused
+        && tasks.any(|task| task.plan.desired.wants_to_run() && task.plan.revision != service.revision)
 }
 
 /// Returns the command of a volume's backups, which is empty for another method.

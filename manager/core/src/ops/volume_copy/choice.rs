@@ -319,10 +319,15 @@ pub fn empty_start_commands(state: &State, service: &Service, lost: NodeId, name
             .any(|node| node != lost)
     });
     if !has_idle_copies || best_destination(state, lost, &[service]).is_none() {
-        commands.insert(
-            0,
-            format!("shoal volume rm --force --node {lost} {}", names.join(" ")),
-        );
+        // A slot stays pinned to a node after its volume was removed there.
+        let mut recorded = names.to_vec();
+        recorded.retain(|name| record_on(state, name, lost).is_some());
+        if !recorded.is_empty() {
+            commands.insert(
+                0,
+                format!("shoal volume rm --force --node {lost} {}", recorded.join(" ")),
+            );
+        }
         return commands;
     }
     // Without its record, the slot could be placed on an idle copy.

@@ -53,10 +53,20 @@ pub fn reclaim(plan: &mut PlanContext<'_>, volume: &Volume, sightings: &Sighting
         sightings,
     );
     let has_newer = others.iter().any(|other| other.is_newer && !has_vanished(other));
-    if !is_gone || has_newer || may_have_moved(state, stored) {
+    if !is_gone || has_newer || may_have_moved(state, stored) || may_have_switched(state, stored, sightings) {
         return None;
     }
     Some(afresh(plan, stored, sightings, stored.is_spare()))
+}
+
+/// Returns whether a spare may have come into use after the cluster's backup.
+fn may_have_switched(state: &State, volume: &Volume, sightings: &Sightings) -> bool {
+    let is_recovered = state.cluster().is_some_and(|cluster| cluster.restore.is_some());
+    let spares = state
+        .volumes_named(&volume.name)
+        .filter(|other| other.id != volume.id && other.is_spare());
+    let mut marks = spares.filter_map(|spare| found(sightings, spare.node, &volume.name)?.mark());
+    is_recovered && marks.any(|mark| !mark.is_superseded)
 }
 
 /// Returns the record for a copy that a deploy names, unless a service already uses the volume.

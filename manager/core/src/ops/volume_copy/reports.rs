@@ -159,15 +159,16 @@ fn updated(state: &State, volume: &Volume, users: &CopyUsers<'_>, sightings: &Si
         (next.service, copy.template) = (service, Some(template.to_owned()));
     }
     if let Some(found) = found(sightings, volume.node, &volume.name) {
-        // A copy that was chosen before the cluster's backup has long had its mark.
-        let restore = state
-            .cluster()
-            .and_then(|cluster| cluster.restore)
-            .filter(|restore| restore.paused);
-        if copy.stage != CopyStage::New
-            && !copy.is_spare
-            && restore.is_some_and(|restore| copy.identity.since < restore.restored_at)
-        {
+        let restore = state.cluster().and_then(|cluster| cluster.restore);
+        let restore = restore.filter(|restore| !copy.is_spare && copy.identity.since < restore.restored_at);
+        let was_in_use = restore.is_some_and(|restore| match copy.stage {
+            // The volume may have been created, filled and deleted since, so no task starts without it.
+            CopyStage::New | CopyStage::Empty if found == FoundCopy::Missing => true,
+            CopyStage::New => false,
+            // A copy that was chosen before the cluster's backup has long had its mark.
+            _ => restore.paused,
+        });
+        if was_in_use {
             copy.stage = CopyStage::Marked;
         }
         if copy.stage == CopyStage::Recognised && found == FoundCopy::Unmarkable {
@@ -255,11 +256,11 @@ pub(super) fn unrecorded(state: &State, name: &str, sightings: &Sightings) -> Ve
     let copies = sightings.iter().filter_map(|(node, volumes)| {
         let mark = match volumes.get(name)? {
             FoundCopy::Missing => return None,
-            // The copy may have been left before it got its mark.
+            // The copy may have been left before it got its mark. A newer copy had one, so it has been overwritten.
             FoundCopy::Filled => {
                 let mut known = records.values().flat_map(|volume| volume.copy_record().others);
                 known
-                    .find(|other| other.node == *node)
+                    .find(|other| other.node == *node && !other.is_newer)
                     .and_then(|other| other.mark)
             }
             found => found.mark(),
@@ -299,7 +300,11 @@ pub(super) fn others(
         };
         // The loss of a newer copy does not bring this one up to date.
         other.mark = None;
-        other.is_newer && found.mark().is_none()
+        let is_overwritten = state
+            .volumes_named(&volume.name)
+            .any(|spare| spare.node == other.node && spare.is_spare() && spare.restored_at.is_some())
+            && unrecorded.iter().all(|reported| reported.node != other.node);
+        other.is_newer && (found.mark().is_none() || is_overwritten)
     });
     others.extend(unrecorded.iter().filter(|other| other.node != volume.node));
     for other in others.iter_mut().filter(|other| !has_vanished(other)) {
@@ -349,9 +354,13 @@ fn due_marks(copies: &[Volume], unrecorded: &[OtherCopy], sightings: &Sightings)
             .filter_map(|other| Some((other.node, other.mark?))),
     );
     let replaced = idle.filter(|(_, mark)| {
+        let idle = mark.identity;
         let mut identities = used.iter().map(|volume| volume.identity());
+        // A volume that was removed and then started empty has a new lineage. As the only record, it is no other replica's.
+        let is_restart = |own: CopyIdentity| copies.len() == 1 && own.lineage.created_at() > idle.since;
         !mark.is_superseded
-            && identities.any(|own| own.lineage == mark.identity.lineage && own.since > mark.identity.since)
+            && identities
+                .any(|own| own.since > idle.since && (own.lineage == idle.lineage || is_restart(own)))
     });
     let lacking = used.iter().filter_map(|volume| {
         Some((
