@@ -17,6 +17,7 @@
 mod application;
 mod case;
 mod data;
+mod exceptions;
 mod liveness;
 mod named;
 mod neighbours;

@@ -274,6 +274,12 @@ impl World {
             if !spec.settings.mode.is_job() {
                 policy.failure_action = FailureAction::Continue;
             }
+            if self
+                .leader_state()
+                .is_some_and(|state| is_repair_blocked(state, id))
+            {
+                spec.settings.release = None;
+            }
         }
         self.submit(&format!("update to {image}"), |request| {
             revise::update(request, id, spec)
@@ -375,7 +381,7 @@ impl World {
     }
 
     /// Cleans up after the fault phase: reactivates the nodes (sometimes draining one), and updates the
-    /// services that have a broken image or a paused rollout.
+    /// services that have a broken image, a paused rollout or a blocked repair.
     pub(crate) fn clean_up(&mut self) {
         let nodes: Vec<_> = self.committed_state().nodes().map(|node| node.id).collect();
         for (index, node) in nodes.into_iter().enumerate() {
@@ -395,11 +401,31 @@ impl World {
                 .rollout
                 .as_ref()
                 .is_some_and(|rollout| rollout.state == RolloutState::Paused);
-            if bad || paused {
+            if bad || paused || is_repair_blocked(&state, service.id) {
                 self.update_to(service.id, "web:2");
             }
         }
     }
+}
+
+/// Returns whether a release finds no room beside live tasks with the broken image. Only a rolling update replaces those.
+fn is_repair_blocked(state: &State, id: ServiceId) -> bool {
+    let Some(service) = state.service(id).filter(|service| service.release.is_some()) else {
+        return false;
+    };
+    let reason = service
+        .rollout
+        .as_ref()
+        .and_then(|rollout| rollout.reason.as_ref());
+    let mut active = state
+        .tasks_of_service(id)
+        .filter(|task| task.plan.desired.wants_to_run());
+    matches!(reason, Some(Reason::NoSuitableNode(_)))
+        && active.any(|task| {
+            state
+                .template_of(task)
+                .is_some_and(|template| template.container.image == BAD_IMAGE)
+        })
 }
 
 fn spec_of(state: &State, id: ServiceId) -> Option<ServiceSpec> {

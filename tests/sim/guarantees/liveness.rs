@@ -186,9 +186,12 @@ impl Trial<'_> {
                 || ((has_given_up || trial.may_be_out_of_attempts())
                     && trial.update_state() == RolloutState::Completed)
         };
-        let has_ended = self.run_until(self.update_limit_ms(), |trial| {
-            trial.is_complete() || needs_operator(trial)
-        })?;
+        let is_done = |trial: &Self| trial.is_complete() || needs_operator(trial);
+        if !self.run_until(self.update_limit_ms(), is_done)? {
+            // A slot may have used up its attempts, and given up its place, since the faults ended.
+            self.make_room()?;
+        }
+        let has_ended = self.run_until(self.update_limit_ms(), is_done)?;
         self.forbid(
             !has_ended && !self.has_overbooked_host(),
             "liveness: an update or rollback to a good version never ends",

@@ -1,11 +1,12 @@
-//! The checks of G1, G2, G3, G5 and G6, which run throughout a case. Each exception is stated beside its check.
+//! The checks of G1, G2, G3, G5 and G6, which run throughout a case. G1's exceptions are in `exceptions`, and
+//! the others are stated beside their checks.
 
 use std::collections::BTreeSet;
 
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::health::HealthState;
 use shoal_proto::object::service::SlotKey;
-use shoal_proto::object::update::{FailureAction, RolloutDirection, UpdateOrder};
+use shoal_proto::object::update::{FailureAction, RolloutDirection};
 
 use super::application::Application;
 use super::case::{Room, Storage};
@@ -14,11 +15,11 @@ use super::trial::{Trial, Verdict};
 use super::truth::{Phase, Replica};
 
 /// The time for a container's failure to reach the leader, and for a decision to reach an agent.
-const REPORT_MS: u64 = 200;
+pub(super) const REPORT_MS: u64 = 200;
 /// The age up to which a sign of life from a host is fresh: one heartbeat period.
-const FRESH_MS: u64 = 2_000 + REPORT_MS;
+pub(super) const FRESH_MS: u64 = 2_000 + REPORT_MS;
 /// The longest connection drain: the timeout of the acknowledgements, and the drain period.
-const DRAIN_MS: u64 = 8_000;
+pub(super) const DRAIN_MS: u64 = 8_000;
 /// The number of consecutive failures in a slot that make a crash loop.
 const CRASH_LOOP: usize = 3;
 
@@ -55,84 +56,6 @@ impl Trial<'_> {
             self.forbid(true, shape)?;
         }
         self.check_budget(index)
-    }
-
-    /// Returns whether G1 has an exception for this stop.
-    fn may_interrupt(&self, stopped: &Replica) -> bool {
-        let (case, desired) = (self.case, self.desired_replicas());
-        let stops_first = case.update.order == UpdateOrder::StopFirst;
-        // A global service has no replica on a host that was already down when its update or rollback began.
-        let commanded_at = self.commands.last().copied().unwrap_or_default();
-        let began = match self.is_rollback() {
-            true => self.world.now,
-            false => commanded_at,
-        };
-        let absent = self.lost_at.iter().filter(|(host, lost_at)| {
-            let is_back = |at: &u64| at >= lost_at && at + DRAIN_MS < self.world.now;
-            case.is_global
-                && **lost_at + FRESH_MS < began
-                && !self.drained.contains(host)
-                && !self.returned_at.get(host).is_some_and(is_back)
-        });
-        // The stop may have been decided just before a scale-up.
-        let earlier = self.scaled.filter(|(_, at)| self.world.now < at + REPORT_MS);
-        let replicas = earlier.map_or(desired, |(before, _)| desired.min(before)) - absent.count();
-        let precedes_rollback = self.is_rollback() && self.world.now < commanded_at + REPORT_MS;
-        // A rollback goes on beneath a release that follows it.
-        let is_rolled_back = self.replicas.iter().any(|other| {
-            other.slot == stopped.slot && other.version < stopped.version && other.phase == Phase::Assigned
-        });
-        let updates_all_at_once = (stopped.version != self.desired_version() || precedes_rollback)
-            && (case.release.is_none() || self.is_rollback() || is_rolled_back)
-            && replicas <= case.update.parallelism as usize
-            && (stops_first || case.room != Room::Spare || case.storage == Some(Storage::Volume));
-        let cannot_overlap = case.is_global || (desired == 1 && stops_first && case.storage.is_some());
-        let is_crash_looping = stopped.is_defective
-            && self
-                .replicas
-                .iter()
-                .any(|other| other.version == stopped.version && other.phase == Phase::Failed);
-        // A preview or a standby replica gets no requests. The next release ends the standby at once.
-        let is_relieved = self.replicas.iter().any(|other| {
-            (stopped.version + 1..self.desired_version()).contains(&other.version)
-                && other.routed_at > stopped.routed_at
-        });
-        let is_idle =
-            case.release.is_some() && (is_relieved || stopped.routed_at + DRAIN_MS < self.world.now);
-        // Until it has reconnected, a returning host may start a task that was given up while the host was down.
-        let was_given_up = self
-            .returned_at
-            .get(&stopped.host)
-            .is_some_and(|at| stopped.assigned_at < *at && self.world.now < at + FRESH_MS);
-        // The update began in an outage, and the leader may have had no news of its end.
-        let seems_down = self.was_down
-            && self.world.now < self.blind_until.max(commanded_at + REPORT_MS)
-            && stopped.assigned_at < commanded_at;
-        // The stops of a parked service reach the hosts only when they have found the new leader.
-        let skipped = self
-            .versions
-            .get(stopped.version + 1..self.desired_version())
-            .unwrap_or_default();
-        let was_parked = case.may_park()
-            && self.world.now < self.blind_until
-            && skipped
-                .iter()
-                .any(|version| version.application == Application::WrongConstraint);
-        // The same holds for a scale to zero, even if a scale-up has followed it.
-        let was_emptied = self
-            .scaled
-            .is_some_and(|(before, at)| before == 0 && stopped.assigned_at < at);
-        desired == 0
-            || was_emptied
-            || seems_down
-            || was_given_up
-            || updates_all_at_once
-            || (self.drained.contains(&stopped.host) && cannot_overlap)
-            || self.is_parked()
-            || was_parked
-            || is_crash_looping
-            || is_idle
-            || (self.may_be_displaced() && self.rival_hosts().next().is_none())
     }
 
     pub(super) fn is_rollback(&self) -> bool {
@@ -186,7 +109,8 @@ impl Trial<'_> {
         let has_converged = self.replicas.iter().any(|replica| {
             replica.version == successor.version
                 && replica.revision != successor.revision
-                && self.converged.contains(&replica.revision)
+                && (self.converged.contains(&replica.revision)
+                    || self.service().good_revision == Some(replica.revision))
         });
         // If every host had a good replica, a slot is down only because its own host is gone.
         let good = self.serving().filter(|replica| !replica.is_defective).count();
@@ -196,8 +120,12 @@ impl Trial<'_> {
             is_over_budget,
             "G2: a bad version replaces another replica while its earlier ones are down",
         )?;
-        let (slot, began) = (successor.slot, successor.assigned_at);
         let since = self.commands.last().copied().unwrap_or_default();
+        // The slot's turn began with the first of its new replicas. The later ones are restarts.
+        let first = self.replicas[index..].iter().find(|new| {
+            new.slot == successor.slot && new.revision == successor.revision && new.assigned_at >= since
+        });
+        let (slot, began) = (successor.slot, first.unwrap_or(successor).assigned_at);
         let in_batch = self
             .replacements
             .iter()
@@ -335,7 +263,12 @@ impl Trial<'_> {
             replica.phase == Phase::Failed
                 || self.versions[replica.version].application == Application::WrongTag
         });
-        self.case.max_attempts > 0 && failed.count() > self.case.max_attempts
+        // An update cannot tell a start that the host rejects from a bad version, so that uses an attempt too.
+        let failures = match failed.count() {
+            0 => 0,
+            own => own + self.rejected_updates,
+        };
+        self.case.max_attempts > 0 && failures > self.case.max_attempts
     }
 
     /// Checks that requests reach a serving replica if there is one, and no other container.
@@ -389,11 +322,14 @@ impl Trial<'_> {
         )
     }
 
-    /// Returns whether a serving replica follows a series of crashes of its revision.
+    /// Returns whether a serving replica follows a series of crashes of its revision. A scale-down deletes a slot with
+    /// its history, so the crashes before it do not count.
     fn has_crash_loop(&self) -> bool {
         self.serving().any(|replica| {
+            let removed_at = self.removed_at.get(&replica.slot).copied().unwrap_or_default();
             let crashes = self.defective_run(replica.slot).filter(|old| {
                 old.revision == replica.revision
+                    && old.assigned_at >= removed_at
                     && old.phase == Phase::Failed
                     && old.since + FRESH_MS < self.world.now
             });

@@ -168,6 +168,7 @@ impl Trial<'_> {
             if self.drained.contains(&host) {
                 self.set_availability(host, Availability::Active)?;
                 self.drained.remove(&host);
+                self.activated_at.insert(host, self.world.now);
             }
         }
         Ok(())

@@ -52,6 +52,8 @@ pub(super) struct Trial<'c> {
     pub(super) is_registry_down: bool,
     pub(super) unmounted: BTreeSet<usize>,
     pub(super) drained: BTreeSet<usize>,
+    /// The time at which each drained host was last activated again.
+    pub(super) activated_at: BTreeMap<usize, u64>,
     /// The time until which the managers may lack news, after an election or a host's loss or return.
     pub(super) blind_until: u64,
     /// The time at which each host was last lost.
@@ -62,6 +64,8 @@ pub(super) struct Trial<'c> {
     pub(super) port: u16,
     /// The time of each command after the set-up.
     pub(super) commands: Vec<u64>,
+    /// The number of an update's tasks that a host rejected for a missing bind source.
+    pub(super) rejected_updates: usize,
     /// The tasks that a `crash` step ended.
     pub(super) killed: BTreeSet<TaskId>,
     /// Whether no replica served just before the last command.
@@ -72,6 +76,8 @@ pub(super) struct Trial<'c> {
     pub(super) places: usize,
     /// The replica count before the last `scale` command, and the time of that.
     pub(super) scaled: Option<(usize, u64)>,
+    /// The last time at which a host learnt that a scale-down had removed each slot.
+    pub(super) removed_at: BTreeMap<SlotKey, u64>,
     /// The slot and the start of each replacement of a good replica by a bad one.
     pub(super) replacements: Vec<(SlotKey, u64)>,
     pub(super) reported: Reported,
@@ -119,16 +125,19 @@ impl<'c> Trial<'c> {
             is_registry_down: false,
             unmounted: BTreeSet::new(),
             drained: BTreeSet::new(),
+            activated_at: BTreeMap::new(),
             blind_until: 0,
             lost_at: BTreeMap::new(),
             returned_at: BTreeMap::new(),
             port: 8_000,
             commands: Vec::new(),
+            rejected_updates: 0,
             killed: BTreeSet::new(),
             was_down: false,
             forced: None,
             places: 0,
             scaled: None,
+            removed_at: BTreeMap::new(),
             replacements: Vec::new(),
             reported: Reported::default(),
             rebalancer: AutoRebalancer::default(),

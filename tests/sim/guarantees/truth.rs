@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use shoal_agent::engine::{ContainerState, EngineError, Health};
 use shoal_agent::task::TaskJob;
 use shoal_proto::id::{RevisionId, TaskId};
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::SlotKey;
+use shoal_proto::object::update::RolloutState;
 
 use super::application::{Application, Defect, version_of};
 use super::trial::{Trial, Verdict};
@@ -120,10 +122,16 @@ impl Trial<'_> {
         (phase > replica.phase).then(|| (container.id.clone(), phase))
     }
 
-    /// Records the tasks that a host has newly received.
+    /// Records the tasks that a host has newly received, and the slots that it is to give up.
     pub(super) fn observe_assignments(&mut self, host: usize) {
         let now = self.world.now;
         let tasks = self.world.agents[host].local.assignments.tasks.values();
+        let removed = tasks.clone().filter(|assigned| {
+            assigned.stop_reason == Some(Reason::ScaledDown)
+                && version_of(&assigned.template.container.image).is_some()
+        });
+        self.removed_at
+            .extend(removed.map(|assigned| (assigned.slot, now)));
         let new = tasks.filter(|assigned| !self.replicas.iter().any(|known| known.task == assigned.task));
         for assigned in new.cloned().collect::<Vec<_>>() {
             let Some(version) = version_of(&assigned.template.container.image) else {
@@ -190,6 +198,7 @@ impl Trial<'_> {
         } else {
             self.pulled.insert((host, version));
             self.unmounted.get(&host)?;
+            self.rejected_updates += usize::from(self.update_state() == RolloutState::Running);
             let message = "invalid mount config for type \"bind\": bind source path does not exist: /srv";
             EngineError::Rejected(message.to_owned())
         };

@@ -107,7 +107,8 @@ pub(super) fn check_update_order(transition: &Transition<'_>, violations: &mut V
         let awaits_update = |tasks: &Vec<&Arc<Task>>| matches!(tasks[..], [only_task] if is_replaceable(before, service, only_task));
         let idle = slots(after, service)
             .into_iter()
-            .find(|(_, tasks)| awaits_update(tasks));
+            // This step may have retired the slot's failed replacement, so the slot has had its turn.
+            .find(|(slot, tasks)| awaits_update(tasks) && !failed_in_rollout(after, service, *slot));
         if let Some((slot, _)) = idle.filter(|_| !failed_in_rollout(before, service, task.plan.slot)) {
             violations.push(format!(
                 "the update replaced running task {older} before idle slot {slot}"

@@ -11,7 +11,7 @@ use shoal_proto::object::task::{Fault, Task, TaskState};
 use super::crash_loop::{STABLE_RUN_MS, outlasting_ms, run_ms};
 use crate::draft::Draft;
 use crate::state::State;
-use crate::state::predicates::{is_serving, is_unfinished, policy_of};
+use crate::state::predicates::{has_started, is_serving, is_unfinished, policy_of};
 
 /// The longest probation, unless the monitor period is longer.
 const PERIOD_MAX_MS: u64 = 600_000;
@@ -30,7 +30,8 @@ pub(super) fn has_passed(draft: &mut Draft<'_>, service: &Service, task: &Task) 
 }
 
 /// Returns the longest run that ended in a crash since the good template last ran in the slot. If the task's template
-/// was deployed before and the history is full, the crashes of other templates count too. They may have displaced its own.
+/// was deployed before and the history is full, the crashes of other templates may have displaced its own, whose length is
+/// then unknown.
 fn longest_crashed_run_ms(state: &State, service: &Service, task: &Task) -> Option<u64> {
     if is_good(state, service, task.plan.revision) {
         return None;
@@ -43,17 +44,39 @@ fn longest_crashed_run_ms(state: &State, service: &Service, task: &Task) -> Opti
             && revisions.any(|id| id != task.plan.revision && is_same_template(state, id, task.plan.revision))
     };
     let history = state.tasks_of_slot(service.id, task.plan.slot).rev();
-    let crashed = history
+    let (own, others): (Vec<_>, Vec<_>) = history
         .skip_while(|other| other.id != task.id)
         .take_while(|other| {
             !is_good(state, service, other.plan.revision) || other.status.running_since.is_none()
         })
-        .filter(|other| has_crashed(other) && (is_same(other) || may_be_forgotten()));
-    crashed.map(|task| run_ms(task)).max().or_else(|| {
+        .filter(|other| has_crashed(other))
+        .partition(|other| is_same(other));
+    let is_displaced = match own.is_empty() {
+        true => !others.is_empty() && may_be_forgotten(),
+        false => !own.iter().any(|other| has_started(other)) && is_last_attempt_forgotten(state, task),
+    };
+    if is_displaced {
+        return Some(STABLE_RUN_MS);
+    }
+    own.into_iter().map(|task| run_ms(task)).max().or_else(|| {
         // Without a task history, only the slot's streak of short runs is known.
         let slot = state.slot(service.id, task.plan.slot)?;
         (slot.revision == task.plan.revision && slot.crashes.is_some()).then_some(STABLE_RUN_MS)
     })
+}
+
+/// Returns whether the slot's last counted failure is older than its history, as after many starts that a node rejected.
+fn is_last_attempt_forgotten(state: &State, task: &Task) -> bool {
+    let (service, key) = (task.plan.service, task.plan.slot);
+    let slot = state
+        .slot(service, key)
+        .filter(|slot| slot.revision == task.plan.revision);
+    let oldest = state
+        .tasks_of_slot(service, key)
+        .find(|old| old.plan.revision == task.plan.revision);
+    slot.and_then(|slot| slot.attempts.last())
+        .zip(oldest)
+        .is_some_and(|(at, oldest)| *at < oldest.status.since)
 }
 
 /// Returns whether a task has ended with an error of its own.

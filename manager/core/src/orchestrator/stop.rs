@@ -95,13 +95,17 @@ impl Draft<'_> {
         }
     }
 
-    /// Returns whether a task is known not to run yet, so that it needs no handover. After an election, only its
-    /// node's report shows that.
+    /// Returns whether a task is known not to run yet, so that it needs no handover.
     pub(super) fn is_unstarted(&self, task: &Task) -> bool {
+        task.status.state < TaskState::Starting && !self.may_serve_unreported(task)
+    }
+
+    /// Returns whether a task may run although its status does not show that. After an election, only its node's report
+    /// rules that out.
+    pub(super) fn may_serve_unreported(&self, task: &Task) -> bool {
         let is_promoted = task.plan.desired != DesiredState::Ready && is_reachable(self.state, task);
         let source = self.seen.zip(task.plan.node).filter(|_| is_promoted);
-        task.status.state < TaskState::Starting
-            && source.is_none_or(|(seen, node)| !seen.may_have_started(task.id, node))
+        source.is_some_and(|(seen, node)| seen.may_have_started(task.id, node))
     }
 
     /// Gives a stopped task's slot new attempts if its failed replacements used them up. It would otherwise stay empty after

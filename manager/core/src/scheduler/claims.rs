@@ -155,10 +155,13 @@ impl ClaimTable {
         changed
     }
 
-    /// Returns the claims on a node, strongest first.
+    /// Returns the claims on a node, strongest first. A displaced task has lost its place, so its claim is the weakest.
     pub(super) fn on_node(&self, node: NodeId) -> Vec<SlotClaim> {
         let mut claims = self.by_node.get(&node).cloned().unwrap_or_default();
-        claims.sort_by_key(|claim| (claim.kind, Reverse(claim.anchor.status.since), claim.anchor.id));
+        claims.sort_by_key(|SlotClaim { kind, anchor, .. }| {
+            let was_displaced = matches!(anchor.plan.stop_reason.as_deref(), Some(Reason::Displaced(_)));
+            (was_displaced, *kind, Reverse(anchor.status.since), anchor.id)
+        });
         claims
     }
 

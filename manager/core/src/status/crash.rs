@@ -5,7 +5,7 @@
 
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{CrashStreak, Slot};
-use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::object::task::{Fault, Task, TaskState};
 
 use super::StatusEvaluator;
 use crate::orchestrator::crash_loop::{self, STABLE_RUN_MS, outlasting_ms, run_ms};
@@ -36,28 +36,33 @@ impl StatusEvaluator<'_> {
         !is_single_kill && !self.has_run_for(task, self.recovery_ms(slot))
     }
 
-    /// Returns whether a task has yet to outlast the last one that started before it, whose streak gave way to the
-    /// failures of another revision.
+    /// Returns whether a task has yet to outlast the last one that started before it. The slot's record lacks that crash
+    /// after a retry, or after the failures of another revision.
     fn follows_unrecorded_crash(&self, task: &Task) -> bool {
         let (service, key) = (task.plan.service, task.plan.slot);
-        // A global task that follows a drain replaces none.
-        let is_restart = matches!(task.plan.replaces(), None | Some((_, Reason::TaskEnded { .. })));
-        if !is_restart
-            || self
-                .state
-                .slot(service, key)
-                .is_none_or(|slot| slot.revision == task.plan.revision)
-        {
-            return false;
-        }
         let mut history = self.state.tasks_of_slot(service, key).rev();
         let earlier = history
             .find(|old| old.id < task.id && old.plan.revision == task.plan.revision && has_started(old));
-        earlier.is_some_and(|old| {
-            old.status.state == TaskState::Failed
-                && crash_loop::is_short_crash(old)
-                && !self.has_run_for(task, outlasting_ms(run_ms(old)).min(STABLE_RUN_MS))
-        })
+        let Some(old) = earlier else {
+            // The failures of a later revision may have displaced the crash from the history too.
+            let is_crash = |reason: &Reason| {
+                matches!(
+                    reason,
+                    Reason::TaskEnded {
+                        exit_code: Some(1..),
+                        ..
+                    }
+                )
+            };
+            let (replaced, slot) = (task.plan.replaces(), self.state.slot(service, key));
+            return replaced.is_some_and(|(old, reason)| is_crash(reason) && self.state.task(old).is_none())
+                && slot.is_some_and(|slot| slot.revision > task.plan.revision)
+                && !self.has_run_for(task, STABLE_RUN_MS);
+        };
+        old.status.state == TaskState::Failed
+            && old.status.fault == Fault::Own
+            && crash_loop::is_short_crash(old)
+            && !self.has_run_for(task, outlasting_ms(run_ms(old)).min(STABLE_RUN_MS))
     }
 
     fn crashed_slot(&self, task: &Task) -> Option<&Slot> {
@@ -68,8 +73,10 @@ impl StatusEvaluator<'_> {
     /// Returns the tasks of the slot's streak that the history still holds.
     fn crashed_tasks(&self, slot: &Slot) -> impl Iterator<Item = &Task> {
         let newest_first = self.state.tasks_of_slot(slot.service, slot.key).rev();
-        let failed =
-            newest_first.filter(|task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected));
+        let failed = newest_first.filter(|task| {
+            task.plan.revision == slot.revision
+                && matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
+        });
         // A deploy's retry sets the count to zero, but keeps the streak's start.
         let is_in_streak = |index, task: &Task| {
             slot.crashes

@@ -17,6 +17,9 @@ use super::SlotReconciler;
 use crate::orchestrator::context::TaskNodeState;
 use crate::state::predicates::{is_serving, is_unfinished};
 
+/// The interval at which a handover checks whether the replacement's node has reported.
+const REPORT_POLL_MS: u64 = 250;
+
 impl<'a> SlotReconciler<'_, '_, 'a> {
     /// Abandons the replacement if it has ended or is no longer usable, and otherwise advances the handover.
     pub(super) fn reconcile_pair(&mut self, main: &'a Arc<Task>, next: &'a Arc<Task>) {
@@ -42,6 +45,10 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         // A replacement that serves alone takes over, even if it is obsolete or must leave its node.
         if is_serving(self.scope.state, next) && !is_serving(self.scope.state, main) {
             return self.choose_active_task(main, next, cause);
+        }
+        // So may one whose start is unreported, and the stop gate protects only tasks that are known to serve.
+        if !is_running(next) && self.draft.may_serve_unreported(next) {
+            return self.draft.wake_by(self.draft.now + REPORT_POLL_MS);
         }
         if self.plan.withdrawn.contains(&main.plan.slot) {
             return self.abandon_replacement(main, next, Reason::Superseded(main.id));

@@ -35,7 +35,9 @@ pub(super) fn find(
     } else {
         0
     };
-    if required == 0 && empties_slot && requires_interruption(draft, service, reason) {
+    // A canary can always overlap with the other replicas, so nothing requires it to stop first.
+    let is_live = service.role_of(&task.plan) == TaskRole::Live;
+    if required == 0 && empties_slot && is_live && requires_interruption(draft, service, reason) {
         return Ok(Witnesses::default());
     }
     let needed = usize::try_from(required.max(1)).unwrap_or(usize::MAX);
