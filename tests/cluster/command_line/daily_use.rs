@@ -8,7 +8,8 @@ use shoal_bed::{Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
 use super::project::{
-    down_keeps_a_volume_that_is_external_or_shared, project_commands_take_short_names_and_keep_the_secret,
+    deploy_that_is_stopped_early_fails, down_keeps_a_volume_that_is_external_or_shared,
+    project_commands_take_short_names_and_keep_the_secret,
     stack_restart_and_stop_keep_the_files_of_an_anonymous_volume,
 };
 use super::{TIMEOUT, expect_output, interrupted_after};
@@ -24,6 +25,7 @@ shoal_tests::scenarios!(
         project_commands_take_short_names_and_keep_the_secret,
         down_keeps_a_volume_that_is_external_or_shared,
         stack_restart_and_stop_keep_the_files_of_an_anonymous_volume,
+        deploy_that_is_stopped_early_fails,
         logs_can_be_followed_and_filtered,
         run_passes_on_output_and_exit_code,
         update_continues_after_the_client_is_interrupted,

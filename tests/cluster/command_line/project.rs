@@ -4,7 +4,7 @@ use shoal_bed::Result;
 use shoal_tests::cluster::Cluster;
 
 use super::{TIMEOUT, expect_output};
-use crate::exit_code::{FAILURE, SUCCESS};
+use crate::exit_code::{FAILURE, ROLLOUT_FAILED, SUCCESS};
 
 const PASSWORD: &str = "made-up-$password";
 const COMPOSE_FILE: &str = r"
@@ -150,6 +150,24 @@ pub(super) fn stack_restart_and_stop_keep_the_files_of_an_anonymous_volume(clust
             ("exec web test ! -e /cache/file", SUCCESS, ""),
             (write, SUCCESS, ""),
             ("stack stop --discard-anonymous-volumes scratch", SUCCESS, ""),
+            ("down", SUCCESS, "removed"),
+        ],
+    )
+}
+
+pub(super) fn deploy_that_is_stopped_early_fails(cluster: &Cluster) -> Result<()> {
+    let file = "services: {web: {image: 'shoal/idle:1', stop_grace_period: 1s, \
+                healthcheck: {test: [CMD, 'false'], interval: 1s, start_period: 10m}}}";
+    cluster.bed.host(1).put("/root/early/compose.yaml", file)?;
+    let interrupted = "deploy --resolve-image never & deploy=$!; \
+                       until docker ps | grep -q early_web; do sleep 0.2; done; shoal stack stop early; wait $deploy";
+    let reason = "early_web: stopped or scaled to zero before the deploy converged";
+    run_in(
+        cluster,
+        "early",
+        &[
+            (interrupted, ROLLOUT_FAILED, reason),
+            ("stack wait early", ROLLOUT_FAILED, reason),
             ("down", SUCCESS, "removed"),
         ],
     )

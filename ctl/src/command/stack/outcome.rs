@@ -109,6 +109,17 @@ async fn resolve_outcome(
         let Some(outcome) = equivalent.first().and_then(|newest| newest.outcome.as_ref()) else {
             return superseded_error.map_or(observed, Err);
         };
+        // A service without replicas reaches any goal, so only the record shows whether the deploy had worked by then.
+        let emptied = match outcome.state {
+            DeployState::InProgress | DeployState::Failed if !failed && superseded_error.is_none() => {
+                emptied_services(cluster, &stack).await?
+            }
+            _ => Vec::new(),
+        };
+        let is_culprit_emptied = outcome
+            .failure
+            .as_ref()
+            .is_some_and(|(name, _)| emptied.contains(name));
         // Return if the outcome is final. Otherwise wait for the next change, until this deadline.
         let deadline = match outcome.state {
             DeployState::RolledBack => return wait_for_rollback(cluster, &stack, outcome, summary).await,
@@ -122,6 +133,11 @@ async fn resolve_outcome(
                 return Err(ExitError::with(Exit::RolledBack, failure));
             }
             DeployState::Failed if failed => return observed,
+            DeployState::Failed if is_culprit_emptied => {
+                let failure = failure_message(cluster, Some(outcome)).await;
+                return Err(ExitError::with(Exit::RolloutFailed, failure));
+            }
+            DeployState::InProgress if !emptied.is_empty() => start + OUTCOME_TIMEOUT,
             // The CLI saw the failure first. Give the managers time to record it or to start a rollback.
             DeployState::InProgress if failed && superseded_error.is_none() => start + OUTCOME_TIMEOUT,
             // The record adds nothing to the observed result, unless the deploy was superseded.
@@ -133,6 +149,18 @@ async fn resolve_outcome(
             return observed;
         }
     }
+}
+
+/// Returns the names of the services that were stopped or scaled to zero after the stack's newest revision.
+async fn emptied_services(cluster: &mut ClusterClient, stack: &Stack) -> anyhow::Result<Vec<String>> {
+    let deployed_at = stack.revisions.last().map(|newest| newest.created_at);
+    let rows = cluster.services(vec![format!("stack={}", stack.name)]).await?;
+    let services = rows.into_iter().map(|row| row.service);
+    let emptied = services.filter(|service| {
+        service.settings.mode.scale() == Some(0)
+            && service.settings_changed_at.get("replicas").copied() > deployed_at
+    });
+    Ok(emptied.map(|service| service.name).collect())
 }
 
 /// Returns the revisions that carry this deploy's changes, newest first. Their outcomes count as the deploy's
