@@ -213,6 +213,8 @@ impl Links {
         state.links.remove(&(to, class));
         if class == ChannelClass::Heartbeat {
             state.lost.insert(to);
+            // The peer may be restarting. Otherwise the next greeting restores the flag.
+            state.restart_due.remove(&to);
         }
     }
 
