@@ -34,6 +34,9 @@ pub struct Seen {
     pub responses: ReleaseResponses,
 }
 
+/// The interval at which a decision that waits for a node's report checks for it.
+pub(crate) const REPORT_POLL_MS: u64 = 250;
+
 /// The session and heartbeat state of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeenNode {
@@ -186,6 +189,11 @@ impl Seen {
     pub(crate) fn is_reporting(&self, node: NodeId) -> bool {
         self.node(node)
             .is_some_and(|node| node.connection == SessionState::Open && node.last_heartbeat_number > 0)
+    }
+
+    /// Returns whether the node has sent a heartbeat at or after this time, in a session that is still open.
+    pub(crate) fn has_reported_since(&self, node: NodeId, at: Timestamp) -> bool {
+        self.is_reporting(node) && self.node(node).is_some_and(|node| node.last_heartbeat_at >= at)
     }
 
     /// Records a new session, which replaces the node's previous one.

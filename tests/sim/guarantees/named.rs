@@ -87,4 +87,6 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("rejections-use-attempts", "replicas=1 bind full on-failure=continue attempts=3 deploy:turns-unhealthy unmount:1 wait:5 heal"),
     ("retry-of-wrong-tag-with-node-down", "volume on-failure=continue attempts=3 deploy:wrong-tag wait:25 lose:1 wait:45 retry"),
     ("abort-to-forgotten-crash-loop", "replicas=1 start-first full seed=4 on-failure=continue outranked deploy:crashes-late wait:12 deploy:wrong-constraint wait:45 deploy:broken deploy:wrong-tag abort"),
+    ("probation-ends-in-election", "nodes=3 global seed=19 on-failure=rollback unexposed deploy:crashes-late wait:45 retry wait:25 wait:2 election"),
+    ("probation-ends-on-dead-host", "nodes=3 start-first seed=59 unexposed wait:5 deploy:crashes-early wait:25 retry wait:2 lose:1"),
 ];

@@ -10,6 +10,7 @@ use shoal_proto::object::task::{Fault, Task, TaskState};
 
 use super::crash_loop::{STABLE_RUN_MS, outlasting_ms, run_ms};
 use crate::draft::Draft;
+use crate::seen::REPORT_POLL_MS;
 use crate::state::State;
 use crate::state::predicates::{has_started, is_serving, is_unfinished, policy_of};
 
@@ -26,7 +27,19 @@ pub(super) fn has_passed(draft: &mut Draft<'_>, service: &Service, task: &Task) 
         .status
         .running_since
         .filter(|_| is_serving(draft.state, task));
-    since.is_some_and(|since| draft.is_due(since + period_ms.max(policy_of(service).monitor_ms)))
+    let Some(end) = since.map(|since| since + period_ms.max(policy_of(service).monitor_ms)) else {
+        return false;
+    };
+    if !draft.is_due(end) {
+        return false;
+    }
+    // A node that is silent may have died, or may have yet to report another crash.
+    let is_silent =
+        (draft.seen.zip(task.plan.node)).is_some_and(|(seen, node)| !seen.has_reported_since(node, end));
+    if is_silent {
+        draft.wake_by(draft.now + REPORT_POLL_MS);
+    }
+    !is_silent
 }
 
 /// Returns the longest run that ended in a crash since the good template last ran in the slot. If the task's template

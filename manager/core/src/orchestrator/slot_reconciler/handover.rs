@@ -15,10 +15,8 @@ use super::super::slot::{blocking_predecessor, stop_timeout_ms};
 use super::super::surge;
 use super::SlotReconciler;
 use crate::orchestrator::context::TaskNodeState;
+use crate::seen::REPORT_POLL_MS;
 use crate::state::predicates::{is_serving, is_unfinished};
-
-/// The interval at which a handover checks whether the replacement's node has reported.
-const REPORT_POLL_MS: u64 = 250;
 
 impl<'a> SlotReconciler<'_, '_, 'a> {
     /// Abandons the replacement if it has ended or is no longer usable, and otherwise advances the handover.
