@@ -92,14 +92,14 @@ async fn resolve_outcome(
     // The record may lag behind the services, so reread the stack on each change until its outcome is final.
     let mut changes = ChangeWatcher::new(Vec::new());
     let (start, timeout) = (Instant::now(), Duration::from_millis(summary.args.timeout_ms()));
+    // The deploy survives a leader election, which can be slow under load. A retry needs no delay, because the call
+    // itself waited for a leader.
+    let is_election =
+        |error: &anyhow::Error| exit::from_error(error) == Exit::NoManager && start.elapsed() < timeout;
     loop {
         let stack = match cluster.stack(&deployed.id).await {
             Ok(stack) => stack,
-            // The deploy survives a leader election, which can be slow under load. No delay is needed,
-            // because the call itself waited for a leader.
-            Err(error) if exit::from_error(&error) == Exit::NoManager && start.elapsed() < timeout => {
-                continue;
-            }
+            Err(error) if is_election(&error) => continue,
             // The stack is gone. The observed failure is more useful than this error.
             Err(_) if failed => return observed,
             Err(error) => return Err(error),
@@ -112,7 +112,10 @@ async fn resolve_outcome(
         // A service without replicas reaches any goal, so only the record shows whether the deploy had worked by then.
         let emptied = match outcome.state {
             DeployState::InProgress | DeployState::Failed if !failed && superseded_error.is_none() => {
-                emptied_services(cluster, &stack).await?
+                match emptied_services(cluster, &stack).await {
+                    Err(error) if is_election(&error) => continue,
+                    emptied => emptied?,
+                }
             }
             _ => Vec::new(),
         };
