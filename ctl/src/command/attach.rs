@@ -14,7 +14,7 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::stack::{DeployState, Stack, StackRevision};
 use shoal_proto::object::update::RolloutDirection;
-use shoal_terminal::wait::{self, Goal, WaitArgs};
+use shoal_terminal::wait::{self, Goal, WaitArgs, WaitSummary};
 
 use super::stack::outcome;
 
@@ -79,19 +79,36 @@ pub(super) async fn stack(session: &Session, args: StackWaitArgs) -> anyhow::Res
         };
         let state = revision.outcome.as_ref().map(|outcome| outcome.state);
         let rows = cluster.services(vec![format!("stack={}", stack.name)]).await?;
-        let goals = rows.iter().map(|row| {
-            // The managers have decided the outcome, so other problems of the services do not change it.
-            let goal = if matches!(state, Some(DeployState::Converged | DeployState::RolledBack)) {
-                Goal::Unchanged
-            } else {
-                goal(&row.service)
+        let (mut deployed, mut later) = (BTreeMap::new(), BTreeMap::new());
+        for service in rows.iter().map(|row| &row.service) {
+            let id = service.id.to_string();
+            match (state, goal_of_later_change(service, revision)) {
+                (Some(DeployState::Converged), Some(goal)) => later.insert(id, goal),
+                // The managers have decided the outcome, so other problems of the services do not change it.
+                (Some(DeployState::Converged | DeployState::RolledBack), _) => {
+                    deployed.insert(id, Goal::Unchanged)
+                }
+                _ => deployed.insert(id, goal(service)),
             };
-            (row.service.id.to_string(), goal)
-        });
+        }
         let deploy = DeployResult::from_revision(&stack, revision.number);
-        outcome::wait_and_report(&mut cluster, &stack.name, &deploy, goals.collect(), args.wait).await
+        let mut summary = WaitSummary::start(args.wait);
+        let mut result = outcome::follow(&mut cluster, &stack.name, &deploy, deployed, &mut summary).await;
+        if matches!(result, Ok(Exit::Success)) {
+            result = wait::follow(&mut cluster, later, &mut summary, async |_| false).await;
+        }
+        summary.finish((!rows.is_empty()).then_some(wait::CONVERGED), result)
     };
     args.wait.run(attach).await
+}
+
+/// Returns the goal of a service that a command has changed since the deploy, such as a start, a scale or an update.
+fn goal_of_later_change(service: &Service, deploy: &StackRevision) -> Option<Goal> {
+    if deploy.services.get(&service.id) != Some(&service.revision) {
+        return Some(goal(service));
+    }
+    let mut changes = service.settings_changed_at.values();
+    changes.any(|at| *at > deploy.created_at).then_some(Goal::Settled)
 }
 
 /// Returns the latest revision, or the failed revision before it if the latest is its automatic rollback.

@@ -1,13 +1,14 @@
-//! `shoal service`: the subcommand definitions, and the `scale` and `rm` commands.
+//! `shoal service`: the subcommand definitions, and the `rm` command.
 
 pub mod list;
 pub mod logs;
 pub(super) mod restart;
+mod scale;
 pub mod update;
 
 use clap::{Args, Subcommand};
 use shoal_client::api::ReleaseTarget;
-use shoal_client::exit::{Exit, usage_error};
+use shoal_client::exit::Exit;
 use shoal_client::inspect;
 use shoal_client::session::Session;
 use shoal_terminal::render::output::ListArgs;
@@ -44,7 +45,7 @@ pub enum ServiceCommand {
     },
     /// Scale one or more services atomically
     #[command(after_help = "Example:\n  shoal service scale web=5 api=2")]
-    Scale(ScaleArgs),
+    Scale(scale::ScaleArgs),
     /// Update a service
     #[command(
         after_help = "An omitted flag keeps the service's current value. The defaults are those of a new service.\n\n\
@@ -98,16 +99,6 @@ pub enum ServiceCommand {
     History(list::ServiceHistoryArgs),
 }
 
-/// Arguments of `service scale`.
-#[derive(Debug, Args)]
-pub struct ScaleArgs {
-    /// Services and their new replica counts
-    #[arg(required = true, value_name = "SERVICE=REPLICAS")]
-    pub(crate) scales: Vec<String>,
-    #[command(flatten)]
-    wait: WaitArgs,
-}
-
 /// Arguments of `service rm` and `service restart`.
 #[derive(Debug, Args)]
 pub struct ServicesArgs {
@@ -130,7 +121,7 @@ impl ServiceCommand {
                 })
                 .await
             }
-            Self::Scale(args) => args.wait.run(scale(session, args)).await,
+            Self::Scale(args) => args.wait.run(scale::run(session, args)).await,
             Self::Restart(args) => {
                 args.wait
                     .run(restart::run(session, &args.services, args.wait))
@@ -155,29 +146,6 @@ impl ServiceCommand {
             Self::History(args) => list::history(session, args).await,
         }
     }
-}
-
-async fn scale(session: &Session, args: ScaleArgs) -> anyhow::Result<Exit> {
-    let mut scales = Vec::new();
-    for text in &args.scales {
-        let parsed = text
-            .split_once('=')
-            .and_then(|(service, replicas)| Some((service.to_owned(), replicas.parse::<u64>().ok()?)));
-        let invalid = || format!("invalid scale {text:?}: expected SERVICE=REPLICAS, such as web=5");
-        scales.push(parsed.ok_or_else(|| usage_error(invalid()))?);
-    }
-    let mut cluster = session.cluster().await?;
-    let mut ids = Vec::new();
-    for (service, _) in &scales {
-        ids.push(cluster.service(service).await?.row.service.id.to_string());
-    }
-    let response = cluster.scale(&scales).await?;
-    warn(&response.warnings);
-    for (service, replicas) in &scales {
-        args.wait
-            .print_accepted(&format!("{service} scaled to {replicas}\n"));
-    }
-    wait::services(&mut cluster, ids, Goal::Settled, args.wait).await
 }
 
 async fn remove(session: &Session, args: ServicesArgs) -> anyhow::Result<Exit> {

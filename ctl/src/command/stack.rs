@@ -48,7 +48,7 @@ pub enum StackCommand {
         after_help = "Example:\n  shoal stack deploy -c compose.yaml shop"
     )]
     Deploy(Box<deploy::StackDeployArgs>),
-    /// Wait for the latest deploy of a stack, and exit with its exit code
+    /// Wait for the latest deploy of a stack and any later start, scale or update, and exit with the result
     #[command(
         after_help = "Example:\n  shoal stack deploy --detach -c compose.yaml shop\n  shoal stack wait shop"
     )]

@@ -32,6 +32,11 @@ pub async fn ask(description: &str, flag: &str) -> anyhow::Result<()> {
             "{description}: no terminal to confirm on; pass {flag}"
         )));
     }
+    prompt(description).await
+}
+
+/// Prompts for confirmation on standard input, which must be a terminal.
+pub async fn prompt(description: &str) -> anyhow::Result<()> {
     anstream::eprint!("{description}. Continue? [y/N] ");
     std::io::stderr().flush()?;
     read_confirmation(BufReader::new(std::io::stdin())).await

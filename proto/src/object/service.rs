@@ -510,6 +510,12 @@ impl Service {
         run.map_or(self.revision, |job| job.iteration)
     }
 
+    /// Returns whether the service has no replicas because it was stopped or scaled after `since`.
+    pub fn is_emptied_since(&self, since: Timestamp) -> bool {
+        let scaled_at = self.settings_changed_at.get("replicas");
+        self.settings.mode.scale() == Some(0) && scaled_at.is_some_and(|at| *at > since)
+    }
+
     /// Returns the last good revision if it `differs`, and otherwise the previous one. A revision differs if it is
     /// still stored and its template is not the current one.
     pub fn default_rollback_target(&self, differs: impl Fn(RevisionId) -> bool) -> Option<RevisionId> {

@@ -11,6 +11,7 @@ use super::project::{
     deploy_that_is_stopped_early_fails, down_keeps_a_volume_that_is_external_or_shared,
     project_commands_take_short_names_and_keep_the_secret,
     stack_restart_and_stop_keep_the_files_of_an_anonymous_volume,
+    stack_wait_follows_a_start_after_the_deploy,
 };
 use super::{TIMEOUT, expect_output, interrupted_after};
 use crate::exit_code::{
@@ -26,6 +27,7 @@ shoal_tests::scenarios!(
         down_keeps_a_volume_that_is_external_or_shared,
         stack_restart_and_stop_keep_the_files_of_an_anonymous_volume,
         deploy_that_is_stopped_early_fails,
+        stack_wait_follows_a_start_after_the_deploy,
         logs_can_be_followed_and_filtered,
         run_passes_on_output_and_exit_code,
         update_continues_after_the_client_is_interrupted,

@@ -4,7 +4,7 @@ use shoal_bed::Result;
 use shoal_tests::cluster::Cluster;
 
 use super::{TIMEOUT, expect_output};
-use crate::exit_code::{FAILURE, ROLLOUT_FAILED, SUCCESS};
+use crate::exit_code::{FAILURE, ROLLOUT_FAILED, SUCCESS, TIMED_OUT};
 
 const PASSWORD: &str = "made-up-$password";
 const COMPOSE_FILE: &str = r"
@@ -125,6 +125,8 @@ pub(super) fn stack_restart_and_stop_keep_the_files_of_an_anonymous_volume(clust
     cluster.bed.host(1).put("/root/scratch/compose.yaml", file)?;
     let write = "exec web sh -c 'echo kept >/cache/file'";
     let loss = "scratch_web would lose the files in /cache";
+    let question = "deletes anonymous volumes. Continue?";
+    let declined = |arguments| format!("ps && echo n | script -qec 'shoal service {arguments}' /dev/null");
     run_in(
         cluster,
         "scratch",
@@ -141,7 +143,12 @@ pub(super) fn stack_restart_and_stop_keep_the_files_of_an_anonymous_volume(clust
             ("stack restart scratch other", SUCCESS, "converged"),
             ("stack stop scratch db", SUCCESS, ""),
             ("stack start scratch", SUCCESS, ""),
+            (&declined("scale web=0"), FAILURE, question),
+            (&declined("update --replicas 0 web"), FAILURE, question),
             ("exec web cat /cache/file", SUCCESS, "kept"),
+            ("service scale web=0", SUCCESS, loss),
+            ("service scale web=1", SUCCESS, ""),
+            (write, SUCCESS, ""),
             (
                 "stack restart --discard-anonymous-volumes scratch web",
                 SUCCESS,
@@ -168,6 +175,31 @@ pub(super) fn deploy_that_is_stopped_early_fails(cluster: &Cluster) -> Result<()
         &[
             (interrupted, ROLLOUT_FAILED, reason),
             ("stack wait early", ROLLOUT_FAILED, reason),
+            ("down", SUCCESS, "removed"),
+        ],
+    )
+}
+
+pub(super) fn stack_wait_follows_a_start_after_the_deploy(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(1);
+    let file = "services: {web: {image: 'shoal/idle:1', stop_grace_period: 1s, volumes: ['./gate:/gate'], \
+                healthcheck: {test: [CMD, test, -e, /gate/open], interval: 1s, start_period: 10m}, \
+                deploy: {update_config: {monitor: 0s}}}}";
+    host.put("/root/later/compose.yaml", file)?;
+    host.put("/root/later/gate/open", "")?;
+    run_in(
+        cluster,
+        "later",
+        &[
+            ("deploy --resolve-image never", SUCCESS, "converged"),
+            ("stack stop later && rm gate/open", SUCCESS, ""),
+            ("stack start --detach later", SUCCESS, ""),
+            ("stack wait --timeout 3s later", TIMED_OUT, "later_web"),
+            ("ps && touch gate/open", SUCCESS, ""),
+            ("stack wait later", SUCCESS, "converged"),
+            ("ps && rm gate/open", SUCCESS, ""),
+            ("stack restart --detach later", SUCCESS, ""),
+            ("stack wait --timeout 3s later", TIMED_OUT, "later_web"),
             ("down", SUCCESS, "removed"),
         ],
     )

@@ -44,12 +44,18 @@ pub(crate) const fn sign(change_kind: ChangeKind) -> char {
     }
 }
 
+/// Escapes line breaks and other control characters. The value is printed without quotes, so its own need no escape.
+fn escape_unquoted(value: &str) -> String {
+    let escaped = value.escape_debug().to_string();
+    escaped.replace(r#"\""#, "\"").replace(r"\'", "'")
+}
+
 /// Formats a field change. For a rolling update, marks the fields that cause tasks to be replaced.
 pub fn line(field: &FieldChange, change_kind: ChangeKind) -> String {
     let format_value = |value: &String| match value.as_str() {
         // The marker for a variable without a value. JSON keeps it, as in 0.1.0.
         "(taken out)" => "(unset)".to_owned(),
-        value => truncate(&value.escape_debug().to_string(), MAX_VALUE_CHARS),
+        value => truncate(&escape_unquoted(value), MAX_VALUE_CHARS),
     };
     let name = &field.field;
     let text = match (&field.before, &field.after) {
@@ -148,4 +154,12 @@ pub fn deployment_json(stack: &str, deployed: &DeployResult, changes: &[PlannedC
     });
     let lines = deployed.changes.iter().zip(changes).map(line);
     lines.chain([accepted]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_value_keeps_its_quotes_and_stays_on_one_line() {
+        assert_eq!(super::escape_unquoted("[\"it's\"]\n\x1b"), r#"["it's"]\n\u{1b}"#);
+    }
 }

@@ -19,6 +19,7 @@ use shoal_terminal::render::output::{Format, print_line};
 use shoal_terminal::wait::{self, Goal, WaitArgs, WaitSummary};
 use shoal_text::image;
 
+use super::scale::confirm_data_loss;
 use crate::command::images::{self, ImageResolver};
 use crate::command::stack::deploy::print_plan;
 use crate::command::warn;
@@ -259,6 +260,9 @@ pub(crate) async fn update(session: &Session, args: ServiceUpdateArgs) -> anyhow
     };
     if args.dry_run {
         return dry_run(&mut cluster, &detail, spec, args.wait.format).await;
+    }
+    if spec.settings.mode.scale() == Some(0) {
+        confirm_data_loss(&mut cluster, &[&detail.row.service]).await?;
     }
     let response = cluster
         .update_service(&id, detail.row.service.meta.version, &spec, credential)

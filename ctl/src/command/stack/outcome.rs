@@ -42,7 +42,7 @@ pub(crate) async fn wait_and_report(
 }
 
 /// Like [`wait_and_report`], but leaves the last line to the caller.
-pub(super) async fn follow(
+pub(crate) async fn follow(
     cluster: &mut ClusterClient,
     stack: &str,
     deployed: &DeployResult,
@@ -156,13 +156,10 @@ async fn resolve_outcome(
 
 /// Returns the names of the services that were stopped or scaled to zero after the stack's newest revision.
 async fn emptied_services(cluster: &mut ClusterClient, stack: &Stack) -> anyhow::Result<Vec<String>> {
-    let deployed_at = stack.revisions.last().map(|newest| newest.created_at);
     let rows = cluster.services(vec![format!("stack={}", stack.name)]).await?;
-    let services = rows.into_iter().map(|row| row.service);
-    let emptied = services.filter(|service| {
-        service.settings.mode.scale() == Some(0)
-            && service.settings_changed_at.get("replicas").copied() > deployed_at
-    });
+    let (services, newest) = (rows.into_iter().map(|row| row.service), stack.revisions.last());
+    let emptied =
+        services.filter(|service| newest.is_some_and(|newest| service.is_emptied_since(newest.created_at)));
     Ok(emptied.map(|service| service.name).collect())
 }
 

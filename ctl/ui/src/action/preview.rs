@@ -70,7 +70,12 @@ async fn plan_service(
     plan.call.check_rights(operator, stack)?;
     plan.depend_on_spec(service);
     match plan.call {
-        ActionCall::Scale(current) => plan.scale(&detail, current, request.replicas.unwrap_or(current))?,
+        ActionCall::Scale(current) => {
+            plan.scale(&detail, current, request.replicas.unwrap_or(current))?;
+            if request.replicas == Some(0) {
+                plan.warn_about_lost_files(cluster, &[service]).await?;
+            }
+        }
         ActionCall::Restart | ActionCall::RerunJob => {
             // Version zero matches any, so the progress of a rollout cannot fail the dry run.
             cluster

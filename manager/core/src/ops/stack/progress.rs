@@ -202,16 +202,13 @@ fn has_good_template(ctx: &ServiceContext<'_>) -> bool {
 fn was_emptied_unproven(preexisting: &PreexistingProblems<'_, '_>) -> bool {
     let PreexistingProblems { ctx, revision } = *preexisting;
     let service = ctx.service;
-    let scaled_at = service.settings_changed_at.get("replicas");
     let failure = revision
         .outcome
         .as_ref()
         .and_then(|outcome| outcome.failure.as_ref());
     let has_failed = failure.is_some_and(|(name, _)| *name == service.name);
     let is_untested = !has_good_template(ctx) && !preexisting.predates_deploy(ctx.desired.meta.created_at);
-    service.settings.mode.scale() == Some(0)
-        && scaled_at.is_some_and(|at| *at > revision.created_at)
-        && (has_failed || is_untested)
+    service.is_emptied_since(revision.created_at) && (has_failed || is_untested)
 }
 
 /// Returns whether the service has a rollback for which the deployment answers.
