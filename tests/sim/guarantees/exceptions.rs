@@ -21,10 +21,11 @@ impl Trial<'_> {
                 .replicas
                 .iter()
                 .any(|other| other.version == stopped.version && other.phase == Phase::Failed);
-        // A preview or a standby replica gets no requests. The next release ends the standby at once.
+        // A preview or a standby replica gets no requests. The next release or a drain ends the standby at once.
         let is_relieved = self.replicas.iter().any(|other| {
-            (stopped.version + 1..self.desired_version()).contains(&other.version)
+            other.version > stopped.version
                 && other.routed_at > stopped.routed_at
+                && (other.version + 1 < self.versions.len() || self.drained.contains(&stopped.host))
         });
         // A command ends a canary at once, in favour of old replicas whose host may not be marked down yet.
         let trusts_dead_host = case.release.is_some()

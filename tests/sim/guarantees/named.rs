@@ -89,4 +89,12 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("abort-to-forgotten-crash-loop", "replicas=1 start-first full seed=4 on-failure=continue outranked deploy:crashes-late wait:12 deploy:wrong-constraint wait:45 deploy:broken deploy:wrong-tag abort"),
     ("probation-ends-in-election", "nodes=3 global seed=19 on-failure=rollback unexposed deploy:crashes-late wait:45 retry wait:25 wait:2 election"),
     ("probation-ends-on-dead-host", "nodes=3 start-first seed=59 unexposed wait:5 deploy:crashes-early wait:25 retry wait:2 lose:1"),
+    ("next-batch-after-election", "replicas=3 start-first seed=52 unexposed deploy:crashes-early wait:2 election"),
+    ("retry-during-restart-delay", "nodes=1 replicas=1 full seed=10 attempts=3 outranked registry-down wait:2 deploy:fails-on-one-host wait:2 deploy:slow retry wait:2 retry"),
+    ("next-batch-with-slow-host", "nodes=3 global full seed=96 deploy:crashes-late wait:5 election"),
+    ("retry-with-a-slot-without-place", "nodes=3 replicas=3 one-per-node on-failure=rollback crash:1 lose:2 wait:45 deploy:new-port-crashes wait:12 retry"),
+    ("drain-of-standby", "nodes=1 blue-green deploy:turns-unhealthy wait:12 wait:2 drain:1"),
+    ("rollback-to-ended-standby", "replicas=1 blue-green deploy:slow wait:25 wait:12 deploy:turns-unhealthy rollback"),
+    ("rejections-hide-good-crash-loop", "replicas=1 bind full deploy:turns-unhealthy wait:45 unmount:1 wait:45 heal"),
+    ("replacement-takes-only-free-node", "nodes=3 replicas=3 one-per-node on-failure=continue min-available=2 deploy:wrong-tag crash:1 wait:2 registry-down deploy:good"),
 ];

@@ -172,13 +172,12 @@ impl Trial<'_> {
                     .serving()
                     .any(|replica| replica.slot == *slot && !replica.is_defective)
         };
-        // With too few places, another slot's good replica may have taken that of a spoilt one.
-        let good = self
+        // With too few places, another slot's replica may have taken that of a spoilt one.
+        let taken = self
             .serving()
-            .filter(|replica| !replica.is_defective && !self.drained.contains(&replica.host))
+            .filter(|replica| !is_spoilt(&replica.slot) && !self.drained.contains(&replica.host))
             .count();
-        let other_places =
-            ((self.case.nodes - self.drained.len()) * self.case.places_per_node()).saturating_sub(good);
+        let other_places = (self.usable_hosts().count() * self.case.places_per_node()).saturating_sub(taken);
         self.slots()
             .into_iter()
             .filter(is_spoilt)

@@ -8,7 +8,7 @@ use shoal_proto::id::RevisionId;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::task::{Fault, Task, TaskState};
 
-use super::crash_loop::{STABLE_RUN_MS, outlasting_ms, run_ms};
+use super::crash_loop::{STABLE_RUN_MS, is_last_attempt_forgotten, outlasting_ms, run_ms};
 use crate::draft::Draft;
 use crate::seen::REPORT_POLL_MS;
 use crate::state::State;
@@ -76,20 +76,6 @@ fn longest_crashed_run_ms(state: &State, service: &Service, task: &Task) -> Opti
         let slot = state.slot(service.id, task.plan.slot)?;
         (slot.revision == task.plan.revision && slot.crashes.is_some()).then_some(STABLE_RUN_MS)
     })
-}
-
-/// Returns whether the slot's last counted failure is older than its history, as after many starts that a node rejected.
-fn is_last_attempt_forgotten(state: &State, task: &Task) -> bool {
-    let (service, key) = (task.plan.service, task.plan.slot);
-    let slot = state
-        .slot(service, key)
-        .filter(|slot| slot.revision == task.plan.revision);
-    let oldest = state
-        .tasks_of_slot(service, key)
-        .find(|old| old.plan.revision == task.plan.revision);
-    slot.and_then(|slot| slot.attempts.last())
-        .zip(oldest)
-        .is_some_and(|(at, oldest)| *at < oldest.status.since)
 }
 
 /// Returns whether a task has ended with an error of its own.

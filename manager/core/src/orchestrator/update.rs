@@ -283,7 +283,9 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         self.may_be_placed += u64::from(only_pending);
         // A slot that missed the deadline delays completion only while its old task is still active.
         self.lagging |= !overdue && (only_pending || self.is_restarting(slot_tasks));
-        self.lagging |= (failed && slot_tasks.next.is_some()) || self.is_outdated_pair(slot_tasks);
+        let is_unreplaced = |main: &Arc<Task>| !self.scope.is_up_to_date(main) && !self.on_lost_node(main);
+        self.lagging |= slot_tasks.next.is_some() && (failed || slot_tasks.main.is_some_and(is_unreplaced));
+        self.lagging |= self.is_outdated_pair(slot_tasks);
         self.lagging |= self.has_lost_replacement(slot_tasks);
         // A global service's new node gets its first task in this step, which may replace the task of another node.
         self.lagging |= self.scope.is_global()
@@ -445,7 +447,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
             draft.wake_by(draft.now);
             return BTreeSet::new();
         }
-        if !self.is_batch_due(draft, rollout) {
+        if self.awaits_report(draft) || !self.is_batch_due(draft, rollout) {
             return BTreeSet::new();
         }
         let free_parallelism = usize::try_from(free_parallelism).unwrap_or(usize::MAX);

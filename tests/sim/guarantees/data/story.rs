@@ -91,6 +91,8 @@ pub(super) const NAMED: &[&str] = &[
     "seed=5791109 cold backup crash deploy@1500 crash wipe:1 use-empty:2",
     "seed=5812027 move:3 lose:3 follow:2 save move:3 deploy@2500 crash recreate:2",
     "seed=26420684170 dump backup election recreate:1 save lose:1 deploy move:2@2500 cancel@4000 crash",
+    "cold backup lose:1 restore:2 recover restore:2@0",
+    "seed=12528825 cold backup wipe:1 use-empty:3 move:1@2500 cancel recover wipe:3 rm-stack",
 ];
 
 /// The phrases of random stories. Each `H` becomes a host, and `D` the host that probably has the data.

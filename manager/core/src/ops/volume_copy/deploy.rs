@@ -44,6 +44,8 @@ pub fn reclaim(plan: &mut PlanContext<'_>, volume: &Volume, sightings: &Sighting
         .filter(|stored| stored.identity() == volume.identity() && is_unused(state, stored))?;
     let is_gone = match found(sightings, volume.node, &volume.name)? {
         FoundCopy::Missing => true,
+        // The files of a move or restore that a recovered cluster has no record of may be stale.
+        FoundCopy::Filled => false,
         found => volume.copy_record().expected().problem(found) == Some(CopyProblem::Replaced),
     };
     let others = reports::others(

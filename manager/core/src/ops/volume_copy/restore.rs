@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | is on the same node | replaces it |
 //! | is on a node that is up | is a spare, unless the operator switches to it |
-//! | is on a lost node, and belongs to one service that has no other volume | is used, unless that node returns first |
+//! | is on a lost node, and belongs to one service that has no other volume | is used, unless that node returns first with a copy not known to be stale |
 //! | is on a lost node, and is *tied* to further services or volumes | is a spare until all tied volumes are restored on its node |
 //!
 //! Tied volumes switch in one transaction. Otherwise one service could follow a restored copy, and another one return
@@ -49,6 +49,7 @@ pub fn restored(
             None => {}
         }
     }
+    let switch = switch || (tied.is_empty() && is_lost_and_stale(state, name, node));
     let replaced = match switch {
         true => replaced_record(state, name, node, None)?,
         false => existing.cloned(),
@@ -78,6 +79,17 @@ pub fn restored(
     cancel_first_placements(state, &mut transaction, [&next]);
     transaction.put(next);
     Ok(transaction)
+}
+
+/// Returns whether the only copy in use is on a lost node other than `node`, and a newer one has been seen.
+fn is_lost_and_stale(state: &State, name: &str, node: NodeId) -> bool {
+    let used: Vec<_> = state
+        .volumes_named(name)
+        .filter(|volume| !volume.is_spare())
+        .collect();
+    matches!(used[..], [used] if used.node != node
+        && is_gone(state, used.node)
+        && used.copy_record().others.iter().any(|other| other.is_newer))
 }
 
 /// Returns the record for a node that has none of this name.

@@ -27,6 +27,7 @@ use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::crash_loop::CRASH_LOOP_THRESHOLD;
 use crate::orchestrator::probation::{self, has_crashed};
 use crate::orchestrator::slot::{SlotMap, SlotTasks};
+use crate::seen::REPORT_POLL_MS;
 use crate::state::predicates::{is_between_runs, is_running, is_serving, is_starting};
 use crate::text;
 
@@ -132,6 +133,27 @@ impl<'a> RolloutProgress<'_, 'a> {
             && !tasks.any(|task| task.status.running_since.is_some() && self.scope.is_up_to_date(task))
     }
 
+    /// Returns whether a task with an unproven template may have crashed unnoticed, because its node has no session, as
+    /// after an election. The wait ends when the node reports or is marked down.
+    pub(super) fn awaits_report(&self, draft: &mut Draft<'_>) -> bool {
+        let (scope, Some(seen)) = (self.scope, draft.seen) else {
+            return false;
+        };
+        let mut tasks = self.slots.values().flat_map(SlotTasks::live);
+        let is_waiting = scope.has_new_template()
+            && scope.policy().failure_action != FailureAction::Continue
+            && tasks.any(|task| {
+                scope.has_desired_template(task.plan.revision)
+                    && is_serving(scope.state, task)
+                    && (seen.has_ended(task.id)
+                        || task.plan.node.is_some_and(|node| !seen.is_reporting(node)))
+            });
+        if is_waiting {
+            draft.wake_by(draft.now + REPORT_POLL_MS);
+        }
+        is_waiting
+    }
+
     /// Returns the reason to hold the rollout, if the slots that do not serve exceed the budget.
     pub(super) fn hold_reason(&self) -> Option<Reason> {
         let (scope, slot) = (self.scope, self.unproven.first().or(self.failed.first())?);
@@ -156,16 +178,24 @@ impl<'a> RolloutProgress<'_, 'a> {
     /// Returns the slots whose replacements a running rollout withdraws.
     ///
     /// Apart from a hold, a task that waits at the stop gate gives its turn to an outdated slot that is down. That slot
-    /// may need the new template before it can serve, so the two would wait for each other.
+    /// may need the new template before it can serve, so the two would wait for each other. For the same reason, its
+    /// replacement gives up another node to an updated slot that has none.
     pub(super) fn withdrawn(&self, is_held: bool) -> BTreeSet<SlotKey> {
         let first = self.outdated.first().and_then(|key| self.slots.get(key));
         let is_first_down =
             first.is_some_and(|slot| slot.main.is_none_or(|main| !is_running(self.scope.state, main)));
-        let withdrawn = handovers(self.scope, self.slots)
-            .filter(|(main, _)| is_held || (is_first_down && main.plan.pending.is_some()));
-        withdrawn
-            .map(|(main, _)| main.plan.slot)
-            .filter(|key| !self.failed.contains(key))
-            .collect()
+        let needs_node = self.slots.values().filter_map(|slot| slot.main).any(|main| {
+            matches!(main.plan.pending.as_deref(), Some(Reason::NoSuitableNode(_)))
+                && self.scope.is_up_to_date(main)
+        });
+        let withdrawn = handovers(self.scope, self.slots).filter(|(main, next)| {
+            let is_gated = main.plan.pending.is_some();
+            let holds_other_node = next.plan.desired == DesiredState::Ready
+                && next.plan.node.is_some_and(|node| Some(node) != main.plan.node);
+            let gives_turn = is_held || (is_first_down && is_gated);
+            (gives_turn && !self.failed.contains(&main.plan.slot))
+                || (needs_node && is_gated && holds_other_node)
+        });
+        withdrawn.map(|(main, _)| main.plan.slot).collect()
     }
 }
