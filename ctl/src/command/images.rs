@@ -285,7 +285,7 @@ pub(super) fn resolved_image_of(template: &TaskTemplate) -> ResolvedImage {
     }
 }
 
-/// Warns about each `VOLUME` of an image on which its service mounts no volume. Only inspects images that a
+/// Warns about each anonymous volume, such as an image's `VOLUME` on which its service mounts nothing. Only inspects images that a
 /// node already has.
 pub(super) async fn warn_about_anonymous_volumes(
     cluster: &mut ClusterClient,
@@ -300,10 +300,7 @@ pub(super) async fn warn_about_anonymous_volumes(
                 let volumes = cluster.image_volumes(&image, false, None).await;
                 declared.insert(image.clone(), volumes.unwrap_or_default());
             }
-            for path in declared[&image]
-                .iter()
-                .filter(|path| !container.has_mount_at(path))
-            {
+            for path in container.anonymous_volume_paths(&declared[&image]) {
                 warn(&[format!(
                     "{} stores {path} in an anonymous volume, which is recreated for every new task: mount \
                  a named volume there to keep the data",

@@ -48,9 +48,11 @@ pub enum StackCommand {
         after_help = "Example:\n  shoal stack deploy -c compose.yaml shop"
     )]
     Deploy(Box<deploy::StackDeployArgs>),
-    /// Wait for the latest deploy of a stack and any later start, scale or update, and exit with the result
+    /// Wait for the latest deploy of a stack, and exit with its exit code
     #[command(
-        after_help = "Example:\n  shoal stack deploy --detach -c compose.yaml shop\n  shoal stack wait shop"
+        after_help = "If the deploy converged, this also waits for any later start, restart, scale or update. It only warns of a\n\
+                      service that has gone down since: `shoal service wait` fails for that.\n\n\
+                      Example:\n  shoal stack deploy --detach -c compose.yaml shop\n  shoal stack wait shop"
     )]
     Wait(attach::StackWaitArgs),
     /// Validate Compose files offline

@@ -11,7 +11,7 @@ use super::project::{
     deploy_that_is_stopped_early_fails, down_keeps_a_volume_that_is_external_or_shared,
     project_commands_take_short_names_and_keep_the_secret,
     stack_restart_and_stop_keep_the_files_of_an_anonymous_volume,
-    stack_wait_follows_a_start_after_the_deploy,
+    stack_wait_follows_a_start_after_the_deploy, start_fails_if_the_tasks_crash_in_the_monitor_period,
 };
 use super::{TIMEOUT, expect_output, interrupted_after};
 use crate::exit_code::{
@@ -27,6 +27,7 @@ shoal_tests::scenarios!(
         down_keeps_a_volume_that_is_external_or_shared,
         stack_restart_and_stop_keep_the_files_of_an_anonymous_volume,
         deploy_that_is_stopped_early_fails,
+        start_fails_if_the_tasks_crash_in_the_monitor_period,
         stack_wait_follows_a_start_after_the_deploy,
         logs_can_be_followed_and_filtered,
         run_passes_on_output_and_exit_code,

@@ -131,7 +131,11 @@ pub(super) fn stack_restart_and_stop_keep_the_files_of_an_anonymous_volume(clust
         cluster,
         "scratch",
         &[
-            ("deploy --resolve-image never", SUCCESS, "converged"),
+            (
+                "deploy --resolve-image never",
+                SUCCESS,
+                "scratch_web stores /cache in an anonymous volume",
+            ),
             // A program may write its files only when it stops.
             ("stack restart scratch web", FAILURE, loss),
             ("stack stop scratch web", FAILURE, loss),
@@ -147,6 +151,12 @@ pub(super) fn stack_restart_and_stop_keep_the_files_of_an_anonymous_volume(clust
             (&declined("update --replicas 0 web"), FAILURE, question),
             ("exec web cat /cache/file", SUCCESS, "kept"),
             ("service scale web=0", SUCCESS, loss),
+            (
+                "stack start scratch web",
+                FAILURE,
+                "shoal service scale scratch_web=1",
+            ),
+            ("stack start scratch", SUCCESS, "scratch_web has no replicas"),
             ("service scale web=1", SUCCESS, ""),
             (write, SUCCESS, ""),
             (
@@ -157,6 +167,8 @@ pub(super) fn stack_restart_and_stop_keep_the_files_of_an_anonymous_volume(clust
             ("exec web test ! -e /cache/file", SUCCESS, ""),
             (write, SUCCESS, ""),
             ("stack stop --discard-anonymous-volumes scratch", SUCCESS, ""),
+            ("stack restart scratch db", FAILURE, "scratch_db is stopped"),
+            ("stack restart scratch", FAILURE, "no tasks to restart"),
             ("down", SUCCESS, "removed"),
         ],
     )
@@ -200,6 +212,22 @@ pub(super) fn stack_wait_follows_a_start_after_the_deploy(cluster: &Cluster) -> 
             ("ps && rm gate/open", SUCCESS, ""),
             ("stack restart --detach later", SUCCESS, ""),
             ("stack wait --timeout 3s later", TIMED_OUT, "later_web"),
+            ("down", SUCCESS, "removed"),
+        ],
+    )
+}
+
+pub(super) fn start_fails_if_the_tasks_crash_in_the_monitor_period(cluster: &Cluster) -> Result<()> {
+    let file = "services: {web: {image: 'shoal/idle:1', stop_grace_period: 1s, volumes: ['.:/project'], restart: 'no', \
+                entrypoint: [sh, -c, 'test -e /project/bad && sleep 1 && exit 1; sleep 9999']}}";
+    cluster.bed.host(1).put("/root/brief/compose.yaml", file)?;
+    run_in(
+        cluster,
+        "brief",
+        &[
+            ("deploy --resolve-image never", SUCCESS, "converged"),
+            ("stack stop brief && touch bad", SUCCESS, ""),
+            ("stack start brief", ROLLOUT_FAILED, "brief_web.1 failed"),
             ("down", SUCCESS, "removed"),
         ],
     )

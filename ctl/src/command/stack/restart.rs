@@ -1,7 +1,7 @@
 //! `shoal stack restart`, `stop` and `start`. A restart replaces the tasks according to each service's update
 //! policy. A stop scales the services to zero, and a start restores their replica counts.
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use clap::Args;
 use shoal_client::api::{ClusterClient, ServiceRow, StackRunState};
 use shoal_client::exit::Exit;
@@ -12,6 +12,7 @@ use shoal_terminal::wait::{self, WaitArgs};
 use super::deploy::print_result;
 use super::history::goals;
 use super::replicas;
+use crate::command::service::restart::{ensure_has_tasks, ensure_not_stopped};
 use crate::command::warn;
 
 /// The services that `stack restart`, `stack stop` or `stack start` changes, and how the command waits.
@@ -49,6 +50,26 @@ impl StackSelection {
         selected.map(|row| &row.service).collect()
     }
 
+    /// Handles the selected services that `ensure_runs` rejects, for which the command would start no task. Fails if one
+    /// of them was named, and otherwise warns. Returns whether any other service is selected.
+    fn check_replicas(
+        &self,
+        rows: &[ServiceRow],
+        ensure_runs: impl Fn(&Service) -> anyhow::Result<()>,
+    ) -> anyhow::Result<bool> {
+        let mut has_work = false;
+        for service in self.select(rows) {
+            match ensure_runs(service) {
+                Err(error) if service.settings.schedule.is_none() && !self.services.is_empty() => {
+                    return Err(error);
+                }
+                Err(error) if service.settings.schedule.is_none() => warn(&[error.to_string()]),
+                _ => has_work = true,
+            }
+        }
+        Ok(has_work)
+    }
+
     /// Returns the selected services, and those that `depends_on` restarts with them.
     pub(crate) fn restarted<'r>(&self, rows: &'r [ServiceRow]) -> Vec<&'r Service> {
         let mut restarted = self.select(rows);
@@ -73,6 +94,14 @@ impl StackSelection {
 
 pub(super) async fn restart(session: &Session, args: StackRestartArgs) -> anyhow::Result<Exit> {
     let check = async |cluster: &mut ClusterClient, rows: &[ServiceRow]| {
+        let stack = &args.selection.stack;
+        let ensure_runs =
+            |service: &Service| ensure_not_stopped(stack, service).and(ensure_has_tasks(service));
+        let has_work = args.selection.check_replicas(rows, ensure_runs)?;
+        ensure!(
+            has_work,
+            "stack {stack} has no tasks to restart: start it with `shoal stack start {stack}`"
+        );
         args.check_data_loss(cluster, &args.selection.restarted(rows))
             .await
     };
@@ -90,10 +119,15 @@ pub(super) async fn stop(session: &Session, args: StackRestartArgs) -> anyhow::R
 }
 
 pub(super) async fn start(session: &Session, selection: StackSelection) -> anyhow::Result<Exit> {
-    run(session, &selection, Some(StackRunState::Started), async |_, _| {
-        Ok(())
-    })
-    .await
+    // Only a stop saves the count that a start restores.
+    let ensure_runs = |service: &Service| match service.stopped_replicas {
+        Some(_) => Ok(()),
+        None => ensure_has_tasks(service),
+    };
+    let check = async |_: &mut ClusterClient, rows: &[ServiceRow]| {
+        selection.check_replicas(rows, ensure_runs).map(drop)
+    };
+    run(session, &selection, Some(StackRunState::Started), check).await
 }
 
 impl StackRestartArgs {

@@ -304,8 +304,8 @@ fn decision(row: &ServiceRow) -> Option<String> {
 }
 
 /// Returns the monitor period if all slots are up to date and still being monitored. That is the case at the
-/// end of a rollout, and for a service that has never had a good revision. `ready` holds the newest task of
-/// each up-to-date slot.
+/// end of a rollout, for a service that has never had a good revision, and after a start from zero replicas. `ready`
+/// holds the newest task of each up-to-date slot.
 fn monitor_ms(row: &ServiceRow, ready: &[&TaskRow]) -> Option<u64> {
     let (service, settings) = (&row.service, &row.service.settings);
     let rollout = service.rollout.as_ref();
@@ -316,9 +316,23 @@ fn monitor_ms(row: &ServiceRow, ready: &[&TaskRow]) -> Option<u64> {
     let is_rolling = rollout.is_some_and(|rollout| rollout.state == RolloutState::Running);
     // Tasks that completed successfully need no monitoring.
     let is_running = |task: &&TaskRow| task.task.status.state == TaskState::Running;
-    let is_new = service.good_revision.is_none() && ready.iter().all(is_running);
+    let is_new = (service.good_revision.is_none() || has_just_started(row, ready, policy.monitor_ms))
+        && ready.iter().all(is_running);
     let is_monitored = (is_rolling || is_new) && !ready.is_empty() && ready.len() as u64 >= row.desired;
     is_monitored.then_some(policy.monitor_ms).filter(|ms| *ms > 0)
+}
+
+/// Returns whether the last scale has created all `ready` tasks, and one of them has run for less than `monitor_ms`. The
+/// managers keep no record of this period, so the local clock decides. A wrong clock at most doubles or skips it.
+fn has_just_started(row: &ServiceRow, ready: &[&TaskRow], monitor_ms: u64) -> bool {
+    let Some(scaled_at) = row.service.settings_changed_at.get("replicas") else {
+        return false;
+    };
+    let is_first =
+        |row: &&TaskRow| row.task.plan.replaces.is_none() && row.task.meta.created_at >= *scaled_at;
+    let started_at = ready.iter().filter_map(|row| row.task.status.running_since).max();
+    ready.iter().all(is_first)
+        && started_at.is_some_and(|at| at.as_ms().abs_diff(shoal_client::clock::now().as_ms()) < monitor_ms)
 }
 
 /// Returns the most recent failure of the desired revision or, during and after an automatic rollback, of the

@@ -17,8 +17,8 @@ pub struct WaitSummary {
     started_at: Instant,
     /// The replaced slots of each service that was seen in a rollout. A slot that is rolled back counts once.
     replaced: BTreeMap<String, BTreeSet<SlotKey>>,
-    /// The caveats of the latest poll.
-    caveats: Vec<String>,
+    /// The caveat of each service at its latest poll, by name.
+    caveats: BTreeMap<String, String>,
 }
 
 impl WaitSummary {
@@ -27,17 +27,17 @@ impl WaitSummary {
             args,
             started_at: Instant::now(),
             replaced: BTreeMap::new(),
-            caveats: Vec::new(),
+            caveats: BTreeMap::new(),
         }
     }
 
     /// Adds the replacements in one poll. Ignores rollouts that ended before the wait.
     pub(super) fn record(&mut self, snapshots: &[Progress]) {
-        self.caveats = snapshots
-            .iter()
-            .filter_map(|progress| progress.caveat.clone())
-            .collect();
         for progress in snapshots {
+            match &progress.caveat {
+                Some(caveat) => self.caveats.insert(progress.name.clone(), caveat.clone()),
+                None => self.caveats.remove(&progress.name),
+            };
             let is_rolling =
                 matches!(progress.phase, Phase::Updated | Phase::RolledBack) && progress.state.is_pending();
             if is_rolling || self.replaced.contains_key(&progress.id) {
@@ -64,7 +64,8 @@ impl WaitSummary {
         })?;
         match (exit, label) {
             (Exit::Success, Some(label)) if !self.caveats.is_empty() => {
-                anstream::eprintln!("{label} after {totals}, but {}", self.caveats.join("; "))
+                let caveats = Vec::from_iter(self.caveats.values().map(String::as_str));
+                anstream::eprintln!("{label} after {totals}, but {}", caveats.join("; "))
             }
             (Exit::Success, Some(label)) => anstream::eprintln!("{label} after {totals}"),
             (Exit::AwaitingPromotion, _) => anstream::eprintln!("paused for promotion after {totals}"),
