@@ -21,11 +21,11 @@ impl Trial<'_> {
                 .replicas
                 .iter()
                 .any(|other| other.version == stopped.version && other.phase == Phase::Failed);
-        // A preview or a standby replica gets no requests. The next release or a drain ends the standby at once.
+        // A preview, a standby replica or an ended canary gets no requests. The next release or a drain stops it at once.
+        let is_obsolete = stopped.version != self.desired_version() || self.drained.contains(&stopped.host);
         let is_relieved = self.replicas.iter().any(|other| {
-            other.version > stopped.version
-                && other.routed_at > stopped.routed_at
-                && (other.version + 1 < self.versions.len() || self.drained.contains(&stopped.host))
+            let has_next_release = (stopped.version + 1..self.versions.len() - 1).contains(&other.version);
+            other.routed_at > stopped.routed_at && (is_obsolete || has_next_release)
         });
         // A command ends a canary at once, in favour of old replicas whose host may not be marked down yet.
         let trusts_dead_host = case.release.is_some()
@@ -47,10 +47,7 @@ impl Trial<'_> {
             && self.world.now < self.blind_until.max(commanded_at + REPORT_MS)
             && stopped.assigned_at < commanded_at;
         // The stops of a parked service reach the hosts only when they have found the new leader.
-        let skipped = self
-            .versions
-            .get(stopped.version + 1..self.desired_version())
-            .unwrap_or_default();
+        let skipped = self.versions.get(stopped.version + 1..).unwrap_or_default();
         let was_parked = case.may_park()
             && self.world.now < self.blind_until
             && skipped
@@ -90,7 +87,7 @@ impl Trial<'_> {
             false => commanded_at,
         };
         let absent = self.lost_at.iter().filter(|(host, lost_at)| {
-            let is_back = |at: &u64| at >= lost_at && at + DRAIN_MS < self.world.now;
+            let is_back = |at: &u64| at + DRAIN_MS < self.world.now;
             case.is_global
                 && **lost_at + FRESH_MS < began
                 && !self.drained.contains(host)
@@ -103,9 +100,9 @@ impl Trial<'_> {
         let replicas = earlier.map_or(desired, |(before, _)| desired.min(before)) - absent.count();
         // The update may have decided the stop just before the command or the failure that began the rollback.
         let failures = self.replicas.iter().filter(|other| other.phase == Phase::Failed);
-        let noticed_at = failures.map(|failed| failed.since.max(self.blind_until)).max();
-        let precedes_rollback = self.is_rollback()
-            && self.world.now < commanded_at.max(noticed_at.unwrap_or_default()) + REPORT_MS;
+        let began_at = failures.map(|failed| failed.since).fold(commanded_at, u64::max);
+        let precedes_rollback =
+            self.is_rollback() && self.world.now < began_at.max(self.blind_until) + REPORT_MS;
         // A rollback goes on beneath a release that follows it.
         let is_rolled_back = self.replicas.iter().any(|other| {
             other.slot == stopped.slot
@@ -121,7 +118,7 @@ impl Trial<'_> {
     }
 
     /// Returns whether the managers took the host for dead until a moment ago, because it was slow to find a new leader.
-    fn was_marked_down(&self, host: usize) -> bool {
+    pub(super) fn was_marked_down(&self, host: usize) -> bool {
         let node = self.world.committed_state().node(self.world.agents[host].node);
         let is_new_status = node
             .zip(self.world.cluster_now())

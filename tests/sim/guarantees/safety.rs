@@ -85,9 +85,11 @@ impl Trial<'_> {
     /// Checks G2, if a good replica stops for a newer, bad one.
     fn check_budget(&mut self, index: usize) -> Verdict {
         let (stopped, settings) = (&self.replicas[index], &self.service().settings);
-        let successor = self.replicas[index..]
+        // A returning host may receive an older task after another host has received a newer one.
+        let in_slot = self.replicas[index..]
             .iter()
-            .rfind(|other| other.slot == stopped.slot);
+            .filter(|other| other.slot == stopped.slot);
+        let successor = in_slot.max_by_key(|other| other.task);
         let Some(successor) = successor.filter(|new| new.is_defective && new.version > stopped.version)
         else {
             return Ok(());
@@ -100,7 +102,10 @@ impl Trial<'_> {
         let has_scaled_down = self.slots().len() > self.desired_replicas();
         // A rollback starts no task of the version that it undoes, so a drain moves a replica with the other one.
         let is_moved_back = self.is_rollback() && self.drained.contains(&stopped.host);
-        if stopped.is_defective || self.case.release.is_some() || is_moved_back || has_scaled_down {
+        // Such a host receives a stop long after the decision.
+        let is_late = self.was_marked_down(stopped.host);
+        if stopped.is_defective || self.case.release.is_some() || is_moved_back || has_scaled_down || is_late
+        {
             return Ok(());
         }
         let parallelism = update.parallelism as usize;

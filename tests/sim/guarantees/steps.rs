@@ -120,6 +120,7 @@ impl Trial<'_> {
                 let host = self.host(host);
                 if self.world.agents[host].powered {
                     self.lost_at.insert(host, self.world.now);
+                    self.returned_at.remove(&host);
                 }
                 self.world.unplug(host);
                 self.world.cut_power(host);

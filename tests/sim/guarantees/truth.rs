@@ -191,14 +191,16 @@ impl Trial<'_> {
         let replica = self.replicas.iter().find(|replica| replica.task == task)?.clone();
         let (host, version) = (replica.host, replica.version);
         let pull = |cause| format!("failed to pull app:{version}: {cause}");
+        let is_updating = self.update_state() == RolloutState::Running;
         let error = if self.is_registry_down && !self.pulled.contains(&(host, version)) {
+            self.rejected_updates += usize::from(is_updating);
             EngineError::Rejected(pull("dial tcp 192.0.2.1:443: connect: connection refused"))
         } else if self.versions[version].application == Application::WrongTag {
             EngineError::NotFound(pull("manifest unknown"))
         } else {
             self.pulled.insert((host, version));
             self.unmounted.get(&host)?;
-            self.rejected_updates += usize::from(self.update_state() == RolloutState::Running);
+            self.rejected_updates += usize::from(is_updating);
             let message = "invalid mount config for type \"bind\": bind source path does not exist: /srv";
             EngineError::Rejected(message.to_owned())
         };

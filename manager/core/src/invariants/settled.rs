@@ -17,6 +17,7 @@ use shoal_proto::object::update::RolloutState;
 use super::job::is_completion_record;
 use super::rules::{digest, is_available, is_live, may_return, meets_constraints, replaces, running_rollout};
 use crate::state::State;
+use crate::state::predicates::has_started;
 
 /// A slot may keep its latest task, the last one that ran, and one for a rollback.
 const ANCHORS_MAX: usize = 3;
@@ -122,7 +123,7 @@ pub(super) fn is_running_or_explained(state: &State, task: &Task) -> bool {
 }
 
 /// Invariant 18: no slot keeps more terminal tasks than the cluster's history limit, apart from those
-/// that mark a place to which it may return.
+/// that mark a place to which it may return, and from a crash that only failed starts have followed.
 pub(super) fn check_history_limit(state: &State, violations: &mut Vec<String>) {
     let limit = state.cluster_spec().task_history_limit as usize;
     let mut ended = BTreeMap::<_, usize>::new();
@@ -141,7 +142,12 @@ pub(super) fn check_history_limit(state: &State, violations: &mut Vec<String>) {
         let anchors = state
             .tasks_of_slot(service, slot)
             .filter(|task| may_return(state, task));
-        if count > limit + anchors.take(ANCHORS_MAX).count() {
+        let ran = state
+            .tasks_of_slot(service, slot)
+            .filter(|task| task.status.state.is_terminal() && has_started(task));
+        let has_lone_crash =
+            matches!(Vec::from_iter(ran)[..], [task] if task.status.state == TaskState::Failed);
+        if count > limit + anchors.take(ANCHORS_MAX).count() + usize::from(has_lone_crash) {
             violations.push(format!(
                 "slot {slot} of service {service} retains {count} tasks, above the history limit of {limit}"
             ));

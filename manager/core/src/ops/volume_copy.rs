@@ -200,6 +200,7 @@ pub(super) fn moved(state: &State, volume: &Volume, to: NodeId) -> Option<CopyRe
 /// Fails unless the volume's node has reported the recorded copy, and no node a newer one. A backup or a move must
 /// not pass other data off as this volume's.
 pub fn verify(state: &State, volume: &Volume, sightings: &Sightings) -> Result<(), String> {
+    let planned = volume.identity().data;
     let volume = state.volume(volume.id).map_or(volume, |stored| &**stored);
     let found = require_found(state, sightings, volume.node, &volume.name)?;
     let mut copy = volume.copy_record();
@@ -209,8 +210,17 @@ pub fn verify(state: &State, volume: &Volume, sightings: &Sightings) -> Result<(
         &reports::unrecorded(state, &volume.name, sightings),
         sightings,
     );
+    // A recovered cluster adopts a later copy on the same node at its next survey.
+    let is_adopting = is_enabled(state)
+        && copy.expected().due_mark(found).is_none()
+        && found.mark().is_some_and(|mark| mark.identity.data != planned);
     match copy.expected().problem(found).filter(|_| is_enabled(state)) {
         Some(problem) => Err(problem_error(state, volume, problem)),
+        None if is_adopting => Err(format!(
+            "volume {} on node {} has other data than the cluster knew at the start: try again",
+            volume.name,
+            text::node_name(state, volume.node)
+        )),
         None => Ok(()),
     }
 }

@@ -43,8 +43,17 @@ pub fn services<'s>(
     state: &'s State,
     volume: &'s Volume,
 ) -> impl Iterator<Item = (&'s Service, &'s TaskTemplate)> {
-    let live = state.services().filter(|service| service.removed_at.is_none());
-    live.filter_map(|service| Some((&**service, &*state.revision(service.revision)?.template)))
+    services_with_removed(state, volume).filter(|(service, _)| service.removed_at.is_none())
+}
+
+/// Like [`services`], and includes the removed ones, whose tasks may have yet to stop.
+pub(super) fn services_with_removed<'s>(
+    state: &'s State,
+    volume: &'s Volume,
+) -> impl Iterator<Item = (&'s Service, &'s TaskTemplate)> {
+    state
+        .services()
+        .filter_map(|service| Some((&**service, &*state.revision(service.revision)?.template)))
         .filter(|(_, template)| mounts_volume(template, volume))
 }
 
@@ -132,6 +141,13 @@ pub fn begin(
         if let Some(problem) = volume.problem() {
             return reject(volume_copy::problem_error(state, volume, problem));
         }
+        if awaits_takeover(state, volume) {
+            return reject(format!(
+                "the restored volume {0} is not in use yet: wait until its service runs, or run `shoal volume use --node {1} {0}`",
+                volume.name,
+                text::node_for_command(state, volume.node)
+            ));
+        }
         for service_and_template in services(state, volume) {
             validate_service(state, service_and_template, (volume, volumes), to)
                 .map_err(|message| ErrorKind::FailedPrecondition.error(message))?;
@@ -150,6 +166,21 @@ pub fn begin(
         Some(error) => reject(format!("{error}: resolve that first, or choose another node")),
         None => Ok(transaction),
     }
+}
+
+/// Returns whether a slot would still return to the copy that a restored one replaces. A move would stop its new task, and
+/// the lost node could then come back first.
+fn awaits_takeover(state: &State, volume: &Volume) -> bool {
+    let mut slots = services(state, volume).flat_map(|(service, _)| state.slots_of(service.id));
+    let is_replaced = |node| {
+        let mut copies = state.volumes_named(&volume.name);
+        copies.any(|old| {
+            old.node == node && old.is_spare() && old.identity().lineage == volume.identity().lineage
+        })
+    };
+    volume.restored_at.is_some()
+        && !volume.is_spare()
+        && slots.any(|slot| slot.volume_node.is_some_and(is_replaced))
 }
 
 /// Returns why a task that stops for a copy of `volumes` could not start again on `node`.

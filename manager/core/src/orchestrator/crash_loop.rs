@@ -105,20 +105,6 @@ pub(super) fn end_outside(state: &State, slot: &mut Slot) {
         .map(|(since, count)| CrashStreak { count, since: *since });
 }
 
-/// Returns whether the slot's last counted failure is older than its history, as after many starts that a node rejected.
-pub fn is_last_attempt_forgotten(state: &State, task: &Task) -> bool {
-    let (service, key) = (task.plan.service, task.plan.slot);
-    let slot = state
-        .slot(service, key)
-        .filter(|slot| slot.revision == task.plan.revision);
-    let oldest = state
-        .tasks_of_slot(service, key)
-        .find(|old| old.plan.revision == task.plan.revision);
-    slot.and_then(|slot| slot.attempts.last())
-        .zip(oldest)
-        .is_some_and(|(at, oldest)| *at < oldest.status.since)
-}
-
 /// Returns the slot's failure streak if it is long enough to be a crash loop.
 pub fn detect(slot: &Slot) -> Option<CrashStreak> {
     slot.crashes

@@ -8,11 +8,11 @@ use shoal_proto::id::RevisionId;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::task::{Fault, Task, TaskState};
 
-use super::crash_loop::{STABLE_RUN_MS, is_last_attempt_forgotten, outlasting_ms, run_ms};
+use super::crash_loop::{STABLE_RUN_MS, outlasting_ms, run_ms};
 use crate::draft::Draft;
 use crate::seen::REPORT_POLL_MS;
 use crate::state::State;
-use crate::state::predicates::{has_started, is_serving, is_unfinished, policy_of};
+use crate::state::predicates::{is_serving, is_unfinished, policy_of};
 
 /// The longest probation, unless the monitor period is longer.
 const PERIOD_MAX_MS: u64 = 600_000;
@@ -64,11 +64,7 @@ fn longest_crashed_run_ms(state: &State, service: &Service, task: &Task) -> Opti
         })
         .filter(|other| has_crashed(other))
         .partition(|other| is_same(other));
-    let is_displaced = match own.is_empty() {
-        true => !others.is_empty() && may_be_forgotten(),
-        false => !own.iter().any(|other| has_started(other)) && is_last_attempt_forgotten(state, task),
-    };
-    if is_displaced {
+    if own.is_empty() && !others.is_empty() && may_be_forgotten() {
         return Some(STABLE_RUN_MS);
     }
     own.into_iter().map(|task| run_ms(task)).max().or_else(|| {

@@ -12,12 +12,14 @@ use shoal_proto::object::release::CHECK_REVISION_NUMBER;
 use shoal_proto::object::service::{Service, SlotKey};
 use shoal_proto::object::task::{DesiredState, Task};
 
+use super::crash_loop::is_short_crash;
 use super::job;
+use super::probation::has_crashed;
 use super::slot::tasks_in;
 use crate::draft::Draft;
 use crate::scheduler::claims;
 use crate::state::ObjectKey;
-use crate::state::predicates::{could_not_start, is_unfinished};
+use crate::state::predicates::{could_not_start, has_started, is_unfinished};
 
 /// Garbage-collects one service. `tasks` must hold all of its tasks, sorted by slot. The records of
 /// `desired_slots`, which must be sorted, are kept.
@@ -52,8 +54,8 @@ pub fn reap(draft: &mut Draft<'_>, service: ServiceId, tasks: &[&Arc<Task>], des
     }
 }
 
-/// Deletes or orphans the stopped tasks of one slot, keeping `limit` terminal tasks as history, and any older
-/// one whose reservation the slot still claims.
+/// Deletes or orphans the stopped tasks of one slot, keeping `limit` terminal tasks as history. An older one stays
+/// if the slot still claims its reservation, or if it is the last that ran and has crashed.
 fn reap_slot(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize) {
     let mut history = Vec::new();
     // Skip building the history if the slot cannot exceed the limit.
@@ -81,12 +83,16 @@ fn reap_slot(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize) {
     }
     history.sort_unstable();
     let surplus = history.len().saturating_sub(limit);
+    let last_run = tasks
+        .iter()
+        .rfind(|task| has_started(task) && !is_unfinished(task));
+    let last_crash = last_run.filter(|task| limit > 0 && has_crashed(task) && is_short_crash(task));
     for (_, id) in history.into_iter().take(surplus) {
         // The next step may place the retry of a failed start, and must see which node to avoid.
         let is_just_rejected = draft.tasks.get(&id).is_some_and(|task| could_not_start(task));
         if is_just_rejected {
             draft.wake_by(draft.now);
-        } else if !claims::is_anchor(draft.state, id) {
+        } else if last_crash.is_none_or(|task| task.id != id) && !claims::is_anchor(draft.state, id) {
             draft.delete(ObjectKey::Task(id));
         }
     }

@@ -27,12 +27,6 @@ impl StatusEvaluator<'_> {
     /// Returns whether a running task has yet to outlast a crashed one. A single kill is no evidence against the program.
     pub(super) fn is_unproven(&self, task: &Task) -> bool {
         let is_running = task.status.state == TaskState::Running && task.plan.desired.wants_to_run();
-        if is_running
-            && self.has_only_failed_starts(task)
-            && crash_loop::is_last_attempt_forgotten(self.state, task)
-        {
-            return !self.has_run_for(task, STABLE_RUN_MS);
-        }
         let Some(slot) = self.crashed_slot(task).filter(|_| is_running) else {
             return is_running && self.follows_unrecorded_crash(task);
         };
@@ -40,13 +34,6 @@ impl StatusEvaluator<'_> {
             crashes.count == 1 && slot.attempts.last().is_none_or(|last| *last <= crashes.since)
         }) && self.crashed_tasks(slot).all(was_killed);
         !is_single_kill && !self.has_run_for(task, self.recovery_ms(slot))
-    }
-
-    /// Returns whether failed starts fill the history before a task. They may have displaced its slot's crashes.
-    fn has_only_failed_starts(&self, task: &Task) -> bool {
-        let history = self.state.tasks_of_slot(task.plan.service, task.plan.slot);
-        let mut earlier = history.filter(|old| old.id < task.id).peekable();
-        earlier.peek().is_some() && earlier.all(|old| could_not_start(old))
     }
 
     /// Returns whether a task has yet to outlast the last one that started before it. The slot's record lacks that crash
@@ -100,7 +87,12 @@ impl StatusEvaluator<'_> {
             .skip_while(|task| {
                 could_not_start(task) && slot.attempts.last().is_some_and(|last| *last < task.status.since)
             })
-            .zip(0..)
+            // A streak that failed starts have interrupted does not count them.
+            .scan(0, |started, task| {
+                let index = *started;
+                *started += u64::from(has_started(task));
+                Some((task, index))
+            })
             .take_while(move |(task, index)| is_in_streak(*index, task))
             .map(|(task, _)| task.as_ref())
     }

@@ -173,7 +173,10 @@ impl StatusEvaluator<'_> {
     /// Returns whether the service has the desired number of healthy tasks of its desired revision.
     pub fn is_converged(&self, service: &Arc<Service>) -> bool {
         let status = self.service_without_routes(service);
+        // A slot that a scale-down is removing has lost the record of its crashes, and must not stand in for another.
+        let is_on_trial = |task: &Arc<Task>| task.plan.revision == service.revision && self.is_unproven(task);
         status.health.updated >= status.desired
+            && (status.running <= status.desired || !self.state.tasks_of_service(service.id).any(is_on_trial))
     }
 
     /// Returns whether a slot would be available without the tasks of other revisions. `health` is the slot's
@@ -227,7 +230,9 @@ impl StatusEvaluator<'_> {
         };
         let broken = slots.iter().filter(|slot| lacks_replicas && is_broken(slot));
         let first_broken = broken.clone().min_by_key(|slot| slot.since);
-        let update = self.rollout_health(scope).filter(|_| desired > 0);
+        // A failed update may be the reason why a global service has no node.
+        let update = (self.rollout_health(scope))
+            .filter(|update| desired > 0 || (scope.is_global() && update.state == Paused));
         // In order of precedence: down, paused rollout, degraded, running rollout, starting, healthy.
         match (first_broken, update) {
             (Some(slot), _) if canaries > 0 => Degraded.with_reason(

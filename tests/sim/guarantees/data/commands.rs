@@ -180,7 +180,7 @@ impl Site<'_> {
         }
         self.commit(transaction);
         // The operator has discarded the data, or the record of its loss.
-        let is_forgotten = is_last_trace && self.state().volumes().next().is_none();
+        let is_forgotten = is_last_trace && self.state().volumes().all(|volume| volume.is_spare());
         if is_forgotten || self.model.live_host().is_none() || self.removed.contains(&host) {
             self.model.permitted.push(Journal::default());
             self.model.permit_unrefuted(self.disks());

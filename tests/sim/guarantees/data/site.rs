@@ -298,7 +298,10 @@ impl<'s> Site<'s> {
             expectation: self.model.clone(),
             until: self.world.now,
         };
-        self.absences.entry(host).or_insert(absence);
+        let earlier = self.absences.entry(host);
+        earlier
+            .and_modify(|earlier| earlier.tasks.extend(&absence.tasks))
+            .or_insert(absence);
     }
 
     fn expire_absences(&mut self) {

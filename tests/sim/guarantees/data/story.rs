@@ -93,6 +93,12 @@ pub(super) const NAMED: &[&str] = &[
     "seed=26420684170 dump backup election recreate:1 save lose:1 deploy move:2@2500 cancel@4000 crash",
     "cold backup lose:1 restore:2 recover restore:2@0",
     "seed=12528825 cold backup wipe:1 use-empty:3 move:1@2500 cancel recover wipe:3 rm-stack",
+    "lose:1 follow:1 move-rm:3 rm-stack rm:3 deploy follow:3",
+    "seed=75327395 keep=1 cold padded backup recover@0 stop start@2500 rm-stack@2500 rm:1@2500 deploy lose:1 recover recover heal@500 backup",
+    "backup move-rm:2 lose:2 recover restore:3 rm-stack rm:1",
+    "seed=75358695 backup stop rm:1 start recover lose:1 recover recover heal@500 lose:1 follow:1 lose:2 lose:1 follow:1",
+    "use-empty:2 recover rm-stack@0 save recover-use:2",
+    "backup lose:1 restore:2@500 move-rm:3@1500",
 ];
 
 /// The phrases of random stories. Each `H` becomes a host, and `D` the host that probably has the data.

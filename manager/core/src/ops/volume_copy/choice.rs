@@ -13,7 +13,7 @@ use super::{
     require_found, successor,
 };
 use crate::ops::volume_move::{
-    best_destination, check_no_move, services, suggest_destination, validate_service,
+    best_destination, check_no_move, services, services_with_removed, suggest_destination, validate_service,
 };
 use crate::ops::{ErrorKind, PlanContext, PlanError};
 use crate::scheduler::filter::availability_obstacle;
@@ -182,7 +182,7 @@ pub(super) fn switched(state: &State, switches: Vec<(Arc<Volume>, Volume)>) -> T
                 transaction.delete(other.clone());
             }
         }
-        for slot in services(state, &old).flat_map(|(service, _)| state.slots_of(service.id)) {
+        for slot in services_with_removed(state, &old).flat_map(|(service, _)| state.slots_of(service.id)) {
             if slot
                 .volume_node
                 .is_some_and(|node| node != next.node && left.contains(&node))

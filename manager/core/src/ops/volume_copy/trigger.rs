@@ -18,9 +18,9 @@ use crate::state::State;
 #[derive(Debug, Default)]
 pub struct SurveyTrigger {
     nodes: BTreeMap<NodeId, NodeActivity>,
-    /// The volumes for which copies on any node matter: the identity's time, whether the copy is unusable, and
-    /// whether another copy's node is lost.
-    contested: BTreeSet<(VolumeId, Timestamp, bool, bool)>,
+    /// The volumes for which copies on any node matter: the identity's time, whether the copy is unusable,
+    /// whether another copy's node is lost, and whether it is moving.
+    contested: BTreeSet<(VolumeId, Timestamp, [bool; 3])>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -91,7 +91,8 @@ impl SurveyTrigger {
             let since = volume.identity().since;
             let has_predecessor = since != volume.id.created_at() || volume.restored_at.is_some();
             let is_unusable = is_unusable(state, volume);
-            (is_unusable || has_predecessor).then_some((volume.id, since, is_unusable, has_lost_other))
+            let facts = [is_unusable, has_lost_other, volume.relocation.is_some()];
+            (is_unusable || has_predecessor).then_some((volume.id, since, facts))
         });
         Self {
             nodes: nodes.collect(),
