@@ -197,8 +197,7 @@ fn notes(change: &StackChange) -> Vec<String> {
             "keeping {kept} (scaled by {writer}); the file's value{declared} has not changed"
         ));
         if matches!(change.kept_replicas, Some((0, _))) {
-            notes
-                .push("to run it, use `shoal service scale`, or `shoal stack start` after a stop".to_owned());
+            notes.push("to run it, use `shoal service scale`, or `shoal stack start` after a stop".into());
         }
     }
     if let Some((before, after)) = &change.digests {

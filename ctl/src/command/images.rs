@@ -285,8 +285,8 @@ pub(super) fn resolved_image_of(template: &TaskTemplate) -> ResolvedImage {
     }
 }
 
-/// Warns about each anonymous volume, such as an image's `VOLUME` on which its service mounts nothing. Only inspects images that a
-/// node already has.
+/// Warns about each anonymous volume, such as an image's `VOLUME` on which its service mounts nothing. Only
+/// inspects images that a node already has.
 pub(super) async fn warn_about_anonymous_volumes(
     cluster: &mut ClusterClient,
     services: impl Iterator<Item = &ServiceSpec>,

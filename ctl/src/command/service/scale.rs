@@ -59,12 +59,15 @@ pub(super) async fn confirm_data_loss(
     if services.is_empty() {
         return Ok(());
     }
-    let volumes = cluster.anonymous_volumes(&services).await?;
-    let losses = Vec::from_iter(
-        volumes
-            .iter()
-            .map(|volume| format!("{volume}; a named volume would keep them")),
-    );
+    let losses = match cluster.anonymous_volumes(&services).await {
+        Ok(volumes) => Vec::from_iter(
+            volumes
+                .iter()
+                .map(|volume| format!("{volume}; a named volume would keep them")),
+        ),
+        // The scale needs neither the right to list volumes, nor a manager that can.
+        Err(error) => vec![format!("cannot check for anonymous volumes: {error:#}")],
+    };
     warn(&losses);
     if losses.is_empty() || !std::io::stdin().is_terminal() {
         return Ok(());

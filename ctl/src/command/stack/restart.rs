@@ -50,24 +50,24 @@ impl StackSelection {
         selected.map(|row| &row.service).collect()
     }
 
-    /// Handles the selected services that `ensure_runs` rejects, for which the command would start no task. Fails if one
-    /// of them was named, and otherwise warns. Returns whether any other service is selected.
-    fn check_replicas(
+    /// Handles the selected services that `ensure_runs` rejects, because the command would start no task of them. Fails
+    /// if one was named, and otherwise warns. Returns their number.
+    fn count_idle(
         &self,
         rows: &[ServiceRow],
         ensure_runs: impl Fn(&Service) -> anyhow::Result<()>,
-    ) -> anyhow::Result<bool> {
-        let mut has_work = false;
-        for service in self.select(rows) {
-            match ensure_runs(service) {
-                Err(error) if service.settings.schedule.is_none() && !self.services.is_empty() => {
-                    return Err(error);
-                }
-                Err(error) if service.settings.schedule.is_none() => warn(&[error.to_string()]),
-                _ => has_work = true,
-            }
+    ) -> anyhow::Result<usize> {
+        let mut selected = self.select(rows);
+        selected.retain(|service| service.settings.schedule.is_none());
+        let errors = selected
+            .into_iter()
+            .filter_map(|service| ensure_runs(service).err());
+        let problems = Vec::from_iter(errors.map(|error| error.to_string()));
+        if let Some(problem) = problems.first().filter(|_| !self.services.is_empty()) {
+            bail!("{problem}");
         }
-        Ok(has_work)
+        warn(&problems);
+        Ok(problems.len())
     }
 
     /// Returns the selected services, and those that `depends_on` restarts with them.
@@ -97,9 +97,9 @@ pub(super) async fn restart(session: &Session, args: StackRestartArgs) -> anyhow
         let stack = &args.selection.stack;
         let ensure_runs =
             |service: &Service| ensure_not_stopped(stack, service).and(ensure_has_tasks(service));
-        let has_work = args.selection.check_replicas(rows, ensure_runs)?;
+        let idle = args.selection.count_idle(rows, ensure_runs)?;
         ensure!(
-            has_work,
+            idle < rows.len().max(1),
             "stack {stack} has no tasks to restart: start it with `shoal stack start {stack}`"
         );
         args.check_data_loss(cluster, &args.selection.restarted(rows))
@@ -124,9 +124,8 @@ pub(super) async fn start(session: &Session, selection: StackSelection) -> anyho
         Some(_) => Ok(()),
         None => ensure_has_tasks(service),
     };
-    let check = async |_: &mut ClusterClient, rows: &[ServiceRow]| {
-        selection.check_replicas(rows, ensure_runs).map(drop)
-    };
+    let check =
+        async |_: &mut ClusterClient, rows: &[ServiceRow]| selection.count_idle(rows, ensure_runs).map(drop);
     run(session, &selection, Some(StackRunState::Started), check).await
 }
 
