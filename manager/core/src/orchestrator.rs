@@ -37,7 +37,7 @@ mod global;
 pub mod job;
 pub(crate) mod job_run;
 pub mod moves;
-mod probation;
+pub(crate) mod probation;
 pub mod reaper;
 pub mod release;
 mod replicated;

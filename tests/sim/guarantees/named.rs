@@ -109,4 +109,6 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("failed-pulls-use-attempts", "full on-failure=continue delay=30 attempts=3 registry-down deploy:broken wait:5 heal"),
     ("rejections-between-crashes", "replicas=1 start-first bind reroute unmount:1 deploy:turns-unhealthy wait:45 crash:1"),
     ("failed-pulls-hide-crash-loop", "replicas=1 deploy:turns-unhealthy wait:45 wait:45 lose:1 registry-down wait:45 heal"),
+    ("rollback-to-crash-loop-after-failover", "replicas=1 full on-failure=rollback outranks deploy:turns-unhealthy wait:25 wait:45 lose:1 wait:5 wait:12 deploy:wrong-tag"),
+    ("new-slot-takes-pinned-place", "nodes=3 replicas=3 volume one-per-node seed=22 on-failure=rollback parallelism=2 min-available=2 drain:2 deploy:crashes-early scale:up wait:25 crash:1 wait:5 scale:down"),
 ];

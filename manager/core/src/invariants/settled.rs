@@ -142,11 +142,9 @@ pub(super) fn check_history_limit(state: &State, violations: &mut Vec<String>) {
         let anchors = state
             .tasks_of_slot(service, slot)
             .filter(|task| may_return(state, task));
-        let ran = state
-            .tasks_of_slot(service, slot)
-            .filter(|task| task.status.state.is_terminal() && has_started(task));
-        let has_lone_crash =
-            matches!(Vec::from_iter(ran)[..], [task] if task.status.state == TaskState::Failed);
+        let tasks = || state.tasks_of_slot(service, slot);
+        let has_lone_crash = tasks().filter(|task| !has_started(task)).count() >= limit.max(1)
+            && tasks().any(|task| has_started(task) && task.status.state == TaskState::Failed);
         if count > limit + anchors.take(ANCHORS_MAX).count() + usize::from(has_lone_crash) {
             violations.push(format!(
                 "slot {slot} of service {service} retains {count} tasks, above the history limit of {limit}"

@@ -75,7 +75,7 @@ fn longest_crashed_run_ms(state: &State, service: &Service, task: &Task) -> Opti
 }
 
 /// Returns whether a task has ended with an error of its own.
-pub(super) fn has_crashed(task: &Task) -> bool {
+pub(crate) fn has_crashed(task: &Task) -> bool {
     !is_unfinished(task) && task.status.fault == Fault::Own && task.status.state >= TaskState::Failed
 }
 

@@ -83,9 +83,10 @@ fn reap_slot(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize) {
     }
     history.sort_unstable();
     let surplus = history.len().saturating_sub(limit);
-    let last_run = tasks
+    let last_run = history
         .iter()
-        .rfind(|task| has_started(task) && !is_unfinished(task));
+        .rev()
+        .find_map(|(_, id)| draft.state.task(*id).filter(|task| has_started(task)));
     let last_crash = last_run.filter(|task| limit > 0 && has_crashed(task) && is_short_crash(task));
     for (_, id) in history.into_iter().take(surplus) {
         // The next step may place the retry of a failed start, and must see which node to avoid.

@@ -234,24 +234,22 @@ pub fn is_waived(state: &State, task: &Task, node: NodeId, obstacle: &Obstacle) 
     }
 }
 
-/// Keeps a slot without data from taking the place of one that is down, and that can run only on its volume's node.
+/// Keeps a slot without data from taking the place of one that can run only on its volume's node, even between its tasks.
 pub(super) fn unpinned_binding(state: &State, template: &TaskTemplate, task: &Task) -> VolumeBinding {
     let limit = template.placement.max_replicas_per_node;
     if limit == 0 {
         return VolumeBinding::Free;
     }
     let tasks = |slot: &Slot| state.tasks_of_slot(slot.service, slot.key);
-    let others = || {
-        state.slots_of(task.plan.service).filter(|slot| {
-            slot.key != task.plan.slot && tasks(slot).any(|other| other.plan.desired != DesiredState::Remove)
-        })
-    };
-    let down =
-        others().filter(|slot| !tasks(slot).any(|other| other.plan.node.is_some() && is_active(other)));
-    let is_full =
-        |node: &NodeId| others().filter(|slot| slot.volume_node == Some(*node)).count() as u64 >= limit;
-    let mut nodes: BTreeSet<NodeId> = down.filter_map(|slot| slot.volume_node).collect();
-    nodes.retain(is_full);
+    let others = state.slots_of(task.plan.service).filter(|slot| {
+        slot.key != task.plan.slot && tasks(slot).any(|other| other.plan.desired != DesiredState::Remove)
+    });
+    let mut pinned = BTreeMap::<NodeId, u64>::new();
+    for node in others.filter_map(|slot| slot.volume_node) {
+        *pinned.entry(node).or_default() += 1;
+    }
+    pinned.retain(|_, count| *count >= limit);
+    let nodes: BTreeSet<NodeId> = pinned.into_keys().collect();
     if nodes.is_empty() {
         VolumeBinding::Free
     } else {

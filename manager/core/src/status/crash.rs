@@ -9,7 +9,8 @@ use shoal_proto::object::task::{Fault, Task, TaskState};
 
 use super::StatusEvaluator;
 use crate::orchestrator::crash_loop::{self, STABLE_RUN_MS, outlasting_ms, run_ms};
-use crate::state::predicates::{could_not_start, has_started};
+use crate::orchestrator::probation::has_crashed;
+use crate::state::predicates::{could_not_start, has_started, is_unfinished};
 
 /// The shortest run that ends a crash loop.
 const LOOP_RECOVERY_MIN_MS: u64 = 10_000;
@@ -41,8 +42,15 @@ impl StatusEvaluator<'_> {
     fn follows_unrecorded_crash(&self, task: &Task) -> bool {
         let (service, key) = (task.plan.service, task.plan.slot);
         let mut history = self.state.tasks_of_slot(service, key).rev();
-        let earlier = history
-            .find(|old| old.id < task.id && old.plan.revision == task.plan.revision && has_started(old));
+        // A task that was stopped early or lost with its node proves nothing.
+        let is_evidence =
+            |old: &Task| has_crashed(old) || (!is_unfinished(old) && !crash_loop::is_short_crash(old));
+        let earlier = history.find(|old| {
+            old.id < task.id
+                && old.plan.revision == task.plan.revision
+                && has_started(old)
+                && is_evidence(old)
+        });
         let Some(old) = earlier else {
             // The failures of a later revision may have displaced the crash from the history too.
             let is_crash = |reason: &Reason| {
