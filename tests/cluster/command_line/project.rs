@@ -194,7 +194,7 @@ pub(super) fn deploy_that_is_stopped_early_fails(cluster: &Cluster) -> Result<()
 
 pub(super) fn stack_wait_follows_a_start_after_the_deploy(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
-    let file = "services: {web: {image: 'shoal/idle:1', stop_grace_period: 1s, volumes: ['./gate:/gate'], \
+    let file = "services: {web: {image: 'shoal/idle:1', stop_grace_period: 1s, volumes: ['/root/later/gate:/gate'], \
                 healthcheck: {test: [CMD, test, -e, /gate/open], interval: 1s, start_period: 10m}, \
                 deploy: {update_config: {monitor: 0s}}}}";
     host.put("/root/later/compose.yaml", file)?;
@@ -218,7 +218,7 @@ pub(super) fn stack_wait_follows_a_start_after_the_deploy(cluster: &Cluster) -> 
 }
 
 pub(super) fn start_fails_if_the_tasks_crash_in_the_monitor_period(cluster: &Cluster) -> Result<()> {
-    let file = "services: {web: {image: 'shoal/idle:1', stop_grace_period: 1s, volumes: ['.:/project'], restart: 'no', \
+    let file = "services: {web: {image: 'shoal/idle:1', stop_grace_period: 1s, volumes: ['/root/brief:/project'], restart: 'no', \
                 entrypoint: [sh, -c, 'test -e /project/bad && sleep 1 && exit 1; sleep 9999']}}";
     cluster.bed.host(1).put("/root/brief/compose.yaml", file)?;
     run_in(

@@ -287,8 +287,10 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         self.lagging |= slot_tasks.next.is_some() && (failed || slot_tasks.main.is_some_and(is_unreplaced));
         self.lagging |= self.is_outdated_pair(slot_tasks);
         self.lagging |= self.has_lost_replacement(slot_tasks);
-        // A new slot gets its first task in this step, which may be the only one to test the new template.
-        self.lagging |= slot_tasks.main.is_none() && self.scope.exhausted_slot(slot_tasks.key).is_none();
+        // A global service's new node gets its first task in this step, which may replace the task of another node.
+        self.lagging |= self.scope.is_global()
+            && slot_tasks.main.is_none()
+            && self.scope.exhausted_slot(slot_tasks.key).is_none();
         // An outdated slot is retried, skipped for now, or queued for replacement.
         if !self.is_outdated(slot_tasks, slot.filter(|_| !is_revived)) {
             return;

@@ -10,6 +10,7 @@ use shoal_proto::object::task::Task;
 use shoal_proto::object::update::{Rollout, RolloutDirection};
 
 use super::RolloutProgress;
+use crate::orchestrator::slot::SlotTasks;
 use crate::scheduler::explain::tally;
 use crate::scheduler::filter::availability_obstacle;
 use crate::state::predicates::node_of;
@@ -27,7 +28,10 @@ impl RolloutProgress<'_, '_> {
         }
         let is_updated = |task: &Task| self.scope.is_up_to_date(task) && task.status.running_since.is_some();
         let mut obstacles = BTreeMap::new();
-        for slot_tasks in self.slots.values() {
+        // A slot that a scale-up has just added gets its first task in this step.
+        let is_added =
+            |slot: &&SlotTasks<'_>| slot.main.is_none() && self.scope.exhausted_slot(slot.key).is_none();
+        for slot_tasks in self.slots.values().filter(|slot| !is_added(slot)) {
             let main = slot_tasks.main.filter(|main| !is_updated(main))?;
             obstacles.insert(main.plan.node, self.pinned_node_obstacle(main)?);
         }
