@@ -46,18 +46,11 @@ impl Trial<'_> {
         let seems_down = self.was_down
             && self.world.now < self.blind_until.max(commanded_at + REPORT_MS)
             && stopped.assigned_at < commanded_at;
-        // The stops of a parked service reach the hosts only when they have found the new leader.
-        let skipped = self.versions.get(stopped.version + 1..).unwrap_or_default();
-        let was_parked = case.may_park()
-            && self.world.now < self.blind_until
-            && skipped
-                .iter()
-                .any(|version| version.application == Application::WrongConstraint);
-        // The same holds for a scale to zero, even if a scale-up has followed it.
+        // The stops of a scale to zero can arrive late, after a scale-up has followed it.
         let was_emptied = self
             .scaled
             .is_some_and(|(before, at)| before == 0 && stopped.assigned_at < at);
-        // And for a drain, even if the host has been activated again.
+        // So can those of a drain, after the host has been activated again.
         let is_drained = self.drained.contains(&stopped.host)
             || (self.activated_at.get(&stopped.host))
                 .is_some_and(|at| self.world.now < self.blind_until.max(at + REPORT_MS));
@@ -69,11 +62,19 @@ impl Trial<'_> {
             || self.updates_all_at_once(stopped)
             || (is_drained && cannot_overlap)
             || self.is_parked()
-            || was_parked
+            || self.was_parked(stopped)
             || is_crash_looping
             || is_idle
             || trusts_dead_host
             || (self.may_be_displaced() && self.rival_hosts().next().is_none())
+    }
+
+    /// Returns whether the stop is that of a parked service, which reaches the host only when it has found the new leader.
+    pub(super) fn was_parked(&self, stopped: &Replica) -> bool {
+        let mut later = self.versions.iter().skip(stopped.version + 1);
+        self.case.may_park()
+            && self.world.now < self.blind_until
+            && later.any(|version| version.application == Application::WrongConstraint)
     }
 
     /// Returns whether the stop belongs to an update or rollback whose parallelism covers all replicas.
@@ -101,8 +102,11 @@ impl Trial<'_> {
         // The update may have decided the stop just before the command or the failure that began the rollback.
         let failures = self.replicas.iter().filter(|other| other.phase == Phase::Failed);
         let began_at = failures.map(|failed| failed.since).fold(commanded_at, u64::max);
+        // So may a service's own rollback, just before that of its stack chose another revision.
+        let is_new = (self.service().rollout.as_ref().zip(self.world.cluster_now()))
+            .is_some_and(|(rollout, now)| now < rollout.started_at + REPORT_MS);
         let precedes_rollback =
-            self.is_rollback() && self.world.now < began_at.max(self.blind_until) + REPORT_MS;
+            self.is_rollback() && (is_new || self.world.now < began_at.max(self.blind_until) + REPORT_MS);
         // A rollback goes on beneath a release that follows it.
         let is_rolled_back = self.replicas.iter().any(|other| {
             other.slot == stopped.slot

@@ -111,4 +111,6 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("failed-pulls-hide-crash-loop", "replicas=1 deploy:turns-unhealthy wait:45 wait:45 lose:1 registry-down wait:45 heal"),
     ("rollback-to-crash-loop-after-failover", "replicas=1 full on-failure=rollback outranks deploy:turns-unhealthy wait:25 wait:45 lose:1 wait:5 wait:12 deploy:wrong-tag"),
     ("new-slot-takes-pinned-place", "nodes=3 replicas=3 volume one-per-node seed=22 on-failure=rollback parallelism=2 min-available=2 drain:2 deploy:crashes-early scale:up wait:25 crash:1 wait:5 scale:down"),
+    ("stack-rollback-crosses-own-rollback", "nodes=3 global full seed=20 on-failure=rollback deploy:good wait:2 reroute wait:2 lose:2 wait:45 crash:1 lose:1 wait:45 reroute deploy:wrong-constraint"),
+    ("deploy-over-parking-in-election", "global delay=30 unexposed election deploy:wrong-constraint deploy:crashes-late"),
 ];

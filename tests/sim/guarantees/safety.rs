@@ -102,8 +102,8 @@ impl Trial<'_> {
         let has_scaled_down = self.slots().len() > self.desired_replicas();
         // A rollback starts no task of the version that it undoes, so a drain moves a replica with the other one.
         let is_moved_back = self.is_rollback() && self.drained.contains(&stopped.host);
-        // Such a host receives a stop long after the decision.
-        let is_late = self.was_marked_down(stopped.host);
+        // These stops arrive long after the decision.
+        let is_late = self.was_marked_down(stopped.host) || self.was_parked(stopped);
         if stopped.is_defective || self.case.release.is_some() || is_moved_back || has_scaled_down || is_late
         {
             return Ok(());
