@@ -218,15 +218,22 @@ pub(super) fn stack_wait_follows_a_start_after_the_deploy(cluster: &Cluster) -> 
 }
 
 pub(super) fn start_fails_if_the_tasks_crash_in_the_monitor_period(cluster: &Cluster) -> Result<()> {
-    let file = "services: {web: {image: 'shoal/idle:1', stop_grace_period: 1s, volumes: ['/root/brief:/project'], restart: 'no', \
-                entrypoint: [sh, -c, 'test -e /project/bad && sleep 1 && exit 1; sleep 9999']}}";
+    let file = "services: {all: {image: 'shoal/idle:1', stop_grace_period: 1s, deploy: {mode: global}}, \
+                web: {image: 'shoal/idle:1', stop_grace_period: 3s, volumes: ['/root/brief:/project'], restart: 'no', \
+                entrypoint: [sh, -c, 'test -e /project/bad && sleep 1 && exit 1; exec sleep 9999']}}";
     cluster.bed.host(1).put("/root/brief/compose.yaml", file)?;
     run_in(
         cluster,
         "brief",
         &[
             ("deploy --resolve-image never", SUCCESS, "converged"),
+            ("stack stop brief all", FAILURE, "brief_all is global or a job"),
             ("stack stop brief && touch bad", SUCCESS, ""),
+            ("stack start brief", ROLLOUT_FAILED, "brief_web.1 failed"),
+            ("stack stop brief && rm bad", SUCCESS, ""),
+            ("stack start brief && touch bad", SUCCESS, ""),
+            // The old task is still stopping at the start.
+            ("stack stop --detach brief && sleep 0.5", SUCCESS, ""),
             ("stack start brief", ROLLOUT_FAILED, "brief_web.1 failed"),
             ("down", SUCCESS, "removed"),
         ],

@@ -6,7 +6,7 @@ use clap::Args;
 use shoal_client::api::{ClusterClient, ServiceRow, StackRunState};
 use shoal_client::exit::Exit;
 use shoal_client::session::Session;
-use shoal_proto::object::service::Service;
+use shoal_proto::object::service::{SchedulingMode, Service};
 use shoal_terminal::wait::{self, WaitArgs};
 
 use super::deploy::print_result;
@@ -111,8 +111,16 @@ pub(super) async fn restart(session: &Session, args: StackRestartArgs) -> anyhow
 pub(super) async fn stop(session: &Session, args: StackRestartArgs) -> anyhow::Result<Exit> {
     let check = async |cluster: &mut ClusterClient, rows: &[ServiceRow]| {
         let mut stopped = args.selection.select(rows);
-        // A global service keeps running.
-        stopped.retain(|service| service.settings.mode.scale().is_some());
+        let keeps_running = |service: &&Service| {
+            service.settings.schedule.is_none()
+                && !matches!(service.settings.mode, SchedulingMode::Replicated { .. })
+        };
+        let skipped = Vec::from_iter(stopped.extract_if(.., |service| keeps_running(service)));
+        if let Some(Service { name, .. }) = skipped.first().filter(|_| !args.selection.services.is_empty()) {
+            bail!(
+                "{name} is global or a job, so it cannot be stopped: remove it with `shoal service rm {name}`"
+            );
+        }
         args.check_data_loss(cluster, &stopped).await
     };
     run(session, &args.selection, Some(StackRunState::Stopped), check).await

@@ -322,16 +322,17 @@ fn monitor_ms(row: &ServiceRow, ready: &[&TaskRow]) -> Option<u64> {
     is_monitored.then_some(policy.monitor_ms).filter(|ms| *ms > 0)
 }
 
-/// Returns whether the last scale has created all `ready` tasks, and one of them has run for less than `monitor_ms`. The
-/// managers keep no record of this period, so the local clock decides. A wrong clock at most doubles or skips it.
+/// Returns whether all `ready` tasks follow the last scale, with no update since, and one of them has run for less than
+/// `monitor_ms`. The managers keep no record of this period, so the local clock decides. A wrong clock at most doubles
+/// or skips it.
 fn has_just_started(row: &ServiceRow, ready: &[&TaskRow], monitor_ms: u64) -> bool {
     let Some(scaled_at) = row.service.settings_changed_at.get("replicas") else {
         return false;
     };
-    let is_first =
-        |row: &&TaskRow| row.task.plan.replaces.is_none() && row.task.meta.created_at >= *scaled_at;
+    let is_updated = (row.service.rollout.as_ref()).is_some_and(|rollout| rollout.started_at >= *scaled_at);
     let started_at = ready.iter().filter_map(|row| row.task.status.running_since).max();
-    ready.iter().all(is_first)
+    !is_updated
+        && ready.iter().all(|row| row.task.meta.created_at >= *scaled_at)
         && started_at.is_some_and(|at| at.as_ms().abs_diff(shoal_client::clock::now().as_ms()) < monitor_ms)
 }
 
