@@ -113,4 +113,8 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("new-slot-takes-pinned-place", "nodes=3 replicas=3 volume one-per-node seed=22 on-failure=rollback parallelism=2 min-available=2 drain:2 deploy:crashes-early scale:up wait:25 crash:1 wait:5 scale:down"),
     ("stack-rollback-crosses-own-rollback", "nodes=3 global full seed=20 on-failure=rollback deploy:good wait:2 reroute wait:2 lose:2 wait:45 crash:1 lose:1 wait:45 reroute deploy:wrong-constraint"),
     ("deploy-over-parking-in-election", "global delay=30 unexposed election deploy:wrong-constraint deploy:crashes-late"),
+    ("switch-back-to-dead-standby", "nodes=3 blue-green seed=95 packed deploy:new-port wait:12 lose:1 wait:5 crash:2"),
+    ("canary-switches-back-to-dead-standby", "nodes=3 canary seed=28 packed wait:2 deploy:wrong-tag deploy:good wait:12 lose:1 wait:5 crash:2"),
+    ("election-delays-a-drained-stop", "start-first volume seed=6 packed deploy:new-port-crashes wait:5 election"),
+    ("host-dies-before-reporting-a-crash", "nodes=3 replicas=3 start-first seed=22 delay=30 unexposed deploy:turns-unhealthy wait:12 crash:2 wait:5 lose:1"),
 ];

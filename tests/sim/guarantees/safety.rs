@@ -18,6 +18,8 @@ use super::truth::{Phase, Replica};
 pub(super) const REPORT_MS: u64 = 200;
 /// The age up to which a sign of life from a host is fresh: one heartbeat period.
 pub(super) const FRESH_MS: u64 = 2_000 + REPORT_MS;
+/// The time between a replica's last request and its stop.
+const DRAIN_PERIOD_MS: u64 = 2_000;
 /// The longest connection drain: the timeout of the acknowledgements, and the drain period.
 pub(super) const DRAIN_MS: u64 = 8_000;
 /// The number of consecutive failures in a slot that make a crash loop.
@@ -46,7 +48,7 @@ impl Trial<'_> {
         if self.serving().next().is_none()
             && !seems_down
             && !self.may_interrupt(&stopped)
-            && !self.has_unnoticed_failure()
+            && !self.has_unnoticed_failure(&stopped)
         {
             let shape = match (self.drained.contains(&stopped.host), is_outdated) {
                 (true, _) => "G1: a drain stops the last serving replica",
@@ -70,10 +72,15 @@ impl Trial<'_> {
 
     /// Returns whether a replica failed too recently for the leader to know. A host that was lost before the first
     /// command is no excuse, because it has sent no sign of life since.
-    fn has_unnoticed_failure(&self) -> bool {
+    fn has_unnoticed_failure(&self, stopped: &Replica) -> bool {
         let mut served = self.replicas.iter().filter(|replica| replica.has_served);
         served.any(|replica| match replica.phase {
-            Phase::Failed => self.world.now < replica.since + REPORT_MS,
+            Phase::Failed => {
+                // The stop followed a drain that ended before the failure, and an election has delayed it.
+                let is_delayed =
+                    self.world.now < self.blind_until && stopped.routed_at + DRAIN_PERIOD_MS < replica.since;
+                self.world.now < replica.since + REPORT_MS || (is_delayed && !self.case.is_unexposed)
+            }
             Phase::Lost => {
                 self.world.now < replica.since + FRESH_MS
                     && self.commands.iter().any(|at| *at < replica.since)
@@ -164,12 +171,18 @@ impl Trial<'_> {
         let is_stranded = |old: &Replica| {
             is_pinned && old.revision != revision && !self.usable_hosts().any(|host| host == old.host)
         };
+        let is_unreported = |old: &Replica| {
+            self.lost_at
+                .get(&old.host)
+                .is_some_and(|at| (old.since..old.since + FRESH_MS).contains(at))
+        };
         let is_spoilt = |slot: &SlotKey| {
             *slot != except
                 && self.defective_run(*slot).any(|old| {
                     old.version == version
                         && !self.killed.contains(&old.task)
                         && !is_stranded(old)
+                        && !is_unreported(old)
                         && old.phase == Phase::Failed
                         && old.since + REPORT_MS < self.world.now
                 })

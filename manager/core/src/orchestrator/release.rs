@@ -53,7 +53,7 @@ pub use sets::is_new_set_up;
 /// Advances the service's release, if it has one, and reconciles its tasks outside the live set. `slots` are the
 /// sorted desired slots, and `tasks` are all tasks of the service.
 ///
-/// Returns whether the service changed. The live set must then wait for the next reconcile pass.
+/// Returns whether the service changed or is about to. The live set must then wait for the next reconcile pass.
 pub(super) fn reconcile(
     draft: &mut Draft<'_>,
     scope: &ServiceContext<'_>,
@@ -80,6 +80,8 @@ pub(super) fn reconcile(
                     ..Service::clone(service)
                 });
             }
+            // The live set waits too, because a restart of its failed task would hide the failure.
+            Err(_) if switch::awaits_standby(draft, service) => return true,
             Err(failure) => switch::abort(draft, service, &Reason::ReleaseFailed(failure)),
         }
         if draft.services.contains_key(&service.id) {
@@ -330,7 +332,7 @@ impl<'r> ReleaseProgress<'r, '_, '_> {
         };
         match self
             .draft
-            .roll_call(self.scope.service.id, RollCallSubject::Promotion, &witnesses)
+            .roll_call(self.scope.service.id, RollCallSubject::Switch, &witnesses)
         {
             Some(_) => Next::Continue,
             None => Next::Promote,

@@ -14,8 +14,8 @@ use super::Seen;
 /// The decision that waits for a roll call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RollCallSubject {
-    /// The switch to the new replica set of a release.
-    Promotion,
+    /// The switch to the new replica set of a release, or back to its standby.
+    Switch,
     Stop(TaskId),
 }
 

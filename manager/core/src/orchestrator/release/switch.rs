@@ -14,7 +14,9 @@ use shoal_proto::object::service::Service;
 use super::super::update::undo::Undo;
 use super::sets::count_serving;
 use crate::draft::Draft;
+use crate::seen::{RollCallSubject, Witnesses};
 use crate::state::State;
+use crate::state::predicates::is_serving;
 
 /// Returns the services that switch together with `service`, including itself: the stack's blue-green services
 /// that await promotion, or that were promoted with it.
@@ -39,6 +41,23 @@ pub(super) fn promote(draft: &mut Draft<'_>, service: &Arc<Service>) {
         member.rollout.as_mut()?.reason = None;
         Some(member)
     });
+}
+
+/// Returns whether the switch back must wait until the nodes of half of the standby tasks have responded to a roll call,
+/// or are marked down.
+pub(super) fn awaits_standby(draft: &mut Draft<'_>, service: &Service) -> bool {
+    let state = draft.state;
+    let standby = state
+        .tasks_of_service(service.id)
+        .filter(|task| service.role_of(&task.plan) == TaskRole::Standby && is_serving(state, task));
+    let nodes: Vec<_> = standby.filter_map(|task| task.plan.node).collect();
+    let witnesses = Witnesses {
+        needed: nodes.len().div_ceil(2),
+        nodes,
+    };
+    draft
+        .roll_call(service.id, RollCallSubject::Switch, &witnesses)
+        .is_some()
 }
 
 /// Rolls all members back to the revision of their old set.
