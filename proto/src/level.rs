@@ -1,6 +1,6 @@
 //! Compatibility levels.
 //!
-//! A level names a set of stored and transmitted fields. Releases 0.1.0 to 0.3.0 have levels 1 to 3,
+//! A level names a set of stored and transmitted fields. Releases 0.1.0 to 0.4.0 have levels 1 to 4,
 //! and everything added until the next release shares [`CURRENT`]. The cluster stores its level, and managers
 //! write only the fields of that level, so that older managers can read every entry.
 //!
@@ -24,8 +24,11 @@ pub const THIRD: u32 = 3;
 /// The level of release 0.4.0.
 pub const FOURTH: u32 = 4;
 
+/// The level of release 0.5.0.
+pub const FIFTH: u32 = 5;
+
 /// The newest level that this build supports.
-pub const CURRENT: u32 = FOURTH;
+pub const CURRENT: u32 = FIFTH;
 
 /// The version of a peer that announces none.
 pub const FIRST_VERSION: &str = "0.1.0";
@@ -61,6 +64,8 @@ const NOTIFICATIONS: &str = "a notification";
 const EARLIER_PORTS: &str = "the ports of an earlier revision";
 const PRIORITY: &str = "a priority";
 const INGRESS: &str = "the ingress proxy";
+const DEFAULTS: &str = "the defaults of an update";
+const LISTENING: &str = "the ports on which a task listens";
 
 /// Every addition to a stored type. The names are the serialized ones, which differ from the Rust names where
 /// a type has `#[serde(rename)]`.
@@ -209,6 +214,14 @@ pub const ADDITIONS: &[Addition] = &[
     added(4, "ProxySettings", "manual_firewall", "`--firewall manual`"),
     added(4, "NodeDescription", "ipv4", "a host's IPv4 addresses"),
     added(4, "SecretUse", "variable", "a secret in a variable"),
+    added(5, "UpdateOrder", "Auto", DEFAULTS),
+    added(5, "UpdateOrder", "AlwaysStopFirst", "`stop-first` in a drain"),
+    added(5, "FailureAction", "Auto", DEFAULTS),
+    added(5, "UpdatePolicy", "watches_first_batch", DEFAULTS),
+    added(5, "TaskStatus", "listening", LISTENING),
+    added(5, "TaskStatus", "has_image_volume", "an image's `VOLUME`"),
+    added(5, "TaskPlan", "awaited_ports", LISTENING),
+    added(5, "RestartPolicy", "may_complete", "a service that completes"),
 ];
 
 /// Returns a peer's level from the value that it `announced`, which is zero if it announced none.

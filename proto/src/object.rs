@@ -6,8 +6,8 @@
 //! | topic | modules |
 //! | --- | --- |
 //! | cluster settings and members | `cluster`, `node` |
-//! | workloads | `stack`, `service`, `job`, `task`, `container_id` |
-//! | rollouts | `update` (rolling), `release` (canary and blue-green) |
+//! | workloads | `stack`, `service`, `job`, `task`, `container_id`, `listen` |
+//! | rollouts | `update` (rolling), `release` (canary and blue-green), `overlap` |
 //! | resources that tasks use | `network`, `volume`, `registry`, `secret`, `config` |
 //! | the ingress proxy | `ingress`, `certificate` |
 //! | versioning of secrets and configs | `content` |
@@ -25,10 +25,12 @@ pub mod grant;
 pub mod health;
 pub mod ingress;
 pub mod job;
+pub mod listen;
 pub mod network;
 pub mod node;
 pub mod notification;
 pub mod operator;
+pub mod overlap;
 pub mod reason;
 pub mod registry;
 pub mod release;

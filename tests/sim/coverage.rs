@@ -396,7 +396,7 @@ fn classify_failure_action(action: FailureAction) -> CoveragePoint {
     match action {
         FailureAction::Pause => CoveragePoint::FailuresPause,
         FailureAction::Continue => CoveragePoint::FailuresContinue,
-        FailureAction::Rollback => CoveragePoint::FailuresRollBack,
+        FailureAction::Rollback | FailureAction::Auto => CoveragePoint::FailuresRollBack,
     }
 }
 

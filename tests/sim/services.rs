@@ -239,6 +239,7 @@ impl World {
             condition: self.pick(&conditions).unwrap_or_default(),
             max_attempts: self.pick(&[0, 0, 0, 1, 3]).unwrap_or_default(),
             window_ms: self.pick(&[0, 10_000]).unwrap_or_default(),
+            may_complete: false,
         }
     }
 

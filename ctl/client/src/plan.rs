@@ -22,7 +22,7 @@ use self::fields::SpecFields;
 pub use self::fields::TaskImpact;
 use shoal_text::words::count_of;
 
-use crate::api::{DeployResult, SpecNames, StackChange, StackRevisionDetail};
+use crate::api::{DeployResult, ServiceDetail, SpecNames, StackChange, StackRevisionDetail};
 use crate::inspect;
 use crate::view::time_ago;
 
@@ -133,13 +133,14 @@ pub fn from_deployment(deployed: &DeployResult) -> Vec<PlannedChange> {
     deployed.changes.iter().map(change).collect()
 }
 
-/// Builds the plan that changes one service from `before` to `after`.
+/// Builds the plan that gives one service the spec `after`.
 pub fn for_service(
-    before: ServiceSpec,
+    detail: &ServiceDetail,
     after: ServiceSpec,
     names: SpecNames,
     reverts_release: bool,
 ) -> Vec<PlannedChange> {
+    let before = detail.spec();
     let replaces_tasks = after.template != before.template;
     let change = StackChange {
         kind: "service".to_owned(),
@@ -148,6 +149,7 @@ pub fn for_service(
         replaces_tasks,
         starts_release: replaces_tasks && after.settings.release.is_some(),
         reverts_release,
+        traits: detail.row.status.traits,
         before: Some(before),
         after: Some(after),
         ..StackChange::default()
@@ -213,6 +215,8 @@ fn notes(change: &StackChange) -> Vec<String> {
     if let Some(spec) = change.after.as_ref().filter(|_| change.starts_release) {
         notes.extend(release::notes(&spec.settings));
     }
+    let replacement = interruption::Replacement::planned(change);
+    notes.extend(replacement.map(|replacement| format!("order: {}", replacement.order())));
     if !change.placements.is_empty() {
         let placements = change.placements.iter().map(|(node, tasks)| match tasks {
             1 => node.clone(),

@@ -108,8 +108,13 @@ pub(super) static FLAGS: &[Flag] = &[
     Flag::new(
         "update-delay",
         ("DURATION", "1s"),
-        "Delay between update batches (default 0s)",
-        Set(|s, v| set(&mut s.settings.update.delay_ms, parse_duration_ms(v))),
+        "Delay between update batches (default: the first batch outlasts the monitor period)",
+        Set(|s, v| {
+            s.settings
+                .update
+                .set_delay(parse_duration_ms(v).map_err(anyhow::Error::msg)?);
+            Ok(())
+        }),
     ),
     Flag::new(
         "update-monitor",
@@ -120,7 +125,7 @@ pub(super) static FLAGS: &[Flag] = &[
     Flag::new(
         "update-failure-action",
         ("ACTION", "rollback"),
-        "Action when too many tasks fail: pause, continue or rollback (default pause)",
+        "Action when too many tasks fail: pause, continue, rollback or auto (default auto: roll back unless data or a secret has changed)",
         Set(|s, v| set(&mut s.settings.update.failure_action, parse_failure_action(v))),
     ),
     Flag::new(
@@ -132,7 +137,7 @@ pub(super) static FLAGS: &[Flag] = &[
     Flag::new(
         "update-order",
         ("ORDER", "start-first"),
-        "Update order: stop-first or start-first (default stop-first)",
+        "Update order: stop-first, start-first or auto (default auto: start-first for a server without data)",
         Set(|s, v| set(&mut s.settings.update.order, parse_update_order(v))),
     ),
     Flag::new(
@@ -185,7 +190,7 @@ pub(super) static FLAGS: &[Flag] = &[
     Flag::new(
         "rollback-order",
         ("ORDER", "start-first"),
-        "Rollback order: stop-first or start-first (default stop-first)",
+        "Rollback order: stop-first, start-first or auto (default auto: the update order)",
         Set(|s, v| set(&mut s.settings.rollback.order, parse_update_order(v))),
     ),
     Flag::new(

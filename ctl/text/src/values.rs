@@ -227,8 +227,9 @@ pub fn parse_failure_action(text: &str) -> Result<FailureAction, String> {
         "pause" => Ok(FailureAction::Pause),
         "continue" => Ok(FailureAction::Continue),
         "rollback" => Ok(FailureAction::Rollback),
+        "auto" => Ok(FailureAction::Auto),
         _ => Err(format!(
-            "{text:?} is not an action; expected pause, continue or rollback"
+            "{text:?} is not an action; expected auto, pause, continue or rollback"
         )),
     }
 }
@@ -237,8 +238,9 @@ pub fn parse_update_order(text: &str) -> Result<UpdateOrder, String> {
     match text {
         "stop-first" => Ok(UpdateOrder::StopFirst),
         "start-first" => Ok(UpdateOrder::StartFirst),
+        "auto" => Ok(UpdateOrder::Auto),
         _ => Err(format!(
-            "{text:?} is not an order; expected stop-first or start-first"
+            "{text:?} is not an order; expected auto, stop-first or start-first"
         )),
     }
 }

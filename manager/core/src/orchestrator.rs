@@ -225,7 +225,7 @@ fn may_start(draft: &Draft<'_>, id: TaskId) -> bool {
         return false;
     };
     let paused = rollout_state(service) == RolloutState::Paused;
-    surge::may_start_first(draft.state, service, task, reason) && !paused && is_unfinished(old)
+    surge::may_start_first(draft.state, service, (old, task), reason) && !paused && is_unfinished(old)
 }
 
 /// Stops all tasks of a surplus slot.

@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use crate::object::overlap::TaskTraits;
 use crate::time::Timestamp;
 
 /// How well an object works, from best to worst.
@@ -98,6 +99,8 @@ pub struct ServiceHealth {
     pub updated: u64,
     /// Slots of the desired revision that are in a crash loop.
     pub crashing: u64,
+    /// The traits that any running task has. They decide the default order of an update.
+    pub traits: TaskTraits,
 }
 
 impl ServiceHealth {

@@ -17,13 +17,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
 use crate::id::{NetworkId, NodeId, RevisionId, ServiceId, StackId};
+use crate::level;
 use crate::object::Meta;
 use crate::object::job::{JobRun, JobRuns, JobStatus};
 use crate::object::reason::Reason;
 use crate::object::registry::{Registry, ServiceCredential, registry_of};
 use crate::object::release::{CHECK_SLOT, Release, ReleasePolicy};
 use crate::object::target::EarlierPorts;
-use crate::object::update::{Rollout, UpdatePolicy};
+use crate::object::update::{Rollout, RolloutDirection, UpdateOrder, UpdatePolicy};
 use crate::spec::backup::VolumeBackup;
 use crate::spec::container::{ContainerSpec, LogDriver};
 use crate::spec::dependency::Dependency;
@@ -106,6 +107,23 @@ impl ServiceSettings {
         policy
     }
 
+    /// Returns the order of an update or a rollback. A rollback without an order of its own follows the update's.
+    pub const fn order(&self, direction: RolloutDirection) -> UpdateOrder {
+        match (direction, self.rollback.order) {
+            (RolloutDirection::Update, _) | (_, UpdateOrder::Auto) => self.update.order,
+            (RolloutDirection::Rollback, order) => order,
+        }
+    }
+
+    /// Replaces the defaults that a cluster of this level cannot store with the defaults of that level.
+    pub const fn limit_to_level(&mut self, cluster_level: u32) {
+        if cluster_level < level::FIFTH {
+            self.update = self.update.at_fourth_level();
+            self.rollback = self.rollback.at_fourth_level();
+            self.restart.may_complete = false;
+        }
+    }
+
     /// Returns whether any node may forward connections from outside the cluster to the tasks.
     pub fn is_exposed(&self) -> bool {
         !self.ingress_ports.is_empty() || !self.routes.is_empty()
@@ -185,6 +203,9 @@ pub struct RestartPolicy {
     pub max_attempts: u64,
     /// The window in which attempts are counted. Zero means that attempts never expire.
     pub window_ms: u64,
+    /// Whether the Compose file has neither `restart:` nor `deploy:`, so that a task which exits with 0 may be complete.
+    #[serde(default)]
+    pub may_complete: bool,
 }
 
 impl Default for RestartPolicy {
@@ -194,6 +215,7 @@ impl Default for RestartPolicy {
             delay_ms: 5_000,
             max_attempts: 0,
             window_ms: 0,
+            may_complete: false,
         }
     }
 }

@@ -40,6 +40,15 @@ pub struct StackSpec {
     pub on_failure: Option<StackFailureAction>,
 }
 
+impl StackSpec {
+    /// Replaces the defaults that a cluster of this level cannot store with the defaults of that level.
+    pub fn limit_to_level(&mut self, cluster_level: u32) {
+        for service in &mut self.services {
+            service.settings.limit_to_level(cluster_level);
+        }
+    }
+}
+
 /// The action to take on a stack when a service in its latest deployment fails.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "OnFailure")]

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{NetworkId, NodeId, RevisionId, ServiceId, TaskId};
 use crate::object::Meta;
 use crate::object::container_id::ContainerId;
+use crate::object::listen::AwaitedPorts;
 use crate::object::reason::Reason;
 use crate::object::service::SlotKey;
 use crate::spec::generic::GenericResources;
@@ -78,6 +79,9 @@ pub struct TaskPlan {
     /// The replica set that the task belongs to. Immutable. See [`crate::object::release`].
     #[serde(default)]
     pub replica_set: u64,
+    /// The ports that the task must listen on before it counts as running. Immutable.
+    #[serde(default)]
+    pub awaited_ports: Option<Box<AwaitedPorts>>,
 }
 
 /// The progress of removing a task from load balancing.
@@ -129,6 +133,7 @@ impl TaskPlan {
             generic_resources: GenericResources::new(),
             moves_to: None,
             replica_set: 0,
+            awaited_ports: None,
         }
     }
 
@@ -170,6 +175,13 @@ pub struct TaskStatus {
     pub healthy: Option<bool>,
     /// The host ports that the Engine chose, as pairs of container port and node port.
     pub host_ports: Vec<(u16, u16)>,
+    /// The TCP ports on which the task has listened in its own network namespace, other than on loopback, in ascending
+    /// order. `None` if they are unknown.
+    #[serde(default)]
+    pub listening: Option<Vec<u16>>,
+    /// Whether the container has a writable anonymous volume, such as its image's `VOLUME`.
+    #[serde(default)]
+    pub has_image_volume: bool,
 }
 
 /// The attribution of a task's end.

@@ -9,7 +9,7 @@ use crate::id::RevisionId;
 use crate::object::reason::Reason;
 use crate::time::Timestamp;
 
-/// The policy for an update or a rollback. The defaults match Swarm's.
+/// The policy for an update or a rollback.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpdatePolicy {
     /// The number of slots (replicas) replaced at once. Zero means all.
@@ -32,6 +32,35 @@ pub struct UpdatePolicy {
     /// The batches after which the rollout pauses for an operator's approval.
     #[serde(default)]
     pub pause_after: PauseAfter,
+    /// Whether an update's first batch must outlast the monitor period before the second begins. It must unless the
+    /// operator has set the delay.
+    #[serde(default)]
+    pub watches_first_batch: bool,
+}
+
+impl UpdatePolicy {
+    /// Returns the nearest policy that level 4 can store, which has Swarm's defaults.
+    #[must_use]
+    pub const fn at_fourth_level(&self) -> Self {
+        Self {
+            failure_action: match self.failure_action {
+                FailureAction::Auto => FailureAction::Pause,
+                action => action,
+            },
+            order: match self.order {
+                UpdateOrder::StartFirst => UpdateOrder::StartFirst,
+                _ => UpdateOrder::StopFirstInUpdates,
+            },
+            watches_first_batch: false,
+            ..*self
+        }
+    }
+
+    /// Sets the delay between batches, which replaces the default pace.
+    pub const fn set_delay(&mut self, delay_ms: u64) {
+        self.delay_ms = delay_ms;
+        self.watches_first_batch = false;
+    }
 }
 
 /// The default progress deadline, in milliseconds.
@@ -46,12 +75,13 @@ impl Default for UpdatePolicy {
         Self {
             parallelism: 1,
             delay_ms: 0,
-            failure_action: FailureAction::Pause,
+            failure_action: FailureAction::Auto,
             monitor_ms: 5_000,
             max_failure_ratio_ppm: 0,
-            order: UpdateOrder::StopFirst,
+            order: UpdateOrder::Auto,
             progress_deadline_ms: DEFAULT_PROGRESS_DEADLINE_MS,
             pause_after: PauseAfter::Never,
+            watches_first_batch: true,
         }
     }
 }
@@ -60,11 +90,30 @@ impl Default for UpdatePolicy {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailureAction {
     /// Pause and wait for an operator.
-    #[default]
     Pause,
     Continue,
     /// Roll back to the previous revision. Not valid in a rollback policy.
     Rollback,
+    /// Not set. An update rolls back unless the old version may no longer work, and otherwise pauses. A rollback pauses.
+    #[default]
+    Auto,
+}
+
+impl FailureAction {
+    /// Returns the name used in stack files and command-line flags.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Pause => "pause",
+            Self::Continue => "continue",
+            Self::Rollback => "rollback",
+            Self::Auto => "auto",
+        }
+    }
+
+    /// Returns whether a failed update may be rolled back without an operator.
+    pub const fn may_roll_back(self) -> bool {
+        matches!(self, Self::Rollback | Self::Auto)
+    }
 }
 
 /// The batches after which a healthy rollout pauses for an operator's approval. It never pauses after the
@@ -104,11 +153,29 @@ impl FromStr for PauseAfter {
 /// The order in which a slot's old and new tasks stop and start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpdateOrder {
-    /// The old task stops before the new one starts.
-    #[default]
-    StopFirst,
+    /// The old task stops first in a rollout, but in a move only if it writes data. This is how level 4 stores both
+    /// `stop-first` and an unset order.
+    #[serde(rename = "StopFirst")]
+    StopFirstInUpdates,
     /// The new task runs before the old one stops.
     StartFirst,
+    /// Not set. [`crate::object::overlap`] chooses the order.
+    #[default]
+    Auto,
+    /// The old task stops before the new one starts, in every planned replacement.
+    #[serde(rename = "AlwaysStopFirst")]
+    StopFirst,
+}
+
+impl UpdateOrder {
+    /// Returns the name used in stack files and command-line flags.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::StopFirst | Self::StopFirstInUpdates => "stop-first",
+            Self::StartFirst => "start-first",
+            Self::Auto => "auto",
+        }
+    }
 }
 
 /// An update or rollback in progress, or the last one that ended. It holds all the state that a new leader

@@ -198,7 +198,7 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     if spec.settings.mode.is_job()
         && policies
             .into_iter()
-            .any(|policy| *policy != UpdatePolicy::default())
+            .any(|policy| policy.at_fourth_level() != UpdatePolicy::default().at_fourth_level())
     {
         return Err(SpecError::JobWithUpdatePolicy(spec.name.clone()));
     }

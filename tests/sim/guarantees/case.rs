@@ -85,6 +85,7 @@ impl Case {
         let mut case = Self {
             nodes: 2,
             replicas: 2,
+            update: UpdatePolicy::default().at_fourth_level(),
             ..Self::default()
         };
         for word in text.split_whitespace() {

@@ -13,7 +13,7 @@ impl Trial<'_> {
     /// Returns whether G1 has an exception for this stop.
     pub(super) fn may_interrupt(&self, stopped: &Replica) -> bool {
         let (case, desired) = (self.case, self.desired_replicas());
-        let stops_first = case.update.order == UpdateOrder::StopFirst;
+        let stops_first = case.update.order == UpdateOrder::StopFirstInUpdates;
         let commanded_at = self.commands.last().copied().unwrap_or_default();
         let cannot_overlap = case.is_global || (desired == 1 && stops_first && case.storage.is_some());
         let is_crash_looping = stopped.is_defective
@@ -80,7 +80,7 @@ impl Trial<'_> {
     /// Returns whether the stop belongs to an update or rollback whose parallelism covers all replicas.
     fn updates_all_at_once(&self, stopped: &Replica) -> bool {
         let (case, desired) = (self.case, self.desired_replicas());
-        let stops_first = case.update.order == UpdateOrder::StopFirst;
+        let stops_first = case.update.order == UpdateOrder::StopFirstInUpdates;
         let commanded_at = self.commands.last().copied().unwrap_or_default();
         // A global service has no replica on a host that was already down when its update or rollback began.
         let began = match self.is_rollback() {

@@ -144,7 +144,7 @@ impl ClusterClient {
             request_id: request_id(),
             r#ref: id.to_owned(),
             version,
-            spec: Some(spec.into()),
+            spec: Some(self.storable(spec).await?),
             credential: None,
             dry_run: true,
             docker_write: None,
@@ -174,7 +174,7 @@ impl ClusterClient {
     ) -> anyhow::Result<wire::ServiceWritten> {
         let request = wire::CreateServiceRequest {
             request_id: request_id(),
-            spec: Some(spec.into()),
+            spec: Some(self.storable(spec).await?),
             credential: credential.map(Into::into),
             dry_run,
             volume_pin,
@@ -198,12 +198,19 @@ impl ClusterClient {
             request_id: request_id(),
             r#ref: id.to_owned(),
             version,
-            spec: Some(spec.into()),
+            spec: Some(self.storable(spec).await?),
             credential: credential.map(Into::into),
             dry_run: false,
             docker_write: None,
         };
         self.call(request, async |c, r| c.update_service(r).await).await
+    }
+
+    /// Returns the wire form of a spec, with only the defaults that the cluster's level can store.
+    async fn storable(&mut self, spec: &ServiceSpec) -> anyhow::Result<wire::ServiceSpec> {
+        let mut spec = spec.clone();
+        spec.settings.limit_to_level(self.level().await?);
+        Ok((&spec).into())
     }
 
     /// Sets the replica counts of several services atomically.

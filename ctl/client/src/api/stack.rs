@@ -48,9 +48,11 @@ impl ClusterClient {
         spec: &StackSpec,
         options: DeployOptions,
     ) -> anyhow::Result<DeployResult> {
+        let mut spec = spec.clone();
+        spec.limit_to_level(self.level().await?);
         let request = wire::DeployStackRequest {
             request_id: request_id(),
-            spec: Some(spec.into()),
+            spec: Some((&spec).into()),
             prune: options.prune,
             credentials: options.credentials.into_iter().map(Into::into).collect(),
             dry_run: options.dry_run,

@@ -12,7 +12,7 @@ use shoal_proto::object::service::{
     EndpointMode, HostPort, IngressPort, NetworkTarget, Placement, Platform, RestartCondition, RestartPolicy,
     RoutingPreference, SchedulingMode, ServiceSettings, ServiceSpec, TaskNetwork, TaskTemplate,
 };
-use shoal_proto::object::update::{FailureAction, UpdateOrder, UpdatePolicy};
+use shoal_proto::object::update::UpdatePolicy;
 use shoal_proto::spec::generic::ResourceRequest;
 use shoal_proto::spec::resources::Resources;
 use shoal_proto::spec::route::Route;
@@ -176,23 +176,16 @@ impl SpecFields {
             order,
             progress_deadline_ms,
             pause_after,
+            watches_first_batch,
         } = policy;
-        let action = match failure_action {
-            FailureAction::Pause => "pause",
-            FailureAction::Continue => "continue",
-            FailureAction::Rollback => "rollback",
-        };
-        let order = match order {
-            UpdateOrder::StopFirst => "stop-first",
-            UpdateOrder::StartFirst => "start-first",
-        };
         self.scalar(&format!("{field}.parallelism"), parallelism);
-        self.scalar(&format!("{field}.delay"), format_duration(*delay_ms));
-        self.scalar(&format!("{field}.failure_action"), action);
+        let delay = (!watches_first_batch || *delay_ms > 0).then(|| format_duration(*delay_ms));
+        self.scalar(&format!("{field}.delay"), delay.as_deref().unwrap_or("auto"));
+        self.scalar(&format!("{field}.failure_action"), failure_action.as_str());
         self.scalar(&format!("{field}.monitor"), format_duration(*monitor_ms));
         let ratio = f64::from(*max_failure_ratio_ppm) / 1e6;
         self.scalar(&format!("{field}.max_failure_ratio"), ratio);
-        self.scalar(&format!("{field}.order"), order);
+        self.scalar(&format!("{field}.order"), order.as_str());
         let deadline = format!("{field}.x-shoal.progress_deadline");
         self.scalar(&deadline, format_duration(*progress_deadline_ms));
         self.scalar(&format!("{field}.x-shoal.pause_after"), pause_after.as_str());
@@ -247,6 +240,7 @@ impl SpecFields {
             delay_ms,
             max_attempts,
             window_ms,
+            may_complete: _,
         } = restart;
         let condition = match condition {
             RestartCondition::None => "none",

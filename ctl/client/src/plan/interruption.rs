@@ -1,10 +1,11 @@
-//! Warns about a rollout that leaves a service without a running task, and names the setting that avoids it.
+//! Describes the order of a rollout, and warns about one that leaves a service without a running task.
 //!
-//! That happens if one batch covers all tasks, and each old task stops before its replacement starts. The order
-//! `start-first` is advised only if two tasks of the service can safely run at once.
+//! That happens if one batch covers all tasks, and each old task stops before its replacement starts. A worker without
+//! an order gets no warning, because it has no clients.
 
-use shoal_proto::object::service::{NetworkTarget, SchedulingMode, ServiceSpec, TaskTemplate};
-use shoal_proto::object::update::{RolloutDirection, UpdateOrder};
+use shoal_proto::object::overlap::{Handover, OverlapObstacle, TaskTraits, node_resource};
+use shoal_proto::object::service::{SchedulingMode, ServiceSpec, TaskTemplate};
+use shoal_proto::object::update::RolloutDirection;
 
 use crate::api::{DeployResult, ServiceDetail, ServiceRow, StackChange};
 
@@ -15,32 +16,23 @@ pub fn in_plan(planned: &DeployResult) -> Vec<String> {
 
 /// Returns the warning for one change of a dry run.
 pub fn for_planned(change: &StackChange) -> Option<String> {
-    if !change.replaces_tasks || change.starts_release || change.reverts_release {
-        return None;
-    }
     let (before, after) = (change.before.as_ref()?, change.after.as_ref()?);
     // Replicas that the same change adds are not running yet when the old tasks stop.
     let replicas = before.settings.mode.scale().min(after.settings.mode.scale());
     // A global service has a task on each predicted node. Without a prediction, assume more nodes than any batch.
     let nodes = Some(change.placements.len() as u64).filter(|nodes| *nodes > 0);
-    let tasks = replicas.or(nodes).unwrap_or(u64::MAX);
-    let direction = match change.action.as_str() {
-        "rolled back" => RolloutDirection::Rollback,
-        _ => RolloutDirection::Update,
-    };
-    for_change(&before.template, after, tasks, direction)
+    Replacement::planned(change)?.warning(replicas.or(nodes).unwrap_or(u64::MAX))
 }
 
-/// Like [`warning`], but returns `None` if the tasks of `before` may stay, as after a change of placement alone.
+/// Returns the warning for a change of one service to the spec `after`.
 pub fn for_change(
-    before: &TaskTemplate,
+    detail: &ServiceDetail,
     after: &ServiceSpec,
-    tasks: u64,
     direction: RolloutDirection,
 ) -> Option<String> {
-    let mut kept = before.clone();
-    kept.placement = after.template.placement.clone();
-    warning(after, tasks, direction).filter(|_| kept != after.template)
+    Replacement::of(detail, after, direction)
+        .unless_tasks_stay()?
+        .warning(detail.row.desired)
 }
 
 /// Returns the warning for a rollout that has just started. `before` is the service before the request.
@@ -55,81 +47,122 @@ pub fn for_started(before: &ServiceRow, after: &ServiceDetail) -> Option<String>
     if keeps_tasks || before.running == 0 {
         return None;
     }
-    warning(
-        &after.spec(),
-        before.desired.min(after.row.desired),
-        service.rollout.as_ref()?.direction,
-    )
+    let replacement = Replacement {
+        old: &after.previous.as_ref().unwrap_or(&after.revision).template,
+        new: &after.spec(),
+        traits: before.status.traits,
+        direction: service.rollout.as_ref()?.direction,
+    };
+    replacement.warning(before.desired.min(after.row.desired))
 }
 
-/// Returns the warning for a rolling replacement of all `tasks` of a service by tasks of `spec`, or `None` if the
-/// service keeps running.
-pub fn warning(spec: &ServiceSpec, tasks: u64, direction: RolloutDirection) -> Option<String> {
-    let settings = &spec.settings;
-    let (kind, policy) = match direction {
-        RolloutDirection::Update => ("update", &settings.update),
-        RolloutDirection::Rollback => ("rollback", &settings.rollback),
-    };
-    // `min_available` never holds back the only task.
-    let keeps_a_task = (1..tasks).contains(&policy.parallelism) || (tasks > 1 && settings.min_available > 0);
-    if settings.mode.is_job() || tasks == 0 || keeps_a_task {
-        return None;
+/// A rolling replacement of all tasks of a service.
+#[derive(Debug, Clone, Copy)]
+pub struct Replacement<'a> {
+    old: &'a TaskTemplate,
+    new: &'a ServiceSpec,
+    /// The traits of the running tasks.
+    traits: TaskTraits,
+    direction: RolloutDirection,
+}
+
+impl<'a> Replacement<'a> {
+    /// Returns the replacement of a service's tasks by those of `new`.
+    pub fn of(detail: &'a ServiceDetail, new: &'a ServiceSpec, direction: RolloutDirection) -> Self {
+        Self {
+            old: &detail.revision.template,
+            new,
+            traits: detail.row.status.traits,
+            direction,
+        }
     }
-    // The scheduler falls back to stop-first for a local volume, and for a host port unless another node is free.
-    let template = &spec.template;
-    let mut mounts = template.container.mounts.iter();
-    let is_exclusive = mounts.any(|mount| !mount.read_only && mount.local_volume().is_some());
-    let verb = match host_port(template) {
-        _ if is_exclusive || policy.order == UpdateOrder::StopFirst => "interrupts",
-        Some(_) if settings.mode == SchedulingMode::Global => "interrupts",
-        Some(_) => "may interrupt",
-        None => return None,
-    };
-    let set =
-        |key: &str, value: &str| format!("set deploy.{kind}_config.{key}: {value} (--{kind}-{key} {value})");
-    let detail = if tasks > 1 {
-        format!("all its tasks stop at once; {}", set("parallelism", "1"))
-    } else {
-        let remedy = overlap_obstacle(template).unwrap_or_else(|| set("order", "start-first"));
-        format!("its only task stops before the new one starts; {remedy}")
-    };
-    Some(format!("the {kind} {verb} {}: {detail}", spec.name))
-}
 
-fn host_port(template: &TaskTemplate) -> Option<u16> {
-    template
-        .host_ports
-        .iter()
-        .map(|port| port.published_port)
-        .find(|port| *port != 0)
-}
-
-/// Explains why two tasks must not run side by side, with the remedy if there is one.
-fn overlap_obstacle(template: &TaskTemplate) -> Option<String> {
-    let mut writable = template.container.mounts.iter().filter(|mount| !mount.read_only);
-    let data = writable.find_map(|mount| match mount.volume() {
-        Some(name) => Some(format!("volume {name}")),
-        None => mount.data_path().map(|path| path.display().to_string()),
-    });
-    if let Some(data) = data {
-        return Some(format!("this keeps two tasks from writing to {data} at once"));
+    /// Returns the replacement in one change of a dry run.
+    pub(super) fn planned(change: &'a StackChange) -> Option<Self> {
+        if !change.replaces_tasks || change.starts_release || change.reverts_release {
+            return None;
+        }
+        let replacement = Self {
+            old: &change.before.as_ref()?.template,
+            new: change.after.as_ref()?,
+            traits: change.traits,
+            direction: match change.action.as_str() {
+                "rolled back" => RolloutDirection::Rollback,
+                _ => RolloutDirection::Update,
+            },
+        };
+        replacement.unless_tasks_stay()
     }
-    let limit = if let Some(port) = host_port(template) {
-        format!("host port {port}")
-    } else if template
-        .networks
-        .iter()
-        .any(|attachment| attachment.network == NetworkTarget::Host)
-    {
-        "the host network".to_owned()
-    } else if template.placement.max_replicas_per_node == 1 {
-        "max_replicas_per_node".to_owned()
-    } else {
-        return None;
-    };
-    Some(format!(
-        "{limit} allows one task per node, so run a second replica on another node"
-    ))
+
+    /// Returns `None` if the old tasks may stay, as after a change of placement alone, or if they are a job's.
+    fn unless_tasks_stay(self) -> Option<Self> {
+        let mut kept = self.old.clone();
+        kept.placement = self.new.template.placement.clone();
+        (kept != self.new.template && !self.new.settings.mode.is_job()).then_some(self)
+    }
+
+    /// Describes the order, such as `stop-first, because it uses a device`.
+    pub fn order(&self) -> String {
+        match self.obstacle() {
+            None => "start-first".to_owned(),
+            Some(OverlapObstacle::Order) => "stop-first".to_owned(),
+            Some(obstacle) => format!("stop-first, because {obstacle}"),
+        }
+    }
+
+    /// Returns the warning for a service with this many tasks, or `None` if it keeps running.
+    pub fn warning(&self, tasks: u64) -> Option<String> {
+        let ServiceSpec {
+            name,
+            settings,
+            template,
+        } = self.new;
+        let (kind, policy) = match self.direction {
+            RolloutDirection::Update => ("update", &settings.update),
+            RolloutDirection::Rollback => ("rollback", &settings.rollback),
+        };
+        // `min_available` never holds back the only task.
+        let keeps_a_task =
+            (1..tasks).contains(&policy.parallelism) || (tasks > 1 && settings.min_available > 0);
+        if settings.mode.is_job() || tasks == 0 || keeps_a_task {
+            return None;
+        }
+        // The scheduler falls back to stop-first for a host port unless another node is free.
+        let (verb, obstacle) = match (self.obstacle(), node_resource(template)) {
+            (Some(OverlapObstacle::Worker), _) => return None,
+            (Some(obstacle), _) => ("interrupts", obstacle),
+            (None, Some(port @ OverlapObstacle::HostPort(_))) if settings.mode == SchedulingMode::Global => {
+                ("interrupts", port)
+            }
+            (None, Some(port @ OverlapObstacle::HostPort(_))) => ("may interrupt", port),
+            (None, _) => return None,
+        };
+        let detail = match tasks {
+            1 => format!("its only task stops before the new one starts, because {obstacle}"),
+            _ => format!(
+                "all its tasks stop at once; set deploy.{kind}_config.parallelism: 1 (--{kind}-parallelism 1)"
+            ),
+        };
+        Some(format!("the {kind} {verb} {name}: {detail}"))
+    }
+
+    fn obstacle(&self) -> Option<OverlapObstacle<'a>> {
+        let handover = Handover {
+            order: self.new.settings.order(self.direction),
+            old: self.old,
+            new: &self.new.template,
+            traits: self.traits,
+        };
+        // Two tasks never share a local volume, whatever the order.
+        let mut writable = handover
+            .new
+            .container
+            .mounts
+            .iter()
+            .filter(|mount| !mount.read_only);
+        let local = writable.find(|mount| mount.local_volume().is_some());
+        (local.map(|mount| OverlapObstacle::Mount(&mount.destination))).or(handover.update_obstacle())
+    }
 }
 
 #[cfg(test)]
@@ -162,43 +195,68 @@ mod tests {
     }
 
     const START_FIRST: &str = "deploy: {update_config: {order: start-first}}";
+    const STOP_FIRST: &str = "deploy: {update_config: {order: stop-first}}";
     const HOST_PORT: &str = "ports: [{target: 80, published: 80, mode: host}]";
 
     #[test]
-    fn names_only_a_remedy_that_is_safe() {
+    fn names_the_cause_of_an_interruption() {
         for (keys, expected) in [
-            ("init: true", "deploy.update_config.order: start-first"),
-            ("volumes: ['data:/data:ro']", "--update-order start-first"),
+            (STOP_FIRST, "because its order is stop-first"),
             (
-                "deploy: {replicas: 3, update_config: {parallelism: 3}}",
+                "volumes: ['/srv:/data'], deploy: {replicas: 3, update_config: {parallelism: 3}}",
                 "parallelism: 1",
             ),
             (
-                "deploy: {mode: global, update_config: {parallelism: 0}}",
+                "deploy: {mode: global, update_config: {parallelism: 0, order: stop-first}}",
                 "all its tasks",
             ),
-            ("volumes: ['/srv/db:/data']", "writing to /srv/db"),
+            ("volumes: ['/srv/db:/data']", "write to the mount at /data"),
+            ("volumes: ['/cache']", "write to the mount at /cache"),
             (
                 &format!("volumes: ['data:/data'], {START_FIRST}"),
-                "volume shop_data",
+                "write to the mount at /data",
             ),
             (HOST_PORT, "host port 80"),
             (&format!("{HOST_PORT}, {START_FIRST}"), "may interrupt"),
             ("network_mode: host", "the host network"),
+            ("devices: ['/dev/ttyUSB0']", "a device"),
         ] {
             let text = for_planned(&restart(keys)).expect(keys);
             assert!(text.contains(expected), "{text}");
-            assert_eq!(
-                text.contains("start-first"),
-                expected.contains("start-first"),
-                "{text}"
-            );
         }
+    }
+
+    #[test]
+    fn plan_names_the_order_that_the_running_tasks_get() {
+        let order = |is_worker, has_image_volume| {
+            let change = StackChange {
+                traits: TaskTraits {
+                    is_worker,
+                    has_image_volume,
+                },
+                ..restart("init: true")
+            };
+            (
+                Replacement::planned(&change).unwrap().order(),
+                for_planned(&change).is_some(),
+            )
+        };
+        assert_eq!(order(false, false), ("start-first".to_owned(), false));
+        assert_eq!(
+            order(true, false),
+            ("stop-first, because it listens on no TCP port".to_owned(), false)
+        );
+        assert_eq!(
+            order(false, true),
+            ("stop-first, because its image has a VOLUME".to_owned(), true)
+        );
     }
 
     #[test]
     fn service_that_keeps_running_gets_no_warning() {
         for keys in [
+            "init: true",
+            "volumes: ['data:/data:ro'], tmpfs: /tmp",
             START_FIRST,
             "deploy: {replicas: 0}",
             "deploy: {replicas: 2}",
@@ -207,18 +265,26 @@ mod tests {
         ] {
             assert_eq!(for_planned(&restart(keys)), None, "{keys}");
         }
-        let mut change = restart("init: true");
+        let mut change = restart(STOP_FIRST);
         change.starts_release = true;
         assert_eq!(for_planned(&change), None);
         change.starts_release = false;
-        change.after = restart("init: true, deploy: {placement: {constraints: [node.role==worker]}}").before;
+        change.after = restart(
+            "deploy: {placement: {constraints: [node.role==worker]}, update_config: {order: stop-first}}",
+        )
+        .before;
         assert_eq!(for_planned(&change), None);
     }
 
     #[test]
-    fn rollback_has_its_own_policy() {
-        let mut change = restart(START_FIRST);
-        change.action = "rolled back".to_owned();
-        assert!(for_planned(&change).unwrap().contains("rollback_config.order"));
+    fn rollback_follows_the_update_unless_it_has_an_order() {
+        let warns = |keys| {
+            let mut change = restart(keys);
+            change.action = "rolled back".to_owned();
+            for_planned(&change).is_some()
+        };
+        assert!(!warns(START_FIRST));
+        assert!(warns(STOP_FIRST));
+        assert!(warns("deploy: {rollback_config: {order: stop-first}}"));
     }
 }

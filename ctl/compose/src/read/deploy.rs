@@ -217,6 +217,7 @@ fn restart_policy(reader: &mut ModelReader<'_>, deploy: &Section<'_, '_>) -> Opt
             .number(policy, "max_attempts")
             .unwrap_or(default.max_attempts),
         window_ms: reader.duration_ms(policy, "window").unwrap_or(default.window_ms),
+        may_complete: false,
     })
 }
 
@@ -336,11 +337,13 @@ fn update_policy(
     } else {
         reader.parse(extension, "pause_after", str::parse)
     };
+    let delay_ms = reader.duration_ms(policy, "delay");
     UpdatePolicy {
         parallelism: reader
             .number(policy, "parallelism")
             .unwrap_or(default.parallelism),
-        delay_ms: reader.duration_ms(policy, "delay").unwrap_or(default.delay_ms),
+        delay_ms: delay_ms.unwrap_or(default.delay_ms),
+        watches_first_batch: delay_ms.is_none(),
         failure_action: action.map_or(default.failure_action, |spanned| spanned.value),
         monitor_ms: reader
             .duration_ms(policy, "monitor")

@@ -302,11 +302,10 @@ async fn dry_run(
         .validate_service(&spec, Some((&detail.row.service.id.text(), 0)))
         .await?;
     if detail.row.running > 0 && spec.settings.release.is_none() {
-        let (before, tasks) = (&detail.revision.template, detail.row.desired);
-        warn(interruption::for_change(before, &spec, tasks, RolloutDirection::Update).as_slice());
+        warn(interruption::for_change(detail, &spec, RolloutDirection::Update).as_slice());
     }
     print_plan(
-        &plan::for_service(detail.spec(), spec, cluster.spec_names().await?, false),
+        &plan::for_service(detail, spec, cluster.spec_names().await?, false),
         format,
     );
     if format == Format::Table {

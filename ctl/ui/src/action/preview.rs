@@ -9,13 +9,14 @@ use anyhow::Context as _;
 use shoal_client::api::simulate::TaskOutcome;
 use shoal_client::api::{ClusterClient, DeployResult, OperatorRow, ServiceDetail, ServiceRow, SpecNames};
 use shoal_client::exit::{Exit, ExitError};
+use shoal_client::plan::interruption::Replacement;
 use shoal_client::plan::{self, PlannedChange, from_deployment, interruption};
 use shoal_client::view;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::job::JobState;
 use shoal_proto::object::service::{Service, ServiceSpec};
-use shoal_proto::object::update::{RolloutDirection, UpdateOrder, UpdatePolicy};
+use shoal_proto::object::update::RolloutDirection;
 use shoal_text::words::{count_of, short_digests};
 
 use super::call::{ActionCall, rollback_to};
@@ -217,7 +218,7 @@ impl ActionPlan {
     /// Adds the difference between a service's current spec and `after`.
     fn diff(&mut self, detail: &ServiceDetail, after: ServiceSpec, names: SpecNames, reverts_release: bool) {
         self.changes
-            .extend(plan::for_service(detail.spec(), after, names, reverts_release));
+            .extend(plan::for_service(detail, after, names, reverts_release));
     }
 
     fn scale(&mut self, detail: &ServiceDetail, current: u64, count: u64) -> anyhow::Result<()> {
@@ -251,9 +252,11 @@ impl ActionPlan {
         } else if settings.mode.is_job() {
             self.run_job(row);
         } else {
-            self.effects.push(describe_replacement(row, &settings.update));
-            let warning = interruption::warning(&detail.spec(), row.desired, RolloutDirection::Update);
-            self.warnings.extend(warning.filter(|_| row.running > 0));
+            let spec = detail.spec();
+            let replacement = Replacement::of(detail, &spec, RolloutDirection::Update);
+            self.effects.push(describe_replacement(row, &replacement.order()));
+            self.warnings
+                .extend(replacement.warning(row.desired).filter(|_| row.running > 0));
             if offer::is_updating(&row.service) {
                 self.warnings.push(format!(
                     "{name} has an unfinished update. The restart gives every task the new version."
@@ -334,9 +337,11 @@ impl ActionPlan {
         if service.settings.mode.is_job() && service.settings.schedule.is_none() {
             self.warnings.push(format!("{name} is a job, so it runs again."));
         } else if !reverts_release && row.running > 0 {
-            let (before, direction) = (&detail.revision.template, RolloutDirection::Rollback);
-            self.warnings
-                .extend(interruption::for_change(before, &after, row.desired, direction));
+            self.warnings.extend(interruption::for_change(
+                detail,
+                &after,
+                RolloutDirection::Rollback,
+            ));
         }
         self.diff(detail, after, cluster.spec_names().await?, reverts_release);
         Ok(to)
@@ -408,19 +413,12 @@ impl ActionPlan {
     }
 }
 
-fn describe_replacement(row: &ServiceRow, policy: &UpdatePolicy) -> String {
-    let pace = match policy.parallelism {
+fn describe_replacement(row: &ServiceRow, order: &str) -> String {
+    let pace = match row.service.settings.update.parallelism {
         _ if row.desired <= 1 => String::new(),
         batch if (1..row.desired).contains(&batch) => format!(", {batch} at a time"),
         _ => ", all at once".to_owned(),
     };
-    let order = match policy.order {
-        UpdateOrder::StopFirst => "stop-first",
-        UpdateOrder::StartFirst => "start-first",
-    };
     let tasks = count_of(row.desired, "task");
-    format!(
-        "Replaces {tasks} of {}{pace}, in {order} order.",
-        row.service.name
-    )
+    format!("Replaces {tasks} of {}{pace}, {order}.", row.service.name)
 }

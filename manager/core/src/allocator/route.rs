@@ -76,7 +76,7 @@ fn check_host(state: &State, service: &Service, route: &Route, host: &str) -> Re
 pub fn check_proxy_level(state: &State, node: &Node) -> Result<(), RouteConflict> {
     let agent = node.status.description.as_ref().map_or(0, |agent| agent.level);
     // An agent below the third level runs no proxy.
-    if !(level::THIRD..level::CURRENT).contains(&agent) {
+    if !(level::THIRD..level::FOURTH).contains(&agent) {
         return Ok(());
     }
     let routes = Vec::from_iter(state.routes().map(|(_, route)| route));

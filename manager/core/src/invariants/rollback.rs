@@ -7,7 +7,7 @@
 
 use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::service::{NetworkTarget, Service, TaskTemplate};
-use shoal_proto::object::update::{FailureAction, Rollout, RolloutDirection, RolloutState};
+use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 
 use super::{Transition, changed_services, is_by_leader};
 
@@ -50,8 +50,7 @@ fn check_rollback(
     if is_rollback(old) {
         violations.push(format!("the leader rolled back a rollback of service {id}"));
     }
-    if old.state != RolloutState::Running || before.settings.update.failure_action != FailureAction::Rollback
-    {
+    if old.state != RolloutState::Running || !before.settings.update.failure_action.may_roll_back() {
         violations.push(format!(
             "service {id} was rolled back although its update policy does not require it"
         ));

@@ -13,14 +13,13 @@ use std::collections::BTreeSet;
 
 use shoal_proto::id::ServiceId;
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::service::{Service, SlotKey};
+use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::Task;
-use shoal_proto::object::update::{RolloutState, UpdateOrder};
 
-use super::rules::{is_active, is_on_ready_node, is_promoted, policy, replaces};
+use super::rules::{is_active, is_on_ready_node, is_promoted, replaces};
 use super::{Transition, changed_tasks};
-use crate::orchestrator::surge::writes_data;
 use crate::state::State;
+use crate::state::predicates::handover;
 
 /// Time after which a replacement may start although its predecessor has not stopped. See the orchestrator's
 /// `STOP_WAIT_MS`.
@@ -73,8 +72,8 @@ fn check_slot(state: &State, service: ServiceId, slot: SlotKey, set: u64, violat
 }
 
 /// Returns the predecessor of `younger` if it may still be running on a ready node although the two must not
-/// overlap. Overlap is forbidden in a stop-first update, in a job, and in a move of tasks that write to the
-/// same data.
+/// overlap. Overlap is forbidden in a stop-first update, in a job, and in a move of tasks that are
+/// exclusive.
 fn overlapping_predecessor<'a>(transition: &Transition<'a>, younger: &Task) -> Option<&'a Task> {
     let state = transition.after;
     let (id, reason) = younger.plan.replaces()?;
@@ -83,14 +82,15 @@ fn overlapping_predecessor<'a>(transition: &Transition<'a>, younger: &Task) -> O
     let service = transition.before.service(older.plan.service)?;
     // Decide whether the two tasks must not overlap.
     let is_move = matches!(reason, Reason::NodeDrained(_) | Reason::NodeUnsuitable(..));
-    let has_writable_data = state
-        .template_of(younger)
-        .is_some_and(|template| writes_data(template));
-    let is_exclusive = service.settings.mode.is_job() || (is_move && has_writable_data);
-    if *reason != Reason::Updated && !is_exclusive {
-        return None;
-    }
-    if younger.plan.inherits_from == Some(id) || order(service) == UpdateOrder::StartFirst {
+    let handover = handover(
+        state,
+        service,
+        transition.before.task(id)?,
+        state.template_of(younger)?,
+    );
+    let is_exclusive = service.settings.mode.is_job() || (is_move && handover.move_obstacle().is_some());
+    let stops_first = is_exclusive || (*reason == Reason::Updated && handover.update_obstacle().is_some());
+    if younger.plan.inherits_from == Some(id) || !stops_first {
         return None;
     }
     // They must not. Decide whether the predecessor still holds back its replacement.
@@ -104,14 +104,6 @@ fn overlapping_predecessor<'a>(transition: &Transition<'a>, younger: &Task) -> O
     let stop_applies =
         is_exclusive || matches!(older.plan.stop_reason.as_deref(), Some(Reason::Updated) | None);
     (node_ready && may_run && within_timeout && stop_applies).then_some(older)
-}
-
-/// Returns the update order in effect. A rollback uses its own order until it completes.
-pub(super) fn order(service: &Service) -> UpdateOrder {
-    match &service.rollout {
-        Some(rollout) if rollout.state != RolloutState::Completed => policy(service, rollout).order,
-        _ => service.settings.update.order,
-    }
 }
 
 #[cfg(test)]

@@ -15,14 +15,12 @@ use std::sync::Arc;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Service, SlotKey};
 use shoal_proto::object::task::{Task, TaskState};
-use shoal_proto::object::update::UpdateOrder;
 
 use super::rules::{is_available, is_live, is_stop_requested, meets_constraints};
-use super::slot::order;
 use super::{Transition, changed_tasks};
-use crate::orchestrator::surge::writes_data;
 use crate::orchestrator::up_to_date::is_up_to_date;
 use crate::state::State;
+use crate::state::predicates::handover;
 use crate::state::predicates::node_of;
 
 /// Invariant 30: a moved or superseded task is stopped only while another task of its slot runs, unless
@@ -47,20 +45,14 @@ pub(super) fn check_surge(transition: &Transition<'_>, violations: &mut Vec<Stri
     }
 }
 
-/// Returns whether `task` may stop before its replacement runs: the order is stop-first, both would write to
-/// the same data, and the replacement is prepared.
+/// Returns whether `task` may stop before its replacement runs: the two must not overlap, and the replacement is prepared.
 fn stops_first(state: &State, task: &Task) -> bool {
-    let service = state.service(task.plan.service);
-    let stop_first = service.is_some_and(|service| order(service) == UpdateOrder::StopFirst);
     let mut slot = state.tasks_of_slot(task.plan.service, task.plan.slot);
     let next = slot.find(|next| matches!(next.plan.replaces(), Some((old, _)) if old == task.id));
-    next.is_some_and(|next| {
-        let prepared = (TaskState::Ready..=TaskState::Running).contains(&next.status.state);
-        let writes = state
-            .template_of(next)
-            .is_some_and(|template| writes_data(template));
-        stop_first && prepared && writes
-    })
+    let prepared = next.filter(|next| (TaskState::Ready..=TaskState::Running).contains(&next.status.state));
+    let template = prepared.and_then(|next| state.template_of(next));
+    (state.service(task.plan.service).zip(template))
+        .is_some_and(|(service, new)| handover(state, service, task, new).move_obstacle().is_some())
 }
 
 /// Invariant 16: a scale-down removes idle slots, which have no running task, before running ones.

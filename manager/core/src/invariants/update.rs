@@ -14,12 +14,12 @@ use shoal_proto::object::node::NodeState;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{SchedulingMode, Service, SlotKey};
 use shoal_proto::object::task::{Task, TaskState};
-use shoal_proto::object::update::{Rollout, UpdateOrder};
+use shoal_proto::object::update::Rollout;
 
 use super::rules::{digest, is_active, is_stop_requested, policy, running_rollout};
-use super::slot::order;
 use super::{Transition, changed_tasks};
 use crate::state::State;
+use crate::state::predicates::handover;
 
 /// Checks the tasks that a leader step stops or creates for an update.
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
@@ -69,7 +69,13 @@ fn stopped_too_early(transition: &Transition<'_>, before: &Task, after: &Task) -
         return false;
     }
     let service = transition.before.service(after.plan.service);
-    let order = service.map(|service| order(service));
+    let starts_first = |replacement: &Task| {
+        (service.zip(transition.after.template_of(replacement))).is_some_and(|(service, new)| {
+            handover(transition.before, service, before, new)
+                .update_obstacle()
+                .is_none()
+        })
+    };
     let replacements = transition
         .after
         .tasks_of_slot(after.plan.service, after.plan.slot)
@@ -77,8 +83,7 @@ fn stopped_too_early(transition: &Transition<'_>, before: &Task, after: &Task) -
     let mut replacements = replacements.filter(|replacement| {
         replacement.plan.desired.wants_to_run() && replacement.plan.inherits_from.is_none()
     });
-    order == Some(UpdateOrder::StartFirst)
-        && replacements.any(|replacement| replacement.status.state < TaskState::Running)
+    replacements.any(|replacement| starts_first(replacement) && replacement.status.state < TaskState::Running)
 }
 
 /// Returns whether an update created `task` as a replacement.

@@ -5,7 +5,7 @@ use shoal_proto::id::RevisionId;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Service, SlotKey};
-use shoal_proto::object::update::{FailureAction, RolloutState};
+use shoal_proto::object::update::RolloutState;
 
 use super::context::ServiceContext;
 use super::slot::SlotMap;
@@ -76,10 +76,10 @@ fn revision_to_keep(scope: &ServiceContext<'_>) -> Option<RevisionId> {
 }
 
 /// Returns the obstacles if a rollout's placement would stop all tasks of a global service that has `min_available` or
-/// rolls back on failure. That rollout fails. Without these settings, it is the usual way to park a global service.
+/// rolls back on failure. That rollout fails. With `failure_action: pause`, it parks the service.
 pub(super) fn refused_placement(scope: &ServiceContext<'_>) -> Option<Reason> {
     let settings = &scope.service.settings;
-    let is_guarded = settings.min_available > 0 || settings.update.failure_action == FailureAction::Rollback;
+    let is_guarded = settings.min_available > 0 || settings.update.failure_action.may_roll_back();
     let kept = revision_to_keep(scope).filter(|_| scope.is_global() && is_guarded && !has_node(scope))?;
     let (request, kept) = (scope.request(scope.desired.id)?, scope.request(kept)?);
     let suits_no_node = scope

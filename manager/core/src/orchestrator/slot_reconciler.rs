@@ -25,12 +25,11 @@ use super::context::{ServiceContext, TaskNodeState};
 use super::job;
 use super::restart;
 use super::slot::{SlotTasks, unfinished_predecessor};
-use super::surge;
 use super::update::{self, RolloutPlan};
 use crate::draft::{Draft, EvictionBudget, NewTask};
 use crate::scheduler::volumes::{held_volume, moving_volume, node_bound, superseded_volume, switched_volume};
 use crate::state::State;
-use crate::state::predicates::is_unfinished;
+use crate::state::predicates::{handover, is_unfinished};
 use crate::text;
 
 /// Pending reason of a task that must leave its node but waits for its turn in the update.
@@ -197,10 +196,14 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         // Two tasks must never run the same job slot or write to the same data, even if the old task is
         // leaving its node.
         let (service, template) = (self.scope.service, &self.scope.desired.template);
-        let exclusive = service.settings.mode.is_job() || !surge::may_overlap(service, template);
         let is_blocking = |task: &&Arc<Task>| match self.scope.task_node_state(task) {
             TaskNodeState::Valid => true,
-            TaskNodeState::MustLeave(_) => exclusive,
+            TaskNodeState::MustLeave(_) => {
+                service.settings.mode.is_job()
+                    || handover(self.scope.state, service, task, template)
+                        .move_obstacle()
+                        .is_some()
+            }
             TaskNodeState::Lost(_) | TaskNodeState::NodeRemoved(_) => false,
         };
         let blocking_task = slot_tasks.stopping_task().filter(is_blocking);

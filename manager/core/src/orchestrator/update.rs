@@ -14,8 +14,8 @@
 //!    before the end of the monitoring period, keeps crashing, or missed the progress deadline.
 //! 2. If the share of failed slots exceeds the policy's ratio, it applies the failure action: pause, continue
 //!    or roll back.
-//! 3. It selects the next outdated slots, subject to the failure budget, the parallelism, the delay between
-//!    batches and any required approval.
+//! 3. It selects the next outdated slots, subject to the failure budget, the parallelism, the pace, the
+//!    delay between batches and any required approval.
 //! 4. It completes the rollout once no slot is left and the newest task has passed the monitoring period.
 //!
 //! This module only selects slots. The `slot_reconciler` module replaces their tasks.
@@ -25,9 +25,11 @@ mod budget;
 pub(super) mod deadline;
 mod failure;
 mod fallback;
+mod hazard;
 mod in_place;
 mod order;
 mod origin;
+pub(super) mod pace;
 mod pinned;
 mod status;
 pub(super) mod undo;
@@ -461,6 +463,11 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         let Some(rollout) = rollout else {
             return true;
         };
+        if self.awaits_first_batch(draft) {
+            rollout.batch_done_at =
+                (self.in_progress == 0).then(|| rollout.batch_done_at.unwrap_or(draft.now));
+            return false;
+        }
         if delay_ms == 0 || !self.begun {
             rollout.batch_done_at = None;
             return true;

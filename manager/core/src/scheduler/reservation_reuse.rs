@@ -5,11 +5,10 @@ use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::TaskTemplate;
 use shoal_proto::object::task::Task;
-use shoal_proto::object::update::UpdateOrder;
 
 use super::volumes;
 use crate::draft::Draft;
-use crate::state::predicates::update_order;
+use crate::state::predicates::handover;
 
 /// Whether a replacement may reuse the reservation of the given task on the given node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,11 +33,13 @@ impl ReservationReuse {
         let Some(node) = old.plan.node else {
             return Self::Never;
         };
-        let order = draft
-            .service(task.plan.service)
-            .map_or(UpdateOrder::StopFirst, |service| update_order(&service));
+        let stops_first = draft.service(task.plan.service).is_none_or(|service| {
+            handover(draft.state, &service, old, template)
+                .update_obstacle()
+                .is_some()
+        });
         let is_exclusive = volumes::exclusive_volume(template).is_some();
-        if order == UpdateOrder::StopFirst || is_exclusive || !old.plan.desired.wants_to_run() {
+        if stops_first || is_exclusive || !old.plan.desired.wants_to_run() {
             return Self::Preferred(old.id, node);
         }
         Self::Fallback(old.id, node)

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use shoal_proto::object::node::{Availability, Node, NodeState};
+use shoal_proto::object::overlap::{Handover, TaskTraits};
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::service::{SchedulingMode, Service};
+use shoal_proto::object::service::{SchedulingMode, Service, TaskTemplate};
 use shoal_proto::object::task::{DesiredState, Fault, Task, TaskState};
 use shoal_proto::object::update::{RolloutDirection, RolloutState, UpdateOrder, UpdatePolicy};
 use shoal_proto::time::Timestamp;
@@ -127,10 +128,35 @@ pub fn policy_of(service: &Service) -> &UpdatePolicy {
     }
 }
 
-/// Returns the update order of the unfinished rollout, or of the next update if there is none.
+/// Returns the order of the unfinished rollout, or of the next update if there is none.
 pub fn update_order(service: &Service) -> UpdateOrder {
-    match rollout_state(service) {
-        RolloutState::Completed => service.settings.update.order,
-        RolloutState::Running | RolloutState::Paused => policy_of(service).order,
+    let unfinished = service
+        .rollout
+        .as_ref()
+        .filter(|rollout| rollout.state != RolloutState::Completed);
+    (service.settings).order(unfinished.map_or(RolloutDirection::Update, |rollout| rollout.direction))
+}
+
+/// Returns the replacement of `old` by a task of the template `new`.
+pub fn handover<'s>(state: &'s State, service: &Service, old: &Task, new: &'s TaskTemplate) -> Handover<'s> {
+    Handover {
+        order: update_order(service),
+        old: state.template_of(old).map_or(new, Arc::as_ref),
+        new,
+        traits: TaskTraits::of(&old.status, &service.settings),
     }
+}
+
+/// Returns the traits that any running task of the service has.
+pub fn running_traits(state: &State, service: &Service) -> TaskTraits {
+    let running = state
+        .tasks_of_service(service.id)
+        .filter(|task| would_accept_connections(task));
+    running.fold(TaskTraits::default(), |all, task| {
+        let traits = TaskTraits::of(&task.status, &service.settings);
+        TaskTraits {
+            is_worker: all.is_worker || traits.is_worker,
+            has_image_volume: all.has_image_volume || traits.has_image_volume,
+        }
+    })
 }

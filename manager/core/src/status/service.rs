@@ -16,6 +16,7 @@ use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::job;
 use crate::orchestrator::slot::{live_tasks, tasks_by_slot};
 use crate::scheduler::needs_node;
+use crate::state::predicates::running_traits;
 use crate::state::predicates::{accepts_connections, is_running};
 use crate::text;
 
@@ -103,6 +104,7 @@ impl StatusEvaluator<'_> {
                 available: with_canaries(available),
                 updated,
                 crashing: count_slots(&|task| is_active_and_current(task) && self.crash_loop(task).is_some()),
+                traits: running_traits(self.state, service),
             },
         }
     }

@@ -289,11 +289,11 @@ proptest! {
         let parallelism = if rollout.parallelism == 0 { replicas } else { rollout.parallelism as usize };
         // Stop-first may lack up to `parallelism` tasks, and start-first may have that many extra.
         match rollout.order {
-            UpdateOrder::StopFirst => {
+            UpdateOrder::StopFirst | UpdateOrder::StopFirstInUpdates => {
                 prop_assert!(fewest + parallelism >= replicas, "{fewest} of {replicas} ran\n{}", world.log_text());
                 prop_assert!(most <= replicas, "{most} ran\n{}", world.log_text());
             }
-            UpdateOrder::StartFirst => {
+            UpdateOrder::StartFirst | UpdateOrder::Auto => {
                 prop_assert!(fewest >= replicas, "{fewest} of {replicas} ran\n{}", world.log_text());
                 prop_assert!(most <= replicas + parallelism, "{most} ran\n{}", world.log_text());
             }

@@ -170,7 +170,8 @@ pub(super) async fn create(
     request: Request<wire::CreateServiceRequest>,
 ) -> RpcResult<wire::ServiceWritten> {
     let (caller, request) = split_request(request)?;
-    let spec: ServiceSpec = required("spec", request.spec)?;
+    let mut spec: ServiceSpec = required("spec", request.spec)?;
+    spec.settings.limit_to_level(api.state().level());
     let docker_write = docker::parse_write(request.docker_write)?;
     member::validate_stack_name(&request.stack)?;
     let action = format!("service create {}", spec.name);
@@ -243,7 +244,8 @@ pub(super) async fn update(
             .map(|spec| keep_newer_fields(&stored, spec, level))
             .transpose()?;
     }
-    let spec: ServiceSpec = required("spec", request.spec)?;
+    let mut spec: ServiceSpec = required("spec", request.spec)?;
+    spec.settings.limit_to_level(api.state().level());
     let action = format!("service update {}", spec.name);
     let context = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
     let port_warnings = port_warnings(api, &spec).await;

@@ -79,7 +79,8 @@ pub(super) async fn deploy(
     request: Request<wire::DeployStackRequest>,
 ) -> RpcResult<wire::StackDeployed> {
     let (caller, request) = split_request(request)?;
-    let spec: StackSpec = required("spec", request.spec)?;
+    let mut spec: StackSpec = required("spec", request.spec)?;
+    spec.limit_to_level(api.state().level());
     let action = format!("stack deploy {}", spec.name);
     let context = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
     let state = api.state();

@@ -43,12 +43,17 @@ impl DockerName for FailureAction {
         (Self::Pause, "pause"),
         (Self::Continue, "continue"),
         (Self::Rollback, "rollback"),
+        (Self::Auto, "auto"),
     ];
 }
 
 impl DockerName for UpdateOrder {
     const KEY: &str = "Order";
-    const NAMES: &[(Self, &str)] = &[(Self::StopFirst, "stop-first"), (Self::StartFirst, "start-first")];
+    const NAMES: &[(Self, &str)] = &[
+        (Self::StopFirst, "stop-first"),
+        (Self::StartFirst, "start-first"),
+        (Self::Auto, "auto"),
+    ];
 }
 
 impl DockerName for RestartCondition {

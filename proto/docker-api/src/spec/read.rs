@@ -124,6 +124,7 @@ pub(super) fn update_policy(json: Option<model::UpdateConfig>) -> ApiResult<Upda
         monitor_ms: unless_zero(json.monitor).map_or(defaults.monitor_ms, to_ms),
         max_failure_ratio_ppm: (ratio * 1e6).round() as u32,
         order: UpdateOrder::from_docker(&json.order)?,
+        watches_first_batch: json.delay == 0,
         ..defaults
     })
 }
@@ -135,6 +136,7 @@ pub(super) fn restart_policy(json: Option<model::RestartPolicy>) -> ApiResult<Re
         delay_ms: json.delay.map_or(RestartPolicy::default().delay_ms, to_ms),
         max_attempts: json.max_attempts.unwrap_or_default(),
         window_ms: json.window.map_or(0, to_ms),
+        may_complete: false,
     })
 }
 

@@ -69,10 +69,10 @@ pub(super) fn update_config(policy: &UpdatePolicy) -> model::UpdateConfig {
     model::UpdateConfig {
         parallelism: Some(policy.parallelism),
         delay: to_nanos(policy.delay_ms),
-        failure_action: policy.failure_action.to_docker(),
+        failure_action: policy.failure_action.as_str().to_owned(),
         monitor: to_nanos(policy.monitor_ms),
         max_failure_ratio: Some(f64::from(policy.max_failure_ratio_ppm) / 1e6),
-        order: policy.order.to_docker(),
+        order: policy.order.as_str().to_owned(),
     }
 }
 

@@ -20,9 +20,7 @@ use crate::object::service::{
 };
 use crate::object::stack::{DeployState, StackFailureAction};
 use crate::object::task::{DesiredState, Fault, TaskState};
-use crate::object::update::{
-    FailureAction, PauseAfter, RolloutAction, RolloutDirection, RolloutState, UpdateOrder,
-};
+use crate::object::update::{PauseAfter, RolloutAction, RolloutDirection, RolloutState};
 use crate::object::{Actor, Cause, Meta};
 use crate::spec::container::{BindRecursion, LogDriver, PullPolicy};
 use crate::spec::dependency::Condition;
@@ -40,8 +38,6 @@ enums! {
     }
     DesiredState = DesiredState { Ready, Running, Complete, Shutdown, Remove }
     Fault = Fault { Own, None }
-    FailureAction = FailureAction { Pause, Continue, Rollback }
-    UpdateOrder = UpdateOrder { StopFirst, StartFirst }
     PauseAfter = PauseAfter { Never, FirstBatch, EachBatch }
     RestartCondition = RestartCondition { None, OnFailure, Any }
     EndpointMode = EndpointMode { Vip, DnsRoundRobin }

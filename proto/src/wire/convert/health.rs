@@ -1,6 +1,7 @@
 //! Wire conversions for health in responses. A state that this build does not recognize becomes `unknown`.
 
 use crate::object::health::{Health, HealthState, Problem, ServiceHealth};
+use crate::object::overlap::TaskTraits;
 use crate::time::Timestamp;
 use crate::wire;
 
@@ -32,6 +33,7 @@ impl From<ServiceHealth> for wire::ServiceHealth {
             available_slots: status.available,
             updated_slots: status.updated,
             crashing_slots: status.crashing,
+            traits: Some(status.traits.into()),
         }
     }
 }
@@ -43,6 +45,25 @@ impl From<wire::ServiceHealth> for ServiceHealth {
             available: status.available_slots,
             updated: status.updated_slots,
             crashing: status.crashing_slots,
+            traits: status.traits.unwrap_or_default().into(),
+        }
+    }
+}
+
+impl From<TaskTraits> for wire::TaskTraits {
+    fn from(traits: TaskTraits) -> Self {
+        Self {
+            is_worker: traits.is_worker,
+            has_image_volume: traits.has_image_volume,
+        }
+    }
+}
+
+impl From<wire::TaskTraits> for TaskTraits {
+    fn from(traits: wire::TaskTraits) -> Self {
+        Self {
+            is_worker: traits.is_worker,
+            has_image_volume: traits.has_image_volume,
         }
     }
 }

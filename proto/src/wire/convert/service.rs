@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use super::FieldContext as _;
 use super::InvalidField;
-use super::checks::{Checked, duration, ensure, if_set, valid_name};
+use super::checks::{Checked, duration, ensure, enumeration, if_set, valid_name};
 use super::field::Convert;
 use crate::limits::{NAME_MAX, REPLICAS_MAX, SERVICE_NAME_MAX};
 use crate::object::job::JobStatus;
@@ -21,7 +21,9 @@ use crate::object::service::{
     NetworkTarget, Placement, RestartPolicy, Revision, SchedulingMode, Service, ServiceSettings, ServiceSpec,
     TaskNetwork, TaskTemplate,
 };
-use crate::object::update::{Approval, DEFAULT_PROGRESS_DEADLINE_MS, FailureAction, Rollout, UpdatePolicy};
+use crate::object::update::{
+    Approval, DEFAULT_PROGRESS_DEADLINE_MS, FailureAction, Rollout, UpdateOrder, UpdatePolicy,
+};
 use crate::spec::dependency::Dependency;
 use crate::spec::docker_api::{DockerApi, DockerWrite};
 use crate::spec::separation::Separation;
@@ -45,17 +47,18 @@ messages! {
         max_failure_ratio_ppm where ratio_ppm,
         parallelism,
         delay_ms where duration,
-        failure_action,
+        failure_action as failure_action & is_failure_action_unset,
         monitor_ms where duration,
-        order,
+        order as order & is_order_unset & orders_moves,
         progress_deadline_ms or(DEFAULT_PROGRESS_DEADLINE_MS) where if_set(duration),
-        pause_after,
+        pause_after, watches_first_batch,
     };
     RestartPolicy = RestartPolicy {
         condition,
         delay_ms where duration,
         max_attempts,
         window_ms where duration,
+        may_complete,
     };
     TaskTemplate = TaskTemplate {
         container, resources, placement, networks, host_ports, log_driver, force_update, generic,
@@ -188,12 +191,54 @@ impl Convert<(Option<i32>, bool)> for Option<DockerApi> {
         let Some(access) = access else {
             return Ok(node_info.then_some(DockerApi::NodeInfo));
         };
-        Ok(Some(
-            match super::checks::enumeration::<wire::DockerApi>(access, field)? {
-                wire::DockerApi::Off => DockerApi::Off,
-                wire::DockerApi::ReadOnly => DockerApi::ReadOnly,
-            },
-        ))
+        Ok(Some(match enumeration::<wire::DockerApi>(access, field)? {
+            wire::DockerApi::Off => DockerApi::Off,
+            wire::DockerApi::ReadOnly => DockerApi::ReadOnly,
+        }))
+    }
+}
+
+/// Sent as the fields `failure_action` and `is_failure_action_unset`.
+impl Convert<(i32, bool)> for FailureAction {
+    fn to_wire(&self) -> (i32, bool) {
+        let action = match self {
+            Self::Pause | Self::Auto => wire::FailureAction::Pause,
+            Self::Continue => wire::FailureAction::Continue,
+            Self::Rollback => wire::FailureAction::Rollback,
+        };
+        (action.into(), *self == Self::Auto)
+    }
+
+    fn from_wire((action, is_unset): (i32, bool), field: &str) -> Result<Self, InvalidField> {
+        Ok(match enumeration(action, field)? {
+            wire::FailureAction::Pause if is_unset => Self::Auto,
+            wire::FailureAction::Pause => Self::Pause,
+            wire::FailureAction::Continue => Self::Continue,
+            wire::FailureAction::Rollback => Self::Rollback,
+        })
+    }
+}
+
+/// Sent as the fields `order`, `is_order_unset` and `orders_moves`.
+impl Convert<(i32, bool, bool)> for UpdateOrder {
+    fn to_wire(&self) -> (i32, bool, bool) {
+        let order = match self {
+            Self::StartFirst => wire::UpdateOrder::StartFirst,
+            Self::Auto | Self::StopFirst | Self::StopFirstInUpdates => wire::UpdateOrder::StopFirst,
+        };
+        (order.into(), *self == Self::Auto, *self == Self::StopFirst)
+    }
+
+    fn from_wire(
+        (order, is_unset, orders_moves): (i32, bool, bool),
+        field: &str,
+    ) -> Result<Self, InvalidField> {
+        Ok(match enumeration(order, field)? {
+            wire::UpdateOrder::StartFirst => Self::StartFirst,
+            wire::UpdateOrder::StopFirst if is_unset => Self::Auto,
+            wire::UpdateOrder::StopFirst if orders_moves => Self::StopFirst,
+            wire::UpdateOrder::StopFirst => Self::StopFirstInUpdates,
+        })
     }
 }
 

@@ -13,6 +13,7 @@ use super::field::Convert;
 use crate::id::{NodeId, TaskId};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::object::container_id::ContainerId;
+use crate::object::listen::AwaitedPorts;
 use crate::object::reason::Reason;
 use crate::object::task::{ConnectionDrain, Task, TaskPlan, TaskStatus};
 use crate::time::Timestamp;
@@ -28,14 +29,15 @@ messages! {
         addresses,
         connection_drain as leaving,
         generic_resources as given,
-        moves_to, replica_set,
+        moves_to, replica_set, awaited_ports,
     };
+    AwaitedPorts = AwaitedPorts { ports, is_required };
     TaskStatus = TaskStatus {
         message where max_bytes(MESSAGE_BYTES_MAX),
         host_ports, version, state,
         since as since_ms,
         running_since as running_since_ms,
-        epoch, reason, fault, exit_code, container, healthy,
+        epoch, reason, fault, exit_code, container, healthy, listening, has_image_volume,
     };
 }
 
@@ -57,6 +59,18 @@ impl Convert<String> for ContainerId {
 
     fn from_wire(text: String, field: &str) -> Result<Self, InvalidField> {
         Ok(String::from_wire(text, field)?.as_str().into())
+    }
+}
+
+impl Convert<wire::PortList> for Vec<u16> {
+    fn to_wire(&self) -> wire::PortList {
+        wire::PortList {
+            ports: self.to_wire(),
+        }
+    }
+
+    fn from_wire(list: wire::PortList, field: &str) -> Result<Self, InvalidField> {
+        Self::from_wire(list.ports, field)
     }
 }
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use shoal_proto::object::Cause;
+use shoal_proto::object::overlap::TaskTraits;
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::object::stack::{Stack, StackRevision};
 use shoal_proto::time::Timestamp;
@@ -64,6 +65,8 @@ pub struct StackChange {
     pub starts_release: bool,
     /// Dry run only: whether a release would end, with all traffic on its old tasks.
     pub reverts_release: bool,
+    /// Dry run only: the traits of the tasks that would be replaced.
+    pub traits: TaskTraits,
     /// Who scaled the service since the last deploy, if that replica count is kept.
     pub scaled_by: Option<String>,
     /// The replica count that is kept, and the count in the file.
@@ -136,6 +139,7 @@ fn decode_change(change: wire::StackChange) -> anyhow::Result<StackChange> {
         replaces_tasks: change.rolls,
         starts_release: change.starts_release,
         reverts_release: change.reverts_release,
+        traits: change.traits.unwrap_or_default().into(),
         scaled_by: change.scaled_by,
         kept_replicas: None,
         replicas: None,

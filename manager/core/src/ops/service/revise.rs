@@ -246,11 +246,12 @@ pub fn restore(
     port_rollback: &PortRollback,
 ) -> Result<ServicePlan, ReviseError> {
     let before = live_service(request.state, id)?;
-    let spec = ServiceSpec {
+    let mut spec = ServiceSpec {
         name: before.name.clone(),
         settings: settings.unwrap_or_else(|| before.settings.clone()),
         template: template.clone(),
     };
+    settings::keep_unset_order(&mut spec.settings, &before.settings);
     validate(&spec)?;
     validate_change(before, &spec)?;
     depends::validate(request.state, Some(before), &spec)?;

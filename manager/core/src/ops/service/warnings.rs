@@ -10,7 +10,7 @@ use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::release::Strategy;
 use shoal_proto::object::service::{SchedulingMode, Service, ServiceSettings, TaskTemplate};
 use shoal_proto::object::stack::IMAGE_LABEL;
-use shoal_proto::object::update::{FailureAction, RolloutDirection};
+use shoal_proto::object::update::RolloutDirection;
 
 use crate::ops::route;
 use crate::scheduler::explain::tally;
@@ -32,8 +32,7 @@ pub fn admission_warnings(state: &State, settings: &ServiceSettings, template: &
     let suitable = nodes.len() - obstacles.len();
     if suitable == 0 && !nodes.is_empty() {
         let reason = Reason::NoSuitableNode(tally(obstacles.into_iter()));
-        let keeps_tasks =
-            settings.update.failure_action == FailureAction::Rollback || settings.min_available > 0;
+        let keeps_tasks = settings.update.failure_action.may_roll_back() || settings.min_available > 0;
         let effect = match settings.mode {
             SchedulingMode::Global if keeps_tasks => {
                 "no node is eligible, so no task starts, and an update that would stop all tasks fails"
@@ -154,6 +153,8 @@ pub fn kept_settings_warnings(before: &Service, after: &Service) -> Vec<String> 
 mod tests {
     use shoal_proto::object::service::{HostPort, SchedulingMode, ServiceSettings, TaskTemplate};
 
+    use shoal_proto::object::update::FailureAction;
+
     use super::admission_warnings;
     use crate::fixture::Fixture;
 
@@ -194,6 +195,7 @@ mod tests {
         );
         let parked = warnings_for(&fixture, |settings, template| {
             settings.mode = SchedulingMode::Global;
+            settings.update.failure_action = FailureAction::Pause;
             template.placement.constraints = vec!["node.labels.zone==mars".to_owned()];
         });
         assert!(parked.contains("all its tasks stop"), "{parked}");

@@ -19,6 +19,7 @@ use crate::ops::backup::request::reduction_warnings;
 use crate::ops::service::revise::{self, ReviseError};
 use crate::ops::service::{ServiceEffect, ServicePlan};
 use crate::ops::{ChangeKind, ErrorKind, PlanContext, PlanError};
+use crate::state::predicates::running_traits;
 use crate::state::{Change, Guard, ObjectKey, Proposal, State, Transaction, fold_name};
 
 /// Whether a stack request is applied or only previewed.
@@ -181,6 +182,9 @@ impl<'a> StackPlanner<'a> {
             change.reverts_release = stored
                 .zip(live)
                 .is_some_and(|(stored, live)| is_reverted(&self.scratch, stored, live));
+            change.traits = stored
+                .map(|stored| running_traits(self.before, stored))
+                .unwrap_or_default();
             change.before = before;
             change.after = after;
         }

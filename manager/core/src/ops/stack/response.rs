@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use shoal_proto::id::{NetworkId, StackId, VersionId};
 use shoal_proto::object::Meta;
+use shoal_proto::object::overlap::TaskTraits;
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::time::Timestamp;
 
@@ -41,6 +42,8 @@ pub struct StackChange {
     pub starts_release: bool,
     /// Dry run only: whether a release would end, with all traffic on its old tasks.
     pub reverts_release: bool,
+    /// Dry run only: the traits of the tasks that would be replaced.
+    pub traits: TaskTraits,
     /// Not set in a dry run: the old and the new image digest, if they differ.
     pub digest: Option<(String, String)>,
     /// The operator who scaled the service since the last deployment, if that replica count is kept.
@@ -83,6 +86,7 @@ impl StackChange {
             replaces_tasks: false,
             starts_release: false,
             reverts_release: false,
+            traits: TaskTraits::default(),
             digest: None,
             scaled_by: None,
             reverted_settings: Vec::new(),

@@ -13,6 +13,7 @@ use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use super::super::restart::{self, RestartDecision};
 use super::super::slot::{blocking_predecessor, stop_timeout_ms};
 use super::super::surge;
+use super::super::update::pace;
 use super::SlotReconciler;
 use crate::orchestrator::context::TaskNodeState;
 use crate::seen::REPORT_POLL_MS;
@@ -140,7 +141,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
             TaskNodeState::Valid if is_rebalance => self.hand_over(main, next, cause),
             // The old task can stay after all, and the replacement is not running yet.
             TaskNodeState::Valid
-                if !next_is_running && (!is_update || self.was_promoted_early(next, &cause)) =>
+                if !next_is_running && (!is_update || self.was_promoted_early(main, next, &cause)) =>
             {
                 self.abandon_replacement(main, next, Reason::Superseded(main.id));
             }
@@ -164,9 +165,9 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
 
     /// Returns whether `next` was promoted although it must not overlap with the old task. This happens when
     /// the old task's node was down and has recovered.
-    fn was_promoted_early(&self, next: &Task, cause: &Reason) -> bool {
+    fn was_promoted_early(&self, main: &Task, next: &Task, cause: &Reason) -> bool {
         let promoted = next.plan.desired != DesiredState::Ready && next.plan.inherits_from.is_none();
-        promoted && !surge::may_start_first(self.scope.state, self.scope.service, next, cause)
+        promoted && !surge::may_start_first(self.scope.state, self.scope.service, (main, next), cause)
     }
 
     /// Stops the replacement and keeps the old task, cancelling any move or connection drain.
@@ -205,9 +206,12 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         if paused || delayed_until.is_some() || next.plan.node.is_none() {
             return self.keep_serving(main);
         }
-        if surge::may_start_first(self.scope.state, self.scope.service, next, &cause) {
+        if surge::may_start_first(self.scope.state, self.scope.service, (main, next), &cause) {
             self.draft.promote(next.id);
-            if is_serving(self.scope.state, self.draft.latest_task(next)) {
+            let serves = is_serving(self.scope.state, self.draft.latest_task(next));
+            if serves
+                && !(cause == Reason::Updated && pace::keeps_old_task(self.draft, self.scope, main, next))
+            {
                 self.draft.stop(main.id, DesiredState::Shutdown, cause);
             } else {
                 self.keep_serving(main);

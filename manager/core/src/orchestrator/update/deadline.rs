@@ -5,6 +5,7 @@
 //! report, which the leader keeps in memory in `draft.seen`. In a slot, `main` is the current task and `next`
 //! its replacement.
 
+use shoal_proto::object::service::TaskTemplate;
 use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::time::Timestamp;
 
@@ -68,7 +69,7 @@ impl<'a> RolloutProgress<'_, 'a> {
                 .filter_map(|name| state.backup_series(name)?.released_at)
                 .max(),
         ];
-        Some(start_times.into_iter().flatten().max()? + deadline_ms)
+        Some(start_times.into_iter().flatten().max()? + deadline_ms + declared_start_ms(template))
     }
 
     /// Returns the slot's up-to-date replacement task if it has yet to start and is not on a lost node.
@@ -94,9 +95,20 @@ impl<'a> RolloutProgress<'_, 'a> {
                 "" => format!("the task is {}", task.status.state),
                 message => message.to_owned(),
             });
-        let time = duration(self.scope.policy().progress_deadline_ms);
+        let start_ms = self
+            .scope
+            .state
+            .template_of(task)
+            .map_or(0, |template| declared_start_ms(template));
+        let time = duration(self.scope.policy().progress_deadline_ms + start_ms);
         Some(format!("no progress for {time}: {reason}"))
     }
+}
+
+/// Returns the time that the health check allows a task to start. The deadline begins after it.
+fn declared_start_ms(template: &TaskTemplate) -> u64 {
+    let check = template.container.health.as_ref();
+    check.map_or(0, |check| check.start_period_ms)
 }
 
 /// Returns the time of the agent's last progress report for an assigned task. Reports are kept only in

@@ -10,7 +10,7 @@
 //! restart policy does not restart it.
 //!
 //! A slot has also failed if its new task is not running within the progress deadline, 10 minutes by default. The
-//! deadline excludes the restart delay, the old task's shutdown, time before a resume, and waits for dependencies or at
+//! deadline excludes the start period of the health check, the restart delay, the old task's shutdown, time before a resume, and waits for dependencies or at
 //! the stop gate. Each progress report from the agent, such as for an image pull, restarts it.
 
 use shoal_proto::object::reason::Reason;
@@ -33,21 +33,33 @@ impl RolloutProgress<'_, '_> {
             self.scope.policy(),
             self.slots.len(),
         );
-        let (failed, last) = match global::refused_placement(self.scope) {
+        let (failed, mut last) = match global::refused_placement(self.scope) {
             Some(obstacles) => (total as u64, obstacles.to_string()),
             None if tolerates(policy, self.failed.len(), total) => return None,
             None => (self.failed.len() as u64, self.last_error(draft)),
         };
         let service = Service::clone(self.scope.service);
+        // A failed rollback pauses instead of starting another rollback.
+        let may_roll_back =
+            policy.failure_action.may_roll_back() && rollout.direction == RolloutDirection::Update;
+        let mut undo = may_roll_back
+            .then(|| plan_rollback(draft, self.scope, rollout))
+            .flatten();
+        if policy.failure_action == FailureAction::Auto
+            && let Some(hazard) = undo
+                .as_ref()
+                .and_then(|undo| self.rollback_hazard(draft, &undo.target))
+        {
+            let name = &service.name;
+            last += &format!(
+                "; not rolled back, because {hazard}; if the old version still works, run `shoal service rollback {name}`"
+            );
+            undo = None;
+        }
         let reason = Reason::TooManyFailures {
             failed,
             total: total as u64,
             last,
-        };
-        let undo = match (policy.failure_action, rollout.direction) {
-            (FailureAction::Rollback, RolloutDirection::Update) => plan_rollback(draft, self.scope, rollout),
-            // A failed rollback pauses instead of starting another rollback.
-            _ => None,
         };
         if let Some(undo) = undo {
             return Some(undo.start(draft, reason));

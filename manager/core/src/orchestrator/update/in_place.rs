@@ -6,19 +6,25 @@
 
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::task::Task;
-use shoal_proto::object::update::{Rollout, UpdateOrder};
+use shoal_proto::object::update::Rollout;
 
 use super::RolloutProgress;
 use crate::scheduler::filter::VolumeBinding;
 use crate::scheduler::node_view::NodeView;
 use crate::scheduler::{explain, volumes};
+use crate::state::predicates::handover;
 
 impl RolloutProgress<'_, '_> {
     /// Records the reason for the first slot that fell back to stop-first. Does so once per rollout.
     pub(super) fn record_stop_first_reason(&self, rollout: &mut Rollout) {
-        if self.scope.policy().order != UpdateOrder::StartFirst || rollout.stop_first.is_some() {
+        if rollout.stop_first.is_some() {
             return;
         }
+        let scope = self.scope;
+        let would_start_first = |old: &Task| {
+            let handover = handover(scope.state, scope.service, old, &scope.desired.template);
+            handover.update_obstacle().is_none()
+        };
         let mut newest_tasks = self
             .slots
             .values()
@@ -27,7 +33,8 @@ impl RolloutProgress<'_, '_> {
             let old = task.plan.inherits_from.and_then(|old| self.scope.state.task(old));
             let created_by_rollout =
                 task.meta.created_at >= rollout.started_at && self.scope.is_up_to_date(task);
-            created_by_rollout && old.is_some_and(|old| old.status.running_since.is_some())
+            created_by_rollout
+                && old.is_some_and(|old| old.status.running_since.is_some() && would_start_first(old))
         });
         rollout.stop_first = replacement.and_then(|replacement| self.stop_first_reason(replacement));
     }

@@ -45,6 +45,7 @@ impl Undo {
         let (before, mut kept) = (service.clone(), Vec::new());
         if let Some(earlier) = service.rollback_settings.take() {
             let mut restored = restorable(draft.state, &service, *earlier, &older.template, &mut kept);
+            settings::keep_unset_order(&mut restored, &before.settings);
             if !kept.is_empty() {
                 PortRollback::new(draft.state, &before, older.id).retarget(&before, &mut restored);
             }

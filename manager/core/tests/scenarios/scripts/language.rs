@@ -16,6 +16,7 @@ use shoal_core::ops::service::stop::RunState;
 use shoal_core::ops::service::{ServiceEffect, ServicePlan, rollout_action};
 use shoal_core::state::Transaction;
 use shoal_proto::id::ServiceId;
+use shoal_proto::level;
 use shoal_proto::object::node::{Availability, NodeRole};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{
@@ -25,7 +26,7 @@ use shoal_proto::object::service::{
 use shoal_proto::object::task::{Fault, Task, TaskState};
 use shoal_proto::object::update::{FailureAction, RolloutAction, UpdateOrder, UpdatePolicy};
 use shoal_proto::object::volume::Volume;
-use shoal_proto::spec::container::{LogDriver, Mount, MountKind};
+use shoal_proto::spec::container::{HealthCheck, LogDriver, Mount, MountKind};
 use shoal_proto::spec::dependency::{Condition, Dependency};
 use shoal_proto::spec::resources::Resources;
 
@@ -403,6 +404,9 @@ impl Scenario {
             ["never-stops"] => Some(ImageBehavior::NeverStops),
             ["fail-after", after] => Some(ImageBehavior::FailAfter(duration_ms(after))),
             ["complete-after", after] => Some(ImageBehavior::CompleteAfter(duration_ms(after))),
+            ["never-ready"] => Some(ImageBehavior::NeverReady),
+            ["worker"] => Some(ImageBehavior::Worker),
+            ["has-volume"] => Some(ImageBehavior::HasVolume),
             ["good"] => None,
             _ => panic!("unknown image behavior {rest:?}"),
         };
@@ -588,6 +592,7 @@ fn apply_service_setting(spec: &mut ServiceSpec, key: &str, value: &str) -> bool
                 ..Dependency::on(service, condition)
             });
         }
+        "policies" => (settings.update, settings.rollback) = Default::default(),
         "min-available" => settings.min_available = value.parse().expect("a number"),
         "restart-delay" => settings.restart.delay_ms = duration_ms(value),
         "restart-attempts" => settings.restart.max_attempts = value.parse().expect("a number"),
@@ -607,7 +612,7 @@ fn apply_service_setting(spec: &mut ServiceSpec, key: &str, value: &str) -> bool
 fn apply_policy_setting(policy: &mut UpdatePolicy, key: &str, value: &str) -> bool {
     match key {
         "parallelism" => policy.parallelism = value.parse().expect("a number"),
-        "delay" => policy.delay_ms = duration_ms(value),
+        "delay" => policy.set_delay(duration_ms(value)),
         "deadline" => policy.progress_deadline_ms = duration_ms(value),
         "pause-after" => policy.pause_after = value.parse().expect("a pause point"),
         "monitor" => policy.monitor_ms = duration_ms(value),
@@ -631,6 +636,13 @@ fn apply_template_setting(template: &mut TaskTemplate, key: &str, value: &str) -
     let placement: &mut Placement = &mut template.placement;
     match key {
         "image" => value.clone_into(&mut template.container.image),
+        "start-period" => {
+            template.container.health = Some(HealthCheck {
+                test: vec!["CMD".to_owned(), "check".to_owned()],
+                start_period_ms: duration_ms(value),
+                ..HealthCheck::default()
+            });
+        }
         "force" => template.force_update = value.parse().expect("a number"),
         "constraint" => placement.constraints.push(value.to_owned()),
         "constraints" => placement.constraints = value.split(',').map(str::to_owned).collect(),
@@ -727,6 +739,8 @@ fn parse_spec(name: &str, rest: &[&str]) -> ServiceSpec {
     };
     "app:1".clone_into(&mut spec.template.container.image);
     spec.settings.restart.delay_ms = 5_000;
+    // A script sets every policy that it relies on, unless it asks for `policies=unset`.
+    spec.settings.limit_to_level(level::FOURTH);
     apply_settings(&mut spec, &parse_settings(rest));
     spec
 }

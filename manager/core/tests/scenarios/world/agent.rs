@@ -27,6 +27,12 @@ pub(crate) enum ImageBehavior {
     CompleteAfter(u64),
     /// The pull never finishes.
     SlowPull,
+    /// The container starts, and never becomes ready.
+    NeverReady,
+    /// The container listens on no port.
+    Worker,
+    /// The image has a `VOLUME`.
+    HasVolume,
     /// The container ignores requests to stop.
     NeverStops,
 }
@@ -154,7 +160,18 @@ impl World {
         if behavior == Some(ImageBehavior::Crash) {
             return Some(self.terminal_status(TaskState::Failed, Fault::Own, Some(1), ""));
         }
-        Some(self.status(TaskState::Running))
+        (behavior != Some(ImageBehavior::NeverReady)).then(|| self.running_status(task, behavior))
+    }
+
+    fn running_status(&self, task: &Task, behavior: Option<ImageBehavior>) -> TaskStatus {
+        let template = self.state.template_of(task);
+        let ports = (behavior != Some(ImageBehavior::Worker)).then_some(80);
+        TaskStatus {
+            healthy: template.and_then(|template| template.container.health.as_ref().map(|_| true)),
+            listening: Some(Vec::from_iter(ports)),
+            has_image_volume: behavior == Some(ImageBehavior::HasVolume),
+            ..self.status(TaskState::Running)
+        }
     }
 
     /// Returns the next status of a task whose container runs. Records the exit time if its image runs for a
@@ -166,7 +183,7 @@ impl World {
         behavior: Option<ImageBehavior>,
     ) -> Option<TaskStatus> {
         if task.status.state < TaskState::Running {
-            return Some(self.status(TaskState::Running));
+            return Some(self.running_status(task, behavior));
         }
         let (after_ms, state, code) = match behavior? {
             ImageBehavior::FailAfter(ms) => (ms, TaskState::Failed, 1),

@@ -46,6 +46,7 @@ fn change_to_wire(change: StackChange) -> wire::StackChange {
         rolls: change.replaces_tasks,
         starts_release: change.starts_release,
         reverts_release: change.reverts_release,
+        traits: Some(change.traits.into()),
         scaled_by: change.scaled_by,
         set_back: reverted.collect(),
         digest: change

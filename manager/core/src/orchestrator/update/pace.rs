@@ -1,0 +1,79 @@
+//! The default pace of an update, which lets a new version prove itself before the old one is given up.
+//!
+//! A task has *outlasted* the monitor period once it has run that long. With three replicas and a health check:
+//!
+//! ```text
+//! web.1  old ────────────────────┤
+//!        new   ├─ monitor period ─────────────────────────
+//! web.2  old ─────────────────────────┤
+//!        new                      ├───────────────────────
+//! web.3  old ──────────────────────────────┤
+//!        new                           ├─ monitor period ─ complete
+//! ```
+//!
+//! Without a health check, every old task stays as long as that of `web.1`. A return to the good revision waits for nothing.
+
+use shoal_proto::object::task::Task;
+use shoal_proto::object::update::UpdateOrder;
+use shoal_proto::time::Timestamp;
+
+use super::RolloutProgress;
+use crate::draft::Draft;
+use crate::orchestrator::context::ServiceContext;
+use crate::state::predicates::{is_serving, update_order};
+
+/// Returns whether `old` keeps serving beside its replacement `new`, which serves too. Requests a reconcile for the end of that time.
+pub(in crate::orchestrator) fn keeps_old_task(
+    draft: &mut Draft<'_>,
+    scope: &ServiceContext<'_>,
+    old: &Task,
+    new: &Task,
+) -> bool {
+    if update_order(scope.service) != UpdateOrder::Auto
+        || !scope.has_new_template()
+        || !is_serving(scope.state, old)
+    {
+        return false;
+    }
+    let Some(until) = monitored_until(scope, new).filter(|until| *until > draft.now) else {
+        return false;
+    };
+    let mut tasks = scope.state.tasks_of_service(scope.service.id);
+    let is_proven = new.status.healthy.is_some()
+        && tasks.any(|task| monitored_until(scope, task).is_some_and(|until| until <= draft.now));
+    if !is_proven {
+        draft.wake_by(until);
+    }
+    !is_proven
+}
+
+/// Returns the end of the monitor period of a task that serves with the desired template.
+fn monitored_until(scope: &ServiceContext<'_>, task: &Task) -> Option<Timestamp> {
+    let is_new = scope.has_desired_template(task.plan.revision) && is_serving(scope.state, task);
+    Some(task.status.running_since.filter(|_| is_new)? + scope.policy().monitor_ms)
+}
+
+impl RolloutProgress<'_, '_> {
+    /// Returns whether the next batch must wait for the first one to outlast the monitor period. A task that has failed or is
+    /// lost holds up nothing here, because the failure budget decides about those.
+    pub(super) fn awaits_first_batch(&self, draft: &mut Draft<'_>) -> bool {
+        let (scope, policy) = (self.scope, self.scope.policy());
+        if !policy.watches_first_batch
+            || !self.begun
+            || scope.unfinished_update().is_none()
+            || !scope.has_new_template()
+        {
+            return false;
+        }
+        let tasks = self.slots.values().flat_map(|slot| slot.live());
+        let ends = tasks.filter_map(|task| monitored_until(scope, task));
+        let (outlasted, monitored): (Vec<_>, Vec<_>) = ends.partition(|end| *end <= draft.now);
+        if outlasted.len() as u64 >= policy.parallelism {
+            return false;
+        }
+        if let Some(end) = monitored.iter().min() {
+            draft.wake_by(*end);
+        }
+        self.in_progress > 0 || !monitored.is_empty()
+    }
+}
