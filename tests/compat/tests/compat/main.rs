@@ -21,7 +21,7 @@ struct Release {
     sample_size: (usize, usize),
 }
 
-const RELEASES: [Release; 3] = [
+const RELEASES: [Release; 4] = [
     Release {
         version: "0.1.0",
         level: 1,
@@ -36,6 +36,11 @@ const RELEASES: [Release; 3] = [
         version: "0.3.0",
         level: 3,
         sample_size: (10, 7),
+    },
+    Release {
+        version: "0.4.0",
+        level: 4,
+        sample_size: (13, 9),
     },
 ];
 

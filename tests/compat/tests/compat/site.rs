@@ -1,5 +1,5 @@
 //! Checks the routes, certificates, schedules, notifiers and bucket in the `host.tar.gz` of each release from level 3 on.
-//! `sample/run` and `sample/site.yaml` created them.
+//! `sample/run` created them from `sample/site.yaml`, and from level 4 on also from `sample/portal.yaml`.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -30,7 +30,8 @@ async fn open_manager(host: &Path) -> Result<Arc<State>> {
 }
 
 fn assert_has_the_site(state: &State, host: &Path) -> Result<()> {
-    let routes: Vec<_> = state.routes().map(|(_, route)| route).collect();
+    let site = state.service_named("site_web").context("no site")?;
+    let routes = &site.settings.routes;
     assert_eq!(
         routes.iter().map(|route| route.port).collect::<Vec<_>>(),
         [8000; 4]
@@ -76,7 +77,63 @@ fn assert_has_the_site(state: &State, host: &Path) -> Result<()> {
     );
     let target = state.backup_target("offsite").context("no target")?;
     assert!(state.backup_credentials(target).is_some());
-    assert_eq!(state.volume_backups().count(), 3);
+    assert_eq!(site.settings.backups.len(), 3);
+    if state.level() >= level::FOURTH {
+        assert_has_the_portal(state)?;
+        assert_has_the_displacement(state)?;
+    }
+    Ok(())
+}
+
+fn assert_has_the_portal(state: &State) -> Result<()> {
+    assert_eq!(state.cluster_spec().rebalance_after_ms, 600_000);
+    assert!(state.cluster_spec().spare_images);
+    let proxy = &state.ingress().context("no ingress")?.settings.proxy;
+    assert_eq!(proxy.proxy_protocol, ["198.51.100.0/24"]);
+    assert!(proxy.manual_firewall && proxy.default_certificate.is_some());
+    let node = state
+        .nodes()
+        .next()
+        .and_then(|node| node.status.description.as_ref());
+    assert!(!node.context("no node")?.ipv4.is_empty());
+
+    let web = state.service_named("portal_web").context("no portal")?;
+    assert!(web.settings.stays_in_place && !web.earlier_ports.is_empty());
+    assert!(web.registry_credentials.iter().any(|own| own.kept_for.is_some()));
+    let template = &state.revision(web.revision).context("no revision")?.template;
+    assert_eq!(template.container.secrets[0].variable.as_deref(), Some("TOKEN"));
+    let routes = &web.settings.routes;
+    assert!(routes.iter().any(|route| route.redirect_from == ["old.own.test"]));
+    let app = routes
+        .iter()
+        .find(|route| route.sticky)
+        .context("no sticky route")?;
+    assert_eq!((app.strip_prefix, app.timeout_ms), (true, Some(1_200_000)));
+    assert_eq!((app.request_headers.len(), app.response_headers.len()), (1, 2));
+
+    assert!(
+        state
+            .volumes_named("portal_notes")
+            .any(|volume| volume.copy.is_some())
+    );
+    let target = state.backup_target("offsite").context("no target")?;
+    assert_eq!(target.spec.min_age_ms, 30 * 86_400_000);
+    let mut series = state.all_backup_series();
+    let notes = series
+        .find(|series| series.subject.volume() == Some("portal_notes"))
+        .context("no series")?;
+    assert_eq!(notes.protected.as_ref().context("no protection")?.count, 1);
+    assert_eq!(
+        notes.last_success.as_ref().context("no backup")?.warnings.len(),
+        1
+    );
+    Ok(())
+}
+
+fn assert_has_the_displacement(state: &State) -> Result<()> {
+    let urgent = &state.service_named("urgent").context("no service")?.settings;
+    assert_eq!((urgent.priority, &*urgent.apart_from[0].service), (10, "batch"));
+    assert!(state.tasks().any(|task| task.plan.displaced_reason().is_some()));
     Ok(())
 }
 
@@ -123,6 +180,7 @@ async fn reads_each_backup_in_a_released_bucket_to_its_end() -> Result<()> {
             assert_content(&name, &plaintext, host.path())?;
             volumes.insert(name.volume);
         }
+        assert_eq!(volumes.remove("portal_notes"), release.level >= level::FOURTH);
         assert_eq!(
             Vec::from_iter(volumes),
             ["", "site_dumped", "site_live", "site_stopped"]
@@ -132,7 +190,7 @@ async fn reads_each_backup_in_a_released_bucket_to_its_end() -> Result<()> {
 }
 
 fn assert_content(name: &BackupName, plaintext: &[u8], host: &Path) -> Result<()> {
-    let row = format!("{}-row\n", name.volume.trim_start_matches("site_"));
+    let row = format!("{}-row\n", name.volume.rsplit('_').next().unwrap_or_default());
     match name.kind {
         BackupKind::Cluster => {
             let mut snapshot = Vec::new();
