@@ -24,7 +24,9 @@ const READY_MARK: &str = "shoal-ready ";
 
 /// Wraps every root command. The output is collected, so that a lost connection cannot kill the command halfway with
 /// SIGPIPE. The first lock makes a repeated run wait for such a command, and the second delays the staging's deletion.
-const RUN_TO_THE_END: &str = r#"export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:$PATH; dir=$1; shift; output=$(flock -o /run/shoal-setup.lock flock -o "$dir" "$@" 2>&1); status=$?; printf %s "$output"; exit $status"#;
+/// `flock` creates a missing file, so the path ends with `/.`: a command whose staging is already deleted fails.
+const RUN_TO_THE_END: &str = r#"export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:$PATH; lock=$1; dir=$2; shift 2; output=$(flock -o "$lock" flock -o "$dir/." "$@" 2>&1); status=$?; printf %s "$output"; exit $status"#;
+const SETUP_LOCK: &str = "/run/shoal-setup.lock";
 
 /// The exit code of `ssh` for its own errors.
 const SSH_FAILED: i32 = 255;
@@ -141,7 +143,12 @@ impl RemoteShell {
     /// If the command fails, they are the error's message.
     pub(crate) async fn run(&self, words: &[&str], input: &str) -> anyhow::Result<String> {
         let (sudo, password) = self.sudo();
-        let words = [sudo, &["sh", "-c", RUN_TO_THE_END, "sh", &self.staging], words].concat();
+        let words = [
+            sudo,
+            &["sh", "-c", RUN_TO_THE_END, "sh", SETUP_LOCK, &self.staging],
+            words,
+        ]
+        .concat();
         self.execute(&words, (password + input).as_bytes()).await
     }
 
@@ -249,5 +256,27 @@ async fn read_ready_line(master: &mut Child) -> Option<(String, String)> {
             let (user_id, staging) = values.split_once(' ')?;
             return Some((user_id.to_owned(), staging.to_owned()));
         }
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::RUN_TO_THE_END;
+
+    #[test]
+    fn command_that_arrives_after_the_stagings_deletion_fails_and_leaves_no_file() {
+        let host = tempfile::tempdir().unwrap();
+        let staging = host.path().join("staging");
+        let run = || {
+            let words = ["-c", RUN_TO_THE_END, "sh", "lock", "staging", "echo", "ran"];
+            let mut shell = std::process::Command::new("sh");
+            let output = shell.args(words).current_dir(host.path()).output().unwrap();
+            (output.status.success(), output.stdout == b"ran")
+        };
+        std::fs::create_dir(&staging).unwrap();
+        assert_eq!(run(), (true, true));
+        std::fs::remove_dir(&staging).unwrap();
+        assert_eq!(run(), (false, false));
+        assert!(!staging.exists());
     }
 }
