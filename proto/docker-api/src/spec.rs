@@ -18,6 +18,7 @@ pub(crate) mod write;
 
 use shoal_proto::object::service::{IngressPort, ServiceSpec};
 use shoal_proto::spec::container::DEFAULT_STOP_GRACE_MS;
+pub use shoal_proto::spec::image::to_familiar;
 
 use crate::json;
 use crate::response::ApiResult;
@@ -122,20 +123,6 @@ fn use_spelling_of(shown: &ServiceSpec, requested: &mut ServiceSpec) {
         {
             port.published_port = old.published_port;
         }
-    }
-}
-
-/// Normalizes an image reference as Docker's Go client does in every update: `docker.io/library/nginx` becomes
-/// `nginx:latest`.
-pub fn to_familiar(image: &str) -> String {
-    let name = image.strip_prefix("docker.io/").unwrap_or(image);
-    let name = name
-        .strip_prefix("library/")
-        .filter(|rest| !rest.contains('/'))
-        .unwrap_or(name);
-    match read::has_tag(name) {
-        true => name.to_owned(),
-        false => format!("{name}:latest"),
     }
 }
 

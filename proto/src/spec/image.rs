@@ -42,6 +42,20 @@ pub fn comparison_key(reference: &str) -> &str {
     reference.rsplit(['@', '/']).next().unwrap_or(reference)
 }
 
+/// Normalizes an image reference as Docker's Go client does in every update: `docker.io/library/nginx` becomes
+/// `nginx:latest`.
+pub fn to_familiar(image: &str) -> String {
+    let name = image.strip_prefix("docker.io/").unwrap_or(image);
+    let name = name
+        .strip_prefix("library/")
+        .filter(|rest| !rest.contains('/'))
+        .unwrap_or(name);
+    match tag_of(name) {
+        "" => format!("{name}:latest"),
+        _ => name.to_owned(),
+    }
+}
+
 /// Returns the name under which a node keeps its copy of a pinned image. It stays in the repository, so that it needs the
 /// same grant as the original.
 pub fn copy_name(reference: &str) -> Option<String> {
