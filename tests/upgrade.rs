@@ -6,6 +6,7 @@
 //! The cluster's level decides which features it may use. It starts at the release's level, and
 //! `shoal cluster upgrade --finish` raises it to that of this build.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -39,9 +40,14 @@ const THIRD_RELEASE: Release = Release {
     commit: "a1624fb2",
     level: 3,
 };
+const FOURTH_RELEASE: Release = Release {
+    version: "0.4.0",
+    commit: "0760419d",
+    level: 4,
+};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The level of this build.
-const LEVEL: u32 = 4;
+const LEVEL: u32 = 5;
 /// Commands that need a level above the first.
 const NEEDS_LEVEL: [(u32, &str); 4] = [
     (2, DEPLOY_NEWER),
@@ -53,6 +59,9 @@ const MOVE_INGRESS: &str = "shoal cluster update --ingress-subnet 172.25.0.0/16"
 const TIMEOUT: Duration = Duration::from_secs(180);
 const DEPLOY: &str = "shoal stack deploy --resolve-image never -c shop.yaml shop";
 const DEPLOY_NEWER: &str = "shoal stack deploy --detach --resolve-image never -c newer.yaml newer";
+const DEPLOY_PLAIN: &str = "shoal stack deploy --resolve-image never -c plain.yaml plain";
+const CURL: &str =
+    "curl -sS --noproxy '*' --http1.1 --fail --fail-early --max-time 10 --rate 20/s -H 'Connection: close'";
 
 const SHOP: &str = "\
 services:
@@ -78,6 +87,12 @@ secrets: {key: {file: /etc/os-release}}
 
 /// Replaces the comment in [`SHOP`] if the release has routes.
 const ROUTE: &str = "x-shoal: {routes: ['shop.test:8000']}";
+
+/// A service with no health check and no update settings.
+const PLAIN: &str = "\
+services:
+  web: {image: shoal/idle:1, command: [/bin/web], environment: {VERSION: '${V}'}, ports: ['8090:8000']}
+";
 
 /// `domainname` without `hostname` needs level 2.
 const NEWER: &str = "\
@@ -123,6 +138,22 @@ fn upgrades_from_0_3_0_without_downtime() -> Result<()> {
 }
 
 #[test]
+fn upgrades_from_0_4_0_without_downtime() -> Result<()> {
+    let with_plain_service = |cluster: &Cluster, release| {
+        deploy_plain(cluster, 1)?;
+        let before = cluster.wait_running("plain_web", 1, TIMEOUT)?;
+        upgrade(cluster, release)?;
+        deploy_plain(cluster, 1)?;
+        assert_eq!(cluster.running("plain_web"), before);
+        Ok(())
+    };
+    let cluster = upgrade_under_load(FOURTH_RELEASE, with_plain_service)?;
+    old_programs_work_at_the_new_level(&cluster, FOURTH_RELEASE)?;
+    plain_service_is_updated_without_a_failed_request(&cluster)?;
+    old_managers_are_refused(&cluster, FOURTH_RELEASE)
+}
+
+#[test]
 fn one_command_upgrades_0_2_0_over_ssh_without_downtime() -> Result<()> {
     let over_ssh = |cluster: &Cluster, _| {
         let workstation = ssh::set_up(&cluster.bed)?;
@@ -152,22 +183,8 @@ fn one_command_upgrades_0_2_0_over_ssh_without_downtime() -> Result<()> {
 fn upgrade_under_load(release: Release, upgrade: fn(&Cluster, Release) -> Result<()>) -> Result<Cluster> {
     let cluster = old_cluster(release)?;
     let before = containers(&cluster);
-    let stop = AtomicBool::new(false);
-    // Send requests and writes throughout the upgrade. A panic is caught so that both loops are stopped
-    // first.
-    let (upgraded, requests, writes) = std::thread::scope(|scope| {
-        let requests = scope.spawn(|| repeat(&stop, |_| send_requests(&cluster, release)));
-        let writes = scope.spawn(|| repeat(&stop, |number| write(&cluster, number)));
-        let upgraded = std::panic::catch_unwind(|| upgrade(&cluster, release));
-        stop.store(true, Ordering::Relaxed);
-        (
-            upgraded,
-            requests.join().expect("the requests do not panic"),
-            writes.join().expect("the writes do not panic"),
-        )
-    });
-    upgraded.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-    let (requests, writes) = (requests?, writes?);
+    let with_writes = || repeat_during(|number| write(&cluster, number), || upgrade(&cluster, release));
+    let (requests, (writes, ())) = repeat_during(|_| send_requests(&cluster, release), with_writes)?;
     println!("{requests} batches of requests and {writes} writes, none failed");
     assert!(requests > 10 && writes > 10);
     assert_eq!(cluster.list("config ls")?.len(), writes);
@@ -200,6 +217,7 @@ fn old_cluster(release: Release) -> Result<Cluster> {
         host.put("/root/old.tar.gz", &old)?;
         host.put("/root/shoal.tar.gz", &new)?;
         host.put("/root/newer.yaml", NEWER)?;
+        host.put("/root/plain.yaml", PLAIN)?;
         host.put("/root/shop.yaml", &shop)?;
         install(host, "old")
     })?;
@@ -240,24 +258,43 @@ fn containers(cluster: &Cluster) -> Vec<RunningContainer> {
     running
 }
 
-/// Calls `action` with 0, 1, 2 and so on until `stop` or the first error, and returns the number of calls.
-fn repeat(stop: &AtomicBool, action: impl Fn(usize) -> Result<()>) -> Result<usize> {
+/// Calls `action` with 0, 1, 2 and so on while `work` runs, and fails if a call fails. Returns the number of calls and
+/// the result of `work`.
+fn repeat_during<T>(
+    action: impl Fn(usize) -> Result<()> + Send,
+    work: impl FnOnce() -> Result<T>,
+) -> Result<(usize, T)> {
+    let stop = AtomicBool::new(false);
     let numbers = (0..).take_while(|_| !stop.load(Ordering::Relaxed));
-    numbers
-        .map(action)
-        .try_fold(0, |count, result| result.map(|()| count + 1))
+    std::thread::scope(|scope| {
+        let calls = scope.spawn(|| {
+            numbers
+                .map(action)
+                .try_fold(0, |count, result| result.map(|()| count + 1))
+        });
+        // The scope waits for the loop, so a panic must stop it too.
+        let result = std::panic::catch_unwind(AssertUnwindSafe(work));
+        stop.store(true, Ordering::Relaxed);
+        let calls = calls.join().expect("the action does not panic");
+        let value = result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        Ok((calls?, value))
+    })
+}
+
+/// Returns the command that sends five requests to a published port of each node.
+fn requests_to_port(cluster: &Cluster, port: u16) -> String {
+    let addresses: Vec<_> = cluster.bed.hosts().iter().map(Host::address).collect();
+    format!("{CURL} 'http://{{{}}}:{port}/?[1-5]'", addresses.join(","))
 }
 
 /// Sends five requests to the published port of each node, and five to its route, each on a new connection. The latter
 /// are POST requests, which the proxy cannot repeat.
 fn send_requests(cluster: &Cluster, release: Release) -> Result<()> {
-    let curl = "curl -sS --noproxy '*' --http1.1 --fail --fail-early --max-time 10 --rate 20/s -H 'Connection: close'";
-    let addresses: Vec<_> = cluster.bed.hosts().iter().map(Host::address).collect();
-    let mut commands = vec![format!("{curl} 'http://{{{}}}:8080/?[1-5]'", addresses.join(","))];
+    let mut commands = vec![requests_to_port(cluster, 8080)];
     if release.has_routes() {
         let directory = cluster.bed.dir().display();
-        commands.extend(addresses.iter().map(|address| {
-            format!("{curl} -d '' --cacert {directory}/ca.pem --connect-to ::{address}: 'https://shop.test/cgi-bin/index.cgi?[1-5]'")
+        commands.extend(cluster.bed.hosts().iter().map(Host::address).map(|address| {
+            format!("{CURL} -d '' --cacert {directory}/ca.pem --connect-to ::{address}: 'https://shop.test/cgi-bin/index.cgi?[1-5]'")
         }));
     }
     cluster.bed.at_switch(&commands.join(" && "))?.ok().map(drop)
@@ -383,6 +420,11 @@ fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
     wait_healthy(cluster)?;
     run_section(&cluster.bed, "operate/upgrade.md", "Upgrade the other hosts")?;
 
+    // A deploy of the unchanged file needs nothing of the new level.
+    if release.level >= FOURTH_RELEASE.level {
+        first.sh(DEPLOY)?;
+    }
+
     // Finishing the upgrade needs every manager to be reachable.
     third.sh("systemctl stop shoal-manager")?;
     first.wait_sh(
@@ -408,6 +450,28 @@ fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
     first.wait_sh("the write-ahead log to start", TIMEOUT, has_wal)?;
     assert_eq!(cluster.list("cluster status")?[0]["Level"], LEVEL);
     first.sh("SHOAL_CREDENTIAL=$(shoal operator add ann --role viewer --credential) shoal operator whoami | grep viewer")?;
+    Ok(())
+}
+
+/// Deploys a version of [`PLAIN`] with the CLI that h1 has at the time.
+fn deploy_plain(cluster: &Cluster, version: u32) -> Result<()> {
+    let command = format!("V={version} {DEPLOY_PLAIN}");
+    cluster
+        .bed
+        .host(1)
+        .exec_with_timeout(TIMEOUT, &command)?
+        .ok()
+        .map(drop)
+}
+
+/// The default update order also protects a task that the release started.
+fn plain_service_is_updated_without_a_failed_request(cluster: &Cluster) -> Result<()> {
+    let request = || cluster.bed.at_switch(&requests_to_port(cluster, 8090))?.ok();
+    cluster.wait_ready(4)?;
+    let (batches, ()) = repeat_during(|_| request().map(drop), || deploy_plain(cluster, 2))?;
+    assert!(batches > 1);
+    let responses = request()?;
+    assert_eq!(responses.matches("version 2").count(), 20, "{responses}");
     Ok(())
 }
 
