@@ -7,13 +7,14 @@
 //! - `orchestrator` is the common interface to the two orchestrators.
 //! - `containers` observes the results through the Docker Engines.
 //! - `baseline` measures the Engines alone, as a lower bound.
-//! - `paths`, `https`, `releases`, `setup`, `migrate`, `offsite` and `cluster_backup` are separate benchmarks, run
-//!   as subcommands.
+//! - `deploys`, `paths`, `https`, `releases`, `setup`, `migrate`, `offsite` and `cluster_backup` are separate
+//!   benchmarks, run as subcommands.
 
 mod baseline;
 mod cluster_backup;
 mod commands;
 mod containers;
+mod deploys;
 mod https;
 mod migrate;
 mod offsite;
@@ -54,6 +55,8 @@ struct Arguments {
 /// Benchmarks other than the default workload comparison.
 #[derive(Debug, Subcommand)]
 enum Benchmark {
+    /// Measure a release beside Swarm and a `depends_on` chain beside Compose, with a health check every 30 s
+    Deploys(deploys::DeploysArguments),
     /// Measure throughput and request rate on every network path from a client to a task
     Paths(paths::PathsArguments),
     /// Measure the ingress proxy with TLS, beside Traefik, Caddy and nginx; needs no test bed
@@ -78,6 +81,7 @@ fn main() -> Result<()> {
         package::pack_release()?;
     }
     match &arguments.benchmark {
+        Some(Benchmark::Deploys(deploys)) => deploys::measure(deploys),
         Some(Benchmark::Paths(paths)) => paths::measure(paths),
         Some(Benchmark::Https(https)) => https::measure(https),
         Some(Benchmark::Releases) => releases::measure(),
