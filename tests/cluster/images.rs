@@ -45,6 +45,37 @@ fn build_shipped_from_the_containerd_store_replaces_tasks_only_if_changed() -> R
     assert_eq!(deploy(1)?, first);
     let changed = deploy(2)?;
     assert!(changed.iter().all(|task| !first.contains(task)), "{changed:?}");
+    deploy_for_several_platforms(&cluster)
+}
+
+/// Deploys a build whose first and last platforms are foreign, with a worker that only names the image.
+fn deploy_for_several_platforms(cluster: &Cluster) -> Result<()> {
+    const COMPOSE: &str = "
+services:
+  web: {image: both, build: {platforms: [linux/riscv64, linux/amd64, linux/arm64, linux/s390x]}}
+  worker: {image: both, deploy: {mode: global}}
+";
+    let host = cluster.bed.host(1);
+    host.sh("mkdir /root/both")?;
+    host.put("/root/both/compose.yaml", COMPOSE)?;
+    let native = host.sh("dpkg --print-architecture")?;
+    for version in [1, 2] {
+        let dockerfile = format!(
+            "FROM --platform=$BUILDPLATFORM shoal/idle:1\nARG TARGETARCH\nENV BUILT={version}-$TARGETARCH\n"
+        );
+        host.put("/root/both/Dockerfile", dockerfile)?;
+        host.exec_with_timeout(TIMEOUT, "cd /root/both && shoal deploy --build --ship")?
+            .ok()?;
+        for (service, count) in [("both_web", 1), ("both_worker", 2)] {
+            for task in cluster.wait_running(service, count, TIMEOUT)? {
+                let command = format!("docker exec {} sh -c 'echo $BUILT'", task.container);
+                assert_eq!(
+                    cluster.bed.host(task.host).sh(&command)?,
+                    format!("{version}-{native}")
+                );
+            }
+        }
+    }
     Ok(())
 }
 

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::object::service::Platform;
+use shoal_proto::spec::image::to_familiar;
 
 use super::finding::Findings;
 use super::model::ComposeModel;
@@ -19,6 +20,15 @@ pub enum ImageSource {
     Built,
 }
 
+/// A platform that an image is built for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BuildPlatform {
+    /// The value for `--platform`, which may include a variant.
+    pub name: String,
+    /// The operating system and the architecture.
+    pub platform: Platform,
+}
+
 /// The `docker build` invocation for one service's image.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ImageBuild {
@@ -30,17 +40,41 @@ pub struct ImageBuild {
     pub is_unnamed: bool,
     /// The services that provide base images for this build, keyed by build context name.
     pub base_services: BTreeMap<String, String>,
+    /// The services that run the result: the one with this `build:`, and those without one that name its image or one
+    /// of its `tags`. Empty if the service is in an inactive profile.
+    pub users: BTreeSet<String>,
     /// The build context: a local directory, or a URL that `docker build` fetches.
     pub context: String,
     /// The contents of `dockerfile_inline:`.
     pub inline_dockerfile: Option<String>,
-    /// Command-line options for `docker build`.
+    /// Command-line options for `docker build`, except the platforms and the output.
     pub options: Vec<String>,
     /// Environment variables for `docker build`. The options refer to secrets and build arguments by these
     /// names.
     pub environment: BTreeMap<String, String>,
     /// Target platforms; empty means the local platform.
-    pub platforms: Vec<Platform>,
+    pub platforms: Vec<BuildPlatform>,
+}
+
+impl ImageBuild {
+    /// Returns whether the build's result gets the name `image`.
+    fn produces(&self, image: &str) -> bool {
+        let tags = self
+            .options
+            .iter()
+            .filter_map(|option| option.strip_prefix("--tag="));
+        tags.chain(self.image.as_deref())
+            .any(|own| to_familiar(own) == to_familiar(image))
+    }
+}
+
+/// Returns the build whose image `service` runs, with the name of the service that declares it.
+pub fn build_for<'b>(
+    builds: &'b BTreeMap<String, ImageBuild>,
+    service: &str,
+) -> Option<(&'b str, &'b ImageBuild)> {
+    let found = builds.iter().find(|(_, build)| build.users.contains(service));
+    found.map(|(name, build)| (name.as_str(), build))
 }
 
 /// Omits the values of options and variables, because both may contain secrets.
@@ -94,6 +128,17 @@ pub(super) fn assign_image_names(
         }
         build.is_unnamed = build.image.is_none();
         build.image = images.get(&name).cloned();
+        if model.services.contains_key(&name) {
+            let borrowers = model.services.iter().filter(|(other, service)| {
+                !images.contains_key(*other)
+                    && service
+                        .image
+                        .as_ref()
+                        .is_some_and(|image| build.produces(&image.value))
+            });
+            let users = borrowers.map(|(other, _)| other).chain([&name]);
+            build.users = users.map(|user| full_name(user)).collect();
+        }
         (full_name(&name), build)
     });
     let builds: BTreeMap<String, ImageBuild> = builds.collect();

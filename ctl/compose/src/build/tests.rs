@@ -24,14 +24,13 @@ fn load_with_builds(text: &str) -> Result<LoadedStack, Vec<String>> {
 fn builds_an_image_for_the_service_platform() {
     let loaded = load_with_builds("services: {web: {build: ., platform: linux/arm64/v8}}").unwrap();
     let build = &loaded.builds["st_web"];
-    assert_eq!(build.options, ["--platform", "linux/arm64/v8"]);
-    assert_eq!(build.platforms.len(), 1);
+    let names = |build: &ImageBuild| Vec::from_iter(build.platforms.iter().map(|built| built.name.clone()));
+    assert_eq!(names(build), ["linux/arm64/v8"]);
 
     let including_platform =
         "services: {web: {build: {platforms: [linux/amd64, linux/arm64]}, platform: linux/arm64}}";
     let build = &load_with_builds(including_platform).unwrap().builds["st_web"];
-    assert_eq!(build.options, ["--platform", "linux/amd64,linux/arm64"]);
-    assert_eq!(build.platforms.len(), 2);
+    assert_eq!(names(build), ["linux/amd64", "linux/arm64"]);
 
     let excluding_platform = "services: {web: {build: {platforms: [linux/amd64]}, platform: linux/arm64}}";
     let messages = load_with_builds(excluding_platform).unwrap_err();
@@ -40,6 +39,39 @@ fn builds_an_image_for_the_service_platform() {
         messages[0].contains("services.web.platform: the service requires platform linux/arm64,"),
         "{messages:?}"
     );
+}
+
+#[test]
+fn services_that_name_a_built_image_use_its_build() {
+    let text = "
+services:
+  web: {build: {tags: ['r.example/app:v2']}, image: app}
+  plain: {image: app}
+  spelled: {image: 'docker.io/library/app:latest'}
+  tagged: {image: 'r.example/app:v2'}
+  own: {build: {target: own}, image: app}
+  older: {image: 'app:1'}
+  elsewhere: {image: r.example/app}
+  unnamed: {build: .}
+  default: {image: st-unnamed}
+  development: {build: ., image: api, profiles: [dev]}
+  api: {image: api}
+";
+    let builds = load_with_builds(text).unwrap().builds;
+    for (service, expected) in [
+        ("web", Some("st_web")),
+        ("plain", Some("st_own")),
+        ("spelled", Some("st_own")),
+        ("tagged", Some("st_web")),
+        ("own", Some("st_own")),
+        ("older", None),
+        ("elsewhere", None),
+        ("default", Some("st_unnamed")),
+        ("api", None),
+    ] {
+        let found = build_for(&builds, &format!("st_{service}"));
+        assert_eq!(found.map(|(name, _)| name), expected, "{service}");
+    }
 }
 
 #[test]

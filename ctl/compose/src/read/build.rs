@@ -1,13 +1,11 @@
 //! Translates a service's `build:` section into `docker build` options. Paths are not checked here, because
 //! `docker build` reports missing files clearly.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path as FilePath, PathBuf};
 
-use shoal_proto::object::service::Platform;
-
 use super::{ModelReader, Section};
-use crate::build::ImageBuild;
+use crate::build::{BuildPlatform, ImageBuild};
 use crate::source::SourceSpan;
 use crate::yaml::key_path::KeyPath;
 use crate::yaml::tree::{Map, Node};
@@ -84,15 +82,13 @@ pub(super) fn read(
         (None, Some(_)) => options.extend(["--file".to_owned(), "-".to_owned()]),
         (None, None) => {}
     }
-    let (names, platforms) = platforms(reader, &Section { map, path }, section);
-    if !names.is_empty() {
-        options.extend(["--platform".to_owned(), names.join(",")]);
-    }
+    let platforms = platforms(reader, &Section { map, path }, section);
     Some(ImageBuild {
         is_unnamed: false,
         span: entry.span,
         image: reader.text(&Section { map, path }, "image"),
         base_services: bases,
+        users: BTreeSet::new(),
         context,
         inline_dockerfile,
         options,
@@ -101,35 +97,39 @@ pub(super) fn read(
     })
 }
 
-/// Returns the target platforms, both as written and parsed. They come from `build.platforms`, or else from
+/// Returns the target platforms. They come from `build.platforms`, or else from
 /// the service's `platform:`. If both are set, the list must contain the service's platform.
 fn platforms(
     reader: &mut ModelReader<'_>,
     service: &Section<'_, '_>,
     section: &Section<'_, '_>,
-) -> (Vec<String>, Vec<Platform>) {
-    let parse = |name: &str| Ok((name.to_owned(), super::service::parse_platform(name)?));
-    let parsed = reader.parse_texts(section, "platforms", |_, name| parse(name));
-    let (names, platforms): (Vec<_>, Vec<_>) = parsed.into_iter().unzip();
+) -> Vec<BuildPlatform> {
+    let parse = |name: &str| {
+        super::service::parse_platform(name).map(|platform| BuildPlatform {
+            name: name.to_owned(),
+            platform,
+        })
+    };
+    let platforms = reader.parse_texts(section, "platforms", |_, name| parse(name));
     let Some(name) = reader.spanned_text(service, "platform") else {
-        return (names, platforms);
+        return platforms;
     };
     // An invalid `platform:` is reported when the service itself is read.
-    let Ok(service_platform) = super::service::parse_platform(&name.value) else {
-        return (names, platforms);
+    let Ok(required) = parse(&name.value) else {
+        return platforms;
     };
-    if platforms.contains(&service_platform) {
-        return (names, platforms);
+    if platforms.iter().any(|built| built.platform == required.platform) {
+        return platforms;
     }
     if platforms.is_empty() {
-        return (vec![name.value], vec![service_platform]);
+        return vec![required];
     }
     let message = format!(
         "the service requires platform {0}, but the image is not built for it; add {0} to build.platforms",
         name.value
     );
     reader.error(name.span, service.path.key("platform"), message);
-    (names, platforms)
+    platforms
 }
 
 /// Returns the options for the scalar, list and boolean keys that map directly to a `docker build` option.

@@ -1,31 +1,33 @@
-//! Builds, and optionally pushes, the images of services with `build:`. Runs the local `docker` CLI and
-//! forwards its output to standard error. Does not contact a manager.
+//! Builds the images of services with `build:`, pushes them or tags them for an upload, and points every service that
+//! names such an image at the result. Does not contact a manager.
 //!
-//! To ship an image (`--ship`) is to upload it directly to the nodes, without a registry. This module only
-//! tags such an image.
+//! An upload goes directly to the nodes, without a registry, and holds one platform. An image for several is therefore
+//! built once for each, and one tag stands for all of them:
+//!
+//! ```text
+//! web:latest-1111…   the amd64 build  ─┬─  web:latest-3333…   in the service's spec; on a node, the build for that node
+//! web:latest-2222…   the arm64 build  ─┘
+//! ```
 
+mod docker;
+
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
-use std::process::Stdio;
 
 use anyhow::Context as _;
 use shoal_client::exit::usage_error;
-use shoal_compose::build::{self, ImageBuild};
+use shoal_compose::build::{self, BuildPlatform, ImageBuild};
+use shoal_proto::digest::Digest;
 use shoal_proto::object::service::{Platform, ServiceSpec};
 use shoal_proto::spec::container::PullPolicy;
-use shoal_proto::spec::image::UPLOAD_ID_CHARS;
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::process::Command;
+use shoal_proto::spec::image::{UPLOAD_ID_CHARS, to_familiar};
+
+use self::docker::BuildRun;
+pub(super) use self::docker::DockerCli;
 
 /// Container label with the ID of a locally built image that has no digest. A rebuild changes the label and
 /// so replaces the tasks.
 const BUILT_LABEL: &str = "io.shoal.built";
-
-/// Turns off the provenance attestation that buildx adds by default. It contains the build time, and the
-/// containerd image store includes it in the image's ID and digest, so an unchanged build would replace all
-/// tasks. An environment variable is used because the classic builder rejects `--provenance`. `provenance:`
-/// and `sbom:` in the Compose file still apply.
-const NO_DEFAULT_ATTESTATIONS: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
 
 /// Maximum length of an image tag.
 const TAG_CHARS_MAX: usize = 128;
@@ -50,7 +52,9 @@ pub(super) fn keep_uploaded_images(
     services: &mut [ServiceSpec],
     running: &BTreeMap<String, ServiceSpec>,
 ) -> Vec<String> {
-    let is_unnamed = |service: &ServiceSpec| builds.get(&service.name).is_some_and(|build| build.is_unnamed);
+    let is_unnamed = |service: &ServiceSpec| {
+        build::build_for(builds, &service.name).is_some_and(|(_, build)| build.is_unnamed)
+    };
     let mut names = Vec::new();
     for ServiceSpec { name, template, .. } in services.iter_mut().filter(|service| is_unnamed(service)) {
         template.container.pull = PullPolicy::Never;
@@ -67,226 +71,263 @@ pub(super) fn keep_uploaded_images(
     names
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The result of one `build:` section.
+#[derive(Debug, Clone)]
 pub(super) struct BuiltImage {
-    /// The registry digest, or `None` if the image was not pushed.
-    digest: Option<String>,
-    /// The image ID in the local Engine.
-    id: String,
+    /// The name that services refer to.
+    pub image: String,
+    place: ImagePlace,
     platforms: Vec<Platform>,
 }
 
-/// A wrapper around the local `docker` CLI.
-pub(super) struct DockerCli {
-    program: OsString,
+/// Where the nodes get a built image.
+#[derive(Debug, Clone)]
+enum ImagePlace {
+    /// Only the local Engine has the image with this ID.
+    Engine(String),
+    /// The registry has the image with this digest.
+    Registry(String),
+    /// The deploy uploads it. These are the local tags of its platforms, with the local Engine's first.
+    Upload(Vec<(Platform, String)>),
 }
 
-impl Default for DockerCli {
-    fn default() -> Self {
-        Self {
-            program: "docker".into(),
+impl BuiltImage {
+    /// Returns whether the deploy must upload the image.
+    pub(super) const fn needs_upload(&self) -> bool {
+        matches!(self.place, ImagePlace::Upload(_))
+    }
+
+    /// Runs `action` while the image's local tag names the build for a node's platform. The tag then returns to the
+    /// local Engine's platform, because that Engine may be a node too.
+    pub(super) async fn with_platform(
+        &self,
+        docker: &DockerCli,
+        (os, arch): (&str, &str),
+        action: impl Future<Output = anyhow::Result<()>>,
+    ) -> anyhow::Result<()> {
+        let ImagePlace::Upload(tags) = &self.place else {
+            return action.await;
+        };
+        let index = tags.iter().position(|(platform, _)| platform.runs_on(os, arch));
+        match index.with_context(|| format!("{} was not built for {os}/{arch}", self.image))? {
+            0 => action.await,
+            index => {
+                docker.tag(&tags[index].1, &self.image).await?;
+                let result = action.await;
+                docker.tag(&tags[0].1, &self.image).await?;
+                result
+            }
+        }
+    }
+
+    fn apply_to(&self, service: &mut ServiceSpec) {
+        let container = &mut service.template.container;
+        if to_familiar(&container.image) != to_familiar(&self.image) {
+            container.image.clone_from(&self.image);
+        }
+        container.image_digest = None;
+        match &self.place {
+            ImagePlace::Registry(digest) => container.image_digest = Some(digest.clone()),
+            // The image is in no registry, so the nodes must not try to pull it.
+            ImagePlace::Upload(_) => container.pull = PullPolicy::Never,
+            ImagePlace::Engine(id) => {
+                anstream::eprintln!(
+                    "warning: {}: {} was built locally and not pushed, so only a node that uses this \
+                     machine's Engine can run it; add --push or --ship",
+                    service.name,
+                    self.image
+                );
+                container.labels.insert(BUILT_LABEL.to_owned(), id.clone());
+            }
+        }
+        if service.template.placement.platforms.is_empty() {
+            service.template.placement.platforms.clone_from(&self.platforms);
         }
     }
 }
 
-impl DockerCli {
-    /// Builds the images of all services with `build:` and updates their specs to reference the results.
-    /// Returns the full names of those services.
-    ///
-    /// Fails if a build or push fails. The cluster is then unchanged.
-    pub(super) async fn build_all(
-        &self,
-        builds: &BTreeMap<String, ImageBuild>,
-        services: &mut [ServiceSpec],
-        mode: BuildMode,
-    ) -> anyhow::Result<Vec<String>> {
-        if mode == BuildMode::Push {
-            validate_push_targets(builds, services)?;
+/// Builds the images that `services` run, and updates their specs to reference the results. Returns the results by
+/// service name.
+///
+/// Fails if a build or push fails. The cluster is then unchanged.
+pub(super) async fn build_all(
+    docker: &DockerCli,
+    builds: &BTreeMap<String, ImageBuild>,
+    services: &mut [ServiceSpec],
+    mode: BuildMode,
+) -> anyhow::Result<BTreeMap<String, BuiltImage>> {
+    let users = services.iter_mut().filter_map(|service| {
+        let (name, build) = build::build_for(builds, &service.name)?;
+        Some((service, name, build))
+    });
+    let users = Vec::from_iter(users);
+    if mode == BuildMode::Skip || users.is_empty() {
+        for (service, ..) in users {
+            anstream::eprintln!(
+                "note: {}: {} is not built for a plan; using the image as it is",
+                service.name,
+                service.template.container.image
+            );
         }
-        let mut built_services = Vec::new();
-        let mut visited = BTreeSet::new();
-        for service in services {
-            let Some((name, build)) = builds.get_key_value(&service.name) else {
-                continue;
-            };
-            let image = service.template.container.image.clone();
-            if mode == BuildMode::Skip {
-                anstream::eprintln!(
-                    "note: {}: {image} is not built for a plan; using the image as it is",
-                    service.name
-                );
-                continue;
-            }
-            // First build the services that provide its base images. `visited` skips images already built.
-            for name in build::build_order(builds, name, &mut visited).map_err(anyhow::Error::msg)? {
-                self.build(name, &builds[name]).await?;
-            }
-            let built = self.push_and_inspect(&service.name, &image, build, mode).await?;
-            if mode == BuildMode::Ship || (mode == BuildMode::Local && build.is_unnamed) {
-                let tagged = content_tag(&image, &built.id);
-                self.tag(&image, &tagged).await?;
-                service.template.container.image = tagged;
-                // The image is in no registry, so the nodes must not try to pull it.
-                service.template.container.pull = PullPolicy::Never;
-            } else if built.digest.is_none() {
-                anstream::eprintln!(
-                    "warning: {}: {image} was built locally and not pushed, so only a node that uses this \
-                 machine's Engine can run it; add --push or --ship",
-                    service.name
-                );
-                let labels = &mut service.template.container.labels;
-                labels.insert(BUILT_LABEL.to_owned(), built.id);
-            }
-            service.template.container.image_digest = built.digest;
-            if service.template.placement.platforms.is_empty() {
-                service.template.placement.platforms = built.platforms;
-            }
-            built_services.push(service.name.clone());
-        }
-        Ok(built_services)
+        return Ok(BTreeMap::new());
     }
+    if mode == BuildMode::Push {
+        validate_push_targets(users.iter().map(|(_, name, build)| (*name, *build)))?;
+    }
+    let mut builder = ImageBuilder {
+        docker,
+        builds,
+        has_buildx: docker.has_buildx().await?,
+        loaded: BTreeMap::new(),
+    };
+    let (mut by_build, mut by_service) = (BTreeMap::new(), BTreeMap::new());
+    for (service, name, _) in users {
+        let built: &BuiltImage = match by_build.entry(name) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(builder.produce(name, mode).await?),
+        };
+        built.apply_to(service);
+        by_service.insert(service.name.clone(), built.clone());
+    }
+    Ok(by_service)
+}
 
-    /// Pushes a built image if `mode` is `Push`, and returns its digest, ID and platforms.
-    async fn push_and_inspect(
-        &self,
-        service: &str,
-        image: &str,
-        build: &ImageBuild,
-        mode: BuildMode,
-    ) -> anyhow::Result<BuiltImage> {
-        let mut digest = None;
-        if mode == BuildMode::Push {
-            let pushed = self.push(image).await;
-            digest = Some(pushed.with_context(|| format!("failed to push {image} for {service}"))?);
+/// Runs the builds of one deploy. A build is identified by the name of the service that declares it.
+struct ImageBuilder<'a> {
+    docker: &'a DockerCli,
+    builds: &'a BTreeMap<String, ImageBuild>,
+    has_buildx: bool,
+    /// The build and the platforms that each image name stands for in the local Engine.
+    loaded: BTreeMap<&'a str, (&'a str, &'a [BuildPlatform])>,
+}
+
+impl<'a> ImageBuilder<'a> {
+    async fn produce(&mut self, name: &'a str, mode: BuildMode) -> anyhow::Result<BuiltImage> {
+        let run = self.run(name, &[]);
+        if mode == BuildMode::Ship || (mode == BuildMode::Local && run.build.is_unnamed) {
+            return self.produce_upload(name).await;
         }
-        let (id, native_platform) = self.inspect(image).await?;
-        let platforms = if build.platforms.is_empty() {
-            vec![native_platform]
+        let image = run.image;
+        let mut platforms = Vec::from_iter(run.platforms.iter().map(|built| built.platform.clone()));
+        self.load_bases(name, run.platforms).await?;
+        let place = if mode == BuildMode::Push && self.has_buildx && platforms.len() > 1 {
+            let pushed = announce(image, name, self.docker.build_into_registry(&run));
+            ImagePlace::Registry(pushed.await?)
         } else {
-            build.platforms.clone()
+            self.load(name, run.platforms).await?;
+            let digest = match mode {
+                BuildMode::Push => {
+                    let pushed = self.docker.push(image).await;
+                    Some(pushed.with_context(|| format!("failed to push {image} for {name}"))?)
+                }
+                _ => None,
+            };
+            let (id, native) = self.docker.inspect(image).await?;
+            if platforms.is_empty() {
+                platforms.push(native);
+            }
+            digest.map_or(ImagePlace::Engine(id), ImagePlace::Registry)
         };
         Ok(BuiltImage {
-            digest,
-            id,
+            image: image.to_owned(),
+            place,
             platforms,
         })
     }
 
-    async fn build(&self, service: &str, build: &ImageBuild) -> anyhow::Result<()> {
-        let image = build.image.as_deref().unwrap_or(service);
-        anstream::eprintln!("building {image} for {service}");
-        let built = self.run_build(image, build).await;
-        built.with_context(|| format!("failed to build {image} for {service}"))
-    }
-
-    async fn run_build(&self, image: &str, build: &ImageBuild) -> anyhow::Result<()> {
-        let mut command = self.command(["build", "--tag", image]);
-        command.args(&build.options).arg(&build.context);
-        if std::env::var_os(NO_DEFAULT_ATTESTATIONS).is_none() {
-            command.env(NO_DEFAULT_ATTESTATIONS, "1");
-        }
-        command.envs(&build.environment);
-        // Standard output is reserved for the command's results.
-        command.stdout(std::io::stderr());
-        if build.inline_dockerfile.is_some() {
-            command.stdin(Stdio::piped());
-        }
-        let mut child = self.spawn(command)?;
-        if let Some(text) = &build.inline_dockerfile
-            && let Some(mut input) = child.stdin.take()
-        {
-            // If `docker` exits early it prints its own error, so a failed write can be ignored.
-            let _ = input.write_all(text.as_bytes()).await;
-        }
-        check_status(child.wait().await?, "build")
-    }
-
-    /// Pushes an image and returns its registry digest.
-    async fn push(&self, image: &str) -> anyhow::Result<String> {
-        let mut command = self.command(["push", image]);
-        command.stdout(Stdio::piped());
-        let mut child = self.spawn(command)?;
-        let output = child.stdout.take().expect("standard output is piped above");
-        let mut lines = BufReader::new(output).lines();
-        let mut digest = None;
-        while let Some(line) = lines.next_line().await? {
-            anstream::eprintln!("{line}");
-            digest = parse_digest(&line).or(digest);
-        }
-        check_status(child.wait().await?, "push")?;
-        digest.context("`docker push` printed no digest")
-    }
-
-    async fn tag(&self, image: &str, name: &str) -> anyhow::Result<()> {
-        let mut child = self.spawn(self.command(["tag", image, name]))?;
-        check_status(child.wait().await?, "tag")
-    }
-
-    /// Starts `docker save`, which writes the image archive to the child's standard output.
-    pub(super) fn save(&self, image: &str) -> anyhow::Result<tokio::process::Child> {
-        let mut command = self.command(["save", image]);
-        command.stdout(Stdio::piped());
-        self.spawn(command)
-    }
-
-    /// Returns the ID and the platform of a local image.
-    async fn inspect(&self, image: &str) -> anyhow::Result<(String, Platform)> {
-        let format = "{{.Id}} {{.Os}} {{.Architecture}}";
-        let mut command = self.command(["image", "inspect", "--format", format, image]);
-        command.stdout(Stdio::piped());
-        let output = self.spawn(command)?.wait_with_output().await?;
-        check_status(output.status, "image inspect")?;
-        let text = String::from_utf8_lossy(&output.stdout);
-        let mut fields = text.split_whitespace().map(str::to_owned);
-        let (Some(id), Some(os), Some(arch)) = (fields.next(), fields.next(), fields.next()) else {
-            anyhow::bail!("unexpected output from `docker image inspect` for {image}: {text:?}");
+    /// Builds each platform on its own, and tags the results by their content.
+    async fn produce_upload(&mut self, name: &'a str) -> anyhow::Result<BuiltImage> {
+        let BuildRun { image, platforms, .. } = self.run(name, &[]);
+        let each = match platforms {
+            [] => vec![platforms],
+            _ => platforms.chunks(1).collect(),
         };
-        Ok((id, Platform { os, arch }))
-    }
-
-    fn command<const N: usize>(&self, args: [&str; N]) -> Command {
-        let mut command = Command::new(&self.program);
-        command.args(args).stdin(Stdio::null()).kill_on_drop(true);
-        command
-    }
-
-    fn spawn(&self, mut command: Command) -> anyhow::Result<tokio::process::Child> {
-        command.spawn().map_err(|error| {
-            let program = self.program.to_string_lossy();
-            anyhow::anyhow!(
-                "cannot run {program}: {error}; install the Docker CLI, or build the image elsewhere and \
-                 set image:"
-            )
+        let mut tags = Vec::new();
+        for target in each {
+            self.load_bases(name, target).await?;
+            self.load(name, target).await?;
+            let (id, native) = self.docker.inspect(image).await?;
+            let tag = content_tag(image, &id);
+            self.docker.tag(image, &tag).await?;
+            tags.push((target.first().map_or(native, |built| built.platform.clone()), tag));
+        }
+        let platforms = tags.iter().map(|(platform, _)| platform.clone()).collect();
+        let mut tagged = tags[0].1.clone();
+        if tags.len() > 1 {
+            let all: String = tags.iter().map(|(_, tag)| tag.as_str()).collect();
+            tagged = content_tag(image, &Digest::of(all.as_bytes()).to_string());
+            let local = self.docker.architecture().await?;
+            tags.sort_by_key(|(platform, _)| !platform.runs_on("linux", &local));
+            self.docker.tag(&tags[0].1, &tagged).await?;
+        }
+        Ok(BuiltImage {
+            image: tagged,
+            place: ImagePlace::Upload(tags),
+            platforms,
         })
+    }
+
+    /// Builds the images that the build `name` has as its bases.
+    async fn load_bases(&mut self, name: &'a str, wanted: &[BuildPlatform]) -> anyhow::Result<()> {
+        let order =
+            build::build_order(self.builds, name, &mut BTreeSet::new()).map_err(anyhow::Error::msg)?;
+        for base in order.into_iter().filter(|base| *base != name) {
+            self.load(base, wanted).await?;
+        }
+        Ok(())
+    }
+
+    /// Builds an image into the local Engine, unless its name already stands for that build.
+    async fn load(&mut self, name: &'a str, wanted: &[BuildPlatform]) -> anyhow::Result<()> {
+        let run = self.run(name, wanted);
+        let content = (name, run.platforms);
+        if self.loaded.insert(run.image, content) == Some(content) {
+            return Ok(());
+        }
+        announce(run.image, name, self.docker.build(&run, self.has_buildx)).await
+    }
+
+    /// Describes the build `name`. It is limited to the `wanted` platform, if that is a single one of its own.
+    fn run(&self, name: &'a str, wanted: &[BuildPlatform]) -> BuildRun<'a> {
+        let build = &self.builds[name];
+        let only = build.platforms.chunks(1).find(|own| *own == wanted);
+        BuildRun {
+            build,
+            image: build.image.as_deref().unwrap_or(name),
+            platforms: only.unwrap_or(&build.platforms),
+            has_local_base: build
+                .base_services
+                .values()
+                .any(|base| self.builds.contains_key(base)),
+        }
     }
 }
 
+/// Names the image and its service before a build, and in the build's error.
+async fn announce<T>(
+    image: &str,
+    service: &str,
+    build: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    anstream::eprintln!("building {image} for {service}");
+    build
+        .await
+        .with_context(|| format!("failed to build {image} for {service}"))
+}
+
 /// Rejects image names without a `/`, which would be pushed to Docker Hub's official `library` namespace.
-fn validate_push_targets(
-    builds: &BTreeMap<String, ImageBuild>,
-    services: &[ServiceSpec],
-) -> anyhow::Result<()> {
-    let built = services
-        .iter()
-        .filter(|service| builds.contains_key(&service.name));
-    let unqualified = built.filter(|service| !service.template.container.image.contains('/'));
-    let names: Vec<&str> = unqualified.map(|service| service.name.as_str()).collect();
+fn validate_push_targets<'a>(builds: impl Iterator<Item = (&'a str, &'a ImageBuild)>) -> anyhow::Result<()> {
+    let unqualified =
+        builds.filter(|(_, build)| !build.image.as_ref().is_some_and(|image| image.contains('/')));
+    let names: BTreeSet<&str> = unqualified.map(|(name, _)| name).collect();
     if names.is_empty() {
         return Ok(());
     }
     let message = format!(
         "no registry to push to for {}: set image: next to build:, such as image: registry.example/web",
-        names.join(", ")
+        Vec::from_iter(names).join(", ")
     );
     Err(usage_error(message))
-}
-
-fn check_status(status: std::process::ExitStatus, subcommand: &str) -> anyhow::Result<()> {
-    anyhow::ensure!(
-        status.success(),
-        "`docker {subcommand}` failed with {status}; nothing has changed in the cluster"
-    );
-    Ok(())
 }
 
 /// Appends the start of the image ID to the tag, as in `shop-api:2-0123456789ab`. The name then changes, and
@@ -300,14 +341,6 @@ fn content_tag(image: &str, id: &str) -> String {
     };
     let tag: String = tag.chars().take(TAG_CHARS_MAX - UPLOAD_ID_CHARS - 1).collect();
     format!("{path}:{tag}-{id}")
-}
-
-/// Parses the digest from a line of `docker push` output, such as `1.2: digest: sha256:… size: 528`.
-fn parse_digest(line: &str) -> Option<String> {
-    let (_, rest) = line.split_once("digest: ")?;
-    let digest = rest.split_whitespace().next()?;
-    let hex = digest.strip_prefix("sha256:")?;
-    (hex.len() == 64 && hex.bytes().all(|b| b.is_ascii_hexdigit())).then(|| digest.to_owned())
 }
 
 #[cfg(unix)]

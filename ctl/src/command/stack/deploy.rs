@@ -31,7 +31,7 @@ use shoal_terminal::render::output::{Format, print_line, write_stdout};
 use shoal_terminal::wait::{Goal, WaitArgs, WaitSummary, success_label, suggest_stack_wait};
 use shoal_text::words::short_digests;
 
-use super::build::{BuildMode, DockerCli, keep_uploaded_images};
+use super::build::{BuildMode, DockerCli, build_all, keep_uploaded_images};
 use super::files::ComposeFileArgs;
 use super::locations::ConflictLocations;
 use super::select::SelectArgs;
@@ -207,15 +207,12 @@ async fn build_images(
     mode: BuildMode,
 ) -> anyhow::Result<Vec<String>> {
     let docker = DockerCli::default();
-    let built = docker.build_all(&loaded.builds, services, mode).await?;
+    let built = build_all(&docker, &loaded.builds, services, mode).await?;
     if mode == BuildMode::Skip {
         return Ok(keep_uploaded_images(&loaded.builds, services, running));
     }
-    let uploaded = services
-        .iter()
-        .filter(|service| built.contains(&service.name) && service.template.container.is_uploaded());
-    ship::ship(cluster, &docker, &Vec::from_iter(uploaded), mode).await?;
-    Ok(built)
+    ship::ship(cluster, &docker, services, &built, mode).await?;
+    Ok(built.into_keys().collect())
 }
 
 /// Warns if `COMPOSE_PROJECT_NAME` would create a second stack from files that are already deployed under

@@ -1,7 +1,7 @@
-//! Uploads locally built images to the nodes, without a registry. One node is enough, because the others copy the image
-//! from it. `--ship` uploads to every node that could run the image.
+//! Uploads locally built images to the nodes, without a registry. One node of each platform is enough, because the others
+//! copy the image from it. `--ship` uploads to every node that could run the image.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context as _;
 use futures::Stream;
@@ -14,71 +14,117 @@ use shoal_proto::spec::constraint;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::ChildStdout;
 
-use super::build::{BuildMode, DockerCli};
+use super::build::{BuildMode, BuiltImage, DockerCli};
 use crate::command::warn;
 
-/// Uploads the image of each service.
+/// Uploads the images in `built` that no registry has.
 ///
 /// Fails if no ready node is eligible or an upload fails. The cluster's services are then unchanged.
 pub(super) async fn ship(
     cluster: &mut ClusterClient,
     docker: &DockerCli,
-    services: &[&ServiceSpec],
+    services: &[ServiceSpec],
+    built: &BTreeMap<String, BuiltImage>,
     mode: BuildMode,
 ) -> anyhow::Result<()> {
-    if services.is_empty() {
+    let uploads = services
+        .iter()
+        .filter_map(|service| Some((service, built.get(&service.name)?)));
+    let uploads = Vec::from_iter(uploads.filter(|(_, built)| built.needs_upload()));
+    if uploads.is_empty() {
         return Ok(());
     }
     let rows = cluster.nodes(Vec::new()).await?;
     let has_copies = cluster.level().await? >= level::FOURTH;
-    let can_copy = |node: &Node| {
-        let description = node.status.description.as_ref();
-        has_copies && description.is_some_and(|agent| agent.level >= level::FOURTH)
-    };
     // Services can share an image, so each pair of node and image is handled only once.
     let mut handled = BTreeSet::new();
-    for service in services {
-        let image = &service.template.container.image;
-        let (ready, not_ready): (Vec<&Node>, Vec<&Node>) = rows
-            .iter()
-            .map(|row| &row.node)
-            .filter(|node| is_eligible(&service.template.placement, node))
-            .partition(|node| node.status.state == NodeState::Ready);
-        if ready.is_empty() {
-            anyhow::bail!(no_eligible_node_message(image, &service.template.placement));
-        }
-        for node in not_ready
-            .iter()
-            .filter(|node| !can_copy(node) && handled.insert((node.id, image)))
-        {
-            warn(&[format!(
-                "node {} is not ready, so image {image} was not sent to it; deploy again when the node is \
-                 ready, or tasks will fail on it",
-                node.name()
-            )]);
+    for (service, built) in uploads {
+        let (image, placement) = (&built.image, &service.template.placement);
+        let nodes = rows.iter().map(|row| &row.node);
+        let nodes = Vec::from_iter(nodes.filter(|node| is_eligible(placement, node)));
+        if !nodes.iter().any(|node| is_ready(node)) {
+            anyhow::bail!(no_eligible_node_message(image, placement));
         }
         let holders = match has_copies {
             true => cluster.inspect_image(image).await?.node_ids,
             false => Vec::new(),
         };
-        let has_image = |node: &Node| holders.contains(&node.id.to_string());
-        let sources = ready.iter().filter(|node| can_copy(node));
-        let source = sources.min_by_key(|node| (!has_image(node), node.full_disk().is_some()));
-        // A node that has the image reads none of the upload, but registers the image for pruning.
-        let targets = ready.iter().filter(|node| {
-            mode == BuildMode::Ship
-                || !can_copy(node)
-                || has_image(node)
-                || source.is_some_and(|source| source.id == node.id)
-        });
-        for node in targets.filter(|node| handled.insert((node.id, image))) {
-            if !has_image(node) {
-                anstream::eprintln!("sending {image} to {}", node.name());
+        let recipients = Recipients {
+            nodes,
+            holders,
+            has_copies,
+        };
+        for node in recipients
+            .list(mode)
+            .filter(|node| handled.insert((node.id, image)))
+        {
+            let name = node.name();
+            if !is_ready(node) {
+                warn(&[format!(
+                    "node {name} is not ready, so image {image} was not sent to it; deploy again when the node is \
+                     ready, or tasks will fail on it"
+                )]);
+                continue;
             }
-            send(cluster, docker, image, node).await?;
+            if !recipients.has_image(node) {
+                anstream::eprintln!("sending {image} to {name}");
+            }
+            built
+                .with_platform(docker, platform(node), send(cluster, docker, image, node))
+                .await?;
         }
     }
     Ok(())
+}
+
+/// Chooses the nodes that need an upload of an image.
+struct Recipients<'a> {
+    /// The nodes that could run the image.
+    nodes: Vec<&'a Node>,
+    /// The IDs of the nodes that have it.
+    holders: Vec<String>,
+    /// Whether the cluster's level allows copies between nodes.
+    has_copies: bool,
+}
+
+impl Recipients<'_> {
+    /// Returns the nodes to upload to, and those that are not ready and cannot copy the image later. A node that has the
+    /// image reads none of the upload, but registers the image for pruning.
+    fn list(&self, mode: BuildMode) -> impl Iterator<Item = &Node> {
+        self.nodes.iter().copied().filter(move |node| {
+            let needs_upload = self.source_for(node).is_none_or(|source| source.id == node.id);
+            needs_upload || (is_ready(node) && (mode == BuildMode::Ship || self.has_image(node)))
+        })
+    }
+
+    /// Returns the node from which `node` can copy the image.
+    fn source_for(&self, node: &Node) -> Option<&Node> {
+        let can_copy = |node: &Node| {
+            let description = node.status.description.as_ref();
+            self.has_copies && description.is_some_and(|agent| agent.level >= level::FOURTH)
+        };
+        let peers = self
+            .nodes
+            .iter()
+            .copied()
+            .filter(|peer| platform(peer) == platform(node));
+        let sources = peers.filter(|peer| can_copy(node) && can_copy(peer) && is_ready(peer));
+        sources.min_by_key(|source| (!self.has_image(source), source.full_disk().is_some()))
+    }
+
+    fn has_image(&self, node: &Node) -> bool {
+        self.holders.contains(&node.id.to_string())
+    }
+}
+
+fn is_ready(node: &Node) -> bool {
+    node.status.state == NodeState::Ready
+}
+
+/// Returns a node's operating system and architecture.
+fn platform(node: &Node) -> (&str, &str) {
+    let description = node.status.description.as_ref();
+    description.map_or(("", ""), |host| (host.os.as_str(), host.arch.as_str()))
 }
 
 /// Returns whether a node is eligible under `placement`, regardless of its current load.
@@ -147,11 +193,50 @@ fn chunks(archive: ChildStdout) -> impl Stream<Item = Vec<u8>> + Send + 'static 
 mod tests {
     use shoal_proto::id::NodeId;
     use shoal_proto::object::Meta;
-    use shoal_proto::object::node::{Availability, Node, NodeDescription, NodePlan, NodeStatus};
+    use shoal_proto::object::node::{Availability, Node, NodeDescription, NodePlan, NodeState, NodeStatus};
     use shoal_proto::object::service::{Placement, Platform};
     use shoal_proto::time::Timestamp;
 
-    use super::is_eligible;
+    use super::{BuildMode, Recipients, is_eligible, level};
+
+    #[test]
+    fn one_node_of_each_platform_gets_the_upload() {
+        let hosts = [
+            ("x86_64", NodeState::Down),
+            ("x86_64", NodeState::Ready),
+            ("x86_64", NodeState::Ready),
+            ("aarch64", NodeState::Ready),
+            ("aarch64", NodeState::Ready),
+            ("riscv64", NodeState::Down),
+        ];
+        let nodes = (0..).zip(hosts).map(|(number, (arch, state))| Node {
+            id: NodeId::new(Timestamp::ZERO, number),
+            meta: Meta::default(),
+            plan: NodePlan::default(),
+            status: NodeStatus {
+                state,
+                description: Some(NodeDescription {
+                    arch: arch.to_owned(),
+                    level: level::CURRENT,
+                    ..NodeDescription::default()
+                }),
+                ..NodeStatus::default()
+            },
+        });
+        let nodes = Vec::from_iter(nodes);
+        let chosen = |holders: &[usize], mode| {
+            let recipients = Recipients {
+                nodes: nodes.iter().collect(),
+                holders: holders.iter().map(|index| nodes[*index].id.to_string()).collect(),
+                has_copies: true,
+            };
+            let index = |chosen: &Node| nodes.iter().position(|node| node.id == chosen.id).unwrap();
+            Vec::from_iter(recipients.list(mode).map(index))
+        };
+        assert_eq!(chosen(&[], BuildMode::Local), [1, 3, 5]);
+        assert_eq!(chosen(&[4], BuildMode::Local), [1, 4, 5]);
+        assert_eq!(chosen(&[], BuildMode::Ship), [1, 2, 3, 4, 5]);
+    }
 
     #[test]
     fn eligibility_follows_platform_constraints_and_availability() {

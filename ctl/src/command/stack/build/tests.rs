@@ -12,7 +12,7 @@ use shoal_compose::build::ImageSource;
 use shoal_compose::{ComposeInput, LoadOptions};
 use shoal_proto::object::service::ServiceSpec;
 
-use super::{BUILT_LABEL, BuildMode, DockerCli, content_tag};
+use super::{BUILT_LABEL, BuildMode, DockerCli, build_all, content_tag, keep_uploaded_images};
 
 const FILE: &str = "
 services:
@@ -41,17 +41,31 @@ secrets:
 
 const DIGEST: &str = "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
-/// Installs a fake `docker` in `folder` that prints canned output and appends its arguments to the file
-/// `calls`. A build also writes its stdin to `dockerfile`, three of its variables to `token`, and the
-/// attestation setting to `no-attestations`.
+/// A `docker` with the classic builder, or with buildx if the file `buildx` exists. It appends its arguments to the file
+/// `calls`. A build also writes its stdin to `dockerfile`, three of its variables to `token`, and the attestation setting
+/// to `no-attestations`. An image's ID is the checksum of the last build's arguments, and the Engine runs on arm64.
+const FAKE_DOCKER: &str = r#"#!/bin/sh
+cd "$(dirname "$0")"
+[ "$*" != 'build --help' ] || exec cat buildx
+echo "$@" >>calls
+case $1 in
+  build)
+    cat >>dockerfile
+    echo "$TOKEN$VERSION$PASSED" >>token
+    echo "$BUILDX_NO_DEFAULT_ATTESTATIONS" >no-attestations
+    echo "$@" | cksum | { read -r sum _; printf 'sha256:%012x' "$sum"; } >id
+    while [ $# != 0 ] && [ "$1" != --metadata-file ]; do shift; done
+    [ $# = 0 ] || echo '{"containerimage.digest": "DIGEST"}' >"$2"
+    exit EXIT_CODE ;;
+  push) echo 'latest: digest: DIGEST size: 528' ;;
+  image) echo "$(cat id) linux amd64" ;;
+  version) echo arm64 ;;
+esac
+"#;
+
 fn fake_docker(folder: &Path, build_exit_code: i32) -> DockerCli {
-    let script = format!(
-        "#!/bin/sh\necho \"$@\" >> {0}/calls\ncase \"$1\" in\n  build) cat >> {0}/dockerfile; echo \"$TOKEN$VERSION$PASSED\" >> {0}/token; \
-         echo \"$BUILDX_NO_DEFAULT_ATTESTATIONS\" > {0}/no-attestations; \
-         exit {build_exit_code};;\n  push) echo 'latest: digest: {DIGEST} size: 528';;\n  image) echo sha256:abc linux \
-         amd64;;\nesac\n",
-        folder.display()
-    );
+    let script = FAKE_DOCKER.replace("DIGEST", DIGEST);
+    let script = script.replace("EXIT_CODE", &build_exit_code.to_string());
     let program = folder.join("docker");
     fs::write(&program, script).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
@@ -96,11 +110,10 @@ async fn passes_build_options_and_pins_the_pushed_digest() {
     let folder = tempfile::tempdir().unwrap();
     let docker = fake_docker(folder.path(), 0);
     let (builds, mut services) = load_sample(folder.path());
-    let built = docker
-        .build_all(&builds, &mut services, BuildMode::Push)
+    let built = build_all(&docker, &builds, &mut services, BuildMode::Push)
         .await
         .unwrap();
-    assert_eq!(built, ["st_inline", "st_web"]);
+    assert!(built.keys().eq(["st_inline", "st_web"]));
     let calls = fs::read_to_string(folder.path().join("calls")).unwrap();
     let dir = folder.path().display();
     // Build argument values go through the environment, except `HOME`, which would affect `docker` itself.
@@ -137,13 +150,15 @@ async fn labels_an_unpushed_image_with_its_id() {
     let folder = tempfile::tempdir().unwrap();
     let (builds, mut services) = load_sample(folder.path());
     let docker = fake_docker(folder.path(), 0);
-    docker
-        .build_all(&builds, &mut services, BuildMode::Local)
+    build_all(&docker, &builds, &mut services, BuildMode::Local)
         .await
         .unwrap();
     let web = services.iter().find(|service| service.name == "st_web").unwrap();
     assert_eq!(web.template.container.image_digest, None);
-    assert_eq!(web.template.container.labels[BUILT_LABEL], "sha256:abc");
+    assert_eq!(
+        web.template.container.labels[BUILT_LABEL],
+        fs::read_to_string(folder.path().join("id")).unwrap()
+    );
     assert!(
         !fs::read_to_string(folder.path().join("calls"))
             .unwrap()
@@ -156,8 +171,7 @@ async fn disables_default_attestations() {
     let folder = tempfile::tempdir().unwrap();
     let (builds, mut services) = load_sample(folder.path());
     let docker = fake_docker(folder.path(), 0);
-    docker
-        .build_all(&builds, &mut services, BuildMode::Ship)
+    build_all(&docker, &builds, &mut services, BuildMode::Ship)
         .await
         .unwrap();
     let value = fs::read_to_string(folder.path().join("no-attestations")).unwrap();
@@ -171,7 +185,7 @@ async fn rejects_a_push_without_a_registry_before_building() {
         "services: {web: {build: .}, api: {image: api:2, build: .}, good: {image: r.example/x, build: .}}";
     let (builds, mut services) = load_text(folder.path(), text);
     let docker = fake_docker(folder.path(), 0);
-    let result = docker.build_all(&builds, &mut services, BuildMode::Push).await;
+    let result = build_all(&docker, &builds, &mut services, BuildMode::Push).await;
     let message = result.unwrap_err().to_string();
     assert!(
         message.contains("no registry to push to for st_api, st_web:"),
@@ -192,11 +206,10 @@ services:
 ";
     let (builds, mut services) = load_text(folder.path(), text);
     let docker = fake_docker(folder.path(), 0);
-    let built = docker
-        .build_all(&builds, &mut services, BuildMode::Local)
+    let built = build_all(&docker, &builds, &mut services, BuildMode::Local)
         .await
         .unwrap();
-    assert_eq!(built, ["st_app"]);
+    assert!(built.keys().eq(["st_app"]));
     let calls = fs::read_to_string(folder.path().join("calls")).unwrap();
     let lines: Vec<&str> = calls.lines().collect();
     assert!(lines[0].starts_with("build --tag st-zero "), "{calls}");
@@ -211,13 +224,11 @@ async fn dry_run_skips_builds_and_errors_name_the_service() {
     let (builds, mut services) = load_sample(folder.path());
     let docker = fake_docker(folder.path(), 3);
     let before = services.clone();
-    docker
-        .build_all(&builds, &mut services, BuildMode::Skip)
+    build_all(&docker, &builds, &mut services, BuildMode::Skip)
         .await
         .unwrap();
     assert_eq!(services, before);
-    let error = docker
-        .build_all(&builds, &mut services, BuildMode::Push)
+    let error = build_all(&docker, &builds, &mut services, BuildMode::Push)
         .await
         .unwrap_err();
     let text = format!("{error:#}");
@@ -229,11 +240,135 @@ async fn dry_run_skips_builds_and_errors_name_the_service() {
     let missing_docker = DockerCli {
         program: folder.path().join("none").into(),
     };
-    let error = missing_docker
-        .build_all(&builds, &mut services, BuildMode::Local)
+    let error = build_all(&missing_docker, &builds, &mut services, BuildMode::Local)
         .await
         .unwrap_err();
     assert!(format!("{error:#}").contains("install the Docker CLI"));
+}
+
+/// Returns the recorded calls of one subcommand.
+fn calls_of(folder: &Path, subcommand: &str) -> Vec<String> {
+    let calls = fs::read_to_string(folder.join("calls")).unwrap();
+    let lines = calls.lines().filter_map(|line| line.strip_prefix(subcommand));
+    lines.map(|arguments| arguments.trim().to_owned()).collect()
+}
+
+#[tokio::test]
+async fn every_service_that_names_the_image_gets_its_one_build() {
+    let text = "services: {web: {build: ., image: r.example/app}, worker: {image: r.example/app}, jobs: {image: r.example/app}}";
+    for mode in [BuildMode::Local, BuildMode::Push, BuildMode::Ship] {
+        let folder = tempfile::tempdir().unwrap();
+        let (builds, unbuilt) = load_text(folder.path(), text);
+        let docker = fake_docker(folder.path(), 0);
+        let mut all = unbuilt.clone();
+        build_all(&docker, &builds, &mut all, mode).await.unwrap();
+        assert_eq!(calls_of(folder.path(), "build").len(), 1);
+        let image = |service: &ServiceSpec| {
+            let container = &service.template.container;
+            let label = container.labels.get(BUILT_LABEL).cloned();
+            (container.image_reference(), container.pull, label)
+        };
+        assert_ne!(image(&all[1]), image(&unbuilt[1]));
+        assert!(
+            all.iter().all(|service| image(service) == image(&all[1])),
+            "{all:?}"
+        );
+
+        // `shoal deploy --build worker`
+        let mut only = unbuilt[2..].to_vec();
+        build_all(&docker, &builds, &mut only, mode).await.unwrap();
+        assert_eq!(only, all[2..]);
+    }
+}
+
+#[tokio::test]
+async fn plan_keeps_the_uploaded_image_of_a_service_that_names_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let (builds, mut planned) = load_text(
+        folder.path(),
+        "services: {web: {build: .}, worker: {image: st-web}}",
+    );
+    let mut deployed = planned.clone();
+    let docker = fake_docker(folder.path(), 0);
+    build_all(&docker, &builds, &mut deployed, BuildMode::Local)
+        .await
+        .unwrap();
+    let running = deployed.iter().map(|spec| (spec.name.clone(), spec.clone()));
+    let kept = keep_uploaded_images(&builds, &mut planned, &running.collect());
+    assert_eq!(kept, ["st_web", "st_worker"]);
+    assert_eq!(planned, deployed);
+}
+
+#[tokio::test]
+async fn buildx_loads_one_platform_and_pushes_several_itself() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("buildx"), "  --load  Shorthand for an output").unwrap();
+    let (builds, mut services) = load_sample(folder.path());
+    let docker = fake_docker(folder.path(), 0);
+    build_all(&docker, &builds, &mut services, BuildMode::Push)
+        .await
+        .unwrap();
+    let calls = calls_of(folder.path(), "build");
+    assert!(calls[0].contains(" --load "), "{calls:?}");
+    assert!(
+        calls[1].contains(" --push ") && !calls[1].contains("--load"),
+        "{calls:?}"
+    );
+    assert_eq!(calls_of(folder.path(), "push"), ["registry.example/inline"]);
+    let web = services.iter().find(|service| service.name == "st_web").unwrap();
+    assert_eq!(web.template.container.image_digest.as_deref(), Some(DIGEST));
+}
+
+#[tokio::test]
+async fn uploads_the_build_for_each_nodes_platform_under_one_tag() {
+    let folder = tempfile::tempdir().unwrap();
+    let text = "
+services:
+  web: {build: {platforms: &both [linux/amd64, linux/arm64], additional_contexts: {base: 'service:base'}}}
+  base: {build: {platforms: *both}, profiles: [never]}
+";
+    let (builds, mut services) = load_text(folder.path(), text);
+    let docker = fake_docker(folder.path(), 0);
+    let built = build_all(&docker, &builds, &mut services, BuildMode::Local)
+        .await
+        .unwrap();
+    let calls = calls_of(folder.path(), "build");
+    let expected = [
+        ("st-base", "amd64"),
+        ("st-web", "amd64"),
+        ("st-base", "arm64"),
+        ("st-web", "arm64"),
+    ];
+    assert_eq!(calls.len(), expected.len(), "{calls:?}");
+    for (call, (image, arch)) in calls.iter().zip(expected) {
+        let platform = format!("--platform linux/{arch} ");
+        assert!(
+            call.starts_with(&format!("--tag {image} ")) && call.contains(&platform),
+            "{call}"
+        );
+    }
+    let container = &services[0].template.container;
+    assert!(container.is_uploaded());
+    assert_eq!(services[0].template.placement.platforms.len(), 2);
+
+    let tags = calls_of(folder.path(), "tag st-web ");
+    let names = |tag: &String| {
+        let last = calls_of(folder.path(), "tag").pop();
+        assert_eq!(last, Some(format!("{tag} {}", container.image)));
+    };
+    let (amd64, arm64) = (&tags[0], &tags[1]);
+    assert!(amd64 != arm64 && !tags.contains(&container.image));
+    for (arch, tag) in [("x86_64", amd64), ("aarch64", arm64)] {
+        let upload = async {
+            names(tag);
+            Ok(())
+        };
+        built["st_web"]
+            .with_platform(&docker, ("linux", arch), upload)
+            .await
+            .unwrap();
+        names(arm64);
+    }
 }
 
 #[test]
