@@ -10,8 +10,9 @@ use clap::Args;
 use shoal_bed::Bed;
 
 use crate::containers::{Selector, TIMEOUT, wait_for_count};
+use crate::orchestrator::create_bed;
 use crate::table::median;
-use crate::{create_bed, shoal, swarm};
+use crate::{shoal, swarm};
 
 const HOSTS: usize = 3;
 /// The replicas of the release, and the services of the chain.

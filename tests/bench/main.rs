@@ -29,8 +29,9 @@ mod workloads;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
-use shoal_bed::{Bed, Options, image, package};
+use shoal_bed::package;
 
+use crate::orchestrator::create_bed;
 use crate::table::{Measurement, Results};
 use crate::workloads::{BenchTarget, Workload};
 
@@ -162,14 +163,4 @@ fn round(workload: &Workload, targets: &[BenchTarget<'_>], results: &mut Results
         }
     }
     Ok(())
-}
-
-/// Creates a bed with the test images. All hosts run the same Engine version, so that the results describe
-/// that version.
-fn create_bed(hosts: usize) -> Result<Bed> {
-    let mut options = Options::default();
-    options.engines.truncate(1);
-    let bed = Bed::with(hosts, &options)?;
-    image::load(bed.hosts())?;
-    Ok(bed)
 }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use shoal_bed::{Bed, Host, wait_for};
+use shoal_bed::{Bed, Host, Options, image, wait_for};
 
 /// Timeout for a cluster to form, or to recover from a fault.
 pub(crate) const FORM_TIMEOUT: Duration = Duration::from_secs(90);
@@ -98,6 +98,16 @@ pub(crate) trait Orchestrator {
     fn manager_unit(&self) -> &'static str;
     /// The orchestrator's own systemd units, excluding the Docker Engine.
     fn daemon_units(&self) -> &'static [&'static str];
+}
+
+/// Creates a bed with the test images. All hosts run the same Engine version, so that the results describe
+/// that version.
+pub(crate) fn create_bed(hosts: usize) -> Result<Bed> {
+    let mut options = Options::default();
+    options.engines.truncate(1);
+    let bed = Bed::with(hosts, &options)?;
+    image::load(bed.hosts())?;
+    Ok(bed)
 }
 
 pub(crate) fn is_manager(host: &Host) -> bool {

@@ -281,6 +281,7 @@ const LAYERINGS: &[Layering] = &[
             &["workloads commands"],
             &[
                 "cluster_backup",
+                "deploys",
                 "https",
                 "load",
                 "migrate",
