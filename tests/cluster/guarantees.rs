@@ -26,7 +26,7 @@ services:
     deploy:
       replicas: 2
       placement: {max_replicas_per_node: 1}
-      update_config: {monitor: 2s, delay: "${DELAY:-0s}"}
+      update_config: {order: stop-first, failure_action: pause, monitor: 2s, delay: "${DELAY:-0s}"}
       rollback_config: {monitor: 2s}
     x-shoal:
       routes: [{host: shop.test, port: "${PORT:-8000}", https: false}]

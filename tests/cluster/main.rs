@@ -49,6 +49,7 @@ mod operators;
 mod outage;
 mod packages;
 mod pipeline;
+mod plain_file;
 mod preflight;
 mod restore;
 mod schedules;

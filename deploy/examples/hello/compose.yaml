@@ -17,9 +17,6 @@ services:
       resources:
         limits:
           memory: 64M
-      update_config:
-        order: start-first
-        failure_action: rollback
       restart_policy:
         condition: on-failure
         delay: 1s

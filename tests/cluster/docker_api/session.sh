@@ -5,11 +5,12 @@ docker events --filter scope=swarm >events \
   --format '{{.Type}} {{.Action}} {{.Actor.Attributes.name}} {{index .Actor.Attributes "replicas.new"}}' &
 events=$!
 
-# Swarm attaches the network `bridge`. Shoal accepts it with a warning, which is the one intended difference.
+# Two differences are intended. Swarm attaches the network `bridge`, which Shoal accepts with a warning. And Shoal shows
+# an unset order or failure action as `auto`, where Swarm shows its default.
 normalise() {
   sed -E -e "s/\b$(hostname)\b/HOST/g" -e 's/\b[0-9a-z]{25}\b/ID/g' -e 's/rpc error: code = [A-Za-z]+ desc = //' \
     -e 's/(Less than a second|About a minute|[0-9]+ (second|minute)s?) ago/AGO/g' -e 's/[[:space:]]+/ /g' -e 's/ $//' \
-    -e '/^the network bridge has no effect/d'
+    -e '/^the network bridge has no effect/d' -e 's/On failure: auto$/On failure: pause/' -e 's/ order: auto$/ order: stop-first/'
 }
 
 run() {

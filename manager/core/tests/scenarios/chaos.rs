@@ -76,7 +76,7 @@ struct UpdateParams {
     parallelism: u64,
     delay_ms: u64,
     monitor_ms: u64,
-    /// The failure action: 0 pauses, 1 continues and 2 rolls back.
+    /// The failure action: 0 pauses, 1 continues, 2 is unset and 3 rolls back.
     action: u8,
     /// Whether the service avoids nodes with the label `skip=yes`.
     constrained: bool,
@@ -87,7 +87,7 @@ struct UpdateParams {
 fn update_params() -> impl Strategy<Value = UpdateParams> {
     let waits = prop_oneof![Just(0_u64), Just(3_000)];
     let content = (any::<bool>(), any::<bool>());
-    (0_u64..4, waits.clone(), waits, 0_u8..3, content).prop_map(
+    (0_u64..4, waits.clone(), waits, 0_u8..4, content).prop_map(
         |(parallelism, delay_ms, monitor_ms, action, (constrained, heavy))| UpdateParams {
             parallelism,
             delay_ms,
@@ -169,6 +169,13 @@ fn cluster(seed: u64, is_contended: bool) -> World {
         }
         "app:0".clone_into(&mut spec.template.container.image);
         spec.settings.restart.delay_ms = 1_000;
+        // Each service keeps one update order. A task started under one order would violate the invariants of
+        // another.
+        spec.settings.update.order = match name {
+            "api" => UpdateOrder::StartFirst,
+            "db" | "agent" => UpdateOrder::StopFirst,
+            _ => UpdateOrder::Auto,
+        };
         match name {
             "agent" => spec.settings.mode = SchedulingMode::Global,
             "db" => spec.template.container.mounts.push(data_volume()),
@@ -345,13 +352,6 @@ fn update(world: &mut World, name: &str, image: u8, params: &UpdateParams) {
             LIGHT_NANO_CPUS
         };
     }
-    // Each service keeps one update order. A task started under one order would violate the invariants of the
-    // other.
-    let order = if name == "api" {
-        UpdateOrder::StartFirst
-    } else {
-        UpdateOrder::StopFirst
-    };
     if is_job {
         world.operator(|request| revise::update(request, service.id, spec));
         return;
@@ -360,11 +360,11 @@ fn update(world: &mut World, name: &str, image: u8, params: &UpdateParams) {
         policy.parallelism = params.parallelism;
         policy.delay_ms = params.delay_ms;
         policy.monitor_ms = params.monitor_ms;
-        policy.order = order;
     }
     spec.settings.update.failure_action = match params.action {
         0 => FailureAction::Pause,
         1 => FailureAction::Continue,
+        2 => FailureAction::Auto,
         _ => FailureAction::Rollback,
     };
     world.operator(|request| revise::update(request, service.id, spec));

@@ -154,6 +154,11 @@ impl RawClient<'_> {
         let object = self.call("GET", target, &Value::Null)?;
         for pointer in pointers {
             let part = object.pointer(pointer).map(normalise).unwrap_or_default();
+            // Shoal shows an unset order or failure action as `auto`, where Swarm shows its default.
+            let part = (part
+                .to_string()
+                .replace(r#""Order":"auto""#, r#""Order":"stop-first""#))
+            .replace(r#""FailureAction":"auto""#, r#""FailureAction":"pause""#);
             self.lines.push(format!("{pointer} {part}"));
         }
         Ok(())

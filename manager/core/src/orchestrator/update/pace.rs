@@ -11,7 +11,7 @@
 //!        new                           ├─ monitor period ─ complete
 //! ```
 //!
-//! Without a health check, every old task stays as long as that of `web.1`. A return to the good revision waits for nothing.
+//! Without a health check, every old task stays as long as that of `web.1`. A rollback waits for nothing.
 
 use shoal_proto::object::task::Task;
 use shoal_proto::object::update::UpdateOrder;
@@ -30,7 +30,7 @@ pub(in crate::orchestrator) fn keeps_old_task(
     new: &Task,
 ) -> bool {
     if update_order(scope.service) != UpdateOrder::Auto
-        || !scope.has_new_template()
+        || !is_on_trial(scope)
         || !is_serving(scope.state, old)
     {
         return false;
@@ -47,6 +47,10 @@ pub(in crate::orchestrator) fn keeps_old_task(
     !is_proven
 }
 
+fn is_on_trial(scope: &ServiceContext<'_>) -> bool {
+    scope.unfinished_update().is_some() && scope.has_new_template()
+}
+
 /// Returns the end of the monitor period of a task that serves with the desired template.
 fn monitored_until(scope: &ServiceContext<'_>, task: &Task) -> Option<Timestamp> {
     let is_new = scope.has_desired_template(task.plan.revision) && is_serving(scope.state, task);
@@ -58,11 +62,7 @@ impl RolloutProgress<'_, '_> {
     /// lost holds up nothing here, because the failure budget decides about those.
     pub(super) fn awaits_first_batch(&self, draft: &mut Draft<'_>) -> bool {
         let (scope, policy) = (self.scope, self.scope.policy());
-        if !policy.watches_first_batch
-            || !self.begun
-            || scope.unfinished_update().is_none()
-            || !scope.has_new_template()
-        {
+        if !policy.watches_first_batch || !self.begun || !is_on_trial(scope) {
             return false;
         }
         let tasks = self.slots.values().flat_map(|slot| slot.live());
