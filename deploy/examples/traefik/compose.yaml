@@ -25,7 +25,6 @@ services:
         traefik.enable: "true"
         traefik.http.routers.stable.rule: Host(`stable.example.com`)
         traefik.http.services.stable.loadbalancer.server.port: ${PORT:-80}
-      update_config: {order: start-first}
       x-shoal:
         # Longer than Traefik's refresh interval plus its throttle of 2 s, so it drops a task before the task stops.
         drain: 6s
@@ -37,7 +36,6 @@ services:
         traefik.enable: "true"
         traefik.http.routers.canary.rule: Host(`canary.example.com`)
         traefik.http.services.canary.loadbalancer.server.port: ${PORT:-80}
-      update_config: {order: start-first}
       x-shoal:
         drain: 6s
 

@@ -31,7 +31,7 @@ use crate::scheduler::replacements::PendingReplacements;
 use crate::scheduler::separation::Separations;
 use crate::scheduler::spread::label_value;
 use crate::scheduler::{NodeCache, generic};
-use crate::state::predicates::rollout_state;
+use crate::state::predicates::{handover, rollout_state};
 use crate::state::{State, Transaction};
 
 /// Maximum number of moves in one plan. Each move starts one container and stops another.
@@ -452,6 +452,21 @@ fn may_move(service_ctx: &ServiceContext<'_>, task: &Task) -> bool {
         && is_settled
         && service_ctx.task_node_state(task).is_valid()
         && service_ctx.pinning_volume(task).is_none()
+        && !would_interrupt(service_ctx, task)
+}
+
+/// Returns whether a task is its service's only replica, and must stop before it starts on another node.
+fn would_interrupt(service_ctx: &ServiceContext<'_>, task: &Task) -> bool {
+    let ServiceContext {
+        state,
+        service,
+        desired,
+        ..
+    } = service_ctx;
+    service.settings.mode.scale() == Some(1)
+        && handover(state, service, task, &desired.template)
+            .move_obstacle()
+            .is_some()
 }
 
 #[cfg(test)]
