@@ -20,6 +20,9 @@
 //! names select live tasks. For a new task of a blue-green stack, they select that stack's new tasks, and for
 //! a *standby* task, which is an old one after promotion, that stack's standby tasks.
 //!
+//! A task that is not ready resolves its own `SERVICE` to itself, so that a health check which calls that name tests the
+//! task and no other. In DNS round-robin mode the ready tasks are included, because programs find their peers that way.
+//!
 //! A service name takes precedence over an alias, and an alias over a hostname. An alias of several services resolves
 //! to one virtual IP, chosen at random and weighted by ready tasks. Given several addresses, clients would take the
 //! first, rotate or sort them (RFC 6724, rule 9), and the weights would not hold. The cost is that a client that caches
@@ -249,12 +252,23 @@ impl ClusterNames {
     ) -> Option<Answer> {
         name_patterns(name).find_map(|pattern| {
             let matched = self.matching_services(client, pattern.base, scope)?;
-            if matches!(pattern.selector, TaskSelector::Service) && matched.is_shared() {
+            let is_service = matches!(pattern.selector, TaskSelector::Service);
+            let mut own = Vec::new();
+            if let Some((service, member)) = matched.unready_client().filter(|_| is_service) {
+                own.extend(
+                    service
+                        .address_for(member.address, kind)
+                        .filter(|ip| ip.is_ipv4() || member.has_ipv6),
+                );
+                if service.mode == EndpointMode::Vip {
+                    return Some(Answer::Addresses(own));
+                }
+            } else if is_service && matched.is_shared() {
                 return Some(Answer::Weighted(matched.weights(kind)));
             }
             let services = matched.services.iter();
             let found = services.flat_map(|service| service.records(pattern.selector, &matched, kind));
-            Some(Answer::Addresses(found.collect()))
+            Some(Answer::Addresses(own.into_iter().chain(found).collect()))
         })
     }
 
@@ -303,6 +317,15 @@ impl LookupScope {
 }
 
 impl ServiceMatch<'_> {
+    /// Returns the client's own record, if it is a task of a matching service and is not ready.
+    fn unready_client(&self) -> Option<(&ZoneService, &ZoneTask)> {
+        let task = self.client.unready_task?;
+        self.services.iter().find_map(|service| {
+            let member = service.members.iter().find(|member| member.task == task)?;
+            member.matches_alias(self.alias).then_some((*service, member))
+        })
+    }
+
     /// Returns whether several services match and at least one of them uses a virtual IP.
     fn is_shared(&self) -> bool {
         let mut services = self.services.iter();

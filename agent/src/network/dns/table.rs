@@ -12,7 +12,8 @@ use std::sync::Arc;
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, StackId, TaskId};
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
 use shoal_proto::net::subnet::Subnet;
-use shoal_proto::object::service::EndpointMode;
+use shoal_proto::object::release::CHECK_SLOT;
+use shoal_proto::object::service::{EndpointMode, SlotKey};
 
 use crate::network::model::view::{
     Endpoint, Isolation, Preview, ReplicaRole, View, has_ipv6, is_ready, preview_stack, role,
@@ -40,6 +41,8 @@ pub(super) struct DnsClient {
     pub(super) is_standby: bool,
     /// The blue-green stack whose new tasks the client resolves instead of the live ones.
     pub(super) preview_stack: Option<StackId>,
+    /// The client's task, if that is not ready. The names of its service then lead to it.
+    pub(super) unready_task: Option<TaskId>,
 }
 
 /// The DNS records of one network.
@@ -161,6 +164,9 @@ impl NameTable {
                 stack: service.and_then(|service| service.stack),
                 is_standby: endpoint.standby.is_some(),
                 preview_stack: preview_stack(view, endpoint),
+                // The check of a release belongs to the service, but is its client.
+                unready_task: (!is_ready(endpoint) && endpoint.slot.map(SlotKey::Number) != Some(CHECK_SLOT))
+                    .then_some(*id),
             });
             let addresses = endpoint.addresses.values();
             self.clients

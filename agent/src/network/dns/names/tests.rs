@@ -608,3 +608,22 @@ fn standby_tasks_resolve_standby_tasks_or_else_live_ones() {
     shop.endpoints.get_mut(&task(6)).unwrap().standby = Some(EndpointState::NotReady);
     assert_eq!(resolve(&shop, old_client, "tasks.api"), live_api);
 }
+
+#[test]
+fn task_that_is_not_ready_resolves_its_services_names_to_itself() {
+    let mut shop = shop();
+    // Slot 0 holds the check of a release.
+    add_task(&mut shop, 5, 1, Some(0));
+    set_not_ready(&mut shop, 1);
+    set_not_ready(&mut shop, 5);
+    let (starting, ready, check) = (address(1, 1), address(1, 2), address(1, 5));
+    for name in ["web", "shop_web", "web.shop_front"] {
+        assert_eq!(resolve(&shop, starting, name), answer_with(&[starting]));
+        assert_eq!(resolve(&shop, ready, name), answer_with(&[address(1, WEB)]));
+        assert_eq!(resolve(&shop, check, name), answer_with(&[address(1, WEB)]));
+    }
+    assert_eq!(resolve(&shop, starting, "api"), answer_with(&[address(1, API)]));
+    assert_eq!(resolve(&shop, starting, "tasks.web"), answer_with(&[ready]));
+    use_round_robin(&mut shop, 1);
+    assert_eq!(resolve(&shop, starting, "web"), answer_with(&[starting, ready]));
+}
