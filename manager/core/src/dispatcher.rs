@@ -21,6 +21,7 @@ pub mod assignment;
 pub mod change_set;
 pub mod content;
 pub mod diff;
+pub mod hostname;
 pub mod ingress;
 pub mod liveness;
 pub mod unknown_containers;

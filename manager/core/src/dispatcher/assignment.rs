@@ -18,6 +18,7 @@ use shoal_proto::spec::container::LogDriver;
 use shoal_proto::time::Timestamp;
 
 use super::content::{ContentRef, contents_of};
+use super::hostname::template_for_agents;
 use super::view::view_for;
 use crate::allocator::address::attached_networks;
 use crate::scheduler::volumes::{mounted_copies, node_bound, switched_volume};
@@ -160,7 +161,7 @@ fn config_for(state: &State, task: &Task, should_run: bool) -> Option<Assignment
         .and_then(|id| state.stack(id));
     let container = &revision.template.container;
     Some(AssignmentConfig {
-        template: revision.template.clone(),
+        template: template_for_agents(service.map(Arc::as_ref), &revision.template),
         service_name: service.map(|service| service.name.clone()).unwrap_or_default(),
         service_labels: service
             .map(|service| service.settings.labels.clone())

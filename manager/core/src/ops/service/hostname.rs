@@ -1,11 +1,8 @@
-//! Detects a hostname that hides the service's own DNS name.
-//!
-//! The Engine's resolver answers for the hostnames of local containers before it forwards a query to the
-//! agent. If a task's hostname is also a name of its service, clients on that node get the task's address
-//! instead of the virtual IP. They bypass load balancing, health checks and the weights of a release.
+//! Warns about a hostname that hides the service's own DNS name. `dispatcher::hostname` explains the problem.
 
-use shoal_proto::object::service::{NetworkTarget, ServiceSettings, TaskTemplate};
-use shoal_proto::spec::placeholder::{Segment, parse_segments};
+use shoal_proto::object::service::{ServiceSettings, TaskTemplate};
+
+use crate::dispatcher::hostname::hidden_name;
 
 /// Returns a warning if the hostname of the service's tasks equals its name or one of its aliases.
 pub fn hostname_warning(
@@ -13,37 +10,25 @@ pub fn hostname_warning(
     settings: &ServiceSettings,
     template: &TaskTemplate,
 ) -> Option<String> {
-    let hostname = shared_hostname(service, template.container.hostname.as_deref()?)?;
-    let networks = template.networks.iter();
-    let networks = networks.filter(|used| !matches!(used.network, NetworkTarget::Host | NetworkTarget::None));
-    let mut names = networks.flat_map(|used| used.aliases.iter().map(String::as_str).chain([service]));
-    let name = names.find(|name| name.eq_ignore_ascii_case(&hostname))?;
-    let effect = match settings.release {
-        Some(_) => "so in a release they reach the new version before it is promoted, whatever its weight",
-        None => "even an unhealthy one, without load balancing",
+    let name = hidden_name(service, template)?;
+    let problem = match settings.release {
+        Some(_) => {
+            "is not applied, because clients would reach a release's new version before it is promoted"
+        }
+        None => {
+            "hides the service's name: clients on a node with one of its tasks reach only that node's tasks, even an \
+             unhealthy one, without load balancing"
+        }
     };
     Some(format!(
-        "the hostname {hostname} hides the service's name: clients on a node with one of its tasks reach \
-         only that node's tasks, {effect}; remove the hostname, or use one such as \"{name}-{{{{.Task.Slot}}}}\""
+        "the hostname {name} {problem}; remove the hostname, or use one such as \"{name}-{{{{.Task.Slot}}}}\""
     ))
-}
-
-/// Expands a hostname template. Returns `None` if the result depends on more than the service's name.
-fn shared_hostname(service: &str, template: &str) -> Option<String> {
-    let segments = parse_segments(template).ok()?.into_iter();
-    segments
-        .map(|segment| match segment {
-            Segment::Text(text) => Some(text.to_owned()),
-            Segment::Value(".Service.Name") => Some(service.to_owned()),
-            _ => None,
-        })
-        .collect()
 }
 
 #[cfg(test)]
 mod tests {
     use shoal_proto::object::release::{ReleasePolicy, Strategy};
-    use shoal_proto::object::service::TaskNetwork;
+    use shoal_proto::object::service::{NetworkTarget, TaskNetwork};
 
     use super::*;
 
