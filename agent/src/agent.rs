@@ -35,7 +35,7 @@ use crate::reporter::EngineStatus;
 use crate::secrets::SecretFiles;
 use crate::task::assignments::{ApplyResult, UpdateKind};
 use crate::task::cache::CacheAge;
-use crate::task::executor::{ContentSource, Executor, ExecutorEvent, longest_stop_grace_ms};
+use crate::task::executor::{ContainerProbes, ContentSource, Executor, ExecutorEvent, longest_stop_grace_ms};
 use crate::task::network::{NodeNetwork, refresh_namespaces};
 use crate::task::plan::NodeInfo;
 use crate::task::reconcile::{
@@ -86,6 +86,7 @@ pub struct Agent {
     network: NodeNetwork,
     ingress: NodeIngress,
     executor: Executor,
+    probes: ContainerProbes,
     /// Deletes the networks and files that no task needs any more.
     sweeper: Sweeper,
     outbox: Arc<Outbox>,
@@ -165,6 +166,7 @@ impl Agent {
             mount_guard: MountGuard::default(),
             network,
             executor,
+            probes: ContainerProbes::default(),
             outbox,
             progress,
             ingress,
@@ -213,6 +215,7 @@ impl Agent {
         }
         drop(pulse);
         watcher.abort();
+        drop(self.probes);
         drop(self.saver);
         // Wait until the final state is on disk.
         saver.await.ok();
@@ -298,6 +301,7 @@ impl Agent {
                 task,
                 cause,
             } => self.local.observe_failure(&container, task, &cause),
+            ExecutorEvent::CheckPassed(task) => self.local.observe_check_pass(task, clock::now()),
             ExecutorEvent::Foreign(list) => self.mount_guard.record(list, clock::now()),
             ExecutorEvent::Outcome(task, result) => {
                 apply_outcome(&mut self.local, task, result, clock::now())
@@ -376,6 +380,7 @@ impl Agent {
         for action in plan.actions {
             self.executor.execute(action, &self.local, &self.deps.node_info);
         }
+        self.probes.update(&self.executor, &self.local);
         let unknown = plan
             .unknown
             .into_iter()

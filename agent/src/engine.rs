@@ -22,6 +22,7 @@ mod error;
 pub mod exec;
 #[cfg(feature = "fake")]
 pub mod fake;
+mod health;
 pub(crate) mod held_input;
 mod image_locks;
 pub mod placeholder;
@@ -47,9 +48,11 @@ use shoal_proto::object::service::{Platform, Protocol};
 use shoal_proto::object::volume::CopyMark;
 use shoal_proto::spec::command::{CommandSpec, TerminalSize};
 
+use crate::network::Listeners;
 use crate::network::default_route::DefaultRoute;
 
 pub use credentials::with_each_credential;
+pub use health::{ExtraCheck, Health, HealthResult, ObservedCheck};
 pub use plan::{Attachment, ContainerPlan, DeviceRequest, FileMount, NetworkMode};
 pub use volume::{
     ContainerOwner, ForeignContainer, LABEL_STAGED, LABEL_VOLUME_HELPER, LOCAL_DRIVER, ObservedVolume,
@@ -59,14 +62,6 @@ pub use volume::{
 pub use image_locks::ImageHold;
 pub use placeholder::PlaceholderValues;
 pub use shoal_proto::usage::Usage;
-
-/// One run of a container's health check.
-#[derive(Debug)]
-pub struct HealthResult {
-    pub at_ms: u64,
-    pub exit_code: i64,
-    pub output: String,
-}
 
 /// Label with the cluster's id. The agent never modifies a container or network without it.
 pub const LABEL_CLUSTER: &str = "io.shoal.cluster";
@@ -155,17 +150,6 @@ pub enum ContainerState {
     Exited,
 }
 
-/// The status of a container's health check.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Health {
-    /// The check has no result yet.
-    Starting,
-    /// The check passes.
-    Healthy,
-    /// The check fails. Holds a message with its last output.
-    Unhealthy(String),
-}
-
 /// The type of a path in a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PathKind {
@@ -209,6 +193,20 @@ pub struct ObservedContainer {
     pub default_route: DefaultRoute,
     /// The names of the volumes that it mounts.
     pub volumes: Vec<String>,
+    /// Whether one of them is writable and anonymous, as for an image's `VOLUME`.
+    pub has_anonymous_volume: bool,
+    /// The container's listening ports. `None` unless it runs in a network namespace that the agent can read.
+    pub listeners: Option<Listeners>,
+    pub check: Option<ObservedCheck>,
+}
+
+impl ObservedContainer {
+    /// Returns whether the container is known to listen on a TCP port, other than on loopback.
+    pub fn listens(&self) -> bool {
+        self.listeners
+            .as_ref()
+            .is_some_and(|all| !all.reachable.is_empty())
+    }
 }
 
 /// An entry of the container list, with enough detail to decide whether the container needs an inspection.

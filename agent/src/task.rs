@@ -35,6 +35,7 @@ mod mount_options;
 pub mod network;
 mod observe;
 pub mod plan;
+mod readiness;
 pub mod reconcile;
 pub mod shared_mounts;
 mod shutdown;
@@ -54,6 +55,7 @@ use shoal_proto::time::Timestamp;
 pub use self::action::{JobOutcome, TaskAction, TaskJob};
 use self::assignments::AssignedTask;
 pub use self::impairment::Impairment;
+pub use self::readiness::Readiness;
 pub use self::shutdown::ShutdownPhase;
 use self::termination::{Termination, truncate_message};
 use crate::engine::{ContainerState, EngineError, ObservedContainer};
@@ -111,6 +113,11 @@ pub struct TaskRecord {
     /// Whether the container has been seen with an address.
     #[serde(skip)]
     pub had_address: bool,
+    #[serde(skip)]
+    pub readiness: Readiness,
+    /// Whether this agent process has prepared the task.
+    #[serde(skip)]
+    pub is_prepared: bool,
 }
 
 /// The environment that a container ran in, used to detect host reboots and Engine restarts.
@@ -202,6 +209,8 @@ impl TaskRecord {
             has_oom_event: false,
             impairment: None,
             had_address: false,
+            readiness: Readiness::default(),
+            is_prepared: false,
         };
         record.advance(TaskState::Accepted, "", now);
         record
@@ -261,6 +270,7 @@ impl TaskRecord {
             JobOutcome::Prepared(container) => {
                 self.status.container = Some(container.as_str().into());
                 self.tries = 0;
+                self.is_prepared = true;
                 self.advance(TaskState::Ready, "", now);
             }
             JobOutcome::Done => {
@@ -394,7 +404,7 @@ impl TaskRecord {
             (ContainerState::Running, None) if self.has_pending_hooks(assigned) => {
                 Some(self.run_hooks(&seen.id))
             }
-            (ContainerState::Created, _) => self.step_created(assigned, blocked, &seen.id, env),
+            (ContainerState::Created, _) => self.step_created(assigned, blocked, seen, env),
             _ => None,
         }
     }
@@ -436,12 +446,13 @@ impl TaskRecord {
         &mut self,
         assigned: &AssignedTask,
         blocked: Option<&str>,
-        container: &str,
+        seen: &ObservedContainer,
         env: &NodeEnv,
     ) -> Option<TaskAction> {
-        if self.status.state < TaskState::Ready {
-            // The agent stopped after creating the container but before recording that. Repeat the
-            // preparation to complete it.
+        let has_lost_files = seen.boot != env.boot && !self.is_prepared;
+        if self.status.state < TaskState::Ready || has_lost_files {
+            // The agent stopped before it recorded the container's creation, or a reboot has deleted the secret files
+            // and the sockets that the container mounts. The preparation is repeated, and keeps the container.
             self.advance(TaskState::Preparing, "", env.now);
             return Some(TaskAction::Prepare(self.task));
         }
@@ -457,7 +468,7 @@ impl TaskRecord {
         // Record the start before it happens. From here on, a missing container fails the task, so the task
         // never runs twice.
         self.started = Some(env.run_environment());
-        Some(TaskAction::Start(self.task, container.to_owned()))
+        Some(TaskAction::Start(self.task, seen.id.clone()))
     }
 
     /// Steps a task that should stop: stops its container, ends the task, then removes the container.

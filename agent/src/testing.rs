@@ -14,6 +14,7 @@ use crate::task::assignments::{AssignedTask, AssignmentUpdate};
 use crate::task::generic_resources::ResourceSources;
 use crate::task::plan::NodeInfo;
 use crate::task::reconcile::{LocalState, ReconcilePlan, apply_outcome, reconcile};
+use crate::task::store::{PersistedState, StateStore};
 
 /// The only image that the simulated node's Engine can provide.
 pub(crate) const IMAGE: &str = "web:1";
@@ -67,6 +68,8 @@ pub(crate) fn assigned(n: u64, desired: DesiredState) -> AssignedTask {
         required_volumes: Vec::new(),
         expected_copies: Default::default(),
         refresh_image: false,
+        awaited_ports: None,
+        start_grace_ms: 0,
         credentials: Vec::new(),
         default_log: None,
         spares: Vec::new(),
@@ -150,6 +153,23 @@ impl SimulatedNode {
             }
         }
         panic!("does not settle: {:?}", self.engine.calls);
+    }
+
+    /// Keeps only the part of the agent's state that survives its restart.
+    pub(crate) fn restart_agent(&mut self) {
+        let directory = tempfile::tempdir().expect("directory");
+        let store = StateStore::new(directory.path());
+        let LocalState {
+            assignments, records, ..
+        } = std::mem::take(&mut self.local);
+        let saved = PersistedState {
+            assignments,
+            records,
+            epoch: 0,
+        };
+        store.save(&saved).expect("saved");
+        let saved = store.load().expect("loaded");
+        (self.local.assignments, self.local.records) = (saved.assignments, saved.records);
     }
 
     pub(crate) fn status(&self, n: u64) -> &TaskStatus {

@@ -221,6 +221,9 @@ pub const ADDITIONS: &[Addition] = &[
     added(5, "TaskStatus", "listening", LISTENING),
     added(5, "TaskStatus", "has_image_volume", "an image's `VOLUME`"),
     added(5, "TaskPlan", "awaited_ports", LISTENING),
+    added(5, "Assigned", "awaited_ports", LISTENING),
+    added(5, "TaskPlan", "start_grace_ms", "a task's start grace"),
+    added(5, "Assigned", "start_grace_ms", "a task's start grace"),
     added(5, "RestartPolicy", "may_complete", "a service that completes"),
 ];
 

@@ -23,6 +23,8 @@ pub const TEXT_BYTES_MAX: usize = 128 * 1024;
 /// Maximum length of an agent's human-readable status message, in bytes. Agents truncate messages before
 /// sending them.
 pub const MESSAGE_BYTES_MAX: usize = 4 * 1024;
+/// Maximum number of listening ports that a task's status records.
+pub const LISTENING_PORTS_MAX: usize = 64;
 /// Maximum number of replicas of a service.
 pub const REPLICAS_MAX: u64 = 100_000;
 /// Maximum delay or window in a spec, in milliseconds: ten years.

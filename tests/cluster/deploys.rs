@@ -344,6 +344,7 @@ services:
   forger:
     image: shoal/idle:1
     healthcheck: {test: 'printf "\033[2J\nFORGED"; exit 1', interval: 1s, retries: 1}
+    x-shoal: {update_config: {progress_deadline: 3s}}
     deploy: {QUICK, restart_policy: {condition: none}}"#,
     )?;
     let line = "export CLICOLOR_FORCE=1; deploy; shoal service ps --no-trunc text_forger; shoal why text_forger; \

@@ -51,6 +51,7 @@ mod packages;
 mod pipeline;
 mod plain_file;
 mod preflight;
+mod readiness;
 mod restore;
 mod schedules;
 mod setup;

@@ -76,6 +76,8 @@ fn assigned_task(assignment: &Assignment) -> AssignedTask {
         required_volumes: config.required_volumes.clone(),
         expected_copies: config.expected_copies.clone(),
         refresh_image: config.refresh_image,
+        awaited_ports: plan.awaited_ports.as_deref().cloned(),
+        start_grace_ms: plan.start_grace_ms,
         templates: {
             let templates = config
                 .contents

@@ -6,6 +6,7 @@
 //! complete set omits is *unassigned*: its container keeps running until the manager removes it explicitly.
 
 mod host;
+mod start;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -23,6 +23,7 @@ mod network;
 mod options;
 mod pull_ledger;
 mod read_ahead;
+mod readiness;
 mod usage;
 mod volume;
 

@@ -16,6 +16,7 @@ use super::{
 };
 pub use adapter::FakeEngine;
 
+use crate::network::Listeners;
 use crate::network::default_route::DefaultRoute;
 
 /// The exit code after SIGKILL.
@@ -50,6 +51,8 @@ pub enum FakeCall {
 pub struct FakeCore {
     containers: BTreeMap<String, FakeContainer>,
     images: BTreeSet<String>,
+    /// The images that have a `VOLUME`.
+    pub images_with_volume: BTreeSet<String>,
     registry: BTreeMap<String, ResolvedImage>,
     networks: BTreeMap<String, NetworkPlan>,
     volumes: volume::FakeVolumes,
@@ -161,6 +164,17 @@ impl FakeCore {
             entry.observed.health = Some(health);
             self.emit_event(container, "health_status");
         }
+    }
+
+    /// Makes a container listen on exactly these ports. Until the first call its sockets are unknown, so the agent does
+    /// not wait for them.
+    pub fn set_listening(&mut self, container: &str, ports: &[u16]) {
+        self.edit(container, |observed| {
+            observed.listeners = Some(Listeners {
+                reachable: ports.iter().copied().collect(),
+                ..Listeners::default()
+            });
+        });
     }
 
     /// Appends to a container's log.
@@ -283,6 +297,9 @@ impl FakeCore {
             pid: None,
             default_route: DefaultRoute::Unknown,
             volumes: plan.volumes.iter().map(|volume| volume.name.clone()).collect(),
+            has_anonymous_volume: self.images_with_volume.contains(&plan.image),
+            listeners: None,
+            check: None,
         };
         self.calls.push(format!("create {}", plan.name));
         let plan = Box::new(plan);

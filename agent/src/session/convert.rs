@@ -135,6 +135,8 @@ fn decode_task(
         templates: Default::default(),
         required_volumes: assignment.required_volumes,
         refresh_image: assignment.refresh_image,
+        awaited_ports: task.plan.awaited_ports.map(|awaited| *awaited),
+        start_grace_ms: task.plan.start_grace_ms,
         expected_copies: Default::default(),
     };
     for (name, copy) in assignment.expected_copies {

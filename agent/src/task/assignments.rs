@@ -17,6 +17,7 @@ use shoal_proto::digest::Digest;
 use shoal_proto::id::{ClusterId, NetworkId, RevisionId, ServiceId, TaskId, VersionId};
 use shoal_proto::level::VERSION;
 use shoal_proto::net::view::{View, ViewChange};
+use shoal_proto::object::listen::AwaitedPorts;
 use shoal_proto::object::network::Network;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{NetworkTarget, SlotKey, TaskTemplate};
@@ -84,6 +85,12 @@ pub struct AssignedTask {
     /// Whether to try a pull of an image that is named by its tag, even if the node has it. Never written to disk.
     #[serde(skip)]
     pub refresh_image: bool,
+    /// The ports on which the task must listen before it is ready, unless it has a health check.
+    #[serde(default)]
+    pub awaited_ports: Option<AwaitedPorts>,
+    /// How long after its start a task that has never been healthy is not stopped for that.
+    #[serde(default)]
+    pub start_grace_ms: u64,
 }
 
 /// The version of an assignment set. Versions are ordered by incarnation first, then by index.
@@ -276,6 +283,8 @@ impl AssignedTask {
             required_volumes: Vec::new(),
             expected_copies: Default::default(),
             refresh_image: false,
+            awaited_ports: None,
+            start_grace_ms: 0,
         }
     }
 

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::id::TaskId;
+use shoal_proto::object::task::TaskState;
 use shoal_proto::time::Timestamp;
 
 use super::TaskRecord;
@@ -37,7 +38,10 @@ impl LocalState {
             missing.map(|seen| (seen.id.clone(), seen.task)).collect();
         for entry in list {
             let is_unreadable = self.unreadable.contains_key(&entry.task);
-            if !is_unreadable && !entry.differs(self.containers.get(&entry.id)) {
+            if !is_unreadable
+                && !entry.differs(self.containers.get(&entry.id))
+                && !self.awaits_engine_pass(entry)
+            {
                 continue;
             }
             to_inspect.insert(entry.id.clone(), entry.task);
@@ -60,6 +64,21 @@ impl LocalState {
             }
         }
         to_inspect
+    }
+
+    /// Returns whether a task runs on the strength of an extra check. The Engine sends no event if its own checks fail.
+    fn awaits_engine_pass(&self, entry: &ListedContainer) -> bool {
+        let (seen, record) = (self.containers.get(&entry.id), self.records.get(&entry.task));
+        matches!(entry.health, Some(Health::Starting | Health::Unhealthy(_)))
+            && seen.is_some_and(|seen| seen.check.is_some())
+            && record.is_some_and(|record| record.status.state == TaskState::Running)
+    }
+
+    /// Records that an extra check has passed.
+    pub fn observe_check_pass(&mut self, task: TaskId, now: Timestamp) {
+        if let Some(record) = self.records.get_mut(&task) {
+            record.readiness.passed_at = Some(now);
+        }
     }
 
     /// Records an inspection. `observed` is `None` if the container does not exist.
@@ -124,5 +143,8 @@ fn stand_in(entry: &ListedContainer) -> ObservedContainer {
         pid: None,
         default_route: DefaultRoute::Unknown,
         volumes: entry.volumes.clone(),
+        has_anonymous_volume: false,
+        listeners: None,
+        check: None,
     }
 }

@@ -34,6 +34,7 @@ mod held_port;
 mod images;
 mod inspection;
 mod memory;
+mod probes;
 mod refresh;
 mod volume_check;
 
@@ -54,6 +55,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use self::inspection::{InspectionQueue, PATIENCE};
+pub use self::probes::ContainerProbes;
 use self::volume_check::VolumeCheck;
 use crate::engine::{
     ContainerPlan, Engine, EngineError, EngineResult, ForeignContainer, LOCAL_DRIVER, ObservedContainer,
@@ -135,6 +137,8 @@ pub enum ExecutorEvent {
         /// The Engine's error, or a note that the call hangs.
         cause: String,
     },
+    /// An extra check of the task has passed.
+    CheckPassed(TaskId),
     /// The running containers outside the cluster.
     Foreign(EngineResult<Vec<ForeignContainer>>),
     /// The Engine did not respond.
@@ -154,6 +158,7 @@ pub struct Executor {
     permits: Arc<Semaphore>,
     /// Limits the background inspections, which must not wait for jobs.
     inspection_permits: Arc<Semaphore>,
+    probe_permits: Arc<Semaphore>,
     inspections: Arc<Mutex<InspectionQueue>>,
     /// The latest job of each task, so that it can be cancelled.
     running: Arc<Mutex<BTreeMap<TaskId, JoinHandle<()>>>>,
@@ -178,6 +183,7 @@ impl Executor {
             events,
             permits: Arc::new(Semaphore::new(JOBS_MAX)),
             inspection_permits: Arc::new(Semaphore::new(JOBS_MAX)),
+            probe_permits: Arc::new(Semaphore::new(probes::PROBES_MAX)),
             inspections: Arc::default(),
             running: Arc::default(),
         };

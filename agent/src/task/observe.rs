@@ -39,6 +39,11 @@ impl TaskRecord {
             status.container = container;
             status.version += 1;
         }
+        if seen.has_anonymous_volume && !status.has_image_volume {
+            status.has_image_volume = true;
+            status.version += 1;
+        }
+        self.readiness.due_at = None;
         match seen.state {
             ContainerState::Running => self.observe_running(desired, seen, env, instance),
             ContainerState::Exited => self.observe_exit(seen, env, instance),
@@ -51,8 +56,7 @@ impl TaskRecord {
         self.post_start != PostStartState::Done && !assigned.template.container.hooks.post_start.is_empty()
     }
 
-    /// Records ports and health. The task becomes `Running` once its hooks are done and its health check, if
-    /// any, passes.
+    /// Records ports and health. The task becomes `Running` once its hooks are done and it is ready.
     fn observe_running(
         &mut self,
         desired: DesiredTask<'_>,
@@ -64,12 +68,16 @@ impl TaskRecord {
         if !self.started.as_ref().is_some_and(is_current) {
             self.started = Some(env.run_environment());
         }
-        if let DesiredTask::Assigned(assigned, _) = desired
-            && self.observe_impairment(assigned, seen, env.now)
-        {
+        let assigned = match desired {
+            DesiredTask::Assigned(assigned, _) => Some(assigned),
+            DesiredTask::Removed => None,
+        };
+        if assigned.is_some_and(|assigned| self.observe_impairment(assigned, seen, env.now)) {
             return;
         }
-        let healthy = seen.health.as_ref().map(|health| *health == Health::Healthy);
+        self.observe_listeners(seen);
+        let health = self.effective_health(seen);
+        let healthy = health.as_ref().map(|health| *health == Health::Healthy);
         let status = &mut self.status;
         if status.host_ports != seen.host_ports || status.healthy != healthy {
             status.host_ports.clone_from(&seen.host_ports);
@@ -80,7 +88,11 @@ impl TaskRecord {
             DesiredTask::Assigned(assigned, _) => self.has_pending_hooks(assigned),
             DesiredTask::Removed => self.post_start == PostStartState::InProgress,
         };
-        match &seen.health {
+        let port_wait = assigned.filter(|_| health.is_none());
+        if let Some(message) = port_wait.and_then(|assigned| self.port_wait(assigned, seen, env.now)) {
+            return self.advance(TaskState::Starting, &message, env.now);
+        }
+        match &health {
             None | Some(Health::Healthy) if hooks_pending => {
                 self.advance(TaskState::Starting, "running post_start hooks", env.now);
             }
@@ -93,7 +105,9 @@ impl TaskRecord {
             }
             Some(Health::Starting) => {}
             Some(Health::Unhealthy(output)) if self.stop_cause.is_none() => {
-                self.stop_cause = Some(StopCause::Unhealthy(output.clone()));
+                if !assigned.is_some_and(|assigned| self.spare_unhealthy(assigned, output, env.now)) {
+                    self.stop_cause = Some(StopCause::Unhealthy(output.clone()));
+                }
             }
             Some(Health::Unhealthy(_)) => {}
         }

@@ -202,9 +202,8 @@ fn step_task(
         // Leave an unassigned task unchanged until the managers decide to keep or remove it.
         (_, None) => return,
     };
-    if let Some(retry_at) = record.not_before.filter(|retry_at| *retry_at > env.now) {
-        plan.wake_at = Some(plan.wake_at.map_or(retry_at, |other| other.min(retry_at)));
-    }
+    let times = [plan.wake_at, record.not_before, record.readiness.due_at];
+    plan.wake_at = times.into_iter().flatten().filter(|at| *at > env.now).min();
     plan.actions.extend(action);
 }
 

@@ -148,6 +148,13 @@ impl StateStore {
     ///
     /// Fails on a file system error, which leaves the previous content in place.
     pub fn save(&self, saved: &PersistedState) -> Result<(), StoreError> {
+        // The agent reads these facts from the containers again. Stored, they would keep it from returning to an older
+        // release before the cluster's upgrade is finished.
+        let saved = &mut saved.clone();
+        for record in saved.records.values_mut() {
+            record.status = std::mem::take(&mut record.status).for_level(level::FOURTH);
+        }
+        let saved = &*saved;
         let encode = |format| {
             let mut bytes = Vec::new();
             level::encode_named(&mut bytes, format, &StateFileRef { format, saved })
@@ -229,6 +236,7 @@ mod tests {
             record.template = None;
             // The next observation sets this again.
             record.had_address = false;
+            record.is_prepared = false;
         }
         assert_eq!(store.load().unwrap(), saved);
     }
@@ -263,6 +271,8 @@ mod tests {
                 .format
         };
         let mut saved = sample_state();
+        let status = &mut saved.records.get_mut(&task_id(1)).unwrap().status;
+        (status.listening, status.has_image_volume) = (Some(vec![80]), true);
         assert_eq!(format_of(&saved), 1);
         let task = std::sync::Arc::make_mut(saved.assignments.tasks.get_mut(&task_id(1)).unwrap());
         // `domain_name` was added in format 2.

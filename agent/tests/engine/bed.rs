@@ -286,6 +286,8 @@ pub(crate) fn shell(script: &str) -> AssignedTask {
         required_volumes: Vec::new(),
         expected_copies: Default::default(),
         refresh_image: false,
+        awaited_ports: None,
+        start_grace_ms: 0,
         credentials: Vec::new(),
         default_log: None,
         spares: Vec::new(),

@@ -31,7 +31,7 @@ use crate::dispatcher::liveness::LivenessCache;
 use crate::draft::Draft;
 use crate::ids::IdSource;
 use crate::orchestrator::capacity::TentativeCapacity;
-use crate::orchestrator::{connection_drain, promote_placed, reconcile};
+use crate::orchestrator::{connection_drain, listen, promote_placed, reconcile};
 use crate::scheduler::retry::{self, RetryTriggers};
 use crate::scheduler::{self, NodeCache};
 use crate::seen::{RollCalls, Seen};
@@ -191,6 +191,7 @@ impl Leader {
         draft.retries_pending = retry_scope != RetryScope::New || !self.newly_unplaced.is_empty();
         let reconciled = self.dirty_services.clone();
         self.orchestrate(&mut draft);
+        listen::set_start_terms(&mut draft);
         if !self.dirty_services.is_empty() {
             step.wake_by(now);
         }

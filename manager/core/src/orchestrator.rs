@@ -36,6 +36,7 @@ pub mod evict;
 mod global;
 pub mod job;
 pub(crate) mod job_run;
+pub mod listen;
 pub mod moves;
 pub(crate) mod probation;
 pub mod reaper;

@@ -15,6 +15,7 @@ use shoal_core::dispatcher::unknown_containers::{AppliedVersion, ContainerDecisi
 use shoal_core::seen::{EngineHealth, TaskProgress};
 use shoal_core::state::{Change, State, Transaction, is_status_change};
 use shoal_proto::id::{NodeId, SessionId, TaskId};
+use shoal_proto::level;
 use shoal_proto::limits::{KEY_BYTES_MAX, LIST_ENTRIES_MAX};
 use shoal_proto::object::Actor;
 use shoal_proto::object::node::{HOST_SHUTDOWN, Node, NodeDescription, NodeStatus};
@@ -40,6 +41,8 @@ pub(super) struct Inbox {
     pub(super) applied_version: AppliedVersion,
     /// The latest node description from the agent.
     pub(super) description: NodeDescription,
+    /// The latest status of each unfinished task, if the cluster's level could not represent all of it.
+    pub(super) abridged: BTreeMap<TaskId, TaskStatus>,
 }
 
 impl Inbox {
@@ -90,12 +93,13 @@ impl Inbox {
     /// Writes only the statuses that differ from the stored ones, or else a failover would rewrite every task.
     /// Only a full report allows this comparison: a later one may follow a report that is still queued.
     pub(super) async fn handle_full_report(
-        &self,
+        &mut self,
         report: Vec<(TaskId, TaskStatus)>,
     ) -> Result<Option<wire::Verdicts>, Status> {
         let ids: Vec<TaskId> = report.iter().map(|(task, _)| *task).collect();
+        let dispatcher = Arc::clone(&self.dispatcher);
         let is_change = |report: &QueuedReport| {
-            let state = self.dispatcher.store.state();
+            let state = dispatcher.store.state();
             let stored = state.task(report.task);
             stored.is_some_and(|stored| is_status_change(stored, &report.status))
         };
@@ -114,7 +118,8 @@ impl Inbox {
     }
 
     /// Records a task's status in `Seen`, and returns the report for the Raft log if its state is replicated.
-    fn record_progress(&self, task: TaskId, status: TaskStatus) -> Option<QueuedReport> {
+    fn record_progress(&mut self, task: TaskId, status: TaskStatus) -> Option<QueuedReport> {
+        self.abridged.remove(&task);
         // A node may report only on its own tasks. Other reports are ignored here, though the task may still
         // get a verdict.
         if self.dispatcher.store.state().task(task)?.plan.node != Some(self.node) {
@@ -145,8 +150,30 @@ impl Inbox {
             running_since: None,
             ..status
         };
-        let node = self.node;
-        Some(QueuedReport { node, task, status })
+        let stored = status.clone().for_level(self.dispatcher.store.state().level());
+        if stored != status && !status.state.is_terminal() {
+            self.abridged.insert(task, status);
+        }
+        Some(QueuedReport {
+            node: self.node,
+            task,
+            status: stored,
+        })
+    }
+
+    /// Stores the abridged statuses in full once the cluster's upgrade is finished.
+    pub(super) async fn store_abridged(&mut self) -> Result<(), Status> {
+        if self.dispatcher.store.state().level() < level::CURRENT {
+            return Ok(());
+        }
+        for (task, status) in std::mem::take(&mut self.abridged) {
+            let node = self.node;
+            self.dispatcher
+                .reports
+                .push(QueuedReport { node, task, status })
+                .await?;
+        }
+        Ok(())
     }
 
     /// Validates a list of tasks that have a container on the node but no assignment, and returns their

@@ -6,6 +6,7 @@
 //! only the difference. The session also carries commands from API handlers, and verdicts: the decisions to
 //! keep or remove containers that the node was not assigned.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,6 +112,7 @@ pub(super) async fn open(
         epoch,
         applied_version: hello.applied_version,
         description: hello.description.clone(),
+        abridged: BTreeMap::new(),
     };
     let agent_session = Box::new(AgentSession::new(inbox, out, registration, leader_term));
     tracing::info!(node = hello.description.hostname, node_id = %node, %session, epoch, "session started");
@@ -432,6 +434,7 @@ impl AgentSession {
             self.send_managers().await?;
             self.send_renew(&state).await?;
             self.inbox.store_description().await.map_err(SessionEnd::Failed)?;
+            self.inbox.store_abridged().await.map_err(SessionEnd::Failed)?;
         }
         if let Some(verdicts) = self.inbox.verdicts_for_former_strays(&state) {
             self.send(Message::Verdicts(verdicts)).await?;

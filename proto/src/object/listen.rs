@@ -9,4 +9,6 @@ pub struct AwaitedPorts {
     pub ports: Vec<u16>,
     /// Whether the task waits for them without a limit. Otherwise a port may stay unused.
     pub is_required: bool,
+    /// Whether earlier tasks have shown that the program opens them, so that a long wait is worthwhile.
+    pub are_used: bool,
 }

@@ -91,7 +91,8 @@ impl<'a> Handover<'a> {
         }
     }
 
-    fn data(&self) -> Option<OverlapObstacle<'a>> {
+    /// Returns the data that the old or the new task can write, if there is any.
+    pub fn data(&self) -> Option<OverlapObstacle<'a>> {
         let mounts = [self.new, self.old].map(|template| &template.container.mounts);
         let mut writable = mounts.into_iter().flatten().filter(|mount| !mount.read_only);
         let mount =

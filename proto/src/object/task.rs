@@ -10,6 +10,8 @@ use std::net::Ipv4Addr;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{NetworkId, NodeId, RevisionId, ServiceId, TaskId};
+use crate::level;
+use crate::limits::LISTENING_PORTS_MAX;
 use crate::object::Meta;
 use crate::object::container_id::ContainerId;
 use crate::object::listen::AwaitedPorts;
@@ -82,6 +84,9 @@ pub struct TaskPlan {
     /// The ports that the task must listen on before it counts as running. Immutable.
     #[serde(default)]
     pub awaited_ports: Option<Box<AwaitedPorts>>,
+    /// How long after its start a task that has never been healthy is not stopped for that. Immutable.
+    #[serde(default)]
+    pub start_grace_ms: u64,
 }
 
 /// The progress of removing a task from load balancing.
@@ -134,6 +139,7 @@ impl TaskPlan {
             moves_to: None,
             replica_set: 0,
             awaited_ports: None,
+            start_grace_ms: 0,
         }
     }
 
@@ -182,6 +188,32 @@ pub struct TaskStatus {
     /// Whether the container has a writable anonymous volume, such as its image's `VOLUME`.
     #[serde(default)]
     pub has_image_volume: bool,
+}
+
+impl TaskStatus {
+    /// Adds listening ports, up to [`LISTENING_PORTS_MAX`] in all. Returns whether the status has changed.
+    pub fn add_listening(&mut self, ports: impl IntoIterator<Item = u16>) -> bool {
+        let before = self.listening.as_ref().map(Vec::len);
+        let known = self.listening.get_or_insert_default();
+        for port in ports {
+            if let Err(index) = known.binary_search(&port)
+                && known.len() < LISTENING_PORTS_MAX
+            {
+                known.insert(index, port);
+            }
+        }
+        before != Some(known.len())
+    }
+
+    /// Removes the fields that a cluster at `cluster_level` cannot store.
+    #[must_use]
+    pub fn for_level(mut self, cluster_level: u32) -> Self {
+        if cluster_level < level::FIFTH {
+            self.listening = None;
+            self.has_image_volume = false;
+        }
+        self
+    }
 }
 
 /// The attribution of a task's end.

@@ -12,18 +12,16 @@ use bollard::models::{
 };
 use shoal_proto::id::ClusterId;
 
-use super::error_message;
+use super::{error_message, readiness};
 use crate::engine::{
     ContainerState, EngineEvent, EngineInfo, ForeignContainer, Health, LABEL_BOOT, LABEL_CLUSTER, LABEL_TASK,
     ListedContainer, LogChunk, ObservedContainer,
 };
 use crate::network::default_route::DefaultRoute;
-use crate::network::live_addresses;
+use crate::network::{Listeners, live_addresses};
 
 /// Maximum number of characters of a health check's output that are reported.
 const HEALTH_OUTPUT_MAX: usize = 300;
-/// The Engine's default number of consecutive failed checks that make a container unhealthy.
-const DEFAULT_RETRIES: i64 = 3;
 /// Maximum length of a log line's timestamp: the 35 bytes of the longest RFC 3339 form, plus a margin.
 const TIMESTAMP_BYTES_MAX: usize = 40;
 
@@ -152,13 +150,15 @@ pub(super) const fn state_from_summary(state: ContainerSummaryStateEnum) -> Cont
 
 /// Converts an inspect response. Returns `None` if the container has no valid task label.
 pub(super) fn observed_container(response: ContainerInspectResponse) -> Option<ObservedContainer> {
+    let check = readiness::observed_check(&response);
+    let has_anonymous_volume = readiness::has_anonymous_volume(&response);
+    let has_own_sockets = response
+        .host_config
+        .as_ref()
+        .is_some_and(readiness::has_own_sockets);
     let config = response.config.unwrap_or_default();
     let labels = config.labels.unwrap_or_default();
-    let retries = config
-        .healthcheck
-        .and_then(|check| check.retries)
-        .filter(|retries| *retries > 0)
-        .unwrap_or(DEFAULT_RETRIES);
+    let retries = readiness::retries(config.healthcheck.as_ref());
     let task = labels.get(LABEL_TASK)?.parse().ok()?;
     let state = response.state.unwrap_or_default();
     let run_state = state_from_inspect(&state);
@@ -170,7 +170,7 @@ pub(super) fn observed_container(response: ContainerInspectResponse) -> Option<O
     let memory_limit_bytes = memory.and_then(|bytes| u64::try_from(bytes).ok());
     let settings = response.network_settings.unwrap_or_default();
     let id = response.id?;
-    let readable_pid = pid.filter(|pid| has_fixed_interfaces && runs_in_container(*pid, &id));
+    let own_pid = pid.filter(|pid| runs_in_container(*pid, &id));
     Some(ObservedContainer {
         id,
         name: response
@@ -192,7 +192,12 @@ pub(super) fn observed_container(response: ContainerInspectResponse) -> Option<O
         pid,
         default_route: pid.map_or(DefaultRoute::Unknown, DefaultRoute::from_process),
         addresses: addresses(settings.networks.as_ref()),
-        live_addresses: readable_pid.and_then(live_addresses),
+        live_addresses: own_pid.filter(|_| has_fixed_interfaces).and_then(live_addresses),
+        listeners: own_pid
+            .filter(|_| has_own_sockets)
+            .and_then(Listeners::of_process),
+        check,
+        has_anonymous_volume,
         is_paused: state.paused == Some(true),
         host_ports: host_ports(&settings),
         volumes: response

@@ -8,12 +8,11 @@ use std::time::Duration;
 use bollard::models::{ContainerInspectResponse, Health, HealthStatusEnum};
 
 use super::DockerEngine;
+use super::readiness::{DEFAULT_PERIOD_MS, duration_ms};
 use crate::engine::{EngineError, EngineResult, HealthResult};
 
 /// The API version of Engine 23, the first that resumes health checks.
 const API_THAT_RESUMES: (u32, u32) = (1, 42);
-/// The Engine's default for both the interval and the timeout of a check.
-const DEFAULT_PERIOD: Duration = Duration::from_secs(30);
 /// Time that a busy Engine may add to a round.
 const SLACK: Duration = Duration::from_secs(5);
 /// How long a starting container stays paused. If containerd's event for the pause arrives after the unpause, the
@@ -80,12 +79,7 @@ fn periods(container: &ContainerInspectResponse) -> (Duration, Duration) {
         .config
         .as_ref()
         .and_then(|config| config.healthcheck.as_ref());
-    let period = |nanos: Option<i64>| {
-        let nanos = nanos
-            .and_then(|nanos| u64::try_from(nanos).ok())
-            .filter(|nanos| *nanos > 0);
-        nanos.map_or(DEFAULT_PERIOD, Duration::from_nanos)
-    };
+    let period = |nanos| Duration::from_millis(duration_ms(nanos).unwrap_or(DEFAULT_PERIOD_MS));
     (
         period(check.and_then(|check| check.interval)),
         period(check.and_then(|check| check.timeout)),

@@ -57,8 +57,14 @@ pub(crate) fn task_plan(stored: &TaskStatus, planned: &TaskStatus) -> TaskStatus
     merged
 }
 
-/// Carries the container id and the start time over to later states.
+/// Carries the start time and the facts about the container over to later states. A restarted agent reports a task
+/// before it has read those facts again.
 fn carry_over_fields(merged: &mut TaskStatus, stored: &TaskStatus) {
+    merged.has_image_volume |= stored.has_image_volume;
+    if let Some(ports) = &stored.listening {
+        let reported = merged.listening.replace(ports.clone());
+        merged.add_listening(reported.into_iter().flatten());
+    }
     if merged.container.is_none() {
         merged.container.clone_from(&stored.container);
     }

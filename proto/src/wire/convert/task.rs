@@ -29,9 +29,9 @@ messages! {
         addresses,
         connection_drain as leaving,
         generic_resources as given,
-        moves_to, replica_set, awaited_ports,
+        moves_to, replica_set, awaited_ports, start_grace_ms,
     };
-    AwaitedPorts = AwaitedPorts { ports, is_required };
+    AwaitedPorts = AwaitedPorts { ports, is_required, are_used };
     TaskStatus = TaskStatus {
         message where max_bytes(MESSAGE_BYTES_MAX),
         host_ports, version, state,

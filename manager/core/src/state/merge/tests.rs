@@ -155,3 +155,26 @@ fn node_plan_write_keeps_the_status() {
     fixture.edit_node(node, |node| node.status = NodeStatus::default());
     assert_eq!(fixture.state.node(node).unwrap().status.state, NodeState::Ready);
 }
+
+#[test]
+fn facts_about_a_container_outlast_a_report_without_them() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = fixture.service("web", 1);
+    let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
+    for (listening, has_image_volume) in [(Some(vec![90]), true), (None, false), (Some(vec![80]), false)] {
+        let status = Box::new(TaskStatus {
+            state: TaskState::Running,
+            epoch: 1,
+            listening,
+            has_image_volume,
+            ..TaskStatus::default()
+        });
+        fixture.change(Change::TaskStatus { task, node, status });
+    }
+    let status = fixture.get_task(task).status;
+    assert_eq!(
+        (status.listening, status.has_image_volume),
+        (Some(vec![80, 90]), true)
+    );
+}

@@ -1,0 +1,249 @@
+//! Tests of readiness on a simulated node. The test plays the probes: it sets the container's listeners, and reports the
+//! pass of an extra check.
+
+use std::sync::Arc;
+
+use shoal_proto::limits::LISTENING_PORTS_MAX;
+use shoal_proto::object::task::DesiredState;
+use shoal_proto::spec::container::HealthCheck;
+
+use super::*;
+use crate::engine::ObservedCheck;
+use crate::task::cache::CacheAge;
+use crate::testing::{SimulatedNode, assigned, at, task_id};
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// Starts task 1 in a container that listens on nothing.
+fn start(mut task: AssignedTask) -> SimulatedNode {
+    let mut node = SimulatedNode::new();
+    task.desired = DesiredState::Ready;
+    node.assign(vec![task.clone()]);
+    node.settle();
+    node.engine.set_listening(&node.container_of(1), &[]);
+    task.desired = DesiredState::Running;
+    node.assign(vec![task]);
+    node.settle();
+    node
+}
+
+fn awaiting(ports: &[u16], is_required: bool, are_used: bool) -> SimulatedNode {
+    let mut task = assigned(1, DesiredState::Running);
+    task.awaited_ports = Some(AwaitedPorts {
+        ports: ports.to_vec(),
+        is_required,
+        are_used,
+    });
+    start(task)
+}
+
+fn checked(exposes_port: bool, start_grace_ms: u64) -> SimulatedNode {
+    let mut task = assigned(1, DesiredState::Running);
+    task.start_grace_ms = start_grace_ms;
+    Arc::make_mut(&mut task.template).container.health = Some(HealthCheck {
+        test: vec!["CMD".into(), "true".into()],
+        ..HealthCheck::default()
+    });
+    let mut node = start(task);
+    let check = ObservedCheck {
+        extra: Some(ExtraCheck {
+            argv: vec!["true".into()],
+            timeout_ms: 30_000,
+            interval_ms: 1_000,
+        }),
+        exposes_port,
+        retries: 2,
+        failures: Vec::new(),
+    };
+    node.change(|seen| seen.check = Some(check));
+    node
+}
+
+impl SimulatedNode {
+    fn change(&mut self, change: impl FnOnce(&mut ObservedContainer)) {
+        self.engine.edit(&self.container_of(1), change);
+        self.settle();
+    }
+
+    fn listen(&mut self, ports: &[u16]) -> TaskState {
+        self.engine.set_listening(&self.container_of(1), ports);
+        self.wait(0)
+    }
+
+    fn wait(&mut self, ms: u64) -> TaskState {
+        self.now += ms;
+        self.settle();
+        self.status(1).state
+    }
+
+    fn runs_extra_checks(&self) -> bool {
+        let (record, assigned) = (
+            &self.local.records[&task_id(1)],
+            &self.local.assignments.tasks[&task_id(1)],
+        );
+        let seen = &self.local.containers[&self.container_of(1)];
+        record.extra_check(assigned, seen).is_some()
+    }
+
+    fn pass_extra_check(&mut self) -> TaskState {
+        self.local.observe_check_pass(task_id(1), at(self.now));
+        self.wait(0)
+    }
+
+    /// Lets the Engine's own check fail, after which the Engine reports `health`.
+    fn fail_check(&mut self, health: Health) {
+        self.now += 30_000;
+        let now = at(self.now);
+        self.change(|seen| {
+            seen.check.as_mut().unwrap().failures.push(now);
+            seen.health = Some(health);
+        });
+    }
+}
+
+fn unhealthy(output: &str) -> Health {
+    Health::Unhealthy(output.to_owned())
+}
+
+#[test]
+fn required_ports_hold_a_task_back_across_an_agent_restart() {
+    let mut node = awaiting(&[80, 443], true, false);
+    assert_eq!(node.listen(&[80, 9090]), TaskState::Starting);
+    node.restart_agent();
+    assert_eq!(node.wait(HOUR_MS), TaskState::Starting);
+    assert_eq!(
+        node.status(1).message,
+        "waiting for the program to listen on port 443"
+    );
+    assert_eq!(node.listen(&[80, 443]), TaskState::Running);
+    assert_eq!(node.status(1).message, "");
+}
+
+#[test]
+fn listener_on_loopback_is_named_and_does_not_count() {
+    for ports in [&[8000][..], &[]] {
+        let mut node = awaiting(ports, true, false);
+        node.change(|seen| seen.listeners.as_mut().unwrap().loopback = [8000].into());
+        let message = node.status(1).message.clone();
+        assert!(message.contains("port 8000 only on loopback"), "{message}");
+        assert_eq!(node.listen(&[]), TaskState::Starting);
+        assert_eq!(
+            node.status(1).message,
+            message,
+            "a new message would count as progress"
+        );
+        assert_eq!(node.listen(&[8000]), TaskState::Running);
+    }
+}
+
+#[test]
+fn ports_that_are_not_required_are_awaited_for_a_bounded_time() {
+    for (are_used, open, wait_ms) in [
+        (false, &[][..], UNKNOWN_PORTS_WAIT_MS),
+        (false, &[80], FURTHER_PORTS_WAIT_MS),
+        (true, &[80], USED_PORTS_WAIT_MS),
+    ] {
+        let mut node = awaiting(&[80, 443], false, are_used);
+        node.listen(open);
+        assert_eq!(node.wait(wait_ms - 600), TaskState::Starting);
+        assert!(node.settle().wake_at.is_some());
+        assert_eq!(node.wait(600), TaskState::Running);
+    }
+}
+
+#[test]
+fn task_whose_sockets_are_unknown_is_not_held_back() {
+    let mut node = awaiting(&[80], true, false);
+    node.change(|seen| seen.listeners = None);
+    assert_eq!(node.status(1).state, TaskState::Running);
+}
+
+#[test]
+fn listening_ports_only_grow_and_are_bounded() {
+    let mut node = start(assigned(1, DesiredState::Running));
+    assert_eq!(node.status(1).listening, Some(Vec::new()));
+    node.listen(&[90]);
+    node.listen(&[80]);
+    assert_eq!(node.status(1).listening, Some(vec![80, 90]));
+    node.listen(&Vec::from_iter(1_000..2_000));
+    assert_eq!(
+        node.status(1).listening.as_ref().unwrap().len(),
+        LISTENING_PORTS_MAX
+    );
+}
+
+#[test]
+fn prepared_task_reports_the_volume_of_its_image() {
+    let mut node = SimulatedNode::new();
+    node.engine
+        .images_with_volume
+        .insert(crate::testing::IMAGE.to_owned());
+    node.assign(vec![assigned(1, DesiredState::Ready)]);
+    assert_eq!(node.wait(0), TaskState::Ready);
+    assert!(node.status(1).has_image_volume);
+}
+
+#[test]
+fn container_with_a_port_gets_extra_checks_only_once_it_listens() {
+    assert!(checked(false, 0).runs_extra_checks());
+    let mut node = checked(true, 0);
+    node.change(|seen| seen.listeners.as_mut().unwrap().loopback = [5432].into());
+    assert!(!node.runs_extra_checks());
+    assert_eq!(node.listen(&[5432]), TaskState::Starting);
+    assert!(node.runs_extra_checks());
+    assert_eq!(node.pass_extra_check(), TaskState::Running);
+    assert!(!node.runs_extra_checks());
+}
+
+#[test]
+fn extra_pass_holds_until_the_engines_checks_keep_failing() {
+    let mut node = checked(false, 0);
+    node.fail_check(Health::Starting);
+    node.pass_extra_check();
+    node.restart_agent();
+    node.fail_check(Health::Starting);
+    assert_eq!(node.status(1).healthy, Some(true));
+    let list: Vec<_> = node.engine.all().map(Into::into).collect();
+    let inspections = node.local.observe_list(&list, CacheAge::Current);
+    assert_eq!(inspections.len(), 1, "a failed check causes no event");
+    // Within `start_period`, the task loses its traffic but is not stopped.
+    node.fail_check(Health::Starting);
+    assert_eq!(
+        (node.wait(0), node.status(1).healthy),
+        (TaskState::Running, Some(false))
+    );
+    node.fail_check(unhealthy("refused"));
+    assert_eq!(node.status(1).state, TaskState::Failed);
+}
+
+#[test]
+fn task_that_was_never_healthy_is_reported_at_once_and_stopped_after_its_grace() {
+    let mut node = checked(false, 600_000);
+    node.fail_check(unhealthy("migrating 1"));
+    node.fail_check(unhealthy("migrating 2"));
+    let message = &node.status(1).message;
+    assert!(message.ends_with("start_period: migrating 1"), "{message}");
+    node.restart_agent();
+    assert_eq!(node.wait(500_000), TaskState::Starting);
+    assert_eq!(node.wait(100_000), TaskState::Failed);
+
+    let mut without_grace = checked(false, 0);
+    without_grace.fail_check(unhealthy("refused"));
+    assert_eq!(without_grace.status(1).state, TaskState::Failed);
+}
+
+#[test]
+fn spared_task_becomes_ready_by_an_extra_check_and_then_has_no_grace() {
+    let mut node = checked(false, 600_000);
+    node.fail_check(Health::Starting);
+    node.fail_check(unhealthy("migrating"));
+    assert!(node.runs_extra_checks());
+    assert_eq!(node.pass_extra_check(), TaskState::Running);
+    node.fail_check(unhealthy("refused"));
+    assert_eq!(
+        (node.wait(0), node.status(1).healthy),
+        (TaskState::Running, Some(true))
+    );
+    node.fail_check(unhealthy("refused"));
+    assert_eq!(node.status(1).state, TaskState::Failed);
+}

@@ -1,0 +1,171 @@
+//! Decides what a new task must do before it is ready, from what the service's earlier tasks did.
+//!
+//! The *targets* of a revision are the TCP container ports of its published ports, host ports and routes. The *model* of
+//! a new task is the version that its update replaces, or else its own version. A task without a health check awaits:
+//!
+//! | Tasks of the model | Awaited ports | For how long |
+//! | --- | --- | --- |
+//! | have not run, or their ports are unknown | the targets | a few seconds, because a port may be unused |
+//! | have run | the targets, except those that the model left unused; if none remain, any port if the model listened | in an update until the progress deadline, otherwise a few minutes |
+//!
+//! A task also gets a *start grace* if no other version could serve in its place. Stopping it for a check that has never
+//! passed would then restore nothing, and could interrupt a migration again and again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use shoal_proto::id::RevisionId;
+use shoal_proto::level;
+use shoal_proto::object::listen::AwaitedPorts;
+use shoal_proto::object::overlap::{Handover, TaskTraits};
+use shoal_proto::object::release::CHECK_SLOT;
+use shoal_proto::object::service::{Protocol, Revision};
+use shoal_proto::object::stack::StackFailureAction;
+use shoal_proto::object::target::{Frontend, TargetPorts};
+use shoal_proto::object::task::Task;
+use shoal_proto::object::update::{DEFAULT_PROGRESS_DEADLINE_MS, FailureAction};
+
+use super::context::ServiceContext;
+use crate::draft::Draft;
+use crate::ports;
+use crate::state::State;
+use crate::state::predicates::{is_serving, is_unfinished, update_order};
+
+/// The conditions for the start of a revision's new tasks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct StartTerms {
+    awaited_ports: Option<AwaitedPorts>,
+    grace_ms: u64,
+}
+
+/// Sets the awaited ports and the start grace of the tasks that this step has created.
+pub fn set_start_terms(draft: &mut Draft<'_>) {
+    let state = draft.state;
+    if state.level() < level::FIFTH {
+        return;
+    }
+    let mut by_revision = BTreeMap::new();
+    for id in draft.created() {
+        let Some(task) = draft.task_mut(id).filter(|task| task.plan.slot != CHECK_SLOT) else {
+            continue;
+        };
+        let revision = task.plan.revision;
+        let terms = by_revision
+            .entry(revision)
+            .or_insert_with(|| start_terms(state, revision).unwrap_or_default());
+        task.plan.awaited_ports = terms.awaited_ports.clone().map(Box::new);
+        task.plan.start_grace_ms = terms.grace_ms;
+    }
+}
+
+fn start_terms(state: &State, revision: RevisionId) -> Option<StartTerms> {
+    let revision = state.revision(revision)?;
+    let service = state.service(revision.service);
+    let scope = ServiceContext::new(state, service.filter(|it| !it.settings.mode.is_job())?)?;
+    let is_desired = scope.has_desired_template(revision.id);
+    let stored = |id: Option<RevisionId>| state.revision(id.filter(|_| is_desired)?).map(Arc::as_ref);
+    let replaced = stored(scope.revision_before_update());
+    let outgoing = replaced.or_else(|| stored(scope.running_rollout().map(|rollback| rollback.from)));
+    let grace_ms = match scope.policy().progress_deadline_ms {
+        _ if outgoing.is_some_and(|old| can_serve_instead(&scope, old, revision)) => 0,
+        0 => DEFAULT_PROGRESS_DEADLINE_MS,
+        deadline_ms => deadline_ms,
+    };
+    Some(StartTerms {
+        awaited_ports: awaited_ports(&scope, revision, replaced),
+        grace_ms,
+    })
+}
+
+/// Returns the ports that a new task of `revision` awaits. `replaced` is the version before its update, if it is in one.
+fn awaited_ports(
+    scope: &ServiceContext<'_>,
+    revision: &Revision,
+    replaced: Option<&Revision>,
+) -> Option<AwaitedPorts> {
+    let mut ports = targets(scope, revision);
+    let with_ports = |model| Some((model, listening(scope, model)?));
+    let of_replaced = replaced.and_then(with_ports);
+    let is_required = of_replaced.is_some();
+    let Some((model, used)) = of_replaced.or_else(|| with_ports(revision)) else {
+        return (!ports.is_empty()).then(|| AwaitedPorts {
+            ports: ports.into_iter().collect(),
+            ..AwaitedPorts::default()
+        });
+    };
+    // The same program does not open a port merely because that is now published.
+    let is_same_program = model.template.container == revision.template.container;
+    let earlier_targets = targets(scope, model);
+    ports.retain(|port| used.contains(port) || !(is_same_program || earlier_targets.contains(port)));
+    (!ports.is_empty() || !used.is_empty()).then(|| AwaitedPorts {
+        ports: ports.into_iter().collect(),
+        is_required,
+        are_used: true,
+    })
+}
+
+fn targets(scope: &ServiceContext<'_>, revision: &Revision) -> BTreeSet<u16> {
+    let (earlier, current) = (ports::earlier(scope.state, scope.service), TargetPorts::default());
+    let own = ports::position(&earlier, revision.id).map_or(&current, |index| &earlier[index].targets);
+    let settings = &scope.service.settings;
+    let (published, routes) = (own.served(&settings.ingress_ports), own.served(&settings.routes));
+    let host_ports = revision.template.host_ports.iter();
+    (published.iter().map(Frontend::target))
+        .chain(routes.iter().map(Frontend::target))
+        .chain(host_ports.map(|port| (port.protocol, port.container_port)))
+        .filter_map(|(protocol, port)| (protocol == Protocol::Tcp).then_some(port))
+        .collect()
+}
+
+/// Returns the stored tasks that have run with the template of `revision`.
+fn tasks_that_ran<'a>(scope: &ServiceContext<'a>, revision: &Revision) -> Vec<&'a Task> {
+    let revisions = scope.state.revisions_of(scope.service.id);
+    let same = revisions.filter(|other| other.digest == revision.digest);
+    let same: BTreeSet<RevisionId> = same.map(|other| other.id).collect();
+    let tasks = scope.state.tasks_of_service(scope.service.id).map(Arc::as_ref);
+    tasks
+        .filter(|task: &&Task| same.contains(&task.plan.revision) && task.status.running_since.is_some())
+        .collect()
+}
+
+/// Returns the ports on which tasks of a version have listened, or `None` if that is unknown. Tasks that still run
+/// take precedence, so that a restart makes the cluster forget a port that a debugger opened.
+fn listening(scope: &ServiceContext<'_>, revision: &Revision) -> Option<BTreeSet<u16>> {
+    let mut tasks = tasks_that_ran(scope, revision);
+    tasks.retain(|task| task.status.listening.is_some());
+    if tasks.iter().any(|task| is_unfinished(task)) {
+        tasks.retain(|task| is_unfinished(task));
+    }
+    let ports = tasks.iter().flat_map(|task| &task.status.listening).flatten();
+    (!tasks.is_empty()).then(|| ports.copied().collect())
+}
+
+/// Returns whether the version `old` still serves when a task of `new` fails, or may return by a rollback.
+fn can_serve_instead(scope: &ServiceContext<'_>, old: &Revision, new: &Revision) -> bool {
+    let tasks = tasks_that_ran(scope, old);
+    let handover = Handover {
+        order: update_order(scope.service),
+        old: &old.template,
+        new: &new.template,
+        traits: TaskTraits {
+            has_image_volume: tasks.iter().any(|task| task.status.has_image_volume),
+            is_worker: false,
+        },
+    };
+    let serving = tasks.iter().filter(|task| is_serving(scope.state, task)).count();
+    let is_beside = scope.service.release.is_some() || handover.update_obstacle().is_none();
+    // A version may no longer work on data that its successor has begun to migrate.
+    let may_return = scope.service.good_revision == Some(old.id)
+        && (handover.data().is_none() || asks_for_rollback(scope));
+    old.digest != new.digest && (may_return || serving > usize::from(!is_beside))
+}
+
+fn asks_for_rollback(scope: &ServiceContext<'_>) -> bool {
+    let stack = scope.service.stack.and_then(|id| scope.state.stack(id));
+    let deploy = stack.and_then(|stack| stack.revisions.last());
+    scope.policy().failure_action == FailureAction::Rollback
+        || deploy.is_some_and(|deploy| deploy.on_failure == StackFailureAction::Rollback)
+}
+
+#[cfg(test)]
+mod tests;
