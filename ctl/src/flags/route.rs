@@ -14,7 +14,7 @@ pub(super) static FLAGS: &[Flag] = &[
     Flag::update(
         "route-rm",
         ("ROUTE", "shop.example.com"),
-        "Remove the route for HOST[/PATH]",
+        "Remove the route for HOST[/PATH]; with --route-add for the same, removes its basic-auth and allow",
         Set(route_rm),
     ),
     Flag::create(
@@ -41,11 +41,18 @@ fn route_rm(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
 }
 
 fn route_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
-    let route = match text.contains('=') {
+    let mut route = match text.contains('=') {
         true => parse_long(text)?,
         false => parse_short(text).map_err(Error::msg)?,
     };
     let routes = &mut spec.settings.routes;
+    // Only `--route-rm` takes the restrictions away.
+    if let Some(old) = routes.iter().find(|old| old.key() == route.key()) {
+        route.basic_auth = route.basic_auth.or_else(|| old.basic_auth.clone());
+        if route.allow.is_empty() {
+            route.allow.clone_from(&old.allow);
+        }
+    }
     routes.retain(|other| other.key() != route.key());
     routes.push(route);
     routes.sort();

@@ -413,6 +413,31 @@ fn a_route_is_replaced_and_removed_by_host_and_path() {
 }
 
 #[test]
+fn a_route_keeps_its_restrictions_until_it_is_removed() {
+    let mut spec = empty();
+    for (line, password, allow) in [
+        (
+            "--route-add host=a.test,port=80,basic-auth=users,allow=::1",
+            Some("users"),
+            "::1",
+        ),
+        ("--route-add a.test:81", Some("users"), "::1"),
+        ("--route-add host=a.test,port=81,allow=::2", Some("users"), "::2"),
+        (
+            "--route-add host=a.test,port=81,basic-auth=ops",
+            Some("ops"),
+            "::2",
+        ),
+        ("--route-add a.test:81 --route-rm a.test", None, ""),
+    ] {
+        update_with(&mut spec, line);
+        let route = &spec.settings.routes[0];
+        assert_eq!(route.basic_auth.as_deref(), password, "{line}");
+        assert_eq!(route.allow.concat(), allow, "{line}");
+    }
+}
+
+#[test]
 fn the_error_rate_outlasts_other_release_flags() {
     let mut spec = empty();
     for (line, expected) in [

@@ -2,6 +2,8 @@
 //!
 //! Each setting has a name, under which the service records its last writer and the time of that change.
 
+pub mod restrictions;
+
 use std::collections::BTreeMap;
 
 use shoal_proto::object::service::{IngressPort, Service, ServiceSettings};

@@ -13,7 +13,7 @@ use super::normalise::child_pattern;
 use crate::finding::{Finding, Findings};
 use crate::short_syntax;
 use crate::yaml::key_path::KeyPath;
-use crate::yaml::tree::{Map, MergeTag, Node, Value};
+use crate::yaml::tree::{Entry, Map, MergeTag, Node, Scalar, Value};
 
 /// The strategy for merging a later value into an earlier one.
 #[derive(Debug, Clone, Copy)]
@@ -26,6 +26,8 @@ enum MergeRule {
     ByItemKey(fn(&Node) -> Option<String>),
     /// Match ports by published port, or by target port if none is published.
     Ports,
+    /// Match routes by host and path. A later route keeps the restrictions that it does not mention.
+    Routes,
     /// Drop the earlier options if the driver changes.
     Logging,
     /// `disable` and `test` replace each other.
@@ -47,7 +49,7 @@ fn rule(pattern: &str) -> MergeRule {
         "services.*.volumes" => MergeRule::ByItemKey(mount_key),
         "services.*.secrets" | "services.*.configs" => MergeRule::ByItemKey(reference_key),
         "services.*.devices" => MergeRule::ByItemKey(device_key),
-        "services.*.x-shoal.routes" => MergeRule::ByItemKey(route_key),
+        "services.*.x-shoal.routes" => MergeRule::Routes,
         "services.*.tmpfs" => MergeRule::ByItemKey(tmpfs_key),
         "services.*.env_file" | "services.*.label_file" => MergeRule::ByItemKey(file_key),
         "services.*.dns"
@@ -208,7 +210,11 @@ fn remove_overridden(mut base: Map, over: &Map, pattern: &str) -> Map {
                     .retain(|entry| !methods.contains(&entry.key.as_str()));
             }
         }
-        MergeRule::Default | MergeRule::Replace | MergeRule::ByItemKey(_) | MergeRule::Ports => {}
+        MergeRule::Default
+        | MergeRule::Replace
+        | MergeRule::ByItemKey(_)
+        | MergeRule::Ports
+        | MergeRule::Routes => {}
     }
     base
 }
@@ -245,6 +251,7 @@ fn merge_lists(base: Vec<Node>, over: Vec<Node>, rule: MergeRule) -> Vec<Node> {
     let key: fn(&Node) -> Option<String> = match rule {
         MergeRule::ByItemKey(key) => key,
         MergeRule::Ports => port_key,
+        MergeRule::Routes => route_key,
         MergeRule::Default
         | MergeRule::Replace
         | MergeRule::Logging
@@ -261,11 +268,61 @@ fn merge_lists(base: Vec<Node>, over: Vec<Node>, rule: MergeRule) -> Vec<Node> {
     }
     for item in over {
         match key(&item).and_then(|key| position_by_key.get(&key)) {
+            Some(position) if matches!(rule, MergeRule::Routes) => {
+                merged[*position] = with_restrictions(item, &merged[*position]);
+            }
             Some(position) => merged[*position] = item,
             None => merged.push(item),
         }
     }
     merged
+}
+
+/// Returns the route `over` with the `basic_auth` and `allow` of `base`, unless it sets or resets them.
+fn with_restrictions(over: Node, base: &Node) -> Node {
+    let earlier = base.as_map().filter(|_| base.tag != MergeTag::Reset);
+    let restrictions = ["basic_auth", "allow"].map(|key| earlier?.entry(key));
+    if over.tag != MergeTag::None || restrictions.iter().all(Option::is_none) {
+        return over;
+    }
+    let mut route = match over.value {
+        Value::Map(map) => map,
+        Value::Scalar(ref short) => long_route(&over, short),
+        Value::List(_) => return over,
+    };
+    for entry in restrictions.into_iter().flatten() {
+        if route.entry(&entry.key).is_none() {
+            route.entries.push(entry.clone());
+        }
+    }
+    Node {
+        span: over.span,
+        tag: MergeTag::None,
+        value: Value::Map(route),
+    }
+}
+
+/// Converts `HOST[/PATH]:PORT`, the text of `node`, to the long syntax.
+fn long_route(node: &Node, short: &Scalar) -> Map {
+    let (location, port) = short.text.split_once(':').unwrap_or((&short.text, ""));
+    let (host, path) = location
+        .find('/')
+        .map_or((location, "/"), |slash| location.split_at(slash));
+    let entry = |(key, text): (&str, &str)| Entry {
+        key: key.to_owned(),
+        span: node.span,
+        value: Node {
+            span: node.span,
+            tag: MergeTag::None,
+            value: Value::Scalar(Scalar {
+                text: text.to_owned(),
+                ..short.clone()
+            }),
+        },
+    };
+    Map {
+        entries: [("host", host), ("path", path), ("port", port)].map(entry).into(),
+    }
 }
 
 fn text_key(node: &Node) -> Option<String> {

@@ -18,7 +18,7 @@ use shoal_proto::time::Timestamp;
 use super::rebase::{Occasion, rebase, targets};
 use super::{earlier, has_same_frontends, is_same_version, position};
 use crate::allocator::{port, route};
-use crate::settings::{self, AUTOMATIC_WRITER};
+use crate::settings::{self, AUTOMATIC_WRITER, restrictions};
 use crate::state::{Change, Object, State, Transaction};
 
 /// The ports to which one service returns. The default changes nothing.
@@ -27,6 +27,8 @@ pub struct PortRollback {
     ports: Option<EarlierPorts>,
     /// The frontends that services give up in the same transaction.
     vacated: BTreeSet<String>,
+    /// The routes with which the service ends, if they are already decided.
+    routes: Option<Vec<Route>>,
 }
 
 impl PortRollback {
@@ -34,7 +36,7 @@ impl PortRollback {
         let earlier = earlier(state, service);
         let mut rollback = Self {
             ports: position(&earlier, revision).map(|index| earlier[index].clone()),
-            vacated: BTreeSet::new(),
+            ..Self::default()
         };
         Self::share_vacated([&mut rollback].into_iter());
         rollback
@@ -91,12 +93,25 @@ impl PortRollback {
         }
     }
 
+    /// Makes the service end with `routes`, if given, in place of those that the revision's ports imply.
+    #[must_use]
+    pub fn ending_with(self, routes: Option<Vec<Route>>) -> Self {
+        Self { routes, ..self }
+    }
+
     pub fn is_vacated(&self, frontend: &str) -> bool {
         self.vacated.contains(frontend)
     }
 
     /// Changes the frontends of `after`, which is `before` with any other settings that the rollback restores.
     pub fn apply(&self, state: &State, before: &Service, after: &mut Service, now: Timestamp) {
+        self.restore_ports(state, before, after, now);
+        if let Some(routes) = &self.routes {
+            restrictions::set_routes(after, routes.clone(), now);
+        }
+    }
+
+    fn restore_ports(&self, state: &State, before: &Service, after: &mut Service, now: Timestamp) {
         let Some(ports) = &self.ports else {
             return;
         };
@@ -146,7 +161,8 @@ impl PortRollback {
     }
 }
 
-/// Returns a warning for each frontend that the rollbacks in `transaction` cannot bring back.
+/// Returns a warning for each frontend that the rollbacks in `transaction` cannot bring back, and for each route
+/// that stays restricted.
 pub fn rollback_warnings(state: &State, transaction: &Transaction) -> Vec<String> {
     let warnings = transaction.changes.iter().filter_map(|change| {
         let Change::Put(Object::Revision(copy)) = change else {
@@ -161,7 +177,25 @@ pub fn rollback_warnings(state: &State, transaction: &Transaction) -> Vec<String
         let ports = PortRollback::new(state, state.service(after.id)?, originals.next_back()?.id);
         (after.rollout.as_ref()?.direction == RolloutDirection::Rollback).then(|| ports.warnings(after))
     });
-    warnings.flatten().collect()
+    let restricted = transaction
+        .services()
+        .filter_map(|after| restriction_warnings(state, after));
+    warnings.chain(restricted).flatten().collect()
+}
+
+/// Returns the routes that are stricter than in the earlier settings, if the write of `after` starts a rollback.
+fn restriction_warnings(state: &State, after: &Service) -> Option<Vec<String>> {
+    let before = state.service(after.id)?;
+    if before.revision == after.revision || after.rollout.as_ref()?.direction != RolloutDirection::Rollback {
+        return None;
+    }
+    let others = state.routes().filter(|(owner, _)| owner.id != after.id);
+    let others: Vec<_> = others.map(|(_, route)| route).collect();
+    let earlier = [&before.rollback_settings, &before.previous_settings]
+        .into_iter()
+        .flatten();
+    let notes = earlier.flat_map(|earlier| restrictions::applied_to(&earlier.routes, after, &others).1);
+    Some(Vec::from_iter(notes.collect::<BTreeSet<_>>()))
 }
 
 /// Gives the settings that an automatic rollback of `service` would restore the ports of the revision that it would

@@ -341,7 +341,13 @@ fn restriction_applies_when_its_command_returns(site: &Site) -> Result<()> {
     {
         assert_eq!(site.status(node, "https://late.example.com")?, "403");
     }
-    let opened = site.update("web", "--route-add late.example.com:8000")?;
+    site.update("web", "--route-add host=late.example.com,port=8000,sticky=true")?
+        .ok()?;
+    site.wait_on_every_node("https://late.example.com", "status 403")?;
+    let opened = site.update(
+        "web",
+        "--route-rm late.example.com --route-add late.example.com:8000",
+    )?;
     assert_exit(&opened, SUCCESS, &["late.example.com has lost its list"]);
     Ok(())
 }

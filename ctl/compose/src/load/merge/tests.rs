@@ -289,3 +289,24 @@ proptest! {
         prop_assert_eq!(one_line(&left), one_line(&right));
     }
 }
+
+#[test]
+fn a_route_keeps_its_restrictions_unless_they_are_reset() {
+    let routes = |route: &str| format!("x-shoal: {{routes: [{route}]}}");
+    let base = routes("{host: a.test, path: /x, port: 80, sticky: true, basic_auth: ops, allow: [10.0.0.1]}");
+    for (over, expected) in [
+        ("'a.test/x:81'", "port: 81, basic_auth: ops, allow: [10.0.0.1]"),
+        (
+            "{host: a.test, path: /x, port: 81, allow: 10.0.0.2}",
+            "port: 81, allow: [10.0.0.2], basic_auth: ops",
+        ),
+        (
+            "{host: a.test, path: /x, port: 81, basic_auth: !reset null}",
+            "port: 81, allow: [10.0.0.1]",
+        ),
+        ("!override {host: a.test, path: /x, port: 81}", "port: 81"),
+    ] {
+        let expected = routes(&format!("{{host: a.test, path: /x, {expected}}}"));
+        assert_eq!(merge_web(&base, &routes(over)), expected);
+    }
+}

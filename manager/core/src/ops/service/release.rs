@@ -26,6 +26,7 @@ use super::revise::{ReviseRequest, RollbackTrigger, new_revision, plan_rollback}
 use crate::orchestrator::release::{is_in_progress, switch};
 use crate::orchestrator::up_to_date::differs_only_in_placement;
 use crate::ports::PortRollback;
+use crate::settings::restrictions;
 use crate::state::predicates::{is_lost, is_running};
 use crate::state::{Guard, State, Transaction};
 
@@ -196,22 +197,14 @@ pub fn control(
     let members = releasing.flat_map(|service| switch::members(request.state, service));
     let members: BTreeMap<ServiceId, Arc<Service>> = members.map(|member| (member.id, member)).collect();
     let mut transaction = Transaction::new();
-    let to_old_set = |member: &Arc<Service>| {
-        let from = member
-            .rollout
-            .as_ref()
-            .map_or(member.revision, |rollout| rollout.from);
-        PortRollback::new(request.state, member, from)
-    };
-    let mut ports: Vec<_> = members.values().map(to_old_set).collect();
-    PortRollback::share_vacated(ports.iter_mut());
-    for (member, ports) in members.values().zip(&ports) {
-        match action {
-            ReleaseAction::Abort => abort(request, member, ports, &mut transaction)?,
-            ReleaseAction::Promote | ReleaseAction::PromoteFull => {
-                if let Some(promoted) = promote(request, member, action) {
-                    transaction.put(promoted);
-                }
+    match action {
+        ReleaseAction::Abort => abort_all(request, &Vec::from_iter(members.values()), &mut transaction)?,
+        ReleaseAction::Promote | ReleaseAction::PromoteFull => {
+            for promoted in members
+                .values()
+                .filter_map(|member| promote(request, member, action))
+            {
+                transaction.put(promoted);
             }
         }
     }
@@ -259,10 +252,39 @@ fn promote(request: &ReviseRequest<'_>, service: &Service, action: ReleaseAction
     })
 }
 
-/// Adds the rollback to the revision of the old set.
+/// Adds the rollbacks of services that switch together, and may hand ports and routes back to each other.
+fn abort_all(
+    request: &mut ReviseRequest<'_>,
+    members: &[&Arc<Service>],
+    transaction: &mut Transaction,
+) -> Result<(), ReviseError> {
+    let to_old_set = |member: &&Arc<Service>| {
+        let from = member
+            .rollout
+            .as_ref()
+            .map_or(member.revision, |rollout| rollout.from);
+        PortRollback::new(request.state, member, from)
+    };
+    let mut ports: Vec<_> = members.iter().map(to_old_set).collect();
+    PortRollback::share_vacated(ports.iter_mut());
+    let with_old_ports = |(member, ports): (&&Arc<Service>, &PortRollback)| {
+        let mut restored = Service::clone(member);
+        ports.apply(request.state, member, &mut restored, request.now);
+        restored
+    };
+    let mut restored: Vec<_> = members.iter().zip(&ports).map(with_old_ports).collect();
+    restrictions::keep_in(request.state, &mut restored, request.now);
+    for ((member, restored), ports) in members.iter().zip(restored).zip(&ports) {
+        abort(request, member, restored, ports, transaction)?;
+    }
+    Ok(())
+}
+
+/// Adds the rollback to the revision of the old set. `restored` is the service with that revision's ports.
 fn abort(
     request: &mut ReviseRequest<'_>,
     service: &Arc<Service>,
+    restored: Service,
     ports: &PortRollback,
     transaction: &mut Transaction,
 ) -> Result<(), ReviseError> {
@@ -272,8 +294,6 @@ fn abort(
         .and_then(|rollout| request.state.revision(rollout.from));
     let old = old.ok_or_else(|| ReviseError::NoPreviousRevision(service.name.clone()))?;
     let template = TaskTemplate::clone(&old.template);
-    let mut restored = Service::clone(service);
-    ports.apply(request.state, service, &mut restored, request.now);
     let mut planned = plan_rollback(request, service, restored, template, RollbackTrigger::Aborted)?;
     // The version guard of the member that gives up a port protects that port.
     planned.transaction.guards.retain(|guard| match guard {

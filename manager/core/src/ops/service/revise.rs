@@ -8,6 +8,7 @@
 //! keeps the old set of replicas running next to the new one.
 
 use std::collections::BTreeMap;
+use std::slice;
 use std::sync::Arc;
 
 use shoal_proto::digest::Digest;
@@ -34,7 +35,7 @@ use crate::orchestrator::depends::has_run;
 use crate::orchestrator::release::switch::end_for_rollback;
 use crate::orchestrator::update::new_rollout;
 use crate::ports::{self, PortRollback};
-use crate::settings;
+use crate::settings::{self, restrictions};
 use crate::state::{State, Transaction, template_digest};
 use shoal_proto::spec::validate::{validate, validate_change};
 
@@ -231,6 +232,7 @@ pub fn rollback(
         &mut service,
         request.now,
     );
+    restrictions::keep_in(request.state, slice::from_mut(&mut service), request.now);
     plan_rollback(request, before, service, template, RollbackTrigger::Requested)
 }
 

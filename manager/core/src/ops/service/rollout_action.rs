@@ -17,6 +17,7 @@ use super::revise::{
 use super::{ServiceEffect, ServicePlan, release};
 use crate::orchestrator::stop::StopWait;
 use crate::ports::PortRollback;
+use crate::settings::restrictions;
 use crate::state::Transaction;
 use crate::state::predicates::rollout_state;
 
@@ -227,6 +228,7 @@ fn abort(
         &mut service,
         request.now,
     );
+    restrictions::keep_in(request.state, std::slice::from_mut(&mut service), request.now);
     plan_rollback(request, before, service, template, RollbackTrigger::Aborted)
 }
 

@@ -15,7 +15,7 @@ use shoal_proto::object::update::RolloutDirection;
 use crate::ops::route;
 use crate::scheduler::explain::tally;
 use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
-use crate::settings::differences;
+use crate::settings::{differences, restrictions};
 use crate::state::State;
 
 /// Returns the warnings for a service, one sentence each, most serious first.
@@ -128,6 +128,11 @@ pub fn kept_settings_warnings(before: &Service, after: &Service) -> Vec<String> 
         return Vec::new();
     };
     let mut kept = differences(earlier, &before.settings);
+    // `rollback --settings` would keep the restrictions too, and they have a warning of their own.
+    let earlier = &ServiceSettings {
+        routes: restrictions::applied_to(&earlier.routes, after, &[]).0,
+        ..earlier.clone()
+    };
     // A port or route that the rollback restores may have another position.
     let [earlier, restored] = [earlier, &after.settings].map(|settings| {
         let mut sorted = settings.clone();

@@ -12,8 +12,10 @@ use std::sync::Arc;
 use shoal_proto::id::{ServiceId, VersionId};
 use shoal_proto::object::content::ContentVersion;
 use shoal_proto::object::network::ingress_network;
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{NetworkTarget, Service, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_proto::object::stack::{DeployState, Stack, StackFailureAction, StackRevision};
+use shoal_proto::spec::route::Route;
 use shoal_proto::suggest::suggest_names;
 
 use super::deploy::sort_by_dependencies;
@@ -25,6 +27,8 @@ use crate::ops::service::revise::{self, RollbackScope};
 use crate::ops::service::{ServiceEffect, depends, release};
 use crate::ops::{ChangeKind, ErrorKind, PlanContext, PlanError};
 use crate::ports::PortRollback;
+use crate::settings::restrictions::{self, Rerouting};
+use crate::settings::was_rolled_back;
 use crate::state::{State, fold_name};
 
 /// The trigger of a stack rollback.
@@ -53,6 +57,7 @@ pub struct StackRollbackRequest<'a> {
 /// removed since, and removes services that were added since.
 ///
 /// Each template returns with its ports. Other settings are restored only on request, or if a failed deployment changed them.
+/// Routes keep their restrictions.
 ///
 /// Fails if the revision does not exist, an object that it needs was deleted, or the stack already matches
 /// it.
@@ -62,34 +67,20 @@ pub fn rollback(
 ) -> Result<StackPlan, PlanError> {
     let stack = request.stack;
     let target = history::rollback_target(stack, request.to)?;
-    let mut planner = StackPlanner::new(plan, request.caller, stack.id);
     let mut restorer = StackRestorer {
         stack,
         target,
         cause: request.cause,
         settings: BTreeMap::new(),
         ports: port_rollbacks(plan.state, target, request.cause),
+        routes: BTreeMap::new(),
     };
-
-    // List the target revision's services in dependency order.
-    let mut target_services: Vec<(String, ServiceId)> = target
-        .services
-        .keys()
-        .map(|id| (detail::service_name(plan.state, target, *id), *id))
-        .collect();
-    target_services.sort();
-    let target_specs = target_services
-        .iter()
-        .filter_map(|(_, id)| detail::service(plan.state, target, *id));
-    let target_specs: Vec<ServiceSpec> = target_specs.collect();
-    let ordered = sort_by_dependencies(&target_specs)?;
-    target_services.sort_by_key(|(name, _)| ordered.iter().position(|spec| spec.name == *name));
-    // Remove services first, to free their ports.
-    let kept_names: BTreeSet<String> = target_services.iter().map(|(name, _)| fold_name(name)).collect();
-    planner.remove_services_except(plan.ids, &kept_names)?;
-    plan_services(&mut planner, &target_services, |planner, (name, id)| {
-        restorer.restore_service(planner, plan, name, *id)
-    })?;
+    // The restrictions depend on the final routes of all services, so they need a second plan.
+    let mut planner = restorer.restore_services(plan, request.caller)?;
+    let notes = restorer.keep_restrictions(plan.state, &planner.scratch);
+    if !notes.is_empty() {
+        planner = restorer.restore_services(plan, request.caller)?;
+    }
     // Reject a rollback that changes nothing. Revision number 0 selects the newest.
     let (services, names) = planner.services();
     let newest = history::find(stack, 0)?;
@@ -124,9 +115,25 @@ pub fn rollback(
     if let Some(previous) = previous.filter(|previous| previous.state == DeployState::RollingBack) {
         previous.state = DeployState::RolledBack;
         previous.since = plan.now;
+        // No client receives the warnings of an automatic rollback.
+        if let Some((_, reason)) = &mut previous.failure {
+            notes.iter().for_each(|note| add_note(reason, note));
+        }
     }
+    planner.warnings.extend(notes);
     history::add(&mut planner.transaction, plan.state, updated_stack, revision);
     Ok(planner.finish(number))
+}
+
+/// Appends `note` to a failure's reason, unless the service's own rollback has already done so.
+fn add_note(reason: &mut Reason, note: &str) {
+    match reason {
+        _ if reason.to_string().contains(note) => {}
+        Reason::TooManyFailures { last: text, .. } | Reason::ReleaseFailed(text) => {
+            text.extend(["; ", note]);
+        }
+        _ => *reason = Reason::Other(format!("{reason}; {note}")),
+    }
 }
 
 /// Returns the ports to which each existing service returns, unless the request takes all settings from `target`.
@@ -161,9 +168,78 @@ struct StackRestorer<'s> {
     /// count with the wrong baseline.
     settings: BTreeMap<ServiceId, ServiceSettings>,
     ports: BTreeMap<ServiceId, PortRollback>,
+    /// The final routes of the services that keep a restriction, by case-folded name.
+    routes: BTreeMap<String, Vec<Route>>,
 }
 
 impl StackRestorer<'_> {
+    /// Plans the rollback of all services.
+    fn restore_services<'a, 'p: 'a>(
+        &mut self,
+        plan: &mut PlanContext<'p>,
+        caller: StackCaller<'a>,
+    ) -> Result<StackPlanner<'a>, PlanError> {
+        let target = self.target;
+        self.settings.clear();
+        // List the target revision's services in dependency order.
+        let mut target_services: Vec<(String, ServiceId)> = target
+            .services
+            .keys()
+            .map(|id| (detail::service_name(plan.state, target, *id), *id))
+            .collect();
+        target_services.sort();
+        let target_specs = target_services
+            .iter()
+            .filter_map(|(_, id)| detail::service(plan.state, target, *id));
+        let target_specs: Vec<ServiceSpec> = target_specs.collect();
+        let ordered = sort_by_dependencies(&target_specs)?;
+        target_services.sort_by_key(|(name, _)| ordered.iter().position(|spec| spec.name == *name));
+        // Remove services first, to free their ports.
+        let mut planner = StackPlanner::new(plan, caller, self.stack.id);
+        let kept_names: BTreeSet<String> = target_services.iter().map(|(name, _)| fold_name(name)).collect();
+        planner.remove_services_except(plan.ids, &kept_names)?;
+        plan_services(&mut planner, &target_services, |planner, (name, id)| {
+            self.restore_service(planner, plan, name, *id)
+        })?;
+        Ok(planner)
+    }
+
+    /// Records the routes of the services whose planned ones, in `after`, would open a location. Returns a note for each
+    /// such route. A hostname belongs to one stack, so no other service matters.
+    fn keep_restrictions(&mut self, before: &State, after: &State) -> Vec<String> {
+        let mut services = BTreeMap::<String, Rerouting>::new();
+        let is_routed = |route: &Route| before.routes().any(|(_, other)| other.key() == route.key());
+        for service in before.live_services(self.stack.id) {
+            let routes = &mut services.entry(fold_name(&service.name)).or_default().before;
+            routes.clone_from(&service.settings.routes);
+            // The service's own rollback may have dropped a route that the deployment took from another service.
+            let declared = self
+                .stack
+                .revisions
+                .last()
+                .and_then(|newest| newest.settings.get(&service.id));
+            if let Some(declared) = declared.filter(|_| was_rolled_back(&service, "routes")) {
+                let dropped = declared
+                    .routes
+                    .iter()
+                    .filter(|route| route.is_restricted() && !is_routed(route));
+                routes.extend(dropped.cloned());
+            }
+        }
+        for service in after.live_services(self.stack.id) {
+            let routes = &mut services.entry(fold_name(&service.name)).or_default().after;
+            routes.clone_from(&service.settings.routes);
+        }
+        let mut kept = Vec::from_iter(services.values().cloned());
+        let notes = restrictions::keep(&mut kept, &[]);
+        for ((name, planned), kept) in services.into_iter().zip(kept) {
+            if kept.after != planned.after {
+                self.routes.insert(name, kept.after);
+            }
+        }
+        notes
+    }
+
     /// Plans the rollback of one service, or recreates it if it was removed, and records its baseline
     /// settings.
     fn restore_service(
@@ -173,7 +249,7 @@ impl StackRestorer<'_> {
         name: &str,
         id: ServiceId,
     ) -> Result<(), PlanError> {
-        let target_spec = detail::service(plan.state, self.target, id).ok_or_else(|| {
+        let mut target_spec = detail::service(plan.state, self.target, id).ok_or_else(|| {
             self.cannot_roll_back(&format!(
                 "the spec of service {name} at that revision is no longer stored"
             ))
@@ -182,6 +258,10 @@ impl StackRestorer<'_> {
             return Err(
                 self.cannot_roll_back(&format!("service {name} used {missing}, which no longer exists"))
             );
+        }
+        let routes = self.routes.get(&fold_name(name)).cloned();
+        if let Some(routes) = &routes {
+            target_spec.settings.routes.clone_from(routes);
         }
         let settings = target_spec.settings.clone();
         let mut template = target_spec.template.clone();
@@ -218,7 +298,11 @@ impl StackRestorer<'_> {
         }
         template.force_update = planner.force_update(&live, new_settings.as_ref().unwrap_or(&live.settings));
         let (ports, keeps_settings) = (
-            self.ports.get(&live.id).cloned().unwrap_or_default(),
+            self.ports
+                .get(&live.id)
+                .cloned()
+                .unwrap_or_default()
+                .ending_with(routes),
             new_settings.is_none(),
         );
         let effect = planner.revise(plan.ids, (name, ChangeKind::Updated), |request| {

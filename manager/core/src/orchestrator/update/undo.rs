@@ -10,7 +10,10 @@
 //! scale 5                           port 90, 5 replicas  port 80, 5 replicas
 //! the update fails                  port 80, 5 replicas
 //! ```
+//!
+//! The restrictions of routes are never undone: see `settings::restrictions`.
 
+use std::slice;
 use std::sync::Arc;
 
 use shoal_proto::digest::Digest;
@@ -26,7 +29,7 @@ use crate::allocator::{port, route};
 use crate::draft::Draft;
 use crate::orchestrator::depends::find_cycle_through;
 use crate::ports::{self, PortRollback};
-use crate::settings::{self, AUTOMATIC_WRITER};
+use crate::settings::{self, AUTOMATIC_WRITER, restrictions};
 use crate::state::{State, template_digest};
 
 /// An automatic rollback that is planned, but not written to the draft yet.
@@ -35,7 +38,7 @@ pub(crate) struct Undo {
     pub(crate) service: Service,
     /// The revision to copy. It has the ingress network if the restored ports need it.
     pub(crate) target: Revision,
-    /// The settings that cannot be restored, each with the reason.
+    /// The settings that are not restored, each with the reason.
     kept: Vec<String>,
 }
 
@@ -53,6 +56,11 @@ impl Undo {
                 .waits_for
                 .retain(|dependency| restored.depends_on.contains(dependency));
             settings::replace(&mut service, restored, AUTOMATIC_WRITER, draft.now);
+            kept.extend(restrictions::keep_in(
+                draft.state,
+                slice::from_mut(&mut service),
+                draft.now,
+            ));
             // `rollback --settings` must not return to the settings of the failed update.
             service.previous_settings = None;
         }

@@ -29,6 +29,23 @@ impl Scenario {
         self.world.log = ports.chain(routes).collect();
     }
 
+    /// Prints each route of the cluster with the clients that it allows, and why the stacks' deploys failed.
+    pub(super) fn show_access(&mut self) {
+        let state = &self.world.state;
+        let routes = state.routes().map(|(service, route)| {
+            format!("{route} -> {}:{} for {:?}", service.name, route.port, route.allow)
+        });
+        let revisions = state.stacks().flat_map(|stack| &stack.revisions);
+        let failures = revisions.filter_map(|revision| {
+            let (service, reason) = revision.outcome.as_ref()?.failure.as_ref()?;
+            Some(format!(
+                "deploy {} failed in {service}: {reason}",
+                revision.number
+            ))
+        });
+        self.world.log = routes.chain(failures).collect();
+    }
+
     fn describe_targets(&self, view: &View, service: ServiceId, frontend: &impl Frontend) -> String {
         let state = &self.world.state;
         let ready = state
@@ -51,8 +68,15 @@ impl Scenario {
     }
 }
 
-/// Applies `expose=8080:80,a.test/api:81`, which replaces the published ports and the routes.
+/// Applies `expose=8080:80,a.test/api:81`, which replaces the published ports and the routes, or
+/// `allow=a.test/api@10.0.0.0/8`, which restricts one of those routes.
 pub(super) fn apply_setting(settings: &mut ServiceSettings, key: &str, value: &str) -> bool {
+    if key == "allow" {
+        let (name, range) = value.split_once('@').expect("route@range");
+        let route = settings.routes.iter_mut().find(|route| route.to_string() == name);
+        route.expect("a route").allow = vec![range.to_owned()];
+        return true;
+    }
     if key != "expose" {
         return false;
     }

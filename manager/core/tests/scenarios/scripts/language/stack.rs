@@ -8,34 +8,40 @@ use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
 use shoal_core::ops::stack::rollback::{RollbackCause, StackRollbackRequest, rollback};
 use shoal_core::ops::stack::{RequestMode, StackCaller, StackPlan, stop};
 use shoal_core::ops::{PlanContext, PlanError};
-use shoal_proto::object::stack::{Stack, StackSpec};
+use shoal_proto::object::stack::{Stack, StackFailureAction, StackSpec};
 use shoal_proto::object::{Actor, Cause};
 
 use super::{Scenario, parse_spec};
 
 impl Scenario {
-    /// Handles `deploy shop db image=db:1 + web replicas=2`.
+    /// Handles `deploy shop db image=db:1 + web replicas=2`. With `--rollback` after its name, the whole stack rolls back.
     pub(super) fn deploy(&mut self, name: &str, rest: &[&str]) {
-        let services = rest
+        let rolls_back = rest.first() == Some(&"--rollback");
+        let services = rest[usize::from(rolls_back)..]
             .split(|word| *word == "+")
             .map(|tokens| parse_spec(tokens[0], &tokens[1..]));
         let spec = &StackSpec {
             name: name.to_owned(),
             services: services.collect(),
+            on_failure: rolls_back.then_some(StackFailureAction::Rollback),
             ..StackSpec::default()
         };
         let prune = Prune::Services;
         self.change_stack(|plan, caller| deploy(plan, &DeployRequest { spec, prune, caller }));
     }
 
-    /// Handles `stack-rollback shop 1`.
-    pub(super) fn roll_back_stack(&mut self, name: &str, to: &str) {
+    /// Handles `stack-rollback shop 1`, which may end with `settings`.
+    pub(super) fn roll_back_stack(&mut self, name: &str, to: &str, option: Option<&str>) {
+        let cause = match option {
+            Some("settings") => RollbackCause::Requested(RollbackScope::TemplateAndSettings),
+            _ => RollbackCause::Requested(RollbackScope::Template),
+        };
         let stack = &self.stack_named(name);
         self.change_stack(|plan, caller| {
             let request = StackRollbackRequest {
                 stack,
                 to: to.parse().expect("a revision"),
-                cause: RollbackCause::Requested(RollbackScope::Template),
+                cause,
                 caller,
             };
             rollback(plan, &request)
@@ -73,6 +79,10 @@ impl Scenario {
             now: world.now,
         };
         let planned = change(&mut plan, caller).expect("a change that the stack allows");
+        let warnings = planned.response.warnings.iter();
+        world
+            .log
+            .extend(warnings.map(|warning| format!("warning: {warning}")));
         world.apply_for(cause, vec![planned.transaction]);
     }
 }
