@@ -81,6 +81,11 @@ pub fn blocks_revision(state: &State, service: ServiceId, revision: RevisionId) 
     waiting.is_some_and(|waiting| digest(revision) == digest(waiting.revision) || !has_run(state, waiting.id))
 }
 
+/// Returns whether only the service's new template waits for dependencies, so that the previous one can fill new slots.
+pub(super) fn blocks_update(state: &State, service: &Service) -> bool {
+    !service.waits_for.is_empty() && has_run(state, service.id)
+}
+
 impl Draft<'_> {
     /// Returns the dependency that holds tasks of this revision in desired state `Ready`, if any.
     pub(super) fn dependency_wait_reason(

@@ -223,7 +223,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
     }
 
     /// Returns the revision for an empty slot if the rollout must not spread to it. A task that stopped for a copy of its
-    /// volume returns as it was, and a new slot does not get a template that is failing.
+    /// volume returns as it was, and a new slot does not get a template that is failing, or that waits for a dependency.
     fn revision_outside_rollout(&self, slot_tasks: &SlotTasks<'a>) -> Option<RevisionId> {
         let scope = self.scope;
         if let Some(last) = slot_tasks
@@ -238,7 +238,10 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             return Some(self.revision_for(last));
         }
         let is_failing = scope.has_failed_update() || self.plan.held.is_some();
-        let revision = scope.revision_before_update().filter(|_| is_failing)?;
+        let is_waiting = || super::depends::blocks_update(scope.state, scope.service);
+        let revision = scope
+            .revision_before_update()
+            .filter(|_| is_failing || is_waiting())?;
         let obstacle = match slot_tasks.key {
             SlotKey::Node(node) => scope
                 .request(revision)?
