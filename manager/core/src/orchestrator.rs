@@ -43,6 +43,7 @@ pub mod reaper;
 pub mod release;
 mod replicated;
 pub mod restart;
+pub(crate) mod run_once;
 pub mod slot;
 pub mod slot_reconciler;
 pub(crate) mod stop;

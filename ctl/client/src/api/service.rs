@@ -25,6 +25,8 @@ pub struct RollbackOptions {
     pub to_revision: u64,
     /// Whether to restore the settings as well as the task template.
     pub settings: bool,
+    /// Whether a stack's rollback runs the earlier versions of its jobs.
+    pub run_jobs: bool,
 }
 
 /// One line of a task's log.

@@ -77,6 +77,7 @@ impl ClusterClient {
             r#ref: name_or_id.to_owned(),
             to_revision: options.to_revision,
             settings: options.settings,
+            run_jobs: options.run_jobs,
             dry_run,
         };
         decode_deploy_result(self.call(request, async |c, r| c.rollback_stack(r).await).await?)

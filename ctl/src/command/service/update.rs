@@ -347,6 +347,7 @@ pub(crate) async fn rollback(session: &Session, args: ServiceRollbackArgs) -> an
     let options = RollbackOptions {
         to_revision: args.to,
         settings: args.settings,
+        run_jobs: false,
     };
     // The rollback reports other errors itself, so that a denied attempt is audited as a rollback.
     let before = match cluster.service(&args.service).await {

@@ -50,6 +50,9 @@ pub struct StackRollbackArgs {
     /// Also restore the settings from that revision's file: replicas, policies, labels and published ports
     #[arg(long)]
     settings: bool,
+    /// Also run that revision's version of the jobs, such as a migration
+    #[arg(long)]
+    run_jobs: bool,
     /// Only show the planned changes
     #[arg(long)]
     dry_run: bool,
@@ -138,6 +141,7 @@ async fn rollback_and_wait(session: &Session, args: StackRollbackArgs) -> anyhow
     let options = RollbackOptions {
         to_revision: args.to,
         settings: args.settings,
+        run_jobs: args.run_jobs,
     };
     if args.dry_run {
         let planned = cluster.rollback_stack(&args.stack, options, true).await?;

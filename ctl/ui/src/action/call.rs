@@ -168,5 +168,6 @@ pub(super) const fn rollback_to(to_revision: u64) -> RollbackOptions {
     RollbackOptions {
         to_revision,
         settings: false,
+        run_jobs: false,
     }
 }

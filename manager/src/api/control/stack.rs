@@ -223,7 +223,10 @@ pub(super) async fn rollback(
         let command = StackRollbackRequest {
             stack: &stack,
             to: request.to_revision,
-            cause: RollbackCause::Requested(rollback_scope(request.settings)),
+            cause: match request.run_jobs {
+                true => RollbackCause::RequestedWithJobs(rollback_scope(request.settings)),
+                false => RollbackCause::Requested(rollback_scope(request.settings)),
+            },
             caller: stack_caller(&context, &writer, request.dry_run),
         };
         stack::rollback::rollback(plan, &command).map_err(from_rejection)

@@ -116,7 +116,7 @@ fn needs_release(state: &State, service: &Service, template: &TaskTemplate) -> b
 }
 
 /// Returns `old` with the `force_update` of `new`, which is the counter that a restart increments.
-pub(super) fn restarted_like(old: &TaskTemplate, new: &TaskTemplate) -> TaskTemplate {
+pub(in crate::ops) fn restarted_like(old: &TaskTemplate, new: &TaskTemplate) -> TaskTemplate {
     TaskTemplate {
         force_update: new.force_update,
         ..old.clone()

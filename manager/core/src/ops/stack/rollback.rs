@@ -26,19 +26,30 @@ use crate::ids::IdSource;
 use crate::ops::service::revise::{self, RollbackScope};
 use crate::ops::service::{ServiceEffect, depends, release};
 use crate::ops::{ChangeKind, ErrorKind, PlanContext, PlanError};
+use crate::orchestrator::run_once;
 use crate::ports::PortRollback;
 use crate::settings::restrictions::{self, Rerouting};
 use crate::settings::was_rolled_back;
 use crate::state::{State, fold_name};
 
-/// The trigger of a stack rollback.
+/// The trigger of a stack rollback. Jobs are left unchanged unless it asks for them, so that earlier work such as a
+/// migration is not repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RollbackCause {
-    /// An operator requested the rollback. Jobs run again with their earlier spec.
+    /// An operator requested the rollback.
     Requested(RollbackScope),
-    /// The newest deployment failed. Its changes are reverted, including settings. Jobs are left unchanged,
-    /// so that earlier work such as a migration is not repeated.
+    /// An operator requested the rollback, and a run of each job's earlier version.
+    RequestedWithJobs(RollbackScope),
+    /// The newest deployment failed. Its changes are reverted, including settings.
     Failure,
+}
+
+impl RollbackCause {
+    /// Returns whether all settings come from the target revision.
+    fn restores_settings(self) -> bool {
+        let scope = RollbackScope::TemplateAndSettings;
+        self == Self::Requested(scope) || self == Self::RequestedWithJobs(scope)
+    }
 }
 
 /// A request to roll back a stack.
@@ -74,6 +85,7 @@ pub fn rollback(
         settings: BTreeMap::new(),
         ports: port_rollbacks(plan.state, target, request.cause),
         routes: BTreeMap::new(),
+        skipped_jobs: skipped_jobs(plan.state, target, request.cause),
     };
     // The restrictions depend on the final routes of all services, so they need a second plan.
     let mut planner = restorer.restore_services(plan, request.caller)?;
@@ -84,7 +96,15 @@ pub fn rollback(
     // Reject a rollback that changes nothing. Revision number 0 selects the newest.
     let (services, names) = planner.services();
     let newest = history::find(stack, 0)?;
+    let skipped_jobs = Vec::from_iter(restorer.skipped_jobs.iter().map(String::as_str)).join(", ");
     if planner.transaction.is_empty() && newest.services == services && newest.settings == restorer.settings {
+        if !skipped_jobs.is_empty() {
+            return Err(ErrorKind::FailedPrecondition.error(format!(
+                "stack {} differs from revision {} only in its jobs: add `--run-jobs` to run the earlier version of \
+                 {skipped_jobs}",
+                stack.name, target.number
+            )));
+        }
         return Err(ErrorKind::FailedPrecondition.error(format!(
             "stack {0} already matches revision {1}: choose another with `--to`; see `shoal stack history \
              {0}`",
@@ -121,8 +141,50 @@ pub fn rollback(
         }
     }
     planner.warnings.extend(notes);
+    if !skipped_jobs.is_empty() {
+        planner.warnings.push(format!(
+            "the rollback does not run {skipped_jobs} again: `shoal stack rollback --run-jobs --to {} {}` runs the \
+             earlier version",
+            target.number, stack.name
+        ));
+    }
     history::add(&mut planner.transaction, plan.state, updated_stack, revision);
     Ok(planner.finish(number))
+}
+
+/// Returns the case-folded names of the jobs, and of the services that run once, that a return to `target` would run
+/// although the operator did not ask for it.
+fn skipped_jobs(state: &State, target: &StackRevision, cause: RollbackCause) -> BTreeSet<String> {
+    if matches!(cause, RollbackCause::RequestedWithJobs(_)) {
+        return BTreeSet::new();
+    }
+    let specs = target
+        .services
+        .keys()
+        .filter_map(|id| detail::service(state, target, *id));
+    let specs: Vec<ServiceSpec> = specs.collect();
+    let would_run = |spec: &&ServiceSpec| {
+        let dependencies = specs.iter().flat_map(|other| &other.settings.depends_on);
+        let is_declared = run_once::is_declared(&spec.name, &spec.settings, dependencies);
+        let Some(live) = state.service_named(&spec.name) else {
+            return is_declared;
+        };
+        (is_declared || run_once::would_repeat(state, live, &spec.template))
+            && state.spec_of(live).is_some_and(|current| {
+                let (old, new) = (&spec.settings, &current.settings);
+                // These settings start a job again, and so does a dependency that restarts.
+                let is_reset =
+                    old.mode != new.mode || old.restart != new.restart || old.schedule != new.schedule;
+                release::restarted_like(&spec.template, &current.template) != current.template
+                    || (is_reset && (cause.restores_settings() || cause == RollbackCause::Failure))
+                    || new.depends_on.iter().any(|dependency| dependency.restart)
+            })
+    };
+    specs
+        .iter()
+        .filter(would_run)
+        .map(|spec| fold_name(&spec.name))
+        .collect()
 }
 
 /// Appends `note` to a failure's reason, unless the service's own rollback has already done so.
@@ -142,7 +204,7 @@ fn port_rollbacks(
     target: &StackRevision,
     cause: RollbackCause,
 ) -> BTreeMap<ServiceId, PortRollback> {
-    if cause == RollbackCause::Requested(RollbackScope::TemplateAndSettings) {
+    if cause.restores_settings() {
         return BTreeMap::new();
     }
     let rollbacks = target.services.iter().filter_map(|(id, revision)| {
@@ -170,6 +232,8 @@ struct StackRestorer<'s> {
     ports: BTreeMap<ServiceId, PortRollback>,
     /// The final routes of the services that keep a restriction, by case-folded name.
     routes: BTreeMap<String, Vec<Route>>,
+    /// The case-folded names of the jobs that the rollback would run, and therefore leaves as they are.
+    skipped_jobs: BTreeSet<String>,
 }
 
 impl StackRestorer<'_> {
@@ -263,6 +327,17 @@ impl StackRestorer<'_> {
         if let Some(routes) = &routes {
             target_spec.settings.routes.clone_from(routes);
         }
+        // A job that was removed since stays away, so nothing can wait for it.
+        let is_skipped = |name: &str| self.skipped_jobs.contains(&fold_name(name));
+        let is_absent = |name: &str| is_skipped(name) && plan.state.service_named(name).is_none();
+        if is_absent(name) {
+            return Ok(());
+        }
+        let skip_job = is_skipped(name);
+        target_spec
+            .settings
+            .depends_on
+            .retain(|dependency| !is_absent(&dependency.service));
         let settings = target_spec.settings.clone();
         let mut template = target_spec.template.clone();
         let Some(live) = planner.scratch.service_named(name).cloned() else {
@@ -277,15 +352,10 @@ impl StackRestorer<'_> {
         planner.check_owner("service", name, live.stack)?;
         let newest = self.stack.revisions.last();
         let declared = newest.and_then(|newest| newest.settings.get(&live.id));
-        // Rolling back a job runs it again, unless it is scheduled.
-        let is_scheduled = live.settings.schedule.is_some() && settings.schedule.is_some();
-        let skip_job = self.cause == RollbackCause::Failure && live.settings.mode.is_job() && !is_scheduled;
         // `declared` holds the settings of the newest deployment. `new_settings` is `None` if the service
         // keeps its current ones.
         let (new_settings, baseline) = match (self.cause, declared) {
-            (RollbackCause::Requested(RollbackScope::TemplateAndSettings), _) => {
-                (Some(settings.clone()), settings)
-            }
+            (cause, _) if cause.restores_settings() && !skip_job => (Some(settings.clone()), settings),
             (RollbackCause::Failure, Some(declared)) if !skip_job => {
                 let (new_settings, baseline) = revert(&live.settings, declared, &settings);
                 (Some(new_settings), baseline)

@@ -6,6 +6,7 @@ use shoal_proto::spec::container::SecretUse;
 
 use super::RolloutProgress;
 use crate::draft::Draft;
+use crate::orchestrator::run_once;
 use crate::state::predicates::{has_started, is_unfinished};
 
 impl RolloutProgress<'_, '_> {
@@ -13,6 +14,9 @@ impl RolloutProgress<'_, '_> {
     pub(super) fn rollback_hazard(&self, draft: &Draft<'_>, target: &Revision) -> Option<String> {
         let state = self.scope.state;
         let older = state.revision(target.id)?;
+        if run_once::would_repeat(state, self.scope.service, &older.template) {
+            return Some("the old version would run a second time".to_owned());
+        }
         let changed_data = self.slots.values().find_map(|slot| {
             let mut ran = slot.all.iter().rev().filter(|task| may_have_run(draft, task));
             let last = state.revision(ran.next()?.plan.revision)?;

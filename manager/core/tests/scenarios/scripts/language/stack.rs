@@ -30,10 +30,11 @@ impl Scenario {
         self.change_stack(|plan, caller| deploy(plan, &DeployRequest { spec, prune, caller }));
     }
 
-    /// Handles `stack-rollback shop 1`, which may end with `settings`.
+    /// Handles `stack-rollback shop 1`, which may end with `settings` or `jobs`.
     pub(super) fn roll_back_stack(&mut self, name: &str, to: &str, option: Option<&str>) {
         let cause = match option {
             Some("settings") => RollbackCause::Requested(RollbackScope::TemplateAndSettings),
+            Some("jobs") => RollbackCause::RequestedWithJobs(RollbackScope::Template),
             _ => RollbackCause::Requested(RollbackScope::Template),
         };
         let stack = &self.stack_named(name);
