@@ -235,6 +235,9 @@ impl Converter<'_> {
         settings.routes = sorted_unique(service.routes.iter().map(|route| self.route(&route.value)));
         settings.backups = self.backups(service);
         template.host_ports = sorted_unique(ports(PortMode::Host).map(to_host_port));
+        settings.restart.may_complete &= settings.restart.condition == RestartCondition::Any
+            && !settings.mode.is_job()
+            && !settings.is_server(&template);
         ServiceSpec {
             name: self.prefixed(key),
             settings,

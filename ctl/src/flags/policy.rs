@@ -79,7 +79,10 @@ pub(super) static FLAGS: &[Flag] = &[
         "restart-condition",
         ("CONDITION", "on-failure"),
         "When to restart a task that exits: none, on-failure or any (default any)",
-        Set(|s, v| set(&mut s.settings.restart.condition, parse_restart_condition(v))),
+        Set(|s, v| {
+            s.settings.restart.may_complete = false;
+            set(&mut s.settings.restart.condition, parse_restart_condition(v))
+        }),
     ),
     Flag::new(
         "restart-delay",

@@ -95,9 +95,10 @@ pub struct ServiceSettings {
 
 impl ServiceSettings {
     /// Returns the restart policy in effect. A run of a scheduled job must end, so its tasks are retried only up to
-    /// an explicit limit, and their attempts never expire.
+    /// an explicit limit, and their attempts never expire. A service with a port or a route never completes.
     pub fn effective_restart(&self) -> RestartPolicy {
         let mut policy = self.restart.clone();
+        policy.may_complete &= !self.is_exposed();
         if self.schedule.is_some() {
             policy.window_ms = 0;
             if policy.max_attempts == 0 {
@@ -122,6 +123,14 @@ impl ServiceSettings {
             self.rollback = self.rollback.at_fourth_level();
             self.restart.may_complete = false;
         }
+    }
+
+    /// Returns whether a port, a route or a health check shows that tasks of `template` are meant to keep running.
+    pub fn is_server(&self, template: &TaskTemplate) -> bool {
+        let health = template.container.health.as_ref();
+        self.is_exposed()
+            || !template.host_ports.is_empty()
+            || health.is_some_and(|health| health.test != ["NONE"])
     }
 
     /// Returns whether any node may forward connections from outside the cluster to the tasks.

@@ -240,11 +240,12 @@ impl SpecFields {
             delay_ms,
             max_attempts,
             window_ms,
-            may_complete: _,
+            may_complete,
         } = restart;
         let condition = match condition {
             RestartCondition::None => "none",
             RestartCondition::OnFailure => "on-failure",
+            RestartCondition::Any if *may_complete => "any, unless its first run completes",
             RestartCondition::Any => "any",
         };
         self.scalar("deploy.restart_policy.condition", condition);

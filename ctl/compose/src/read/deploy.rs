@@ -37,6 +37,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, serv
         service.dnsrr = (endpoint.value == EndpointMode::DnsRoundRobin).then_some(endpoint.span);
     }
     service.restart = restart_policy(reader, deploy).or(restart(reader, section));
+    settings.restart.may_complete = service.restart.is_none() && section.key_span("deploy").is_none();
     settings.priority = priority(reader, shoal);
     service.secret_env = super::reference::read_variables(reader, shoal);
     let rules = &reader.section_or_empty(deploy, "placement");

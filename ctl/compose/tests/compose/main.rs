@@ -90,7 +90,10 @@ fn outcome(case: &Path) -> String {
 fn specs_json(converted: &ConvertedStack) -> Value {
     let spec = &converted.spec;
     let service = |service: &shoal_proto::object::service::ServiceSpec| {
-        let settings = non_default_fields(json!(service.settings), &json!(ServiceSettings::default()));
+        // Most cases would have this field, which has a test of its own.
+        let mut settings = service.settings.clone();
+        settings.restart.may_complete = false;
+        let settings = non_default_fields(json!(settings), &json!(ServiceSettings::default()));
         let mut template = non_default_fields(json!(service.template), &json!(TaskTemplate::default()));
         if service.template.container.engine == EngineOptions::default() {
             template["container"]["engine"] = Value::Null;
@@ -164,6 +167,18 @@ fn trimmed_item(item: Value) -> Option<Value> {
     } else {
         Some(item)
     }
+}
+
+#[test]
+fn only_a_service_without_restart_deploy_port_route_or_check_may_complete() {
+    let case = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compose/cases/restart-unset");
+    let loaded = shoal_compose::load(&options(&case)).unwrap_or_else(|_| panic!("{}", outcome(&case)));
+    let services = shoal_compose::convert(&loaded.model, &loaded.stack).spec.services;
+    let completing = services
+        .iter()
+        .filter(|service| service.settings.restart.may_complete);
+    let names: BTreeSet<_> = completing.map(|service| service.name.as_str()).collect();
+    assert_eq!(names, BTreeSet::from(["st_seed", "st_unchecked"]));
 }
 
 #[test]

@@ -178,9 +178,12 @@ fn failed_early(transition: &Transition<'_>, task: &Task) -> bool {
         None => true,
         Some(since) => monitor_ms > 0 && task.status.since <= since + monitor_ms,
     };
-    // A successful exit is not a failure unless the restart condition is `any`.
-    let completed = task.status.state == TaskState::Complete
-        && service.settings.restart.condition != RestartCondition::Any;
+    // A successful exit is not a failure unless the task is restarted.
+    let policy = &service.settings.restart;
+    let is_final =
+        policy.may_complete && task.plan.stop_reason.as_deref() == Some(&Reason::RestartNotRequired);
+    let completed =
+        task.status.state == TaskState::Complete && (policy.condition != RestartCondition::Any || is_final);
     early && task.status.state.is_terminal() && task.status.fault == Fault::Own && !completed
 }
 

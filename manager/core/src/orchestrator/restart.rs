@@ -88,7 +88,17 @@ pub fn is_exhausted(policy: &RestartPolicy, slot: &Slot) -> bool {
         Some(Reason::AttemptsExhausted { attempts, .. }) => {
             policy.max_attempts > 0 && *attempts >= policy.max_attempts
         }
-        Some(_) => policy.condition != RestartCondition::Any,
+        Some(reason) => {
+            policy.condition != RestartCondition::Any || (policy.may_complete && *reason == completion())
+        }
+    }
+}
+
+/// Returns the reason of a slot that its first run has completed, under a policy with `may_complete`.
+pub(super) const fn completion() -> Reason {
+    Reason::TaskEnded {
+        exit_code: Some(0),
+        message: String::new(),
     }
 }
 

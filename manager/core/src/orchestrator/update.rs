@@ -95,7 +95,8 @@ pub fn counts_as_failure(scope: &ServiceContext<'_>, task: &Task) -> bool {
     };
     // A run-once task that completed has not failed.
     let ran_once = task.status.state == TaskState::Complete
-        && scope.service.settings.restart.condition != RestartCondition::Any;
+        && (scope.service.settings.restart.condition != RestartCondition::Any
+            || super::run_once::completes(scope, task));
     super::blame::is_against_rollout(scope, task)
         && ((belongs_to_rollout && ended_early) || budget::keeps_crashing(scope, task))
         && !ran_once

@@ -356,7 +356,15 @@ fn deploy(service: &ServiceSpec) -> Value {
             "max_replicas_per_node": placement.max_replicas_per_node,
         })),
     }));
-    if let Some(replicas) = service.settings.mode.scale().filter(|replicas| *replicas != 1) {
+    // Without `deploy:`, a task that exits with 0 could count as complete, whereas Swarm restarts it.
+    let is_needed =
+        body.as_object().is_none_or(|keys| keys.is_empty()) && !service.settings.is_server(&service.template);
+    if let Some(replicas) = service
+        .settings
+        .mode
+        .scale()
+        .filter(|replicas| *replicas != 1 || is_needed)
+    {
         body["replicas"] = replicas.into();
     }
     body

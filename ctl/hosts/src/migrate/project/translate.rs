@@ -241,7 +241,8 @@ fn compare_settings(container: &ProjectContainer, service: &ServiceSpec, finding
         ));
     }
     if !container.is_running() {
-        let restarts = service.settings.restart.condition == RestartCondition::Any;
+        let policy = &service.settings.restart;
+        let restarts = policy.condition == RestartCondition::Any && !policy.may_complete;
         findings.differs(format!(
             "{name} is stopped, and starts again{}",
             if restarts {

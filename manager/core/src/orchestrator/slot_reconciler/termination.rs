@@ -11,7 +11,7 @@ use shoal_proto::object::task::{DesiredState, Task};
 use super::super::blame::{self, Blame};
 use super::super::crash_loop;
 use super::super::restart::{self, RestartDecision};
-use super::super::update;
+use super::super::{run_once, update};
 use super::{SlotReconciler, StartMode};
 use crate::state::predicates::has_started;
 
@@ -81,6 +81,10 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         }
         restart::record_attempt(slot, revision, now);
         crash_loop::record(slot, task, now);
+        if run_once::completes(self.scope, task) {
+            slot.exhausted = Some(restart::completion());
+            return RestartDecision::DoNotRestart(Reason::RestartNotRequired);
+        }
         let policy = &self.scope.service.settings.effective_restart();
         let decision = restart::decide(policy, Some(slot), task, now);
         if let RestartDecision::DoNotRestart(stop_reason) = &decision {

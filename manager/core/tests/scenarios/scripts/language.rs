@@ -575,6 +575,7 @@ fn apply_service_setting(spec: &mut ServiceSpec, key: &str, value: &str) -> bool
             };
         }
         "restart" => {
+            settings.restart.may_complete = value == "unset";
             settings.restart.condition = match value {
                 "none" => RestartCondition::None,
                 "on-failure" => RestartCondition::OnFailure,
