@@ -210,6 +210,7 @@ fn classify_transition(state: &State, old: &Stack, new: &Stack) -> Result<Covera
         }
         (DeployState::InProgress, DeployState::Converged, _) => Ok(CoveragePoint::StackConverged),
         (DeployState::Failed, DeployState::Converged, _) => Ok(CoveragePoint::StackRecovered),
+        _ if is_late_failure_record(old, new) => Ok(CoveragePoint::StackFailed),
         (DeployState::InProgress, DeployState::Failed, None) => Ok(CoveragePoint::StackFailed),
         (DeployState::InProgress, DeployState::RollingBack, Some(_)) => {
             Ok(CoveragePoint::StackRollbackStarted)
@@ -224,6 +225,14 @@ fn classify_transition(state: &State, old: &Stack, new: &Stack) -> Result<Covera
         }
         _ => Err("does not follow its failure policy"),
     }
+}
+
+/// Returns whether a change only records or clears the late failure of converged revisions.
+fn is_late_failure_record(old: &Stack, new: &Stack) -> bool {
+    let mut pairs = old.revisions.iter().zip(&new.revisions);
+    old.revisions.len() == new.revisions.len()
+        && old.revisions != new.revisions
+        && pairs.all(|(old, new)| old == new || [old, new].map(outcome) == [DeployState::Converged; 2])
 }
 
 /// Returns whether the stack has exactly the services of `revision`, each with that revision's container

@@ -187,6 +187,9 @@ fn notes(change: &StackChange) -> Vec<String> {
             time_ago(*at)
         ));
     }
+    if change.action == "started" && change.after.is_some() {
+        notes.push("starts the stopped service".to_owned());
+    }
     if let Some((before, after)) = change.replicas {
         notes.push(format!("replicas {before} → {after}"));
     }
@@ -199,7 +202,7 @@ fn notes(change: &StackChange) -> Vec<String> {
             "keeping {kept} (scaled by {writer}); the file's value{declared} has not changed"
         ));
         if matches!(change.kept_replicas, Some((0, _))) {
-            notes.push("to run it, use `shoal service scale`, or `shoal stack start` after a stop".into());
+            notes.push("to run it, use `shoal service scale`".into());
         }
     }
     if let Some((before, after)) = &change.digests {

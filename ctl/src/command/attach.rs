@@ -1,14 +1,13 @@
 //! `shoal stack wait` and `shoal service wait`: wait for a change that another command started.
 //!
 //! Each service gets a `Goal`, the condition to wait for. `Converged` means that it runs the requested spec,
-//! and treats a rollback as a failure. `Settled` accepts a rollback, and `Unchanged` also ignores the
-//! service's existing problems.
+//! and treats a rollback as a failure. `Settled` and `Unchanged` accept a rollback.
 
 use std::collections::BTreeMap;
 
 use clap::Args;
-use shoal_client::api::DeployResult;
-use shoal_client::exit::Exit;
+use shoal_client::api::{ClusterClient, DeployResult};
+use shoal_client::exit::{Exit, ExitError};
 use shoal_client::session::Session;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::Service;
@@ -84,10 +83,11 @@ pub(super) async fn stack(session: &Session, args: StackWaitArgs) -> anyhow::Res
             let id = service.id.to_string();
             match (state, goal_of_later_change(service, revision)) {
                 (Some(DeployState::Converged), Some(goal)) => later.insert(id, goal),
-                // The managers have decided the outcome, so other problems of the services do not change it.
                 (Some(DeployState::Converged | DeployState::RolledBack), _) => {
                     deployed.insert(id, Goal::Unchanged)
                 }
+                // An earlier rollback is not this deploy's result.
+                _ if was_rolled_back_before(service, revision) => deployed.insert(id, Goal::Settled),
                 _ => deployed.insert(id, goal(service)),
             };
         }
@@ -97,9 +97,40 @@ pub(super) async fn stack(session: &Session, args: StackWaitArgs) -> anyhow::Res
         if matches!(result, Ok(Exit::Success)) {
             result = wait::follow(&mut cluster, later, &mut summary, async |_| false).await;
         }
+        if matches!(result, Ok(Exit::Success)) {
+            result = check_nothing_is_left(&mut cluster, &stack.name).await;
+        }
         summary.finish((!rows.is_empty()).then_some(wait::CONVERGED), result)
     };
     args.wait.run(attach).await
+}
+
+fn was_rolled_back_before(service: &Service, deploy: &StackRevision) -> bool {
+    let rollout = service.rollout.as_ref();
+    rollout.is_some_and(|it| it.direction == RolloutDirection::Rollback && it.started_at < deploy.created_at)
+}
+
+/// Fails if a service has reached its goal without running as deployed: it is stopped, or between two crashes.
+async fn check_nothing_is_left(cluster: &mut ClusterClient, name: &str) -> anyhow::Result<Exit> {
+    let stack = cluster.stack(name).await?;
+    let rows = cluster.services(vec![format!("stack={name}")]).await?;
+    let is_crashing =
+        |revision: &&StackRevision| rows.iter().any(|row| revision.has_left_crashing(&row.service));
+    let message = if let Some(row) = rows.iter().find(|row| row.service.is_stopped()) {
+        format!(
+            "{} is stopped: start it with `shoal stack start {name}`",
+            row.service.name
+        )
+    } else if let Some(revision) = stack.revisions.iter().find(is_crashing) {
+        let failure = outcome::failure_with_advice(cluster, revision, &rows).await;
+        format!(
+            "revision {} failed after it had converged: {failure}",
+            revision.number
+        )
+    } else {
+        return Ok(Exit::Success);
+    };
+    Err(ExitError::with(Exit::RolloutFailed, message))
 }
 
 /// Returns the goal of a service that a command has changed since the deploy, such as a start, a scale or an update.

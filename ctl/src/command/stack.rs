@@ -7,6 +7,7 @@ pub mod deploy;
 pub mod diff;
 pub mod files;
 pub mod history;
+mod leftovers;
 mod locations;
 mod notes;
 pub(crate) mod outcome;
@@ -50,8 +51,8 @@ pub enum StackCommand {
     Deploy(Box<deploy::StackDeployArgs>),
     /// Wait for the latest deploy of a stack, and exit with its exit code
     #[command(
-        after_help = "If the deploy converged, this also waits for any later start, restart, scale or update. It only warns of a\n\
-                      service that has gone down since: `shoal service wait` fails for that.\n\n\
+        after_help = "If the deploy converged, this also waits for any later start, restart, scale or update. It fails if any\n\
+                      service of the stack is degraded, down or stopped. `shoal service wait` judges only the named ones.\n\n\
                       Example:\n  shoal stack deploy --detach -c compose.yaml shop\n  shoal stack wait shop"
     )]
     Wait(attach::StackWaitArgs),
@@ -112,7 +113,7 @@ pub enum StackCommand {
         after_help = "The new tasks have the current spec, so a restart also finishes a paused update.\n\nExample:\n  shoal stack restart shop web"
     )]
     Restart(restart::StackRestartArgs),
-    /// Stop the replicas of a stack; keeps its settings, networks, named volumes and replica counts
+    /// Stop the services of a stack; keeps its settings, networks, named volumes and replica counts
     #[command(after_help = "Examples:\n  shoal stack stop shop\n  shoal stack stop shop worker")]
     Stop(restart::StackRestartArgs),
     /// Start a stopped stack with its previous replica counts

@@ -8,7 +8,7 @@
 //! 4. Waits for the next change in the cluster.
 //!
 //! The timeout measures time without progress, not total time, and only a state that has not been seen before
-//! counts as progress. A separate crash timeout ends the wait when only crash loops remain.
+//! counts as progress. A separate crash timeout ends the wait when only crash loops and other problems remain.
 //!
 //! Ctrl-C and timeouts end only the wait. The operation continues in the cluster.
 //!
@@ -43,6 +43,7 @@ use crate::wait::display::{ProgressDisplay, ProgressMode};
 
 /// The final status of a deploy or update that succeeded.
 pub const CONVERGED: &str = "converged";
+const STOPPED: &str = "stopped";
 
 /// The condition to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,11 +52,15 @@ pub enum Goal {
     Converged,
     /// Like `Converged`, but a rollback counts as success, because it was requested or happened earlier.
     Settled,
-    /// Like `Settled`, for a service in which the request changed no tasks. Its existing problems are ignored
-    /// once the managers report the request as complete.
+    /// Like `Settled`, for a service in which the request changed no tasks. Any problem of it fails the wait after
+    /// the crash timeout, because nothing in the request is likely to end that problem later.
     Unchanged,
+    /// Like `Settled`, for a command that only moves a service or its data. Its tasks must run, but it may be degraded.
+    Running,
     /// No task of the service is still due to move to another node. The service's health is ignored.
     Moved,
+    /// The service is stopped, and so are all of its containers.
+    Stopped,
     /// The service is removed and all of its containers have stopped.
     Removed,
     /// The node with this id has no tasks left.
@@ -102,7 +107,7 @@ pub async fn all(
     let label = success_label(&goals);
     let mut summary = WaitSummary::start(args);
     let result = follow(cluster, goals, &mut summary, async |_| false).await;
-    if label == Some(CONVERGED) {
+    if matches!(label, Some(CONVERGED | STOPPED)) {
         return summary.finish(label, result);
     }
     let exit = result?;
@@ -117,6 +122,8 @@ pub fn success_label(goals: &BTreeMap<String, Goal>) -> Option<&'static str> {
         None
     } else if all(Goal::Removed) {
         Some("removed")
+    } else if all(Goal::Stopped) {
+        Some(STOPPED)
     } else if all(Goal::Drained) {
         Some("drained")
     } else {
@@ -125,7 +132,7 @@ pub fn success_label(goals: &BTreeMap<String, Goal>) -> Option<&'static str> {
 }
 
 /// Like [`all`], but does not print the final status. `is_complete` queries the managers for whether the
-/// request is complete, which [`Goal::Unchanged`] depends on.
+/// outcome is decided, whatever becomes of the services with [`Goal::Unchanged`].
 ///
 /// Fails like [`all`].
 pub async fn until_complete<F>(
@@ -187,8 +194,6 @@ pub async fn follow(
         let step = async {
             let mut snapshots = waiting.poll(cluster).await?;
             summary.record(&snapshots);
-            // Once the managers report the request as complete, stop waiting for unchanged services that are
-            // unhealthy.
             if snapshots
                 .iter()
                 .any(|progress| waiting.has_preexisting_problem(progress))
@@ -244,8 +249,8 @@ enum WaitOutcome {
     Failed(String),
     /// Tasks kept crashing for the whole crash timeout.
     Crashing(String),
-    /// Tasks refused the connections of their routes for the whole crash timeout.
-    Refusing(String),
+    /// Services were degraded or down for the whole crash timeout, with no change in progress.
+    Impaired(String),
     /// Another client removed the service or node.
     Deleted(String),
     /// There was no progress for the whole timeout.
@@ -437,10 +442,10 @@ impl WaitState {
                     ProgressState::Paused(_) | ProgressState::Failed(_) | ProgressState::RolledBack(_)
                 )
         });
-        // An unchanged service may stay down, and cannot undo the failure of a changed one.
+        // An unchanged or impaired service may stay down, and cannot undo the failure of a changed one.
         let is_awaited = |progress: &Progress| {
             progress.state == ProgressState::InProgress
-                && !(has_failed && self.has_preexisting_problem(progress))
+                && !(has_failed && (progress.is_impaired || self.has_preexisting_problem(progress)))
         };
         if self.snapshots.iter().any(is_awaited) {
             return timed_out();
@@ -448,8 +453,14 @@ impl WaitState {
         // No service is in progress. Sort the services by result.
         let (mut failed, mut rolled_back, mut blocked) = (Vec::new(), Vec::new(), Vec::new());
         let mut promotions = BTreeSet::new();
+        let mut is_change_stuck = false;
         for progress in &self.snapshots {
-            let name = &progress.name;
+            let name = self.name_of(progress);
+            is_change_stuck |= !self.has_preexisting_problem(progress)
+                && matches!(
+                    progress.state,
+                    ProgressState::Paused(_) | ProgressState::Failed(_) | ProgressState::Blocked(_)
+                );
             match &progress.state {
                 ProgressState::Paused(reason) => failed.push(format!("{name} is paused: {reason}")),
                 ProgressState::AwaitingPromotion(commands) => drop(promotions.insert(commands.clone())),
@@ -473,45 +484,53 @@ impl WaitState {
                 timed_out()
             };
         }
-        if failed.is_empty() && blocked.is_empty() {
-            return Some(WaitOutcome::RolledBack(rolled_back.join("; ")));
-        }
         // Services that depend on a failed service stay blocked until an operator intervenes, so report them
         // too.
-        failed.append(&mut rolled_back);
-        failed.append(&mut blocked);
-        Some(WaitOutcome::Failed(failed.join("; ")))
+        let is_undone = !rolled_back.is_empty() && !is_change_stuck;
+        let message = [failed, rolled_back, blocked].concat().join("; ");
+        Some(match is_undone {
+            true => WaitOutcome::RolledBack(message),
+            false => WaitOutcome::Failed(message),
+        })
     }
 
-    /// Ends the wait once only crash loops and refused routes have remained for the crash timeout. The delay allows for
+    /// Returns a service's name for a failure's message, which must not blame the request for an earlier problem.
+    fn name_of(&self, progress: &Progress) -> String {
+        match self.goals.get(&progress.id) {
+            Some(Goal::Unchanged) => format!("unchanged service {}", progress.name),
+            _ => progress.name.clone(),
+        }
+    }
+
+    /// Ends the wait once only crash loops and impaired services have remained for the crash timeout. The delay allows for
     /// programs that fail until their database is up.
     fn crash_loop(&mut self) -> Option<WaitOutcome> {
-        let in_progress: Vec<&Progress> = self
+        let is_left =
+            |progress: &&Progress| progress.state == ProgressState::InProgress || progress.is_impaired;
+        let pending = self
             .snapshots
             .iter()
-            .filter(|progress| progress.state == ProgressState::InProgress)
-            .collect();
-        if in_progress.is_empty()
-            || !in_progress
+            .filter(|progress| progress.state.is_pending());
+        let left: Vec<&Progress> = pending.filter(is_left).collect();
+        if left.is_empty()
+            || !left
                 .iter()
-                .all(|progress| progress.is_crashing || progress.is_refusing)
+                .all(|progress| progress.is_crashing || progress.is_impaired)
         {
             self.crashing_since = None;
             return None;
         }
-        let describe = |progress: &&Progress| {
-            progress
-                .failed
-                .as_ref()
-                .filter(|_| progress.is_crashing)
-                .map_or_else(|| progress.summary(), |failure| failure.message.clone())
-        };
         let has_lasted = self.crashing_since.get_or_insert_with(Instant::now).elapsed() >= self.crash_timeout;
-        let outcome = match in_progress.iter().any(|progress| progress.is_crashing) {
-            true => WaitOutcome::Crashing,
-            false => WaitOutcome::Refusing,
+        let describe = |progress: &&Progress| match (&progress.problem, &progress.failed) {
+            (Some(problem), _) if progress.is_impaired => format!("{} is {problem}", self.name_of(progress)),
+            (_, Some(failure)) => failure.message.clone(),
+            _ => progress.summary(),
         };
-        has_lasted.then(|| outcome(in_progress.iter().map(describe).collect::<Vec<_>>().join("; ")))
+        let outcome = match left.iter().any(|progress| progress.is_crashing) {
+            true => WaitOutcome::Crashing,
+            false => WaitOutcome::Impaired,
+        };
+        has_lasted.then(|| outcome(left.iter().map(describe).collect::<Vec<_>>().join("; ")))
     }
 
     /// Returns the failed services, each with its most recent failed task. That task may already have been

@@ -10,6 +10,7 @@ mod backup;
 mod ingress;
 mod lists;
 mod messages;
+mod outcome;
 mod project;
 mod responses;
 mod server;
@@ -241,30 +242,6 @@ async fn assert_reports_the_rollback(command: &str, change: &'static str, health
         "{stderr}"
     );
     assert_eq!(output.status.code(), Some(ROLLED_BACK), "{stderr}");
-}
-
-#[tokio::test]
-async fn unchanged_unhealthy_service_does_not_fail_a_deploy() {
-    let mut converged = revision(2, 2);
-    converged.outcome = Some(DeployOutcome {
-        state: DeployState::Converged,
-        since: Timestamp::ZERO,
-        failure: None,
-    });
-    let output = run(DEPLOY, move |method| match method {
-        "DeployStack" => Ok(deployed_service("unchanged")),
-        "GetStack" => Ok(stack(std::slice::from_ref(&converged))),
-        "ListServices" => Ok(services()),
-        "ListTasks" => Ok(tasks(TaskState::Starting)),
-        _ => Ok(Vec::new()),
-    });
-    let output = output.await;
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        stderr.contains("warning: not waiting for unchanged service"),
-        "{stderr}"
-    );
-    assert_eq!(output.status.code(), Some(0), "{stderr}");
 }
 
 #[tokio::test]

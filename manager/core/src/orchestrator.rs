@@ -136,7 +136,7 @@ fn reconcile_live(
         draft.wake_by(draft.now);
         return slots.keys().copied().collect();
     }
-    if is_stopped(service) && dependents_are_stopping(draft, service.id) {
+    if service.is_stopped() && service.runs.is_none() && dependents_are_stopping(draft, service.id) {
         draft.wake_by(draft.now + DEPENDENTS_POLL_MS);
         return slots.keys().copied().collect();
     }
@@ -262,11 +262,6 @@ fn remove_all_tasks(draft: &mut Draft<'_>, service: ServiceId) {
     }
 }
 
-/// Returns whether `stack stop` has scaled the service to zero.
-fn is_stopped(service: &Service) -> bool {
-    service.stopped_replicas.is_some() && service.settings.mode.scale() == Some(0)
-}
-
 /// Returns whether a dependent service that was removed together with this one, or is stopped like it, still has a
 /// running task. Tasks past their stop timeout are ignored.
 fn dependents_are_stopping(draft: &Draft<'_>, id: ServiceId) -> bool {
@@ -288,7 +283,7 @@ fn dependents_are_stopping(draft: &Draft<'_>, id: ServiceId) -> bool {
     };
     others
         .filter(|other| {
-            other.removed_at == service.removed_at && (other.removed_at.is_some() || is_stopped(other))
+            other.removed_at == service.removed_at && (other.removed_at.is_some() || other.is_stopped())
         })
         .filter(|other| state.tasks_of_service(other.id).any(is_stopping))
         .flat_map(|other| depends::transitive(state, other, |_| true))

@@ -12,19 +12,21 @@
 //!   or a missed progress deadline.
 //! - A service with a slot that is down is `degraded`, or `down` if no slot is available.
 //! - A service with a route that is down is `degraded`, or `down` if its tasks refuse the connections of every route.
+//! - A global service that no node may run is `down`. A service that `stack stop` has stopped is `stopped`.
 //! - On a manager that cannot confirm its state with a quorum, every object is `unknown`.
 
 mod backup;
 mod cluster;
 mod crash;
 mod job;
+mod late_failure;
 mod notifier;
 mod route;
 mod service;
 mod slot;
 
 use shoal_proto::object::health::Health;
-use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Unknown, Updating};
+use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Stopped, Unknown, Updating};
 use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::stack::Stack;
 use shoal_proto::time::Timestamp;
@@ -146,27 +148,33 @@ impl<'a> StatusEvaluator<'a> {
     }
 
     /// Returns the health of a stack. This is the health of its worst service, but `down` only if all
-    /// services are down.
+    /// services are down. It is `stopped` if a stop has left nothing to run.
     pub fn stack(&self, stack: &Stack) -> Health {
         let services = self.state.live_services(stack.id);
-        let service_health: Vec<_> = services
+        let statuses: Vec<_> = services
             .iter()
-            .map(|service| (&service.name, self.service(service).health.health))
+            .map(|service| (service, self.service(service)))
             .collect();
-        let all_down = service_health.iter().all(|(_, health)| health.state == Down);
-        let worst = service_health
-            .into_iter()
-            .max_by_key(|(_, health)| (health.state, !health.reason.is_empty(), health.since));
-        self.unknown_if_stale(match worst {
-            None => Healthy.with_reason("", stack.meta.updated_at),
-            Some((_, worst)) if worst.state == Healthy && worst.reason.is_empty() => worst,
-            Some((name, worst)) if worst.state == Healthy => {
-                Healthy.with_reason(format!("{} for {name}", worst.reason), worst.since)
-            }
-            Some((name, worst)) => {
+        let healths = || {
+            statuses
+                .iter()
+                .map(|(service, status)| (&service.name, &status.health.health))
+        };
+        let is_idle = statuses
+            .iter()
+            .all(|(service, status)| service.is_stopped() || (status.running == 0 && service.runs.is_none()));
+        let all_down = healths().all(|(_, health)| health.state == Down);
+        let stopped = healths().find(|(_, health)| health.state == Stopped);
+        let worst = healths().max_by_key(|(_, health)| (health.state, health.since));
+        self.unknown_if_stale(match (worst, stopped) {
+            (None, _) => Healthy.with_reason("", stack.meta.updated_at),
+            (Some((name, worst)), _) if worst.state > Healthy => {
                 let state = if all_down { Down } else { worst.state.min(Degraded) };
                 state.with_reason(format!("service {name} is {worst}"), worst.since)
             }
+            (_, Some((_, stopped))) if is_idle => stopped.clone(),
+            (_, Some((name, stopped))) => Healthy.with_reason(format!("{name} is stopped"), stopped.since),
+            (Some((_, worst)), None) => worst.clone(),
         })
     }
 }

@@ -6,6 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use shoal_core::state::State;
+use shoal_core::status::ClusterHealth;
 use shoal_proto::object::health::{HealthState, Problem};
 use shoal_proto::wire;
 
@@ -91,7 +92,7 @@ struct LastObservation {
     /// The term and the leader's Raft id.
     leader: Option<(u64, u64)>,
     quorum_lost: bool,
-    /// The health of each object that has a problem, by kind and name.
+    /// The health of each object that has a problem or has yet to recover from one, by kind and name.
     problems: BTreeMap<(String, String), HealthState>,
     /// The index of the state that `problems` was derived from.
     index: u64,
@@ -114,9 +115,9 @@ pub(crate) async fn observe(api: Api) {
                 .is_none_or(|at| at.elapsed() > IDLE_INTERVAL);
         if view.age_ms == Some(0) && may_differ {
             let reports = managers::reports(&api, &view);
-            let evaluate = move || (view.status().cluster(&reports).problems, view);
-            if let Ok((problems, view)) = tokio::task::spawn_blocking(evaluate).await {
-                observed.record_problems(&api, &view, problems);
+            let evaluate = move || (view.status().cluster(&reports), view);
+            if let Ok((health, view)) = tokio::task::spawn_blocking(evaluate).await {
+                observed.record_problems(&api, &view, health);
             }
         }
         tokio::select! {
@@ -175,10 +176,10 @@ impl LastObservation {
 
     /// Adds a notice for each service, route or backup whose health has changed or that has recovered. The leader also logs
     /// new problems of any kind of object.
-    fn record_problems(&mut self, api: &Api, view: &ReadView, problems: Vec<Problem>) {
+    fn record_problems(&mut self, api: &Api, view: &ReadView, cluster: ClusterHealth) {
         let mut previous = std::mem::take(&mut self.problems);
         (self.index, self.evaluated_at) = (view.index(), Some(Instant::now()));
-        for Problem { kind, name, health } in problems {
+        for Problem { kind, name, health } in cluster.problems {
             let key = (kind.clone(), name.clone());
             if previous.remove(&key) != Some(health.state) {
                 if health.state > HealthState::Unknown && api.store.raft.current_leadership().is_leader() {
@@ -195,7 +196,10 @@ impl LastObservation {
             }
             self.problems.insert(key, health.state);
         }
-        // The entries that remain in `previous` no longer have a problem.
+        for Problem { kind, name, .. } in cluster.unsettled {
+            self.problems.extend(previous.remove_entry(&(kind, name)));
+        }
+        // The entries that remain in `previous` are healthy.
         for (kind, name) in previous
             .into_keys()
             .filter(|(kind, name)| has_notices(&view.state, kind, name))

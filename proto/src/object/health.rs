@@ -9,6 +9,8 @@ use crate::time::Timestamp;
 /// How well an object works, from best to worst.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HealthState {
+    /// An operator has stopped the service or stack.
+    Stopped,
     /// The object is in its desired state.
     Healthy,
     /// A requested change is in progress.
@@ -26,7 +28,8 @@ pub enum HealthState {
 
 impl HealthState {
     /// Every state, from best to worst.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
+        Self::Stopped,
         Self::Healthy,
         Self::Updating,
         Self::Paused,
@@ -38,6 +41,7 @@ impl HealthState {
     /// Returns the name used in tables, JSON and metrics.
     pub const fn as_str(self) -> &'static str {
         match self {
+            Self::Stopped => "stopped",
             Self::Healthy => "healthy",
             Self::Updating => "updating",
             Self::Paused => "paused",

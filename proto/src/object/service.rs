@@ -490,7 +490,7 @@ pub struct Service {
     /// The job status, if the service is a job.
     #[serde(default)]
     pub job: Option<JobStatus>,
-    /// The replica count to restore. Set while the service's stack is stopped.
+    /// The replica count to restore, or zero for a global service. Set while the service's stack is stopped.
     #[serde(default)]
     pub stopped_replicas: Option<u64>,
     /// The dependencies that the latest deployment still waits for. The leader removes each one permanently
@@ -541,10 +541,21 @@ impl Service {
         run.map_or(self.revision, |job| job.iteration)
     }
 
+    /// Returns whether `stack stop` has stopped the service.
+    pub fn is_stopped(&self) -> bool {
+        (self.stopped_replicas.is_some() && self.settings.mode.scale().unwrap_or(0) == 0)
+            || self.runs.as_ref().is_some_and(|runs| runs.is_stopped)
+    }
+
+    /// Returns whether the service is stopped or scaled to zero.
+    pub fn wants_no_replicas(&self) -> bool {
+        self.settings.mode.scale() == Some(0) || self.is_stopped()
+    }
+
     /// Returns whether the service has no replicas because it was stopped or scaled after `since`.
     pub fn is_emptied_since(&self, since: Timestamp) -> bool {
         let scaled_at = self.settings_changed_at.get("replicas");
-        self.settings.mode.scale() == Some(0) && scaled_at.is_some_and(|at| *at > since)
+        self.wants_no_replicas() && scaled_at.is_some_and(|at| *at > since)
     }
 
     /// Returns the last good revision if it `differs`, and otherwise the previous one. A revision differs if it is

@@ -12,7 +12,7 @@ use crate::object::Meta;
 use crate::object::content::ContentForm;
 use crate::object::network::NetworkSpec;
 use crate::object::reason::Reason;
-use crate::object::service::{ServiceSettings, ServiceSpec};
+use crate::object::service::{Service, ServiceSettings, ServiceSpec};
 use crate::time::Timestamp;
 
 /// The label that holds the stack's name on every object that the stack creates. Docker's tools use the same
@@ -65,10 +65,31 @@ pub enum StackFailureAction {
 #[serde(rename = "Outcome")]
 pub struct DeployOutcome {
     pub state: DeployState,
-    /// The time at which the deployment entered this state.
+    /// The time at which the outcome last changed.
     pub since: Timestamp,
     /// The name of the failed service and the reason for its failure.
     pub failure: Option<(String, Reason)>,
+}
+
+impl DeployOutcome {
+    /// Returns the name of the service whose new version began to crash after the deployment had converged.
+    pub fn late_failure(&self) -> Option<&str> {
+        let (service, _) = self.failure.as_ref()?;
+        (self.state == DeployState::Converged).then_some(service.as_str())
+    }
+}
+
+impl StackRevision {
+    /// Returns whether the service has failed after this deployment converged, and still has the deployed version.
+    pub fn has_left_crashing(&self, service: &Service) -> bool {
+        self.outcome.as_ref().and_then(DeployOutcome::late_failure) == Some(service.name.as_str())
+            && self.services.get(&service.id) == Some(&service.revision)
+    }
+}
+
+/// Returns the advice to undo a service's latest update.
+pub fn undo_advice(service: &str) -> String {
+    format!("undo it with `shoal service rollback {service}`")
 }
 
 /// The state of a stack deployment.
@@ -128,11 +149,13 @@ impl Stack {
 }
 
 fn has_failed(revision: &StackRevision) -> bool {
-    let state = revision.outcome.as_ref().map(|outcome| outcome.state);
-    matches!(
-        state,
-        Some(DeployState::Failed | DeployState::RollingBack | DeployState::RolledBack)
-    )
+    revision
+        .outcome
+        .as_ref()
+        .is_some_and(|outcome| match outcome.state {
+            DeployState::Failed | DeployState::RollingBack | DeployState::RolledBack => true,
+            DeployState::InProgress | DeployState::Converged => outcome.late_failure().is_some(),
+        })
 }
 
 /// Returns whether a revision with a canary or blue-green service was superseded before it converged. Its version

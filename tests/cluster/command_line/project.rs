@@ -227,9 +227,26 @@ pub(super) fn start_fails_if_the_tasks_crash_in_the_monitor_period(cluster: &Clu
         "brief",
         &[
             ("deploy --resolve-image never", SUCCESS, "converged"),
-            ("stack stop brief all", FAILURE, "brief_all is global or a job"),
+            (
+                "stack stop brief && ! docker ps | grep brief_",
+                SUCCESS,
+                "stopped after",
+            ),
+            ("stack ls | grep ^brief", SUCCESS, "stopped"),
+            ("stack wait brief", ROLLOUT_FAILED, "is stopped"),
+            (
+                "deploy --resolve-image never && docker ps | grep brief_all",
+                SUCCESS,
+                "started service brief_web",
+            ),
             ("stack stop brief && touch bad", SUCCESS, ""),
             ("stack start brief", ROLLOUT_FAILED, "brief_web.1 failed"),
+            (
+                "deploy --resolve-image never",
+                ROLLOUT_FAILED,
+                "unchanged service brief_web",
+            ),
+            ("deploy --resolve-image never all", SUCCESS, "converged"),
             ("stack stop brief && rm bad", SUCCESS, ""),
             ("stack start brief && touch bad", SUCCESS, ""),
             // The old task is still stopping at the start.

@@ -5,7 +5,7 @@ use shoal_tests::cluster::Cluster;
 
 use super::pebble::{self, Pebble};
 use super::site::{Site, TIMEOUT, UNTRUSTED};
-use crate::exit_code::{CHECK_FAILED, SUCCESS, assert_exit};
+use crate::exit_code::{CHECK_FAILED, ROLLOUT_FAILED, SUCCESS, assert_exit};
 use crate::operators::{add_operator, run_as};
 
 const LONG_LIFETIME_S: u64 = 90 * 24 * 3_600;
@@ -16,6 +16,14 @@ const BLOG: &str = "blog.example.com";
 
 fn wait_until_served(site: &Site, host: &str) -> Result<()> {
     site.wait_on_every_node(&format!("https://{host}/"), "status 200")
+}
+
+/// Creates the service `web` with a route, before ACME is enabled. The route stays, although its command fails.
+fn create_web_without_a_certificate(site: &Site, flags: &str) -> Result<()> {
+    site.create_backend("web", flags)?;
+    let routed = site.update("web", &format!("--crash-timeout 1s --route-add {SHOP}:8000"))?;
+    assert_exit(&routed, ROLLOUT_FAILED, &["it has no certificate"]);
+    Ok(())
 }
 
 /// Adds a route to the service `web`.
@@ -42,7 +50,7 @@ fn unblock_port_80(site: &Site) -> Result<()> {
 fn each_host_is_ordered_once_even_if_the_leader_fails() -> Result<()> {
     let site = Site::new(Cluster::new(3, 3)?)?;
     let ca = Pebble::start(&site, LONG_LIFETIME_S)?;
-    site.create_backend("web", &format!("--mode global --route {SHOP}:8000"))?;
+    create_web_without_a_certificate(&site, "--mode global")?;
     contacts_no_ca_without_consent(&site, &ca)?;
     every_node_serves_the_issued_certificate(&site, &ca)?;
     // These hosts resolve, so an order for one would add to the next step's count.
@@ -98,7 +106,7 @@ fn short_certificate_renews_and_a_failing_renewal_degrades_the_cluster() -> Resu
     let site = Site::new(Cluster::new(2, 1)?)?;
     let ca = Pebble::start(&site, SHORT_LIFETIME_S)?;
     ca.set_record(SHOP, site.host(2).address())?;
-    site.create_backend("web", &format!("--route {SHOP}:8000"))?;
+    create_web_without_a_certificate(&site, "")?;
     ca.enable()?;
     wait_until_served(&site, SHOP)?;
     let first = site.serial(1, SHOP)?;
@@ -136,7 +144,7 @@ fn failed_orders_are_explained_and_a_restore_keeps_the_certificate() -> Result<(
         "ip address add {SECOND_ADDRESS}/32 dev eth0 && systemctl restart shoal-agent"
     ))?;
     let ca = Pebble::start(&site, LONG_LIFETIME_S)?;
-    site.create_backend("web", &format!("--route {SHOP}:8000"))?;
+    create_web_without_a_certificate(&site, "")?;
     ca.enable()?;
     why_names_each_obstacle(&site, &ca)?;
     restore_reuses_the_certificate_and_the_account(&site, &ca)

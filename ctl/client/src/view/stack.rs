@@ -47,6 +47,7 @@ pub fn status_label(stack: &Stack, revision: &StackRevision) -> String {
     match &revision.outcome {
         None => String::new(),
         Some(outcome) if was_rolled_back_by_operator(outcome) => DeployState::RolledBack.to_string(),
+        Some(outcome) if outcome.late_failure().is_some() => "failed later".to_owned(),
         Some(outcome) if outcome.state == DeployState::InProgress && newest != Some(revision.number) => {
             "superseded".to_owned()
         }

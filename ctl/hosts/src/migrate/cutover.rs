@@ -290,7 +290,7 @@ impl Migration {
             .await?;
         }
         step("waiting until they are healthy");
-        let goals = wait::same_goal(self.service_ids(record).await?, Goal::Converged);
+        let goals = wait::same_goal(self.service_ids(record).await?, Goal::Running);
         let healthy = wait::until_complete(
             &mut self.cluster,
             goals,

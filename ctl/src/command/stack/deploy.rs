@@ -6,8 +6,8 @@
 //! 3. Wait: follow the services until the deploy converges, fails or is rolled back.
 //!
 //! In the last phase, each service has a `Goal`. `Converged` means that it runs the requested spec, and
-//! treats a rollback as a failure. `Settled` accepts an earlier rollback, and `Unchanged` also ignores the
-//! service's existing problems.
+//! treats a rollback as a failure. `Settled` accepts an earlier rollback, and so does `Unchanged`, for a service
+//! that has nothing to do but work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
@@ -35,7 +35,7 @@ use super::build::{BuildMode, DockerCli, build_all, keep_uploaded_images};
 use super::files::ComposeFileArgs;
 use super::locations::ConflictLocations;
 use super::select::SelectArgs;
-use super::{backups, outcome, replicas, ship, unset};
+use super::{backups, leftovers, outcome, replicas, ship, unset};
 use crate::command::images::{self, ImageResolver, ResolvePolicy};
 use crate::command::ingress::route;
 use crate::command::warn;
@@ -115,6 +115,8 @@ pub(super) struct PreparedStack {
     pub(super) credentials: Vec<RegistryCredential>,
     /// The stack's services before the deploy.
     before: Vec<ServiceRow>,
+    /// A warning for each service that the file no longer has, and that stays.
+    leftovers: Vec<String>,
     /// The file and line of each port, route and backup target, to add to an error that names one.
     locations: ConflictLocations,
 }
@@ -124,6 +126,7 @@ impl PreparedStack {
     pub(super) async fn submit(&mut self, options: DeployOptions) -> anyhow::Result<DeployResult> {
         let result = self.cluster.deploy_stack(&self.converted.spec, options).await;
         let mut result = result.map_err(|error| self.locations.add_to(error))?;
+        result.warnings.extend(self.leftovers.iter().cloned());
         replicas::record_kept(&mut result, &self.before, &self.converted.spec.services);
         replicas::record_planned_interruptions(&mut result, &self.before);
         Ok(result)
@@ -187,6 +190,10 @@ pub(super) async fn prepare(
     resolver.pin_all(unbuilt, &running, options.resolve).await?;
     resolver.reject_data_directories(&converted).await?;
     let credentials = resolver.accepted_credentials();
+    let leftovers = match options.prune || options.select.is_partial() {
+        true => Vec::new(),
+        false => leftovers::warnings(&loaded, &converted.spec, &before),
+    };
     Ok(PreparedStack {
         cluster,
         locations: ConflictLocations::new(&loaded),
@@ -194,6 +201,7 @@ pub(super) async fn prepare(
         converted,
         credentials,
         before,
+        leftovers,
     })
 }
 
@@ -416,7 +424,7 @@ async fn running_specs(
 /// deploy.
 fn goals(deployed: &DeployResult, before: &[ServiceRow], after: &[ServiceRow]) -> BTreeMap<String, Goal> {
     let services = deployed.changes.iter().filter(|change| change.kind == "service");
-    let goals = services.filter_map(|change| {
+    let goals = services.map(|change| {
         let (old_service, new_service) = (find_service(before, &change.id), find_service(after, &change.id));
         if let Some(paused) = still_paused_rollout(old_service, new_service) {
             let name = &change.name;
@@ -425,9 +433,8 @@ fn goals(deployed: &DeployResult, before: &[ServiceRow], after: &[ServiceRow]) -
                 "the update of {name} is still paused: continue it with `shoal service update {flag} \
                  {name}`"
             )]);
-            return None;
         }
-        Some((change.id.clone(), goal(change, old_service, new_service)))
+        (change.id.clone(), goal(change, old_service, new_service))
     });
     goals.collect()
 }
@@ -454,7 +461,7 @@ fn goal(change: &StackChange, before: Option<&Service>, after: Option<&Service>)
         {
             // With an unchanged mode and replica count, the service has no new work to do.
             let is_same_mode = before.settings.mode == after.settings.mode;
-            if is_same_mode {
+            if is_same_mode && !before.is_stopped() {
                 Goal::Unchanged
             } else {
                 Goal::Settled
@@ -464,8 +471,7 @@ fn goal(change: &StackChange, before: Option<&Service>, after: Option<&Service>)
     }
 }
 
-/// Returns the rollout if it was paused before the deploy and the deploy did not restart it. Such a rollout
-/// does not affect the outcome.
+/// Returns the rollout if it was paused before the deploy and the deploy did not restart it.
 fn still_paused_rollout<'s>(before: Option<&Service>, after: Option<&'s Service>) -> Option<&'s Rollout> {
     let is_paused = |rollout: &&Rollout| rollout.state == RolloutState::Paused;
     let before = before?.rollout.as_ref().filter(is_paused)?;

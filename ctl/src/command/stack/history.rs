@@ -86,7 +86,7 @@ async fn read_history(cluster: &mut ClusterClient, name: &str) -> anyhow::Result
             _ => "",
         };
         let status = status_label(&stack, revision);
-        let failure = outcome::failure_message(cluster, revision.outcome.as_ref()).await;
+        let failure = outcome::failure_with_advice(cluster, revision, &services).await;
         let data = json!({
             "Revision": revision.number,
             "CreatedAt": inspect::time(revision.created_at),

@@ -11,19 +11,26 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_client::api::{ChangeWatcher, ClusterClient, DeployResult, StackChange};
+use shoal_client::api::{ChangeWatcher, ClusterClient, DeployResult, ServiceRow, StackChange};
 use shoal_client::exit::{self, Exit, ExitError};
 use shoal_client::view::stack::was_rolled_back_by_operator;
 use shoal_proto::id::ServiceId;
-use shoal_proto::object::stack::{DeployOutcome, DeployState, Stack, StackRevision};
+use shoal_proto::object::stack::{DeployOutcome, DeployState, Stack, StackRevision, undo_advice};
 use shoal_terminal::wait::{self, Goal, LastingFault, WaitArgs, WaitSummary};
 use shoal_text::escape;
 use tokio::time::{Instant, timeout_at};
 
-use crate::command::warn;
-
 /// How long to wait for the managers to record a failure that the CLI has already observed.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The kind of stack revision that a wait follows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Awaited {
+    /// The operator's request. Every service that it covers must work.
+    Request,
+    /// The automatic rollback of a failed deploy. That failure is the result, whatever other problems remain.
+    AutomaticRollback,
+}
 
 /// Waits for each service of a deploy to reach its goal, and reports the outcome.
 ///
@@ -52,7 +59,7 @@ pub(crate) async fn follow(
     let result = tokio::select! {
         // Poll the wait first, so that its own Ctrl-C message takes precedence.
         biased;
-        result = wait_for_outcome(cluster, deployed, goals, summary) => result,
+        result = wait_for_outcome(cluster, (deployed, Awaited::Request), goals, summary) => result,
         _ = tokio::signal::ctrl_c() => Err(exit::interrupted()),
     };
     result.map_err(|error| wait::suggest_stack_wait(error, stack))
@@ -61,23 +68,23 @@ pub(crate) async fn follow(
 /// Waits for the services, and then checks the result against the outcome that the managers recorded.
 async fn wait_for_outcome(
     cluster: &mut ClusterClient,
-    deployed: &DeployResult,
+    (deployed, awaited): (&DeployResult, Awaited),
     goals: BTreeMap<String, Goal>,
     summary: &mut WaitSummary,
 ) -> anyhow::Result<Exit> {
     let observed = wait::follow(cluster, goals, summary, async |cluster| {
         let stack = cluster.stack(&deployed.id).await;
-        stack.is_ok_and(|stack| is_finished(&stack, deployed))
+        stack.is_ok_and(|stack| is_undone(&stack, deployed, awaited))
     });
     let observed = observed.await;
-    resolve_outcome(cluster, deployed, observed, summary).await
+    resolve_outcome(cluster, (deployed, awaited), observed, summary).await
 }
 
 /// Combines `observed`, the result of waiting for the services, with the outcome that the managers recorded.
 /// If the whole stack is rolling back, waits for the rollback too.
 async fn resolve_outcome(
     cluster: &mut ClusterClient,
-    deployed: &DeployResult,
+    (deployed, awaited): (&DeployResult, Awaited),
     observed: anyhow::Result<Exit>,
     summary: &mut WaitSummary,
 ) -> anyhow::Result<Exit> {
@@ -128,8 +135,12 @@ async fn resolve_outcome(
             DeployState::RolledBack => return wait_for_rollback(cluster, &stack, outcome, summary).await,
             // The managers are about to add the revision that rolls the stack back.
             DeployState::RollingBack => start + timeout,
+            // The record covers only the changes, so the observed failure is that of another service.
             _ if superseded_error.is_none() && has_converged(&equivalent) => {
-                return downgrade_failure(observed);
+                return match awaited {
+                    Awaited::Request => observed,
+                    Awaited::AutomaticRollback => Ok(Exit::Success),
+                };
             }
             DeployState::Failed if was_rolled_back_by_operator(outcome) => {
                 let failure = failure_message(cluster, Some(outcome)).await;
@@ -193,31 +204,20 @@ fn equivalent_revisions<'s>(stack: &'s Stack, deployed: &DeployResult) -> Vec<&'
     equivalent_revisions
 }
 
-/// Returns whether the managers have recorded that the deploy has converged, or that its rollback has.
-fn is_finished(stack: &Stack, deployed: &DeployResult) -> bool {
+/// Returns whether the managers have rolled the deploy back, and have recorded that this rollback has converged.
+fn is_undone(stack: &Stack, deployed: &DeployResult, awaited: Awaited) -> bool {
     let equivalent = equivalent_revisions(stack, deployed);
+    if awaited == Awaited::AutomaticRollback {
+        return has_converged(&equivalent);
+    }
     let outcome = equivalent.first().and_then(|newest| newest.outcome.as_ref());
     let is_rolled_back = outcome.is_some_and(|outcome| outcome.state == DeployState::RolledBack);
-    has_converged(&equivalent) || (is_rolled_back && has_converged(stack.revisions.last().as_slice()))
+    is_rolled_back && has_converged(stack.revisions.last().as_slice())
 }
 
 fn has_converged(revisions: &[&StackRevision]) -> bool {
     let mut outcomes = revisions.iter().filter_map(|revision| revision.outcome.as_ref());
     outcomes.any(|outcome| outcome.state == DeployState::Converged)
-}
-
-/// Downgrades an observed failure to a warning. The managers report the deploy as converged, so the failure
-/// predates it.
-fn downgrade_failure(observed: anyhow::Result<Exit>) -> anyhow::Result<Exit> {
-    match observed {
-        Err(error) if matches!(exit::from_error(&error), Exit::RolloutFailed | Exit::RolledBack) => {
-            warn(&[format!(
-                "this deployment converged, but there is an unrelated failure: {error:#}"
-            )]);
-            Ok(Exit::Success)
-        }
-        observed => observed,
-    }
 }
 
 /// Returns an error if a later deploy changed the same services. Their state is then the outcome of that
@@ -250,7 +250,7 @@ async fn wait_for_rollback(
     let rollback = DeployResult::from_revision(stack, newest.number);
     Box::pin(wait_for_outcome(
         cluster,
-        &rollback,
+        (&rollback, Awaited::AutomaticRollback),
         wait::same_goal(services, Goal::Unchanged),
         summary,
     ))
@@ -263,8 +263,24 @@ async fn wait_for_rollback(
     Err(ExitError::with(Exit::RolledBack, message))
 }
 
+/// Formats a revision's failure. For a service that still crashes with that revision's version, adds the way back.
+pub(crate) async fn failure_with_advice(
+    cluster: &mut ClusterClient,
+    revision: &StackRevision,
+    services: &[ServiceRow],
+) -> String {
+    let failure = failure_message(cluster, revision.outcome.as_ref()).await;
+    match services
+        .iter()
+        .find(|row| revision.has_left_crashing(&row.service))
+    {
+        Some(row) => format!("{failure}; {}", undo_advice(&row.service.name)),
+        None => failure,
+    }
+}
+
 /// Formats the failed service and the reason. Returns an empty string if no service failed.
-pub(crate) async fn failure_message(cluster: &mut ClusterClient, outcome: Option<&DeployOutcome>) -> String {
+async fn failure_message(cluster: &mut ClusterClient, outcome: Option<&DeployOutcome>) -> String {
     let Some((service, reason)) = outcome.and_then(|outcome| outcome.failure.as_ref()) else {
         return String::new();
     };
@@ -362,15 +378,5 @@ mod tests {
         assert!(error_if_superseded(&rollback, 2, &equivalent_revisions(&rollback, &by_ann)).is_some());
         // The deploy's revision may have been pruned from the history.
         assert!(error_at(&deployed(0, ["updated"; 2]), 3).is_some());
-    }
-
-    #[test]
-    fn earlier_failure_does_not_fail_a_converged_deploy() {
-        let failed = |exit| downgrade_failure(Err(ExitError::with(exit, "shop_worker: exit code 1")));
-        assert_eq!(failed(Exit::RolloutFailed).unwrap(), Exit::Success);
-        assert_eq!(
-            exit::from_error(&failed(Exit::Failure).unwrap_err()),
-            Exit::Failure
-        );
     }
 }

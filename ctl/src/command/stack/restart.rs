@@ -1,13 +1,13 @@
 //! `shoal stack restart`, `stop` and `start`. A restart replaces the tasks according to each service's update
-//! policy. A stop scales the services to zero, and a start restores their replica counts.
+//! policy. A stop ends them, and a start restores the replica counts.
 
 use anyhow::{bail, ensure};
 use clap::Args;
 use shoal_client::api::{ClusterClient, ServiceRow, StackRunState};
 use shoal_client::exit::Exit;
 use shoal_client::session::Session;
-use shoal_proto::object::service::{SchedulingMode, Service};
-use shoal_terminal::wait::{self, WaitArgs};
+use shoal_proto::object::service::Service;
+use shoal_terminal::wait::{self, Goal, WaitArgs};
 
 use super::deploy::print_result;
 use super::history::goals;
@@ -111,15 +111,10 @@ pub(super) async fn restart(session: &Session, args: StackRestartArgs) -> anyhow
 pub(super) async fn stop(session: &Session, args: StackRestartArgs) -> anyhow::Result<Exit> {
     let check = async |cluster: &mut ClusterClient, rows: &[ServiceRow]| {
         let mut stopped = args.selection.select(rows);
-        let keeps_running = |service: &&Service| {
-            service.settings.schedule.is_none()
-                && !matches!(service.settings.mode, SchedulingMode::Replicated { .. })
-        };
-        let skipped = Vec::from_iter(stopped.extract_if(.., |service| keeps_running(service)));
+        let is_plain_job = |service: &&Service| service.settings.mode.is_job() && service.runs.is_none();
+        let skipped = Vec::from_iter(stopped.extract_if(.., |service| is_plain_job(service)));
         if let Some(Service { name, .. }) = skipped.first().filter(|_| !args.selection.services.is_empty()) {
-            bail!(
-                "{name} is global or a job, so it cannot be stopped: remove it with `shoal service rm {name}`"
-            );
+            bail!("{name} is a job, so it cannot be stopped: remove it with `shoal service rm {name}`");
         }
         args.check_data_loss(cluster, &stopped).await
     };
@@ -179,7 +174,11 @@ pub(crate) async fn run(
         let result = result.await?;
         warn(&result.warnings);
         print_result(stack, &result, wait.format);
-        wait::all(&mut cluster, goals(&result), *wait).await
+        let mut goals = goals(&result);
+        if matches!(state, Some(StackRunState::Stopped)) {
+            goals.values_mut().for_each(|goal| *goal = Goal::Stopped);
+        }
+        wait::all(&mut cluster, goals, *wait).await
     };
     wait.run(change).await
 }

@@ -47,7 +47,7 @@ pub(super) async fn run(session: &Session, args: VolumeUseArgs) -> anyhow::Resul
         };
         let services = cluster.use_volumes(request).await?;
         wait.print_accepted(&format!("{}\n", args.volumes.join("\n")));
-        wait::services(&mut cluster, services, Goal::Settled, wait).await
+        wait::services(&mut cluster, services, Goal::Running, wait).await
     })
     .await
 }

@@ -73,7 +73,7 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<Exi
                 );
             }
         }
-        wait::services(&mut cluster, started.services, Goal::Settled, wait).await
+        wait::services(&mut cluster, started.services, Goal::Running, wait).await
     })
     .await
 }

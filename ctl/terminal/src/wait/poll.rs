@@ -40,9 +40,14 @@ pub(super) async fn poll(
             let mut progress = progress::for_service(row, tasks);
             let is_moving =
                 |row: &TaskRow| row.task.plan.moves_to.is_some() && row.task.plan.desired.wants_to_run();
-            // This goal ignores health. It is reached once no task that should run has a pending move.
-            if goals.get(&id) == Some(&Goal::Moved) {
-                progress.state = ProgressState::converged_if(!tasks.iter().any(is_moving));
+            match goals.get(&id) {
+                // This goal ignores health. It is reached once no task that should run has a pending move.
+                Some(Goal::Moved) => {
+                    progress.state = ProgressState::converged_if(!tasks.iter().any(is_moving))
+                }
+                Some(Goal::Stopped) if progress.down_nodes.is_empty() => progress.caveat = None,
+                Some(goal) => progress::hold_if_impaired(&mut progress, *goal),
+                None => {}
             }
             progress
         };

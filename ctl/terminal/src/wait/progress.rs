@@ -30,6 +30,7 @@ use shoal_text::words::text_or_empty;
 
 pub use changing::ChangingTask;
 pub use drain::for_drain;
+pub(super) use health::hold_if_impaired;
 pub use release::ReleaseStatus;
 
 /// A snapshot of the progress of one service or draining node.
@@ -70,8 +71,10 @@ pub struct Progress {
     pub is_between_batches: bool,
     /// The reason for waiting although the tasks run.
     pub hold: Option<String>,
-    /// Whether the service is down although all of its tasks run, because they refuse connections.
-    pub is_refusing: bool,
+    /// The service's health, if it is degraded or down.
+    pub problem: Option<String>,
+    /// Whether the wait continues only for that problem, which no task that the request started is about to end.
+    pub is_impaired: bool,
     /// A clause that qualifies a success, such as `web is degraded`.
     pub caveat: Option<String>,
 }
@@ -489,7 +492,7 @@ fn state(
 ) -> ProgressState {
     let service = &row.service;
     let is_waiting = !service.waits_for.is_empty();
-    if is_waiting && service.settings.mode.scale() != Some(0) {
+    if is_waiting && !service.wants_no_replicas() {
         let names: Vec<&str> = service
             .waits_for
             .iter()

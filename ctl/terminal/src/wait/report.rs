@@ -27,8 +27,8 @@ const CONTINUES: &str = "the operation continues in the background";
 pub enum LastingFault {
     #[error("tasks keep crashing, and the cluster keeps restarting them")]
     CrashLoop,
-    #[error("tasks run, but serve none of their routes")]
-    RefusedRoutes,
+    #[error("not every service runs as requested")]
+    Impaired,
 }
 
 /// Reduces the error of a wait to its cause, for a caller that ends the operation.
@@ -158,10 +158,14 @@ pub(super) async fn finish(
             return Ok(Exit::AwaitingPromotion);
         }
         WaitOutcome::Crashing(reason) => {
-            return Err(ExitError::with(Exit::RolloutFailed, reason).context(LastingFault::CrashLoop));
+            return Err(
+                ExitError::with(Exit::RolloutFailed, escape::line(&reason)).context(LastingFault::CrashLoop)
+            );
         }
-        WaitOutcome::Refusing(reason) => {
-            return Err(ExitError::with(Exit::RolloutFailed, reason).context(LastingFault::RefusedRoutes));
+        WaitOutcome::Impaired(reason) => {
+            return Err(
+                ExitError::with(Exit::RolloutFailed, escape::line(&reason)).context(LastingFault::Impaired)
+            );
         }
         WaitOutcome::RolledBack(reason) => (Exit::RolledBack, reason),
         WaitOutcome::Failed(reason) => (Exit::RolloutFailed, reason),

@@ -136,3 +136,24 @@ fn failed_update_does_not_wait_for_an_unchanged_service() {
         Some(WaitOutcome::Failed("s0 is paused: exit code 1".to_owned()))
     );
 }
+
+#[test]
+fn broken_unchanged_service_fails_the_wait_but_hides_no_rollback() {
+    let outcome_with = |changed| {
+        let mut waiting = waiting(&[changed, ProgressState::Failed("exit code 1".to_owned())]);
+        waiting.goals.insert("1".to_owned(), Goal::Unchanged);
+        waiting.outcome()
+    };
+    let broken = "unchanged service s1: exit code 1";
+    assert_eq!(outcome_with(ProgressState::InProgress), None);
+    assert_eq!(
+        outcome_with(ProgressState::Converged),
+        Some(WaitOutcome::Failed(broken.to_owned()))
+    );
+    assert_eq!(
+        outcome_with(ProgressState::RolledBack("crashed".to_owned())),
+        Some(WaitOutcome::RolledBack(format!(
+            "{broken}; s0 was rolled back: crashed"
+        )))
+    );
+}

@@ -114,6 +114,7 @@ fn status(snapshot: &Snapshot, stack: &Stack, revision: &StackRevision) -> Cell 
         .last()
         .is_some_and(|latest| latest.number == revision.number);
     let look = match outcome.state {
+        DeployState::Converged if outcome.late_failure().is_some() => HealthState::Down,
         DeployState::Converged => HealthState::Healthy,
         DeployState::InProgress if is_latest => HealthState::Updating,
         DeployState::InProgress => HealthState::Unknown,

@@ -12,7 +12,7 @@ use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::{SchedulingMode, Service, SlotKey};
-use shoal_proto::object::task::TaskState;
+use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 
 use super::{ExplainContext, Explanation, Fix, Issue, job, task, timeline};
@@ -44,6 +44,8 @@ impl ExplainContext<'_> {
             let (name, since) = (&service.name, text::since(self.now, since));
             facts.push(format!("{name} has been {state} for {since}: {reason}"));
         }
+        let late_failure = self.status().late_failure(service);
+        facts.extend(late_failure.map(|task| describe_late_failure(self, service, task)));
         facts.extend(
             service
                 .rollout
@@ -53,6 +55,10 @@ impl ExplainContext<'_> {
         facts.extend(self.status().describe_release(service));
         facts.extend(service.job.iter().map(|job| job::run_status(self, service, job)));
         if service.removed_at.is_some() {
+            return Some(explanation);
+        }
+        if service.is_stopped() {
+            explanation.fixes.extend(start_fix(self, service));
             return Some(explanation);
         }
         let desired = self.state.revision(service.revision);
@@ -79,19 +85,53 @@ impl ExplainContext<'_> {
             }
         }
         explanation.add_neighbours(self, service);
-        explanation.fixes.extend(rollback_fix(service));
+        explanation
+            .fixes
+            .extend(rollback_fix(service, late_failure.is_some()));
         explanation.fixes.extend(min_available_fix(self, service));
         Some(explanation)
     }
 }
 
-/// Suggests undoing an update that is paused with failures.
-fn rollback_fix(service: &Service) -> Option<Fix> {
+/// Names the release after which the service began to crash.
+fn describe_late_failure(ctx: &ExplainContext<'_>, service: &Service, crashed: &Task) -> String {
+    let stack = service.stack.and_then(|id| ctx.state.stack(id));
+    let deploy = stack.and_then(|stack| {
+        let revision = stack.revisions.iter().find(|it| it.has_left_crashing(service))?;
+        Some(format!(
+            "the deploy of revision {} of stack {}",
+            revision.number, stack.name
+        ))
+    });
+    let update = || {
+        format!(
+            "the update to service revision {}",
+            ctx.revision_number(service.revision)
+        )
+    };
+    let cause = ctx.reason(&restart::end_reason(crashed));
+    format!(
+        "the crashes began after {}: {cause}",
+        deploy.unwrap_or_else(update)
+    )
+}
+
+fn start_fix(ctx: &ExplainContext<'_>, service: &Service) -> Option<Fix> {
+    let stack = ctx.state.stack(service.stack?)?;
+    Some(Fix {
+        changes: Vec::new(),
+        description: "start the stopped service".to_owned(),
+        commands: vec![format!("shoal stack start {} {}", stack.name, service.name)],
+    })
+}
+
+/// Suggests undoing an update that is paused with failures, or that has failed after it completed.
+fn rollback_fix(service: &Service, has_failed_later: bool) -> Option<Fix> {
     let rollout = service
         .rollout
         .as_ref()
         .filter(|rollout| rollout.direction == RolloutDirection::Update)?;
-    (rollout.state == RolloutState::Paused && rollout.failed_slots > 0).then(|| Fix {
+    (has_failed_later || (rollout.state == RolloutState::Paused && rollout.failed_slots > 0)).then(|| Fix {
         changes: Vec::new(),
         description: "roll back the failed update".to_owned(),
         commands: vec![format!("shoal service rollback {}", service.name)],

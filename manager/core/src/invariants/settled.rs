@@ -74,6 +74,7 @@ fn is_blocked_with_reason(state: &State, service: &Service) -> bool {
 fn desired_slots(state: &State, service: &Service) -> usize {
     match service.settings.mode {
         SchedulingMode::Replicated { replicas } => usize::try_from(replicas).unwrap_or(usize::MAX),
+        _ if service.is_stopped() => 0,
         _ => state
             .nodes()
             .filter(|node| needs_global_task(state, service, node))

@@ -28,9 +28,11 @@ pub(super) fn desired_slots(scope: &ServiceContext<'_>, slots: &SlotMap<'_>) -> 
         let slot_tasks = slots.get(&key);
         let is_active = slot_tasks.is_some_and(|slot_tasks| slot_tasks.main.is_some());
         if let Some(reason) = ineligible_for(scope, revision, node) {
-            desired
-                .surplus
-                .extend(slot_tasks.map(|_| (key, SlotRemoval::Stopped(reason))));
+            let removal = match reason {
+                Reason::ScaledDown => SlotRemoval::ScaledDown,
+                reason => SlotRemoval::Stopped(reason),
+            };
+            desired.surplus.extend(slot_tasks.map(|_| (key, removal)));
         } else if is_active || scope.exhausted_slot(key).is_some() {
             desired.kept.push(key);
         } else if filter::availability_obstacle(node).is_none() {
@@ -47,6 +49,9 @@ pub(super) fn ineligible_reason(scope: &ServiceContext<'_>, node: &Node) -> Opti
 }
 
 fn ineligible_for(scope: &ServiceContext<'_>, revision: RevisionId, node: &Node) -> Option<Reason> {
+    if scope.service.stopped_replicas.is_some() {
+        return Some(Reason::ScaledDown);
+    }
     if is_drained(node) {
         return Some(Reason::NodeDrained(node.id));
     }

@@ -44,7 +44,7 @@ impl Draft<'_> {
 }
 
 /// Returns whether this replacement reason moves a task off a node that is still up.
-pub(super) const fn is_move(reason: &Reason) -> bool {
+pub(crate) const fn is_move(reason: &Reason) -> bool {
     matches!(
         reason,
         Reason::NodeDrained(_) | Reason::NodeUnsuitable(..) | Reason::Rebalanced(_)

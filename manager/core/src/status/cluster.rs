@@ -55,6 +55,8 @@ pub struct ClusterHealth {
     pub health: Health,
     /// The problems, most severe first.
     pub problems: Vec<Problem>,
+    /// The objects that are updating or stopped. They have no problem, but have not recovered from an earlier one either.
+    pub unsettled: Vec<Problem>,
 }
 
 impl StatusEvaluator<'_> {
@@ -94,10 +96,14 @@ impl StatusEvaluator<'_> {
         }
         entries.sort_by_key(|entry| Reverse(entry.health.state));
         let health = self.summarize(Quorum::from_reports(managers), &entries);
-        entries.retain(|entry| entry.health.state.is_problem());
+        entries.retain(|entry| entry.health.state != Healthy);
+        let (problems, unsettled) = entries
+            .into_iter()
+            .partition(|entry| entry.health.state.is_problem());
         ClusterHealth {
             health,
-            problems: entries,
+            problems,
+            unsettled,
         }
     }
 

@@ -13,7 +13,7 @@ use crate::orchestrator::probation::has_crashed;
 use crate::state::predicates::{could_not_start, has_started, is_unfinished};
 
 /// The shortest run that ends a crash loop.
-const LOOP_RECOVERY_MIN_MS: u64 = 10_000;
+pub(super) const LOOP_RECOVERY_MIN_MS: u64 = 10_000;
 /// The exit codes after SIGKILL and SIGTERM.
 const KILLED: [i64; 2] = [137, 143];
 
@@ -118,7 +118,7 @@ impl StatusEvaluator<'_> {
         outlasting_ms(longest_ms.unwrap_or(0)).min(STABLE_RUN_MS)
     }
 
-    fn has_run_for(&self, task: &Task, ms: u64) -> bool {
+    pub(super) fn has_run_for(&self, task: &Task, ms: u64) -> bool {
         let status = &task.status;
         status.state == TaskState::Running
             && self.now.ms_since(status.running_since.unwrap_or(status.since)) >= ms
@@ -126,7 +126,7 @@ impl StatusEvaluator<'_> {
 }
 
 /// Returns whether a task was killed from outside. Only its message shows that the agent stopped it as unhealthy.
-fn was_killed(task: &Task) -> bool {
+pub(super) fn was_killed(task: &Task) -> bool {
     !task.status.message.starts_with("unhealthy container")
         && task.status.exit_code.is_none_or(|code| KILLED.contains(&code))
 }

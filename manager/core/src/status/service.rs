@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Paused, Unknown, Updating};
+use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Paused, Stopped, Unknown, Updating};
 use shoal_proto::object::health::{Health, ServiceHealth};
 use shoal_proto::object::reason::Obstacle;
 use shoal_proto::object::release::TaskRole;
@@ -70,6 +70,7 @@ impl StatusEvaluator<'_> {
                 total_completions,
             } => total_completions,
             SchedulingMode::ReplicatedJob { max_concurrent, .. } => max_concurrent,
+            SchedulingMode::Global if service.is_stopped() => 0,
             SchedulingMode::Global => self.count_global_slots(&scope, &tasks),
             SchedulingMode::GlobalJob => count_slots(&|task| task.plan.desired.wants_to_run()),
         };
@@ -83,6 +84,7 @@ impl StatusEvaluator<'_> {
         let available = slot_health.iter().filter(|slot| slot.state == Healthy).count() as u64;
         let canaries = self.serving_canaries(service);
         let health = match (&service.job, &service.runs) {
+            _ if service.is_stopped() => Stopped.with_reason("", service.meta.updated_at),
             (Some(job), Some(runs)) => self.scheduled_health(job, runs, &slot_health),
             (Some(job), None) => self.job_health(job, &slot_health),
             (None, _) => {
@@ -261,9 +263,8 @@ impl StatusEvaluator<'_> {
                     Updating.with_reason("tasks are starting", scope.service.meta.updated_at)
                 })
             }
-            // Operators park a global service with a constraint that no node meets.
             (None, None) if scope.is_global() && desired == 0 && available == 0 => {
-                Healthy.with_reason("no eligible node", scope.service.meta.updated_at)
+                Down.with_reason("no node is eligible", scope.service.meta.updated_at)
             }
             (None, None) => {
                 let since = slots.iter().map(|slot| slot.since).max();

@@ -7,9 +7,11 @@ use shoal_proto::object::health::HealthState::{Down, Healthy, Unknown, Updating}
 use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::volume::CopyProblem;
+use shoal_proto::time::Timestamp;
 
 use super::StatusEvaluator;
 use crate::orchestrator::context::ServiceContext;
+use crate::orchestrator::moves::is_move;
 use crate::orchestrator::restart;
 use crate::scheduler::volumes::task_copies;
 use crate::state::predicates::is_lost;
@@ -83,10 +85,12 @@ impl StatusEvaluator<'_> {
         // A container that is stopped for a failed health check often exits 0.
         let predecessor = task.plan.replaces().and_then(|(id, _)| self.state.task(id));
         let follows_failure = predecessor.is_some_and(|old| old.status.state == TaskState::Failed);
+        // A move gives a task that never ran no clean record, and no new deadline.
+        let (first_attempt, earlier_failure) = self.unsuccessful_attempts(task);
         // The duration of a backup does not count against the deadline.
         let waiting_since = match replaced_for {
             Some(Reason::VolumeBackup(_)) => task.meta.updated_at,
-            _ => since,
+            _ => first_attempt,
         };
         // Waiting for a dependency that can still be met, a volume move or a backup is normal. Any other pending
         // reason means that the task is stuck.
@@ -118,16 +122,38 @@ impl StatusEvaluator<'_> {
                 )
             }
             (None, Some(reason)) if is_failure(reason) => Down.with_reason(explain(reason), since),
+            _ if let Some(failed) = earlier_failure => {
+                Down.with_reason(explain(&restart::end_reason(failed)), failed.status.since)
+            }
             _ if deadline_ms > 0 && waiting_since + deadline_ms <= self.now => {
                 let reason = format!(
                     "a task has not started in {}; {}",
-                    text::since(self.now, since),
+                    text::since(self.now, first_attempt),
                     task.status.message
                 );
                 Down.with_reason(reason.trim_end_matches("; "), since)
             }
             _ => Updating.with_reason("tasks are starting", since),
         }
+    }
+
+    /// Follows the moves that led to `task`, as long as the moved tasks never ran. Returns the creation time of the first,
+    /// and the failed task that it replaced, if any.
+    fn unsuccessful_attempts<'t>(&'t self, task: &'t Task) -> (Timestamp, Option<&'t Task>) {
+        let mut first = task;
+        while let Some((id, reason)) = first.plan.replaces()
+            && let Some(old) = self.state.task(id)
+            && old.plan.revision == task.plan.revision
+        {
+            if matches!(old.status.state, TaskState::Failed | TaskState::Rejected) {
+                return (first.meta.created_at, Some(old.as_ref()));
+            }
+            if !is_move(reason) || old.status.running_since.is_some() {
+                break;
+            }
+            first = old;
+        }
+        (first.meta.created_at, None)
     }
 
     /// Returns the health of the slot that holds `tasks`, which are ordered oldest first. `None` if the slot

@@ -12,6 +12,7 @@ use shoal_proto::object::service::{CrashStreak, SchedulingMode, Slot, SlotKey, T
 use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::object::update::RolloutState;
 use shoal_proto::spec::route::Route;
+use shoal_proto::time::Timestamp;
 
 use super::{ManagerReport, ServiceStatus, StatusEvaluator};
 use crate::fixture::{Fixture, volume_mount};
@@ -364,13 +365,46 @@ fn route_that_is_down_shows_in_its_service_and_is_one_problem() {
 }
 
 #[test]
-fn parked_global_service_has_a_reason() {
+fn global_service_without_a_node_is_down() {
     let mut fixture = Fixture::new();
     let log = fixture.service_with("log", SchedulingMode::Global, TaskTemplate::default());
     assert_eq!(
         status(&fixture, log.id).health.health.to_string(),
-        "healthy: no eligible node"
+        "down: no node is eligible"
     );
+}
+
+#[test]
+fn move_does_not_clear_a_slot_that_has_never_worked() {
+    // The first task has failed, has been starting for an hour, or runs. Its replacement is starting on another node.
+    for (first_state, expected) in [
+        (TaskState::Rejected, Down),
+        (TaskState::Starting, Down),
+        (TaskState::Running, Updating),
+    ] {
+        let mut fixture = Fixture::new();
+        let (drained, other, web) = (fixture.node(), fixture.node(), fixture.service("web", 1));
+        let mut old = fixture.task_with(web, 1, Some(drained), |task| {
+            task.plan.desired = DesiredState::Shutdown;
+            task.status.state = first_state.max(TaskState::Shutdown);
+            task.status.running_since = (first_state == TaskState::Running).then_some(Timestamp::ZERO);
+        });
+        if first_state == TaskState::Rejected {
+            old = fixture.task_with(web, 1, Some(drained), |task| {
+                (task.plan.desired, task.status.state) = (DesiredState::Shutdown, TaskState::Shutdown);
+                task.plan.replaces = Some(Box::new((old, Reason::ContainerGone)));
+            });
+        } else {
+            fixture.now = fixture.now + 3_600_000;
+        }
+        fixture.task_with(web, 1, Some(other), |task| {
+            task.plan.replaces = Some(Box::new((old, Reason::NodeDrained(drained))));
+        });
+        assert_eq!(summary(&fixture, web.id), (expected, 0, 1), "{first_state}");
+        let cluster = StatusEvaluator::new(&fixture.state, fixture.now).cluster(&managers(1, 1));
+        let mut unrecovered = cluster.problems.iter().chain(&cluster.unsettled);
+        assert!(unrecovered.any(|entry| entry.name == "web"));
+    }
 }
 
 #[test]

@@ -65,7 +65,7 @@ pub(super) async fn status(
     let (health, problems) = if request.brief {
         (None, Vec::new())
     } else {
-        let ClusterHealth { health, problems } = view.status().cluster(&reports);
+        let ClusterHealth { health, problems, .. } = view.status().cluster(&reports);
         (
             Some(health.into()),
             problems.into_iter().take(PROBLEMS_MAX).map(Into::into).collect(),

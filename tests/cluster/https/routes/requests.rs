@@ -230,7 +230,8 @@ fn unhealthy_task_gets_no_request(site: &Site) -> Result<()> {
 
 fn wrong_port_is_a_problem_of_the_route(site: &Site) -> Result<()> {
     let url = "https://wrong.example.com";
-    site.update("web", "--route-add wrong.example.com:81")?.ok()?;
+    site.update("web", "--detach --route-add wrong.example.com:81")?
+        .ok()?;
     site.wait_for_response(1, url, "status 502")?;
     for command in ["route ls", "why wrong.example.com", "cluster status"] {
         site.wait_for_shoal(command, "refuse connections on port 81")?;

@@ -1,8 +1,8 @@
 //! Tests for a deploy's wait goals and for the image data it carries over from running services.
 //!
 //! A goal is the condition that the deploy waits for in one service. `Converged` means that the service runs
-//! the requested spec, and treats a rollback as a failure. `Settled` accepts an earlier rollback, and
-//! `Unchanged` also ignores the service's existing problems.
+//! the requested spec, and treats a rollback as a failure. `Settled` accepts an earlier rollback, and so does
+//! `Unchanged`, for a service that has nothing to do but work.
 
 use serde_json::json;
 use shoal_client::api::StackChange;
@@ -108,12 +108,11 @@ fn waits_for_created_updated_and_removed_services() {
 }
 
 #[test]
-fn does_not_wait_for_an_update_that_stays_paused() {
+fn names_the_flag_for_an_update_that_stays_paused() {
     let paused = service(2, Some((RolloutDirection::Update, RolloutState::Paused)));
     let mut after = paused.clone();
     after.settings.labels = [("team".to_owned(), "a".to_owned())].into();
-    // Returns the flag that the deploy suggests for a rollout that stays paused, or `None` if it waits as
-    // usual.
+    // Returns the flag that the deploy suggests for a rollout that stays paused.
     let flag = |after: &Service| still_paused_rollout(Some(&paused), Some(after)).map(unpause_flag);
     assert_eq!(flag(&after), Some("--resume"));
     let rollout = after.rollout.as_mut().unwrap();

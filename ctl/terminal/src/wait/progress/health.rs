@@ -1,9 +1,10 @@
 //! Adds the managers' health of a service to its progress, so that a wait never contradicts a listing.
 
 use shoal_client::api::ServiceRow;
-use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Updating};
+use shoal_proto::object::health::HealthState::{Degraded, Down, Stopped, Updating};
 
 use super::{Phase, Progress, ProgressState};
+use crate::wait::Goal;
 
 pub(super) fn qualify(mut progress: Progress, row: &ServiceRow) -> Progress {
     let (name, health) = (&row.service.name, &row.status.health);
@@ -16,24 +17,37 @@ pub(super) fn qualify(mut progress: Progress, row: &ServiceRow) -> Progress {
             ))
         }
         Degraded | Down => Some(format!("{name} is {}", health.state)),
-        Healthy if !health.reason.is_empty() => {
-            Some(format!("all tasks of {name} are stopped: {}", health.reason))
-        }
+        Stopped => Some(format!("{name} is stopped")),
         _ => None,
     };
-    let is_finished = matches!(
-        progress.state,
-        ProgressState::Converged | ProgressState::RolledBack(_)
-    );
+    // No command but `job run` can end the problems of a schedule.
+    let has_problem = matches!(health.state, Degraded | Down) && row.service.runs.is_none();
+    progress.problem = has_problem.then(|| health.to_string());
     let all_run = progress.phase == Phase::Running && row.desired > 0 && row.running >= row.desired;
-    progress.is_refusing = all_run && is_finished && health.state == Down;
-    if progress.is_refusing {
-        progress.state = ProgressState::InProgress;
-    }
     let is_unconfirmed =
         all_run && row.status.updated < row.desired && matches!(health.state, Updating | Degraded | Down);
-    if progress.state == ProgressState::InProgress && (progress.is_refusing || is_unconfirmed) {
+    if progress.state == ProgressState::InProgress && is_unconfirmed {
         progress.hold = Some(health.reason.clone());
     }
     progress
+}
+
+/// Keeps a service that is degraded or down from reaching its goal.
+pub(in crate::wait) fn hold_if_impaired(progress: &mut Progress, goal: Goal) {
+    if progress.problem.is_none() {
+        return;
+    }
+    let is_rolling = matches!(progress.phase, Phase::Updated | Phase::RolledBack);
+    match (&progress.state, goal) {
+        (ProgressState::Converged, Goal::Converged | Goal::Settled | Goal::Unchanged)
+        | (ProgressState::RolledBack(_), Goal::Settled | Goal::Unchanged) => {
+            progress.state = ProgressState::InProgress;
+            progress.hold.clone_from(&progress.problem);
+            progress.is_impaired = true;
+        }
+        (ProgressState::InProgress | ProgressState::Blocked(_), Goal::Unchanged) => {
+            progress.is_impaired = !is_rolling && progress.release.is_none();
+        }
+        _ => {}
+    }
 }

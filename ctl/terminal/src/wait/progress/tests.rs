@@ -17,6 +17,7 @@ use shoal_proto::spec::dependency::{Condition, Dependency};
 use shoal_proto::time::Timestamp;
 
 use super::{ProgressState, for_service};
+use crate::wait::Goal;
 use crate::wait::{WaitArgs, WaitSummary};
 
 /// The number of an outdated revision.
@@ -590,18 +591,28 @@ fn summary_counts_only_the_replacements_of_a_followed_rollout() {
 }
 
 #[test]
-fn health_holds_or_qualifies_a_service_whose_tasks_run() {
+fn problem_holds_a_service_whose_tasks_run() {
     let mut row = service(1, None);
     (row.running, row.status.updated) = (1, 1);
     let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
-    row.status.health = HealthState::Down.with_reason("refused", Timestamp::ZERO);
-    let progress = for_service(&row, &tasks);
-    assert!(progress.is_refusing && progress.state.is_pending());
-    assert_eq!(progress.summary(), "web: 1/1 running; refused");
-    row.status.health.state = HealthState::Degraded;
-    let progress = for_service(&row, &tasks);
-    assert_eq!(
-        (progress.state, progress.caveat.as_deref()),
-        (ProgressState::Converged, Some("web is degraded"))
-    );
+    for state in [HealthState::Down, HealthState::Degraded] {
+        row.status.health = state.with_reason("no certificate", Timestamp::ZERO);
+        let judged = |goal| {
+            let mut progress = for_service(&row, &tasks);
+            super::hold_if_impaired(&mut progress, goal);
+            progress
+        };
+        for progress in [Goal::Converged, Goal::Settled, Goal::Unchanged].map(judged) {
+            assert!(progress.is_impaired && progress.state.is_pending());
+            assert_eq!(
+                progress.summary(),
+                format!("web: 1/1 running; {state}: no certificate")
+            );
+        }
+        let moved = judged(Goal::Running);
+        assert_eq!(
+            (moved.state, moved.caveat),
+            (ProgressState::Converged, Some(format!("web is {state}")))
+        );
+    }
 }

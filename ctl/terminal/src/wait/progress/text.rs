@@ -113,6 +113,7 @@ impl Progress {
             .chain(failure)
             .chain(&mut self.decision)
             .chain(&mut self.hold)
+            .chain(&mut self.problem)
     }
 
     /// Formats the step of a release, the reason for a hold, or the remaining monitor period.

@@ -11,13 +11,14 @@ use shoal_proto::object::job::JobState;
 use shoal_proto::object::notification::IncidentSubject;
 use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::service::{SchedulingMode, Service};
-use shoal_proto::object::stack::{DeployState, Stack};
+use shoal_proto::object::stack::{DeployState, Stack, undo_advice};
 use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::update::{RolloutDirection, RolloutState};
 use shoal_proto::object::volume::Volume;
 use shoal_proto::time::Timestamp;
 
 use super::redact::{public_reason, summarize};
+use crate::orchestrator::restart;
 use crate::seen::Seen;
 use crate::state::State;
 use crate::state::predicates::{is_lost, is_unfinished};
@@ -71,6 +72,13 @@ impl Finding {
     pub(super) fn is_dead_node(&self) -> bool {
         self.subject.kind == NODE && self.severity == Severity::Down
     }
+
+    fn with_undo_advice(mut self, service: &Service) -> Self {
+        let advice = undo_advice(&service.name);
+        self.reason = format!("{}; {advice}", self.reason);
+        self.full_reason = format!("{}; {advice}", self.full_reason);
+        self
+    }
 }
 
 /// The condition of a subject that has no finding.
@@ -79,7 +87,7 @@ pub(super) enum Outlook {
     Working,
     /// It is starting or updating, or has yet to connect to this leader.
     Undecided,
-    /// It was removed, or cannot recover.
+    /// It was removed or stopped, or cannot recover.
     Gone,
 }
 
@@ -302,38 +310,47 @@ impl Survey<'_> {
                 .as_ref()
                 .filter(|outcome| outcome.since >= start)?;
             let (service, reason) = outcome.failure.as_ref()?;
-            let result = if outcome.state == DeployState::Failed {
-                "stopped"
-            } else {
-                "is rolled back"
+            let result = match outcome.state {
+                DeployState::Failed => "stopped",
+                DeployState::Converged => "failed after it had converged,",
+                _ => "is rolled back",
             };
             let context = format!(
                 "revision {} {result} because of service {service}",
                 revision.number
             );
-            (!matches!(reason, Reason::Operator(_))).then(|| {
-                self.failure(
-                    subject(DEPLOY, &stack.name),
-                    revision.created_at,
-                    &context,
-                    reason,
-                )
-            })
+            let subject = subject(DEPLOY, &stack.name);
+            let finding = self.failure(subject, revision.created_at, &context, reason);
+            match self.state.service_named(service) {
+                Some(service) if revision.has_left_crashing(service) => {
+                    Some(finding.with_undo_advice(service))
+                }
+                _ => (!matches!(reason, Reason::Operator(_))).then_some(finding),
+            }
         })
     }
 
     /// Returns the failure of a rollout that is not part of a stack's deploy.
     fn failed_update(&self, service: &Service, start: Timestamp) -> Option<Finding> {
         let rollout = service.rollout.as_ref()?;
+        let is_rollback = rollout.direction == RolloutDirection::Rollback;
+        let is_involved = |id: &RevisionId| *id == rollout.to || (is_rollback && *id == rollout.from);
+        let stack = service.stack.and_then(|id| self.state.stack(id));
+        let is_deploy = || {
+            let mut deploys = stack.into_iter().flat_map(|stack| &stack.revisions);
+            deploys.any(|deploy| deploy.services.get(&service.id).is_some_and(is_involved))
+        };
+        if let Some(task) = self.status().late_failure(service) {
+            let number = self.state.revision(service.revision)?.number;
+            let context = format!("service revision {number} failed after the update had completed");
+            let (subject, reason) = (subject(UPDATE, &service.name), restart::end_reason(task));
+            let finding = self.failure(subject, rollout.started_at, &context, &reason);
+            return (task.status.since >= start && !is_deploy()).then(|| finding.with_undo_advice(service));
+        }
         let reason = rollout
             .reason
             .as_ref()
             .filter(|reason| reason.is_rollout_failure())?;
-        let is_rollback = rollout.direction == RolloutDirection::Rollback;
-        let is_involved = |id: &RevisionId| *id == rollout.to || (is_rollback && *id == rollout.from);
-        let stack = service.stack.and_then(|id| self.state.stack(id));
-        let mut deploys = stack.into_iter().flat_map(|stack| &stack.revisions);
-        let is_deploy = deploys.any(|deploy| deploy.services.get(&service.id).is_some_and(is_involved));
         let (since, context) = match rollout.state {
             RolloutState::Paused => (
                 rollout.ended_at?,
@@ -341,7 +358,7 @@ impl Survey<'_> {
             ),
             _ => (rollout.started_at, "the update is rolled back".to_owned()),
         };
-        (since >= start && !is_deploy)
+        (since >= start && !is_deploy())
             .then(|| self.failure(subject(UPDATE, &service.name), since, &context, reason))
     }
 
@@ -370,7 +387,7 @@ impl Survey<'_> {
                 let service = self
                     .state
                     .service_named(name)
-                    .filter(|service| service.removed_at.is_none());
+                    .filter(|service| service.removed_at.is_none() && !service.wants_no_replicas());
                 service.map(|service| self.status().service_without_routes(service).health.health.state)
             }
             MANAGER => self

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use shoal_proto::id::{ConfigId, SecretId, ServiceId, StackId};
 use shoal_proto::object::Meta;
-use shoal_proto::object::service::{Service, ServiceSettings, ServiceSpec};
+use shoal_proto::object::service::{Revision, Service, ServiceSettings, ServiceSpec};
 use shoal_proto::object::stack::{ContentSpec, Stack, StackFailureAction, StackRevision, StackSpec};
 use shoal_proto::object::update::FailureAction;
 use shoal_proto::spec::spelling::normalized;
@@ -24,7 +24,7 @@ use crate::ops::content::{BlobCheck, ContentId, put_changed, put_new};
 use crate::ops::network;
 use crate::ops::service::resolve::resolve;
 use crate::ops::service::retry::retry_failing_slots;
-use crate::ops::service::{depends, revise};
+use crate::ops::service::{depends, revise, stop};
 use crate::ops::{ChangeKind, ErrorKind, PlanContext, PlanError};
 use crate::settings::was_rolled_back;
 use crate::state::limit::TRANSACTION_OBJECTS_MAX;
@@ -57,22 +57,7 @@ pub enum Prune {
 pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result<StackPlan, PlanError> {
     let spec = request.spec;
     validate_unique_names(spec)?;
-    // Use the existing stack, take over a removed one and discard its history, or create a new one.
-    let mut orphaned_revisions = Vec::new();
-    let mut stack = match (
-        plan.state.stack_named(&spec.name),
-        held_by_lost_nodes(plan.state, &spec.name),
-    ) {
-        (Some(stored), _) => Stack::clone(stored),
-        (None, Some(removed)) => {
-            orphaned_revisions = plan.state.orphaned_revisions(&removed.revisions, &[]);
-            Stack {
-                meta: removed.meta.clone(),
-                ..new_stack(removed.id, spec)
-            }
-        }
-        (None, None) => new_stack(plan.ids.stack(plan.now), spec),
-    };
+    let (mut stack, orphaned_revisions) = stack_to_deploy(plan, spec);
     outcome::finalize_newest(&mut stack, plan.state, plan.now);
 
     // Plan the objects that the services refer to, and then the services.
@@ -90,10 +75,11 @@ pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result
         let declared: BTreeSet<String> = spec.services.iter().map(|item| fold_name(&item.name)).collect();
         planner.remove_services_except(plan.ids, &declared)?;
     }
+    let starting = stopped_services(plan.state, spec);
     plan_services(
         &mut planner,
         sort_by_dependencies(&spec.services)?,
-        |planner, desired| plan_service(planner, plan, desired, last),
+        |planner, desired| plan_service(planner, plan, desired, last, &starting),
     )?;
     if request.prune == Prune::Services {
         remove_unused(&mut planner, spec, &stack)?;
@@ -133,6 +119,32 @@ pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result
         planner.warnings.push("the stack is too large to keep its previous revision, so it cannot be rolled back as a whole; split it into smaller stacks".to_owned());
     }
     Ok(planner.finish(number))
+}
+
+/// Returns the file's services that are stopped, except for scheduled jobs.
+fn stopped_services<'s>(state: &'s State, spec: &StackSpec) -> Vec<&'s Service> {
+    let stored = spec
+        .services
+        .iter()
+        .filter_map(|item| state.service_named(&item.name));
+    let stopped = stored.filter(|service| service.stopped_replicas.is_some());
+    stopped.map(AsRef::as_ref).collect()
+}
+
+/// Returns the existing stack, a removed one without its history, or a new one. Also returns the service revisions that
+/// only the discarded history kept.
+fn stack_to_deploy(plan: &mut PlanContext<'_>, spec: &StackSpec) -> (Stack, Vec<Arc<Revision>>) {
+    if let Some(stored) = plan.state.stack_named(&spec.name) {
+        return (Stack::clone(stored), Vec::new());
+    }
+    let Some(removed) = held_by_lost_nodes(plan.state, &spec.name) else {
+        return (new_stack(plan.ids.stack(plan.now), spec), Vec::new());
+    };
+    let stack = Stack {
+        meta: removed.meta.clone(),
+        ..new_stack(removed.id, spec)
+    };
+    (stack, plan.state.orphaned_revisions(&removed.revisions, &[]))
 }
 
 /// Ends the backoff of the file's services. This is no change to the stack, so it adds no revision.
@@ -348,12 +360,14 @@ fn remove_unused(planner: &mut StackPlanner<'_>, spec: &StackSpec, stack: &Stack
     Ok(())
 }
 
-/// Creates or updates one service, and records its drift since `last`, the stack's newest revision.
+/// Creates or updates one service, and records its drift since `last`, the stack's newest revision. `starting` holds
+/// the stopped services that the deployment starts.
 fn plan_service(
     planner: &mut StackPlanner<'_>,
     plan: &mut PlanContext<'_>,
     desired: &ServiceSpec,
     last: Option<&StackRevision>,
+    starting: &[&Service],
 ) -> Result<(), PlanError> {
     let name = &desired.name;
     let Some(stored) = planner.scratch.service_named(name).cloned() else {
@@ -364,6 +378,11 @@ fn plan_service(
         return Ok(());
     };
     planner.check_owner("service", name, stored.stack)?;
+    let change_kind = match stored.is_stopped() {
+        true => ChangeKind::Started,
+        false => ChangeKind::Updated,
+    };
+    let stored = stop::with_saved_count(&stored);
     // A replica count that a rollback restored is not a manual change to keep.
     let before = last.and_then(|last| last.settings.get(&stored.id));
     let before = before.filter(|_| !was_rolled_back(&stored, "replicas"));
@@ -374,8 +393,8 @@ fn plan_service(
     let force_update = planner.force_update(&stored, &spec.settings);
     spec.template.force_update = spec.template.force_update.max(force_update);
     keep_spelling(&planner.scratch, &stored, &mut spec);
-    planner.revise(plan.ids, (name, ChangeKind::Updated), |request| {
-        revise::update(request, stored.id, spec)
+    planner.revise(plan.ids, (name, change_kind), |request| {
+        stop::update_and_start(request, stored.id, spec, starting)
     })?;
     if let (Some(change), Some(last)) = (planner.changes.last_mut(), last) {
         drift::record_drift(change, &planner.scratch, &stored, &desired.settings, last);

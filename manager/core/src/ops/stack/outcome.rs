@@ -9,11 +9,14 @@
 //!     │               ▲
 //!     └─────────► rolling back ──► rolled back
 //! ```
+//!
+//! A converged deployment also records a *late failure*, while a version that it introduced keeps crashing.
 
 use shoal_proto::object::Cause;
+use shoal_proto::object::health::HealthState;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::stack::{
-    DeployOutcome, DeployState, Stack, StackFailureAction, is_operators_rollback,
+    DeployOutcome, DeployState, Stack, StackFailureAction, StackRevision, is_operators_rollback,
 };
 use shoal_proto::time::Timestamp;
 
@@ -24,9 +27,11 @@ use super::rollback::{RollbackCause, StackRollbackRequest, rollback};
 use crate::ids::IdSource;
 use crate::ops::access::check_leaders_rollback;
 use crate::ops::{PlanContext, route};
+use crate::orchestrator::restart;
 use crate::seen::Seen;
 use crate::settings::AUTOMATIC_WRITER;
 use crate::state::{State, Transaction};
+use crate::status::StatusEvaluator;
 
 /// Returns the next change that the stack needs, if any, with a description in the form of a CLI command.
 pub fn reconcile_stack(
@@ -50,6 +55,17 @@ pub fn reconcile_stack_with_proxies(
         let transaction = clean_up(state, stack);
         return (!transaction.is_empty()).then(|| (transaction, format!("stack rm {}", stack.name)));
     }
+    advance_newest(state, seen, ids, now, stack).or_else(|| track_late_failure(state, now, stack))
+}
+
+/// Returns the next transition of the stack's newest deployment.
+fn advance_newest(
+    state: &State,
+    seen: Option<&Seen>,
+    ids: &mut IdSource,
+    now: Timestamp,
+    stack: &Stack,
+) -> Option<(Transaction, String)> {
     let newest = stack.revisions.last()?;
     let outcome = newest.outcome.as_ref()?;
     let transition = |state, failure| set_outcome(stack, state, failure, now);
@@ -100,6 +116,48 @@ pub fn reconcile_stack_with_proxies(
         },
         DeployState::Converged | DeployState::RolledBack => None,
     }
+}
+
+/// Records a late failure on the deployment that introduced the crashing version, and clears it once the service has
+/// recovered. The record stays if another version has replaced the crashing one.
+fn track_late_failure(state: &State, now: Timestamp, stack: &Stack) -> Option<(Transaction, String)> {
+    let status = StatusEvaluator::new(state, now);
+    state.live_services(stack.id).iter().find_map(|service| {
+        let has_version =
+            |revision: &StackRevision| revision.services.get(&service.id) == Some(&service.revision);
+        let index = stack.revisions.iter().position(has_version)?;
+        let revision = &stack.revisions[index];
+        let outcome = revision
+            .outcome
+            .as_ref()
+            .filter(|it| it.state == DeployState::Converged)?;
+        // A later deployment also lists a version that was set by hand.
+        let is_introduced = service.rollout.as_ref()?.started_at >= revision.created_at;
+        let is_healthy =
+            || status.service_without_routes(service).health.health.state == HealthState::Healthy;
+        let (failure, result) = match status.late_failure(service) {
+            Some(task) if is_introduced && outcome.failure.is_none() => (
+                Some((service.name.clone(), restart::end_reason(task))),
+                "failed later",
+            ),
+            None if revision.has_left_crashing(service) && !service.wants_no_replicas() && is_healthy() => {
+                (None, "recovered")
+            }
+            _ => return None,
+        };
+        let mut next = stack.clone();
+        next.revisions[index].outcome = Some(DeployOutcome {
+            state: DeployState::Converged,
+            since: now,
+            failure,
+        });
+        let mut transaction = Transaction::new();
+        transaction.put(next);
+        Some((
+            transaction,
+            format!("stack {} revision {} {result}", stack.name, revision.number),
+        ))
+    })
 }
 
 /// Marks the newest revision as converged if it is still in progress but all of its services match it. Called

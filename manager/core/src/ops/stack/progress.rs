@@ -1,7 +1,8 @@
 //! Evaluates whether a stack deployment has converged, has failed or is still in progress.
 //!
-//! Problems that predate the deployment, in services that it did not change, neither fail nor delay it. This
-//! module only reads; the leader stores the result.
+//! Problems that predate the deployment, in services that it did not change, neither fail nor delay its record, which
+//! decides about rollbacks. The command that waits also judges those services, by their health. This module only reads;
+//! the leader stores the result.
 //!
 //! A slot is one replica's position in a service. It is *exhausted* once the restart policy allows it no more
 //! tasks. A `ServiceContext` is a service with its desired revision and the state.
@@ -22,6 +23,7 @@ use crate::orchestrator::depends::{
     self, all_slots_match, is_condition_met, is_current_and_meets, last_exhausted_task,
 };
 use crate::orchestrator::{crash_loop, restart};
+use crate::scheduler::explain::tally;
 use crate::seen::Seen;
 use crate::state::State;
 use crate::state::predicates::{is_starting, is_unfinished, lost_since};
@@ -147,10 +149,8 @@ fn evaluate_service(
         return DeployProgress::InProgress;
     };
     let preexisting = PreexistingProblems { ctx: &ctx, revision };
-    if was_emptied_unproven(&preexisting) {
-        return failed(Reason::Operator(
-            "stopped or scaled to zero before the deploy converged".to_owned(),
-        ));
+    if let Some(reason) = failure_without_tasks(&preexisting) {
+        return failed(reason);
     }
     // The service is waiting for its dependencies.
     if !service.waits_for.is_empty() {
@@ -190,6 +190,27 @@ fn evaluate_service(
         return failed(reason);
     }
     converged_if(preexisting.are_the_only_problems())
+}
+
+/// Returns why the deployment has failed although the service has no task that could fail.
+fn failure_without_tasks(preexisting: &PreexistingProblems<'_, '_>) -> Option<Reason> {
+    if was_emptied_unproven(preexisting) {
+        let text = "stopped or scaled to zero before the deploy converged";
+        return Some(Reason::Operator(text.to_owned()));
+    }
+    let ctx = preexisting.ctx;
+    lack_of_nodes(ctx).filter(|_| !preexisting.predates_deploy(ctx.desired.meta.created_at))
+}
+
+/// Returns the obstacles if a global service suits no node.
+fn lack_of_nodes(ctx: &ServiceContext<'_>) -> Option<Reason> {
+    if ctx.service.settings.mode != SchedulingMode::Global || ctx.service.is_stopped() {
+        return None;
+    }
+    let request = ctx.request(ctx.desired.id)?;
+    let obstacles = ctx.state.nodes().map(|node| request.suitability_obstacle(node));
+    let obstacles: Vec<_> = obstacles.collect::<Option<_>>()?;
+    (!obstacles.is_empty()).then(|| Reason::NoSuitableNode(tally(obstacles.into_iter())))
 }
 
 fn has_good_template(ctx: &ServiceContext<'_>) -> bool {
@@ -232,7 +253,7 @@ fn answers_since(state: &State, service: &Service, revision: &StackRevision) -> 
 /// Returns whether a deploy changed the settings of a service that should run. It then answers for the service's problems.
 fn changes_settings(service: &Service, revision: &StackRevision) -> bool {
     revision.restores.is_none()
-        && service.settings.mode.scale() != Some(0)
+        && !service.wants_no_replicas()
         && service
             .settings_changed_at
             .values()

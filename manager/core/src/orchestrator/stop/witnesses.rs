@@ -130,7 +130,7 @@ fn requires_interruption(draft: &Draft<'_>, service: &Service, reason: &Reason) 
             .service_named(name)
             .is_some_and(|other| !has_replica(draft, other.id)),
         Reason::VolumeMoving(_) | Reason::VolumeBackup(_) => true,
-        Reason::ScaledDown => replicas == Some(0),
+        Reason::ScaledDown => service.wants_no_replicas(),
         Reason::Updated => {
             let policy = policy_of(service);
             let has_failures = service

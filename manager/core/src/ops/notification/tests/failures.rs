@@ -1,5 +1,8 @@
 //! Tests of the messages about failed jobs, deploys, tasks and renewals.
 
+use shoal_proto::object::service::{Slot, SlotKey};
+use shoal_proto::object::task::{DesiredState, Fault};
+
 use super::*;
 
 #[test]
@@ -168,5 +171,59 @@ fn failed_renewal_is_reported_with_its_cause() {
         watched.outbox().queue[0].items[0]
             .reason
             .contains("has no DNS record")
+    );
+}
+
+#[test]
+fn deploy_that_fails_later_is_named_with_the_way_back() {
+    let mut fixture = Fixture::new();
+    fixture.state = fixture_with_shop().0.state;
+    let mut stack = Arc::unwrap_or_clone(fixture.state.stack_named("shop").unwrap().clone());
+    stack.revisions[0].outcome = Some(DeployOutcome {
+        state: DeployState::Converged,
+        since: fixture.now,
+        failure: Some(("shop_web".to_owned(), failure())),
+    });
+    fixture.put(stack);
+    let mut watched = Watched::on(fixture);
+    assert_eq!(watched.pass(600), ["deploy shop failed"]);
+    assert_eq!(
+        watched.outbox().queue[0].items[0].reason,
+        "revision 1 failed after it had converged, because of service shop_web: a task failed its health check; undo it \
+         with `shoal service rollback shop_web`"
+    );
+}
+
+#[test]
+fn update_that_fails_later_is_named_with_the_way_back() {
+    let mut watched = Watched::new();
+    let fixture = &mut watched.fixture;
+    let (node, mut web) = (fixture.node(), fixture.service("web", 1));
+    let mut template = TaskTemplate::default();
+    template.container.image = "web:2".to_owned();
+    web.revision = fixture.revision(web.id, 2, template);
+    fixture.begin_rollout(web.id, web.revision);
+    let (updated_at, crashed_at) = (fixture.now, fixture.now + 70_000);
+    fixture.edit_service(web.id, |web| {
+        let rollout = web.rollout.as_mut().unwrap();
+        (rollout.state, rollout.ended_at) = (RolloutState::Completed, Some(updated_at));
+    });
+    fixture.now = crashed_at;
+    fixture.put(Slot {
+        attempts: vec![crashed_at],
+        attempts_total: 1,
+        ..Slot::new(web.id, SlotKey::Number(1), web.revision)
+    });
+    fixture.task_with(web, 1, Some(node), |task| {
+        (task.plan.desired, task.status.state) = (DesiredState::Shutdown, TaskState::Failed);
+        (task.status.running_since, task.status.since) = (Some(updated_at), crashed_at);
+        (task.status.exit_code, task.status.fault) = (Some(3), Fault::Own);
+    });
+    assert_eq!(watched.pass(20), ["update web failed"]);
+    let reason = &watched.outbox().queue[0].items[0].reason;
+    assert!(
+        reason.starts_with("service revision 2 failed after")
+            && reason.ends_with("`shoal service rollback web`"),
+        "{reason}"
     );
 }

@@ -3,11 +3,14 @@
 //! The fixture's stack has the services `shop_web` and `shop_api`, with one replica each. `fixture.stop` sets
 //! the given run state, so with `Started` it starts services. An empty list selects all of them.
 
+use shoal_proto::object::health::HealthState;
 use shoal_proto::object::service::SchedulingMode;
+use shoal_proto::time::Timestamp;
 
 use crate::ops::service::stop::RunState::{Started, Stopped};
 use crate::ops::stack::deploy::Prune;
 use crate::ops::stack::fixture::{StackFixture, fixture_with_shop, replicas};
+use crate::status::StatusEvaluator;
 
 const fn replicated(replicas: u64) -> SchedulingMode {
     SchedulingMode::Replicated { replicas }
@@ -20,7 +23,7 @@ fn modes(fixture: &StackFixture) -> [SchedulingMode; 2] {
 
 #[test]
 fn start_restores_the_replica_counts() {
-    let (mut fixture, spec) = fixture_with_shop();
+    let (mut fixture, _) = fixture_with_shop();
     fixture.scale("shop_web", 7);
     assert_eq!(
         fixture.stop(&[], Stopped).unwrap(),
@@ -30,12 +33,6 @@ fn start_restores_the_replica_counts() {
     assert_eq!(
         fixture.stop(&[], Stopped).unwrap()[0],
         "unchanged service shop_web"
-    );
-    fixture.deploy(&spec, Prune::Nothing).unwrap();
-    assert_eq!(
-        modes(&fixture),
-        [replicated(0), replicated(0)],
-        "an unchanged file starts nothing"
     );
     assert_eq!(
         fixture.stop(&["web"], Started).unwrap(),
@@ -60,20 +57,47 @@ fn start_keeps_a_count_set_while_stopped() {
 }
 
 #[test]
-fn skips_a_global_service_with_a_warning() {
+fn deploy_starts_its_own_services_with_their_saved_counts() {
+    let (mut fixture, mut spec) = fixture_with_shop();
+    fixture.scale("shop_web", 7);
+    fixture.stop(&[], Stopped).unwrap();
+    let api = spec.services.pop().unwrap();
+    let changes = fixture.deploy(&spec, Prune::Nothing).unwrap();
+    assert!(
+        changes.contains(&"started service shop_web".to_owned()),
+        "{changes:?}"
+    );
+    assert_eq!(modes(&fixture), [replicated(7), replicated(0)]);
+    spec.services.push(api);
+    fixture.deploy(&spec, Prune::Nothing).unwrap();
+    assert_eq!(modes(&fixture), [replicated(7), replicated(1)]);
+    assert!(fixture.state.services().all(|service| !service.is_stopped()));
+}
+
+#[test]
+fn global_service_is_not_stopped_while_an_older_manager_may_lead() {
     let (mut fixture, mut spec) = fixture_with_shop();
     let mut agent = spec.services[1].clone();
     agent.name = "shop_agent".to_owned();
     agent.settings.mode = SchedulingMode::Global;
     spec.services.push(agent);
     fixture.deploy(&spec, Prune::Nothing).unwrap();
-    let planned = fixture.plan_stop(&[], Stopped).unwrap();
-    assert_eq!(planned.response.changes.len(), 2);
-    let warning = &planned.response.warnings[0];
-    assert!(
-        warning.starts_with("skipping service shop_agent, which is global"),
-        "{warning}"
-    );
-    let started = fixture.plan_stop(&[], Started).unwrap();
-    assert_eq!(started.response.warnings, [""; 0]);
+    let refusal = fixture.plan_stop(&[], Stopped).unwrap_err().message;
+    assert!(refusal.contains("shoal cluster upgrade --finish"), "{refusal}");
+    fixture.stop(&["web"], Stopped).unwrap();
+    assert_eq!(fixture.stop(&[], Started).unwrap()[0], "started service shop_web");
+}
+
+#[test]
+fn stack_is_stopped_once_all_of_its_services_are() {
+    let (mut fixture, _) = fixture_with_shop();
+    let health = |fixture: &StackFixture| {
+        let status = StatusEvaluator::new(&fixture.state, Timestamp::from_ms(1_000));
+        assert_eq!(status.cluster(&[]).problems, []);
+        status.stack(fixture.stack()).state
+    };
+    fixture.stop(&["web"], Stopped).unwrap();
+    assert_eq!(health(&fixture), HealthState::Updating);
+    fixture.stop(&[], Stopped).unwrap();
+    assert_eq!(health(&fixture), HealthState::Stopped);
 }
