@@ -70,7 +70,7 @@ pub(super) fn completes(scope: &ServiceContext<'_>, ended: &Task) -> bool {
 }
 
 /// Returns whether the settings of a service and the dependencies of its stack say that it runs once.
-pub fn is_declared<'d>(
+pub(crate) fn is_declared<'d>(
     name: &str,
     settings: &ServiceSettings,
     mut dependencies: impl Iterator<Item = &'d Dependency>,
@@ -87,7 +87,7 @@ pub fn is_declared<'d>(
 /// Returns whether a rollback of `service` to `template` would repeat work that runs once.
 ///
 /// The evidence of a completed task must come from `template`, because a server's broken version may exit with 0 too.
-pub fn would_repeat(state: &State, service: &Service, template: &TaskTemplate) -> bool {
+pub(crate) fn would_repeat(state: &State, service: &Service, template: &TaskTemplate) -> bool {
     let members = service
         .stack
         .into_iter()
