@@ -6,7 +6,7 @@ use std::time::Duration;
 use shoal_bed::{Output, Result};
 use shoal_tests::cluster::Cluster;
 
-use crate::exit_code::{FAILURE, SUCCESS, assert_exit};
+use crate::exit_code::{FAILURE, ROLLOUT_FAILED, SUCCESS, assert_exit};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -22,6 +22,7 @@ shoal_tests::scenarios!(
         one_of_three_concurrent_first_deploys_wins,
         recreates_a_pruned_network,
         dependents_stop_first,
+        seed_and_migration_run_once_for_each_version,
         restore_rejects_an_archive_without_data_and_keeps_the_volume,
         ships_a_directory_and_updates_the_service_when_it_changes,
         templates_and_hostnames_work_on_every_node,
@@ -53,6 +54,57 @@ pub(crate) fn run(cluster: &Cluster, stack: &str, line: &str) -> Result<Output> 
         "cd /root/{stack}; deploy() {{ shoal stack deploy --resolve-image never \"$@\" {stack}; }}; {line}"
     );
     cluster.bed.host(1).exec_with_timeout(TIMEOUT, &script)
+}
+
+/// Each run of `seed` and `migrate` appends a line to the volume of `app`.
+fn seed_and_migration_run_once_for_each_version(cluster: &Cluster) -> Result<()> {
+    let file = "
+services:
+  seed: {image: 'shoal/idle:1', command: [sh, -c, 'echo seed${V} >>/d/runs'], volumes: ['rows:/d']}
+  migrate:
+    image: shoal/idle:1
+    command: [sh, -c, 'echo migrate${V} >>/d/runs; exit ${CODE:-0}']
+    volumes: ['rows:/d']
+    depends_on: [seed]
+  app:
+    image: shoal/idle:1
+    environment: ['V=${V}']
+    volumes: ['rows:/d:ro']
+    stop_grace_period: 1s
+    depends_on: {migrate: {condition: service_completed_successfully}}
+volumes: {rows: {}}";
+    write(cluster, "once", file)?;
+    let shell = |line: &str| run(cluster, "once", line);
+    let assert_seen_by = |task: &str, expected: &str| {
+        let seen = shell(&format!("shoal exec {task} sh -c 'echo $V: $(cat /d/runs)'"))?.ok()?;
+        assert_eq!(seen.trim(), expected);
+        Result::Ok(())
+    };
+    shell("export V=1; deploy")?.ok()?;
+    shell("export V=2; deploy && deploy")?.ok()?;
+    assert_seen_by("once_app.1", "2: seed1 migrate1 seed2 migrate2")?;
+    let rollback = shell("shoal stack rollback once")?;
+    assert_exit(
+        &rollback,
+        SUCCESS,
+        &["does not run once_migrate, once_seed again"],
+    );
+    assert_seen_by("once_app.1", "1: seed1 migrate1 seed2 migrate2")?;
+
+    assert_exit(
+        &shell("export V=3 CODE=1; deploy")?,
+        ROLLOUT_FAILED,
+        &["once_migrate"],
+    );
+    shell("shoal service scale --detach once_app=2")?.ok()?;
+    shell("for _ in $(seq 60); do shoal exec once_app.2 true && break; sleep 1; done")?.ok()?;
+    assert_seen_by("once_app.2", "1: seed1 migrate1 seed2 migrate2 seed3 migrate3")?;
+    shell("shoal stack rollback once")?.ok()?;
+    assert_seen_by("once_app.2", "1: seed1 migrate1 seed2 migrate2 seed3 migrate3")?;
+    shell("shoal stack rollback --run-jobs --to 1 once")?.ok()?;
+    let counts = shell("shoal exec once_app.1 grep -c -e seed1 -e migrate1 /d/runs")?.ok()?;
+    assert_eq!(counts.trim(), "4");
+    cluster.ok("stack rm once").map(drop)
 }
 
 fn rejects_an_unset_variable_that_would_blank_a_running_value(cluster: &Cluster) -> Result<()> {

@@ -9,7 +9,7 @@ use super::peers::{
     socket_io_on_gunicorn_works_with_a_sticky_route, traefik_treats_the_same_requests_alike,
 };
 use crate::deploys::{run, write};
-use crate::exit_code::{SUCCESS, assert_exit};
+use crate::exit_code::{ROLLED_BACK, SUCCESS, assert_exit};
 use crate::https::site::{Site, UNTRUSTED};
 
 const HOST: &str = "web.example.com";
@@ -24,6 +24,7 @@ shoal_tests::scenarios!(
         longest_prefix_of_whole_segments_wins,
         client_address_is_believed_only_from_trusted_proxies,
         basic_auth_follows_its_secret,
+        failed_deploy_leaves_its_restrictions_in_place,
         example_stack_serves_both_routes,
         unhealthy_task_gets_no_request,
         wrong_port_is_a_problem_of_the_route,
@@ -179,6 +180,28 @@ secrets: {admins: {file: htpasswd}}
     assert_eq!(site.status(2, &login(PASSWORD))?, "401");
     assert_eq!(site.cluster.running("admin_web"), tasks);
     site.cluster.ok("stack rm admin").map(drop)
+}
+
+fn failed_deploy_leaves_its_restrictions_in_place(site: &Site) -> Result<()> {
+    let deploy = |keys: &str| {
+        let file =
+            format!("services: {{web: {{image: 'shoal/web:1', healthcheck: {{disable: true}}, {keys}}}}}");
+        write(&site.cluster, "kept", &file)?;
+        run(&site.cluster, "kept", "deploy")
+    };
+    deploy("x-shoal: {routes: ['one.example.com:8000', 'two.example.com:8000']}")?.ok()?;
+    site.wait_on_every_node("https://one.example.com", "status 200")?;
+    let failed = deploy(
+        "entrypoint: 'false', x-shoal: {routes: [{host: one.example.com, port: 8000, allow: 192.0.2.1}, \
+         'two.example.com:8000', {host: two.example.com, path: /admin, port: 8000, allow: 192.0.2.1}]}",
+    )?;
+    assert_exit(&failed, ROLLED_BACK, &["route one.example.com stays restricted"]);
+    for node in [1, 2] {
+        assert_eq!(site.status(node, "https://one.example.com")?, "403");
+        assert_eq!(site.status(node, "https://two.example.com/admin")?, "403");
+        assert_eq!(site.status(node, "https://two.example.com")?, "200");
+    }
+    site.cluster.ok("stack rm kept").map(drop)
 }
 
 /// Runs `deploy/examples/https` with the bed's images.
