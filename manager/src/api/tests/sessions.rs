@@ -8,13 +8,15 @@ use std::time::Duration;
 
 use shoal_identity::Role;
 use shoal_proto::object::task::{TaskState, TaskStatus};
-use shoal_proto::wire;
+use shoal_proto::wire::session_up::Message as Up;
+use shoal_proto::{level, wire};
 use tonic::Code;
 
 use super::{
-    FakeAgent, StandbyManager, TEST_TIMEOUT, create_request, hello, operator, request_id, task_report,
-    web_spec,
+    FakeAgent, StandbyManager, TEST_TIMEOUT, create_request, create_web, hello, operator, request_id,
+    task_report, web_spec,
 };
+use crate::raft::tests::bed::eventually;
 use crate::tests::fixture::TestManager;
 
 #[tokio::test]
@@ -186,5 +188,33 @@ async fn slow_commit_is_not_reported_as_clock_skew() {
         .await
         .unwrap();
     assert_eq!(agent.welcome.warnings, Vec::<String>::new());
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn ports_that_were_reported_during_an_upgrade_are_stored_once_it_is_finished() {
+    let fixture = TestManager::init().await;
+    fixture
+        .change_cluster(|cluster| cluster.level = level::FOURTH)
+        .await;
+    let mut agent = FakeAgent::join(&fixture, "host1").await;
+    create_web(&mut operator(&fixture).await).await;
+    let task = agent.next_assignments().await.tasks.remove(0).task.unwrap();
+    let mut report = task_report(&task.id, wire::TaskState::Running);
+    report.status.as_mut().unwrap().listening = Some(wire::PortList { ports: vec![80] });
+    let message = Some(Up::Reports(wire::TaskReports {
+        reports: vec![report],
+    }));
+    agent.up.send(wire::SessionUp { message }).await.unwrap();
+    let runs_with = |listening: Option<&[u16]>| {
+        let state = fixture.manager.store.state();
+        let status = &state.task(task.id.parse().unwrap()).unwrap().status;
+        status.state == TaskState::Running && status.listening.as_deref() == listening
+    };
+    eventually("the task runs", || runs_with(None)).await;
+    fixture
+        .change_cluster(|cluster| cluster.level = level::CURRENT)
+        .await;
+    eventually("the port is stored", || runs_with(Some(&[80]))).await;
     fixture.manager.stop().await;
 }
