@@ -59,6 +59,8 @@ pub(crate) enum AgentEvent {
     JobDone(u64, TaskAction),
     /// A container's health check passes.
     Healthy(String),
+    /// A container's program opens these ports.
+    Listen(String, [u16; 2]),
     /// A container's health check fails.
     Unhealthy(String),
     /// A container exits with this code.
@@ -355,6 +357,12 @@ impl World {
                 if let Some(task) = running_task {
                     engine.set_health(&container, Health::Healthy);
                     self.oracle.ground_truth.record_healthy(task);
+                    self.reconcile_agent(agent);
+                }
+            }
+            AgentEvent::Listen(container, ports) => {
+                if self.agents[agent].running_task(&container).is_some() {
+                    self.agents[agent].engine.set_listening(&container, &ports);
                     self.reconcile_agent(agent);
                 }
             }

@@ -249,6 +249,13 @@ impl World {
             FailureAction::Pause,
             FailureAction::Continue,
             FailureAction::Rollback,
+            FailureAction::Auto,
+        ];
+        let orders = [
+            UpdateOrder::StartFirst,
+            UpdateOrder::StopFirst,
+            UpdateOrder::StopFirstInUpdates,
+            UpdateOrder::Auto,
         ];
         UpdatePolicy {
             parallelism: self.between(0, 3),
@@ -256,11 +263,7 @@ impl World {
             failure_action: self.pick(&actions).unwrap_or_default(),
             monitor_ms: self.between(0, 3) * 1_000,
             max_failure_ratio_ppm: self.pick(&[0, 0, 0, 400_000]).unwrap_or_default(),
-            order: if self.chance(40) {
-                UpdateOrder::StartFirst
-            } else {
-                UpdateOrder::StopFirst
-            },
+            order: self.pick(&orders).unwrap_or_default(),
             progress_deadline_ms: self.pick(&[0, 20_000, 600_000]).unwrap_or_default(),
             ..UpdatePolicy::default()
         }

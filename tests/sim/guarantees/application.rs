@@ -9,13 +9,13 @@ pub(super) enum Application {
     Slow,
     /// Listens on another port than its predecessor.
     NewPort,
-    /// Never passes its health check.
+    /// Never listens, and so never passes its health check.
     Broken,
     /// Exits within the monitor period.
     CrashesEarly,
     /// Exits after the monitor period.
     CrashesLate,
-    /// Fails its health check after the monitor period.
+    /// Fails its health check after the monitor period. Without a check, it exits then.
     TurnsUnhealthy,
     /// Listens on another port, and exits within the monitor period.
     NewPortCrashes,
@@ -67,8 +67,12 @@ pub(super) struct Version {
 
 impl Version {
     /// A version has two ports, so that a route can change without a new version.
+    pub(super) const fn ports(self) -> [u16; 2] {
+        [self.port, self.port + 1]
+    }
+
     pub(super) fn listens_on(self, port: u16) -> bool {
-        port == self.port || port == self.port + 1
+        self.ports().contains(&port)
     }
 }
 

@@ -31,6 +31,8 @@ pub(super) struct Case {
     pub(super) is_packed: bool,
     /// The service has neither a route nor a published port.
     pub(super) is_unexposed: bool,
+    /// The service has no health check.
+    pub(super) is_unchecked: bool,
     /// The operator uses `shoal service` instead of `shoal stack`.
     pub(super) is_stackless: bool,
     /// Selects the ids and the latencies.
@@ -106,6 +108,7 @@ impl Case {
             ("nodes", count) => self.nodes = count.parse().ok()?,
             ("replicas", count) => self.replicas = count.parse().ok()?,
             ("global", "") => self.is_global = true,
+            ("plain", "") => self.update = UpdatePolicy::default(),
             ("start-first", "") => self.update.order = UpdateOrder::StartFirst,
             ("canary", "") => self.release = Some(Strategy::Canary),
             ("blue-green", "") => self.release = Some(Strategy::BlueGreen),
@@ -118,7 +121,7 @@ impl Case {
             ("parallelism", count) => {
                 self.update.parallelism = count.parse().ok().filter(|count| *count > 0)?
             }
-            ("delay", seconds) => self.update.delay_ms = seconds.parse::<u64>().ok()? * 1_000,
+            ("delay", seconds) => self.update.set_delay(seconds.parse::<u64>().ok()? * 1_000),
             ("tolerate", percent) => {
                 self.update.max_failure_ratio_ppm = percent.parse::<u32>().ok()? * 10_000
             }
@@ -130,6 +133,7 @@ impl Case {
             ("respread", "") => self.respreads = true,
             ("packed", "") => self.is_packed = true,
             ("unexposed", "") => self.is_unexposed = true,
+            ("unchecked", "") => self.is_unchecked = true,
             ("stackless", "") => self.is_stackless = true,
             ("seed", seed) => self.seed = seed.parse().ok()?,
             _ => return None,
@@ -170,7 +174,21 @@ impl Case {
 
     /// Returns whether a constraint that matches no node may stop all tasks.
     pub(super) fn may_park(&self) -> bool {
-        self.is_global && self.min_available == 0 && self.update.failure_action != FailureAction::Rollback
+        self.is_global && self.min_available == 0 && !self.update.failure_action.may_roll_back()
+    }
+
+    /// Returns whether the settings make an update stop a replica before its replacement starts.
+    pub(super) fn stops_first(&self) -> bool {
+        match self.update.order {
+            UpdateOrder::StopFirst | UpdateOrder::StopFirstInUpdates => true,
+            UpdateOrder::StartFirst => false,
+            UpdateOrder::Auto => self.storage.is_some(),
+        }
+    }
+
+    /// Returns whether the case depends on the ports that the application opens.
+    pub(super) fn plays_ports(&self) -> bool {
+        self.is_unchecked || self.update.order == UpdateOrder::Auto
     }
 }
 

@@ -1,8 +1,6 @@
 //! The exceptions to G1: the stops of a last serving replica that the settings or a command require, or that the leader
 //! decided before it could know better.
 
-use shoal_proto::object::update::UpdateOrder;
-
 use super::application::Application;
 use super::case::{Room, Storage};
 use super::safety::{DRAIN_MS, FRESH_MS, REPORT_MS};
@@ -13,9 +11,8 @@ impl Trial<'_> {
     /// Returns whether G1 has an exception for this stop.
     pub(super) fn may_interrupt(&self, stopped: &Replica) -> bool {
         let (case, desired) = (self.case, self.desired_replicas());
-        let stops_first = case.update.order == UpdateOrder::StopFirstInUpdates;
         let commanded_at = self.commands.last().copied().unwrap_or_default();
-        let cannot_overlap = case.is_global || (desired == 1 && stops_first && case.storage.is_some());
+        let cannot_overlap = case.is_global || (desired == 1 && case.stops_first() && case.storage.is_some());
         let is_crash_looping = stopped.is_defective
             && self
                 .replicas
@@ -80,7 +77,6 @@ impl Trial<'_> {
     /// Returns whether the stop belongs to an update or rollback whose parallelism covers all replicas.
     fn updates_all_at_once(&self, stopped: &Replica) -> bool {
         let (case, desired) = (self.case, self.desired_replicas());
-        let stops_first = case.update.order == UpdateOrder::StopFirstInUpdates;
         let commanded_at = self.commands.last().copied().unwrap_or_default();
         // A global service has no replica on a host that was already down when its update or rollback began.
         let began = match self.is_rollback() {
@@ -118,7 +114,7 @@ impl Trial<'_> {
             || (case.release.is_some() && is_rolled_back))
             && (case.release.is_none() || self.is_rollback() || is_rolled_back)
             && replicas <= case.update.parallelism as usize
-            && (stops_first || case.room != Room::Spare || case.storage == Some(Storage::Volume))
+            && (case.stops_first() || case.room != Room::Spare || case.storage == Some(Storage::Volume))
     }
 
     /// Returns whether the managers took the host for dead until a moment ago, because it was slow to find a new leader.

@@ -117,4 +117,10 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("canary-switches-back-to-dead-standby", "nodes=3 canary seed=28 packed wait:2 deploy:wrong-tag deploy:good wait:12 lose:1 wait:5 crash:2"),
     ("election-delays-a-drained-stop", "start-first volume seed=6 packed deploy:new-port-crashes wait:5 election"),
     ("host-dies-before-reporting-a-crash", "nodes=3 replicas=3 start-first seed=22 delay=30 unexposed deploy:turns-unhealthy wait:12 crash:2 wait:5 lose:1"),
+    ("plain-file", "plain replicas=1 unchecked deploy:good wait:25 deploy:crashes-early wait:25 deploy:broken wait:620"),
+    ("plain-file-with-check", "plain replicas=1 deploy:good wait:25 deploy:crashes-early wait:25 deploy:broken"),
+    ("plain-rollback", "plain replicas=1 unchecked deploy:new-port wait:25 rollback"),
+    ("plain-drain", "plain replicas=1 unchecked drain:1"),
+    ("plain-version-never-listens", "plain unchecked deploy:broken wait:620"),
+    ("plain-global-constraint", "plain global deploy:wrong-constraint"),
 ];

@@ -10,13 +10,13 @@ use super::case::{Case, Storage};
 const LAYOUT: [&[&str]; 5] = [
     &["nodes=1", "", "nodes=3"],
     &["replicas=1", "", "replicas=3", "global"],
-    &["", "start-first", "canary", "blue-green"],
+    &["", "plain", "start-first", "canary", "blue-green"],
     &["", "volume", "bind"],
     &["", "full", "one-per-node"],
 ];
 
 /// The other settings, each with the percentage of cases that have it.
-const SETTINGS: [(&str, u32); 14] = [
+const SETTINGS: [(&str, u32); 15] = [
     ("on-failure=continue", 10),
     ("on-failure=rollback", 40),
     ("parallelism=2", 15),
@@ -31,6 +31,7 @@ const SETTINGS: [(&str, u32); 14] = [
     ("outranked", 25),
     ("apart", 50),
     ("respread", 25),
+    ("unchecked", 30),
 ];
 
 const EVENTS: &str = "deploy:good deploy:slow deploy:new-port deploy:broken deploy:crashes-early deploy:crashes-late \

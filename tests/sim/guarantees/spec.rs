@@ -2,6 +2,7 @@
 
 use shoal_proto::object::release::{ReleasePolicy, ReleaseStep, Strategy};
 use shoal_proto::object::service::{IngressPort, SchedulingMode, ServiceSettings, ServiceSpec, TaskTemplate};
+use shoal_proto::object::update::{UpdateOrder, UpdatePolicy};
 use shoal_proto::spec::container::{BindRecursion, HealthCheck, Mount, MountKind};
 use shoal_proto::spec::route::Route;
 use shoal_proto::spec::separation::Separation;
@@ -26,7 +27,12 @@ pub(super) fn service(case: &Case, version: usize, application: Application, por
         settings.mode = SchedulingMode::Global;
     }
     settings.update = case.update.clone();
-    settings.rollback.order = case.update.order;
+    if case.update.order != UpdateOrder::Auto {
+        settings.rollback = UpdatePolicy {
+            order: case.update.order,
+            ..UpdatePolicy::default().at_fourth_level()
+        };
+    }
     settings.restart.max_attempts = case.max_attempts as u64;
     settings.min_available = case.min_available as u64;
     settings.priority = case.priority;
@@ -55,7 +61,7 @@ pub(super) fn service(case: &Case, version: usize, application: Application, por
         test: vec!["CMD".to_owned(), "check".to_owned()],
         ..HealthCheck::default()
     };
-    template.container.health = Some(health);
+    template.container.health = (!case.is_unchecked).then_some(health);
     template.container.mounts.extend(case.storage.map(mount));
     template.placement.max_replicas_per_node = u64::from(case.room == Room::OnePerNode);
     if application == Application::WrongConstraint {

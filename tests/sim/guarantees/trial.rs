@@ -219,6 +219,11 @@ impl<'c> Trial<'c> {
         if let Event::Agent(host, _, AgentEvent::JobDone(_, TaskAction::Prepare(task))) = event {
             self.world.agents[host].prepare_error = self.prepare_error(task);
         }
+        if let Event::Agent(host, _, AgentEvent::JobDone(_, TaskAction::Start(_, container))) = &event
+            && self.case.plays_ports()
+        {
+            self.world.agents[*host].engine.set_listening(container, &[]);
+        }
         let is_update = matches!(event, Event::ToAgent(_, _, LeaderMessage::Update(_)));
         let host = match event {
             Event::Agent(_, _, AgentEvent::Heartbeat) | Event::ToAgent(_, _, LeaderMessage::HeartbeatAck) => {

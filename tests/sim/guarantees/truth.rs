@@ -117,6 +117,7 @@ impl Trial<'_> {
             (ContainerState::Exited, _) | (_, Some(Health::Unhealthy(_))) => Phase::Failed,
             _ if matches!(job, Some(TaskJob::Stop | TaskJob::Remove)) => Phase::Stopped,
             (_, Some(Health::Healthy)) => Phase::Serving,
+            (_, None) if container.listens() => Phase::Serving,
             _ => Phase::Starting,
         };
         (phase > replica.phase).then(|| (container.id.clone(), phase))
@@ -176,12 +177,22 @@ impl Trial<'_> {
             ..
         } = self.replicas[index].clone();
         let (serves_after, defect) = self.life(version, host);
-        let healthy = serves_after.map(|after| (after, AgentEvent::Healthy(container.clone())));
-        let failure = defect.map(|defect| match defect {
-            Defect::Exit(after) => (after, AgentEvent::Exit(container, 1)),
-            Defect::Unhealthy(after) => (after, AgentEvent::Unhealthy(container)),
+        let (case, ports) = (self.case, self.versions[version].ports());
+        let listen = case
+            .plays_ports()
+            .then(|| AgentEvent::Listen(container.clone(), ports));
+        let healthy = (!case.is_unchecked).then(|| AgentEvent::Healthy(container.clone()));
+        let start = [listen, healthy]
+            .into_iter()
+            .filter_map(|event| serves_after.zip(event));
+        let failure = defect.and_then(|defect| match defect {
+            Defect::Exit(after) => Some((after, AgentEvent::Exit(container, 1))),
+            Defect::Unhealthy(after) if case.is_unchecked => {
+                serves_after.and(Some((after, AgentEvent::Exit(container, 1))))
+            }
+            Defect::Unhealthy(after) => Some((after, AgentEvent::Unhealthy(container))),
         });
-        for (after, event) in healthy.into_iter().chain(failure) {
+        for (after, event) in start.chain(failure) {
             self.world.schedule_after(after, Event::Agent(host, 0, event));
         }
     }
