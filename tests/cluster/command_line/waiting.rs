@@ -78,8 +78,7 @@ fn progress_is_live_on_a_terminal_and_line_based_otherwise(cluster: &Cluster) ->
 fn update_on_a_terminal_shows_changing_tasks_and_ends_with_totals(cluster: &Cluster) -> Result<()> {
     let deploy = "stack deploy --resolve-image never -c /root/solo.yaml solo";
     let write_version = |version: u32| {
-        let policies =
-            "update_config: {monitor: 1s, failure_action: rollback}, rollback_config: {monitor: 1s}";
+        let policies = "update_config: {order: stop-first, monitor: 1s}, rollback_config: {monitor: 1s}";
         let file = format!("services: {{web: {{image: 'shoal/web:{version}', deploy: {{{policies}}}}}}}");
         cluster.bed.host(1).put("/root/solo.yaml", file)
     };
