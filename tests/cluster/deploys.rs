@@ -75,10 +75,10 @@ services:
 volumes: {rows: {}}";
     write(cluster, "once", file)?;
     let shell = |line: &str| run(cluster, "once", line);
-    let assert_seen_by = |task: &str, expected: &str| {
+    let assert_seen_by = |task: &str, expected: &str| -> Result<()> {
         let seen = shell(&format!("shoal exec {task} sh -c 'echo $V: $(cat /d/runs)'"))?.ok()?;
         assert_eq!(seen.trim(), expected);
-        Result::Ok(())
+        Ok(())
     };
     shell("export V=1; deploy")?.ok()?;
     shell("export V=2; deploy && deploy")?.ok()?;
