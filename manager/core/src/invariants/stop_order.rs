@@ -48,7 +48,7 @@ pub(super) fn check_surge(transition: &Transition<'_>, violations: &mut Vec<Stri
 /// Returns whether `task` may stop before its replacement runs: the two must not overlap, and the replacement is prepared.
 fn stops_first(state: &State, task: &Task) -> bool {
     let mut slot = state.tasks_of_slot(task.plan.service, task.plan.slot);
-    let next = slot.find(|next| matches!(next.plan.replaces(), Some((old, _)) if old == task.id));
+    let next = slot.rfind(|next| matches!(next.plan.replaces(), Some((old, _)) if old == task.id));
     let prepared = next.filter(|next| (TaskState::Ready..=TaskState::Running).contains(&next.status.state));
     let template = prepared.and_then(|next| state.template_of(next));
     (state.service(task.plan.service).zip(template))
