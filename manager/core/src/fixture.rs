@@ -397,6 +397,21 @@ impl Fixture {
         id
     }
 
+    /// Adds a running task that listens on a port.
+    pub(crate) fn server(&mut self, service: TestService, slot: u64, node: NodeId) -> TaskId {
+        let id = self.task(service, slot, Some(node), TaskState::Running);
+        let status = Box::new(TaskStatus {
+            listening: Some(vec![80]),
+            ..self.get_task(id).status.clone()
+        });
+        self.change(Change::TaskStatus {
+            task: id,
+            node,
+            status,
+        });
+        id
+    }
+
     /// Pins a slot of a replicated service to the node that holds its volumes.
     pub(crate) fn pin_slot(&mut self, service: TestService, slot: u64, node: NodeId) {
         self.put(Slot {

@@ -126,7 +126,9 @@ mod tests {
             revision: web_revision,
         } = fixture.service("web", 1);
         let new = fixture.revision(web, 2, template_for(2));
-        // The default failure action is to pause.
+        fixture.edit_service(web, |web| {
+            web.settings.update.failure_action = FailureAction::Pause
+        });
         fixture.begin_rollout(web, new);
         fixture.edit_service(web, |service| {
             service.revision = web_revision;

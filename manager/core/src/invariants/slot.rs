@@ -130,7 +130,7 @@ mod tests {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
-        // Stop-first is the default order. The replacement may be prepared, but must not start yet.
+        // The task listens on nothing, so it stops first. The replacement may be prepared, but must not start yet.
         let old = fixture.task(web, 1, Some(node), TaskState::Running);
         let replacement = |task: &mut Task| {
             task.plan.replaces = Some(Box::new((old, Reason::Updated)));
@@ -150,7 +150,7 @@ mod tests {
             let mut template = TaskTemplate::default();
             template.container.mounts = mounts;
             let db = fixture.service_with("db", SchedulingMode::Replicated { replicas: 1 }, template);
-            let old = fixture.task(db, 1, Some(from), TaskState::Running);
+            let old = fixture.server(db, 1, from);
             let new = fixture.task_with(db, 1, Some(to), |task| {
                 task.plan.replaces = Some(Box::new((old, Reason::NodeDrained(from))));
                 task.plan.desired = DesiredState::Ready;

@@ -175,7 +175,11 @@ fn unschedulable_empty_slot_does_not_block_an_update() {
             template.clone(),
         )
         .id;
-    fixture.edit_service(web, |web| web.settings.restart.condition = RestartCondition::None);
+    fixture.edit_service(web, |web| {
+        web.settings.restart.condition = RestartCondition::None;
+        // The clock stands still.
+        web.settings.update.set_delay(0);
+    });
     let mut leader = Leader::new(IdSource::from_seed(5));
     run_until_idle(&mut fixture, &mut leader);
     // The failed task's slot stays empty, and the third slot gets the capacity.

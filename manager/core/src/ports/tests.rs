@@ -52,6 +52,7 @@ fn check(cluster_level: u32, agent_level: u32, steps: &[Step]) {
     fixture.change(Change::NodeStatus { node, status });
     let network = fixture.network("net", "10.1.0.0/24");
     let web = fixture.service_on("web", 2, &[network]);
+    fixture.edit_service(web.id, |web| web.settings.limit_to_level(cluster_level));
     let (mut set, mut running) = (assignments_for(&fixture.state, node), Vec::new());
     fixture.take_events();
     for (number, step) in (1_u8..).zip([Deploy(80), StartTask].iter().chain(steps)) {

@@ -302,7 +302,7 @@ fn drain_warns_only_of_the_services_that_it_interrupts() {
     let mut fixture = Fixture::new();
     let nodes = [fixture.node(), fixture.node()];
     let web = service(&mut fixture, "web", 1, |_| {});
-    add_running_tasks(&mut fixture, web, &nodes[..1]);
+    fixture.server(web, 1, nodes[0]);
     let mut template = TaskTemplate::default();
     template.placement.constraints = vec!["node.hostname==n1".to_owned()];
     fixture.service_with("log", SchedulingMode::Global, template);

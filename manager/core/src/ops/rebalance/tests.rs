@@ -18,7 +18,7 @@ fn add_running_tasks(fixture: &mut Fixture, service: TestService, counts: &[(Nod
     for (node, count) in counts {
         for _ in 0..*count {
             slot += 1;
-            fixture.task(service, slot, Some(*node), TaskState::Running);
+            fixture.server(service, slot, *node);
         }
     }
 }

@@ -95,7 +95,10 @@ fn history_shrinks_to_fit_a_large_deployment() {
             .plan_deploy(&spec, Prune::Nothing, RequestMode::Apply)
             .unwrap();
         let transactions = vec![planned.transaction.clone()];
-        let proposal = Proposal::new(Timestamp::from_ms(1), Cause::default(), transactions);
+        let proposal = Proposal {
+            level: fixture.state.level(),
+            ..Proposal::new(Timestamp::from_ms(1), Cause::default(), transactions)
+        };
         assert!(
             proposal.to_bytes().is_ok(),
             "deployment {number} is within the limits"
