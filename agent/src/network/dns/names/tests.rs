@@ -141,7 +141,7 @@ fn virtual_ip_resolves_without_tasks() {
 fn round_robin_returns_ready_tasks() {
     let mut shop = shop();
     use_round_robin(&mut shop, 1);
-    let client = address(1, 1);
+    let client = address(1, 4);
     assert_eq!(
         resolve(&shop, client, "web"),
         answer_with(&[address(1, 1), address(1, 2)])
@@ -248,7 +248,14 @@ fn resolves_aaaa_on_dual_stack_networks() {
         ipv6_answer(&[address(1, 1)])
     );
     set_not_ready(&mut shop, 1);
-    assert_eq!(resolve_type(&shop, web, QueryType::Aaaa, "web"), answer_with(&[]));
+    assert_eq!(
+        resolve_type(&shop, gateway(1), QueryType::Aaaa, "web"),
+        answer_with(&[])
+    );
+    assert_eq!(
+        resolve_type(&shop, web, QueryType::Aaaa, "web"),
+        ipv6_answer(&[web])
+    );
 }
 
 #[test]
