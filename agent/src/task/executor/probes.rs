@@ -20,7 +20,7 @@ use crate::network::Listeners;
 use crate::task::reconcile::LocalState;
 
 /// The bounds of the pause between two reads of a container's listeners, while its task starts.
-const STARTING_PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
+const STARTING_PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(250));
 /// The same once the task runs. Each read walks the kernel's table of all connections, which takes milliseconds.
 const RUNNING_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
 /// Within those bounds, the pause is the time for which the task has been starting or running, divided by this.
