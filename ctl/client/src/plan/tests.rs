@@ -123,7 +123,8 @@ fn lists_each_changed_field_with_its_effect() {
                   environment.LEVEL: info → debug (replaces tasks)\n    \
                   environment.NEW: added 1 (replaces tasks)\n    \
                   environment.OLD: removed 1 (replaces tasks)\n    \
-                  image: nginx:1 → nginx:2@sha256:ab (replaces tasks)\n\
+                  image: nginx:1 → nginx:2@sha256:ab (replaces tasks)\n    \
+                  note: order: start-first\n\
                   1 rolling update\n";
     assert_eq!(render::text(&updated(after)), expected);
 }
@@ -169,7 +170,8 @@ fn compares_list_entries_and_shows_names() {
     let expected = "~ service shop_web: rolling update\n    \
                   networks: added shop_back as web (replaces tasks)\n    \
                   secrets.shop_key: version 1 at key, mode 444 → version 2 at key, mode 444 (replaces tasks)\n    \
-                  volumes: volume shop_data:/data → volume shop_data:/data, read-only (replaces tasks)\n\
+                  volumes: volume shop_data:/data → volume shop_data:/data, read-only (replaces tasks)\n    \
+                  note: order: stop-first, because it can write to the mount at /data\n\
                   1 rolling update\n";
     assert_eq!(render::text(&changes), expected);
 }
@@ -295,7 +297,8 @@ fn moved_tag_shows_both_digests() {
     };
     let moved = change("updated", Some(pinned("sha256:aa")), Some(pinned("sha256:bb")));
     let expected = "~ service shop_web: rolling update\n    \
-                  image: nginx:1@sha256:aa → nginx:1@sha256:bb (replaces tasks)\n\
+                  image: nginx:1@sha256:aa → nginx:1@sha256:bb (replaces tasks)\n    \
+                  note: order: start-first\n\
                   1 rolling update\n";
     let actual = from_deployment(&deployed(vec![moved], SpecNames::default()));
     assert_eq!(render::text(&actual), expected);
@@ -394,7 +397,8 @@ fn engine_options_use_compose_keys() {
     let expected = "~ service shop_web: rolling update\n    \
                   blkio_config.device_read_bps: added /dev/sda 1024 (replaces tasks)\n    \
                   memswap_limit: added -1 (replaces tasks)\n    \
-                  pid: added host (replaces tasks)\n\
+                  pid: added host (replaces tasks)\n    \
+                  note: order: start-first\n\
                   1 rolling update\n";
     assert_eq!(render::text(&updated(after)), expected);
 }
