@@ -1,5 +1,6 @@
 //! Invariant 37: an automatic rollback undoes every setting that the failed update changed, and keeps later manual
-//! changes. The leader changes a service's settings in no other way, except in a stack rollback.
+//! changes and the restrictions of routes. The leader changes a service's settings in no other way, except in a stack
+//! rollback. No rollback, whoever starts it, takes the password or the list of addresses from a route.
 //!
 //! The service's `rollback_settings` carry the promise from the update to the rollback, so each of the three steps
 //! is checked on its own.
@@ -8,6 +9,7 @@ use shoal_proto::level;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Service, ServiceSettings};
 use shoal_proto::object::update::{RolloutDirection, RolloutState};
+use shoal_proto::spec::route::Route;
 
 use super::rules::digest;
 use super::{Transition, changed_services, is_by_leader};
@@ -24,8 +26,10 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         ) {
             (false, Some(RolloutDirection::Update)) => check_update(transition, before, after),
             (false, None) => check_manual_change(before, after),
-            (false, Some(RolloutDirection::Rollback)) => None,
-            (true, Some(RolloutDirection::Rollback)) => check_rollback(before, after),
+            (false, Some(RolloutDirection::Rollback)) => check_restrictions(before, after),
+            (true, Some(RolloutDirection::Rollback)) => {
+                check_restrictions(before, after).or_else(|| check_rollback(before, after))
+            }
             (true, _) => (before.settings != after.settings).then_some("the leader changed the settings"),
         };
         violations.extend(problem.map(|problem| format!("service {}: {problem}", after.id)));
@@ -74,8 +78,42 @@ fn check_manual_change(before: &Service, after: &Service) -> Option<&'static str
 fn check_rollback(before: &Service, after: &Service) -> Option<&'static str> {
     let reason = after.rollout.as_ref()?.reason.as_ref().map(Reason::to_string);
     let reports_kept_settings = reason.is_some_and(|reason| reason.contains(" restored, because "));
-    (after.settings != *promised(before) && !reports_kept_settings)
+    let mut expected = promised(before).clone();
+    if has_promised_routes(before, after) {
+        expected.routes.clone_from(&after.settings.routes);
+    }
+    (after.settings != expected && !reports_kept_settings)
         .then_some("the rollback kept a setting of the failed update")
+}
+
+/// Returns whether each route is as promised, or differs only where it is restricted.
+fn has_promised_routes(before: &Service, after: &Service) -> bool {
+    let (promised, routes) = (&promised(before).routes, &after.settings.routes);
+    let is_restored = |old: &Route| {
+        routes
+            .iter()
+            .any(|new| new.key() == old.key() && new.port == old.port)
+    };
+    promised.iter().all(is_restored)
+        && routes
+            .iter()
+            .all(|new| new.is_restricted() || promised.contains(new))
+}
+
+fn check_restrictions(before: &Service, after: &Service) -> Option<&'static str> {
+    let is_opened = |old: &Route| {
+        let mut same = after.settings.routes.iter().filter(|new| new.key() == old.key());
+        same.any(|new| {
+            (old.basic_auth.is_some() && new.basic_auth.is_none())
+                || (!old.allow.is_empty() && new.allow.is_empty())
+        })
+    };
+    before
+        .settings
+        .routes
+        .iter()
+        .any(is_opened)
+        .then_some("the rollback opened a route")
 }
 
 #[cfg(test)]
