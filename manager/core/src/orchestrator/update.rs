@@ -276,7 +276,9 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         }
         // A slot that is in progress counts against the parallelism, and needs no further classification.
         if !failed && self.is_in_progress(slot_tasks, now) {
-            self.in_progress += 1;
+            let is_ending = self.has_handed_over(slot_tasks);
+            self.in_progress += u64::from(!is_ending);
+            self.lagging |= is_ending;
             self.stop_deadline = self
                 .stop_deadline
                 .or(self.old_task_deadline(slot_tasks).filter(|until| *until > now));

@@ -13,13 +13,17 @@
 //!
 //! Without a health check, every old task stays as long as that of `web.1`. A rollback waits for nothing.
 
+use std::sync::Arc;
+
 use shoal_proto::object::task::Task;
 use shoal_proto::object::update::UpdateOrder;
+use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
 
 use super::RolloutProgress;
 use crate::draft::Draft;
 use crate::orchestrator::context::ServiceContext;
+use crate::orchestrator::slot::SlotTasks;
 use crate::state::predicates::{is_serving, update_order};
 
 /// Returns whether `old` keeps serving beside its replacement `new`, which serves too. Requests a reconcile for the end of that time.
@@ -58,6 +62,23 @@ fn monitored_until(scope: &ServiceContext<'_>, task: &Task) -> Option<Timestamp>
 }
 
 impl RolloutProgress<'_, '_> {
+    /// Returns whether a slot's new task has taken over, so that the next slot need not wait for the old task to drain and
+    /// stop. It does wait if it may need that task's place.
+    pub(super) fn has_handed_over(&self, slot: &SlotTasks<'_>) -> bool {
+        let (scope, template) = (self.scope, &self.scope.desired.template);
+        let needs_place = template.resources.reservations != Resources::default()
+            || !template.generic.is_empty()
+            || template.placement.max_replicas_per_node > 0
+            || template.placement.max_skew > 0;
+        let is_new = |task: &Arc<Task>| monitored_until(scope, task).is_some();
+        update_order(scope.service) == UpdateOrder::Auto
+            && !needs_place
+            && slot.live().any(is_new)
+            && slot
+                .live()
+                .all(|task| is_new(task) || task.plan.connection_drain.is_some())
+    }
+
     /// Returns whether the next batch must wait for the first one to outlast the monitor period. A task that has failed or is
     /// lost holds up nothing here, because the failure budget decides about those.
     pub(super) fn awaits_first_batch(&self, draft: &mut Draft<'_>) -> bool {
