@@ -88,7 +88,7 @@ impl TaskRecord {
             DesiredTask::Assigned(assigned, _) => self.has_pending_hooks(assigned),
             DesiredTask::Removed => self.post_start == PostStartState::InProgress,
         };
-        let port_wait = assigned.filter(|_| health.is_none());
+        let port_wait = assigned.filter(|_| matches!(health, None | Some(Health::Healthy)));
         if let Some(message) = port_wait.and_then(|assigned| self.port_wait(assigned, seen, env.now)) {
             return self.advance(TaskState::Starting, &message, env.now);
         }

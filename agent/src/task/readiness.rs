@@ -6,6 +6,9 @@
 //! | awaited ports | once it listens on them. Unless they are required, also shortly after it listens on one of them, or after a bounded wait. |
 //! | neither | at once |
 //!
+//! A check that passes does not show that clients can connect. A task with one therefore also waits for required target
+//! ports. And a first task that has a target port on loopback, and no other port, waits without a limit.
+//!
 //! The Engine runs its first check after a whole interval, so the agent runs the same command about every second until
 //! the task is ready. A failed extra check has no effect. A container that has a port gets extra checks only once it
 //! listens, because a database's temporary server passes the usual check while the entry point initialises the data.
@@ -26,7 +29,7 @@ use super::assignments::AssignedTask;
 use crate::engine::{ExtraCheck, Health, ObservedContainer};
 
 /// How long a task waits for ports that its program may not use.
-const UNKNOWN_PORTS_WAIT_MS: u64 = 10_000;
+const UNKNOWN_PORTS_WAIT_MS: u64 = 60_000;
 /// The same for ports on which other tasks of its revision listen. A standby replica may never open them.
 const USED_PORTS_WAIT_MS: u64 = 120_000;
 /// How long a task waits for more ports that its program may not use, once it listens on one.
@@ -94,7 +97,7 @@ impl TaskRecord {
         check.extra.as_ref().filter(|_| is_due)
     }
 
-    /// Returns a status message while a task without a health check must wait for its ports.
+    /// Returns a status message while a task must wait for its ports. Its health check, if it has one, has passed.
     pub(super) fn port_wait(
         &mut self,
         assigned: &AssignedTask,
@@ -114,8 +117,15 @@ impl TaskRecord {
         if self.status.state >= TaskState::Running || (missing.is_empty() && !open.is_empty()) {
             return None;
         }
+        let is_misbound = !awaited.are_used
+            && open.is_empty()
+            && missing.iter().any(|port| listeners.loopback.contains(port));
+        if seen.health.is_some() && !is_misbound && (!awaited.is_required || missing.is_empty()) {
+            return None;
+        }
         let readiness = &mut self.readiness;
         let end = readiness.end_of_wait(awaited, missing.len() < awaited.ports.len(), now);
+        let end = end.filter(|_| !is_misbound);
         if end.is_some_and(|end| end <= now) {
             return None;
         }

@@ -152,6 +152,34 @@ fn ports_that_are_not_required_are_awaited_for_a_bounded_time() {
 }
 
 #[test]
+fn passing_check_does_not_replace_a_required_target_port() {
+    for (ports, is_required, expected) in [
+        (&[80][..], true, TaskState::Starting),
+        (&[], true, TaskState::Running),
+        (&[80], false, TaskState::Running),
+    ] {
+        let mut node = awaiting(ports, is_required, false);
+        node.change(|seen| seen.health = Some(Health::Healthy));
+        assert_eq!(node.status(1).state, expected, "{ports:?}");
+        assert_eq!(node.listen(&[80]), TaskState::Running);
+    }
+}
+
+#[test]
+fn first_task_that_listens_only_on_loopback_never_becomes_ready() {
+    for health in [None, Some(Health::Healthy)] {
+        let mut node = awaiting(&[80], false, false);
+        node.change(|seen| {
+            seen.listeners.as_mut().unwrap().loopback = [80].into();
+            seen.health = health;
+        });
+        assert_eq!(node.wait(HOUR_MS), TaskState::Starting);
+        assert!(node.status(1).message.contains("only on loopback"));
+        assert_eq!(node.listen(&[80]), TaskState::Running);
+    }
+}
+
+#[test]
 fn task_whose_sockets_are_unknown_is_not_held_back() {
     let mut node = awaiting(&[80], true, false);
     node.change(|seen| seen.listeners = None);

@@ -1,11 +1,11 @@
 //! Decides what a new task must do before it is ready, from what the service's earlier tasks did.
 //!
 //! The *targets* of a revision are the TCP container ports of its published ports, host ports and routes. The *model* of
-//! a new task is the version that its update replaces, or else its own version. A task without a health check awaits:
+//! a new task is the version that its update replaces, or else its own version. A task awaits:
 //!
 //! | Tasks of the model | Awaited ports | For how long |
 //! | --- | --- | --- |
-//! | have not run, or their ports are unknown | the targets | a few seconds, because a port may be unused |
+//! | have not run, or their ports are unknown | the targets | a minute, because a port may be unused |
 //! | have run | the targets, except those that the model left unused; if none remain, any port if the model listened | in an update until the progress deadline, otherwise a few minutes |
 //!
 //! A task also gets a *start grace* if no other version could serve in its place. Stopping it for a check that has never
