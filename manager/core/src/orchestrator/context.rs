@@ -38,6 +38,7 @@ pub struct ServiceContext<'a> {
     placement_only_diffs: RefCell<BTreeMap<RevisionId, bool>>,
     started_revisions: OnceCell<BTreeSet<RevisionId>>,
     separations: OnceCell<Separations>,
+    began_empty: OnceCell<bool>,
 }
 
 /// Whether a task can remain on its node.
@@ -72,6 +73,7 @@ impl<'a> ServiceContext<'a> {
             placement_only_diffs: RefCell::default(),
             started_revisions: OnceCell::new(),
             separations: OnceCell::new(),
+            began_empty: OnceCell::new(),
         })
     }
 
@@ -168,6 +170,24 @@ impl<'a> ServiceContext<'a> {
         let rollout = self.service.rollout.as_ref();
         rollout.filter(|rollout| {
             rollout.direction == RolloutDirection::Update && rollout.state != RolloutState::Completed
+        })
+    }
+
+    /// Returns whether an unfinished update found no task to replace, as in the deploy of a stopped stack. Its new tasks are
+    /// then those that fill the empty slots.
+    pub(super) fn began_empty(&self) -> bool {
+        *self.began_empty.get_or_init(|| {
+            let Some(update) = self.unfinished_update().filter(|_| self.has_new_template()) else {
+                return false;
+            };
+            let mut tasks = self.state.tasks_of_service(self.service.id);
+            tasks.all(|task| {
+                task.plan.revision == self.desired.id
+                    || task
+                        .plan
+                        .stop_since
+                        .is_some_and(|since| since < update.started_at)
+            })
         })
     }
 

@@ -16,7 +16,7 @@
 //!
 //! `stack start` waits for the dependencies that it also starts. An update waits only for dependencies that are being
 //! deployed or have no good revision. A dependency that is merely unhealthy does not block it, because the update may
-//! be the fix. A rollback does not wait, unless the service has never run. An optional dependency is awaited only until
+//! be the fix, unless the service is never restarted. A rollback does not wait, unless the service has never run. An optional dependency is awaited only until
 //! it is in trouble.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -292,8 +292,8 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         self.lagging |= slot_tasks.next.is_some() && (failed || slot_tasks.main.is_some_and(is_unreplaced));
         self.lagging |= self.is_outdated_pair(slot_tasks);
         self.lagging |= self.has_lost_replacement(slot_tasks);
-        // A global service's new node gets its first task in this step, which may replace the task of another node.
-        self.lagging |= self.scope.is_global()
+        // The slot gets its first task in this step. On a global service's new node, that may replace the task of another node.
+        self.lagging |= (self.scope.is_global() || self.scope.began_empty())
             && slot_tasks.main.is_none()
             && self.scope.exhausted_slot(slot_tasks.key).is_none();
         // An outdated slot is retried, skipped for now, or queued for replacement.

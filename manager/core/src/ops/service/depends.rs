@@ -6,9 +6,9 @@
 
 use std::collections::BTreeSet;
 
-use shoal_proto::object::service::{Service, ServiceSettings, ServiceSpec};
+use shoal_proto::object::service::{RestartCondition, Service, ServiceSettings, ServiceSpec};
 use shoal_proto::object::update::{Approval, RolloutState};
-use shoal_proto::spec::dependency::{DEPENDENCIES_MAX, Dependency};
+use shoal_proto::spec::dependency::{Condition, DEPENDENCIES_MAX, Dependency};
 use shoal_proto::suggest::suggest_names;
 
 use crate::orchestrator::depends::find_cycle_through;
@@ -101,7 +101,8 @@ pub fn topological_order(services: &[DependencyNode<'_>]) -> Result<Vec<usize>, 
 }
 
 /// Returns the dependencies that a template update must wait for: those that are still being deployed, and
-/// those that the service was already waiting for.
+/// those that the service was already waiting for. Work that is not retried, such as a migration, also waits for those that
+/// must be healthy.
 pub(super) fn waits_after_update(
     state: &State,
     before: &Service,
@@ -118,9 +119,14 @@ pub(super) fn waits_after_update(
             is_rolling_out || !other.waits_for.is_empty() || other.good_revision.is_none()
         })
     };
+    let runs_once = settings.restart.condition == RestartCondition::None && settings.schedule.is_none();
     let dependencies = settings.depends_on.iter();
     dependencies
-        .filter(|dependency| contains_dependency(&before.waits_for, dependency) || is_deploying(dependency))
+        .filter(|dependency| {
+            contains_dependency(&before.waits_for, dependency)
+                || is_deploying(dependency)
+                || (runs_once && dependency.condition == Condition::Healthy)
+        })
         .cloned()
         .collect()
 }

@@ -3,6 +3,7 @@
 
 use serde_json::{Map, Value};
 use shoal_proto::id::RevisionId;
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Service, ServiceSettings, TaskTemplate};
 use shoal_proto::object::stack::{DeployState, Stack, StackRevision, StackSpec};
 use shoal_proto::object::update::RolloutDirection;
@@ -115,7 +116,12 @@ fn reverted_revision_meta(
     deployed: RevisionId,
     next: RevisionId,
 ) -> Option<Meta> {
-    if before.revision == deployed || before.revision == next {
+    let is_automatic_rollback = before.rollout.as_ref().is_some_and(|rollout| {
+        rollout.direction == RolloutDirection::Rollback
+            && rollout.from == deployed
+            && rollout.reason.as_ref().is_some_and(Reason::is_rollout_failure)
+    });
+    if before.revision == deployed || before.revision == next || is_automatic_rollback {
         return None;
     }
     let current = state.revision(before.revision)?;

@@ -75,8 +75,8 @@ impl<'a> RolloutProgress<'_, 'a> {
     /// Returns the slot's up-to-date replacement task if it has yet to start and is not on a lost node.
     fn starting_task(&self, slot_tasks: &SlotTasks<'a>) -> Option<&'a Task> {
         let newest = slot_tasks.next.or(slot_tasks.main)?;
-        let is_new_task =
-            is_starting(newest) && newest.plan.replaces.is_some() && self.scope.is_up_to_date(newest);
+        let is_replacement = newest.plan.replaces.is_some() || self.scope.began_empty();
+        let is_new_task = is_replacement && is_starting(newest) && self.scope.is_up_to_date(newest);
         (is_new_task && !self.on_lost_node(newest)).then_some(newest)
     }
 

@@ -27,7 +27,10 @@ pub(super) fn is_rollout_task(scope: &ServiceContext<'_>, task: &Task) -> bool {
         lost_predecessor(scope.state, task).filter(|lost| lost.status.running_since.is_none())
     });
     attempts.any(|task| {
-        is_update_replacement(task) || replaces_lost_outdated(scope, task) || is_on_added_node(scope, task)
+        is_update_replacement(task)
+            || replaces_lost_outdated(scope, task)
+            || is_on_added_node(scope, task)
+            || (task.plan.replaces.is_none() && scope.began_empty())
     })
 }
 
