@@ -96,7 +96,7 @@ fn history_shrinks_to_fit_a_large_deployment() {
             .unwrap();
         let transactions = vec![planned.transaction.clone()];
         let proposal = Proposal {
-            level: fixture.state.level(),
+            level: shoal_proto::level::CURRENT,
             ..Proposal::new(Timestamp::from_ms(1), Cause::default(), transactions)
         };
         assert!(
