@@ -5,7 +5,7 @@
 //!
 //! | Tasks of the model | Awaited ports | For how long |
 //! | --- | --- | --- |
-//! | have not run, or their ports are unknown | the targets | a minute, because a port may be unused |
+//! | have not run, or their ports are unknown | the targets; without one, any port if another version listens | a minute, because a port may be unused |
 //! | have run | the targets, except those that the model left unused; if none remain, any port if the model listened | in an update until the progress deadline, otherwise a few minutes |
 //!
 //! A task also gets a *start grace* if no other version could serve in its place. Stopping it for a check that has never
@@ -88,7 +88,11 @@ fn awaited_ports(
     let of_replaced = replaced.and_then(with_ports);
     let is_required = of_replaced.is_some();
     let Some((model, used)) = of_replaced.or_else(|| with_ports(revision)) else {
-        return (!ports.is_empty()).then(|| AwaitedPorts {
+        // The target of a rollback may have no stored task. It probably listens if the running version does.
+        let mut others = scope.state.tasks_of_service(scope.service.id);
+        let is_server =
+            others.any(|task| is_unfinished(task) && task.status.listening.iter().flatten().next().is_some());
+        return (!ports.is_empty() || is_server).then(|| AwaitedPorts {
             ports: ports.into_iter().collect(),
             ..AwaitedPorts::default()
         });

@@ -1,6 +1,8 @@
 use shoal_proto::object::service::{HostPort, IngressPort, SchedulingMode, TaskTemplate};
 use shoal_proto::object::task::TaskState;
 
+use shoal_proto::object::update::RolloutDirection;
+
 use super::*;
 use crate::fixture::{Fixture, TestService, volume_mount};
 use crate::leader::Leader;
@@ -119,6 +121,15 @@ fn added_replica_awaits_the_ports_of_its_siblings() {
         awaited(&[], false, true)
     );
     assert_eq!(added.plan.start_grace_ms, DEFAULT_PROGRESS_DEADLINE_MS);
+}
+
+#[test]
+fn rollback_to_a_version_without_tasks_awaits_a_port_if_the_running_one_listens() {
+    let mut web = Web::new(&[]).running(1, Some(&[9090])).update(new_image);
+    web.fixture.edit_service(web.service.id, |web| {
+        web.rollout.as_mut().unwrap().direction = RolloutDirection::Rollback;
+    });
+    assert_eq!(web.terms().awaited_ports, awaited(&[], false, false));
 }
 
 #[test]
