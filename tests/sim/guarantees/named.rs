@@ -123,4 +123,5 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("plain-drain", "plain replicas=1 unchecked drain:1"),
     ("plain-version-never-listens", "plain unchecked deploy:broken wait:620"),
     ("plain-global-constraint", "plain global deploy:wrong-constraint"),
+    ("rollback-to-unknown-ports", "unexposed unchecked deploy:crashes-late deploy:new-port wait:5 rollback"),
 ];

@@ -165,7 +165,11 @@ impl Trial<'_> {
     }
 
     fn life(&self, version: usize, host: usize) -> (Option<u64>, Option<Defect>) {
-        self.versions[version].application.life(host == self.host(1))
+        // A first version without a check or a published port gives no sign of its readiness, so it needs no time to start.
+        match version == 0 && self.case.is_unchecked && self.case.is_unexposed {
+            true => (Some(0), None),
+            false => self.versions[version].application.life(host == self.host(1)),
+        }
     }
 
     /// Schedules the events of a container that has just started.
