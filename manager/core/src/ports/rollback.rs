@@ -109,6 +109,7 @@ impl PortRollback {
         if let Some(routes) = &self.routes {
             restrictions::set_routes(after, routes.clone(), now);
         }
+        restrictions::keep_addresses(before, after);
     }
 
     fn restore_ports(&self, state: &State, before: &Service, after: &mut Service, now: Timestamp) {

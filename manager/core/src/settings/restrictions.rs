@@ -1,4 +1,4 @@
-//! Keeps a rollback from opening a route.
+//! Keeps a rollback from opening a route, or a published port to more addresses.
 //!
 //! A route's *restrictions* are its password and its list of allowed addresses. A request belongs to the route with the
 //! longest matching path, so a rollback could open a location in three ways:
@@ -12,7 +12,7 @@
 //!
 //! Of two passwords the newer one stays, and of two lists the addresses that are on both.
 
-use shoal_proto::object::service::{Service, ServiceSettings};
+use shoal_proto::object::service::{IngressPort, Service, ServiceSettings};
 use shoal_proto::spec::route::{ADDRESS_RANGES_MAX, Route, parse_address_range};
 use shoal_proto::time::Timestamp;
 
@@ -102,9 +102,36 @@ pub fn keep_in(state: &State, restored: &mut [Service], now: Timestamp) -> Vec<S
         .routes()
         .filter(|(owner, _)| restored.iter().all(|service| service.id != owner.id));
     let others: Vec<_> = others.map(|(_, route)| route).collect();
-    let notes = keep(&mut reroutings, &others);
+    let mut notes = keep(&mut reroutings, &others);
     for (service, rerouting) in restored.iter_mut().zip(reroutings) {
         set_routes(service, rerouting.after, now);
+        if let Some(before) = state.service(service.id) {
+            notes.extend(keep_addresses(before, service));
+        }
+    }
+    notes
+}
+
+/// Keeps a published port on its one address if a rollback would publish it on all. Returns a note for each such port.
+pub fn keep_addresses(before: &Service, restored: &mut Service) -> Vec<String> {
+    let single = |port: &IngressPort| port.host_ip.filter(|address| !address.is_unspecified());
+    let mut notes = Vec::new();
+    for port in restored
+        .settings
+        .ingress_ports
+        .iter_mut()
+        .filter(|port| single(port).is_none())
+    {
+        let current = before.settings.ingress_ports.iter();
+        let current =
+            current.filter(|it| (it.published_port, it.protocol) == (port.published_port, port.protocol));
+        if let Some(Some(address)) = current.map(single).min() {
+            port.host_ip = Some(address);
+            notes.push(format!(
+                "the address of port {} was not restored, because a rollback never opens it beyond {address}",
+                port.published_port
+            ));
+        }
     }
     notes
 }

@@ -55,6 +55,12 @@ pub(crate) fn attachment(name: &str) -> TaskNetwork {
 
 /// Returns a TCP ingress port with the same published and container port.
 pub(crate) fn published(port: &str) -> IngressPort {
+    let (address, port) = port
+        .rsplit_once(':')
+        .map_or((None, port), |(address, port)| (Some(address), port));
     let port = port.parse().expect("a port");
-    IngressPort::tcp(port, port)
+    IngressPort {
+        host_ip: address.map(|address| address.parse().expect("an address")),
+        ..IngressPort::tcp(port, port)
+    }
 }
