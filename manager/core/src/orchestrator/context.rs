@@ -173,11 +173,12 @@ impl<'a> ServiceContext<'a> {
         })
     }
 
-    /// Returns whether an unfinished update found no task to replace, as in the deploy of a stopped stack. Its new tasks are
+    /// Returns whether an update that may roll back found no task to replace, as in the deploy of a stopped stack. Its new tasks are
     /// then those that fill the empty slots.
     pub(super) fn began_empty(&self) -> bool {
         *self.began_empty.get_or_init(|| {
-            let Some(update) = self.unfinished_update().filter(|_| self.has_new_template()) else {
+            let is_on_trial = self.has_new_template() && self.policy().failure_action.may_roll_back();
+            let Some(update) = self.unfinished_update().filter(|_| is_on_trial) else {
                 return false;
             };
             let mut tasks = self.state.tasks_of_service(self.service.id);
