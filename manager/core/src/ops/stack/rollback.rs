@@ -304,6 +304,27 @@ impl StackRestorer<'_> {
         notes
     }
 
+    /// Returns a service's spec in the target revision. Fails if it is gone, or uses an object that `planned` lacks.
+    fn stored_spec(
+        &self,
+        state: &State,
+        planned: &State,
+        name: &str,
+        id: ServiceId,
+    ) -> Result<ServiceSpec, PlanError> {
+        let spec = detail::service(state, self.target, id).ok_or_else(|| {
+            self.cannot_roll_back(&format!(
+                "the spec of service {name} at that revision is no longer stored"
+            ))
+        })?;
+        match find_missing(planned, &spec.template) {
+            Some(missing) => {
+                Err(self.cannot_roll_back(&format!("service {name} used {missing}, which no longer exists")))
+            }
+            None => Ok(spec),
+        }
+    }
+
     /// Plans the rollback of one service, or recreates it if it was removed, and records its baseline
     /// settings.
     fn restore_service(
@@ -313,16 +334,7 @@ impl StackRestorer<'_> {
         name: &str,
         id: ServiceId,
     ) -> Result<(), PlanError> {
-        let mut target_spec = detail::service(plan.state, self.target, id).ok_or_else(|| {
-            self.cannot_roll_back(&format!(
-                "the spec of service {name} at that revision is no longer stored"
-            ))
-        })?;
-        if let Some(missing) = find_missing(&planner.scratch, &target_spec.template) {
-            return Err(
-                self.cannot_roll_back(&format!("service {name} used {missing}, which no longer exists"))
-            );
-        }
+        let mut target_spec = self.stored_spec(plan.state, &planner.scratch, name, id)?;
         let routes = self.routes.get(&fold_name(name)).cloned();
         if let Some(routes) = &routes {
             target_spec.settings.routes.clone_from(routes);

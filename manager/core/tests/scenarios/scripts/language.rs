@@ -127,16 +127,7 @@ impl Scenario {
             }
             "cluster" => self.configure_cluster(&parse_settings(rest)),
             "settle" => self.world.settle(),
-            "count" => {
-                let id = self.service_id(first);
-                let mut nodes: BTreeMap<&str, usize> = BTreeMap::new();
-                let running = self.world.running(id);
-                for task in &running {
-                    let node = task.plan.node.expect("a node");
-                    *nodes.entry(&self.world.nodes[&node]).or_default() += 1;
-                }
-                self.world.log.push(format!("{} run: {nodes:?}", running.len()));
-            }
+            "count" => self.show_count(first),
             "step" => {
                 self.world.step();
             }
@@ -447,6 +438,17 @@ impl Scenario {
         self.world
             .log
             .push(format!("{replicas} replicas, ports {ports:?}, labels {labels:?}"));
+    }
+
+    /// Logs the number of running tasks on each node.
+    fn show_count(&mut self, name: &str) {
+        let mut nodes: BTreeMap<&str, usize> = BTreeMap::new();
+        let running = self.world.running(self.service_id(name));
+        for task in &running {
+            let node = task.plan.node.expect("a node");
+            *nodes.entry(&self.world.nodes[&node]).or_default() += 1;
+        }
+        self.world.log.push(format!("{} run: {nodes:?}", running.len()));
     }
 
     /// Logs the rows that `shoal why` prints for the service's slots.
