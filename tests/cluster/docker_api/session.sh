@@ -127,7 +127,7 @@ run "timeout 5 docker service update -q --no-resolve-image --image 127.0.0.1:1/n
 run "$inspect"
 run "docker service update -d --replicas 0 edge"
 progress "docker service update --no-resolve-image --image shoal/idle:1 --replicas 1 edge"
-changes='--no-resolve-image --label-add v=2 --publish-rm 80 --publish-add 8099:90 --update-parallelism 2'
+changes='--no-resolve-image --label-add v=2 --publish-rm 80 --publish-add 8099:9000 --update-parallelism 2'
 progress "docker service update $changes --image shoal/traffic:1 edge"
 run "$inspect"
 progress "docker service rollback edge"
