@@ -1,5 +1,5 @@
 //! Invariant 37: an automatic rollback undoes every setting that the failed update changed, and keeps later manual
-//! changes and the restrictions of routes. The leader changes a service's settings in no other way, except in a stack
+//! changes, an unset order and the restrictions of routes. The leader changes a service's settings in no other way, except in a stack
 //! rollback. No rollback, whoever starts it, takes the password or the list of addresses from a route.
 //!
 //! The service's `rollback_settings` carry the promise from the update to the rollback, so each of the three steps
@@ -13,6 +13,7 @@ use shoal_proto::spec::route::Route;
 
 use super::rules::digest;
 use super::{Transition, changed_services, is_by_leader};
+use crate::settings::keep_unset_order;
 
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (before, after) in changed_services(transition) {
@@ -79,6 +80,7 @@ fn check_rollback(before: &Service, after: &Service) -> Option<&'static str> {
     let reason = after.rollout.as_ref()?.reason.as_ref().map(Reason::to_string);
     let reports_kept_settings = reason.is_some_and(|reason| reason.contains(" restored, because "));
     let mut expected = promised(before).clone();
+    keep_unset_order(&mut expected, &before.settings);
     if has_promised_routes(before, after) {
         expected.routes.clone_from(&after.settings.routes);
     }
