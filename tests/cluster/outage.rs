@@ -8,7 +8,7 @@ use std::time::Duration;
 use shoal_bed::Result;
 use shoal_tests::cluster::Cluster;
 
-use crate::exit_code::{CHECK_FAILED, FAILURE, NO_MANAGER, SUCCESS, TIMED_OUT, assert_exit};
+use crate::exit_code::{CHECK_FAILED, FAILURE, NO_MANAGER, ROLLOUT_FAILED, SUCCESS, TIMED_OUT, assert_exit};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -59,12 +59,17 @@ fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
         &["on node h2 is missing", "no logs were read"],
     );
 
-    // A deploy still finishes, and the status commands explain the outage.
-    let output = manager.sh(&deploy(2))?;
-    assert!(
-        output.contains("node h2 is down") && output.contains("shop_db: 0/1"),
-        "{output}"
+    // A deploy still replaces the other tasks, and fails for the database. The status commands explain the outage.
+    assert_exit(
+        &manager.exec(&format!("{} --crash-timeout 3s", deploy(2)))?,
+        ROLLOUT_FAILED,
+        &[
+            "node h2 is down",
+            "unchanged service shop_db is down",
+            "3 tasks replaced",
+        ],
     );
+    manager.sh(&format!("{} --only web", deploy(3)))?;
     manager.sh("shoal service scale shop_web=1")?;
     assert_eq!(cluster.running("shop_web").len(), 1);
     assert_exit(
