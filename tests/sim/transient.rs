@@ -4,7 +4,7 @@
 //! The methods extend `World`, the simulation's state, and `agent` is an index into its hosts.
 
 use shoal_agent::engine::fake::FakeCall;
-use shoal_agent::engine::{EngineError, ResolvedImage};
+use shoal_agent::engine::{EngineError, Health, ResolvedImage};
 use shoal_agent::task::{JobOutcome, TaskAction};
 
 use crate::agents::AgentEvent;
@@ -57,6 +57,29 @@ impl World {
         self.transient_failures.clear();
         self.publish_late_images();
         self.agents.iter_mut().for_each(|agent| agent.slow_until = 0);
+        if !self.is_scripted {
+            (0..self.agents.len()).for_each(|agent| self.end_failing_checks(agent));
+        }
+    }
+
+    /// Lets the checks pass in the containers that are not healthy. The agent keeps one that has never been.
+    fn end_failing_checks(&mut self, agent: usize) {
+        let host = &self.agents[agent];
+        let failing = host
+            .engine
+            .all()
+            .filter(|seen| matches!(seen.health, Some(Health::Starting | Health::Unhealthy(_))));
+        let (generation, failing) = (
+            host.generation,
+            Vec::from_iter(failing.map(|seen| seen.id.clone())),
+        );
+        for container in failing {
+            // Later than the first result of a container that has just started.
+            self.schedule_after(
+                1_000,
+                Event::Agent(agent, generation, AgentEvent::Healthy(container)),
+            );
+        }
     }
 
     /// Updates a random service to an image that is not published yet.
