@@ -37,14 +37,16 @@ fn edited(mut spec: ServiceSpec, step: Step) -> ServiceSpec {
     spec
 }
 
-/// Checks after each step that a node sends requests to some task, and only to ports that listen.
-fn check(cluster_level: u32, agent_level: u32, steps: &[Step]) {
+fn fixture_at(level: u32) -> Fixture {
     let mut fixture = Fixture::new();
     let cluster = Cluster::clone(fixture.state.cluster().unwrap());
-    fixture.put(Cluster {
-        level: cluster_level,
-        ..cluster
-    });
+    fixture.put(Cluster { level, ..cluster });
+    fixture
+}
+
+/// Checks after each step that a node sends requests to some task, and only to ports that listen.
+fn check(cluster_level: u32, agent_level: u32, steps: &[Step]) {
+    let mut fixture = fixture_at(cluster_level);
     let (node, host) = (fixture.node(), fixture.node());
     let mut status = Box::new(fixture.state.node(node).unwrap().status.clone());
     status.description.as_mut().unwrap().level = agent_level;
