@@ -66,6 +66,7 @@ pub(crate) fn assigned(n: u64, desired: DesiredState) -> AssignedTask {
         contents: BTreeMap::new(),
         templates: Default::default(),
         required_volumes: Vec::new(),
+        kept_data: Default::default(),
         expected_copies: Default::default(),
         refresh_image: false,
         awaited_ports: None,

@@ -65,6 +65,7 @@ const EARLIER_PORTS: &str = "the ports of an earlier revision";
 const PRIORITY: &str = "a priority";
 const INGRESS: &str = "the ingress proxy";
 const DEFAULTS: &str = "the defaults of an update";
+const KEPT_DATA: &str = "keeping anonymous volumes and host paths";
 const LISTENING: &str = "the ports on which a task listens";
 
 /// Every addition to a stored type. The names are the serialized ones, which differ from the Rust names where
@@ -225,6 +226,12 @@ pub const ADDITIONS: &[Addition] = &[
     added(5, "TaskPlan", "start_grace_ms", "a task's start grace"),
     added(5, "Assigned", "start_grace_ms", "a task's start grace"),
     added(5, "RestartPolicy", "may_complete", "a service that completes"),
+    added(5, "TaskStatus", "mounts", KEPT_DATA),
+    added(5, "Volume", "origin", KEPT_DATA),
+    added(5, "Volume", "is_unused", KEPT_DATA),
+    added(5, "Assigned", "kept_data", KEPT_DATA),
+    added(5, "ServiceSettings", "data", "`x-shoal.data`"),
+    added(5, "ServiceSettings", "lease_ms", "`lease`"),
 ];
 
 /// Returns a peer's level from the value that it `announced`, which is zero if it announced none.

@@ -8,7 +8,7 @@
 //! | cluster settings and members | `cluster`, `node` |
 //! | workloads | `stack`, `service`, `job`, `task`, `container_id`, `listen` |
 //! | rollouts | `update` (rolling), `release` (canary and blue-green), `overlap` |
-//! | resources that tasks use | `network`, `volume`, `registry`, `secret`, `config` |
+//! | resources that tasks use | `network`, `volume`, `data` (anonymous volumes and host paths), `registry`, `secret`, `config` |
 //! | the ingress proxy | `ingress`, `certificate` |
 //! | versioning of secrets and configs | `content` |
 //! | access control | `operator`, `grant`, `audit` |
@@ -21,6 +21,7 @@ pub mod cluster;
 pub mod config;
 pub mod container_id;
 pub mod content;
+pub mod data;
 pub mod grant;
 pub mod health;
 pub mod ingress;

@@ -2,7 +2,7 @@
 //!
 //! | topic | modules |
 //! | --- | --- |
-//! | the container | `container`, `engine` (options that Swarm lacks), `docker_api` (API access), `image` |
+//! | the container | `container`, `data` (marks of its paths), `engine` (options that Swarm lacks), `docker_api` (API access), `image` |
 //! | the names of plain options in Compose files, flags and JSON | `option` |
 //! | commands in a running container | `command`, `hook` |
 //! | scheduling | `constraint`, `resources`, `generic` (GPUs, licences), `dependency`, `separation` |
@@ -15,6 +15,7 @@ pub mod backup;
 pub mod command;
 pub mod constraint;
 pub mod container;
+pub mod data;
 pub mod dependency;
 pub mod docker_api;
 pub mod engine;

@@ -138,6 +138,7 @@ fn decode_task(
         awaited_ports: task.plan.awaited_ports.map(|awaited| *awaited),
         start_grace_ms: task.plan.start_grace_ms,
         expected_copies: Default::default(),
+        kept_data: assignment.kept_data.unwrap_or_default().try_into()?,
     };
     for (name, copy) in assignment.expected_copies {
         decoded.expected_copies.insert(name, copy.try_into()?);

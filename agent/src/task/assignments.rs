@@ -17,6 +17,7 @@ use shoal_proto::digest::Digest;
 use shoal_proto::id::{ClusterId, NetworkId, RevisionId, ServiceId, TaskId, VersionId};
 use shoal_proto::level::VERSION;
 use shoal_proto::net::view::{View, ViewChange};
+use shoal_proto::object::data::KeptData;
 use shoal_proto::object::listen::AwaitedPorts;
 use shoal_proto::object::network::Network;
 use shoal_proto::object::reason::Reason;
@@ -91,6 +92,8 @@ pub struct AssignedTask {
     /// How long after its start a task that has never been healthy is not stopped for that.
     #[serde(default)]
     pub start_grace_ms: u64,
+    #[serde(default)]
+    pub kept_data: KeptData,
 }
 
 /// The version of an assignment set. Versions are ordered by incarnation first, then by index.
@@ -281,6 +284,7 @@ impl AssignedTask {
             generic_resources: GenericResources::new(),
             templates: BTreeSet::new(),
             required_volumes: Vec::new(),
+            kept_data: Default::default(),
             expected_copies: Default::default(),
             refresh_image: false,
             awaited_ports: None,

@@ -284,6 +284,7 @@ pub(crate) fn shell(script: &str) -> AssignedTask {
         contents: BTreeMap::new(),
         templates: Default::default(),
         required_volumes: Vec::new(),
+        kept_data: Default::default(),
         expected_copies: Default::default(),
         refresh_image: false,
         awaited_ports: None,

@@ -83,7 +83,9 @@ pub fn merge(base: &ServiceSettings, ours: &ServiceSettings, theirs: &ServiceSet
         backups,
         priority,
         apart_from,
-        stays_in_place
+        stays_in_place,
+        data,
+        lease_ms
     )
 }
 
@@ -165,6 +167,8 @@ fn as_values(settings: &ServiceSettings) -> BTreeMap<&'static str, String> {
         priority,
         apart_from,
         stays_in_place,
+        data,
+        lease_ms,
     } = settings;
     BTreeMap::from([
         ("replicas", format!("{mode:?}")),
@@ -183,5 +187,7 @@ fn as_values(settings: &ServiceSettings) -> BTreeMap<&'static str, String> {
         ("priority", priority.to_string()),
         ("apart_from", format!("{apart_from:?}")),
         ("rebalance", stays_in_place.to_string()),
+        ("data", format!("{data:?}")),
+        ("lease", lease_ms.to_string()),
     ])
 }

@@ -27,6 +27,7 @@ use crate::object::target::EarlierPorts;
 use crate::object::update::{Rollout, RolloutDirection, UpdateOrder, UpdatePolicy};
 use crate::spec::backup::VolumeBackup;
 use crate::spec::container::{ContainerSpec, LogDriver};
+use crate::spec::data::{DataMark, DataScope};
 use crate::spec::dependency::Dependency;
 use crate::spec::docker_api::{DockerApi, DockerWrite};
 use crate::spec::generic::ResourceRequests;
@@ -91,6 +92,12 @@ pub struct ServiceSettings {
     /// Whether rebalancing leaves the service's tasks on their nodes.
     #[serde(default)]
     pub stays_in_place: bool,
+    /// The paths whose data does not tie the service to a node.
+    #[serde(default)]
+    pub data: Vec<DataMark>,
+    /// How long a task on shared storage keeps running on a node that is cut off. Zero means no limit, and no failover.
+    #[serde(default)]
+    pub lease_ms: u64,
 }
 
 impl ServiceSettings {
@@ -131,6 +138,13 @@ impl ServiceSettings {
         self.is_exposed()
             || !template.host_ports.is_empty()
             || health.is_some_and(|health| health.test != ["NONE"])
+    }
+
+    /// Returns the scope with which an operator has marked a path in the container.
+    pub fn data_scope(&self, path: &str) -> Option<DataScope> {
+        let mut marks = self.data.iter();
+        let mark = marks.find(|mark| std::path::Path::new(&mark.path) == std::path::Path::new(path));
+        mark.map(|mark| mark.scope)
     }
 
     /// Returns whether any node may forward connections from outside the cluster to the tasks.
@@ -174,6 +188,18 @@ impl SchedulingMode {
     /// Returns whether the tasks run to completion.
     pub const fn is_job(&self) -> bool {
         matches!(self, Self::ReplicatedJob { .. } | Self::GlobalJob)
+    }
+
+    /// Returns whether at most one task runs at a time.
+    pub const fn is_single(&self) -> bool {
+        match *self {
+            Self::Replicated { replicas } => replicas <= 1,
+            Self::ReplicatedJob {
+                max_concurrent,
+                total_completions,
+            } => max_concurrent == 1 || total_completions <= 1,
+            Self::Global | Self::GlobalJob => false,
+        }
     }
 
     /// Returns the count that `scale` sets: the replicas, or a job's total completions. Returns `None` for

@@ -14,6 +14,7 @@ use crate::level;
 use crate::limits::LISTENING_PORTS_MAX;
 use crate::object::Meta;
 use crate::object::container_id::ContainerId;
+use crate::object::data::DataMount;
 use crate::object::listen::AwaitedPorts;
 use crate::object::reason::Reason;
 use crate::object::service::SlotKey;
@@ -188,6 +189,9 @@ pub struct TaskStatus {
     /// Whether the container has a writable anonymous volume, such as its image's `VOLUME`.
     #[serde(default)]
     pub has_image_volume: bool,
+    /// The container's writable anonymous volumes and its bind mounts. Empty until the agent has looked at them.
+    #[serde(default)]
+    pub mounts: Vec<DataMount>,
 }
 
 impl TaskStatus {
@@ -211,6 +215,7 @@ impl TaskStatus {
         if cluster_level < level::FIFTH {
             self.listening = None;
             self.has_image_volume = false;
+            self.mounts.clear();
         }
         self
     }

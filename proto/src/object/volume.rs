@@ -1,4 +1,4 @@
-//! Named local volumes. A volume record pins the tasks that use the volume to the node that holds its data.
+//! Data on one node. A volume record pins the tasks that use a local volume or a host path to the node that holds it.
 
 mod copy;
 
@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeId, ServiceId, VolumeId};
 use crate::object::Meta;
+use crate::object::data::DataOrigin;
 use crate::time::Timestamp;
 
 pub use copy::{
@@ -13,15 +14,15 @@ pub use copy::{
     OtherCopy,
 };
 
-/// A named local volume on one node. The leader creates the record when it first places a task that uses the
-/// volume.
+/// A local volume or a host path on one node. The leader creates the record when it first places a task that uses it,
+/// or when a task has written to an anonymous volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volume {
     /// The record's ID. Never reused.
     pub id: VolumeId,
     /// The version and the cause of the last change.
     pub meta: Meta,
-    /// The volume's name in the node's Engine.
+    /// The volume's name in the node's Engine. For a host path it is `OWNER:PATH`, with the stack or the service as the owner.
     pub name: String,
     /// The node that holds the data.
     pub node: NodeId,
@@ -36,6 +37,12 @@ pub struct Volume {
     /// The identity of the copy on `node`. Read it with [`Volume::copy_record`].
     #[serde(default)]
     pub copy: Option<CopyRecord>,
+    /// Set for an anonymous volume and for a host path.
+    #[serde(default)]
+    pub origin: Option<DataOrigin>,
+    /// Whether the record was made for a task that has yet to start, so that there is no data to stay with.
+    #[serde(default)]
+    pub is_unused: bool,
 }
 
 /// The move of a volume to another node.
@@ -74,7 +81,15 @@ impl Volume {
             restored_at: None,
             relocation: None,
             copy: None,
+            origin: None,
+            is_unused: false,
         }
+    }
+
+    /// Returns the path on the host, if the record stands for one and not for a volume of the Engine.
+    pub fn host_path(&self) -> Option<&str> {
+        let origin = self.origin.as_ref()?;
+        (!origin.storage.is_anonymous_volume()).then_some(&origin.path)
     }
 
     /// Returns the identity of the copy. It derives from the record's ID until another one is stored.

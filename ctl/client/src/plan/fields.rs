@@ -127,6 +127,8 @@ impl SpecFields {
             priority,
             apart_from,
             stays_in_place,
+            data,
+            lease_ms,
         } = settings;
         self.mode(mode);
         self.map("deploy.labels", labels);
@@ -149,6 +151,13 @@ impl SpecFields {
         self.nonzero("x-shoal.priority", priority);
         self.list("x-shoal.placement.apart_from", apart_from);
         self.optional("x-shoal.placement.rebalance", stays_in_place.then_some(false));
+        for mark in data {
+            self.entry("x-shoal.data", &mark.path, mark.scope);
+        }
+        self.optional(
+            "x-shoal.lease",
+            (*lease_ms > 0).then(|| format_duration(*lease_ms)),
+        );
         for dependency in depends_on {
             self.entry("depends_on", &dependency.service, dependency);
         }

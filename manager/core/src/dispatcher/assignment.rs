@@ -9,6 +9,7 @@ use std::sync::Arc;
 use shoal_proto::id::{ClusterId, NetworkId, NodeId, RevisionId, TaskId, VolumeId};
 use shoal_proto::level;
 use shoal_proto::net::view::View;
+use shoal_proto::object::data::KeptData;
 use shoal_proto::object::network::Network;
 use shoal_proto::object::registry::{Registry, registry_of};
 use shoal_proto::object::service::{Service, TaskTemplate};
@@ -78,6 +79,7 @@ pub struct AssignmentConfig {
     pub expected_copies: BTreeMap<String, ExpectedCopy>,
     /// Whether the agent first tries to pull an image that is named by its tag, as Swarm does.
     pub refresh_image: bool,
+    pub kept_data: KeptData,
 }
 
 impl Assignment {
@@ -184,6 +186,7 @@ fn config_for(state: &State, task: &Task, should_run: bool) -> Option<Assignment
         } else {
             BTreeMap::new()
         },
+        kept_data: KeptData::default(),
         refresh_image: service.is_some_and(|service| service.docker_write.is_some()),
     })
 }

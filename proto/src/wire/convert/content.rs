@@ -29,7 +29,12 @@ messages! {
         form as template,
     };
     ContentSpec = ContentSpec { name where valid_name(NAME_MAX), labels, digest, form as template };
-    Volume = Volume { id, meta, name, node, service, restored_at as restored_at_ms, relocation, copy };
+    Volume = Volume {
+        id, meta, name, node, service,
+        restored_at as restored_at_ms,
+        relocation, copy, origin,
+        is_unused as unused,
+    };
     CopyIdentity = CopyIdentity { lineage, data, since as since_ms };
     CopyRecord = CopyRecord { identity, stage, is_spare as spare, problem, others, template };
     OtherCopy = OtherCopy { node, mark, is_newer as newer };

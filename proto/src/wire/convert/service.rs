@@ -40,7 +40,8 @@ messages! {
         endpoint, ingress_ports,
         drain_ms where if_set(duration),
         depends_on, min_available, release, routes, schedule, backups,
-        priority, apart_from, stays_in_place,
+        priority, apart_from, stays_in_place, data,
+        lease_ms where duration,
     };
     Separation = Separation { service where valid_name(SERVICE_NAME_MAX), across, is_preference };
     UpdatePolicy = UpdatePolicy {

@@ -37,7 +37,7 @@ messages! {
         host_ports, version, state,
         since as since_ms,
         running_since as running_since_ms,
-        epoch, reason, fault, exit_code, container, healthy, listening, has_image_volume,
+        epoch, reason, fault, exit_code, container, healthy, listening, has_image_volume, mounts,
     };
 }
 

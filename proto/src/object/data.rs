@@ -1,0 +1,64 @@
+//! The places other than named volumes in which a task keeps data: anonymous volumes and host paths.
+//!
+//! A template does not show all of them. An image adds its `VOLUME`s, and only a node knows the file system of a path.
+//!
+//! ```text
+//! agent ── TaskStatus::mounts ──► leader ── Volume::origin ──► state ── KeptData ──► the agent of the slot's next task
+//! ```
+
+use serde::{Deserialize, Serialize};
+
+/// An anonymous volume or a bind mount of a container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataMount {
+    /// The path in the container.
+    pub destination: String,
+    /// The volume's name in the Engine, or the path on the host as the template has it.
+    pub source: String,
+    pub storage: Storage,
+}
+
+/// The kind of storage behind a [`DataMount`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Storage {
+    /// A writable anonymous volume that holds only the files of its image.
+    Untouched,
+    /// An anonymous volume to which a task has written.
+    Written,
+    /// A host path on the node's own disk.
+    Local,
+    /// A host path on a network file system.
+    Network,
+    /// A host path that is a socket, a device or a pipe.
+    Special,
+}
+
+impl Storage {
+    pub const fn is_anonymous_volume(self) -> bool {
+        matches!(self, Self::Untouched | Self::Written)
+    }
+}
+
+/// The mount that a volume record stands for, if no template has the record's name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataOrigin {
+    /// The name of the service. Unlike the ID, it is the same after the stack is removed and deployed again.
+    pub service: String,
+    /// The number of the slot, which keeps an anonymous volume while the service has several replicas.
+    pub slot: u64,
+    /// An anonymous volume's path in the container, or the path on the host.
+    pub path: String,
+    pub storage: Storage,
+}
+
+/// The instructions for a task's agent about anonymous volumes and host paths.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptData {
+    /// Whether the anonymous volumes to which the task writes outlive it.
+    pub outlives_task: bool,
+    /// The paths of the anonymous volumes that never do.
+    pub scratch: Vec<String>,
+    /// The data of earlier tasks. A written volume takes the place of a new anonymous one. A local host path must exist,
+    /// and is never created. A network path must be on a network file system.
+    pub mounts: Vec<DataMount>,
+}
