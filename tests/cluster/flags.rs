@@ -535,6 +535,10 @@ const SCHEDULE_FLAGS: &[Row] = &[
 const TESTED_SEPARATELY: &[&str] = &[
     "apart-from-add",
     "apart-from-rm",
+    "data",
+    "data-add",
+    "data-rm",
+    "lease",
     "max-concurrent",
     "health-start-interval",
     "update-strategy",
@@ -590,6 +594,7 @@ shoal_tests::scenarios!(
         create_flags_take_effect,
         update_flags_take_effect,
         separation_is_added_and_removed,
+        data_marks_and_the_lease_are_stored,
         schedule_flags_are_stored_and_not_inherited,
         health_start_interval_needs_api_1_44,
     ]
@@ -673,6 +678,30 @@ fn separation_is_added_and_removed(cluster: &Cluster) -> Result<()> {
         );
     }
     cluster.ok("service rm apart").map(drop)
+}
+
+fn data_marks_and_the_lease_are_stored(cluster: &Cluster) -> Result<()> {
+    cluster.ok(
+        "service create --name marked --replicas 0 --mount type=bind,source=/mnt,target=/db --data /db=shared \
+         --lease 1m --no-resolve-image shoal/web:1",
+    )?;
+    assert_eq!(inspect(cluster, "marked")?["Spec"]["Lease"], 60_000_000_000_u64);
+    for (flags, marks) in [
+        (
+            "--lease 0 --data-add /cache=scratch",
+            r#"{"/cache":"scratch","/db":"shared"}"#,
+        ),
+        ("--mount-rm /db", r#"{"/cache":"scratch"}"#),
+        ("--data-rm /cache", "{}"),
+    ] {
+        cluster.ok(&format!("service update {flags} marked"))?;
+        assert_eq!(inspect(cluster, "marked")?["Spec"]["Data"].to_string(), marks);
+    }
+    let refusal = cluster
+        .shoal("service update --data-add /db=shared marked")?
+        .text();
+    assert!(refusal.contains("no host path is mounted there"), "{refusal}");
+    cluster.ok("service rm marked").map(drop)
 }
 
 fn schedule_flags_are_stored_and_not_inherited(cluster: &Cluster) -> Result<()> {

@@ -116,6 +116,11 @@ pub fn service(detail: &ServiceDetail) -> Value {
     spec["Priority"] = json!(settings.priority);
     spec["ApartFrom"] = settings.apart_from.iter().map(separation).collect();
     spec["Rebalance"] = json!(!settings.stays_in_place);
+    let marks = settings.data.iter();
+    spec["Data"] = marks
+        .map(|mark| (mark.path.clone(), mark.scope.to_string()))
+        .collect();
+    spec["Lease"] = json!(settings.lease_ms * NANOS_PER_MS);
     let endpoint = &spec["EndpointSpec"];
     merge(
         common_fields(service.id.to_string(), &service.meta),

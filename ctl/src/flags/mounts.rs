@@ -3,12 +3,13 @@
 use anyhow::{anyhow, bail};
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::spec::container::{BindRecursion, ConfigUse, FileTarget, Mount, MountKind, SecretUse};
+use shoal_proto::spec::data::DataMark;
 use shoal_text::values::{self, DEFAULT_FILE_MODE};
 
 use super::FlagAction::Set;
 use super::container::container;
 use super::csv::CsvFields;
-use super::{Flag, parse_key_value, remove_by};
+use super::{Flag, parse_key_value, remove_by, set};
 
 /// Each entry has a name, a value name and example, help text and an action that applies `v` to spec `s`.
 pub(super) static FLAGS: &[Flag] = &[
@@ -25,6 +26,25 @@ pub(super) static FLAGS: &[Flag] = &[
         Set(mount_add),
     )
     .on_update("mount-add"),
+    Flag::update(
+        "data-rm",
+        ("PATH", "/cache"),
+        "Remove the mark of a path in the container",
+        Set(|s, v| remove_by(&mut s.settings.data, "mark for", v, |mark| &mark.path)),
+    ),
+    Flag::create(
+        "data",
+        ("PATH=SCOPE", "/cache=scratch"),
+        "Free the service from the data at a path: scratch for an anonymous volume, per-node or shared for a host path",
+        Set(data_add),
+    )
+    .on_update("data-add"),
+    Flag::new(
+        "lease",
+        ("DURATION", "1m"),
+        "Stop a task on shared storage once its node is cut off this long, and start it elsewhere (0 waits for the node)",
+        Set(|s, v| set(&mut s.settings.lease_ms, values::parse_duration_ms(v))),
+    ),
     Flag::update(
         "secret-rm",
         ("NAME", "key"),
@@ -90,6 +110,22 @@ fn mount_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
         read_only,
         kind,
     });
+    Ok(())
+}
+
+/// Adds a mark, or replaces the one of its path.
+fn data_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
+    let Some((path, scope)) = text.rsplit_once('=') else {
+        bail!("expected PATH=SCOPE, such as /cache=scratch");
+    };
+    let scope = scope.parse().map_err(|reason: String| anyhow!(reason))?;
+    let marks = &mut spec.settings.data;
+    marks.retain(|mark| mark.path != path);
+    marks.push(DataMark {
+        path: path.to_owned(),
+        scope,
+    });
+    marks.sort();
     Ok(())
 }
 

@@ -131,6 +131,7 @@ mod tests {
     use serde_json::json;
     use shoal_proto::sample::ignored_fields;
     use shoal_proto::spec::container::SecretUse;
+    use shoal_proto::spec::data::{DataMark, DataScope};
 
     use super::{form, from_json, inspect, to_json};
 
@@ -159,6 +160,22 @@ mod tests {
         let changed = from_json(spec(&["b"]).as_bytes(), Some(&stored)).unwrap().spec;
         let names = Vec::from_iter(changed.template.container.secrets.iter().map(|used| &used.name));
         assert_eq!(names, ["key", "b"]);
+    }
+
+    #[test]
+    fn data_marks_and_the_lease_survive_an_update() {
+        let spec = |image: &str| {
+            json!({"Name": "db", "TaskTemplate": {"ContainerSpec": {"Image": image}}}).to_string()
+        };
+        let mut stored = from_json(spec("db:1").as_bytes(), None).unwrap().spec;
+        stored.settings.lease_ms = 60_000;
+        stored.settings.data.push(DataMark {
+            path: "/cache".to_owned(),
+            scope: DataScope::Scratch,
+        });
+        let changed = from_json(spec("db:2").as_bytes(), Some(&stored)).unwrap().spec;
+        assert_eq!(changed.template.container.image, "db:2");
+        assert_eq!(changed.settings, stored.settings);
     }
 
     #[test]

@@ -1,8 +1,13 @@
 //! Marks that change the way in which Shoal treats the data at a path of a service's containers.
 
+mod check;
+
 use std::fmt;
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+
+pub use check::{DataMarkError, drop_outdated, validate};
 
 /// An operator's statement about the data at one path.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -30,5 +35,15 @@ impl fmt::Display for DataScope {
             Self::PerNode => "per-node",
             Self::Shared => "shared",
         })
+    }
+}
+
+impl FromStr for DataScope {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut scopes = [Self::Scratch, Self::PerNode, Self::Shared].into_iter();
+        let scope = scopes.find(|scope| scope.to_string() == text);
+        scope.ok_or_else(|| format!("invalid value {text:?}; expected scratch, per-node or shared"))
     }
 }

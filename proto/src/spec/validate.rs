@@ -18,6 +18,7 @@ use crate::spec::separation::SEPARATIONS_MAX;
 
 use crate::spec::backup::BackupSpecError;
 use crate::spec::constraint::{self, ConstraintError, SeparationError, SpreadError};
+use crate::spec::data::{self, DataMarkError};
 use crate::spec::placeholder::{UnknownPlaceholder, parse_segments};
 use crate::spec::release::{self, ReleaseError};
 use crate::spec::route::{self, RouteError};
@@ -174,6 +175,8 @@ pub enum SpecError {
     Route(#[from] RouteError),
     #[error(transparent)]
     Backup(#[from] BackupSpecError),
+    #[error(transparent)]
+    DataMark(#[from] DataMarkError),
     #[error("service {0:?} has a schedule but is not a job: set its mode to replicated-job or global-job")]
     ScheduleWithoutJob(String),
     #[error("the schedule's {0} is too short: set at least {1}s, or leave it out")]
@@ -204,6 +207,7 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     }
     check_placement(&spec.template.placement, &spec.settings.mode)?;
     check_separations(spec)?;
+    data::validate(spec)?;
     check_resources(&spec.template)?;
     check_ports(spec)?;
     check_routes(spec)?;

@@ -7,11 +7,18 @@ use super::KeySupport;
 use super::KeySupport::Supported;
 
 pub(super) const KEYS: &[(&str, KeySupport)] = &[
+    (
+        "services.*.x-shoal.data",
+        KeySupport::DependsOnValue(
+            "maps a path in the container to scratch for an anonymous volume, or to per-node or shared for a host path",
+        ),
+    ),
     ("services.*.x-shoal.docker_api", Supported),
     ("services.*.x-shoal.drain", Supported),
     ("services.*.x-shoal.error_rate", Supported),
     ("services.*.x-shoal.error_rate.max", Supported),
     ("services.*.x-shoal.error_rate.min_requests", Supported),
+    ("services.*.x-shoal.lease", Supported),
     ("services.*.x-shoal.min_available", Supported),
     ("services.*.x-shoal.placement", Supported),
     ("services.*.x-shoal.placement.apart_from", Supported),

@@ -7,6 +7,7 @@ use shoal_proto::object::service::{
 };
 use shoal_proto::object::update::{FailureAction, UpdatePolicy};
 use shoal_proto::spec::constraint;
+use shoal_proto::spec::data::DataMark;
 use shoal_proto::spec::resources::{ResourceSpec, Resources};
 use shoal_proto::spec::validate::check_priority;
 use shoal_text::values;
@@ -39,6 +40,8 @@ pub(super) fn read(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, serv
     service.restart = restart_policy(reader, deploy).or(restart(reader, section));
     settings.restart.may_complete = service.restart.is_none() && section.key_span("deploy").is_none();
     settings.priority = priority(reader, shoal);
+    settings.data = data_marks(reader, shoal);
+    settings.lease_ms = reader.duration_ms(shoal, "lease").unwrap_or_default();
     service.secret_env = super::reference::read_variables(reader, shoal);
     let rules = &reader.section_or_empty(deploy, "placement");
     let shoal_rules = &extension::section(reader, shoal, rules, "placement");
@@ -60,6 +63,24 @@ pub(super) fn read(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, serv
     release::read(reader, release, service);
     route::read(reader, shoal, service);
     service.settings.schedule = schedule::read_job(reader, shoal, service).map(Box::new);
+}
+
+/// Reads `x-shoal.data`, sorted by path.
+fn data_marks(reader: &mut ModelReader<'_>, shoal: &Section<'_, '_>) -> Vec<DataMark> {
+    let section = reader.section_or_empty(shoal, "data");
+    let marks = section.map.entries.iter().filter_map(|entry| {
+        let key = section.path.key(&entry.key);
+        if entry.value.is_null() {
+            return reader.reject(entry.span, key, "expected scratch, per-node or shared");
+        }
+        Some(DataMark {
+            path: entry.key.clone(),
+            scope: reader.value(&entry.value, key, str::parse)?.value,
+        })
+    });
+    let mut marks = Vec::from_iter(marks);
+    marks.sort();
+    marks
 }
 
 /// Reads `mode:` with the replica count and `max_concurrent:`, and reports those that the mode does not have.

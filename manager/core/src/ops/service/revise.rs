@@ -37,6 +37,7 @@ use crate::orchestrator::update::new_rollout;
 use crate::ports::{self, PortRollback};
 use crate::settings::{self, restrictions};
 use crate::state::{State, Transaction, template_digest};
+use shoal_proto::spec::data;
 use shoal_proto::spec::validate::{validate, validate_change};
 
 /// The context of a request to change a service.
@@ -139,6 +140,7 @@ pub fn update(
     mut spec: ServiceSpec,
 ) -> Result<ServicePlan, ReviseError> {
     let before = live_service(request.state, id)?;
+    data::drop_outdated(&mut spec, &before.settings);
     validate(&spec)?;
     validate_change(before, &spec)?;
     depends::validate(request.state, Some(before), &spec)?;
@@ -254,6 +256,7 @@ pub fn restore(
         template: template.clone(),
     };
     settings::keep_unset_order(&mut spec.settings, &before.settings);
+    data::drop_outdated(&mut spec, &before.settings);
     validate(&spec)?;
     validate_change(before, &spec)?;
     depends::validate(request.state, Some(before), &spec)?;

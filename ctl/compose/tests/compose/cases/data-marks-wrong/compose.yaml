@@ -1,0 +1,8 @@
+services:
+  a:
+    image: a
+    x-shoal:
+      lease: soon
+      data:
+        /cache: temporary
+        /logs:
