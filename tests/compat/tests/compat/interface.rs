@@ -6,12 +6,22 @@
 
 use crate::RELEASES;
 
+/// The starts of the lines that a release has broken on purpose. Each has an upgrade step in the changelog.
+const WITHDRAWN: [&str; 2] = [
+    "argument shoal stack restart --discard-anonymous-volumes:",
+    "argument shoal stack stop --discard-anonymous-volumes:",
+];
+
 #[test]
 fn keeps_released_command_lines_and_compose_keys() {
     let current = shoal_compat::interface::facts();
     for release in &RELEASES {
         let facts = String::from_utf8(release.bytes("interface.txt")).unwrap();
-        let missing: Vec<_> = facts.lines().filter(|fact| !current.contains(*fact)).collect();
+        let is_withdrawn = |fact: &str| WITHDRAWN.iter().any(|start| fact.starts_with(start));
+        let missing: Vec<_> = facts
+            .lines()
+            .filter(|fact| !current.contains(*fact) && !is_withdrawn(fact))
+            .collect();
         assert!(
             missing.is_empty(),
             "no longer true since {}: {missing:#?}",
