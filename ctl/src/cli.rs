@@ -10,6 +10,7 @@ use shoal_client::exit::{Exit, usage_error};
 use shoal_client::session::Session;
 use shoal_terminal::wait::WaitArgs;
 
+use self::short_names::StackChoice;
 use crate::command::backup::BackupCommand;
 use crate::command::backup::target::TargetCommand;
 use crate::command::cluster::ClusterCommand;
@@ -40,7 +41,8 @@ use crate::command::{
     name = "shoal",
     version,
     propagate_version = true,
-    arg_required_else_help = true
+    arg_required_else_help = true,
+    mut_subcommands = short_names::add_stack_option
 )]
 pub struct Cli {
     /// Manager to connect to: HOST:PORT or ssh://HOST, with the context's certificate, or unix:///PATH
@@ -56,6 +58,8 @@ pub struct Cli {
     #[command(subcommand)]
     /// The subcommand to run.
     pub command: TopLevelCommand,
+    #[arg(skip)]
+    stack_choice: StackChoice,
 }
 
 /// The top-level subcommands.
@@ -69,7 +73,7 @@ pub enum TopLevelCommand {
         mut_arg("only", project::as_service_list)
     )]
     Deploy(Box<StackDeployArgs>),
-    /// Remove the Compose project in this directory from the cluster; keeps its named volumes
+    /// Remove the Compose project in this directory from the cluster; keeps its volumes
     #[command(after_help = project::DOWN_HELP)]
     Down(project::DownArgs),
     /// Replace the tasks of the Compose project in this directory with a rolling update
@@ -183,9 +187,12 @@ pub enum TopLevelCommand {
 impl Cli {
     /// Parses the program's arguments, or exits with the help or an error.
     pub fn from_arguments() -> Self {
-        let parsed = Self::grouped_command()
-            .try_get_matches()
-            .and_then(|mut matches| Self::from_arg_matches_mut(&mut matches));
+        let parsed = Self::grouped_command().try_get_matches().and_then(|matches| {
+            Ok(Self {
+                stack_choice: StackChoice::read(&matches),
+                ..Self::from_arg_matches(&matches)?
+            })
+        });
         parsed.unwrap_or_else(|error| Self::suggest_group(error).exit())
     }
 
@@ -239,7 +246,7 @@ impl Cli {
             context: self.context,
             freshness,
         };
-        short_names::expand(&session, &mut self.command).await?;
+        short_names::expand(&session, &self.stack_choice, &mut self.command).await?;
         match self.command {
             TopLevelCommand::Deploy(args) => deploy::run(&session, *args).await,
             TopLevelCommand::Down(args) => project::down(&session, args).await,

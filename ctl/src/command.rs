@@ -18,6 +18,7 @@ pub mod cp;
 pub mod docker_api;
 pub mod events;
 pub mod exec;
+mod failover;
 mod hosts;
 mod images;
 pub mod ingress;

@@ -143,7 +143,7 @@ fn only_pulled_images_are_pruned(cluster: &Cluster) -> Result<()> {
 }
 
 /// The image declares `VOLUME /data`. Mounting a directory of the project there is rejected. With nothing
-/// mounted there, the deploy succeeds and warns of the anonymous volume.
+/// mounted there, the deploy succeeds and names the mark for a cache.
 fn volumes_declared_by_the_image_are_detected(cluster: &Cluster) -> Result<()> {
     write(
         cluster,
@@ -159,7 +159,7 @@ fn volumes_declared_by_the_image_are_detected(cluster: &Cluster) -> Result<()> {
     assert_exit(
         &run(cluster, "anon", "export TARGET=/conf; deploy")?,
         SUCCESS,
-        &["stores /data in an anonymous volume"],
+        &["x-shoal.data: {/data: scratch}"],
     );
     Ok(())
 }

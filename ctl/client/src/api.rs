@@ -16,7 +16,6 @@
 //! Streaming calls that may have side effects (exec, image upload, volume backup and restore) are never
 //! retried. They wait for a leader and are then sent once.
 
-pub mod anonymous_volume;
 mod backup;
 pub mod backup_target;
 mod connect;

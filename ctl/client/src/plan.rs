@@ -8,6 +8,7 @@
 //! This module does no I/O. It works on the managers' responses, and `plan::render` prints the result.
 
 mod container;
+pub mod failover;
 mod fields;
 pub mod interruption;
 mod release;

@@ -123,7 +123,6 @@ pub fn check_model(model: &mut ComposeModel, stack: &str, findings: &mut Finding
     ports::check(model, findings);
     routes::check(model, findings);
     backups::assign(model, stack, findings);
-    paths::check(model, findings);
 }
 
 /// Runs the manager-side validation that needs no cluster state. `spec` must be the conversion of `model`.

@@ -1,9 +1,13 @@
-//! Lets a command in a project's directory name the project's services without the stack's prefix.
+//! Lets a command name a stack's services without the stack's prefix. The stack is `-p`, or else the project in this
+//! directory. A short name is refused if `shoal deploy` could select another stack with the same files.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Arg, ArgMatches, Command};
 use shoal_client::api::NameQuery;
-use shoal_client::exit;
+use shoal_client::exit::{self, usage_error};
 use shoal_client::session::Session;
 
 use super::TopLevelCommand;
@@ -11,33 +15,142 @@ use crate::command::job::JobCommand;
 use crate::command::service::ServiceCommand;
 use crate::command::stack::files::current_project;
 
-/// Adds the prefix to each service that `command` names by its short name. The full name of a service or node wins.
-pub(super) async fn expand(session: &Session, command: &mut TopLevelCommand) -> anyhow::Result<()> {
+/// The id of the option that names the stack.
+const STACK_OPTION: &str = "project_name";
+
+/// Adds the option that names the stack to a top-level command, or to its subcommands, if [`references`] covers them.
+pub(super) fn add_stack_option(command: Command) -> Command {
+    let add = |command: Command| {
+        let is_taken = command.get_arguments().any(|arg| arg.get_short() == Some('p'));
+        command.arg(
+            Arg::new(STACK_OPTION)
+                .short((!is_taken).then_some('p'))
+                .long("project-name")
+                .value_name("STACK")
+                .value_parser(NonEmptyStringValueParser::new())
+                .help("Stack of the services; defaults to the Compose project in this directory"),
+        )
+    };
+    match command.get_name() {
+        "exec" | "port-forward" | "cp" | "why" | "top" | "run" => add(command),
+        "job" | "service" => command.mut_subcommands(|verb| match verb.get_name() {
+            "create" | "ls" => verb,
+            _ => add(verb),
+        }),
+        _ => command,
+    }
+}
+
+/// The options of a command line that bear on the stack of its short names.
+#[derive(Debug, Default)]
+pub(super) struct StackChoice {
+    stack: Option<String>,
+    /// The files of `--env-file`. They set a container's variables here, but select the stack in `shoal deploy`.
+    env_files: Vec<PathBuf>,
+}
+
+impl StackChoice {
+    pub(super) fn read(mut matches: &ArgMatches) -> Self {
+        while let Some((_, inner)) = matches.subcommand() {
+            matches = inner;
+        }
+        let values = |id| {
+            matches
+                .try_get_many::<String>(id)
+                .ok()
+                .flatten()
+                .into_iter()
+                .flatten()
+        };
+        Self {
+            stack: values(STACK_OPTION).next().cloned(),
+            env_files: values("env_file")
+                .chain(values("env-file"))
+                .map(PathBuf::from)
+                .collect(),
+        }
+    }
+
+    /// Returns the reason why the project's `stack` may not be the one that the user means.
+    fn doubt(&self, stack: &str) -> Option<String> {
+        // A pipe can be read only once, and the command needs its content.
+        if let Some(pipe) = self
+            .env_files
+            .iter()
+            .find(|path| path.exists() && !path.is_file())
+        {
+            return Some(format!("{} may select another stack", pipe.display()));
+        }
+        let first = self.env_files.first()?.display();
+        let (other, _) = current_project(self.env_files.clone())?;
+        (other != stack).then(|| format!("with {first}, a deploy selects the stack {other} and not {stack}"))
+    }
+}
+
+/// Adds the prefix to each service that `command` names by its short name.
+pub(super) async fn expand(
+    session: &Session,
+    choice: &StackChoice,
+    command: &mut TopLevelCommand,
+) -> anyhow::Result<()> {
     let accepts_nodes = matches!(command, TopLevelCommand::Why(_) | TopLevelCommand::Top(_));
     let has_own_codes = matches!(command, TopLevelCommand::Exec(_) | TopLevelCommand::Run(_));
     let references = references(command);
-    let Some(prefix) = (!references.is_empty())
-        .then(current_project)
-        .flatten()
-        .map(|stack| format!("{stack}_"))
-    else {
-        return Ok(());
+    let result = match &choice.stack {
+        Some(stack) => expand_in_stack(stack, references),
+        None if references.is_empty() => Ok(()),
+        None => expand_in_project(session, choice, references, accepts_nodes).await,
     };
-    if references.iter().all(|reference| reference.starts_with(&prefix)) {
-        return Ok(());
-    }
-    let names = read_names(session, accepts_nodes).await;
-    let names = names.map_err(|error| {
+    result.map_err(|error| {
         if has_own_codes {
             exit::into_exec_failure(error)
         } else {
             error
         }
-    })?;
+    })
+}
+
+/// Every name gets the prefix, so that it cannot select a service outside the stack.
+fn expand_in_stack(stack: &str, references: Vec<&mut String>) -> anyhow::Result<()> {
+    if references.is_empty() {
+        return Err(usage_error(format!(
+            "--project-name needs a service: name one of stack {stack}"
+        )));
+    }
+    let prefix = format!("{stack}_");
+    for reference in references
+        .into_iter()
+        .filter(|reference| !reference.starts_with(&prefix))
+    {
+        reference.insert_str(0, &prefix);
+    }
+    Ok(())
+}
+
+/// The full name of a service or node wins.
+async fn expand_in_project(
+    session: &Session,
+    choice: &StackChoice,
+    references: Vec<&mut String>,
+    accepts_nodes: bool,
+) -> anyhow::Result<()> {
+    let Some((stack, doubts)) = current_project(Vec::new()) else {
+        return Ok(());
+    };
+    let prefix = format!("{stack}_");
+    if references.iter().all(|reference| reference.starts_with(&prefix)) {
+        return Ok(());
+    }
+    let names = read_names(session, accepts_nodes).await?;
     for reference in references
         .into_iter()
         .filter(|reference| is_short(reference, &prefix, &names))
     {
+        if let Some(doubt) = doubts.first().cloned().or_else(|| choice.doubt(&stack)) {
+            return Err(usage_error(format!(
+                "cannot determine the stack of {reference} ({doubt}): pass it with --project-name"
+            )));
+        }
         reference.insert_str(0, &prefix);
     }
     Ok(())

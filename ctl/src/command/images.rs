@@ -2,7 +2,6 @@
 //! they declare.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use clap::ValueEnum;
 use shoal_client::api::{ClusterClient, ImageLookup, RegistryCredential};
@@ -15,8 +14,6 @@ use shoal_proto::spec::container::PullPolicy;
 
 use super::warn;
 
-/// Timeout for listing the volumes that a deploy's images declare. A node that has just died never responds.
-const INSPECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Substrings of registry errors that mean that the image or tag does not exist.
 const NOT_FOUND_ERRORS: [&str; 3] = ["manifest unknown", "name unknown", ": not found"];
 
@@ -283,31 +280,4 @@ pub(super) fn resolved_image_of(template: &TaskTemplate) -> ResolvedImage {
         digest: template.container.image_digest.clone(),
         platforms,
     }
-}
-
-/// Warns about each anonymous volume, such as an image's `VOLUME` on which its service mounts nothing. Only
-/// inspects images that a node already has.
-pub(super) async fn warn_about_anonymous_volumes(
-    cluster: &mut ClusterClient,
-    services: impl Iterator<Item = &ServiceSpec>,
-) {
-    let mut declared: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    let inspect = async {
-        for service in services.filter(|service| !service.settings.mode.is_job()) {
-            let container = &service.template.container;
-            let image = container.image_reference();
-            if !declared.contains_key(&image) {
-                let volumes = cluster.image_volumes(&image, false, None).await;
-                declared.insert(image.clone(), volumes.unwrap_or_default());
-            }
-            for path in container.anonymous_volume_paths(&declared[&image]) {
-                warn(&[format!(
-                    "{} stores {path} in an anonymous volume, which is recreated for every new task: mount \
-                 a named volume there to keep the data",
-                    service.name
-                )]);
-            }
-        }
-    };
-    tokio::time::timeout(INSPECT_TIMEOUT, inspect).await.ok();
 }

@@ -111,7 +111,7 @@ struct SelectionArgs {
     /// Use this workstation's credentials for the images' registries; a move sends them to the cluster
     #[arg(long)]
     with_registry_auth: bool,
-    /// Accept that the data in anonymous volumes is lost
+    /// Start with empty anonymous volumes; those of a Swarm service cannot move
     #[arg(long)]
     discard_anonymous_volumes: bool,
     #[command(flatten)]

@@ -85,6 +85,22 @@ impl OutputFile {
         self.file.sync_all()?;
         std::fs::rename(temporary, path)
     }
+
+    /// Commits a backup that may lack data. Fails if it would replace an earlier one, and saves it beside that instead.
+    pub(super) fn commit_unproved(mut self) -> anyhow::Result<()> {
+        let has_content = |path: &Path| std::fs::metadata(path).is_ok_and(|file| file.len() > 0);
+        let Some((_, path)) = self.rename.as_mut().filter(|(_, path)| has_content(path)) else {
+            return self.commit().context("cannot write the backup");
+        };
+        let kept = std::mem::replace(path, path.with_added_extension("unproved"));
+        let saved = path.clone();
+        self.commit().context("cannot write the backup")?;
+        anyhow::bail!(
+            "the backup may lack data, so it does not replace {}: check {}, and rename it if it is complete",
+            kept.display(),
+            saved.display()
+        )
+    }
 }
 
 impl Write for OutputFile {

@@ -141,25 +141,19 @@ pub(crate) async fn restart(session: &Session, args: ProjectArgs<WaitArgs>) -> a
         stack,
         services: args.services,
     };
-    let check = async |cluster: &mut ClusterClient, rows: &[ServiceRow]| {
-        check_restart(cluster, &selection, rows).await
-    };
+    let check = |rows: &[ServiceRow]| check_restart(&selection, rows);
     restart::run(session, &selection, None, check).await
 }
 
 /// Refuses where Compose's restart has another result. For example, it starts a stopped service.
-async fn check_restart(
-    cluster: &mut ClusterClient,
-    selection: &StackSelection,
-    rows: &[ServiceRow],
-) -> anyhow::Result<()> {
+fn check_restart(selection: &StackSelection, rows: &[ServiceRow]) -> anyhow::Result<()> {
     for service in selection.select(rows) {
         ensure_not_stopped(&selection.stack, service)?;
         if !selection.services.is_empty() {
             ensure_has_tasks(service)?;
         }
     }
-    ensure_only_restarts(cluster, &selection.restarted(rows)).await
+    ensure_only_restarts(&selection.restarted(rows))
 }
 
 pub(crate) async fn ps(session: &Session, args: ProjectArgs<ProjectPsFlags>) -> anyhow::Result<Exit> {

@@ -112,10 +112,10 @@ pub enum StackCommand {
     #[command(
         after_help = "The new tasks have the current spec, so a restart also finishes a paused update.\n\nExample:\n  shoal stack restart shop web"
     )]
-    Restart(restart::StackRestartArgs),
-    /// Stop the services of a stack; keeps its settings, networks, named volumes and replica counts
+    Restart(restart::StackSelection),
+    /// Stop the services of a stack; keeps its settings, networks, volumes and replica counts
     #[command(after_help = "Examples:\n  shoal stack stop shop\n  shoal stack stop shop worker")]
-    Stop(restart::StackRestartArgs),
+    Stop(restart::StackSelection),
     /// Start a stopped stack with its previous replica counts
     #[command(after_help = "Example:\n  shoal stack start shop")]
     Start(restart::StackSelection),

@@ -2,7 +2,9 @@
 
 pub mod backup;
 mod choice;
+mod coverage;
 mod relocate;
+mod short_name;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -32,7 +34,7 @@ const SIZE_COLUMN: usize = 3;
 /// Subcommands of `shoal volume`.
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
-    /// List volumes on all nodes
+    /// List the volumes on all nodes, and the host paths with which services stay
     #[command(
         visible_alias = "list",
         after_help = "Filters: name, node, service, stack, label, driver\n\nExample:\n  shoal volume ls --size -f stack=shop"
@@ -43,7 +45,7 @@ pub enum VolumeCommand {
         after_help = "Examples:\n  shoal volume inspect shop_data\n  shoal volume inspect -f '{{.Node}} {{.Mountpoint}}' shop_data"
     )]
     Inspect(VolumeInspectArgs),
-    /// Remove unused volumes and their data
+    /// Remove unused volumes and their data; forgets a host path, and leaves its files
     #[command(
         visible_alias = "remove",
         after_help = "Example:\n  shoal volume rm --node h2 shop_data"
@@ -105,7 +107,8 @@ pub struct VolumeRmArgs {
 }
 
 impl VolumeCommand {
-    pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
+    pub(crate) async fn run(mut self, session: &Session) -> anyhow::Result<Exit> {
+        short_name::expand(session, self.names()).await?;
         match self {
             Self::Ls(args) => list(session, args).await,
             Self::Inspect(args) => inspect_volumes(session, &args).await,
@@ -114,6 +117,18 @@ impl VolumeCommand {
             Self::Restore(timed) => timed.run(|args| backup::restore(session, args)).await,
             Self::Move(args) => relocate::run(session, args).await,
             Self::Use(args) => choice::run(session, args).await,
+        }
+    }
+
+    fn names(&mut self) -> &mut [String] {
+        match self {
+            Self::Ls(_) => &mut [],
+            Self::Inspect(args) => &mut args.volumes,
+            Self::Rm(timed) => &mut timed.args.volumes,
+            Self::Backup(timed) => std::slice::from_mut(&mut timed.args.volume),
+            Self::Restore(timed) => std::slice::from_mut(&mut timed.args.volume),
+            Self::Move(args) => &mut args.volumes,
+            Self::Use(args) => &mut args.volumes,
         }
     }
 }
@@ -153,10 +168,10 @@ fn list_item(row: &VolumeRow, sizes: VolumeSizes) -> ListItem {
     let observed = row.observed.clone().unwrap_or_default();
     let or_dash = |text: &str| or_dash(text).to_owned();
     let mut cells = vec![
-        row.name.clone(),
+        row.short_name().to_owned(),
         or_dash(&row.node),
         or_dash(&observed.driver),
-        or_dash(&row.service),
+        row.anonymous_mount().unwrap_or_else(|| or_dash(&row.service)),
         or_dash(&observed.users.join(", ")),
         status(row).to_owned(),
     ];
@@ -183,6 +198,7 @@ fn status(row: &VolumeRow) -> &'static str {
     match (&row.record, &row.observed) {
         (Some(record), _) if record.copying().is_some() => "being moved",
         (Some(_), _) if row.node.is_empty() => "its node has left the cluster",
+        (Some(_), _) if row.host_path().is_some() => "host path",
         (Some(_), None) if row.node_responded => "missing on its node",
         (Some(_), None) => "no report from its node",
         (Some(record), _) if record.problem() == Some(CopyProblem::Replaced) => "deleted and created again",
@@ -203,6 +219,10 @@ fn to_json(row: &VolumeRow) -> Value {
         "CreatedAt": (observed.created_at.as_ms() > 0).then(|| inspect::time(observed.created_at)),
         "SizeBytes": observed.size_bytes, "UsedBy": observed.users,
         "KnownSince": record.map(|record| inspect::time(record.meta.created_at)), "Status": status(row),
+        "Origin": row.origin().map(|origin| json!({
+            "Type": if origin.storage.is_anonymous_volume() { "anonymous" } else { "bind" },
+            "Service": origin.service, "Path": origin.path,
+        })),
         "MoveError": record.and_then(move_error),
     });
     with_old_keys(Output::Volume, object)
@@ -259,21 +279,44 @@ fn filters(args: &VolumeRmArgs) -> Vec<String> {
     names.chain(node).collect()
 }
 
+/// Describes the rows in a message, such as `volume shop_data on node h1`.
+pub(super) fn describe<'r>(rows: impl IntoIterator<Item = &'r VolumeRow>) -> String {
+    let describe = |row: &VolumeRow| match (row.host_path(), row.anonymous_mount()) {
+        (Some(path), _) => format!("{path} on node {}", row.node),
+        (None, Some(mount)) => format!("volume {} ({mount}) on node {}", row.short_name(), row.node),
+        (None, None) => format!("volume {} on node {}", row.short_name(), row.node),
+    };
+    Vec::from_iter(rows.into_iter().map(describe)).join(", ")
+}
+
+/// Returns the effect of removing the rows, for a confirmation.
+pub(super) fn removal_consequence<'r>(rows: impl IntoIterator<Item = &'r VolumeRow>) -> String {
+    let (paths, volumes): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.host_path().is_some());
+    let mut effects = Vec::new();
+    if !volumes.is_empty() {
+        effects.push(format!(
+            "the data in these volumes will be permanently deleted: {}",
+            describe(volumes)
+        ));
+    }
+    if !paths.is_empty() {
+        effects.push(format!(
+            "these host paths keep their files, but their services may then start on other nodes: {}",
+            describe(paths)
+        ));
+    }
+    effects.join("; ")
+}
+
 async fn remove(session: &Session, args: VolumeRmArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let listing = cluster.volumes(filters(&args), VolumeSizes::Skip).await?;
     warn_unresponsive_nodes(&listing);
     let mut targets = Vec::new();
     for name in &args.volumes {
-        let rows = find_by_name(&mut cluster, &listing, name).await?;
-        let describe = |row: &&VolumeRow| format!("{} on node {}", row.name, row.node);
-        targets.extend(rows.iter().map(describe));
+        targets.extend(find_by_name(&mut cluster, &listing, name).await?);
     }
-    let consequence = format!(
-        "the data in these volumes will be permanently deleted: {}",
-        targets.join(", ")
-    );
-    args.confirm.confirm(&consequence).await?;
+    args.confirm.confirm(&removal_consequence(targets)).await?;
     for_each(&args.volumes, async |name| {
         warn(&cluster.remove_volume(name, &args.node).await?.warnings);
         print_line(name);

@@ -66,6 +66,7 @@ pub(super) fn for_arg(path: &[&str], arg: &Arg, stack: Option<&str>) -> ValueSou
         return ValueSource::Names(NameSet::Contexts);
     }
     match noun {
+        _ if id == "project_name" => names_of(NameQuery::Stacks),
         "context" if ["use", "rm", "update"].contains(&verb) && id != "manager" => {
             ValueSource::Names(NameSet::Contexts)
         }

@@ -28,6 +28,8 @@ enum Fault {
     Cut,
     /// The connection stays silent after half of the object.
     Stalled,
+    /// The backup ended with a warning.
+    Unproved,
 }
 
 /// A bucket `s3://b/p` in which every backup has the same content, and a directory with the private key.
@@ -133,6 +135,7 @@ impl MockBucket {
             key: key.clone(),
             prefix: "p".to_owned(),
             size_bytes: self.object.len() as u64,
+            has_warning: self.fault == Fault::Unproved,
             ..Default::default()
         };
         match method {
@@ -276,6 +279,24 @@ async fn interrupted_restore_reports_an_unchanged_volume() {
         INTERRUPTED,
         "the volume is unchanged",
     );
+}
+
+#[tokio::test]
+async fn download_with_a_warning_replaces_no_file() {
+    let bucket = MockBucket::start(&[name(BackupKind::Files, 1)], &archive(), Fault::Unproved).await;
+    std::fs::write(bucket.path("good"), "older").unwrap();
+    for (file, code, expected) in [
+        ("good", FAILURE, "does not replace"),
+        ("new", 0, "ended with a warning"),
+    ] {
+        let (key, file) = (bucket.path("key"), bucket.path(file));
+        let args = format!("backup download db -i {} -o {}", key.display(), file.display());
+        let manager = Arc::clone(&bucket);
+        let output = run(&args, move |method| Ok(manager.manager_response(method)));
+        assert_exit(&output.await, code, expected);
+    }
+    assert_eq!(std::fs::read(bucket.path("good")).unwrap(), b"older");
+    assert_eq!(std::fs::read(bucket.path("good.unproved")).unwrap(), archive());
 }
 
 #[tokio::test]

@@ -14,6 +14,7 @@ mod outcome;
 mod project;
 mod responses;
 mod server;
+mod volumes;
 
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -178,3 +178,72 @@ async fn ps_lists_ended_tasks_only_with_all() {
         );
     }
 }
+
+#[tokio::test]
+async fn short_name_selects_the_stack_of_a_deploy_or_is_refused() {
+    let staging = [
+        VALID,
+        ("staging.env", "COMPOSE_PROJECT_NAME=staging"),
+        ("debug.env", "A=1"),
+    ];
+    let broken = [VALID, (".env", "A='open\nCOMPOSE_PROJECT_NAME=blog\n")];
+    for (files, args) in [
+        (&staging[..], "exec --env-file staging.env api true"),
+        (&staging, "run --env-file staging.env --service api true"),
+        (&staging, "exec --env-file /dev/null api true"),
+        (&broken, "service rm api"),
+        (&staging, "top -p staging"),
+    ] {
+        assert_exit(&run_in(files, args).await.1, USAGE, "--project-name");
+    }
+    for (args, expected) in [
+        ("run --env-file debug.env --service api true", "shop_api"),
+        (
+            "run --env-file staging.env --project-name staging --service api true",
+            "staging_api",
+        ),
+        ("service inspect -p staging api", "staging_api"),
+        ("service inspect -p staging staging_api", "staging_api"),
+        ("service inspect -p staging shop_api", "staging_shop_api"),
+    ] {
+        let (folder, _) = run_in(&staging, args).await;
+        let request = std::fs::read(folder.path().join("GetService")).expect(args);
+        let name = format!("{}{expected}", char::from(u8::try_from(expected.len()).unwrap()));
+        assert!(String::from_utf8_lossy(&request).contains(&name), "{args}");
+    }
+}
+
+#[tokio::test]
+async fn first_deploy_needs_the_environment_file_that_it_expects() {
+    let file = (
+        "compose.yaml",
+        "name: shop\nservices: {db: {image: a, environment: {PASSWORD: $UNSET_PW}}}",
+    );
+    let deploy = "deploy --pull never --detach";
+    let (folder, output) = run_in(&[file], deploy).await;
+    assert_exit(
+        &output,
+        FAILURE,
+        "UNSET_PW (for environment.PASSWORD of service db)",
+    );
+    assert!(!folder.path().join("DeployStack").exists());
+    assert_exit(&run_in(&[file, (".env", "A=1")], deploy).await.1, 0, "UNSET_PW");
+    assert_exit(
+        &run_in(&[file], &format!("{deploy} --allow-unset")).await.1,
+        0,
+        "UNSET_PW",
+    );
+}
+
+#[tokio::test]
+async fn deploy_names_the_mark_that_frees_a_new_service() {
+    let file = (
+        "compose.yaml",
+        "name: shop\nservices: {db: {image: a, volumes: ['/srv/db:/db']}}",
+    );
+    for flag in ["--detach", "--dry-run"] {
+        let (_, output) = run_in(&[file], &format!("deploy --pull never {flag}")).await;
+        let text = assert_exit(&output, 0, "x-shoal.data: {/db: per-node}");
+        assert!(!text.contains("warning"), "{text}");
+    }
+}

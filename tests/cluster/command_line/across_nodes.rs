@@ -8,7 +8,7 @@ use shoal_bed::registry::{Access, PASSWORD, Registry, USER};
 use shoal_bed::{Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
-use super::project::stack_stop_refuses_while_an_anonymous_volume_is_out_of_reach;
+use super::project::stack_stop_keeps_an_anonymous_volume_that_is_out_of_reach;
 use super::tables::lists_fit_the_terminal_and_follow_changes;
 use super::task_access::{cp_keeps_its_memory_and_its_target, port_forward_outlives_a_reset_and_a_task};
 use super::{TIMEOUT, expect_output, interrupted_after};
@@ -23,7 +23,7 @@ shoal_tests::scenarios!(
         port_forward_outlives_a_reset_and_a_task,
         cp_keeps_its_memory_and_its_target,
         lists_fit_the_terminal_and_follow_changes,
-        stack_stop_refuses_while_an_anonymous_volume_is_out_of_reach,
+        stack_stop_keeps_an_anonymous_volume_that_is_out_of_reach,
         stored_credentials_are_used_after_a_reschedule,
     ]
 );

@@ -80,7 +80,7 @@ pub(super) fn project_commands_take_short_names_and_keep_the_secret(cluster: &Cl
     assert_eq!(container()?, "");
     shoal(deploy, &["converged"])?;
     shoal("exec db ls /data", &["kept"])?;
-    anonymous_volume_is_not_lost_silently(cluster)
+    anonymous_volume_outlives_its_task(cluster)
 }
 
 /// Runs commands of `shoal` in a project's directory. Each has its arguments, its exit code, and a part of its output.
@@ -96,7 +96,7 @@ fn run_in(cluster: &Cluster, directory: &str, commands: &[(&str, i32, &str)]) ->
     Ok(())
 }
 
-fn anonymous_volume_is_not_lost_silently(cluster: &Cluster) -> Result<()> {
+fn anonymous_volume_outlives_its_task(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     host.sh("sed -i 's|:/data.|&, /cache|' desk/compose.yaml")?;
     run_in(
@@ -104,16 +104,33 @@ fn anonymous_volume_is_not_lost_silently(cluster: &Cluster) -> Result<()> {
         "desk",
         &[
             ("deploy --resolve-image never", SUCCESS, "converged"),
-            ("restart db", FAILURE, "would lose the files in /cache"),
-            ("service restart db", FAILURE, "would lose the files in /cache"),
+            ("exec db sh -c 'echo kept >/cache/desk'", SUCCESS, ""),
+            ("restart db", SUCCESS, ""),
+            ("service restart db", SUCCESS, ""),
             ("service update --force db", SUCCESS, "converged"),
             ("service rollback db", FAILURE, "was a restart"),
-            ("down", SUCCESS, "anonymous volumes are deleted"),
+            ("exec db cat /cache/desk", SUCCESS, "kept"),
+            ("volume ls", SUCCESS, "desk_db:/cache"),
+            ("down", SUCCESS, "(desk_db:/cache)"),
             ("deploy --resolve-image never", SUCCESS, "converged"),
+            ("exec db cat /cache/desk", SUCCESS, "kept"),
             ("down --volumes --force", SUCCESS, "removed"),
         ],
     )?;
-    host.expect_failure("docker volume inspect desk_data").map(drop)
+    host.expect_failure("docker volume inspect desk_data")?;
+    assert_eq!(
+        host.sh("find $(docker info -f '{{.DockerRootDir}}')/volumes -name desk")?,
+        ""
+    );
+    run_in(
+        cluster,
+        "desk",
+        &[
+            ("deploy --resolve-image never", SUCCESS, "converged"),
+            ("exec db test ! -e /cache/desk", SUCCESS, ""),
+            ("down --volumes --force", SUCCESS, "removed"),
+        ],
+    )
 }
 
 pub(super) fn stack_restart_and_stop_keep_the_files_of_an_anonymous_volume(cluster: &Cluster) -> Result<()> {
@@ -123,10 +140,7 @@ pub(super) fn stack_restart_and_stop_keep_the_files_of_an_anonymous_volume(clust
          web: {{{service}, volumes: [/cache], depends_on: {{db: {{condition: service_started, restart: true}}}}}}"
     );
     cluster.bed.host(1).put("/root/scratch/compose.yaml", file)?;
-    let write = "exec web sh -c 'echo kept >/cache/file'";
-    let loss = "scratch_web would lose the files in /cache";
-    let question = "deletes anonymous volumes. Continue?";
-    let declined = |arguments| format!("ps && echo n | script -qec 'shoal service {arguments}' /dev/null");
+    let read = ("exec web cat /cache/file", SUCCESS, "kept");
     run_in(
         cluster,
         "scratch",
@@ -134,23 +148,26 @@ pub(super) fn stack_restart_and_stop_keep_the_files_of_an_anonymous_volume(clust
             (
                 "deploy --resolve-image never",
                 SUCCESS,
-                "scratch_web stores /cache in an anonymous volume",
+                "x-shoal.data: {/cache: scratch}",
             ),
-            // A program may write its files only when it stops.
-            ("stack restart scratch web", FAILURE, loss),
-            ("stack stop scratch web", FAILURE, loss),
-            (write, SUCCESS, ""),
-            ("stack restart scratch", FAILURE, loss),
-            ("stack restart SCRATCH DB", FAILURE, loss),
-            ("restart db", FAILURE, loss),
-            ("stack stop scratch", FAILURE, "pass --discard-anonymous-volumes"),
-            ("stack restart scratch other", SUCCESS, "converged"),
-            ("stack stop scratch db", SUCCESS, ""),
+            (
+                "deploy --resolve-image never 2>&1 | grep -c x-shoal.data",
+                FAILURE,
+                "0",
+            ),
+            ("exec web sh -c 'echo kept >/cache/file'", SUCCESS, ""),
+            ("stack restart scratch", SUCCESS, "converged"),
+            read,
+            (
+                "stack restart SCRATCH DB",
+                SUCCESS,
+                "restarted service scratch_web",
+            ),
+            read,
+            ("stack stop scratch", SUCCESS, ""),
             ("stack start scratch", SUCCESS, ""),
-            (&declined("scale web=0"), FAILURE, question),
-            (&declined("update --replicas 0 web"), FAILURE, question),
-            ("exec web cat /cache/file", SUCCESS, "kept"),
-            ("service scale web=0", SUCCESS, loss),
+            read,
+            ("service scale web=0", SUCCESS, ""),
             (
                 "stack start scratch web",
                 FAILURE,
@@ -158,18 +175,11 @@ pub(super) fn stack_restart_and_stop_keep_the_files_of_an_anonymous_volume(clust
             ),
             ("stack start scratch", SUCCESS, "scratch_web has no replicas"),
             ("service scale web=1", SUCCESS, ""),
-            (write, SUCCESS, ""),
-            (
-                "stack restart --discard-anonymous-volumes scratch web",
-                SUCCESS,
-                "",
-            ),
-            ("exec web test ! -e /cache/file", SUCCESS, ""),
-            (write, SUCCESS, ""),
-            ("stack stop --discard-anonymous-volumes scratch", SUCCESS, ""),
+            read,
+            ("stack stop scratch", SUCCESS, ""),
             ("stack restart scratch db", FAILURE, "scratch_db is stopped"),
             ("stack restart scratch", FAILURE, "no tasks to restart"),
-            ("down", SUCCESS, "removed"),
+            ("down --volumes --force", SUCCESS, "removed"),
         ],
     )
 }
@@ -257,32 +267,26 @@ pub(super) fn start_fails_if_the_tasks_crash_in_the_monitor_period(cluster: &Clu
     )
 }
 
-pub(super) fn stack_stop_refuses_while_an_anonymous_volume_is_out_of_reach(cluster: &Cluster) -> Result<()> {
+pub(super) fn stack_stop_keeps_an_anonymous_volume_that_is_out_of_reach(cluster: &Cluster) -> Result<()> {
     let service = "image: 'shoal/idle:1', stop_grace_period: 1s, deploy: {update_config: {monitor: 0s}, \
                    placement: {constraints: [node.hostname==h2]}}";
-    let file = format!("services: {{plain: {{{service}}}, web: {{{service}, volumes: [/cache]}}}}");
+    let file = format!("services: {{web: {{{service}, volumes: [/cache]}}}}");
     cluster.bed.host(1).put("/root/away.yaml", file)?;
     cluster.ok("stack deploy --resolve-image never -c away.yaml away")?;
     cluster.ok("exec away_web sh -c 'echo kept >/cache/file'")?;
 
     let h2 = cluster.bed.host(2);
     h2.sh("systemctl stop shoal-agent")?;
-    let refusal = ["away_web may lose files in /cache", "h2, which does not respond"];
-    for command in [
-        "stack stop away",
-        "stack restart away web",
-        "service restart away_web",
-    ] {
-        expect_output(cluster, &format!("shoal {command}"), FAILURE, &refusal)?;
-    }
-    cluster.ok("stack stop --detach away plain")?;
+    cluster.ok("stack stop --detach away")?;
     h2.sh("systemctl start shoal-agent")?;
+    h2.wait_sh("the task to stop", TIMEOUT, "! docker ps | grep away_web")?;
+    cluster.ok("stack start --detach away")?;
     let read = "shoal exec away_web grep kept /cache/file";
     cluster
         .bed
         .host(1)
         .wait_sh("the file is still there", TIMEOUT, read)?;
-    cluster.ok("stack rm away").map(drop)
+    cluster.ok("stack rm --volumes --force away").map(drop)
 }
 
 pub(super) fn down_keeps_a_volume_that_is_external_or_shared(cluster: &Cluster) -> Result<()> {

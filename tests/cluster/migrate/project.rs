@@ -41,9 +41,15 @@ fn compose_project_keeps_its_volume_and_its_data_directory() -> Result<()> {
     };
     assert_eq!(policy()?, "exited no");
 
+    host.sh("shoal exec blog_web sh -c 'echo second >>/sessions/file'")?;
     assert_output(&migrate(host, "undo blog")?, 0, &["Compose runs blog again"]);
     assert_eq!(policy()?, "running always");
     host.sh("curl -sf 127.0.0.1:8000 && docker exec blog-db-1 wget -qO- web:8000")?;
+
+    assert_eq!(
+        host.sh("docker exec blog-web-1 cat /sessions/file")?,
+        "first\nsecond"
+    );
 
     migrate(host, &format!("move {FILES}"))?.ok()?;
     assert_output(&migrate(host, "finish")?, 2, &["pass --force"]);
@@ -51,6 +57,11 @@ fn compose_project_keeps_its_volume_and_its_data_directory() -> Result<()> {
     assert_eq!(
         host.sh("docker ps --all --quiet --filter name=blog- && shoal exec blog_web cat /uploads/file")?,
         "photo"
+    );
+    cluster.ok("service restart blog_web")?;
+    assert_eq!(
+        host.sh("shoal exec blog_web cat /sessions/file")?,
+        "first\nsecond"
     );
     Ok(())
 }
@@ -67,7 +78,7 @@ fn incomplete_files_are_refused(cluster: &Cluster) -> Result<()> {
     assert_output(&migrate(host, "report")?, 0, &offer);
     assert_output(&migrate(host, "report -c compose.yaml blog")?, 2, &offer);
     host.sh(
-        "touch empty && echo rows >data/table && docker exec blog-web-1 sh -c 'echo photo >/uploads/file'",
+        "touch empty && echo rows >data/table && docker exec blog-web-1 sh -c 'echo photo >/uploads/file; echo first >/sessions/file'",
     )?;
     assert_output(&migrate(host, "report -c compose.yaml blog")?, 8, &offer);
     assert_output(

@@ -59,7 +59,7 @@ pub(super) fn interrupted_input_does_not_end_normally(site: &Offsite) -> Result<
 pub(super) fn backup_fails_or_warns_if_data_is_missing(site: &Offsite) -> Result<()> {
     site.sh(
         "shoal service create --name gaps --no-resolve-image --update-monitor 0s --mount source=gaps,target=/db \
-         --mount type=volume,target=/db/data shoal/idle:1 && shoal exec gaps touch /db/data/rows",
+         --mount type=volume,target=/db/data shoal/idle:1 && shoal exec gaps cp /etc/hostname /db/data/rows",
     )?;
     for (method, code, message) in [
         ("command=false | gzip", ROLLOUT_FAILED, "exited with code 1"),
@@ -78,8 +78,8 @@ pub(super) fn backup_fails_or_warns_if_data_is_missing(site: &Offsite) -> Result
     }
     assert_exit(
         &site.exec("shoal volume backup --live -o gaps.tar.gz gaps")?,
-        SUCCESS,
-        &["may lack data"],
+        1,
+        &["may lack data", "lacks the files in volume"],
     );
     site.sh("shoal service rm gaps").map(drop)
 }

@@ -4,6 +4,7 @@
 use shoal_proto::wire::{self, slot_key::Key};
 
 use super::ClusterClient;
+use super::volume::volume_row;
 
 /// Offset of the short ID, as shown in tables, within a full ID.
 const SHORT_ID_OFFSET: usize = 13;
@@ -185,7 +186,15 @@ impl ClusterClient {
             ..wire::ListVolumesRequest::default()
         };
         let response = self.call(request, async |c, r| c.list_volumes(r).await).await?;
-        let name = |row: wire::VolumeRow| ObjectName::new(row.name, "", format!("on {}", row.hostname));
-        Ok(response.volumes.into_iter().map(name).collect())
+        let name = |row: wire::VolumeRow| {
+            let row = volume_row(row)?;
+            let mount = row.anonymous_mount().map(|mount| mount + " ").unwrap_or_default();
+            Ok(ObjectName::new(
+                row.short_name().to_owned(),
+                "",
+                format!("{mount}on {}", row.node),
+            ))
+        };
+        response.volumes.into_iter().map(name).collect()
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures::{Stream, StreamExt as _};
+use shoal_proto::object::data::DataOrigin;
 use shoal_proto::object::volume::Volume;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire::{self, restore_volume_up as up};
@@ -11,6 +12,9 @@ pub use shoal_proto::wire::{BackupVolumeRequest, MoveVolumesRequest, RestoreVolu
 use super::types::decode;
 use super::{ClusterClient, status_to_error};
 use crate::clock::request_id;
+
+/// The number of digits that a screen shows of a generated name.
+pub const SHORT_NAME_LEN: usize = 12;
 
 /// The result of listing volumes.
 #[derive(Debug, Clone, Default)]
@@ -41,9 +45,36 @@ pub struct VolumeRow {
 }
 
 impl VolumeRow {
-    /// Returns whether the Engine has named the volume. Such a volume is deleted with its task.
-    pub fn is_anonymous(&self) -> bool {
+    /// Returns the mount that the record stands for, if it is an anonymous volume or a host path.
+    pub fn origin(&self) -> Option<&DataOrigin> {
+        self.record.as_ref()?.origin.as_ref()
+    }
+
+    /// Returns the path on the host, if the row is not a volume of the Engine.
+    pub fn host_path(&self) -> Option<&str> {
+        self.record.as_ref()?.host_path()
+    }
+
+    /// Returns whether the Engine has generated the name.
+    pub fn has_generated_name(&self) -> bool {
         self.name.len() == 64 && self.name.bytes().all(|byte| byte.is_ascii_hexdigit())
+    }
+
+    /// Returns the name for a screen. The volume commands accept it too.
+    pub fn short_name(&self) -> &str {
+        if self.has_generated_name() {
+            &self.name[..SHORT_NAME_LEN]
+        } else {
+            &self.name
+        }
+    }
+
+    /// Returns the service and the path of a kept anonymous volume, such as `shop_db:/data`.
+    pub fn anonymous_mount(&self) -> Option<String> {
+        let origin = self
+            .origin()
+            .filter(|origin| origin.storage.is_anonymous_volume())?;
+        Some(format!("{}:{}", origin.service, origin.path))
     }
 }
 
@@ -204,7 +235,7 @@ impl ClusterClient {
     }
 }
 
-fn volume_row(row: wire::VolumeRow) -> anyhow::Result<VolumeRow> {
+pub(super) fn volume_row(row: wire::VolumeRow) -> anyhow::Result<VolumeRow> {
     Ok(VolumeRow {
         name: row.name,
         node_id: row.node_id,

@@ -17,6 +17,8 @@ pub struct UnsetUse {
     pub key: String,
     /// Name of the unset variable.
     pub variable: String,
+    /// Whether the variable is only passed on by its name, so that it stays unset and blanks nothing.
+    pub is_passthrough: bool,
 }
 
 /// Returns the first unset variable under each service key of the merged tree.
@@ -25,12 +27,13 @@ pub(super) fn find(tree: &Node, reader: &ModelReader<'_>) -> Vec<UnsetUse> {
     let services = tree.as_map().and_then(|root| root.get("services"));
     for (service, body) in services.into_iter().flat_map(entries) {
         for (key, value) in entries(body) {
-            for (key, variable) in unset_under_key(key, value, reader) {
+            for (key, variable, is_passthrough) in unset_under_key(key, value, reader) {
                 let service = service.to_owned();
                 uses.push(UnsetUse {
                     service,
                     key,
                     variable,
+                    is_passthrough,
                 });
             }
         }
@@ -38,12 +41,12 @@ pub(super) fn find(tree: &Node, reader: &ModelReader<'_>) -> Vec<UnsetUse> {
     uses
 }
 
-/// Returns `(key path, variable)` for the first unset variable under one key of a service. Each entry of
+/// Returns `(key path, variable, is_passthrough)` for the first unset variable under one key of a service. Each entry of
 /// `environment`, `deploy` and `x-shoal` is searched separately.
-fn unset_under_key(key: &str, value: &Node, reader: &ModelReader<'_>) -> Vec<(String, String)> {
+fn unset_under_key(key: &str, value: &Node, reader: &ModelReader<'_>) -> Vec<(String, String, bool)> {
     let mut uses = Vec::new();
     if !matches!(key, "environment" | "deploy" | "x-shoal") {
-        uses.extend(first_unset(value, reader).map(|variable| (key.to_owned(), variable)));
+        uses.extend(first_unset(value, reader).map(|variable| (key.to_owned(), variable, false)));
         return uses;
     }
     for (name, node) in entries(value) {
@@ -54,7 +57,7 @@ fn unset_under_key(key: &str, value: &Node, reader: &ModelReader<'_>) -> Vec<(St
         } else {
             first_unset(node, reader)
         };
-        uses.extend(variable.map(|variable| (format!("{key}.{name}"), variable)));
+        uses.extend(variable.map(|variable| (format!("{key}.{name}"), variable, is_passthrough)));
     }
     uses
 }

@@ -50,6 +50,7 @@ pub(super) fn variables(
         let value = variable
             .value
             .or_else(|| reader.variable(variable.span, &variable.name));
+        let is_passthrough = variable.unset.is_none();
         let unset = variable
             .unset
             .or_else(|| value.is_none().then(|| variable.name.clone()));
@@ -59,6 +60,7 @@ pub(super) fn variables(
                 service: name.to_owned(),
                 key: format!("environment.{}", variable.name),
                 variable: unset,
+                is_passthrough,
             });
         }
         if value.is_some() {

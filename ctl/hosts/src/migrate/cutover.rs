@@ -233,11 +233,9 @@ impl Migration {
             bail!("the services changed during the preparation: {blocker}");
         }
         let now = &again.groups[0];
-        let has_same_hosts = now
-            .workloads
-            .iter()
-            .zip(&group.workloads)
-            .all(|(now, before)| now.data_hosts == before.data_hosts);
+        let has_same_hosts = now.workloads.iter().zip(&group.workloads).all(|(now, before)| {
+            now.data_hosts == before.data_hosts && now.anonymous_volumes == before.anonymous_volumes
+        });
         ensure!(
             now.origin == group.origin && has_same_hosts,
             "the services changed during the preparation: run the command again"

@@ -29,6 +29,9 @@ pub(super) struct Workload {
     pub(super) spec: StackSpec,
     /// For each service that depends on the content of its hosts, the host of each replica.
     pub(super) data_hosts: BTreeMap<String, Vec<String>>,
+    /// For each service that takes over anonymous volumes, their names by their paths in the container.
+    #[serde(default)]
+    pub(super) anonymous_volumes: BTreeMap<String, BTreeMap<String, String>>,
     #[serde(skip)]
     pub(super) findings: MoveFindings,
     /// Has an entry for each service, unless the workload comes from a record.
@@ -194,21 +197,25 @@ impl Workload {
             kind,
             spec,
             data_hosts: BTreeMap::new(),
+            anonymous_volumes: BTreeMap::new(),
             findings: MoveFindings::default(),
             replicas: BTreeMap::new(),
         }
     }
 
     pub(super) fn volume_pins(&self) -> Vec<VolumePin> {
-        let with_volumes = self
-            .spec
-            .services
-            .iter()
-            .filter(|service| local_volumes(service).next().is_some());
+        let with_volumes = self.spec.services.iter().filter(|service| {
+            local_volumes(service).next().is_some() || self.anonymous_volumes.contains_key(&service.name)
+        });
         let pin = |service: &ServiceSpec| {
             Some(VolumePin {
                 service: service.name.clone(),
                 nodes: self.data_hosts.get(&service.name)?.clone(),
+                anonymous_volumes: self
+                    .anonymous_volumes
+                    .get(&service.name)
+                    .cloned()
+                    .unwrap_or_default(),
             })
         };
         with_volumes.filter_map(pin).collect()

@@ -198,6 +198,7 @@ fn place(survey: Survey, observed: &Observation, selection: &Selection) -> anyho
                 replicas: &workload.replicas[&service.name],
                 service,
                 data_hosts: &mut workload.data_hosts,
+                anonymous_volumes: &mut workload.anonymous_volumes,
                 findings: &mut workload.findings,
             };
             planner.share_volumes();
@@ -228,6 +229,7 @@ struct ServicePlanner<'a> {
     replicas: &'a OriginReplicas,
     service: &'a mut ServiceSpec,
     data_hosts: &'a mut BTreeMap<String, Vec<String>>,
+    anonymous_volumes: &'a mut BTreeMap<String, BTreeMap<String, String>>,
     findings: &'a mut MoveFindings,
 }
 

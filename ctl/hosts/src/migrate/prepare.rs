@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, ensure};
 use shoal_client::api::{ClusterClient, ContentKind, DeployOptions, NotFound};
 use shoal_docker_api::stack_of;
+use shoal_proto::level;
 use shoal_proto::object::registry::registry_of;
 use shoal_proto::object::stack::ContentSpec;
 
@@ -133,6 +134,11 @@ async fn submit(
         .into_iter()
         .filter_map(|registry| credentials.get(registry).cloned())
         .collect();
+    // An older manager would ignore these pins, and start the services with empty volumes.
+    ensure!(
+        workload.anonymous_volumes.is_empty() || cluster.level().await? >= level::FIFTH,
+        "this cluster cannot keep the anonymous volumes of {workload}: upgrade it, and run `shoal cluster upgrade --finish`"
+    );
     let mut volume_pins = workload.volume_pins();
     if let (WorkloadKind::Service, [service]) = (workload.kind, &workload.spec.services[..]) {
         return cluster

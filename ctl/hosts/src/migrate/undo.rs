@@ -282,6 +282,13 @@ impl Migration {
     }
 }
 
+/// Returns whether the row is one of the service's local volumes, named or anonymous.
+fn is_volume_of(service: &ServiceSpec, row: &VolumeRow) -> bool {
+    let origin = row.origin().filter(|origin| origin.storage.is_anonymous_volume());
+    origin.is_some_and(|origin| origin.service == service.name)
+        || group::local_volumes(service).any(|name| name == row.name)
+}
+
 /// Fails if the origin, which starts on any volume of the right name, would get a copy that Shoal does not use or trust.
 fn check_copies(service: &ServiceSpec, hosts: &[String], volumes: &[VolumeRow]) -> anyhow::Result<()> {
     for row in volumes.iter().filter(|row| hosts.contains(&row.node)) {
@@ -290,7 +297,7 @@ fn check_copies(service: &ServiceSpec, hosts: &[String], volumes: &[VolumeRow]) 
             .as_ref()
             .is_some_and(|volume| volume.is_spare() || volume.problem().is_some());
         ensure!(
-            !is_doubtful || group::local_volumes(service).all(|name| name != row.name),
+            !is_doubtful || !is_volume_of(service, row),
             "volume {} on {} may not have the current data of {2}: start that service on Shoal first, and see `shoal why {2}`",
             row.name,
             row.node,
@@ -307,9 +314,7 @@ fn current_hosts(
     tasks: &[TaskRow],
     volumes: &[VolumeRow],
 ) -> anyhow::Result<Vec<String>> {
-    let own = volumes
-        .iter()
-        .filter(|row| group::local_volumes(service).any(|name| name == row.name));
+    let own = volumes.iter().filter(|row| is_volume_of(service, row));
     let records: Vec<_> = own
         .filter_map(|row| Some((row.record.as_ref()?, &row.node)))
         .collect();

@@ -24,7 +24,7 @@ use crate::command::volume::backup::{RestoreDestinationArgs, new_spinner};
 pub(super) const DOWNLOAD_HELP: &str = "\
 Writes a volume's files as a gzipped tar archive, and a command's output as the command printed it. The cluster's state
 stays encrypted, for `shoal-manager restore`. A file gets its name only when it is complete, but a pipe may have received
-a part of the backup when the command fails.
+a part of the backup when the command fails. A backup that ended with a warning replaces no file.
 
 Examples:
   shoal backup download shop_data --identity backup.key -o shop.sql
@@ -156,7 +156,11 @@ pub(super) async fn download(session: &Session, args: BackupDownloadArgs) -> any
         "the output is incomplete"
     };
     copy(content, &mut output, consequence).await?;
-    output.commit().context("cannot write the backup")?;
+    if backup.metadata.has_warning {
+        output.commit_unproved()?;
+    } else {
+        output.commit().context("cannot write the backup")?;
+    }
     if is_file {
         print_line(args.output.display());
     }

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{bail, ensure};
-use shoal_client::api::ClusterClient;
+use anyhow::ensure;
 use shoal_client::exit::Exit;
 use shoal_client::session::Session;
 use shoal_proto::object::service::Service;
@@ -24,7 +23,7 @@ pub(crate) async fn run(session: &Session, names: &[String], wait: WaitArgs) -> 
         details.insert(detail.row.service.id.to_string(), detail);
     }
     let services = Vec::from_iter(details.values().map(|detail| &detail.row.service));
-    ensure_only_restarts(&mut cluster, &services).await?;
+    ensure_only_restarts(&services)?;
     for (id, detail) in &details {
         let (service, spec) = (&detail.row.service, detail.forced_spec());
         let updated = cluster
@@ -60,11 +59,8 @@ pub(crate) fn ensure_has_tasks(Service { name, settings, .. }: &Service) -> anyh
     Ok(())
 }
 
-/// Fails if new tasks would differ from restarted containers: they would finish a paused update, or lose an anonymous volume.
-pub(crate) async fn ensure_only_restarts(
-    cluster: &mut ClusterClient,
-    services: &[&Service],
-) -> anyhow::Result<()> {
+/// Fails if new tasks would differ from restarted containers, because they would finish a paused update.
+pub(crate) fn ensure_only_restarts(services: &[&Service]) -> anyhow::Result<()> {
     for service in services {
         let name = &service.name;
         let is_paused =
@@ -73,12 +69,6 @@ pub(crate) async fn ensure_only_restarts(
         ensure!(
             !is_paused || service.release.is_some(),
             "{name} has a paused update, which a restart would continue: see `shoal why {name}`"
-        );
-    }
-    if let Some(volume) = cluster.anonymous_volumes(services).await?.first() {
-        let name = &volume.service;
-        bail!(
-            "{volume}: mount a named volume there, or discard it with `shoal service update --force {name}`"
         );
     }
     Ok(())

@@ -1,13 +1,8 @@
-//! `shoal service scale`, and the check of a scale to zero that it shares with `service update`.
-
-use std::io::IsTerminal as _;
+//! `shoal service scale`.
 
 use clap::Args;
-use shoal_client::api::ClusterClient;
 use shoal_client::exit::{Exit, usage_error};
 use shoal_client::session::Session;
-use shoal_proto::object::service::Service;
-use shoal_terminal::confirm;
 use shoal_terminal::wait::{self, Goal, WaitArgs};
 
 use crate::command::warn;
@@ -32,13 +27,10 @@ pub(super) async fn run(session: &Session, args: ScaleArgs) -> anyhow::Result<Ex
         scales.push(parsed.ok_or_else(|| usage_error(invalid()))?);
     }
     let mut cluster = session.cluster().await?;
-    let (mut ids, mut emptied) = (Vec::new(), Vec::new());
-    for (name, replicas) in &scales {
-        let service = cluster.service(name).await?.row.service;
-        ids.push(service.id.to_string());
-        emptied.extend((*replicas == 0).then_some(service));
+    let mut ids = Vec::new();
+    for (name, _) in &scales {
+        ids.push(cluster.service(name).await?.row.service.id.to_string());
     }
-    confirm_data_loss(&mut cluster, &Vec::from_iter(&emptied)).await?;
     let response = cluster.scale(&scales).await?;
     warn(&response.warnings);
     for (service, replicas) in &scales {
@@ -46,31 +38,4 @@ pub(super) async fn run(session: &Session, args: ScaleArgs) -> anyhow::Result<Ex
             .print_accepted(&format!("{service} scaled to {replicas}\n"));
     }
     wait::services(&mut cluster, ids, Goal::Settled, args.wait).await
-}
-
-/// Asks before a scale to zero discards anonymous volumes, because a person may take it for a pause. Without a terminal it
-/// only warns, because scripts for Swarm rely on the scale.
-pub(super) async fn confirm_data_loss(
-    cluster: &mut ClusterClient,
-    services: &[&Service],
-) -> anyhow::Result<()> {
-    let mut services = services.to_vec();
-    services.retain(|service| service.settings.mode.scale().is_some());
-    if services.is_empty() {
-        return Ok(());
-    }
-    let losses = match cluster.anonymous_volumes(&services).await {
-        Ok(volumes) => Vec::from_iter(
-            volumes
-                .iter()
-                .map(|volume| format!("{volume}; a named volume would keep them")),
-        ),
-        // The scale needs neither the right to list volumes, nor a manager that can.
-        Err(error) => vec![format!("cannot check for anonymous volumes: {error:#}")],
-    };
-    warn(&losses);
-    if losses.is_empty() || !std::io::stdin().is_terminal() {
-        return Ok(());
-    }
-    confirm::prompt("A scale to zero deletes anonymous volumes").await
 }

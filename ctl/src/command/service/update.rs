@@ -19,10 +19,9 @@ use shoal_terminal::render::output::{Format, print_line};
 use shoal_terminal::wait::{self, Goal, WaitArgs, WaitSummary};
 use shoal_text::image;
 
-use super::scale::confirm_data_loss;
-use crate::command::images::{self, ImageResolver};
+use crate::command::images::ImageResolver;
 use crate::command::stack::deploy::print_plan;
-use crate::command::warn;
+use crate::command::{failover, warn};
 use crate::flags::{self, FlagScope};
 
 /// Arguments of `service create`.
@@ -179,7 +178,7 @@ pub(crate) async fn create(session: &Session, args: ServiceCreateArgs) -> anyhow
     let goals = wait::same_goal(vec![created.id], Goal::Converged);
     let result = wait::follow(&mut cluster, goals, &mut summary, async |_| false).await;
     if result.is_ok() {
-        images::warn_about_anonymous_volumes(&mut cluster, [&spec].into_iter()).await;
+        failover::print_notes(&mut cluster, [(None, &spec)]).await;
     }
     summary.finish(Some(wait::CONVERGED), result)
 }
@@ -258,11 +257,9 @@ pub(crate) async fn update(session: &Session, args: ServiceUpdateArgs) -> anyhow
     } else {
         None
     };
+    failover::print_notes(&mut cluster, [(Some(&detail.spec()), &spec)]).await;
     if args.dry_run {
         return dry_run(&mut cluster, &detail, spec, args.wait.format).await;
-    }
-    if spec.settings.mode.scale() == Some(0) {
-        confirm_data_loss(&mut cluster, &[&detail.row.service]).await?;
     }
     let response = cluster
         .update_service(&id, detail.row.service.meta.version, &spec, credential)

@@ -36,9 +36,9 @@ use super::files::ComposeFileArgs;
 use super::locations::ConflictLocations;
 use super::select::SelectArgs;
 use super::{backups, leftovers, outcome, replicas, ship, unset};
-use crate::command::images::{self, ImageResolver, ResolvePolicy};
+use crate::command::images::{ImageResolver, ResolvePolicy};
 use crate::command::ingress::route;
-use crate::command::warn;
+use crate::command::{failover, warn};
 
 /// Arguments of `stack deploy`.
 #[derive(Debug, Args)]
@@ -69,7 +69,7 @@ pub struct StackDeployArgs {
     /// if a changed service is set to roll back
     #[arg(long, value_name = "ACTION")]
     on_failure: Option<FailureActionArg>,
-    /// Deploy even if an unset variable would blank a value of a running service
+    /// Deploy even if an unset variable would blank a running value, or a new one with no environment file
     #[arg(long)]
     allow_unset: bool,
     /// Only show the planned changes and their reasons
@@ -115,6 +115,8 @@ pub(super) struct PreparedStack {
     pub(super) credentials: Vec<RegistryCredential>,
     /// The stack's services before the deploy.
     before: Vec<ServiceRow>,
+    /// The specs of those that the file has, by name.
+    running: BTreeMap<String, ServiceSpec>,
     /// A warning for each service that the file no longer has, and that stays.
     leftovers: Vec<String>,
     /// The file and line of each port, route and backup target, to add to an error that names one.
@@ -201,6 +203,7 @@ pub(super) async fn prepare(
         converted,
         credentials,
         before,
+        running,
         leftovers,
     })
 }
@@ -323,16 +326,13 @@ async fn apply(
         }
         route::print_deployed(&mut cluster, &converted.spec, wait.format).await;
     }
-    // Warn about anonymous volumes last, because only images that a node already has can be inspected.
-    let changes = deployed.changes.iter();
-    let changes = changes.filter(|change| change.action != "unchanged");
-    let changed: BTreeSet<&String> = changes.map(|change| &change.name).collect();
-    let specs = converted
-        .spec
-        .services
-        .iter()
-        .filter(|spec| changed.contains(&spec.name));
-    images::warn_about_anonymous_volumes(&mut cluster, specs).await;
+    // These notes come last, because the nodes now have the images.
+    let specs = converted.spec.services.iter();
+    failover::print_notes(
+        &mut cluster,
+        specs.map(|spec| (prepared.running.get(&spec.name), spec)),
+    )
+    .await;
     summary.finish(label, result)
 }
 
@@ -354,6 +354,12 @@ async fn dry_run(
     let planned = prepared.submit(deploy_options).await?;
     warn(&planned.warnings);
     print_plan(&plan::from_deployment(&planned), format);
+    let specs = prepared.converted.spec.services.iter();
+    failover::print_notes(
+        &mut prepared.cluster,
+        specs.map(|spec| (prepared.running.get(&spec.name), spec)),
+    )
+    .await;
     match format {
         Format::Json => {
             let base_revision = json!({"Type": "plan", "Stack": stack, "Revision": latest_revision});

@@ -75,13 +75,17 @@ pub struct StackCheckArgs {
     stack: Option<String>,
 }
 
-/// Returns the stack of the project in this directory. A project whose files cannot be read counts as none.
-pub(crate) fn current_project() -> Option<String> {
+/// Returns the stack that a deploy with these environment files selects in this directory, and the doubts about its
+/// name. A project whose files cannot be read counts as none.
+pub(crate) fn current_project(env_files: Vec<PathBuf>) -> Option<(String, Vec<String>)> {
     let options = LoadOptions {
         env: process_env(),
+        env_files,
         ..LoadOptions::default()
     };
-    Some(outline::find(&options, &mut Vec::new()).ok()??.name)
+    let mut doubts = Vec::new();
+    let name = outline::find(&options, &mut doubts).ok()??.name;
+    Some((name, doubts))
 }
 
 /// Prints the doubts about the stack's name. With `must_be_certain`, they are errors.

@@ -3,7 +3,7 @@
 
 use anyhow::{bail, ensure};
 use clap::Args;
-use shoal_client::api::{ClusterClient, ServiceRow, StackRunState};
+use shoal_client::api::{ServiceRow, StackRunState};
 use shoal_client::exit::Exit;
 use shoal_client::session::Session;
 use shoal_proto::object::service::Service;
@@ -24,16 +24,6 @@ pub struct StackSelection {
     pub(crate) stack: String,
     /// Only these services of the stack, such as web or shop_web
     pub(crate) services: Vec<String>,
-}
-
-/// Arguments of `stack restart` and `stack stop`, which end running tasks.
-#[derive(Debug, Args)]
-pub struct StackRestartArgs {
-    /// Accept that the data in anonymous volumes is lost
-    #[arg(long)]
-    discard_anonymous_volumes: bool,
-    #[command(flatten)]
-    selection: StackSelection,
 }
 
 impl StackSelection {
@@ -92,33 +82,31 @@ impl StackSelection {
     }
 }
 
-pub(super) async fn restart(session: &Session, args: StackRestartArgs) -> anyhow::Result<Exit> {
-    let check = async |cluster: &mut ClusterClient, rows: &[ServiceRow]| {
-        let stack = &args.selection.stack;
+pub(super) async fn restart(session: &Session, selection: StackSelection) -> anyhow::Result<Exit> {
+    let check = |rows: &[ServiceRow]| {
+        let stack = &selection.stack;
         let ensure_runs =
             |service: &Service| ensure_not_stopped(stack, service).and(ensure_has_tasks(service));
-        let idle = args.selection.count_idle(rows, ensure_runs)?;
+        let idle = selection.count_idle(rows, ensure_runs)?;
         ensure!(
             idle < rows.len().max(1),
             "stack {stack} has no tasks to restart: start it with `shoal stack start {stack}`"
         );
-        args.check_data_loss(cluster, &args.selection.restarted(rows))
-            .await
+        Ok(())
     };
-    run(session, &args.selection, None, check).await
+    run(session, &selection, None, check).await
 }
 
-pub(super) async fn stop(session: &Session, args: StackRestartArgs) -> anyhow::Result<Exit> {
-    let check = async |cluster: &mut ClusterClient, rows: &[ServiceRow]| {
-        let mut stopped = args.selection.select(rows);
+pub(super) async fn stop(session: &Session, selection: StackSelection) -> anyhow::Result<Exit> {
+    let check = |rows: &[ServiceRow]| {
         let is_plain_job = |service: &&Service| service.settings.mode.is_job() && service.runs.is_none();
-        let skipped = Vec::from_iter(stopped.extract_if(.., |service| is_plain_job(service)));
-        if let Some(Service { name, .. }) = skipped.first().filter(|_| !args.selection.services.is_empty()) {
+        let job = selection.select(rows).into_iter().find(is_plain_job);
+        if let Some(Service { name, .. }) = job.filter(|_| !selection.services.is_empty()) {
             bail!("{name} is a job, so it cannot be stopped: remove it with `shoal service rm {name}`");
         }
-        args.check_data_loss(cluster, &stopped).await
+        Ok(())
     };
-    run(session, &args.selection, Some(StackRunState::Stopped), check).await
+    run(session, &selection, Some(StackRunState::Stopped), check).await
 }
 
 pub(super) async fn start(session: &Session, selection: StackSelection) -> anyhow::Result<Exit> {
@@ -127,26 +115,8 @@ pub(super) async fn start(session: &Session, selection: StackSelection) -> anyho
         Some(_) => Ok(()),
         None => ensure_has_tasks(service),
     };
-    let check =
-        async |_: &mut ClusterClient, rows: &[ServiceRow]| selection.count_idle(rows, ensure_runs).map(drop);
+    let check = |rows: &[ServiceRow]| selection.count_idle(rows, ensure_runs).map(drop);
     run(session, &selection, Some(StackRunState::Started), check).await
-}
-
-impl StackRestartArgs {
-    /// Fails if the services' tasks have an anonymous volume.
-    async fn check_data_loss(
-        &self,
-        cluster: &mut ClusterClient,
-        services: &[&Service],
-    ) -> anyhow::Result<()> {
-        if self.discard_anonymous_volumes {
-            return Ok(());
-        }
-        if let Some(volume) = cluster.anonymous_volumes(services).await?.first() {
-            bail!("{volume}: mount a named volume there, or pass --discard-anonymous-volumes");
-        }
-        Ok(())
-    }
 }
 
 /// Stops or starts the services, or restarts them if `state` is `None`. `check` receives the stack's services first.
@@ -158,14 +128,14 @@ pub(crate) async fn run(
         services,
     }: &StackSelection,
     state: Option<StackRunState>,
-    check: impl AsyncFnOnce(&mut ClusterClient, &[ServiceRow]) -> anyhow::Result<()>,
+    check: impl FnOnce(&[ServiceRow]) -> anyhow::Result<()>,
 ) -> anyhow::Result<Exit> {
     let change = async {
         let mut cluster = session.cluster().await?;
         // The argument may be an id, but services are listed by their stack's name.
         let name = cluster.stack(stack).await?.name;
         let result = replicas::track_changes(&mut cluster, &name, async |cluster, before| {
-            check(cluster, before).await?;
+            check(before)?;
             match state {
                 Some(state) => cluster.set_stack_run_state(stack, services.clone(), state).await,
                 None => cluster.restart_stack(stack, services.clone()).await,

@@ -37,7 +37,8 @@ pub struct StackRmArgs {
 /// Flags of `stack rm` and `down`.
 #[derive(Debug, Args)]
 pub struct RemovalFlags {
-    /// Also remove the volumes that the stacks created, with their data; prompts for confirmation
+    /// Also remove the volumes that the stacks created, with their data, and forget their host paths; prompts for
+    /// confirmation
     #[arg(short, long, conflicts_with = "detach")]
     volumes: bool,
     #[command(flatten)]
@@ -93,8 +94,10 @@ async fn remove(session: &Session, removal: StackRmArgs) -> anyhow::Result<Exit>
             return Err(ExitError::with(Exit::Interrupted, "interrupted; the removal continues in the background"));
         }
     };
+    let listed = volumes.refresh(&mut cluster).await;
     volumes.print_kept(args.volumes);
     if args.volumes {
+        listed?;
         volumes.remove(&mut cluster).await?;
     }
     gone.and(result)

@@ -1,5 +1,7 @@
-//! Rejects a deploy in which an unset variable would blank a value of a running service, for example because
-//! the `.env` file is missing.
+//! Rejects a deploy in which an unset variable would blank a value, for example because the `.env` file is missing.
+//!
+//! A deployed value is compared with its new one. A new service or config has nothing to compare with, so it is rejected
+//! only if the project has no environment file at all.
 
 use std::collections::BTreeMap;
 
@@ -24,25 +26,28 @@ pub(super) async fn check_configs(loaded: &LoadedStack, cluster: &mut ClusterCli
             .name
             .clone()
             .unwrap_or_else(|| format!("{}_{key}", loaded.stack));
-        let current = deployed.iter().find(|row| row.name == name)?.versions.last()?;
-        let is_blanked = (config.bytes.as_ref()?.len() as u64) < current.size_bytes;
+        let is_blanked = match deployed.iter().find(|row| row.name == name) {
+            Some(row) => (config.bytes.as_ref()?.len() as u64) < row.versions.last()?.size_bytes,
+            None => loaded.env_files.is_empty(),
+        };
         is_blanked.then(|| format!("{variable} (for config {key})"))
     };
     reject_if_any(loaded.unset_in_configs.iter().filter_map(describe))
 }
 
-/// Rejects the deploy if an unset variable blanks a value of a running service. `desired` holds the services
+/// Rejects the deploy if an unset variable blanks a value of a service. `desired` holds the services
 /// of the file, and `running` the current specs by name.
 pub(super) fn check(
     loaded: &LoadedStack,
     desired: &[ServiceSpec],
     running: &BTreeMap<String, ServiceSpec>,
 ) -> anyhow::Result<()> {
-    let blanks_running_value = |usage: &&UnsetUse| {
+    let blanks_value = |usage: &&UnsetUse| {
         let name = format!("{}_{}", loaded.stack, usage.service);
         match (desired.iter().find(|spec| spec.name == name), running.get(&name)) {
             (Some(desired), Some(running)) => is_blanked(usage, desired, running),
-            _ => false,
+            (Some(_), None) => loaded.env_files.is_empty() && !usage.is_passthrough,
+            (None, _) => false,
         }
     };
     let describe = |usage: &UnsetUse| {
@@ -51,7 +56,7 @@ pub(super) fn check(
             usage.variable, usage.key, usage.service
         )
     };
-    reject_if_any(loaded.unset.iter().filter(blanks_running_value).map(describe))
+    reject_if_any(loaded.unset.iter().filter(blanks_value).map(describe))
 }
 
 fn reject_if_any(blanked: impl Iterator<Item = String>) -> anyhow::Result<()> {
@@ -60,7 +65,7 @@ fn reject_if_any(blanked: impl Iterator<Item = String>) -> anyhow::Result<()> {
         return Ok(());
     }
     anyhow::bail!(
-        "these variables are not set, and the deploy would blank values that are in use: {}. Set them or pass --env-file. If that \
+        "these variables are not set, and the deploy would blank their values: {}. Set them, as in .env, or pass --env-file. If that \
          is intended, write ${{NAME:-}} or pass --allow-unset. Nothing has changed",
         blanked.join(", ")
     )
@@ -181,14 +186,25 @@ mod tests {
                 is_refused,
                 "{body}"
             );
-            assert!(
-                check(
-                    &without_variable,
-                    &services(&without_variable),
-                    &Default::default()
-                )
-                .is_ok(),
-                "a first deploy: {body}"
+        }
+    }
+
+    #[test]
+    fn first_deploy_is_refused_only_without_any_environment_file() {
+        for (body, has_file, is_refused) in [
+            ("environment: {PASSWORD: '${PW}'}", false, true),
+            ("command: serve --password=$PW", false, true),
+            ("environment: {PASSWORD: '${PW}'}", true, false),
+            ("environment: {PASSWORD: '${PW:-}'}", false, false),
+            ("environment: [HTTP_PROXY]", false, false),
+        ] {
+            let mut loaded = loaded(body, &[]);
+            loaded.env_files.extend(has_file.then(|| ".env".to_owned()));
+            let services = convert(&loaded.model, "st").spec.services;
+            assert_eq!(
+                check(&loaded, &services, &Default::default()).is_err(),
+                is_refused,
+                "{body}"
             );
         }
     }

@@ -1,13 +1,15 @@
 //! Volume handling for `stack rm`. Volumes are kept and listed by default, and deleted with `--volumes` after
 //! confirmation.
 
+use std::collections::BTreeMap;
+
 use shoal_client::api::volume::{VolumeRow, VolumeSizes};
 use shoal_client::api::{ClusterClient, NotFound};
 use shoal_client::exit::{Exit, ExitError};
 use shoal_proto::object::stack::NAMESPACE_LABEL;
 use shoal_proto::spec::container::MountKind;
 
-use crate::command::volume::warn_unresponsive_nodes;
+use crate::command::volume::{describe, removal_consequence, warn_unresponsive_nodes};
 use crate::command::warn;
 
 /// The volumes of stacks that are about to be removed.
@@ -15,7 +17,9 @@ use crate::command::warn;
 pub(super) struct StackVolumes {
     /// The names of the stacks.
     stacks: Vec<String>,
-    /// Volumes that the stacks created. Only these may be deleted.
+    /// The stack of each of their services, by the service's name.
+    owners: BTreeMap<String, String>,
+    /// The volumes that the stacks created, and their host paths. Only these may be removed.
     owned: Vec<VolumeRow>,
     /// Volumes that the stacks use but did not create: `external` ones, and those that Swarm or Compose left.
     external: Vec<VolumeRow>,
@@ -29,9 +33,43 @@ impl StackVolumes {
         stacks: &[String],
         services: &[String],
     ) -> anyhow::Result<Self> {
-        let found = cluster.volumes(Vec::new(), VolumeSizes::Skip).await?;
+        let mut owners = BTreeMap::new();
+        for stack in stacks {
+            let rows = cluster.services(vec![format!("stack={stack}")]).await?;
+            owners.extend(rows.into_iter().map(|row| (row.service.name, stack.clone())));
+        }
+        let mut found = cluster.volumes(Vec::new(), VolumeSizes::Skip).await?;
         warn_unresponsive_nodes(&found);
-        Ok(Self::classify(found.rows, stacks, services))
+        found
+            .rows
+            .iter_mut()
+            .for_each(|row| set_stack(row, stacks, &owners));
+        Ok(Self {
+            owners,
+            ..Self::classify(found.rows, stacks, services)
+        })
+    }
+
+    /// Lists the volumes again once the tasks have ended. An untouched anonymous volume has gone with its task, and one
+    /// to which a task wrote as it stopped has got a record.
+    pub(super) async fn refresh(&mut self, cluster: &mut ClusterClient) -> anyhow::Result<()> {
+        let is_same = |a: &VolumeRow, b: &VolumeRow| a.name == b.name && a.node_id == b.node_id;
+        let mut found = cluster.volumes(Vec::new(), VolumeSizes::Skip).await?;
+        self.owned.retain(|old| {
+            found.rows.iter().any(|row| is_same(old, row))
+                || found.unresponsive.iter().any(|(node, _)| *node == old.node)
+        });
+        found
+            .rows
+            .retain(|row| row.origin().is_some() && !self.external.iter().any(|old| is_same(old, row)));
+        for mut row in found.rows {
+            set_stack(&mut row, &self.stacks, &self.owners);
+            if self.stacks.contains(&row.stack) {
+                self.owned.retain(|old| !is_same(old, &row));
+                self.owned.push(row);
+            }
+        }
+        Ok(())
     }
 
     /// Splits `rows` into the volumes that one of `stacks` (names) created, and the other volumes whose data
@@ -44,7 +82,8 @@ impl StackVolumes {
         for row in rows {
             let record = row.record.as_ref();
             let used = record.is_some_and(|volume| services.contains(&volume.service.to_string()));
-            let is_named_after = |stack: &String| row.name.starts_with(&format!("{stack}_"));
+            let name = row.origin().map_or(&row.name, |origin| &origin.service);
+            let is_named_after = |stack: &String| name.starts_with(&format!("{stack}_"));
             let is_adopted = row.stack.is_empty() && stacks.iter().any(is_named_after);
             if stacks.contains(&row.stack) {
                 volumes.owned.push(row);
@@ -85,6 +124,7 @@ impl StackVolumes {
 
     /// Keeps only the volumes of these stacks and services, which are the ones that were removed.
     pub(super) fn keep_only(&mut self, stacks: &[String], services: &[String]) {
+        self.stacks = stacks.to_vec();
         self.owned.retain(|row| stacks.contains(&row.stack));
         let others = Self::classify(std::mem::take(&mut self.external), stacks, services);
         // A spared volume was created by its stack, and stays spared.
@@ -93,22 +133,25 @@ impl StackVolumes {
 
     /// Returns the confirmation prompt that lists the volumes to delete, or `None` if there are none.
     pub(super) fn deletion_prompt(&self) -> Option<String> {
-        let names = describe(self.owned.iter());
-        (!names.is_empty()).then(|| format!("the data in these volumes will be permanently deleted: {names}"))
+        (!self.owned.is_empty()).then(|| removal_consequence(&self.owned))
     }
 
     /// Prints the volumes that are kept, with their nodes: the external ones, and the stacks' own unless
-    /// `deletes_owned` is set.
+    /// `deletes_owned` is set. The files of a host path always stay.
     pub(super) fn print_kept(&self, deletes_owned: bool) {
-        let owned = self.owned.iter().filter(|_| !deletes_owned);
-        let (anonymous, named): (Vec<_>, Vec<_>) = owned.partition(|row| row.is_anonymous());
-        if !anonymous.is_empty() {
-            let names = describe(anonymous.into_iter());
-            warn(&[format!("anonymous volumes are deleted with their tasks: {names}")]);
-        }
-        let names = describe(named.into_iter().chain(&self.external));
-        if !names.is_empty() {
+        // A generated name without a record belongs to a volume that goes with its task.
+        let stays = |row: &&VolumeRow| match deletes_owned {
+            true => row.host_path().is_some(),
+            false => row.record.is_some() || !row.has_generated_name(),
+        };
+        let kept = self.owned.iter().filter(stays).chain(&self.external);
+        let (paths, volumes): (Vec<_>, Vec<_>) = kept.partition(|row| row.host_path().is_some());
+        if !volumes.is_empty() {
+            let names = describe(volumes);
             anstream::eprintln!("volumes kept with their data: {names} (remove with `shoal volume rm`)");
+        }
+        if !paths.is_empty() {
+            anstream::eprintln!("host paths kept with their files: {}", describe(paths));
         }
     }
 
@@ -118,7 +161,8 @@ impl StackVolumes {
         for row in &self.owned {
             match cluster.remove_volume(&row.name, &row.node_id).await {
                 Ok(done) => warn(&done.warnings),
-                Err(error) if row.is_anonymous() && error.is::<NotFound>() => {}
+                // An anonymous volume without a record may have just gone with its task.
+                Err(error) if row.record.is_none() && row.node_responded && error.is::<NotFound>() => {}
                 Err(error) => failed.push(format!("{error:#}")),
             }
         }
@@ -132,9 +176,19 @@ impl StackVolumes {
     }
 }
 
-fn describe<'a>(rows: impl Iterator<Item = &'a VolumeRow>) -> String {
-    let names = rows.map(|row| format!("volume {} on node {}", row.name, row.node));
-    names.collect::<Vec<_>>().join(", ")
+/// Sets the stack of a record that no label assigns to one. The start of a service's name is not enough, because
+/// `shop_old_db` may belong to the stack `shop_old`.
+fn set_stack(row: &mut VolumeRow, stacks: &[String], owners: &BTreeMap<String, String>) {
+    let Some(origin) = row.origin().filter(|_| row.stack.is_empty()) else {
+        return;
+    };
+    let is_owner =
+        |stack: &&String| row.name == format!("{stack}:{}", origin.path) && origin.service != **stack;
+    let stack = match row.host_path() {
+        Some(_) => stacks.iter().find(is_owner),
+        None => owners.get(&origin.service),
+    };
+    row.stack = stack.cloned().unwrap_or_default();
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ use shoal_text::values::format_bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::coverage;
 use crate::command::output_file::OutputFile;
 use crate::command::warn;
 
@@ -47,7 +48,7 @@ pub struct BackupArgs {
     #[arg(long, value_name = "COMMAND", default_value = "", hide_default_value = true)]
     after: String,
     /// Volume name
-    volume: String,
+    pub(super) volume: String,
 }
 
 /// Arguments of `volume restore`.
@@ -56,7 +57,7 @@ pub struct RestoreArgs {
     #[command(flatten)]
     destination: RestoreDestinationArgs,
     /// Volume name
-    volume: String,
+    pub(super) volume: String,
     /// Backup file written by `shoal volume backup`
     #[arg(value_hint = ValueHint::FilePath)]
     file: PathBuf,
@@ -76,13 +77,13 @@ pub(crate) struct RestoreDestinationArgs {
 }
 
 pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Result<Exit> {
-    let output = OutputFile::create(&args.output)?;
+    let mut output = OutputFile::create(&args.output)?;
     let is_file = output.is_file();
     let mut cluster = session.cluster().await?;
     let request = BackupVolumeRequest {
         live: args.live || !args.before.is_empty(),
         name: args.volume.clone(),
-        node: args.node,
+        node: args.node.clone(),
         before: args.before,
         after: args.after,
     };
@@ -92,13 +93,14 @@ pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Resul
         let piece = piece?;
         if !piece.warning.is_empty() {
             warnings.push(format!("the backup may lack data: {}", piece.warning));
-        } else if !piece.bytes.is_empty() {
+        }
+        if !piece.bytes.is_empty() {
             keeps_attributes.get_or_insert_with(|| is_exact(&piece.bytes));
         }
         anyhow::Ok(piece.bytes)
     });
     let bytes = tokio::select! {
-        bytes = write_verified(chunks, output) => bytes?,
+        bytes = write_verified(chunks, &mut output) => bytes?,
         _ = tokio::signal::ctrl_c() => {
             return Err(ExitError::with(Exit::Interrupted, "interrupted; no backup was saved"));
         }
@@ -106,6 +108,12 @@ pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Resul
     warn(&warnings);
     if keeps_attributes == Some(false) {
         warn(&[LOSS_WARNING.to_owned()]);
+    }
+    if warnings.is_empty() {
+        output.commit().context("cannot write the backup")?;
+    } else {
+        output.commit_unproved()?;
+        coverage::check(&mut cluster, &args.volume, &args.node).await?;
     }
     if is_file {
         print_line(args.output.display());
@@ -115,8 +123,8 @@ pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Resul
     Ok(Exit::Success)
 }
 
-/// Writes the chunks to `output`, and commits it if the checksum matches. Returns the size in bytes.
-async fn write_verified<S>(chunks: S, mut output: OutputFile) -> anyhow::Result<u64>
+/// Writes the chunks to `output`, and fails unless the checksum matches. Returns the size in bytes.
+async fn write_verified<S>(chunks: S, output: &mut OutputFile) -> anyhow::Result<u64>
 where
     S: Stream<Item = anyhow::Result<Vec<u8>>>,
 {
@@ -133,7 +141,6 @@ where
         .finish()
         .map_err(|error| anyhow::anyhow!("the received backup is invalid: {error}"))?;
     let bytes = progress.position();
-    output.commit().context("cannot write the backup")?;
     progress.finish_and_clear();
     Ok(bytes)
 }
@@ -257,10 +264,19 @@ fn read_chunks(mut file: File) -> impl Stream<Item = std::io::Result<Vec<u8>>> +
 
 #[cfg(test)]
 mod tests {
-    use futures::stream::iter;
+    use std::path::Path;
+
+    use futures::stream::{Stream, iter};
     use shoal_proto::backup::Checksum;
 
     use super::{Cell, OutputFile, forward, interrupted_message, mpsc, verify_checksum, write_verified};
+
+    async fn save(chunks: impl Stream<Item = anyhow::Result<Vec<u8>>>, path: &Path) -> anyhow::Result<u64> {
+        let mut output = OutputFile::create(path)?;
+        let bytes = write_verified(chunks, &mut output).await?;
+        output.commit()?;
+        Ok(bytes)
+    }
 
     fn chunks(bytes: &[u8]) -> Vec<anyhow::Result<Vec<u8>>> {
         bytes.chunks(10).map(|chunk| Ok(chunk.to_vec())).collect()
@@ -280,9 +296,7 @@ mod tests {
         disconnected.truncate(3);
         disconnected.push(Err(anyhow::anyhow!("the node went away")));
         for broken in [chunks(&complete[..30]), disconnected] {
-            write_verified(iter(broken), OutputFile::create(&path).unwrap())
-                .await
-                .unwrap_err();
+            save(iter(broken), &path).await.unwrap_err();
             assert_eq!(std::fs::read(&path).unwrap(), b"older");
             assert_eq!(
                 std::fs::read_dir(dir.path()).unwrap().count(),
@@ -291,9 +305,7 @@ mod tests {
             );
         }
         // A complete stream replaces it.
-        let bytes = write_verified(iter(chunks(&complete)), OutputFile::create(&path).unwrap())
-            .await
-            .unwrap();
+        let bytes = save(iter(chunks(&complete)), &path).await.unwrap();
         assert_eq!(bytes, complete.len() as u64);
         assert_eq!(std::fs::read(&path).unwrap(), complete);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
@@ -306,10 +318,8 @@ mod tests {
         let mut sum = Checksum::default();
         sum.update(b"files");
         let complete = [b"files".as_slice(), &sum.finish()].concat();
-        let null = std::path::Path::new("/dev/null");
-        write_verified(iter(chunks(&complete)), OutputFile::create(null).unwrap())
-            .await
-            .unwrap();
+        let null = Path::new("/dev/null");
+        save(iter(chunks(&complete)), null).await.unwrap();
         assert!(
             !std::fs::metadata(null).unwrap().is_file(),
             "/dev/null was not replaced"
@@ -320,9 +330,7 @@ mod tests {
         let (path, link) = (dir.path().join("db.tar.gz"), dir.path().join("newest"));
         std::fs::write(&path, "older").unwrap();
         std::os::unix::fs::symlink(&path, &link).unwrap();
-        write_verified(iter(chunks(&complete)), OutputFile::create(&link).unwrap())
-            .await
-            .unwrap();
+        save(iter(chunks(&complete)), &link).await.unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), complete);
         assert!(std::fs::symlink_metadata(&link).unwrap().is_symlink());
 

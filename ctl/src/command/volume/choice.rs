@@ -13,7 +13,8 @@ that run on another copy stop, and start on the chosen one. No data is copied or
 
 Examples:
   shoal volume use --node h2 shop_data
-  shoal volume use --empty --node h1 shop_cache";
+  shoal volume use --empty --node h1 shop_cache
+  shoal volume use --node h2 shop:/srv/db    # after you have copied the files of a host path to h2";
 
 /// Arguments of `volume use`.
 #[derive(Debug, Args)]
@@ -31,7 +32,7 @@ pub struct VolumeUseArgs {
     wait: WaitArgs,
     /// Volume names. To change the node, name all volumes of a service together
     #[arg(required = true, value_name = "VOLUME")]
-    volumes: Vec<String>,
+    pub(super) volumes: Vec<String>,
 }
 
 pub(super) async fn run(session: &Session, args: VolumeUseArgs) -> anyhow::Result<Exit> {

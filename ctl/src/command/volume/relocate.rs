@@ -44,7 +44,7 @@ pub struct MoveArgs {
     wait: WaitArgs,
     /// Volumes to move. Name all volumes of a service together
     #[arg(required = true, value_name = "VOLUME")]
-    volumes: Vec<String>,
+    pub(super) volumes: Vec<String>,
 }
 
 pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<Exit> {

@@ -71,19 +71,13 @@ async fn plan_service(
     plan.call.check_rights(operator, stack)?;
     plan.depend_on_spec(service);
     match plan.call {
-        ActionCall::Scale(current) => {
-            plan.scale(&detail, current, request.replicas.unwrap_or(current))?;
-            if request.replicas == Some(0) {
-                plan.warn_about_lost_files(cluster, &[service]).await?;
-            }
-        }
+        ActionCall::Scale(current) => plan.scale(&detail, current, request.replicas.unwrap_or(current))?,
         ActionCall::Restart | ActionCall::RerunJob => {
             // Version zero matches any, so the progress of a rollout cannot fail the dry run.
             cluster
                 .validate_service(&detail.forced_spec(), Some((&service.name, 0)))
                 .await?;
             plan.restart(&detail);
-            plan.warn_about_lost_files(cluster, &[service]).await?;
         }
         ActionCall::RunScheduledJob => plan.run_job(&detail.row),
         ActionCall::RollBack(_) => {
@@ -136,8 +130,6 @@ async fn plan_stack(
                 plan.depend_on_spec(&detail.row.service);
                 plan.restart(&detail);
             }
-            let services = Vec::from_iter(rows.iter().map(|row| &row.service));
-            plan.warn_about_lost_files(cluster, &services).await?;
         }
         _ => plan.control_releases(cluster, &rows).await?,
     }
@@ -263,17 +255,6 @@ impl ActionPlan {
                 ));
             }
         }
-    }
-
-    async fn warn_about_lost_files(
-        &mut self,
-        cluster: &mut ClusterClient,
-        services: &[&Service],
-    ) -> anyhow::Result<()> {
-        for volume in cluster.anonymous_volumes(services).await? {
-            self.warnings.push(format!("{volume}."));
-        }
-        Ok(())
     }
 
     fn run_job(&mut self, row: &ServiceRow) {

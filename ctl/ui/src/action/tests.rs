@@ -120,18 +120,6 @@ async fn every_action_sends_the_same_request_as_its_command() {
 }
 
 #[tokio::test]
-async fn a_restart_warns_of_the_files_that_it_discards() {
-    let mock = MockCluster::start(MockState::anonymous_volume).await;
-    for action in ["restart&service=shop_api", "restart&stack=shop"] {
-        let dialog = mock.show(action).await.unwrap();
-        assert!(
-            dialog.contains("shop_api would lose the files in /cache"),
-            "{dialog}"
-        );
-    }
-}
-
-#[tokio::test]
 async fn a_rollback_to_a_failed_revision_says_so() {
     let mock = MockCluster::start(|state| {
         state.deploy_outcome = Some(DeployOutcome {

@@ -66,12 +66,18 @@ pub(super) fn volume_table(
                 format_bytes(success.size_bytes),
                 success.target
             )),
+            None if volume.host_path().is_some() => Cell::default(),
             None if backups.is_none() => Cell::text("unknown"),
             None if series.is_none() => Cell::text("not configured"),
             None => Cell::text("none"),
         };
+        let name = match (volume.anonymous_mount(), volume.host_path()) {
+            (Some(mount), _) => Cell::text(volume.short_name()).with_note(&mount),
+            (None, Some(_)) => Cell::text(&volume.name).with_note("host path"),
+            (None, None) => Cell::text(volume.short_name()),
+        };
         let cells = [
-            Cell::text(&volume.name),
+            name,
             Cell::object("node", &volume.node),
             Cell::object("service", &volume.service),
             last_backup,

@@ -6,7 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use shoal_proto::id::NodeId;
+use shoal_proto::id::{NodeId, ServiceId};
+use shoal_proto::object::data::{DataOrigin, Storage};
 use shoal_proto::object::service::{Slot, SlotKey};
 use shoal_proto::object::volume::Volume;
 
@@ -14,20 +15,35 @@ use super::{PlanContext, volume_copy};
 use crate::scheduler::volumes::node_bound;
 use crate::state::{Change, Object, Transaction};
 
-/// The node of each replica, from slot 1 on, by service name.
-pub type VolumePins = BTreeMap<String, Vec<NodeId>>;
+/// The pins of a request, by service name.
+pub type VolumePins = BTreeMap<String, VolumePin>;
+
+/// The location of a new service's data.
+#[derive(Debug, Clone)]
+pub struct VolumePin {
+    /// The node of each replica, from slot 1 on.
+    pub nodes: Vec<NodeId>,
+    /// The anonymous volumes that the first replica takes over: each name, by its path in the container.
+    pub anonymous_volumes: BTreeMap<String, String>,
+}
 
 /// Adds the slots and volume records for the pinned services that `transaction` creates.
 pub fn add(plan: &mut PlanContext<'_>, transaction: &mut Transaction, pins: &VolumePins) {
-    let (mut pinned, mut revisions) = (Vec::new(), BTreeMap::new());
+    let (mut pinned, mut revisions, mut heirs) = (Vec::new(), BTreeMap::new(), Vec::new());
     for change in &transaction.changes {
         match change {
             Change::Put(Object::Service(service)) if plan.state.service(service.id).is_none() => {
-                pinned.extend(pins.get(&service.name).map(|nodes| (service.revision, nodes)));
+                if let Some(pin) = pins.get(&service.name) {
+                    pinned.push((service.revision, &pin.nodes));
+                    heirs.push((service.id, service.name.clone(), pin));
+                }
             }
             Change::Put(Object::Revision(revision)) => drop(revisions.insert(revision.id, revision.clone())),
             _ => {}
         }
+    }
+    for (id, name, pin) in heirs {
+        add_anonymous(plan, transaction, (id, &name), pin);
     }
     // The owning service of each chosen copy, by volume name and node.
     let mut copies: BTreeMap<&str, BTreeMap<NodeId, _>> = BTreeMap::new();
@@ -57,5 +73,46 @@ pub fn add(plan: &mut PlanContext<'_>, transaction: &mut Transaction, pins: &Vol
             let record = Volume::new(plan.ids.volume(plan.now), name, node, service);
             transaction.put(volume_copy::pinned(plan, &record).unwrap_or(record));
         }
+    }
+}
+
+/// Records the pin's anonymous volumes as if a task of the service had written to them.
+fn add_anonymous(
+    plan: &mut PlanContext<'_>,
+    transaction: &mut Transaction,
+    (service, service_name): (ServiceId, &str),
+    pin: &VolumePin,
+) {
+    let Some(&node) = pin.nodes.first() else {
+        return;
+    };
+    for (path, name) in &pin.anonymous_volumes {
+        let origin = Some(DataOrigin {
+            service: service_name.to_owned(),
+            slot: 1,
+            path: path.clone(),
+            storage: Storage::Written,
+        });
+        let is_chosen = |volume: &Volume| volume.name == *name && volume.node == node;
+        // An earlier move can have left another volume for this path. It stays, as a volume without a service.
+        for other in plan
+            .state
+            .volumes()
+            .filter(|other| other.origin == origin && !is_chosen(other))
+        {
+            transaction.put(Volume {
+                origin: None,
+                ..Volume::clone(other)
+            });
+        }
+        let record = match plan.state.volumes_named(name).find(|volume| is_chosen(volume)) {
+            Some(earlier) => Volume::clone(earlier),
+            None => Volume::new(plan.ids.volume(plan.now), name, node, service),
+        };
+        transaction.put(Volume {
+            service,
+            origin,
+            ..volume_copy::pinned(plan, &record).unwrap_or(record)
+        });
     }
 }

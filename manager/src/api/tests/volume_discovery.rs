@@ -214,6 +214,7 @@ async fn pin_selects_one_of_several_copies() {
         volume_pin: Some(wire::VolumePin {
             service: "web".to_owned(),
             nodes: nodes.iter().map(ToString::to_string).collect(),
+            ..Default::default()
         }),
         ..create_request(number, web_with_volume("db"))
     };
@@ -228,5 +229,42 @@ async fn pin_selects_one_of_several_copies() {
     control.create_service(pinned_to(5, &["host2"])).await.unwrap();
     assert_eq!(wait_for_placement(&mut control).await, "host2");
     agent_tasks.iter().for_each(tokio::task::JoinHandle::abort);
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn pin_records_an_anonymous_volume() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let name = "a".repeat(64);
+    let agent = FakeAgent::join(&fixture, "host1").await;
+    let agent_task = tokio::spawn(run_fake_agent(agent, disk(&[&name])));
+    let taking_over = |number, volume: &str| wire::CreateServiceRequest {
+        volume_pin: Some(wire::VolumePin {
+            service: "web".to_owned(),
+            nodes: vec!["host1".to_owned()],
+            anonymous_volumes: [("/rows".to_owned(), volume.to_owned())].into(),
+        }),
+        ..create_request(number, web_with_volume("db"))
+    };
+    let refusal = control.create_service(taking_over(1, "named")).await.unwrap_err();
+    assert_eq!(refusal.code(), Code::InvalidArgument);
+    control.create_service(taking_over(2, &name)).await.unwrap();
+    let listed = control
+        .list_volumes(wire::ListVolumesRequest::default())
+        .await
+        .unwrap();
+    let row = listed
+        .into_inner()
+        .volumes
+        .into_iter()
+        .find(|row| row.name == name)
+        .unwrap();
+    let origin = row.known.unwrap().origin.unwrap();
+    assert_eq!(
+        (&*row.hostname, &*origin.service, &*origin.path),
+        ("host1", "web", "/rows")
+    );
+    agent_task.abort();
     fixture.manager.stop().await;
 }

@@ -1,4 +1,4 @@
-# A project for `docker compose`, with a volume, a data directory and a fixed subnet.
+# A project for `docker compose`, with a named and an anonymous volume, a data directory and a fixed subnet.
 services:
   web:
     image: shoal/web:1
@@ -6,7 +6,7 @@ services:
     environment: {PASSWORD: "${PASSWORD}"}
     restart: always
     depends_on: [db]
-    volumes: ["uploads:/uploads"]
+    volumes: ["uploads:/uploads", /sessions]
   db:
     image: shoal/idle:1
     restart: always

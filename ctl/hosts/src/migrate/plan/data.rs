@@ -1,7 +1,9 @@
 //! Finds the host of a service's volumes and host paths, and the data that a move would lose.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
+use shoal_proto::object::service::SchedulingMode;
 use shoal_proto::spec::container::{Mount, MountKind, SHARED_VOLUME_LABEL};
 
 use super::ServicePlanner;
@@ -162,13 +164,31 @@ impl ServicePlanner<'_> {
         ))
     }
 
-    /// Blocks a service whose containers have an anonymous volume. An image's tag does not show that: it can name another
-    /// image on each node, and another one than a container has.
+    /// Hands the anonymous volumes of a project's single replica to its service, and blocks a single replica that would
+    /// lose one. Swarm deletes them with its task, on a host whose Engine is out of reach, and could not take them back.
+    ///
+    /// An image's tag does not show them: it can name another image on each node, and another one than a container has.
     pub(super) fn check_anonymous_volumes(&mut self) {
-        let (name, discards) = (&self.name, self.selection.discard_anonymous_volumes);
-        let is_lost = |mounted: &&MountedVolume| {
+        let (name, settings) = (&self.name, &self.service.settings);
+        // The volumes of any other service go with its tasks, also in Shoal.
+        let is_single = matches!(settings.mode, SchedulingMode::Replicated { replicas: ..=1 });
+        let discards = self.selection.discard_anonymous_volumes || !is_single;
+        let can_keep = self.kind == WorkloadKind::Project
+            && !discards
+            && settings.release.is_none()
+            && self.replicas.containers.len() == 1;
+        let is_at_stake = |mounted: &&MountedVolume| {
             group::is_anonymous(&mounted.volume)
+                && settings.data_scope(&mounted.destination).is_none()
                 && group::mounts(self.service).all(|mount| mount.volume() != Some(mounted.volume.as_str()))
+        };
+        // A mount that the files have gained would hide the volume.
+        let is_visible = |path: &str| {
+            let mut mounts =
+                group::mounts(self.service).filter(|mount| Path::new(&mount.destination) == Path::new(path));
+            !path.is_empty()
+                && mounts
+                    .all(|mount| matches!(&mount.kind, MountKind::Volume { name, .. } if name.is_empty()))
         };
         let describe = |mounted: &MountedVolume| match mounted.destination.as_str() {
             "" => format!("directory (volume {:.12})", mounted.volume),
@@ -185,7 +205,15 @@ impl ServicePlanner<'_> {
                 .mounts
                 .iter()
                 .filter(|mounted| mounted.container == container.name);
-            paths.extend(own.filter(is_lost).map(describe));
+            for mounted in own.filter(is_at_stake) {
+                if can_keep && is_visible(&mounted.destination) {
+                    let kept = self.anonymous_volumes.entry(name.clone()).or_default();
+                    kept.insert(mounted.destination.clone(), mounted.volume.clone());
+                    self.data_hosts.insert(name.clone(), vec![container.host.clone()]);
+                } else {
+                    paths.insert(describe(mounted));
+                }
+            }
         }
         match list(paths) {
             paths if paths.is_empty() => {}

@@ -167,6 +167,9 @@ fn run(world: &Value, line: &str) -> anyhow::Result<String> {
             .flat_map(|workload| workload.volume_pins())
         {
             text += &format!("pin {} to {}\n", pin.service, list(&pin.nodes));
+            for (path, volume) in &pin.anonymous_volumes {
+                text += &format!("keep {path} in volume {volume:.12}\n");
+            }
         }
         for template in plan.pulls.iter().map(|service| &service.template) {
             text += &format!(

@@ -38,7 +38,6 @@ pub(super) struct MockState {
     pub(super) deploy_outcome: Option<DeployOutcome>,
     /// The simulated result of a drain for the service's task.
     pub(super) drain_result: &'static str,
-    pub(super) volumes: wire::ListVolumesResponse,
     pub(super) failure: Option<Status>,
 }
 
@@ -56,7 +55,6 @@ impl MockState {
             stack_revisions: 2,
             deploy_outcome: None,
             drain_result: "moves",
-            volumes: Default::default(),
             failure: None,
         };
         state.service.previous_revision = Some(revision_id(1));
@@ -102,22 +100,6 @@ impl MockState {
             timeout_ms: None,
             deadline_ms: JobSchedule::DEFAULT_DEADLINE_MS,
         }));
-    }
-
-    pub(super) fn anonymous_volume(&mut self) {
-        let user = wire::VolumeUser {
-            container: "shop_api.1.task".to_owned(),
-            destination: "/cache".to_owned(),
-            ..Default::default()
-        };
-        self.volumes.volumes.push(wire::VolumeRow {
-            name: "a".repeat(64),
-            seen: Some(wire::VolumeSeen {
-                users: vec![user],
-                ..Default::default()
-            }),
-            ..Default::default()
-        });
     }
 
     fn revision(&self, number: u64) -> wire::Revision {
@@ -178,7 +160,6 @@ impl MockState {
                 ..Default::default()
             }
             .encode_to_vec(),
-            "ListVolumes" => self.volumes.encode_to_vec(),
             "GetNode" => wire::Node::from(&self.node).encode_to_vec(),
             "GetStack" => responses::stack(&history.collect::<Vec<_>>()),
             "RollbackStack" => responses::deployed_service("rolled back"),

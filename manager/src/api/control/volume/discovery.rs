@@ -17,7 +17,7 @@ use shoal_core::ops::access::name_pattern;
 use shoal_core::ops::required_grant::RequiredGrant;
 use shoal_core::ops::service::privilege::existing_volume_access;
 use shoal_core::ops::volume_copy::{self, Sightings};
-use shoal_core::ops::volume_pin::{self, VolumePins};
+use shoal_core::ops::volume_pin::{self, VolumePin, VolumePins};
 use shoal_core::scheduler::filter::PlacementRequest;
 use shoal_core::scheduler::volumes::node_bound;
 use shoal_core::state::predicates::is_lost;
@@ -70,6 +70,7 @@ pub(crate) async fn discover(
     pins: &[wire::VolumePin],
 ) -> Result<DiscoveredVolumes, Status> {
     let state = api.state();
+    check_pin_rights(context, pins)?;
     let pins = resolve_pins(&state, services, pins)?;
     // Collect the volumes that require a query to the nodes.
     let unrecorded_mounts = unrecorded_mounts(&state, services, &pins);
@@ -158,15 +159,37 @@ fn pinned_names<'a>(services: &'a [ServiceSpec], pins: &VolumePins) -> BTreeSet<
     pinned.flat_map(|service| node_bound(&service.template)).collect()
 }
 
+/// A generated name does not show the stack that owns a volume, so only an admin may hand it to a service.
+fn check_pin_rights(context: &WriteContext, pins: &[wire::VolumePin]) -> Result<(), Status> {
+    let is_restricted = context
+        .caller
+        .as_ref()
+        .is_some_and(|caller| caller.restricted().is_some());
+    if is_restricted && pins.iter().any(|pin| !pin.anonymous_volumes.is_empty()) {
+        return Err(Status::permission_denied(
+            "only an admin can give an existing anonymous volume to a service",
+        ));
+    }
+    Ok(())
+}
+
 fn resolve_pins(
     state: &State,
     services: &[ServiceSpec],
     pins: &[wire::VolumePin],
 ) -> Result<VolumePins, Status> {
-    let resolve = |wire::VolumePin { service, nodes }: &wire::VolumePin| {
+    let resolve = |pin: &wire::VolumePin| {
+        let (service, nodes) = (&pin.service, &pin.nodes);
+        let is_plain = |(path, name): (&String, &String)| {
+            path.starts_with('/') && name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+        };
+        let has_volume = |spec: &ServiceSpec| match pin.anonymous_volumes.is_empty() {
+            true => node_bound(&spec.template).next().is_some(),
+            false => spec.settings.mode.is_single() && pin.anonymous_volumes.iter().all(is_plain),
+        };
         let spec = services
             .iter()
-            .find(|spec| spec.name == *service && node_bound(&spec.template).next().is_some());
+            .find(|spec| spec.name == *service && has_volume(spec));
         let replicas = spec.and_then(|spec| spec.settings.mode.scale());
         if !replicas.is_some_and(|replicas| (1..=replicas.max(1)).contains(&(nodes.len() as u64))) {
             return Err(Status::invalid_argument(format!(
@@ -175,7 +198,11 @@ fn resolve_pins(
             )));
         }
         let ids = nodes.iter().map(|node| Ok(refs::node(state, node)?.id));
-        Ok((service.clone(), ids.collect::<Result<_, Status>>()?))
+        let resolved = VolumePin {
+            nodes: ids.collect::<Result<_, Status>>()?,
+            anonymous_volumes: pin.anonymous_volumes.clone(),
+        };
+        Ok((service.clone(), resolved))
     };
     pins.iter().map(resolve).collect()
 }
