@@ -35,7 +35,9 @@ use crate::reporter::EngineStatus;
 use crate::secrets::SecretFiles;
 use crate::task::assignments::{ApplyResult, UpdateKind};
 use crate::task::cache::CacheAge;
-use crate::task::executor::{ContainerProbes, ContentSource, Executor, ExecutorEvent, longest_stop_grace_ms};
+use crate::task::executor::{
+    ContainerProbes, ContentSource, Executor, ExecutorEvent, VolumeScans, longest_stop_grace_ms,
+};
 use crate::task::network::{NodeNetwork, refresh_namespaces};
 use crate::task::plan::NodeInfo;
 use crate::task::reconcile::{
@@ -87,6 +89,7 @@ pub struct Agent {
     ingress: NodeIngress,
     executor: Executor,
     probes: ContainerProbes,
+    scans: VolumeScans,
     /// Deletes the networks and files that no task needs any more.
     sweeper: Sweeper,
     outbox: Arc<Outbox>,
@@ -167,6 +170,7 @@ impl Agent {
             network,
             executor,
             probes: ContainerProbes::default(),
+            scans: VolumeScans::default(),
             outbox,
             progress,
             ingress,
@@ -215,7 +219,7 @@ impl Agent {
         }
         drop(pulse);
         watcher.abort();
-        drop(self.probes);
+        drop((self.probes, self.scans));
         drop(self.saver);
         // Wait until the final state is on disk.
         saver.await.ok();
@@ -301,7 +305,9 @@ impl Agent {
                 task,
                 cause,
             } => self.local.observe_failure(&container, task, &cause),
-            ExecutorEvent::CheckPassed(task) => self.local.observe_check_pass(task, clock::now()),
+            ExecutorEvent::CheckPassed(task) => self.executor.scan_after_pass(task, &self.local),
+            ExecutorEvent::FinalScan(task, written) => self.local.observe_final_scan(task, &written),
+            ExecutorEvent::Serving(task) => self.local.observe_check_pass(task, clock::now()),
             ExecutorEvent::Foreign(list) => self.mount_guard.record(list, clock::now()),
             ExecutorEvent::Outcome(task, result) => {
                 apply_outcome(&mut self.local, task, result, clock::now())
@@ -370,6 +376,9 @@ impl Agent {
         self.network.warn(&mut self.local);
         if is_synced && self.mount_guard.apply(&mut self.local, now) {
             self.executor.list_foreign(self.deps.node_info.cluster);
+        }
+        if is_synced {
+            self.scans.update(&self.executor, &mut self.local);
         }
         let plan = reconcile(&mut self.local, &env);
         // Update the network first, so that traffic is diverted before a container is stopped.

@@ -17,6 +17,7 @@
 pub(crate) mod archive;
 pub(crate) mod bind;
 mod credentials;
+pub mod data;
 pub mod docker;
 mod error;
 pub mod exec;
@@ -44,6 +45,7 @@ use shoal_proto::id::{ClusterId, TaskId};
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::net::view::TrafficEncryption;
+use shoal_proto::object::data::{DataMount, KeptData, Storage};
 use shoal_proto::object::service::{Platform, Protocol};
 use shoal_proto::object::volume::CopyMark;
 use shoal_proto::spec::command::{CommandSpec, TerminalSize};
@@ -55,8 +57,8 @@ pub use credentials::with_each_credential;
 pub use health::{ExtraCheck, Health, HealthResult, ObservedCheck};
 pub use plan::{Attachment, ContainerPlan, DeviceRequest, FileMount, NetworkMode};
 pub use volume::{
-    ContainerOwner, ForeignContainer, LABEL_STAGED, LABEL_VOLUME_HELPER, LOCAL_DRIVER, ObservedVolume,
-    VolumeUser,
+    AnonymousMount, ContainerOwner, ForeignContainer, LABEL_STAGED, LABEL_VOLUME_HELPER, LOCAL_DRIVER,
+    ObservedVolume, VolumeUser,
 };
 
 pub use image_locks::ImageHold;
@@ -193,8 +195,8 @@ pub struct ObservedContainer {
     pub default_route: DefaultRoute,
     /// The names of the volumes that it mounts.
     pub volumes: Vec<String>,
-    /// Whether one of them is writable and anonymous, as for an image's `VOLUME`.
-    pub has_anonymous_volume: bool,
+    /// Its writable anonymous volumes and all of its bind mounts, as they were after it had reached `state`.
+    pub mounts: Vec<DataMount>,
     /// The container's listening ports. `None` unless it runs in a network namespace that the agent can read.
     pub listeners: Option<Listeners>,
     pub check: Option<ObservedCheck>,
@@ -453,8 +455,21 @@ pub trait Engine: Send + Sync + 'static {
     /// stopped or removed.
     async fn stop(&self, container: &str, grace_ms: u64) -> EngineResult<()>;
 
-    /// Removes a container and its anonymous volumes. Succeeds if it does not exist.
-    async fn remove(&self, container: &str) -> EngineResult<()>;
+    /// Removes a container and its untouched anonymous volumes. Succeeds if it does not exist.
+    async fn remove(&self, container: &str) -> EngineResult<()> {
+        self.remove_keeping(container, &data::keep_written()).await
+    }
+
+    /// Removes a container and the anonymous volumes that do not outlive it. Those of an earlier task or with a mark
+    /// always do. Succeeds if the container does not exist.
+    async fn remove_keeping(&self, container: &str, kept: &KeptData) -> EngineResult<()>;
+
+    /// Scans an anonymous volume without its container. A volume of unknown origin counts as written. Returns `None` if
+    /// it does not exist.
+    async fn scan_volume(&self, name: &str) -> EngineResult<Option<Storage>>;
+
+    /// Looks for a path on the host. Returns in time even if its file system hangs.
+    async fn host_path(&self, path: &str) -> data::HostPath;
 
     /// Creates a network unless it exists.
     async fn ensure_network(&self, plan: &NetworkPlan) -> EngineResult<()>;

@@ -25,6 +25,7 @@
 mod action;
 pub mod assignments;
 pub mod cache;
+mod data;
 pub mod executor;
 #[cfg(feature = "fake")]
 mod fake;
@@ -47,6 +48,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use shoal_proto::id::TaskId;
+use shoal_proto::object::data::KeptData;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::TaskTemplate;
 use shoal_proto::object::task::{DesiredState, Fault, TaskState, TaskStatus};
@@ -88,6 +90,12 @@ pub struct TaskRecord {
     /// started.
     #[serde(skip)]
     pub template: Option<Arc<TaskTemplate>>,
+    /// The latest instructions about the task's data. Like `template`, they outlive the assignment.
+    #[serde(skip)]
+    pub kept_data: Option<KeptData>,
+    /// Whether the task's volumes were scanned after its container had disappeared.
+    #[serde(skip)]
+    pub has_final_scan: bool,
     /// The job in progress.
     #[serde(skip)]
     pub job: Option<TaskJob>,
@@ -201,6 +209,8 @@ impl TaskRecord {
             stop_cause: None,
             post_start: PostStartState::Pending,
             template: None,
+            kept_data: None,
+            has_final_scan: false,
             job: None,
             tries: 0,
             not_before: None,
@@ -455,6 +465,11 @@ impl TaskRecord {
             // and the sockets that the container mounts. The preparation is repeated, and keeps the container.
             self.advance(TaskState::Preparing, "", env.now);
             return Some(TaskAction::Prepare(self.task));
+        }
+        if data::has_outdated_volumes(&assigned.kept_data, seen) {
+            // The container has never run, so it may be created again.
+            self.started = None;
+            return Some(TaskAction::Remove(self.task, seen.id.clone()));
         }
         if assigned.desired == DesiredState::Ready {
             self.advance(TaskState::Ready, "", env.now);

@@ -138,7 +138,7 @@ impl SimulatedNode {
             let container = assigned.map(|assigned| {
                 crate::task::plan::plan(assigned, &self.local.assignments.networks, &node_info).expect("plan")
             });
-            let result = self.engine.perform(action, container);
+            let result = self.engine.perform_on(action, container, &self.local, &node_info);
             apply_outcome(&mut self.local, action.task(), result, at(self.now));
         }
         self.now += 100;

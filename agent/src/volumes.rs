@@ -27,9 +27,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use shoal_proto::id::ClusterId;
-use shoal_proto::object::volume::CopyProblem;
+use shoal_proto::object::data::Storage;
+use shoal_proto::object::volume::{CopyProblem, FoundCopy};
 use tokio::sync::mpsc;
 
+use crate::engine::data::{LABEL_ANONYMOUS, is_generated_name};
 use crate::engine::{
     ContainerOwner, ContainerState, Engine, EngineError, LABEL_CLUSTER, LABEL_STAGED, ObservedVolume,
     VolumeUser,
@@ -305,7 +307,7 @@ async fn ensure_no_writer(
 }
 
 /// Removes the helper containers and staging volumes that a previous agent process left during a backup or
-/// restore. Retries until the Engine responds.
+/// restore, and the untouched anonymous volumes that have lost their container. Retries until the Engine responds.
 pub async fn sweep(engine: &dyn Engine, cluster: ClusterId) {
     loop {
         match sweep_once(engine, cluster).await {
@@ -331,9 +333,26 @@ async fn sweep_once(engine: &dyn Engine, cluster: ClusterId) -> Result<(), Volum
         }
         if is_staged(&volume, cluster) {
             engine.remove_volume(&volume.plan.name).await?;
+        } else if is_abandoned(engine, &volume).await? {
+            match engine.remove_volume(&volume.plan.name).await {
+                // A new container mounts it.
+                Err(EngineError::Conflict(_)) => {}
+                removed => removed?,
+            }
         }
     }
     Ok(())
+}
+
+/// Returns whether this is an anonymous volume of a task that has neither data nor a container.
+async fn is_abandoned(engine: &dyn Engine, volume: &ObservedVolume) -> Result<bool, EngineError> {
+    let name = &volume.plan.name;
+    Ok(
+        (volume.plan.labels.contains_key(LABEL_ANONYMOUS) || is_generated_name(name))
+            && volume.users.is_empty()
+            && volume.copy == FoundCopy::Unmarked
+            && engine.scan_volume(name).await? == Some(Storage::Untouched),
+    )
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! `stack_web`, and `update(index, tasks)` is a complete assignment set at a Raft index. A task that a
 //! complete set omits is *unassigned*: its container keeps running until the manager removes it explicitly.
 
+mod data;
 mod host;
 mod start;
 

@@ -7,7 +7,9 @@
 //! - It keeps no idle connections, so each successful call proves that the Engine still accepts connections.
 //! - Its enums fail to parse unknown values, so important fields are read as strings where possible.
 
+mod anonymous;
 mod auth;
+mod baseline;
 mod container;
 mod convert;
 mod create;
@@ -15,6 +17,7 @@ mod error_message;
 mod exec;
 mod files;
 mod health_check;
+mod host_path;
 mod image;
 mod interfaces;
 mod logs;
@@ -42,10 +45,12 @@ use bollard::{API_DEFAULT_VERSION, Docker};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use shoal_proto::id::ClusterId;
+use shoal_proto::object::data::{KeptData, Storage};
 use shoal_proto::object::service::Protocol;
 use shoal_proto::object::volume::CopyMark;
 use shoal_proto::spec::command::{CommandSpec, TerminalSize};
 
+use super::data::HostPath;
 use super::exec::Execution;
 use super::image_locks::ImageLocks;
 use super::{
@@ -279,7 +284,11 @@ impl Engine for DockerEngine {
 
     async fn inspect(&self, container: &str) -> EngineResult<Option<ObservedContainer>> {
         let found = self.if_found(self.client()?.inspect_container(container, None).await)?;
-        Ok(found.and_then(convert::observed_container))
+        let Some(response) = found.filter(convert::is_task) else {
+            return Ok(None);
+        };
+        let mounts = anonymous::data_mounts(&response).await?;
+        Ok(convert::observed_container(response).map(|seen| ObservedContainer { mounts, ..seen }))
     }
 
     async fn foreign_containers(&self, cluster: ClusterId) -> EngineResult<Vec<ForeignContainer>> {
@@ -369,7 +378,11 @@ impl Engine for DockerEngine {
     }
 
     async fn create(&self, plan: &ContainerPlan) -> EngineResult<String> {
-        container::create(self, plan).await
+        let created = container::create(self, plan).await;
+        if created.as_ref().is_err_and(|error| !error.is_unreachable()) {
+            anonymous::discard_new(self, plan).await;
+        }
+        created
     }
 
     async fn read_file(&self, container: &str, path: &str) -> EngineResult<Option<Vec<u8>>> {
@@ -413,8 +426,16 @@ impl Engine for DockerEngine {
         container::stop(self, container, grace_ms).await
     }
 
-    async fn remove(&self, container: &str) -> EngineResult<()> {
-        container::remove(self, container).await
+    async fn remove_keeping(&self, container: &str, kept: &KeptData) -> EngineResult<()> {
+        anonymous::remove_container(self, container, kept).await
+    }
+
+    async fn scan_volume(&self, name: &str) -> EngineResult<Option<Storage>> {
+        anonymous::scan_volume(self, name).await
+    }
+
+    async fn host_path(&self, path: &str) -> HostPath {
+        host_path::find(path).await
     }
 
     async fn ensure_network(&self, plan: &NetworkPlan) -> EngineResult<()> {

@@ -4,17 +4,20 @@
 //! trait.
 
 mod adapter;
+mod data;
 mod exec;
 mod volume;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr};
 
+use super::data::HostPath;
 use super::{
     ContainerPlan, ContainerState, EngineError, EngineEvent, EngineResult, ForeignContainer, Health,
     LABEL_BOOT, LogChunk, NetworkMode, NetworkPlan, ObservedContainer, ResolvedImage,
 };
 pub use adapter::FakeEngine;
+pub use data::IMAGE_VOLUME;
 
 use crate::network::Listeners;
 use crate::network::default_route::DefaultRoute;
@@ -51,8 +54,12 @@ pub enum FakeCall {
 pub struct FakeCore {
     containers: BTreeMap<String, FakeContainer>,
     images: BTreeSet<String>,
-    /// The images that have a `VOLUME`.
+    /// The images that have a `VOLUME`, at [`IMAGE_VOLUME`].
     pub images_with_volume: BTreeSet<String>,
+    /// The paths on the host that are not directories on its own disk.
+    pub host_paths: BTreeMap<String, HostPath>,
+    /// The content of the host paths to which containers have written.
+    pub host_files: BTreeMap<String, Vec<u8>>,
     registry: BTreeMap<String, ResolvedImage>,
     networks: BTreeMap<String, NetworkPlan>,
     volumes: volume::FakeVolumes,
@@ -230,10 +237,15 @@ impl FakeCore {
     }
 
     pub(crate) fn prepare(&mut self, plan: ContainerPlan) -> EngineResult<String> {
-        if !self.images.contains(&plan.image) {
-            self.pull(&plan.image)?;
-        }
+        self.pull_if_missing(&plan.image)?;
         self.create(plan)
+    }
+
+    pub(crate) fn pull_if_missing(&mut self, image: &str) -> EngineResult<()> {
+        if self.images.contains(image) {
+            return Ok(());
+        }
+        self.pull(image)
     }
 
     /// Fails if the Engine is unreachable, or with the next failure injected for `op`.
@@ -269,7 +281,7 @@ impl FakeCore {
         Ok(())
     }
 
-    fn create(&mut self, plan: ContainerPlan) -> EngineResult<String> {
+    fn create(&mut self, mut plan: ContainerPlan) -> EngineResult<String> {
         self.check_failure(FakeCall::Create)?;
         if let Some(existing) = self.all().find(|observed| observed.name == plan.name) {
             return Ok(existing.id.clone());
@@ -277,6 +289,10 @@ impl FakeCore {
         if !self.images.contains(&plan.image) {
             return Err(EngineError::NotFound(format!("No such image: {}", plan.image)));
         }
+        let mounts = self.create_data_mounts(&mut plan)?;
+        let anonymous = mounts.iter().filter(|mount| mount.storage.is_anonymous_volume());
+        let named = plan.volumes.iter().map(|volume| volume.name.clone());
+        let volumes = named.chain(anonymous.map(|mount| mount.source.clone())).collect();
         self.created_count += 1;
         let id = format!("c{:04}", self.created_count);
         let observed = ObservedContainer {
@@ -296,8 +312,8 @@ impl FakeCore {
             host_ports: Vec::new(),
             pid: None,
             default_route: DefaultRoute::Unknown,
-            volumes: plan.volumes.iter().map(|volume| volume.name.clone()).collect(),
-            has_anonymous_volume: self.images_with_volume.contains(&plan.image),
+            volumes,
+            mounts,
             listeners: None,
             check: None,
         };

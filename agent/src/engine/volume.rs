@@ -59,10 +59,20 @@ pub struct VolumeUser {
     pub state: ContainerState,
     /// Whether the mount is writable.
     pub writable: bool,
-    /// The container's anonymous volumes below this mount, each with its path in the container and on the host.
-    pub anonymous_below: Vec<(String, PathBuf)>,
+    /// The container's anonymous volumes below this mount.
+    pub anonymous_below: Vec<AnonymousMount>,
     /// The path of the mount in the container.
     pub destination: String,
+}
+
+/// A container's mount of an anonymous volume.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AnonymousMount {
+    pub volume: String,
+    /// The path in the container.
+    pub destination: String,
+    /// The path of the volume's files on the host.
+    pub source: PathBuf,
 }
 
 /// The creator of a container.

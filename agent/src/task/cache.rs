@@ -143,7 +143,7 @@ fn stand_in(entry: &ListedContainer) -> ObservedContainer {
         pid: None,
         default_route: DefaultRoute::Unknown,
         volumes: entry.volumes.clone(),
-        has_anonymous_volume: false,
+        mounts: Vec::new(),
         listeners: None,
         check: None,
     }

@@ -7,10 +7,10 @@
 //! A `ContainerPlan` is the Engine configuration of a task's container, networks and volumes. Preparing a
 //! task carries it out in these steps:
 //!
-//! 1. Check that the volumes are the expected copies, and that published ports are free.
+//! 1. Check that the volumes are the expected copies, that the host paths exist, and that published ports are free.
 //! 2. Pull the images, or copy the task's own image from another node.
 //! 3. Wait for WireGuard if a network is encrypted.
-//! 4. Create the volumes and networks.
+//! 4. Name the anonymous volumes that may outlive the task, and create the named volumes and the networks.
 //! 5. Write the secret and config files, and open the Docker API socket.
 //! 6. Create the container, then set the file owners that are given by name.
 //!
@@ -36,6 +36,7 @@ mod inspection;
 mod memory;
 mod probes;
 mod refresh;
+mod scans;
 mod volume_check;
 
 use std::collections::BTreeMap;
@@ -47,6 +48,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use shoal_proto::id::{ClusterId, TaskId, VersionId};
 use shoal_proto::net::view::TrafficEncryption;
+use shoal_proto::object::data::KeptData;
 use shoal_proto::object::service::{HostPort, TaskTemplate};
 use shoal_proto::spec::container::DEFAULT_STOP_GRACE_MS;
 use shoal_proto::spec::container::{Mount, PullPolicy};
@@ -56,7 +58,8 @@ use tokio::time::timeout;
 
 use self::inspection::{InspectionQueue, PATIENCE};
 pub use self::probes::ContainerProbes;
-use self::volume_check::VolumeCheck;
+pub use self::scans::VolumeScans;
+pub(super) use self::volume_check::VolumeCheck;
 use crate::engine::{
     ContainerPlan, Engine, EngineError, EngineResult, ForeignContainer, LOCAL_DRIVER, ObservedContainer,
     Refusal,
@@ -139,6 +142,10 @@ pub enum ExecutorEvent {
     },
     /// An extra check of the task has passed.
     CheckPassed(TaskId),
+    /// The task's volumes were scanned after that pass.
+    Serving(TaskId),
+    /// The volumes to which a task had written when its container disappeared.
+    FinalScan(TaskId, Vec<String>),
     /// The running containers outside the cluster.
     Foreign(EngineResult<Vec<ForeignContainer>>),
     /// The Engine did not respond.
@@ -205,10 +212,10 @@ impl Executor {
                     let plan = container_plan(assigned, local, node_info);
                     let assigned = Arc::clone(assigned);
                     let cluster = node_info.cluster;
-                    let volumes = VolumeCheck::new(&assigned, node_info);
+                    let volumes = VolumeCheck::new(&assigned, local, node_info);
                     self.spawn(task, async move {
                         volumes.run(&*this.engine).await?;
-                        this.prepare(&assigned, plan?, cluster).await
+                        this.prepare(&assigned, plan?, &volumes, cluster).await
                     });
                 }
                 None => self.send(ExecutorEvent::Outcome(task, JobOutcome::Done)),
@@ -216,11 +223,11 @@ impl Executor {
             TaskAction::Cancel(_) => self.cancel(task),
             TaskAction::Start(_, container) => {
                 let assigned = local.assignments.tasks.get(&task);
-                let volumes = assigned.map(|assigned| VolumeCheck::new(assigned, node_info));
+                let volumes = assigned.map(|assigned| VolumeCheck::new(assigned, local, node_info));
                 self.spawn(task, async move {
                     // Until the container held its volumes, they could be deleted and created again.
                     if let Some(volumes) = volumes
-                        && let Err(deferred) = volumes.run(&*this.engine).await
+                        && let Err(deferred) = volumes.run_before_start(&*this.engine).await
                     {
                         // The container would block a restore. The next attempt repeats a failed removal.
                         this.engine.remove(&container).await.ok();
@@ -245,11 +252,16 @@ impl Executor {
                 let stopped = this.engine.stop(&container, remaining_ms).await;
                 this.finish_job(task, container, stopped).await
             }),
-            TaskAction::Remove(_, container) => self.spawn(task, async move {
-                let removed = limited(&this.permits, PERMIT_HOLD, this.engine.remove(&container)).await;
-                this.finish_job(task, container, removed).await
-            }),
+            TaskAction::Remove(_, container) => {
+                self.spawn(task, this.remove(task, container, local.retention(task)))
+            }
         }
+    }
+
+    async fn remove(self, task: TaskId, container: String, kept: KeptData) -> JobResult {
+        let removal = self.engine.remove_keeping(&container, &kept);
+        let removed = limited(&self.permits, PERMIT_HOLD, removal).await;
+        self.finish_job(task, container, removed).await
     }
 
     /// Lists the containers outside the cluster in the background, and sends the result to the loop.
@@ -303,6 +315,7 @@ impl Executor {
         &self,
         assigned: &AssignedTask,
         plan: Box<ContainerPlan>,
+        volumes: &VolumeCheck,
         cluster: ClusterId,
     ) -> JobResult {
         // Reject the task if another process holds one of its service's published ports.
@@ -315,23 +328,28 @@ impl Executor {
         self.refresh_image(assigned, &plan).await;
         // Mounts can create volumes and host directories, which a failed pull must not leave behind.
         if plan.spec.pull != PullPolicy::Always && plan.spec.mounts.is_empty() {
-            match self.create_container(assigned, plan.clone()).await {
+            match self.create_container(assigned, plan.clone(), volumes).await {
                 Err(JobOutcome::Failed(EngineError::NotFound(_))) => {}
                 result => return result,
             }
         }
         self.pull_images(assigned, &plan).await?;
-        match self.create_container(assigned, plan.clone()).await {
+        match self.create_container(assigned, plan.clone(), volumes).await {
             // The holds do not stop `docker image prune`, or a deletion that the previous agent process began.
             Err(JobOutcome::Failed(error)) if error.is(Refusal::ImageMissing) => {}
             result => return result,
         }
         self.pull_images(assigned, &plan).await?;
-        self.create_container(assigned, plan).await
+        self.create_container(assigned, plan, volumes).await
     }
 
     /// Runs the preparation steps that follow the pull. They are idempotent.
-    async fn create_container(&self, assigned: &AssignedTask, mut plan: Box<ContainerPlan>) -> JobResult {
+    async fn create_container(
+        &self,
+        assigned: &AssignedTask,
+        mut plan: Box<ContainerPlan>,
+        volumes: &VolumeCheck,
+    ) -> JobResult {
         let mut networks = plan.networks.iter();
         if networks.any(|network| network.encryption == TrafficEncryption::Encrypted)
             && !self.network_reconciler.wait_for_encryption().await
@@ -339,6 +357,7 @@ impl Executor {
             let message = "waiting for network encryption to be ready on this node";
             return Err(JobOutcome::Deferred(message.to_owned()));
         }
+        volumes.attach_anonymous(&*self.engine, &mut plan).await?;
         self.ensure_volumes(assigned.task, &plan).await?;
         let creation = self.create_with_files(assigned, &mut plan);
         let container = limited(&self.permits, PERMIT_HOLD, creation).await?;

@@ -22,7 +22,7 @@ const REMOVAL_WAIT_MS: u64 = 300;
 const OOM_EVENT_WAIT_MS: u64 = 1_000;
 
 impl TaskRecord {
-    /// Records the container's id, ports, health and exit in the task's status.
+    /// Records the container's id, mounts, ports, health and exit in the task's status.
     pub(super) fn observe(
         &mut self,
         desired: DesiredTask<'_>,
@@ -39,10 +39,7 @@ impl TaskRecord {
             status.container = container;
             status.version += 1;
         }
-        if seen.has_anonymous_volume && !status.has_image_volume {
-            status.has_image_volume = true;
-            status.version += 1;
-        }
+        self.observe_mounts(seen);
         self.readiness.due_at = None;
         match seen.state {
             ContainerState::Running => self.observe_running(desired, seen, env, instance),

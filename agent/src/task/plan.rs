@@ -2,12 +2,15 @@
 //! this node, and rejects invalid combinations. The code does no I/O and is independent of the Engine's API
 //! types.
 
+mod anonymous;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_proto::id::{ClusterId, NetworkId, NodeId};
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
 use shoal_proto::net::view::TrafficEncryption;
+use shoal_proto::object::data::{KeptData, Storage};
 use shoal_proto::object::network::{
     ENCRYPTED_OPTION, INGRESS_ENGINE_NAME, INGRESS_NAME, Network, NetworkSpec, OPTION_MTU,
     default_route_network,
@@ -17,6 +20,8 @@ use shoal_proto::object::stack::NAMESPACE_LABEL;
 use shoal_proto::spec::container::{ContainerSpec, FileTarget, LogDriver, MountKind};
 use shoal_proto::spec::placeholder::UnknownPlaceholder;
 
+pub(super) use self::anonymous::name_anonymous_volumes;
+use crate::engine::data::is_same_path;
 use crate::engine::{
     Attachment, ContainerPlan, FileMount, LABEL_BOOT, LABEL_CLUSTER, LABEL_EPOCH, LABEL_NETWORK, LABEL_NODE,
     LABEL_REVISION, LABEL_TASK, NetworkMode, NetworkPlan, PlaceholderValues, VolumePlan,
@@ -93,6 +98,11 @@ pub fn plan(
 ) -> Result<ContainerPlan, PlanError> {
     let values = placeholder_values(assigned, node_info);
     let mut spec = assigned.template.container.clone();
+    for mount in &mut spec.mounts {
+        if let MountKind::Bind { source, create, .. } = &mut mount.kind {
+            *create &= kept_host_path(&assigned.kept_data, source).is_none();
+        }
+    }
     expand_placeholders(&mut spec, &values)?;
     spec.env
         .extend(generic_resources::env_vars(&assigned.generic_resources));
@@ -119,6 +129,18 @@ pub fn plan(
         spec,
         values: Arc::new(values),
     })
+}
+
+/// Returns the storage of a template's host path, if earlier tasks have their data there.
+pub(super) fn kept_host_path(kept: &KeptData, source: &str) -> Option<Storage> {
+    let is_per_task = source.contains(".Task.ID") || source.contains(".Task.Name");
+    let paths = kept
+        .mounts
+        .iter()
+        .filter(|mount| !is_per_task && is_same_path(&mount.source, source));
+    paths
+        .map(|mount| mount.storage)
+        .find(|storage| matches!(storage, Storage::Local | Storage::Network))
 }
 
 pub(super) fn placeholder_values(assigned: &AssignedTask, node_info: &NodeInfo) -> PlaceholderValues {

@@ -20,6 +20,7 @@ use shoal_proto::id::TaskId;
 use shoal_proto::object::task::TaskState;
 use shoal_proto::time::Timestamp;
 
+use crate::engine::data::kept_volumes;
 use crate::engine::{ContainerState, ObservedContainer};
 use crate::task::assignments::{AssignedTask, Assignments};
 use crate::task::{DesiredTask, JobOutcome, NodeEnv, ShutdownPhase, TaskAction, TaskJob, TaskRecord};
@@ -72,6 +73,7 @@ pub struct UnknownContainer {
 /// Runs one reconcile pass. Updates the task records and returns the actions to execute.
 pub fn reconcile(local: &mut LocalState, env: &NodeEnv) -> ReconcilePlan {
     let mut plan = ReconcilePlan::default();
+    local.pass_on_written_volumes();
     create_missing_records(local, env);
     // Move the containers out for the pass, so that `local` can be borrowed mutably. The pass does not modify
     // them, and they are too many to clone.
@@ -122,6 +124,7 @@ fn create_missing_records(local: &mut LocalState, env: &NodeEnv) {
         record
             .template
             .get_or_insert_with(|| Arc::clone(&assigned.template));
+        record.remember_kept_data(assigned);
     }
     let container_tasks = local.containers.values().map(|observed| observed.task);
     for task in
@@ -170,6 +173,7 @@ fn step_task(
     let wait_message = assigned.and_then(|assigned| {
         volume_wait_message(local, by_task, assigned)
             .or_else(|| predecessor_wait_message(local, by_task, assigned.inherits?))
+            .or_else(|| scan_wait_message(local, by_task, assigned))
             .or_else(|| local.held_back.get(&task).cloned())
     });
     let desired = match assigned {
@@ -217,7 +221,9 @@ fn volume_wait_message(
     assigned: &AssignedTask,
 ) -> Option<String> {
     let mounts = &assigned.template.container.mounts;
-    if mounts.is_empty() || local.records.get(&assigned.task)?.status.state != TaskState::Ready {
+    let is_kept = |name: &String| kept_volumes(&assigned.kept_data).any(|kept| kept.source == *name);
+    let has_data = !mounts.is_empty() || !assigned.kept_data.mounts.is_empty();
+    if !has_data || local.records.get(&assigned.task)?.status.state != TaskState::Ready {
         return None;
     }
     // Among the running containers that are unassigned or leaving, find one that shares a volume.
@@ -233,7 +239,7 @@ fn volume_wait_message(
         let volume = observed
             .volumes
             .iter()
-            .find(|name| mounts.iter().any(|mount| mount.volume() == Some(name)))?;
+            .find(|name| is_kept(name) || mounts.iter().any(|mount| mount.volume() == Some(name)))?;
         let is_known = local.assignments.tasks.contains_key(&observed.task)
             || local.assignments.removed.contains(&observed.task);
         let name = &observed.name;
@@ -246,6 +252,19 @@ fn volume_wait_message(
             )
         })
     })
+}
+
+/// Returns a status message while the volumes of a predecessor that has stopped await their last scan.
+fn scan_wait_message(
+    local: &LocalState,
+    by_task: &ContainersByTask<'_>,
+    assigned: &AssignedTask,
+) -> Option<String> {
+    let (predecessor, own) = (assigned.inherits?, by_task.get(assigned.task).first()?);
+    let name = || local.assignments.task_name(predecessor);
+    local
+        .awaits_scan(assigned, own)
+        .then(|| format!("waiting for the volumes of task {}", name()))
 }
 
 fn stop_wait_message(task_name: &str) -> String {

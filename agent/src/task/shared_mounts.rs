@@ -17,6 +17,7 @@ use shoal_proto::time::Timestamp;
 
 use super::assignments::AssignedTask;
 use super::reconcile::LocalState;
+use crate::engine::data::kept_volumes;
 use crate::engine::{ContainerState, EngineResult, ForeignContainer, ObservedContainer};
 
 /// The age up to which a list can permit a start.
@@ -115,6 +116,7 @@ impl MountConflict<'_> {
 fn has_data(assigned: &AssignedTask) -> bool {
     let mut mounts = assigned.template.container.mounts.iter();
     mounts.any(|mount| mount.volume().is_some() || mount.data_path().is_some())
+        || kept_volumes(&assigned.kept_data).next().is_some()
 }
 
 fn conflicts<'a>(

@@ -34,6 +34,7 @@ impl TaskRecord {
         }
         // A task without a container is left as it is, so it is never prepared.
         let container = container?;
+        self.observe_mounts(container);
         if container.state != ContainerState::Running {
             // This includes a container that never started: its secret files do not survive the reboot.
             let termination = Termination::external(container.exit_code, Reason::HostRebooted);

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use shoal_proto::id::TaskId;
 use shoal_proto::level;
+use shoal_proto::object::data::KeptData;
 
 use crate::atomic_file;
 use crate::task::TaskRecord;
@@ -152,7 +153,19 @@ impl StateStore {
         // release before the cluster's upgrade is finished.
         let saved = &mut saved.clone();
         for record in saved.records.values_mut() {
+            let mounts = std::mem::take(&mut record.status.mounts);
             record.status = std::mem::take(&mut record.status).for_level(level::FOURTH);
+            // The leader needs the mounts in a task's last report, which may be sent only after a restart. It sends
+            // `kept_data` only once the upgrade is finished.
+            let assigned = saved
+                .assignments
+                .tasks
+                .get(&record.task)
+                .map(|task| &task.kept_data);
+            let mut kept = assigned.into_iter().chain(&record.kept_data);
+            if kept.any(|kept| *kept != KeptData::default()) {
+                record.status.mounts = mounts;
+            }
         }
         let saved = &*saved;
         let encode = |format| {
@@ -190,6 +203,7 @@ impl StateStore {
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
+    use shoal_proto::object::data::{DataMount, Storage};
     use shoal_proto::object::task::DesiredState;
 
     use super::{FILE, PersistedState, StateStore, StoreError};
@@ -233,7 +247,7 @@ mod tests {
             .clear();
         // A record's template is not stored either. The reconciler copies it from the assignment.
         for record in saved.records.values_mut() {
-            record.template = None;
+            (record.template, record.kept_data) = (None, None);
             // The next observation sets this again.
             record.had_address = false;
             record.is_prepared = false;
@@ -272,7 +286,12 @@ mod tests {
         };
         let mut saved = sample_state();
         let status = &mut saved.records.get_mut(&task_id(1)).unwrap().status;
-        (status.listening, status.has_image_volume) = (Some(vec![80]), true);
+        status.listening = Some(vec![80]);
+        status.mounts.push(DataMount {
+            destination: "/data".to_owned(),
+            source: "/srv".to_owned(),
+            storage: Storage::Local,
+        });
         assert_eq!(format_of(&saved), 1);
         let task = std::sync::Arc::make_mut(saved.assignments.tasks.get_mut(&task_id(1)).unwrap());
         // `domain_name` was added in format 2.

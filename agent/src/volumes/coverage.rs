@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use super::VolumeError;
-use crate::engine::{ContainerOwner, ContainerState, ObservedVolume, bind};
+use crate::engine::{AnonymousMount, ContainerOwner, ContainerState, ObservedVolume, bind};
 
 /// The Engine only logs a file that it cannot read, and completes the archive.
 pub(super) const ENGINE_ARCHIVE_WARNING: &str = "the Docker Engine read the files, and omits unreadable ones without an error: compare the archive with the volume";
@@ -24,14 +24,19 @@ pub(super) async fn check_anonymous_volumes(
     let current = tasks
         .enumerate()
         .filter(|(index, user)| *index == 0 || user.state == ContainerState::Running);
-    let below: Vec<(String, PathBuf)> = current
+    let below: Vec<AnonymousMount> = current
         .flat_map(|(_, user)| user.anonymous_below.clone())
         .collect();
     let mut warnings = Vec::new();
-    for (path, source) in below {
+    for AnonymousMount {
+        volume: name,
+        destination,
+        source,
+    } in below
+    {
         let problem = format!(
-            "the files in {path} are in an anonymous volume, as for an image's VOLUME, and are lost with their task: \
-             copy them out, and mount a named volume at that path"
+            "the files in {destination} are in an anonymous volume of their own, as for an image's VOLUME: back it up with \
+             `shoal volume backup -o FILE {name}`, or copy them out and mount a named volume at that path"
         );
         let directory = directory.map(Path::to_owned);
         let has_all_files = move || directory.is_some_and(|root| !has_files(root)) && has_files(source);

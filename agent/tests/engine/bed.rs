@@ -199,7 +199,8 @@ impl Bed {
                 .wait_for(&id, |seen| seen.state == ContainerState::Exited)
                 .await;
             let output = self.output(&id).await;
-            self.engine.remove(&id).await.expect("remove");
+            let nothing = Default::default();
+            self.engine.remove_keeping(&id, &nothing).await.expect("remove");
             (seen, output)
         })
     }

@@ -1,6 +1,7 @@
 //! Integration tests against a private Docker Engine: container configuration as seen from inside, and task
 //! lifecycles under the agent loop.
 
+mod anonymous;
 mod bed;
 mod container_spec;
 mod exec;

@@ -12,7 +12,7 @@ use crate::task::assignments::AssignedTask;
 use crate::testing::{IMAGE, assigned, task_id};
 
 impl TestNode {
-    fn status(&self, number: u64) -> TaskStatus {
+    pub(super) fn status(&self, number: u64) -> TaskStatus {
         self.handle.state.borrow().records[&task_id(number)]
             .status
             .clone()

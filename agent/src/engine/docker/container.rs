@@ -164,8 +164,12 @@ pub(super) async fn stop(engine: &DockerEngine, container: &str, grace_ms: u64) 
     engine.if_found(stopped).map(drop)
 }
 
-pub(super) async fn remove(engine: &DockerEngine, container: &str) -> EngineResult<()> {
-    let options = RemoveContainerOptionsBuilder::new().v(true).force(true).build();
+/// Removes a container, and if requested the volumes that the Engine has named for it.
+pub(super) async fn remove(engine: &DockerEngine, container: &str, with_volumes: bool) -> EngineResult<()> {
+    let options = RemoveContainerOptionsBuilder::new()
+        .v(with_volumes)
+        .force(true)
+        .build();
     match engine.if_found(engine.client()?.remove_container(container, Some(options)).await) {
         Err(error) if error.is(Refusal::RemovalUnderWay) => Ok(()),
         other => other.map(drop),

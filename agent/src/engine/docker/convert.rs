@@ -148,10 +148,14 @@ pub(super) const fn state_from_summary(state: ContainerSummaryStateEnum) -> Cont
     }
 }
 
-/// Converts an inspect response. Returns `None` if the container has no valid task label.
+pub(super) fn is_task(response: &ContainerInspectResponse) -> bool {
+    let mut labels = response.config.iter().flat_map(|config| &config.labels);
+    labels.any(|labels| labels.contains_key(LABEL_TASK))
+}
+
+/// Converts an inspect response, except for its data mounts. Returns `None` if the container has no valid task label.
 pub(super) fn observed_container(response: ContainerInspectResponse) -> Option<ObservedContainer> {
     let check = readiness::observed_check(&response);
-    let has_anonymous_volume = readiness::has_anonymous_volume(&response);
     let has_own_sockets = response
         .host_config
         .as_ref()
@@ -197,7 +201,7 @@ pub(super) fn observed_container(response: ContainerInspectResponse) -> Option<O
             .filter(|_| has_own_sockets)
             .and_then(Listeners::of_process),
         check,
-        has_anonymous_volume,
+        mounts: Vec::new(),
         is_paused: state.paused == Some(true),
         host_ports: host_ports(&settings),
         volumes: response
@@ -209,7 +213,7 @@ pub(super) fn observed_container(response: ContainerInspectResponse) -> Option<O
     })
 }
 
-fn state_from_inspect(state: &EngineState) -> ContainerState {
+pub(super) fn state_from_inspect(state: &EngineState) -> ContainerState {
     match state.status {
         Some(ContainerStateStatusEnum::CREATED) => ContainerState::Created,
         Some(ContainerStateStatusEnum::REMOVING) => ContainerState::Removing,

@@ -22,16 +22,6 @@ pub(super) fn has_own_sockets(config: &HostConfig) -> bool {
         && NATIVE_RUNTIMES.iter().any(|name| runtime.contains(name))
 }
 
-/// Returns whether the container writes to a volume that none of its mounts names.
-pub(super) fn has_anonymous_volume(response: &ContainerInspectResponse) -> bool {
-    let requested = response.host_config.iter().flat_map(|config| &config.mounts);
-    let named: Vec<&String> = requested.flatten().flat_map(|mount| &mount.source).collect();
-    let mounts = response.mounts.iter().flatten();
-    let writable = mounts.filter(|mount| mount.rw != Some(false));
-    let mut volumes = writable.flat_map(|mount| &mount.name);
-    volumes.any(|name| !name.is_empty() && !named.contains(&name))
-}
-
 pub(super) fn retries(check: Option<&HealthConfig>) -> i64 {
     let retries = check.and_then(|check| check.retries);
     retries.filter(|retries| *retries > 0).unwrap_or(DEFAULT_RETRIES)
@@ -89,7 +79,7 @@ fn extra_interval_ms(check: &HealthConfig) -> Option<u64> {
 mod tests {
     use serde_json::{Value, from_value, json};
 
-    use super::{has_anonymous_volume, has_own_sockets, observed_check};
+    use super::{has_own_sockets, observed_check};
 
     const SECOND: u64 = 1_000_000_000;
 
@@ -137,17 +127,5 @@ mod tests {
         };
         assert!(is_known("runc", "shop_default"));
         assert!(!is_known("runc", "host") && !is_known("runsc", "shop_default"));
-    }
-
-    #[test]
-    fn only_a_writable_volume_without_a_requested_name_is_anonymous() {
-        let is_anonymous = |mount: Value| {
-            let response = json!({"HostConfig": {"Mounts": [{"Source": "data"}]}, "Mounts": [mount]});
-            has_anonymous_volume(&from_value(response).unwrap())
-        };
-        assert!(is_anonymous(json!({"Name": "3a8b", "RW": true})));
-        assert!(!is_anonymous(json!({"Name": "3a8b", "RW": false})));
-        assert!(!is_anonymous(json!({"Name": "data", "RW": true})));
-        assert!(!is_anonymous(json!({"Source": "/srv", "RW": true})));
     }
 }

@@ -25,9 +25,10 @@ use shoal_proto::time::Timestamp;
 
 use super::files::{self, FILE_OPERATION_TIMEOUT};
 use super::{DockerEngine, Filters, container, convert, mark};
+use crate::engine::data::{LABEL_KEPT_VOLUMES, LABEL_NEW_VOLUMES, is_generated_name, is_listed};
 use crate::engine::{
-    ContainerOwner, ContainerState, EngineError, EngineResult, EngineStream, LABEL_CLUSTER, LABEL_TASK,
-    LABEL_VOLUME_HELPER, LOCAL_DRIVER, ObservedVolume, Upload, VolumePlan, VolumeUser, bind,
+    AnonymousMount, ContainerOwner, ContainerState, EngineError, EngineResult, EngineStream, LABEL_CLUSTER,
+    LABEL_TASK, LABEL_VOLUME_HELPER, LOCAL_DRIVER, ObservedVolume, Upload, VolumePlan, VolumeUser, bind,
 };
 
 /// An image without files, which is enough for a container that never runs.
@@ -159,7 +160,7 @@ fn users_in(summary: &ContainerSummary, cluster: ClusterId) -> Vec<(String, Volu
                 .mounts
                 .iter()
                 .flatten()
-                .filter_map(|inner| anonymous_below(mount, inner))
+                .filter_map(|inner| anonymous_below(mount, inner, &labels))
                 .collect(),
             destination: mount.destination.clone().unwrap_or_default(),
         };
@@ -168,10 +169,17 @@ fn users_in(summary: &ContainerSummary, cluster: ClusterId) -> Vec<(String, Volu
     volumes.filter_map(to_user).collect()
 }
 
-/// Returns the destination and the host path of `inner`, if it is an anonymous volume below `outer`.
-fn anonymous_below(outer: &MountPoint, inner: &MountPoint) -> Option<(String, PathBuf)> {
+/// Describes `inner`, if it is an anonymous volume below `outer` in the container with these labels.
+fn anonymous_below(
+    outer: &MountPoint,
+    inner: &MountPoint,
+    labels: &HashMap<String, String>,
+) -> Option<AnonymousMount> {
     let (name, destination) = (inner.name.as_ref()?, inner.destination.as_ref()?);
-    let is_anonymous = name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_anonymous = is_generated_name(name)
+        || [LABEL_NEW_VOLUMES, LABEL_KEPT_VOLUMES]
+            .iter()
+            .any(|label| is_listed(labels.get(*label), name));
     let is_below =
         inner.name != outer.name && Path::new(destination).starts_with(outer.destination.as_ref()?);
     // The list of containers has no source for an image's volume. All local volumes are `ROOT/NAME/_data`.
@@ -180,7 +188,11 @@ fn anonymous_below(outer: &MountPoint, inner: &MountPoint) -> Option<(String, Pa
         .as_ref()
         .and_then(|source| Path::new(source).ancestors().nth(2));
     let source = root.map(|root| root.join(name).join("_data")).unwrap_or_default();
-    (is_anonymous && is_below).then(|| (destination.clone(), source))
+    (is_anonymous && is_below).then(|| AnonymousMount {
+        volume: name.clone(),
+        destination: destination.clone(),
+        source,
+    })
 }
 
 /// Returns the name of a volume driver, which is `local` by default.
@@ -282,7 +294,7 @@ impl Drop for HelperContainer {
 }
 
 async fn remove_helper(engine: &DockerEngine, id: &str) {
-    if let Err(error) = container::remove(engine, id).await {
+    if let Err(error) = container::remove(engine, id, false).await {
         tracing::warn!(id, %error, "failed to remove the volume helper container");
     }
 }

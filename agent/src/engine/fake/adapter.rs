@@ -9,11 +9,13 @@ use futures::StreamExt;
 use futures::channel::mpsc;
 use futures::stream::BoxStream;
 use shoal_proto::id::ClusterId;
+use shoal_proto::object::data::{KeptData, Storage};
 use shoal_proto::object::service::Protocol;
 use shoal_proto::object::volume::CopyMark;
 use shoal_proto::spec::command::{CommandSpec, TerminalSize};
 
 use super::{FakeCall, FakeContainer, FakeCore, no_such_container};
+use crate::engine::data::HostPath;
 use crate::engine::exec::Execution;
 use crate::engine::image_locks::ImageLocks;
 use crate::engine::{
@@ -130,7 +132,9 @@ impl Engine for FakeEngine {
     async fn image_volumes(&self, reference: &str) -> EngineResult<Option<Vec<String>>> {
         self.call(FakeCall::Read, |core| {
             core.calls.push(format!("inspect image {reference}"));
-            core.images.contains(reference).then(Vec::new)
+            core.images
+                .contains(reference)
+                .then(|| core.image_volumes(reference))
         })
     }
 
@@ -222,9 +226,25 @@ impl Engine for FakeEngine {
         self.with(|core| core.stop(container))
     }
 
-    async fn remove(&self, container: &str) -> EngineResult<()> {
+    async fn remove_keeping(&self, container: &str, kept: &KeptData) -> EngineResult<()> {
         self.wait_while_hung(container).await;
-        self.with(|core| core.remove(container))
+        self.with(|core| core.remove_keeping(container, kept))
+    }
+
+    /// The fake's images have no files.
+    async fn scan_volume(&self, name: &str) -> EngineResult<Option<Storage>> {
+        let is_empty = self.call(FakeCall::Read, |core| core.files(name).map(<[u8]>::is_empty))?;
+        Ok(is_empty.map(|is_empty| {
+            if is_empty {
+                Storage::Untouched
+            } else {
+                Storage::Written
+            }
+        }))
+    }
+
+    async fn host_path(&self, path: &str) -> HostPath {
+        self.with(|core| core.host_path(path))
     }
 
     async fn ensure_network(&self, plan: &NetworkPlan) -> EngineResult<()> {

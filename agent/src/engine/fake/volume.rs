@@ -69,14 +69,23 @@ impl FakeCore {
         self.volumes.get(volume).map(|found| found.files.as_slice())
     }
 
+    /// Returns the names of all volumes.
+    pub fn volume_names(&self) -> Vec<String> {
+        self.volumes.keys().cloned().collect()
+    }
+
     pub(super) fn ensure_volume(&mut self, plan: &VolumePlan) -> EngineResult<()> {
         self.check_failure(FakeCall::Other)?;
+        self.add_volume(plan);
+        Ok(())
+    }
+
+    pub(crate) fn add_volume(&mut self, plan: &VolumePlan) {
         let entry = self.volumes.entry(plan.name.clone());
         entry.or_insert_with(|| FakeVolume {
             plan: plan.clone(),
             ..FakeVolume::default()
         });
-        Ok(())
     }
 
     pub(super) fn volume_plugins(&self) -> Vec<String> {
@@ -98,7 +107,7 @@ impl FakeCore {
         Ok(volumes.collect())
     }
 
-    fn volume_users(&self, volume: &str) -> Vec<VolumeUser> {
+    pub(super) fn volume_users(&self, volume: &str) -> Vec<VolumeUser> {
         let containers = self.containers.values();
         let users = containers.filter_map(|container| {
             let mut mounts = container.plan.spec.mounts.iter();
