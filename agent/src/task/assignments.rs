@@ -92,8 +92,25 @@ pub struct AssignedTask {
     /// How long after its start a task that has never been healthy is not stopped for that.
     #[serde(default)]
     pub start_grace_ms: u64,
-    #[serde(default)]
+    /// The instructions about anonymous volumes and host paths.
+    #[serde(default, with = "nil_if_default")]
     pub kept_data: KeptData,
+}
+
+/// Stores empty instructions as nil, which an older format can omit.
+mod nil_if_default {
+    use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
+    use shoal_proto::object::data::KeptData;
+
+    pub(super) fn serialize<S: Serializer>(kept: &KeptData, serializer: S) -> Result<S::Ok, S::Error> {
+        (*kept != KeptData::default())
+            .then_some(kept)
+            .serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<KeptData, D::Error> {
+        Option::deserialize(deserializer).map(Option::unwrap_or_default)
+    }
 }
 
 /// The version of an assignment set. Versions are ordered by incarnation first, then by index.
