@@ -75,7 +75,7 @@ fn assigned_task(assignment: &Assignment) -> AssignedTask {
             .collect(),
         required_volumes: config.required_volumes.clone(),
         expected_copies: config.expected_copies.clone(),
-        kept_data: config.kept_data.clone(),
+        kept_data: assignment.kept_data.clone(),
         refresh_image: config.refresh_image,
         awaited_ports: plan.awaited_ports.as_deref().cloned(),
         start_grace_ms: plan.start_grace_ms,

@@ -20,6 +20,7 @@
 pub mod assignment;
 pub mod change_set;
 pub mod content;
+mod data;
 pub mod diff;
 pub mod hostname;
 pub mod ingress;

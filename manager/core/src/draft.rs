@@ -59,8 +59,8 @@ pub struct Draft<'a> {
     pub(crate) revisions: BTreeMap<RevisionId, Arc<Revision>>,
     /// The stacks whose changed services must commit together.
     pub(super) atomic_stacks: BTreeSet<StackId>,
-    /// The volumes created in this step, by name and node, each with the slot whose transaction writes it.
-    pub(super) volumes: BTreeMap<(String, NodeId), (Volume, SlotKey)>,
+    /// The volumes created or changed in this step, by name and node, each with the slot whose transaction writes it.
+    pub(super) volumes: BTreeMap<(String, NodeId), (Volume, (ServiceId, SlotKey))>,
     /// The objects that this step deletes.
     pub(super) deleted: BTreeSet<ObjectKey>,
     /// The tasks that this step assigns to a node.
@@ -405,6 +405,7 @@ impl<'a> Draft<'a> {
             .filter_map(|key| self.state.object(key)?.service());
         tasks
             .chain(slots)
+            .chain(self.volumes.values().map(|(_, (service, _))| *service))
             .chain(self.services.keys().copied())
             .chain(deleted)
             .collect()
@@ -427,9 +428,11 @@ impl<'a> Draft<'a> {
             .state
             .volumes_named(name)
             .map(|volume| (volume.node, volume.service));
-        let created = self.volumes.values().filter(|(volume, _)| volume.name == name);
+        let created = self
+            .changed_volumes()
+            .filter(|volume| volume.name == name && volume.meta.version == 0);
         stored
-            .chain(created.map(|(volume, _)| (volume.node, volume.service)))
+            .chain(created.map(|volume| (volume.node, volume.service)))
             .collect()
     }
 
@@ -452,23 +455,30 @@ impl<'a> Draft<'a> {
         volume_nodes.into_values().flatten().collect()
     }
 
-    /// Records that the named volumes are on `node`, and pins the task's slot to it if the slot is numbered.
-    pub fn bind_volumes(&mut self, task: &Task, names: &[String], node: NodeId) {
-        if names.is_empty() {
-            return;
-        }
+    /// Returns the volume records that this step creates or changes.
+    pub fn changed_volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.volumes.values().map(|(volume, _)| volume)
+    }
+
+    /// Writes a volume record in the transaction of the task's slot.
+    pub fn put_volume(&mut self, task: &Task, volume: Volume) {
+        let slot = (task.plan.service, task.plan.slot);
+        self.volumes
+            .insert((volume.name.clone(), volume.node), (volume, slot));
+    }
+
+    /// Returns a new record of the task's service on `node`, unless one of that name is there.
+    pub fn new_volume(&mut self, task: &Task, name: &str, node: NodeId) -> Option<Volume> {
+        let is_new = self.volumes_named(name).iter().all(|(holder, _)| *holder != node);
+        is_new.then(|| Volume::new(self.ids.volume(self.now), name, node, task.plan.service))
+    }
+
+    /// Pins the task's slot to `node`, or frees it. The slot of a global service needs no pin.
+    pub fn pin_slot(&mut self, task: &Task, node: Option<NodeId>) {
         let (service, key) = (task.plan.service, task.plan.slot);
-        for name in names {
-            if self.volumes_named(name).iter().any(|(holder, _)| *holder == node) {
-                continue;
-            }
-            let id = self.ids.volume(self.now);
-            let volume = Volume::new(id, name, node, service);
-            self.volumes.insert((name.clone(), node), (volume, key));
-        }
         let volume_node = self.slot(service, key).and_then(|slot| slot.volume_node);
-        if volume_node != Some(node) && matches!(key, SlotKey::Number(_)) {
-            self.slot_mut(service, key, task.plan.revision).volume_node = Some(node);
+        if volume_node != node && matches!(key, SlotKey::Number(_)) {
+            self.slot_mut(service, key, task.plan.revision).volume_node = node;
         }
     }
 }

@@ -7,6 +7,7 @@
 //! This module is read-only and never influences a scheduling decision.
 
 mod copies;
+pub(crate) mod data;
 mod fix;
 mod generic;
 mod job;

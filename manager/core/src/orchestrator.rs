@@ -9,6 +9,8 @@
 //! complete), and two while that task is being replaced.
 //!
 //! ```text
+//! data                       record the anonymous volumes and host paths that tasks have written to
+//!   |
 //! slot                       group the service's tasks by slot
 //!   |
 //! replicated, global, job    choose the slots to keep, create and remove
@@ -31,6 +33,7 @@ pub mod capacity;
 pub mod connection_drain;
 pub mod context;
 pub mod crash_loop;
+mod data;
 pub mod depends;
 pub mod evict;
 mod global;
@@ -101,6 +104,12 @@ pub fn reconcile(draft: &mut Draft<'_>, capacity: &mut TentativeCapacity, id: Se
     let state = draft.state;
     let tasks = slot::tasks_by_slot(state, id);
     draft.grow_budget(tasks.len());
+    if state
+        .service(id)
+        .is_some_and(|service| data::update_records(draft, service, &tasks))
+    {
+        return draft.wake_by(draft.now);
+    }
     let kept = match state.service(id) {
         Some(service) if service.removed_at.is_none() => reconcile_live(draft, capacity, service, &tasks),
         _ => {
@@ -159,9 +168,13 @@ fn reconcile_live(
         return desired_keys;
     }
     // Stop the tasks of surplus slots.
+    let has_several = slots.values().filter(|slot| slot.main.is_some()).nth(1).is_some();
     for (key, surplus) in &desired_slots.surplus {
         let is_recreated = desired_keys.binary_search(key).is_ok();
         if let Some(slot_tasks) = slots.get(key).filter(|_| !is_recreated) {
+            if has_several {
+                data::mark_one_of_several(draft, slot_tasks);
+            }
             remove_slot(draft, slot_tasks, surplus);
         }
     }

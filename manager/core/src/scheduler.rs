@@ -23,7 +23,9 @@
 //! replacement.
 
 pub mod claims;
+mod colocation;
 mod crowding;
+pub mod data;
 pub mod displacement;
 pub mod explain;
 pub mod filter;

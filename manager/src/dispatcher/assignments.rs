@@ -95,7 +95,7 @@ fn task_to_wire(assignment: &Assignment) -> wire::TaskAssignment {
             .iter()
             .map(|(name, copy)| (name.clone(), copy.into()))
             .collect(),
-        kept_data: Some((&config.kept_data).into()),
+        kept_data: Some((&assignment.kept_data).into()),
         refresh_image: config.refresh_image,
     }
 }

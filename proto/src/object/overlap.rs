@@ -4,7 +4,7 @@
 //!
 //! | the task | stops first in an update | and in a move to another node |
 //! | --- | --- | --- |
-//! | has a writable mount or an image's `VOLUME` | yes | yes |
+//! | writes to a volume or a host path, or is the only replica and has an image's `VOLUME` | yes | yes |
 //! | listens on no TCP port, like a scheduler that must not run twice | yes | yes |
 //! | holds a host port, the host network or a device | yes | no |
 
@@ -13,22 +13,24 @@ use std::fmt;
 use crate::object::service::{NetworkTarget, ServiceSettings, TaskTemplate};
 use crate::object::task::TaskStatus;
 use crate::object::update::UpdateOrder;
-use crate::spec::container::MountKind;
 
 /// The facts about a running task that its template does not show.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TaskTraits {
     /// Whether it listens on no TCP port of its own, other than on loopback.
     pub is_worker: bool,
+    /// Whether it has an anonymous volume that is kept. An untouched one counts, because Redis writes only when it stops.
     pub has_image_volume: bool,
 }
 
 impl TaskTraits {
     /// Returns a task's traits. If its ports are unknown, a published port or a route is taken as evidence of one.
     pub fn of(status: &TaskStatus, settings: &ServiceSettings) -> Self {
+        let mut anonymous = (status.mounts.iter()).filter(|mount| mount.storage.is_anonymous_volume());
         Self {
             is_worker: (status.listening.as_ref()).map_or(!settings.is_exposed(), Vec::is_empty),
-            has_image_volume: status.has_image_volume,
+            has_image_volume: settings.keeps_anonymous_volumes()
+                && anonymous.any(|mount| settings.data_scope(&mount.destination).is_none()),
         }
     }
 }
@@ -86,24 +88,23 @@ impl<'a> Handover<'a> {
         match self.order {
             UpdateOrder::StartFirst => None,
             UpdateOrder::StopFirst => Some(OverlapObstacle::Order),
-            UpdateOrder::StopFirstInUpdates => lasting_mount(self.new).map(OverlapObstacle::Mount),
+            UpdateOrder::StopFirstInUpdates => lasting_mount(self.new)
+                .map(OverlapObstacle::Mount)
+                .or(self.image_volume()),
             UpdateOrder::Auto => self.data().or(self.worker()),
         }
     }
 
     /// Returns the data that the old or the new task can write, if there is any.
     pub fn data(&self) -> Option<OverlapObstacle<'a>> {
-        let mounts = [self.new, self.old].map(|template| &template.container.mounts);
-        let mut writable = mounts.into_iter().flatten().filter(|mount| !mount.read_only);
-        let mount =
-            writable.find(|mount| matches!(mount.kind, MountKind::Volume { .. } | MountKind::Bind { .. }));
-        let image_volume = self
-            .traits
+        let mount = lasting_mount(self.new).or_else(|| lasting_mount(self.old));
+        mount.map(OverlapObstacle::Mount).or(self.image_volume())
+    }
+
+    fn image_volume(&self) -> Option<OverlapObstacle<'a>> {
+        self.traits
             .has_image_volume
-            .then_some(OverlapObstacle::ImageVolume);
-        mount
-            .map(|mount| OverlapObstacle::Mount(&mount.destination))
-            .or(image_volume)
+            .then_some(OverlapObstacle::ImageVolume)
     }
 
     fn worker(&self) -> Option<OverlapObstacle<'a>> {
@@ -111,10 +112,11 @@ impl<'a> Handover<'a> {
     }
 }
 
-/// Returns the container's path of a writable mount that outlives the task: a named volume or a bind mount.
+/// Returns the container's path of a writable mount that outlives the task: a named volume, or a host path
+/// that can hold data.
 pub fn lasting_mount(template: &TaskTemplate) -> Option<&str> {
     let mut writable = template.container.mounts.iter().filter(|mount| !mount.read_only);
-    let mount = writable.find(|mount| mount.volume().is_some() || mount.host_path().is_some());
+    let mount = writable.find(|mount| mount.volume().is_some() || mount.data_path().is_some());
     mount.map(|mount| mount.destination.as_str())
 }
 

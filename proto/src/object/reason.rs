@@ -8,6 +8,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeId, TaskId};
+use crate::object::volume::describe_data;
 use crate::spec::dependency::Condition;
 
 /// The reason why a task is pending, stopped or replaced, or why an update is paused.
@@ -257,7 +258,7 @@ impl Obstacle {
             Self::Pids { missing } => format!("{nodes} {needs} {missing} more pids"),
             Self::HostPort { port, holder } => in_use(format!("host port {port}"), holder),
             Self::MaxReplicas { limit } => format!("{nodes} {has} reached max_replicas_per_node {limit}"),
-            Self::VolumeElsewhere { volume, node } => format!("volume {volume} is on node {node}"),
+            Self::VolumeElsewhere { volume, node } => format!("{} is on node {node}", describe_data(volume)),
             Self::Plugin(name) => format!("{nodes} {does} not have the plugin {name}"),
             Self::NoAgent => format!("{nodes} {has} no agent"),
             Self::AgentTooOld { level } => format!("{nodes} {has} an agent older than level {level}"),
@@ -379,7 +380,11 @@ impl fmt::Display for Reason {
             Self::ScaledDown => write!(f, "service was scaled down"),
             Self::ServiceRemoved => write!(f, "service was removed"),
             Self::VolumeMoving(volume) => {
-                write!(f, "stopped to move volume {volume}, or to use another copy of it")
+                write!(
+                    f,
+                    "stopped to move {}, or to use another copy of it",
+                    describe_data(volume)
+                )
             }
             Self::VolumeBackup(volume) => write!(f, "stopped to back up volume {volume}"),
             Self::Displacing { node, .. } => {

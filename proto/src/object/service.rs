@@ -140,6 +140,12 @@ impl ServiceSettings {
             || health.is_some_and(|health| health.test != ["NONE"])
     }
 
+    /// Returns whether written anonymous volumes outlive their tasks: the service has one replica, which no release runs
+    /// beside another.
+    pub const fn keeps_anonymous_volumes(&self) -> bool {
+        self.mode.is_single() && !self.mode.is_job() && self.release.is_none()
+    }
+
     /// Returns the scope with which an operator has marked a path in the container.
     pub fn data_scope(&self, path: &str) -> Option<DataScope> {
         let mut marks = self.data.iter();

@@ -88,6 +88,10 @@ pub struct TaskPlan {
     /// How long after its start a task that has never been healthy is not stopped for that. Immutable.
     #[serde(default)]
     pub start_grace_ms: u64,
+    /// Whether the task was scaled away as one of several replicas. Its data then stays its own, although the service
+    /// has one replica or none from then on.
+    #[serde(default)]
+    pub was_one_of_several: bool,
 }
 
 /// The progress of removing a task from load balancing.
@@ -112,6 +116,11 @@ impl TaskPlan {
             Reason::Displacing { node, tasks } => Some((*node, tasks)),
             _ => None,
         }
+    }
+
+    /// Returns whether the task has been scaled away as one of several replicas. A scale-down can be undone until then.
+    pub fn has_left_several(&self) -> bool {
+        self.was_one_of_several && (!self.desired.wants_to_run() || self.connection_drain.is_some())
     }
 
     /// Returns the stop reason of a task that had to make room for another.
@@ -141,6 +150,7 @@ impl TaskPlan {
             replica_set: 0,
             awaited_ports: None,
             start_grace_ms: 0,
+            was_one_of_several: false,
         }
     }
 
@@ -186,9 +196,6 @@ pub struct TaskStatus {
     /// order. `None` if they are unknown.
     #[serde(default)]
     pub listening: Option<Vec<u16>>,
-    /// Whether the container has a writable anonymous volume, such as its image's `VOLUME`.
-    #[serde(default)]
-    pub has_image_volume: bool,
     /// The container's writable anonymous volumes and its bind mounts. Empty until the agent has looked at them.
     #[serde(default)]
     pub mounts: Vec<DataMount>,
@@ -214,7 +221,6 @@ impl TaskStatus {
     pub fn for_level(mut self, cluster_level: u32) -> Self {
         if cluster_level < level::FIFTH {
             self.listening = None;
-            self.has_image_volume = false;
             self.mounts.clear();
         }
         self

@@ -2,6 +2,8 @@
 
 mod copy;
 
+use std::path::Path;
+
 use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeId, ServiceId, VolumeId};
@@ -69,6 +71,23 @@ pub enum RelocationState {
     Failed(String),
 }
 
+/// Returns the name of the record of a host path. `owner` is the stack, or a service without one.
+pub fn host_path_name(owner: &str, path: &Path) -> String {
+    format!("{owner}:{}", path.components().as_path().display())
+}
+
+/// Returns the host path in the name of a record. The name of a volume has no colon.
+pub fn host_path_in(name: &str) -> Option<&str> {
+    name.split_once(':')
+        .map(|(_, path)| path)
+        .filter(|path| path.starts_with('/'))
+}
+
+/// Names the data of a record in a message, as in `volume shop_db` or `host path /srv/db`.
+pub fn describe_data(name: &str) -> String {
+    host_path_in(name).map_or_else(|| format!("volume {name}"), |path| format!("host path {path}"))
+}
+
 impl Volume {
     /// Creates a record for a volume that has not been restored or moved.
     pub fn new(id: VolumeId, name: &str, node: NodeId, service: ServiceId) -> Self {
@@ -90,6 +109,22 @@ impl Volume {
     pub fn host_path(&self) -> Option<&str> {
         let origin = self.origin.as_ref()?;
         (!origin.storage.is_anonymous_volume()).then_some(&origin.path)
+    }
+
+    /// Returns whether nothing can have put data here: no task has started, and no restore, move or choice took place.
+    pub fn is_empty(&self) -> bool {
+        self.is_unused
+            && self.restored_at.is_none()
+            && self.relocation.is_none()
+            && self.identity().since == self.id.created_at()
+    }
+
+    /// Returns the stack or service under whose name the record is found, if no template names it.
+    pub fn owner(&self) -> Option<&str> {
+        match self.host_path() {
+            Some(_) => self.name.split(':').next(),
+            None => self.origin.as_ref().map(|origin| origin.service.as_str()),
+        }
     }
 
     /// Returns the identity of the copy. It derives from the record's ID until another one is stored.

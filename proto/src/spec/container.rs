@@ -109,10 +109,7 @@ impl ContainerSpec {
 
     /// Returns the paths at which the container gets anonymous volumes, given the paths of its image's `VOLUME`s.
     pub fn anonymous_volume_paths(&self, of_image: &[String]) -> Vec<String> {
-        let of_mounts = self
-            .mounts
-            .iter()
-            .filter(|mount| matches!(&mount.kind, MountKind::Volume { name, .. } if name.is_empty()));
+        let of_mounts = self.mounts.iter().filter(|mount| mount.is_anonymous_volume());
         let of_image = of_image.iter().filter(|path| !self.has_mount_at(path));
         of_mounts
             .map(|mount| &mount.destination)
@@ -203,12 +200,19 @@ const REMOTE_FS_TYPES: [&str; 8] = [
 /// The volume label that, set to `true`, declares that the volume's `device` is the same storage on every node.
 pub const SHARED_VOLUME_LABEL: &str = "shoal.shared";
 
-/// Host directories with sockets, devices and settings, which containers share by design.
-const SYSTEM_DIRECTORIES: [&str; 6] = ["/dev", "/etc", "/proc", "/run", "/sys", "/var/run"];
+/// Host paths with sockets, devices and the system's own files, which containers share by design.
+const SYSTEM_PATHS: &str = "/boot /dev /lib /proc /run /sys /tmp/.X11-unix /usr/lib /usr/share/zoneinfo /var/run \
+    /etc/group /etc/hostname /etc/hosts /etc/localtime /etc/machine-id /etc/os-release /etc/passwd /etc/resolv.conf \
+    /etc/ssl/certs /etc/timezone";
 
 /// Returns whether a host path can hold an application's data, because it is not a part of the system.
 pub fn is_data_path(path: &Path) -> bool {
-    path.parent().is_some() && !SYSTEM_DIRECTORIES.iter().any(|system| path.starts_with(system))
+    path.parent().is_some()
+        && path != Path::new("/etc")
+        && path.extension().is_none_or(|extension| extension != "sock")
+        && !SYSTEM_PATHS
+            .split_whitespace()
+            .any(|system| path.starts_with(system))
 }
 
 impl Mount {
@@ -249,6 +253,10 @@ impl Mount {
             .filter(|path| !self.read_only && is_data_path(path))
     }
 
+    pub const fn is_anonymous_volume(&self) -> bool {
+        matches!(&self.kind, MountKind::Volume { name, .. } if name.is_empty())
+    }
+
     /// Returns the volume name if this mounts a named volume.
     pub fn volume(&self) -> Option<&str> {
         match &self.kind {
@@ -275,7 +283,7 @@ pub enum MountKind {
     },
     /// A named or anonymous volume.
     Volume {
-        /// The volume name. Empty creates an anonymous volume that is removed with the task.
+        /// The volume name. Empty creates an anonymous volume.
         name: String,
         /// The volume driver. Empty selects `local`.
         driver: String,

@@ -19,10 +19,12 @@ use shoal_proto::spec::container::LogDriver;
 use shoal_proto::time::Timestamp;
 
 use super::content::{ContentRef, contents_of};
+use super::data::kept_data;
 use super::hostname::template_for_agents;
 use super::view::view_for;
 use crate::allocator::address::attached_networks;
-use crate::scheduler::volumes::{mounted_copies, node_bound, switched_volume};
+use crate::scheduler::data::{TaskData, named_volumes};
+use crate::scheduler::volumes::{mounted_copies, switched_volume};
 use crate::state::State;
 use crate::state::predicates::is_unfinished;
 
@@ -52,6 +54,7 @@ pub struct Assignment {
     pub task: Arc<Task>,
     /// The data that the node's tasks of this revision share.
     pub config: Arc<AssignmentConfig>,
+    pub kept_data: KeptData,
 }
 
 /// The part of an assignment that depends only on the node, the revision and whether the task should run.
@@ -79,7 +82,6 @@ pub struct AssignmentConfig {
     pub expected_copies: BTreeMap<String, ExpectedCopy>,
     /// Whether the agent first tries to pull an image that is named by its tag, as Swarm does.
     pub refresh_image: bool,
-    pub kept_data: KeptData,
 }
 
 impl Assignment {
@@ -134,7 +136,10 @@ impl Assignment {
     /// Returns whether both assignments have the same desired state. Ignores the task status, so an agent's
     /// own reports are not echoed back to it.
     pub fn has_same_config(&self, other: &Self) -> bool {
-        self.task.id == other.task.id && self.task.plan == other.task.plan && self.config == other.config
+        self.task.id == other.task.id
+            && self.task.plan == other.task.plan
+            && self.config == other.config
+            && self.kept_data == other.kept_data
     }
 }
 
@@ -152,6 +157,7 @@ pub(super) fn assignment(state: &State, task: &Arc<Task>, configs: &mut ConfigCa
     Some(Assignment {
         task: Arc::clone(task),
         config: Arc::clone(config),
+        kept_data: kept_data(state, task).unwrap_or_default(),
     })
 }
 
@@ -186,7 +192,6 @@ fn config_for(state: &State, task: &Task, should_run: bool) -> Option<Assignment
         } else {
             BTreeMap::new()
         },
-        kept_data: KeptData::default(),
         refresh_image: service.is_some_and(|service| service.docker_write.is_some()),
     })
 }
@@ -211,7 +216,7 @@ fn expected_copies(state: &State, task: &Task, template: &TaskTemplate) -> BTree
         return BTreeMap::new();
     };
     // The record has left this node. The task must not start before the orchestrator has stopped it.
-    let given_up = switched_volume(state, template, task).map(|name| {
+    let given_up = switched_volume(state, task).map(|name| {
         let none = VolumeId::new(Timestamp::ZERO, 0);
         let identity = CopyIdentity {
             lineage: none,
@@ -227,7 +232,7 @@ fn expected_copies(state: &State, task: &Task, template: &TaskTemplate) -> BTree
             },
         )
     });
-    mounted_copies(state, template, node)
+    mounted_copies(TaskData::of_service(state, task.plan.service, template), node)
         .map(|volume| (volume.name.clone(), volume.copy_record().expected()))
         .chain(given_up)
         .collect()
@@ -242,7 +247,7 @@ fn required_volumes(state: &State, task: &Task, template: &TaskTemplate) -> Vec<
     let predates_restore = |volume: &Arc<Volume>| {
         Some(volume.node) == task.plan.node && volume.identity().since < restore.restored_at
     };
-    let names = node_bound(template)
+    let names = named_volumes(template)
         .filter(|name| !name.contains("{{") && state.volumes_named(name).any(predates_restore));
     names.map(str::to_owned).collect()
 }

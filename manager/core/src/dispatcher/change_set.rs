@@ -21,7 +21,7 @@ pub struct ChangeSet<'e> {
     /// Assigned tasks that were created, were deleted, became terminal or have a changed plan (the part of a
     /// task that the leader writes).
     pub(super) plan_changes: Vec<(NodeId, TaskId)>,
-    /// Services with a changed name, stack, labels or credentials.
+    /// Services with a changed name, stack, labels, credentials or treatment of data.
     pub(super) metadata_changes: BTreeSet<ServiceId>,
     pub(super) networks: Vec<&'e StateEvent>,
     /// Events that may change a network view.
@@ -91,6 +91,9 @@ fn changes_service_metadata(event: &StateEvent) -> bool {
             before.name != after.name
                 || before.stack != after.stack
                 || before.settings.labels != after.settings.labels
+                || before.settings.data != after.settings.data
+                || before.settings.mode.is_single() != after.settings.mode.is_single()
+                || before.settings.release.is_some() != after.settings.release.is_some()
                 || before.registry_credentials != after.registry_credentials
         }
         _ => true,

@@ -6,6 +6,7 @@
 //! on.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
 use shoal_proto::id::ServiceId;
@@ -13,6 +14,7 @@ use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::{DesiredState, Task};
+use shoal_proto::spec::container::Mount;
 
 use super::Draft;
 use crate::state::predicates::{is_lost, is_unfinished};
@@ -38,8 +40,8 @@ impl Draft<'_> {
                 push_transaction(&mut transactions, *service, *key).put(slot.clone());
             }
         }
-        for (volume, key) in self.volumes.values() {
-            push_transaction(&mut transactions, volume.service, *key).put(volume.clone());
+        for (volume, (service, key)) in self.volumes.values() {
+            push_transaction(&mut transactions, *service, *key).put(volume.clone());
         }
         merge_by_slot(&mut transactions);
         self.guard_service_versions(&mut transactions);
@@ -120,7 +122,13 @@ impl Draft<'_> {
             let mut mounts = revision
                 .iter()
                 .flat_map(|revision| &revision.template.container.mounts);
-            if mounts.any(|mount| mount.volume() == Some(volume.name.as_str())) {
+            let is_mounted = |mount: &Mount| match volume.host_path() {
+                Some(path) => mount.host_path().map(Path::new) == Some(Path::new(path)),
+                None => mount.volume() == Some(volume.name.as_str()),
+            };
+            // A record that this step changes has a guard of its own, and a new version.
+            let is_changed = || self.volumes.contains_key(&(volume.name.clone(), node.id));
+            if mounts.any(is_mounted) && !is_changed() {
                 transaction.rely_on(volume.clone());
             }
         }

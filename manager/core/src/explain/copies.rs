@@ -10,10 +10,11 @@ use shoal_proto::object::volume::{CopyMark, CopyProblem, Volume};
 
 use super::{ExplainContext, Fix};
 use crate::ops::backup::restore::{self, LostVolumes};
-use crate::ops::volume_copy::idle_copies;
+use crate::ops::volume_copy::{idle_copies, is_gone};
 use crate::ops::volume_move::{add_tied_names, unpin_command};
+use crate::scheduler::data::TaskData;
 use crate::scheduler::filter::PlacementRequest;
-use crate::scheduler::volumes::{data_node, is_withheld, node_bound, task_copies};
+use crate::scheduler::volumes::{data_node, is_withheld, task_copies};
 use crate::state::predicates::{is_global, is_lost};
 use crate::text;
 
@@ -32,7 +33,25 @@ pub(super) struct CopyChoices {
 pub(super) fn choices(ctx: &ExplainContext<'_>, service: &Service, task: &Task) -> Option<CopyChoices> {
     let state = ctx.state;
     let template = state.template_of(task)?;
-    let node = data_node(state, task, template).or(task.plan.node)?;
+    let data = TaskData::of_task(state, task, template);
+    // A slot that has never run may have its volumes on several nodes. A host path cannot move, so it comes first.
+    let first_copy = || {
+        let volumes = data.volumes().flat_map(|name| state.volumes_named(name));
+        let mut copies = data.host_paths().chain(volumes);
+        copies
+            .find(|volume| !volume.is_spare() && !is_gone(state, volume.node))
+            .map(|volume| volume.node)
+    };
+    let Some(node) = data_node(state, task, template).or(task.plan.node) else {
+        let node = first_copy().filter(|_| !is_global(service))?;
+        return Some(CopyChoices {
+            in_place: data
+                .volumes()
+                .filter_map(|name| split_fix(ctx, name, node))
+                .collect(),
+            ..CopyChoices::default()
+        });
+    };
     let volumes: BTreeMap<&str, &Volume> = task_copies(state, task, node)
         .map(|volume| (volume.name.as_str(), &**volume))
         .collect();
@@ -55,7 +74,7 @@ pub(super) fn choices(ctx: &ExplainContext<'_>, service: &Service, task: &Task) 
     if is_up && task.plan.node.is_none() && !is_global(service) {
         choices
             .in_place
-            .extend(node_bound(template).filter_map(|name| split_fix(ctx, name, node)));
+            .extend(data.volumes().filter_map(|name| split_fix(ctx, name, node)));
     }
     let request = PlacementRequest::for_template(template);
     let is_suitable = state

@@ -10,6 +10,7 @@ use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::service::{SlotKey, TaskTemplate};
 use shoal_proto::object::task::Task;
+use shoal_proto::object::volume::describe_data;
 
 use super::resource::{RESOURCE_KINDS, ResourceKind, Shortfall};
 use super::{ExplainContext, Explanation, fix, generic};
@@ -275,7 +276,11 @@ fn describe_obstacle(
             format!("host port {port} is in use by {}", ctx.task_names(&[(*holder)?]))
         }
         Obstacle::VolumeElsewhere { volume, node } => {
-            format!("volume {volume} is on {}", text::node_phrase(ctx.state, *node))
+            format!(
+                "{} is on {}",
+                describe_data(volume),
+                text::node_phrase(ctx.state, *node)
+            )
         }
         Obstacle::Drained if node.plan.removing_since.is_some() => "the node is being removed".to_owned(),
         // The scheduler also reports a ready node with a full disk as not ready.

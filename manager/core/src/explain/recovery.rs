@@ -4,14 +4,17 @@
 use shoal_proto::id::NodeId;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::task::Task;
+use shoal_proto::object::volume::host_path_in;
 
 use super::copies::{self, volume_fix};
+use super::data;
 use super::remedy::SuggestedChange;
 use super::{ExplainContext, Explanation, Fix};
 use crate::ops::backup::restore::{self, LostVolumes};
 use crate::ops::volume_copy::idle_copies;
 use crate::ops::volume_move::{add_tied_names, best_destination, suggest_destination, unpin_command};
 use crate::orchestrator::context::ServiceContext;
+use crate::scheduler::data::TaskData;
 use crate::scheduler::volumes;
 use crate::state::predicates::{is_drained, is_global, is_lost, lost_since};
 use crate::text;
@@ -42,7 +45,8 @@ impl Explanation {
             }
             return lost_node.is_some();
         };
-        let fixes = match state.node(data_node) {
+        let has_path = names.iter().any(|name| host_path_in(name).is_some());
+        let mut fixes = match state.node(data_node) {
             Some(node) if is_lost(node) => {
                 let mut outcome = format!("; {} then runs again with its data", service.name);
                 if ServiceContext::new(state, service)
@@ -55,6 +59,9 @@ impl Explanation {
                 }
                 self.suggest_return(ctx, data_node, &outcome);
                 lost_volume_fixes(ctx, service, data_node, &names)
+            }
+            Some(node) if has_path && (is_drained(node) || unpin_command(state, service, node).is_some()) => {
+                vec![data::copy_fix(ctx, service, data_node, &names)]
             }
             // The node is up, but the service's constraints exclude it.
             Some(node) if unpin_command(state, service, node).is_some() => {
@@ -70,6 +77,9 @@ impl Explanation {
             // The node was removed from the cluster.
             None => lost_volume_fixes(ctx, service, data_node, &names),
         };
+        if !fixes.is_empty() {
+            fixes.extend(TaskData::of(state, task).and_then(|data| data::mark_fix(service, data)));
+        }
         self.fixes.extend_from_slice(&fixes);
         self.fixes.extend(choices.older);
         has_copies || !fixes.is_empty()
@@ -94,7 +104,8 @@ impl Explanation {
 fn local_volumes(ctx: &ExplainContext<'_>, task: &Task) -> Option<(NodeId, Vec<String>)> {
     let template = ctx.state.template_of(task)?;
     let data_node = volumes::data_node(ctx.state, task, template)?;
-    let mut names: Vec<String> = volumes::node_bound(template).map(text::shell_quote).collect();
+    let data = TaskData::of_task(ctx.state, task, template);
+    let mut names: Vec<String> = data.names().map(text::shell_quote).collect();
     add_tied_names(ctx.state, data_node, &mut names);
     (!names.is_empty()).then_some((data_node, names))
 }
@@ -136,6 +147,34 @@ fn move_fix(ctx: &ExplainContext<'_>, service: &Service, data_node: NodeId, name
 
 /// Suggests restoring or discarding the volumes on a node that is down or removed.
 fn lost_volume_fixes(
+    ctx: &ExplainContext<'_>,
+    service: &Service,
+    data_node: NodeId,
+    names: &[String],
+) -> Vec<Fix> {
+    let (paths, names): (Vec<String>, Vec<String>) = names
+        .iter()
+        .cloned()
+        .partition(|name| host_path_in(name).is_some());
+    let use_paths = data::use_commands(ctx, service, data_node, &paths);
+    let mut fixes = match names.is_empty() {
+        true => vec![volume_fix(
+            format!(
+                "continue on another node, once you have restored the files of {} there",
+                data::list_paths(&paths)
+            ),
+            Vec::new(),
+        )],
+        false => restore_fixes(ctx, service, data_node, &names),
+    };
+    for fix in &mut fixes {
+        fix.commands.extend_from_slice(&use_paths);
+    }
+    fixes
+}
+
+/// Suggests restoring or discarding volumes that are no host paths.
+fn restore_fixes(
     ctx: &ExplainContext<'_>,
     service: &Service,
     data_node: NodeId,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use shoal_proto::object::job::JobState;
 use shoal_proto::object::service::Service;
 
-use crate::scheduler::volumes::node_bound;
+use crate::scheduler::data::TaskData;
 use crate::state::State;
 use crate::status::StatusEvaluator;
 use crate::text;
@@ -51,7 +51,9 @@ fn service_line(state: &State, service: &Arc<Service>) -> Option<String> {
     if service.job.is_some() {
         line += ", a job that runs again even if it has completed since";
     }
-    let volumes = node_bound(template).flat_map(|name| state.volumes_named(name));
+    let volumes = TaskData::of_service(state, service.id, template)
+        .names()
+        .flat_map(|name| state.volumes_named(name));
     let volumes = volumes.map(|volume| format!("{} on {}", volume.name, text::node_name(state, volume.node)));
     let volumes = Vec::from_iter(volumes.collect::<BTreeSet<_>>());
     if !volumes.is_empty() {

@@ -2,6 +2,7 @@
 //! per-node replica limit. The node is also ready, active and not being removed.
 
 use shoal_proto::id::NodeId;
+use shoal_proto::object::data::Storage;
 use shoal_proto::object::node::{Availability, Node, NodeState};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Platform, TaskTemplate};
@@ -89,7 +90,7 @@ fn count_replicas(transition: &Transition<'_>, task: &Task, node: NodeId) -> u64
 }
 
 /// Invariant 22: the node of each newly assigned task accepts new tasks. A paused node accepts only a slot that
-/// was stopped for a copy of its volume.
+/// was stopped for a copy of its volume, and a drained node only one that wrote to an anonymous volume as it left.
 pub(super) fn check_available(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for task in newly_placed(transition) {
         let Some(node) = task.plan.node.and_then(|node| transition.before.node(node)) else {
@@ -104,7 +105,17 @@ pub(super) fn check_available(transition: &Transition<'_>, violations: &mut Vec<
                     Some(Reason::VolumeBackup(_) | Reason::VolumeMoving(_))
                 )
             });
-        if !is_schedulable(node) && !returns_from_copy {
+        let mut history = transition.before.tasks_of_slot(task.plan.service, task.plan.slot);
+        let returns_to_data = node.status.state == NodeState::Ready
+            && history.any(|old| {
+                old.plan.stop_reason.as_deref() == Some(&Reason::NodeDrained(node.id))
+                    && old
+                        .status
+                        .mounts
+                        .iter()
+                        .any(|mount| mount.storage == Storage::Written)
+            });
+        if !is_schedulable(node) && !returns_from_copy && !returns_to_data {
             let (state, availability) = (node.status.state, node.plan.availability);
             violations.push(format!(
                 "task {} was placed on node {}: {state}, {availability}",

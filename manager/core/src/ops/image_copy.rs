@@ -26,8 +26,8 @@ use shoal_proto::spec::image::comparison_key;
 
 use super::access::Permissions;
 use super::image_prune::supports_image_requests;
+use crate::scheduler::data::TaskData;
 use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
-use crate::scheduler::volumes::node_bound;
 use crate::state::predicates::{has_started, is_global, is_running, is_unfinished, node_of, rollout_state};
 use crate::state::{ObjectKey, State};
 
@@ -184,7 +184,7 @@ pub fn needing_spares(state: &State) -> Vec<&Arc<Revision>> {
         let revisions = ids.into_iter().filter_map(|id| state.revision(id));
         revisions.filter(|revision| {
             let template = &revision.template;
-            let can_move = !is_global(service) && node_bound(template).next().is_none();
+            let can_move = !is_global(service) && !TaskData::of_revision(state, revision).is_node_bound();
             template.container.is_uploaded()
                 || (state.cluster_spec().spare_images && can_move && has_run(state, revision))
         })

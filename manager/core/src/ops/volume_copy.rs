@@ -90,7 +90,7 @@ fn is_enabled(state: &State) -> bool {
 }
 
 /// Returns whether a node is lost or removed.
-fn is_gone(state: &State, node: NodeId) -> bool {
+pub(crate) fn is_gone(state: &State, node: NodeId) -> bool {
     state.node(node).is_none_or(|node| is_lost(node))
 }
 

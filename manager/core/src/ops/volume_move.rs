@@ -19,24 +19,20 @@ use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::Obstacle;
 use shoal_proto::object::service::{Service, TaskTemplate};
 use shoal_proto::object::task::Task;
-use shoal_proto::object::volume::{Relocation, RelocationState, Volume};
+use shoal_proto::object::volume::{Relocation, RelocationState, Volume, describe_data};
 use shoal_proto::spec::constraint;
 
 use crate::ops::{ErrorKind, PlanError, volume_copy};
 use crate::orchestrator::restart::is_exhausted;
+use crate::scheduler::data::TaskData;
 use crate::scheduler::filter::{PlacementRequest, VolumeBinding, availability_obstacle};
 use crate::scheduler::separation::Separations;
-use crate::scheduler::volumes::node_bound;
 use crate::scheduler::{NodeCache, generic};
-use crate::state::predicates::{is_global, is_unfinished};
+use crate::state::predicates::{is_global, is_lost, is_unfinished};
 use crate::state::{State, Transaction};
 use crate::text;
 
 pub use step::{MoveStep, cancel, check_no_move, steps};
-
-fn mounts_volume(template: &TaskTemplate, volume: &Volume) -> bool {
-    node_bound(template).any(|name| name == volume.name)
-}
 
 /// Returns the services that mount a volume of this name, each with its current template.
 pub fn services<'s>(
@@ -54,7 +50,7 @@ pub(super) fn services_with_removed<'s>(
     state
         .services()
         .filter_map(|service| Some((&**service, &*state.revision(service.revision)?.template)))
-        .filter(|(_, template)| mounts_volume(template, volume))
+        .filter(|(service, template)| TaskData::of_service(state, service.id, template).uses(volume))
 }
 
 /// Returns a volume, followed by the `selected` ones on its node that services tie to it, directly or through others.
@@ -69,8 +65,9 @@ pub(super) fn tied_volumes(
         .collect();
     let (mut group, mut unvisited) = (Vec::new(), vec![volume]);
     while let Some(volume) = unvisited.pop() {
-        for (_, template) in services(state, volume) {
-            unvisited.extend(others.extract_if(.., |other| mounts_volume(template, other)));
+        for (service, template) in services(state, volume) {
+            let data = TaskData::of_service(state, service.id, template);
+            unvisited.extend(others.extract_if(.., |other| data.uses(other)));
         }
         group.push(Arc::clone(volume));
     }
@@ -96,11 +93,7 @@ pub(crate) fn add_tied_names(state: &State, node: NodeId, names: &mut Vec<String
 /// Returns the tasks on the volume's node that mount it, including terminal tasks.
 pub fn users<'s>(state: &'s State, volume: &'s Volume) -> impl Iterator<Item = &'s Arc<Task>> {
     let tasks = state.tasks_on_node(volume.node);
-    tasks.filter(|task| {
-        state
-            .template_of(task)
-            .is_some_and(|template| mounts_volume(template, volume))
-    })
+    tasks.filter(|task| TaskData::of(state, task).is_some_and(|data| data.uses(volume)))
 }
 
 /// Starts to move `volumes` to the node `to`. Skips a volume that is already being moved there.
@@ -131,6 +124,14 @@ pub fn begin(
                 ));
             }
             None => {}
+        }
+        if let Some(path) = volume.host_path() {
+            return reject(format!(
+                "{path} is a host path, which Shoal does not copy: stop its services, copy the files, and run \
+                 `shoal volume use --node {} {}`",
+                text::node_for_command(state, to.id),
+                text::shell_quote(&volume.name)
+            ));
         }
         if volume.mounted_as() != volume.name {
             return reject(format!(
@@ -247,7 +248,7 @@ pub(crate) fn best_destination<'s>(
     let revisions = services
         .iter()
         .filter_map(|service| state.revision(service.revision));
-    let names = revisions.flat_map(|revision| node_bound(&revision.template));
+    let names = revisions.flat_map(|revision| TaskData::of_revision(state, revision).volumes());
     let occupied: BTreeMap<_, _> = names
         .flat_map(|name| volume_copy::idle_copies(state, name))
         .collect();
@@ -316,15 +317,31 @@ pub(super) fn validate_service(
             to.name()
         ));
     }
-    let others = node_bound(template).flat_map(|name| state.volumes_named(name));
-    let mut others = others.filter(|other| other.node == volume.node);
-    match others.find(|other| !moved.iter().any(|included| included.id == other.id)) {
-        Some(other) => Err(format!(
-            "service {service_name} also mounts volume {}: name both volumes, so that they move together",
-            other.name
-        )),
-        None => Ok(()),
+    let data = TaskData::of_service(state, service.id, template);
+    let is_left =
+        |other: &&Arc<Volume>| data.uses(other) && moved.iter().all(|included| included.id != other.id);
+    let is_active = || {
+        let mut tasks = state.tasks_of_service(service.id);
+        tasks.any(|task| task.plan.desired.wants_to_run())
+            && state.node(volume.node).is_some_and(|node| !is_lost(node))
+    };
+    // Volumes and host paths change their node by different commands, so the service is split in between.
+    for other in state.volumes_on_node(volume.node).filter(is_left) {
+        if other.host_path().is_some() == volume.host_path().is_some() {
+            return Err(format!(
+                "service {service_name} also mounts volume {}: name both volumes, so that they move together",
+                other.name
+            ));
+        }
+        if is_active() {
+            return Err(format!(
+                "service {service_name} also mounts {}, which changes its node by another command: stop the \
+                 service first, with `shoal service scale {service_name}=0`",
+                describe_data(&other.name)
+            ));
+        }
     }
+    Ok(())
 }
 
 fn with_relocation(volume: &Volume, relocation: Option<Relocation>) -> Volume {

@@ -12,7 +12,7 @@ use shoal_proto::object::service::{Slot, SlotKey};
 use shoal_proto::object::volume::Volume;
 
 use super::{PlanContext, volume_copy};
-use crate::scheduler::volumes::node_bound;
+use crate::scheduler::data::named_volumes;
 use crate::state::{Change, Object, Transaction};
 
 /// The pins of a request, by service name.
@@ -56,7 +56,7 @@ pub fn add(plan: &mut PlanContext<'_>, transaction: &mut Transaction, pins: &Vol
                 volume_node: Some(*node),
                 ..Slot::new(revision.service, SlotKey::Number(number), revision.id)
             });
-            for name in node_bound(&revision.template) {
+            for name in named_volumes(&revision.template) {
                 copies.entry(name).or_default().insert(*node, revision.service);
             }
         }

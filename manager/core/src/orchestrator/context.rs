@@ -15,6 +15,7 @@ use shoal_proto::object::task::Task;
 use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState, UpdatePolicy};
 
 use super::{probation, restart, up_to_date};
+use crate::scheduler::data::TaskData;
 use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
 use crate::scheduler::separation::Separations;
 use crate::scheduler::{generic, volumes};
@@ -223,13 +224,14 @@ impl<'a> ServiceContext<'a> {
         request.clone()
     }
 
-    /// Returns the first local volume that pins a task to its node. The pin holds until an operator abandons
+    /// Returns the name of the first data that pins a task to its node. The pin holds until an operator abandons
     /// the data.
     pub fn pinning_volume(&self, task: &Task) -> Option<&'a str> {
         let slot = self.state.slot(task.plan.service, task.plan.slot)?;
         let revision = self.state.revision(task.plan.revision)?;
         let volume_node = volumes::volume_node_of(self.state, slot, &revision.template)?;
-        volumes::node_bound(&revision.template)
+        TaskData::of_task(self.state, task, &revision.template)
+            .names()
             .next()
             .filter(|_| task.plan.node == Some(volume_node))
     }

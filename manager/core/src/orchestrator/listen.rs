@@ -29,7 +29,7 @@ use super::context::ServiceContext;
 use crate::draft::Draft;
 use crate::ports;
 use crate::state::State;
-use crate::state::predicates::{is_serving, is_unfinished, update_order};
+use crate::state::predicates::{is_serving, is_unfinished, traits_of, update_order};
 
 /// The conditions for the start of a revision's new tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -152,7 +152,8 @@ fn can_serve_instead(scope: &ServiceContext<'_>, old: &Revision, new: &Revision)
         old: &old.template,
         new: &new.template,
         traits: TaskTraits {
-            has_image_volume: tasks.iter().any(|task| task.status.has_image_volume),
+            has_image_volume: (tasks.iter())
+                .any(|task| traits_of(scope.state, scope.service, task).has_image_volume),
             is_worker: false,
         },
     };

@@ -3,20 +3,25 @@
 //! tasks.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::DesiredState;
+use shoal_proto::object::volume::Volume;
 
 use super::context::ServiceContext;
 use super::slot::{SlotMap, SlotTasks};
 use super::{DesiredSlots, SlotRemoval};
 use crate::draft::Draft;
+use crate::scheduler::data::TaskData;
 use crate::scheduler::spread::{label_value, spread_labels};
 use crate::state::predicates::node_of;
 
 /// The order in which slots are removed on scale-down. Later variants are removed first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RemovalPriority {
+    /// The slot has the anonymous volume or the host path of the service's time with one replica.
+    HasData,
     Running,
     /// The task runs but is draining its connections.
     Draining,
@@ -118,7 +123,16 @@ fn interleave<G: Ord>(
 }
 
 fn removal_priority(scope: &ServiceContext<'_>, slot_tasks: &SlotTasks<'_>) -> RemovalPriority {
+    let data = TaskData::of_revision(scope.state, scope.desired);
+    let is_own = |volume: &Arc<Volume>| {
+        volume.origin.as_ref().map(|it| SlotKey::Number(it.slot)) == Some(slot_tasks.key)
+    };
+    let is_on_node =
+        |volume: &Arc<Volume>| slot_tasks.main.and_then(|main| main.plan.node) == Some(volume.node);
     match slot_tasks.main {
+        _ if data.anonymous_volumes().any(is_own) || data.host_paths().any(is_on_node) => {
+            RemovalPriority::HasData
+        }
         None => RemovalPriority::Exhausted,
         Some(main) if main.plan.node.is_none() => RemovalPriority::Unassigned,
         Some(main) if !scope.task_node_state(main).is_valid() => RemovalPriority::Lost,

@@ -7,6 +7,8 @@
 use std::sync::Arc;
 
 use shoal_proto::id::{ServiceId, TaskId};
+use shoal_proto::object::data::Storage;
+use shoal_proto::object::overlap::TaskTraits;
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::{Service, SlotKey};
 use shoal_proto::object::task::{Task, TaskState};
@@ -195,7 +197,22 @@ impl<'a> SlotTasks<'a> {
 /// Returns the predecessor that must stop before `task` may start.
 pub fn blocking_predecessor<'d>(draft: &'d Draft<'_>, task: &Task) -> Option<&'d Task> {
     let (replaced, _) = task.plan.replaces()?;
-    unfinished_predecessor(draft, replaced, task.plan.inherits_from)
+    // The last report of a task with an untouched anonymous volume decides which volume the next one mounts.
+    let may_write_at_stop = |old: &Task| {
+        let service = draft.state.service(old.plan.service);
+        service.is_some_and(|service| TaskTraits::of(&old.status, &service.settings).has_image_volume)
+            && old
+                .status
+                .mounts
+                .iter()
+                .any(|mount| mount.storage == Storage::Untouched)
+    };
+    let inherits = task.plan.inherits_from;
+    unfinished_predecessor(
+        draft,
+        replaced,
+        inherits.filter(|old| !draft.task(*old).is_some_and(may_write_at_stop)),
+    )
 }
 
 /// Returns the first task in the replacement chain of `replaced` that has yet to stop.

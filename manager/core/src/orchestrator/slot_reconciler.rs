@@ -27,7 +27,8 @@ use super::restart;
 use super::slot::{SlotTasks, unfinished_predecessor};
 use super::update::{self, RolloutPlan};
 use crate::draft::{Draft, EvictionBudget, NewTask};
-use crate::scheduler::volumes::{held_volume, moving_volume, node_bound, superseded_volume, switched_volume};
+use crate::scheduler::data::TaskData;
+use crate::scheduler::volumes::{self, held_volume, moving_volume, superseded_volume, switched_volume};
 use crate::state::State;
 use crate::state::predicates::{handover, is_unfinished};
 use crate::text;
@@ -129,15 +130,15 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         let state = self.scope.state;
         let mut stopped_any = false;
         for task in slot_tasks.live().filter(|task| task.plan.node.is_some()) {
-            let Some(template) = state.template_of(task) else {
+            let Some(data) = TaskData::of(state, task) else {
                 continue;
             };
-            let moving = moving_volume(state, template, task.plan.node)
-                .or_else(|| switched_volume(state, template, task))
+            let moving = moving_volume(data, task.plan.node)
+                .or_else(|| switched_volume(state, task))
                 .or_else(|| superseded_volume(state, task))
                 .map(|name| Reason::VolumeMoving(name.to_owned()));
             // A task that has ended is left to its restart policy.
-            let held = held_volume(state, template, task.plan.node).filter(|_| is_unfinished(task));
+            let held = held_volume(data, task.plan.node).filter(|_| is_unfinished(task));
             if let Some(reason) = moving.or_else(|| held.map(|name| Reason::VolumeBackup(name.to_owned()))) {
                 self.draft.stop(task.id, DesiredState::Shutdown, reason);
                 stopped_any = true;
@@ -442,8 +443,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             && let Some(template) = self.scope.state.template_of(main)
             && self.scope.task_node_state(main).is_valid()
         {
-            let names: Vec<String> = node_bound(template).map(str::to_owned).collect();
-            self.draft.bind_volumes(main, &names, node);
+            volumes::bind(self.draft, template, main, node);
         }
     }
 

@@ -34,6 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
+use shoal_proto::object::data::Storage;
 use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::{Service, Slot, SlotKey, TaskTemplate};
@@ -42,11 +43,11 @@ use shoal_proto::object::update::{RolloutDirection, RolloutState};
 use shoal_proto::spec::generic::{GenericResources, ResourceAmount};
 use shoal_proto::spec::resources::Resources;
 
+use super::data::{TaskData, named_volumes};
 use super::filter::{PlacementRequest, VolumeBinding};
 use super::node_view::{TaskDemand, combine};
-use super::volumes::node_bound;
 use crate::state::State;
-use crate::state::predicates::{is_global, is_unfinished, node_of};
+use crate::state::predicates::{has_started, is_global, is_unfinished, node_of};
 
 /// The purpose of a claim. On a node that cannot honour all claims, the earlier kinds win.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -207,8 +208,7 @@ pub(super) fn reserves_capacity(template: &TaskTemplate) -> bool {
 /// Returns whether the scheduler still needs an ended task to bring its slot back.
 pub fn is_anchor(state: &State, id: TaskId) -> bool {
     let is_needed = |task: &&Arc<Task>| {
-        let template = state.template_of(task);
-        template.is_some_and(|template| reserves_capacity(template) || node_bound(template).next().is_some())
+        TaskData::of(state, task).is_some_and(|data| reserves_capacity(data.template) || data.is_node_bound())
     };
     let slot = state
         .task(id)
@@ -230,14 +230,34 @@ pub fn is_waived(state: &State, task: &Task, node: NodeId, obstacle: &Obstacle) 
             latest().is_some_and(|latest| latest.plan.node == Some(node) || is_stopped_for_copy(latest))
         }
         Obstacle::Paused => latest().is_some_and(|latest| is_stopped_for_copy(latest)),
+        Obstacle::Drained => wrote_as_it_left(state, task, node),
         _ => false,
     }
+}
+
+/// Returns whether the slot's last task stopped for a drain of `node`, and only then wrote to an anonymous volume.
+/// Had that been known, the task would have kept running there.
+fn wrote_as_it_left(state: &State, task: &Task, node: NodeId) -> bool {
+    let mut tasks = state.tasks_of_slot(task.plan.service, task.plan.slot);
+    let last = tasks.rfind(|old| has_started(old));
+    let is_staying = state
+        .node(node)
+        .is_some_and(|node| node.plan.removing_since.is_none());
+    last.is_some_and(|last| {
+        is_staying
+            && last.plan.stop_reason.as_deref() == Some(&Reason::NodeDrained(node))
+            && last
+                .status
+                .mounts
+                .iter()
+                .any(|mount| mount.storage == Storage::Written)
+    })
 }
 
 /// Keeps a slot without data from taking the place of one that can run only on its volume's node, even between its tasks.
 pub(super) fn unpinned_binding(state: &State, template: &TaskTemplate, task: &Task) -> VolumeBinding {
     let limit = template.placement.max_replicas_per_node;
-    if limit == 0 {
+    if limit == 0 || named_volumes(template).next().is_none() {
         return VolumeBinding::Free;
     }
     let tasks = |slot: &Slot| state.tasks_of_slot(slot.service, slot.key);
@@ -434,8 +454,9 @@ impl<'a> SlotHistory<'a> {
 
     /// Returns the node to which the volumes of the slot's latest task are moving, or have moved.
     fn destination(&self, latest: &Task) -> Option<NodeId> {
-        let volumes =
-            node_bound(self.state.template_of(latest)?).flat_map(|name| self.state.volumes_named(name));
+        let volumes = TaskData::of(self.state, latest)?
+            .volumes()
+            .flat_map(|name| self.state.volumes_named(name));
         let mut moves = volumes.filter_map(|volume| volume.copying());
         match moves.find(|relocation| Some(relocation.from) == latest.plan.node) {
             Some(relocation) => Some(relocation.to),

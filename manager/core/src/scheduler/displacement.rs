@@ -24,10 +24,10 @@ use shoal_proto::object::task::{DesiredState, Task};
 
 use super::NodeCache;
 use super::claims::SlotClaim;
+use super::data::TaskData;
 use super::filter::{PlacementRequest, VolumeBinding};
 use super::node_view::{NodeView, TaskDemand};
 use super::separation::Holder;
-use super::volumes::node_bound;
 use crate::draft::Draft;
 use crate::state::predicates::{is_reachable, is_serving, is_unfinished};
 
@@ -276,9 +276,8 @@ impl<'s, 'd> VictimSearch<'s, 'd> {
     }
 
     fn is_displaceable(&self, task: &Task) -> bool {
-        let template = self.draft.state.template_of(task);
         self.donors.contains_key(&task.plan.service)
-            && template.is_some_and(|template| node_bound(template).next().is_none())
+            && TaskData::of(self.draft.state, task).is_some_and(|data| !data.is_node_bound())
     }
 
     fn chosen_before(&self) -> &[TaskId] {

@@ -34,7 +34,7 @@ use super::rejections::rejecting_nodes;
 use super::replacements::{self, PendingReplacements};
 use super::reservation_reuse::ReservationReuse;
 use super::spread::{SpreadSubject, SpreadTree};
-use super::{NodeCache, SuitabilityCache, explain, generic, volumes};
+use super::{NodeCache, SuitabilityCache, colocation, explain, generic, volumes};
 use crate::allocator::address::networks_of;
 use crate::allocator::ingress_move;
 use crate::draft::Draft;
@@ -156,7 +156,8 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
                 && claims.is_empty()
                 && !self.request.separations.has_exemptions();
             match self
-                .find_preferred_node(&task, &binding, reuse, &claims)
+                .find_node_with_partners(&task, &binding, reuse, &claims)
+                .or_else(|| self.find_preferred_node(&task, &binding, reuse, &claims))
                 .or_else(|| self.find_node(&task, &binding, reuse, &claims))
                 .or_else(|| self.return_to_volume(&task, &binding))
             {
@@ -265,6 +266,22 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
             }
             _ => found,
         }
+    }
+
+    /// Like `find_node`, for a node where the services that need the task's new data can run too.
+    fn find_node_with_partners(
+        &mut self,
+        task: &Task,
+        binding: &VolumeBinding,
+        reuse: ReservationReuse,
+        claims: &[SlotClaim],
+    ) -> Option<(NodeId, Option<TaskId>)> {
+        let is_free = *binding == VolumeBinding::Free;
+        let preferred =
+            is_free.then(|| colocation::preference(self.draft, self.request.template, task))??;
+        let found = self.find_node(task, &preferred, reuse, claims);
+        self.tree = None;
+        found
     }
 
     /// Like `find_node`, for a node that also meets the `apart_from` preferences. A preference never makes a start-first
@@ -520,10 +537,7 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
         {
             self.replacements.record_reuse(previous_node);
         }
-        let names: Vec<String> = volumes::node_bound(self.request.template)
-            .map(str::to_owned)
-            .collect();
-        self.draft.bind_volumes(&task, &names, node);
+        volumes::bind(self.draft, self.request.template, &task, node);
         let allocated = self.generic_resources(node, inherits);
         let now = self.draft.now;
         let task = self.draft.task_mut_from(task);

@@ -18,8 +18,9 @@ use shoal_proto::object::task::{DesiredState, Task};
 use shoal_proto::spec::constraint::NodeAttribute;
 use shoal_proto::spec::separation::Separation;
 
+use super::data::TaskData;
 use super::spread::label_value;
-use super::volumes::{node_bound, volume_node_of};
+use super::volumes::volume_node_of;
 use crate::draft::Draft;
 use crate::state::State;
 use crate::state::predicates::{is_reachable, is_unfinished};
@@ -217,7 +218,7 @@ fn places(state: &State, task: &Task) -> impl Iterator<Item = Place> + use<> {
     let is_replica = plan.desired != DesiredState::Remove && (is_unfinished(task) || !is_job());
     let template = state.template_of(task);
     let volume_node = template
-        .filter(|template| is_replica && node_bound(template).next().is_some())
+        .filter(|template| is_replica && TaskData::of_task(state, task, template).is_node_bound())
         .and_then(|template| volume_node_of(state, state.slot(plan.service, plan.slot)?, template));
     let node = plan.node.filter(|_| is_replica && plan.desired.wants_to_run());
     let node = node.map(|node| (node, Holder::Task(task.id)));
@@ -233,7 +234,7 @@ fn place_while_stopping(state: &State, task: &Task) -> Option<Place> {
 /// Ranks a service's right to stay in a domain that it shares with `partner`. The lower one yields.
 fn tenure(state: &State, service: &Service, partner: &Service) -> impl Ord + use<> {
     let revision = state.revision(service.revision);
-    let is_pinned = revision.is_some_and(|revision| node_bound(&revision.template).next().is_some());
+    let is_pinned = revision.is_some_and(|revision| TaskData::of_revision(state, revision).is_node_bound());
     let settings = &service.settings;
     let has_rule = settings.apart_from.iter().any(|rule| rule.names(&partner.name));
     (

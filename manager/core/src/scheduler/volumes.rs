@@ -1,38 +1,30 @@
-//! Pins tasks to the nodes that hold their named local volumes.
+//! Pins tasks to the nodes that hold their [data](super::data).
 //!
-//! Each slot (one replica of a service) has its own copy of a volume, and records the node with its data as
-//! `volume_node`. A slot never starts with an empty volume on another node unless an operator requests it.
-//! This module only reads; volume records are created when a task is placed.
+//! Each slot (one replica of a service) has its own copy of a named volume, and records the node with its data as
+//! `volume_node`. A slot never starts with empty data on another node unless an operator requests it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_proto::id::{NodeId, ServiceId};
+use shoal_proto::level;
 use shoal_proto::object::service::{Slot, SlotKey, TaskTemplate};
 use shoal_proto::object::task::{Task, TaskState};
-use shoal_proto::object::volume::{CopyProblem, CopyStage, Volume};
+use shoal_proto::object::volume::{CopyProblem, CopyStage, Volume, host_path_name};
 use shoal_proto::spec::container::Mount;
 use shoal_proto::spec::placeholder::{Segment, parse_segments};
 
 use super::claims;
+use super::data::{TaskData, named_volumes};
 use super::filter::{VolumeBinding, VolumeLocation};
 use crate::draft::Draft;
-use crate::state::State;
-use crate::state::predicates::{is_lost, is_reachable};
+use crate::state::predicates::{host_path_owner, is_lost, is_reachable};
+use crate::state::{ObjectKey, State};
 
-/// Returns the names of the template's volumes that store their data on the task's node.
-pub fn node_bound(template: &TaskTemplate) -> impl Iterator<Item = &str> {
-    template.container.mounts.iter().filter_map(Mount::local_volume)
-}
-
-/// Returns the records of the copies on `node` that tasks of the template mount.
-pub fn mounted_copies<'a>(
-    state: &'a State,
-    template: &'a TaskTemplate,
-    node: NodeId,
-) -> impl Iterator<Item = &'a Arc<Volume>> {
-    node_bound(template).flat_map(move |name| {
-        state
+/// Returns the records of the copies of volumes on `node` that the tasks mount.
+pub fn mounted_copies(data: TaskData<'_>, node: NodeId) -> impl Iterator<Item = &Arc<Volume>> {
+    data.volumes().flat_map(move |name| {
+        data.state
             .volumes_on_node(node)
             .filter(move |volume| volume.name == name || volume.mounted_as() == name)
     })
@@ -44,10 +36,9 @@ pub fn task_copies<'a>(
     task: &'a Task,
     node: NodeId,
 ) -> impl Iterator<Item = &'a Arc<Volume>> {
-    let copies = state
-        .template_of(task)
+    let copies = TaskData::of(state, task)
         .into_iter()
-        .flat_map(move |template| mounted_copies(state, template, node));
+        .flat_map(move |data| mounted_copies(data, node));
     copies
         .filter(move |volume| expanded_name(state, volume.mounted_as(), task).as_ref() == Some(&volume.name))
 }
@@ -76,9 +67,10 @@ pub fn expanded_name(state: &State, name: &str, task: &Task) -> Option<String> {
     parse_segments(name).ok()?.into_iter().map(expand).collect()
 }
 
-/// Returns a volume of the task for which an operator has chosen the copy on another node.
-pub fn switched_volume<'t>(state: &State, template: &'t TaskTemplate, task: &Task) -> Option<&'t str> {
-    node_bound(template).find(|name| {
+/// Returns data of the task that is on another node after all. An operator has chosen the copy there, or the task's
+/// predecessor wrote to an anonymous volume as it stopped.
+pub fn switched_volume<'a>(state: &'a State, task: &Task) -> Option<&'a str> {
+    TaskData::of(state, task)?.names().find(|name| {
         let chosen = state
             .slot(task.plan.service, task.plan.slot)
             .and_then(|slot| slot.volume_node);
@@ -86,7 +78,7 @@ pub fn switched_volume<'t>(state: &State, template: &'t TaskTemplate, task: &Tas
         chosen.is_some()
             && chosen != task.plan.node
             && copy_on(task.plan.node).is_none()
-            && copy_on(chosen).is_some_and(|volume| volume.copy.is_some())
+            && copy_on(chosen).is_some_and(|volume| volume.copy.is_some() || volume.origin.is_some())
     })
 }
 
@@ -145,7 +137,8 @@ pub fn exclusive_volume(template: &TaskTemplate) -> Option<&str> {
 /// volumes of the same name are ignored, because they may have started empty.
 pub fn volume_node_of(state: &State, slot: &Slot, template: &TaskTemplate) -> Option<NodeId> {
     let volume_node = slot.volume_node?;
-    let volumes = || node_bound(template).flat_map(move |name| state.volumes_named(name));
+    let data = TaskData::of_service(state, slot.service, template).in_slot(slot.key);
+    let volumes = || data.names().flat_map(move |name| state.volumes_named(name));
     let lost_at = match state.node(volume_node) {
         Some(node) if !is_lost(node) => return Some(volume_node),
         Some(node) => node.status.since,
@@ -185,7 +178,8 @@ pub fn volume_node_of(state: &State, slot: &Slot, template: &TaskTemplate) -> Op
 pub fn data_node(state: &State, task: &Task, template: &TaskTemplate) -> Option<NodeId> {
     let slot = state.slot(task.plan.service, task.plan.slot);
     let pinned = slot.and_then(|slot| volume_node_of(state, slot, template));
-    let copies = || node_bound(template).flat_map(|name| state.volumes_named(name));
+    let data = TaskData::of_task(state, task, template);
+    let copies = || data.names().flat_map(|name| state.volumes_named(name));
     let has_own = copies().any(|volume| Some(volume.node) == pinned);
     if has_own || task.plan.node.is_some() || matches!(task.plan.slot, SlotKey::Node(_)) {
         return pinned;
@@ -231,33 +225,41 @@ pub fn needed_volumes_on(state: &State, node: NodeId) -> BTreeSet<(&str, &str)> 
                 .volumes_named(name)
                 .all(|volume| volume.node == node || state.node(volume.node).is_none())
         };
-        let names = node_bound(template)
+        let names = TaskData::of_service(state, service.id, template)
+            .names()
             .filter(|name| held.contains(name) && (is_only_copy(name) || is_volume_node()));
         needed.extend(names.map(|name| (name, service.name.as_str())));
     }
     needed
 }
 
-/// Returns a volume of the template that is being copied from or to `node`, or between any nodes if `node` is
+/// Returns a volume of the tasks that is being copied from or to `node`, or between any nodes if `node` is
 /// `None`.
-pub fn moving_volume<'t>(state: &State, template: &'t TaskTemplate, node: Option<NodeId>) -> Option<&'t str> {
-    node_bound(template).find(|name| {
-        let mut moves = state.volumes_named(name).filter_map(|volume| volume.copying());
+pub fn moving_volume(data: TaskData<'_>, node: Option<NodeId>) -> Option<&str> {
+    data.volumes().find(|name| {
+        let mut moves = data
+            .state
+            .volumes_named(name)
+            .filter_map(|volume| volume.copying());
         moves.any(|relocation| node.is_none_or(|node| [relocation.from, relocation.to].contains(&node)))
     })
 }
 
-/// Returns a volume of the template that a backup holds on `node`, or on any node if `node` is `None`.
-pub fn held_volume<'t>(state: &State, template: &'t TaskTemplate, node: Option<NodeId>) -> Option<&'t str> {
-    node_bound(template).find(|name| {
-        let held = state.backup_series(name).and_then(|series| series.held_node());
+/// Returns a volume of the tasks that a backup holds on `node`, or on any node if `node` is `None`.
+pub fn held_volume(data: TaskData<'_>, node: Option<NodeId>) -> Option<&str> {
+    data.volumes().find(|name| {
+        let held = data
+            .state
+            .backup_series(name)
+            .and_then(|series| series.held_node());
         held.is_some_and(|held| node.is_none_or(|node| node == held))
     })
 }
 
 /// Returns the nodes to which a task's volumes restrict it.
 pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> VolumeBinding {
-    if node_bound(template).next().is_none() {
+    let data = TaskData::of_task(draft.state, task, template);
+    if data.volumes().next().is_none() && data.binds().next().is_none() {
         return VolumeBinding::Free;
     }
     let slot = draft.slot(task.plan.service, task.plan.slot);
@@ -265,10 +267,10 @@ pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Volum
         SlotKey::Node(node) => Some(node),
         SlotKey::Number(_) => slot.and_then(|slot| volume_node_of(draft.state, slot, template)),
     };
-    if let Some(volume) = moving_volume(draft.state, template, volume_node) {
+    if let Some(volume) = moving_volume(data, volume_node) {
         return VolumeBinding::Moving(volume.to_owned());
     }
-    if let Some(volume) = held_volume(draft.state, template, volume_node) {
+    if let Some(volume) = held_volume(data, volume_node) {
         return VolumeBinding::Held(volume.to_owned());
     }
     // A task of a global service is already tied to its node.
@@ -278,7 +280,7 @@ pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Volum
     // For each volume, allow the slot's volume node if it has a copy, and else any copy that the slot may
     // use.
     let previous_node = slot.and_then(|slot| slot.volume_node);
-    let locations = node_bound(template).filter_map(|name| {
+    let volumes = data.volumes().map(|name| {
         let volumes = draft.volumes_named(name);
         let pinned_node = volume_node.filter(|pinned| {
             volumes.iter().any(|(node, _)| node == pinned) && !is_withheld_on(draft.state, name, *pinned)
@@ -291,11 +293,22 @@ pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Volum
             // A new volume is created on the node that has the slot's other volumes.
             nodes.extend(volume_node);
         }
+        (name.to_owned(), nodes)
+    });
+    let paths = data.binds().filter_map(|(_, path)| {
+        let owner = host_path_owner(draft.state, draft.state.service(task.plan.service)?);
+        let mut nodes = data.nodes_with(draft, path);
+        if let Some(pinned) = volume_node.filter(|pinned| nodes.contains(pinned)) {
+            nodes = BTreeSet::from([pinned]);
+        }
+        Some((host_path_name(owner, path), nodes))
+    });
+    let locations = volumes.chain(paths).filter_map(|(volume, nodes)| {
         // Prefer to name a node that still exists, which is more useful in a message.
         let existing = nodes.iter().find(|node| draft.state.node(**node).is_some());
         let holder = *existing.or(nodes.first())?;
         Some(VolumeLocation {
-            volume: name.to_owned(),
+            volume,
             holder,
             nodes,
         })
@@ -305,6 +318,36 @@ pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Volum
         claims::unpinned_binding(draft.state, template, task)
     } else {
         VolumeBinding::Pinned(locations)
+    }
+}
+
+/// Records that the task's data is on `node`, and pins its slot there.
+pub fn bind(draft: &mut Draft<'_>, template: &TaskTemplate, task: &Task, node: NodeId) {
+    let state = draft.state;
+    let data = TaskData::of_task(state, task, template);
+    // A record that another service's task has just given up is needed after all.
+    for volume in data
+        .names()
+        .flat_map(|name| state.volumes_named(name))
+        .filter(|volume| volume.node == node)
+    {
+        draft.deleted.remove(&ObjectKey::Volume(volume.id));
+    }
+    let mut records = data.new_path_records(draft, task, node);
+    records.extend(named_volumes(template).filter_map(|name| draft.new_volume(task, name, node)));
+    let has_data = !records.is_empty()
+        || data.is_node_bound()
+        || data
+            .binds()
+            .any(|(_, path)| data.nodes_with(draft, path).contains(&node));
+    let is_unused = state.level() >= level::FIFTH
+        && task.plan.node.is_none()
+        && matches!(task.plan.slot, SlotKey::Number(_));
+    for record in records {
+        draft.put_volume(task, Volume { is_unused, ..record });
+    }
+    if has_data {
+        draft.pin_slot(task, Some(node));
     }
 }
 
@@ -325,11 +368,12 @@ fn usable_copies(
         .filter(|volume| volume.is_spare())
         .map(|volume| (volume.node, volume))
         .collect();
-    // Each slot has its own copy, unless only other services own the copies in use.
-    let is_shared = volumes.iter().any(|(_, owner)| *owner != service)
-        && volumes
-            .iter()
-            .all(|(node, owner)| *owner != service || spares.contains_key(node));
+    // Each slot has its own copy of a named volume, unless only other services own the copies in use.
+    let is_shared = state.volumes_named(name).any(|volume| volume.origin.is_some())
+        || (volumes.iter().any(|(_, owner)| *owner != service)
+            && volumes
+                .iter()
+                .all(|(node, owner)| *owner != service || spares.contains_key(node)));
     let claimed = draft.volume_nodes(service);
     let is_free = |node: NodeId| Some(node) == previous_node || !claimed.contains(&node);
     let mut nodes: BTreeSet<NodeId> = volumes

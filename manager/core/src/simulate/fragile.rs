@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
 use shoal_proto::object::task::Task;
+use shoal_proto::object::volume::describe_data;
 
 use crate::draft::Draft;
-use crate::scheduler::volumes::node_bound;
+use crate::explain::data;
+use crate::scheduler::data::TaskData;
 use crate::state::State;
 use crate::state::predicates::{is_global, is_serving};
 use crate::text;
@@ -138,9 +140,12 @@ impl<'a> Replicas<'a> {
                 .iter()
                 .any(|task| task.plan.node.is_some() || task.plan.displacement().is_some())
             {
-                let volume = node_bound(self.state.template_of(tasks[0])?).next();
-                return Some(match volume {
-                    Some(volume) => format!("its volume {volume} is there"),
+                let data = TaskData::of(self.state, tasks[0])?;
+                return Some(match data.names().next() {
+                    Some(name) => {
+                        let mark = data::mark_advice(data).map(|advice| format!(" ({advice})"));
+                        format!("its {} is there{}", describe_data(name), mark.unwrap_or_default())
+                    }
                     None => text::reason(self.state, tasks[0].plan.pending.as_deref()?),
                 });
             }

@@ -50,6 +50,8 @@ pub(crate) struct Indexes {
     pub(crate) volumes_by_name: MultiIndex<String, (NodeId, VolumeId)>,
     pub(crate) volumes_by_node: MultiIndex<NodeId, VolumeId>,
     pub(crate) volumes_by_service: MultiIndex<ServiceId, VolumeId>,
+    /// The records of anonymous volumes and host paths, by [`Volume::owner`](shoal_proto::object::volume::Volume::owner).
+    pub(crate) volumes_by_owner: MultiIndex<String, VolumeId>,
     /// Published ports of services that are not removed.
     pub(crate) ports: MultiIndex<(Protocol, u16), ServiceId>,
     /// The services that are not removed, by the hosts of their routes.
@@ -174,6 +176,9 @@ impl Indexes {
                 );
                 edit.apply_to_multi(&mut self.volumes_by_node, volume.node, volume.id);
                 edit.apply_to_multi(&mut self.volumes_by_service, volume.service, volume.id);
+                if let Some(owner) = volume.owner() {
+                    edit.apply_to_multi(&mut self.volumes_by_owner, owner.to_owned(), volume.id);
+                }
             }
             Object::Stack(stack) if stack.removed_at.is_none() => {
                 let referenced = stack

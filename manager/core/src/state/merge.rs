@@ -4,6 +4,7 @@
 //! backwards or leaves a terminal state. These rules make guards on status writes unnecessary.
 
 use shoal_proto::id::NodeId;
+use shoal_proto::object::data::{DataMount, Storage};
 use shoal_proto::object::node::{Node, NodeStatus};
 use shoal_proto::object::task::{Task, TaskState, TaskStatus};
 
@@ -60,7 +61,15 @@ pub(crate) fn task_plan(stored: &TaskStatus, planned: &TaskStatus) -> TaskStatus
 /// Carries the start time and the facts about the container over to later states. A restarted agent reports a task
 /// before it has read those facts again.
 fn carry_over_fields(merged: &mut TaskStatus, stored: &TaskStatus) {
-    merged.has_image_volume |= stored.has_image_volume;
+    if merged.mounts.is_empty() {
+        merged.mounts.clone_from(&stored.mounts);
+    }
+    for mount in &mut merged.mounts {
+        let is_written = |old: &DataMount| old.source == mount.source && old.storage == Storage::Written;
+        if stored.mounts.iter().any(is_written) {
+            mount.storage = Storage::Written;
+        }
+    }
     if let Some(ports) = &stored.listening {
         let reported = merged.listening.replace(ports.clone());
         merged.add_listening(reported.into_iter().flatten());

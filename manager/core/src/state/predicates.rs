@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use shoal_proto::object::data::{DataMount, Storage};
 use shoal_proto::object::node::{Availability, Node, NodeState};
 use shoal_proto::object::overlap::{Handover, TaskTraits};
 use shoal_proto::object::reason::Reason;
@@ -143,8 +144,30 @@ pub fn handover<'s>(state: &'s State, service: &Service, old: &Task, new: &'s Ta
         order: update_order(service),
         old: state.template_of(old).map_or(new, Arc::as_ref),
         new,
-        traits: TaskTraits::of(&old.status, &service.settings),
+        traits: traits_of(state, service, old),
     }
+}
+
+/// Returns a task's traits. An anonymous volume that the cluster keeps counts even while the service has several replicas.
+pub fn traits_of(state: &State, service: &Service, task: &Task) -> TaskTraits {
+    let mut traits = TaskTraits::of(&task.status, &service.settings);
+    traits.has_image_volume |= kept_volume(state, service, task).is_some();
+    traits
+}
+
+/// Returns an anonymous volume of the task that has a record.
+pub fn kept_volume<'t>(state: &State, service: &Service, task: &'t Task) -> Option<&'t DataMount> {
+    task.status.mounts.iter().find(|mount| {
+        mount.storage == Storage::Written
+            && service.settings.data_scope(&mount.destination).is_none()
+            && state.volumes_named(&mount.source).next().is_some()
+    })
+}
+
+/// Returns the name under which a service shares host paths: that of its stack, or else its own.
+pub fn host_path_owner<'s>(state: &'s State, service: &'s Service) -> &'s str {
+    let stack = service.stack.and_then(|id| state.stack(id));
+    stack.map_or(&service.name, |stack| &stack.name)
 }
 
 /// Returns the traits that any running task of the service has.
@@ -153,7 +176,7 @@ pub fn running_traits(state: &State, service: &Service) -> TaskTraits {
         .tasks_of_service(service.id)
         .filter(|task| would_accept_connections(task));
     running.fold(TaskTraits::default(), |all, task| {
-        let traits = TaskTraits::of(&task.status, &service.settings);
+        let traits = traits_of(state, service, task);
         TaskTraits {
             is_worker: all.is_worker || traits.is_worker,
             has_image_volume: all.has_image_volume || traits.has_image_volume,

@@ -231,6 +231,12 @@ impl State {
             .filter_map(|id| self.volume(*id))
     }
 
+    /// Returns the records of the anonymous volumes and host paths of the stack or service with this name.
+    pub fn volumes_owned_by<'a>(&'a self, owner: &str) -> impl Iterator<Item = &'a Arc<Volume>> + use<'a> {
+        let ids = self.indexes.volumes_by_owner.get(owner);
+        ids.filter_map(|id| self.volume(*id))
+    }
+
     /// Returns the service that publishes this port; there is at most one. Removed services are excluded.
     pub fn port_holders(&self, protocol: Protocol, port: u16) -> impl Iterator<Item = ServiceId> + use<'_> {
         self.indexes.ports.get(&(protocol, port)).copied()

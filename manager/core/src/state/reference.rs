@@ -1,6 +1,7 @@
 //! References between objects. This module defines when the `Unreferenced` guard holds.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 
 use shoal_proto::digest::Digest;
@@ -14,6 +15,7 @@ use shoal_proto::spec::container::MountKind;
 
 use super::State;
 use super::object::ObjectKey;
+use super::predicates::host_path_owner;
 
 impl State {
     /// Returns the first object that refers to this one and so prevents its deletion.
@@ -133,6 +135,19 @@ impl State {
     }
 
     fn volume_user(&self, volume: &Volume) -> Option<ObjectKey> {
+        if volume.origin.is_some() {
+            let is_user = |task: &&Arc<Task>| {
+                let service = self.service(task.plan.service);
+                let owner = service.map(|service| match volume.host_path() {
+                    Some(_) => host_path_owner(self, service),
+                    None => &service.name,
+                });
+                let source = Path::new(volume.host_path().unwrap_or(&volume.name));
+                owner == volume.owner()
+                    && (task.status.mounts.iter()).any(|mount| Path::new(&mount.source) == source)
+            };
+            return first_non_terminal(self.tasks_on_node(volume.node).filter(is_user));
+        }
         let mounts_volume = |task: &&Arc<Task>| {
             task.plan.node == Some(volume.node)
                 && self.template_of(task).is_some_and(|template| {

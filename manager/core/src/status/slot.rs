@@ -6,7 +6,7 @@ use shoal_proto::object::health::Health;
 use shoal_proto::object::health::HealthState::{Down, Healthy, Unknown, Updating};
 use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::task::{Task, TaskState};
-use shoal_proto::object::volume::CopyProblem;
+use shoal_proto::object::volume::{CopyProblem, describe_data};
 use shoal_proto::time::Timestamp;
 
 use super::StatusEvaluator;
@@ -33,8 +33,10 @@ impl StatusEvaluator<'_> {
         let volume =
             service.and_then(|service| ServiceContext::new(self.state, service)?.pinning_volume(task));
         let reason = match (volume, node.map(|node| node.name())) {
-            (Some(volume), Some(node)) => format!("its volume {volume} is on node {node}, which is down"),
-            (Some(volume), None) => format!("its volume {volume} is on a removed node"),
+            (Some(volume), Some(node)) => {
+                format!("its {} is on node {node}, which is down", describe_data(volume))
+            }
+            (Some(volume), None) => format!("its {} is on a removed node", describe_data(volume)),
             (None, Some(node)) => format!("node {node} is down"),
             (None, None) => "its node was removed".to_owned(),
         };

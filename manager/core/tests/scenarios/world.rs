@@ -5,6 +5,7 @@
 //! leader changes and write conflicts.
 
 pub(crate) mod agent;
+mod data;
 pub(crate) mod log;
 pub(crate) mod net;
 

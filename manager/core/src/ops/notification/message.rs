@@ -9,7 +9,8 @@ use super::finding::{Finding, JOB, NODE, SERVICE, Severity, Survey, subject};
 use super::redact::{ConfidentialValues, clip};
 use crate::ops::backup::restore::{self, LostVolumes};
 use crate::ops::volume_move::add_tied_names;
-use crate::scheduler::volumes::{mounted_copies, node_bound, volume_node_of};
+use crate::scheduler::data::TaskData;
+use crate::scheduler::volumes::{mounted_copies, volume_node_of};
 use crate::state::predicates::is_lost;
 use crate::text;
 
@@ -66,10 +67,10 @@ fn restore_item(survey: &Survey<'_>, name: &str) -> Option<NotificationItem> {
     let state = survey.state;
     let service = state.service_named(name)?;
     let template = &state.revision(service.revision)?.template;
+    let data = TaskData::of_service(state, service.id, template);
     let is_gone = |node| state.node(node).is_none_or(|node| is_lost(node));
-    let missing = |node| {
-        mounted_copies(state, template, node).filter(|volume| volume.problem() == Some(CopyProblem::Missing))
-    };
+    let missing =
+        |node| mounted_copies(data, node).filter(|volume| volume.problem() == Some(CopyProblem::Missing));
     let node = state
         .slots_of(service.id)
         .filter(|slot| {
@@ -80,7 +81,7 @@ fn restore_item(survey: &Survey<'_>, name: &str) -> Option<NotificationItem> {
         .filter_map(|slot| volume_node_of(state, slot, template))
         .find(|node| is_gone(*node) || missing(*node).next().is_some())?;
     let (condition, names): (_, Vec<_>) = if is_gone(node) {
-        let mut names = node_bound(template).map(text::shell_quote).collect();
+        let mut names = data.volumes().map(text::shell_quote).collect();
         add_tied_names(state, node, &mut names);
         ("if its node does not return, ", names)
     } else {

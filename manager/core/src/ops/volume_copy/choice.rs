@@ -6,7 +6,7 @@ use std::sync::Arc;
 use shoal_proto::id::NodeId;
 use shoal_proto::level;
 use shoal_proto::object::service::{Service, Slot};
-use shoal_proto::object::volume::{CopyProblem, CopyRecord, CopyStage, FoundCopy, Volume};
+use shoal_proto::object::volume::{CopyProblem, CopyRecord, CopyStage, FoundCopy, Volume, host_path_in};
 
 use super::{
     Sightings, adopted, idle_copies, is_enabled, known_identities, left_behind, may_have_moved,
@@ -46,6 +46,10 @@ pub fn choose(
     let (state, node) = (plan.state, text::node_name(plan.state, choice.node));
     let mut switches = Vec::new();
     for name in choice.names {
+        if host_path_in(name).is_some() {
+            switches.push(chosen_path(state, name, choice)?);
+            continue;
+        }
         let found = require_found(state, sightings, choice.node, name).or_else(refuse)?;
         let old = replaced_record(state, name, choice.node, choice.from)?;
         if found == FoundCopy::Missing && old.is_none() {
@@ -65,7 +69,7 @@ pub fn choose(
     if choice.allow_empty
         && switches
             .iter()
-            .all(|(_, next)| next.copy_record().stage != CopyStage::Empty)
+            .all(|(_, next)| next.host_path().is_none() && next.copy_record().stage != CopyStage::Empty)
     {
         return refuse(format!(
             "node {node} has {}: omit --empty to use that data, or first run `docker volume rm` on the node",
@@ -73,6 +77,21 @@ pub fn choose(
         ));
     }
     switch_records(state, switches)
+}
+
+/// Returns the record of a host path, and the one that says that its files are on the chosen node.
+fn chosen_path(state: &State, name: &str, choice: &Choice<'_>) -> Result<(Arc<Volume>, Volume), PlanError> {
+    let Some(old) = replaced_record(state, name, choice.node, choice.from)? else {
+        return refuse(format!(
+            "no service uses the host path {name}: list them with `shoal volume ls`"
+        ));
+    };
+    let next = Volume {
+        node: choice.node,
+        is_unused: false,
+        ..Volume::clone(&old)
+    };
+    Ok((old, next))
 }
 
 /// Returns the record that follows `old`. A copy that is stale, unknown or empty counts as other data.

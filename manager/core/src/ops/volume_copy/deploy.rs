@@ -8,12 +8,12 @@ use shoal_proto::object::volume::{CopyMark, CopyProblem, CopyRecord, CopyStage, 
 
 use super::{Sightings, found, has_vanished, is_enabled, may_have_moved, reports, successor};
 use crate::ops::{PlanContext, volume_move};
-use crate::scheduler::volumes::node_bound;
+use crate::scheduler::data::named_volumes;
 use crate::state::State;
 
 /// Returns the records of the template's volumes that no service mounts, as after `stack rm`.
 pub fn unused(state: &State, template: &TaskTemplate) -> Vec<Arc<Volume>> {
-    let volumes = node_bound(template).flat_map(|name| {
+    let volumes = named_volumes(template).flat_map(|name| {
         state
             .volumes()
             .filter(move |volume| volume.name == name || volume.mounted_as() == name)
@@ -115,6 +115,11 @@ pub fn candidates(name: &str, sightings: &Sightings) -> Vec<NodeId> {
 pub fn adopted(plan: &mut PlanContext<'_>, name: &str, node: NodeId, sightings: &Sightings) -> Volume {
     // The owner's id belongs to no service, so any service that mounts the volume can use the data.
     let mut volume = Volume::new(plan.ids.volume(plan.now), name, node, plan.ids.service(plan.now));
+    // A copy of an anonymous volume belongs to the same path of the same service.
+    volume.origin = plan
+        .state
+        .volumes_named(name)
+        .find_map(|other| other.origin.clone());
     if let Some(mark) = found(sightings, node, name).and_then(FoundCopy::mark)
         && is_enabled(plan.state)
     {

@@ -10,7 +10,8 @@ use shoal_proto::object::volume::{
 
 use super::{Sightings, adopted, candidates, found, has_vanished, is_enabled, successor};
 use crate::ops::PlanContext;
-use crate::scheduler::volumes::{expanded_name, is_withheld_on, node_bound, volume_node_of};
+use crate::scheduler::data::{TaskData, named_volumes};
+use crate::scheduler::volumes::{expanded_name, is_withheld_on, volume_node_of};
 use crate::state::predicates::{is_lost, is_reachable};
 use crate::state::{State, Transaction};
 
@@ -38,7 +39,8 @@ pub fn survey(plan: &mut PlanContext<'_>, sightings: &Sightings) -> Survey {
     }
     let mut users = users_by_name(state);
     let mut records = missing_records(plan, &users, sightings);
-    let names: BTreeSet<&str> = state.volumes().map(|volume| volume.name.as_str()).collect();
+    let volumes = state.volumes().filter(|volume| volume.host_path().is_none());
+    let names: BTreeSet<&str> = volumes.map(|volume| volume.name.as_str()).collect();
     for name in names {
         let users = users.remove(name).unwrap_or_default();
         let unrecorded = unrecorded(state, name, sightings);
@@ -78,7 +80,7 @@ fn users_by_name(state: &State) -> BTreeMap<String, CopyUsers<'_>> {
         let Some(template) = state.template_of(task) else {
             continue;
         };
-        for name in node_bound(template) {
+        for name in TaskData::of_task(state, task, template).volumes() {
             let Some(expanded) = expanded_name(state, name, task) else {
                 continue;
             };
@@ -120,7 +122,7 @@ fn missing_records(
         .services()
         .filter(|service| state.is_paused() && service.removed_at.is_none());
     let revisions = recovered.filter_map(|service| state.revision(service.revision));
-    for name in revisions.flat_map(|revision| node_bound(&revision.template)) {
+    for name in revisions.flat_map(|revision| named_volumes(&revision.template)) {
         if state.volumes_named(name).next().is_none() {
             let is_marked = |node: &NodeId| found(sightings, *node, name).and_then(FoundCopy::mark).is_some();
             copies.extend(

@@ -11,7 +11,7 @@ use shoal_proto::time::Timestamp;
 
 use super::{is_enabled, is_gone};
 use crate::ops::volume_move::{best_destination, services};
-use crate::scheduler::volumes::node_bound;
+use crate::scheduler::data::TaskData;
 use crate::state::State;
 
 /// The parts of a state whose change calls for a survey.
@@ -34,13 +34,11 @@ struct NodeActivity {
 
 fn needs_volume(state: &State, task: &Task) -> bool {
     task.plan.desired.wants_to_run()
-        && state
-            .template_of(task)
-            .is_some_and(|template| node_bound(template).next().is_some())
+        && TaskData::of(state, task).is_some_and(|data| data.volumes().next().is_some())
 }
 
 fn is_unusable(state: &State, volume: &Volume) -> bool {
-    volume.problem().is_some() || is_gone(state, volume.node)
+    volume.host_path().is_none() && (volume.problem().is_some() || is_gone(state, volume.node))
 }
 
 /// Returns the node that `shoal why` suggests in place of a volume's lost one. The commands depend on its copies.

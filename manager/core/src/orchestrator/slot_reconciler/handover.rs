@@ -231,7 +231,9 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
             return;
         }
         // No need to wait: the agent orders tasks that share a reservation, and an unassigned task never ran.
-        if next.plan.inherits_from == Some(main.id) || main.plan.node.is_none() {
+        let is_ordered = next.plan.inherits_from == Some(main.id)
+            && blocking_predecessor(self.draft, next).is_none_or(|old| old.id != main.id);
+        if is_ordered || main.plan.node.is_none() {
             self.draft.promote(next.id);
         }
     }

@@ -13,7 +13,8 @@ use super::super::slot::SlotTasks;
 use super::super::{blame, depends};
 use super::RolloutProgress;
 use crate::draft::Draft;
-use crate::scheduler::volumes::{held_volume, node_bound};
+use crate::scheduler::data::TaskData;
+use crate::scheduler::volumes::held_volume;
 use crate::state::predicates::{is_starting, is_unfinished};
 use crate::text::duration;
 
@@ -41,7 +42,8 @@ impl<'a> RolloutProgress<'_, 'a> {
         let waits_for_dependency =
             depends::blocks_revision(self.scope.state, self.scope.service.id, task.plan.revision);
         let (state, template) = (self.scope.state, self.scope.state.template_of(task)?);
-        let waits_for_backup = held_volume(state, template, task.plan.node).is_some();
+        let data = TaskData::of_task(state, task, template);
+        let waits_for_backup = held_volume(data, task.plan.node).is_some();
         let is_prepared = task.plan.desired == DesiredState::Ready && task.status.state == TaskState::Ready;
         if waits_for_dependency || waits_for_backup || (is_prepared && slot_tasks.is_running()) {
             return None;
@@ -65,7 +67,7 @@ impl<'a> RolloutProgress<'_, 'a> {
                 .filter(|predecessor| !is_unfinished(predecessor))
                 .map(|predecessor| predecessor.status.since),
             last_progress_at(draft, task),
-            node_bound(template)
+            data.volumes()
                 .filter_map(|name| state.backup_series(name)?.released_at)
                 .max(),
         ];

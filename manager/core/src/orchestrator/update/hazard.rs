@@ -7,7 +7,8 @@ use shoal_proto::spec::container::SecretUse;
 use super::RolloutProgress;
 use crate::draft::Draft;
 use crate::orchestrator::run_once;
-use crate::state::predicates::{has_started, is_unfinished};
+use crate::scheduler::data::overlap;
+use crate::state::predicates::{has_started, is_unfinished, kept_volume};
 
 impl RolloutProgress<'_, '_> {
     /// Returns the reason why an operator must decide on the return to `target`.
@@ -19,8 +20,12 @@ impl RolloutProgress<'_, '_> {
         }
         let changed_data = self.slots.values().find_map(|slot| {
             let mut ran = slot.all.iter().rev().filter(|task| may_have_run(draft, task));
-            let last = state.revision(ran.next()?.plan.revision)?;
-            shared_data(&older.template, &last.template).filter(|_| last.digest != older.digest)
+            let task = ran.next()?;
+            let last = state
+                .revision(task.plan.revision)
+                .filter(|last| last.digest != older.digest)?;
+            let anonymous = kept_volume(state, self.scope.service, task);
+            shared_data(&older.template, &last.template).or(anonymous.map(|mount| mount.destination.clone()))
         });
         let data = changed_data.map(|data| format!("the new version has run on {data}"));
         let secret = changed_secret(&older.template, &self.scope.desired.template);
@@ -47,8 +52,7 @@ fn shared_data(old: &TaskTemplate, new: &TaskTemplate) -> Option<String> {
         }
         (None, Some(path)) => {
             let mut paths = old.iter().filter_map(|old| old.data_path());
-            (paths.any(|old| old.starts_with(path) || path.starts_with(old)))
-                .then(|| path.display().to_string())
+            (paths.any(|old| overlap(old, path))).then(|| path.display().to_string())
         }
         (None, None) => None,
     })

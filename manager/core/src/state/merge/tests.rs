@@ -5,6 +5,7 @@
 //! sessions of the node's agent. A new node has epoch 1.
 
 use shoal_proto::object::container_id::ContainerId;
+use shoal_proto::object::data::{DataMount, Storage};
 use shoal_proto::object::node::{NodeState, NodeStatus};
 use shoal_proto::object::task::{Fault, TaskState, TaskStatus};
 
@@ -162,19 +163,30 @@ fn facts_about_a_container_outlast_a_report_without_them() {
     let node = fixture.node();
     let web = fixture.service("web", 1);
     let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
-    for (listening, has_image_volume) in [(Some(vec![90]), true), (None, false), (Some(vec![80]), false)] {
+    let mounts = |storage| {
+        vec![DataMount {
+            destination: "/data".to_owned(),
+            source: "anonymous".to_owned(),
+            storage,
+        }]
+    };
+    for (listening, mounts) in [
+        (Some(vec![90]), mounts(Storage::Written)),
+        (None, mounts(Storage::Untouched)),
+        (Some(vec![80]), Vec::new()),
+    ] {
         let status = Box::new(TaskStatus {
             state: TaskState::Running,
             epoch: 1,
             listening,
-            has_image_volume,
+            mounts,
             ..TaskStatus::default()
         });
         fixture.change(Change::TaskStatus { task, node, status });
     }
     let status = fixture.get_task(task).status;
     assert_eq!(
-        (status.listening, status.has_image_volume),
-        (Some(vec![80, 90]), true)
+        (status.listening, status.mounts),
+        (Some(vec![80, 90]), mounts(Storage::Written))
     );
 }

@@ -35,6 +35,7 @@ use crate::world::log;
 use crate::world::net;
 use crate::world::{FailoverTimeouts, World, parse_generic_request, parse_generic_resources};
 
+mod data;
 mod placement;
 mod ports;
 mod release;
@@ -119,6 +120,8 @@ impl Scenario {
             "stack-stop" => self.set_run_state(first, RunState::Stopped),
             "stack-start" => self.set_run_state(first, RunState::Started),
             "routes" => self.show_routes(first),
+            "volumes" => self.show_volumes(),
+            "use" => self.use_copy(first, rest[1]),
             "abandon-volumes" => self.abandon_volumes(first),
             "restore" => self.restore(first, &rest[1..]),
             "remove" => {
@@ -399,6 +402,8 @@ impl Scenario {
             ["never-ready"] => Some(ImageBehavior::NeverReady),
             ["worker"] => Some(ImageBehavior::Worker),
             ["has-volume"] => Some(ImageBehavior::HasVolume),
+            ["writes-volume"] => Some(ImageBehavior::WritesVolume),
+            ["writes-at-stop"] => Some(ImageBehavior::WritesAtStop),
             ["good"] => None,
             _ => panic!("unknown image behavior {rest:?}"),
         };
@@ -532,6 +537,7 @@ fn apply_settings(spec: &mut ServiceSpec, settings: &[(String, String)]) {
         if !release::apply_setting(&mut spec.settings, key, value)
             && !ports::apply_setting(&mut spec.settings, key, value)
             && !placement::apply_setting(&mut spec.settings, key, value)
+            && !data::apply_setting(spec, key, value)
             && !apply_service_setting(spec, key, value)
             && !apply_template_setting(&mut spec.template, key, value)
         {

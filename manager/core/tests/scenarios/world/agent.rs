@@ -33,6 +33,10 @@ pub(crate) enum ImageBehavior {
     Worker,
     /// The image has a `VOLUME`.
     HasVolume,
+    /// The container writes to its image's `VOLUME` as soon as it runs.
+    WritesVolume,
+    /// The container writes to its image's `VOLUME` only when it stops.
+    WritesAtStop,
     /// The container ignores requests to stop.
     NeverStops,
 }
@@ -111,6 +115,7 @@ impl World {
             let Some(status) = self.next_status(id, &task) else {
                 continue;
             };
+            let status = self.with_mounts(&task, status);
             let agent = self.agents.get_mut(&id).expect("an agent");
             if status.state == TaskState::Running {
                 agent.containers.insert(task.id);
@@ -169,7 +174,6 @@ impl World {
         TaskStatus {
             healthy: template.and_then(|template| template.container.health.as_ref().map(|_| true)),
             listening: Some(Vec::from_iter(ports)),
-            has_image_volume: behavior == Some(ImageBehavior::HasVolume),
             ..self.status(TaskState::Running)
         }
     }
@@ -200,7 +204,7 @@ impl World {
         (end <= self.now).then(|| self.terminal_status(state, Fault::Own, Some(code), ""))
     }
 
-    fn behavior_of(&self, task: &Task) -> Option<ImageBehavior> {
+    pub(super) fn behavior_of(&self, task: &Task) -> Option<ImageBehavior> {
         let template = self.state.template_of(task)?;
         self.image_behaviors.get(&template.container.image).copied()
     }
@@ -213,7 +217,7 @@ impl World {
         }
     }
 
-    fn terminal_status(
+    pub(super) fn terminal_status(
         &self,
         state: TaskState,
         fault: Fault,

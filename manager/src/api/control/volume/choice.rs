@@ -68,11 +68,7 @@ pub(super) async fn wait_for_switch(api: &Api) {
         let mut active = state
             .tasks()
             .filter(|task| task.plan.desired.wants_to_run() && task.plan.node.is_some());
-        let is_pending = active.any(|task| {
-            state
-                .template_of(task)
-                .is_some_and(|template| switched_volume(state, template, task).is_some())
-        });
+        let is_pending = active.any(|task| switched_volume(state, task).is_some());
         (state.is_paused() || !is_pending).then_some(())
     };
     tokio::time::timeout(SWITCH_TIMEOUT, api.store.wait_for(is_done))

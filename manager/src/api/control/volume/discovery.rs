@@ -18,8 +18,8 @@ use shoal_core::ops::required_grant::RequiredGrant;
 use shoal_core::ops::service::privilege::existing_volume_access;
 use shoal_core::ops::volume_copy::{self, Sightings};
 use shoal_core::ops::volume_pin::{self, VolumePin, VolumePins};
+use shoal_core::scheduler::data::named_volumes;
 use shoal_core::scheduler::filter::PlacementRequest;
-use shoal_core::scheduler::volumes::node_bound;
 use shoal_core::state::predicates::is_lost;
 use shoal_core::state::{State, Transaction};
 use shoal_proto::id::NodeId;
@@ -156,7 +156,9 @@ fn unused_records(
 
 fn pinned_names<'a>(services: &'a [ServiceSpec], pins: &VolumePins) -> BTreeSet<&'a str> {
     let pinned = services.iter().filter(|service| pins.contains_key(&service.name));
-    pinned.flat_map(|service| node_bound(&service.template)).collect()
+    pinned
+        .flat_map(|service| named_volumes(&service.template))
+        .collect()
 }
 
 /// A generated name does not show the stack that owns a volume, so only an admin may hand it to a service.
@@ -184,7 +186,7 @@ fn resolve_pins(
             path.starts_with('/') && name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
         };
         let has_volume = |spec: &ServiceSpec| match pin.anonymous_volumes.is_empty() {
-            true => node_bound(&spec.template).next().is_some(),
+            true => named_volumes(&spec.template).next().is_some(),
             false => spec.settings.mode.is_single() && pin.anonymous_volumes.iter().all(is_plain),
         };
         let spec = services
@@ -262,8 +264,8 @@ fn unrecorded_mounts<'a>(
         let Some(max_copies) = copy_limit(&service.settings.mode) else {
             continue;
         };
-        for name in
-            node_bound(&service.template).filter(|name| needs_lookup(state, name) && !pinned.contains(name))
+        for name in named_volumes(&service.template)
+            .filter(|name| needs_lookup(state, name) && !pinned.contains(name))
         {
             mounts.push(UnrecordedMount {
                 service,

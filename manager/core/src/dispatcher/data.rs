@@ -1,0 +1,56 @@
+//! Derives an agent's instructions for the anonymous volumes and host paths of a task from their records.
+
+use std::path::Path;
+
+use shoal_proto::level;
+use shoal_proto::object::data::{DataMount, KeptData, Storage};
+use shoal_proto::object::task::Task;
+use shoal_proto::spec::data::DataScope;
+
+use crate::scheduler::data::TaskData;
+use crate::state::State;
+
+pub(super) fn kept_data(state: &State, task: &Task) -> Option<KeptData> {
+    let settings = &state
+        .service(task.plan.service)
+        .filter(|_| state.level() >= level::FIFTH)?
+        .settings;
+    let data = TaskData::of(state, task)?;
+    let volumes = data.anonymous_volumes().filter_map(|volume| {
+        Some(DataMount {
+            destination: volume.origin.as_ref()?.path.clone(),
+            source: volume.name.clone(),
+            storage: Storage::Written,
+        })
+    });
+    let paths = data.binds().filter_map(|(mount, path)| {
+        let storage = data.path_records().find_map(|volume| {
+            let origin = volume
+                .origin
+                .as_ref()
+                .filter(|origin| Path::new(&origin.path) == path)?;
+            let has_data_here = !volume.is_unused && Some(volume.node) == task.plan.node;
+            let applies =
+                origin.storage == Storage::Network || (origin.storage == Storage::Local && has_data_here);
+            applies.then_some(origin.storage)
+        })?;
+        Some(DataMount {
+            destination: mount.destination.clone(),
+            source: mount.host_path()?.to_owned(),
+            storage,
+        })
+    });
+    // A volume has a record for each of its copies.
+    let mut mounts: Vec<DataMount> = volumes.chain(paths).collect();
+    mounts.sort_by(|a, b| a.destination.cmp(&b.destination));
+    mounts.dedup();
+    let scratch = settings
+        .data
+        .iter()
+        .filter(|mark| mark.scope == DataScope::Scratch);
+    Some(KeptData {
+        outlives_task: settings.keeps_anonymous_volumes() && !task.plan.has_left_several(),
+        scratch: scratch.map(|mark| mark.path.clone()).collect(),
+        mounts,
+    })
+}

@@ -1,0 +1,249 @@
+//! Keeps the records of a service's [data](crate::scheduler::data) up to date with the reports of its tasks.
+//!
+//! | a task | its data |
+//! | --- | --- |
+//! | has written to an anonymous volume | gets a record, and the slot's next task mounts it |
+//! | runs on a host path without a record, as after an upgrade or a scale to one replica | is adopted where it is |
+//! | finds a network file system or a socket at a host path | pins no task from then on |
+//! | has started | is in use |
+//! | could not start, and no task has ever started on the node | loses its records, so the next task may go elsewhere |
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+
+use shoal_proto::id::NodeId;
+use shoal_proto::level;
+use shoal_proto::object::data::{DataMount, DataOrigin, Storage};
+use shoal_proto::object::service::{Service, SlotKey};
+use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::object::volume::{CopyRecord, CopyStage, Volume};
+
+use super::slot::SlotTasks;
+use crate::draft::Draft;
+use crate::scheduler::data::{TaskData, named_volumes};
+use crate::state::predicates::{could_not_start, has_started, is_unfinished};
+use crate::state::{ObjectKey, State};
+
+/// Updates the records from the service's `tasks`, which are sorted by slot. Returns whether the place of any data has
+/// changed. The rest of the service must then wait for the next step, which sees that.
+pub(super) fn update_records(draft: &mut Draft<'_>, service: &Service, tasks: &[&Arc<Task>]) -> bool {
+    let state = draft.state;
+    let mut templates = state.revisions_of(service.id).map(|revision| &revision.template);
+    let may_have_data = templates.any(|template| !template.container.mounts.is_empty())
+        || tasks.iter().any(|task| !task.status.mounts.is_empty());
+    if !may_have_data || state.level() < level::FIFTH {
+        return false;
+    }
+    // Right after a scale-down, it is not decided yet which replica stays.
+    let staying = tasks
+        .iter()
+        .filter(|task| task.plan.desired.wants_to_run() && !task.plan.has_left_several());
+    let is_settled = service.settings.mode.is_job()
+        || staying.map(|task| task.plan.slot).collect::<BTreeSet<_>>().len() <= 1;
+    let mut has_moved = false;
+    for tasks in tasks.chunk_by(|task, next| task.plan.slot == next.plan.slot) {
+        let placed = || {
+            tasks
+                .iter()
+                .rev()
+                .filter_map(|task| PlacedTask::new(state, service, task))
+        };
+        let (latest, latest_run) = (
+            placed().next(),
+            placed().find(|placed| may_have_written(placed.task)),
+        );
+        if let Some(run) = latest_run {
+            run.mark_used(draft);
+        }
+        has_moved |= latest_run.is_some_and(|run| is_settled && run.adopt(draft))
+            || latest.is_some_and(|latest| latest.release(draft));
+    }
+    has_moved
+}
+
+/// Marks the tasks of a slot that a scale-down removes from among others, so that their data is not adopted.
+pub(super) fn mark_one_of_several(draft: &mut Draft<'_>, slot_tasks: &SlotTasks<'_>) {
+    let has_reported = slot_tasks
+        .all
+        .iter()
+        .filter(|task| !task.status.mounts.is_empty());
+    for task in has_reported.filter(|task| !task.plan.was_one_of_several) {
+        if let Some(task) = draft.task_mut(task.id) {
+            task.plan.was_one_of_several = true;
+        }
+    }
+}
+
+/// Returns whether the task's process has existed, or may have.
+fn may_have_written(task: &Task) -> bool {
+    has_started(task)
+        || match task.status.state {
+            TaskState::Starting | TaskState::Running | TaskState::Complete => true,
+            TaskState::Failed => !could_not_start(task),
+            _ => false,
+        }
+}
+
+/// A task of a numbered slot, on a node that exists.
+#[derive(Clone, Copy)]
+struct PlacedTask<'a> {
+    service: &'a Service,
+    task: &'a Task,
+    data: TaskData<'a>,
+    node: NodeId,
+    slot: u64,
+}
+
+impl<'a> PlacedTask<'a> {
+    fn new(state: &'a State, service: &'a Service, task: &'a Task) -> Option<Self> {
+        let SlotKey::Number(slot) = task.plan.slot else {
+            return None;
+        };
+        Some(Self {
+            service,
+            task,
+            data: TaskData::of(state, task)?,
+            node: state.node(task.plan.node?)?.id,
+            slot,
+        })
+    }
+
+    /// Returns the records of the task's data on its node.
+    fn records(self) -> impl Iterator<Item = &'a Arc<Volume>> {
+        let records = self
+            .data
+            .names()
+            .flat_map(move |name| self.data.state.volumes_named(name));
+        records.filter(move |volume| volume.node == self.node)
+    }
+
+    fn mark_used(self, draft: &mut Draft<'_>) {
+        // A write to the record would restart a move.
+        for volume in self
+            .records()
+            .filter(|volume| volume.is_unused && volume.copying().is_none())
+        {
+            let used = Volume {
+                is_unused: false,
+                ..Volume::clone(volume)
+            };
+            draft.put_volume(self.task, used);
+        }
+    }
+
+    /// Records the anonymous volumes and host paths of the slot's latest run. Returns whether it found any news.
+    fn adopt(self, draft: &mut Draft<'_>) -> bool {
+        let pinned = draft
+            .slot(self.service.id, self.task.plan.slot)
+            .and_then(|slot| slot.volume_node);
+        // If the slot is pinned elsewhere, an operator has given this place up.
+        if self.task.plan.has_left_several() || pinned.is_some_and(|pinned| pinned != self.node) {
+            return false;
+        }
+        let mut records = self.data.new_path_records(draft, self.task, self.node);
+        // The files of a task that has ended may have been copied to the node of another record since.
+        records.retain(|record| {
+            is_unfinished(self.task) || self.data.state.volumes_named(&record.name).next().is_none()
+        });
+        for mount in &self.task.status.mounts {
+            records.extend(match mount.storage {
+                Storage::Written => self.anonymous_record(draft, mount),
+                Storage::Network | Storage::Special => self.freed_path(mount),
+                Storage::Untouched | Storage::Local => None,
+            });
+        }
+        let has_news = !records.is_empty();
+        let has_data = self.records().next().is_some()
+            || records
+                .iter()
+                .flat_map(|record| &record.origin)
+                .any(|origin| matches!(origin.storage, Storage::Written | Storage::Local));
+        for record in records {
+            draft.put_volume(self.task, record);
+        }
+        if has_data && (has_news || is_unfinished(self.task)) {
+            draft.pin_slot(self.task, Some(self.node));
+        }
+        has_news
+    }
+
+    /// Returns the record for a written anonymous volume, unless it has one or goes with its task.
+    fn anonymous_record(self, draft: &mut Draft<'_>, mount: &DataMount) -> Option<Volume> {
+        let settings = &self.service.settings;
+        if !settings.keeps_anonymous_volumes() || settings.data_scope(&mount.destination).is_some() {
+            return None;
+        }
+        let origin = DataOrigin {
+            service: self.service.name.clone(),
+            slot: self.slot,
+            path: mount.destination.clone(),
+            storage: Storage::Written,
+        };
+        let is_at_path =
+            |volume: &&Arc<Volume>| volume.origin.as_ref().is_some_and(|it| it.path == origin.path);
+        let record = match self.data.anonymous_volumes().find(is_at_path) {
+            // The only replica has another number than the slot that wrote the volume.
+            Some(kept) if kept.relocation.is_none() && self.task.plan.desired.wants_to_run() => {
+                Some(Volume::clone(kept)).filter(|kept| kept.origin.as_ref() != Some(&origin))?
+            }
+            Some(_) => return None,
+            None => {
+                let new = draft.new_volume(self.task, &mount.source, self.node)?;
+                Volume {
+                    copy: Some(CopyRecord::new(new.identity(), CopyStage::Chosen)),
+                    ..new
+                }
+            }
+        };
+        Some(Volume {
+            origin: Some(origin),
+            ..record
+        })
+    }
+
+    /// Returns the record of a host path with the storage that the task has found there.
+    fn freed_path(self, mount: &DataMount) -> Option<Volume> {
+        let is_mounted =
+            |volume: &&Arc<Volume>| volume.host_path().map(Path::new) == Some(Path::new(&mount.source));
+        let mut record = Volume::clone(self.records().find(is_mounted)?);
+        record.origin.as_mut()?.storage = mount.storage;
+        record.is_unused = false;
+        Some(record)
+    }
+
+    /// Frees the slot of its latest task if no data holds it. Returns whether the next task may go elsewhere for that.
+    fn release(self, draft: &mut Draft<'_>) -> bool {
+        let state = self.data.state;
+        let is_awaited = |volume: &Volume| {
+            state.tasks_on_node(self.node).any(|task| {
+                (is_unfinished(task) || may_have_written(task))
+                    && TaskData::of(state, task).is_some_and(|data| data.uses(volume))
+            })
+        };
+        let has_failed = could_not_start(self.task);
+        let empty = self
+            .records()
+            .filter(|volume| has_failed && volume.is_empty() && !is_awaited(volume));
+        let empty: Vec<_> = empty.collect();
+        for volume in &empty {
+            draft.delete(ObjectKey::Volume(volume.id));
+        }
+        // The pin of a named volume also serves a rollback to a revision that mounts it.
+        let has_no_data = || {
+            state.revisions_of(self.service.id).all(|revision| {
+                named_volumes(&revision.template).next().is_none()
+                    && !TaskData::of_task(state, self.task, &revision.template).is_node_bound()
+            })
+        };
+        let pinned = draft
+            .slot(self.service.id, self.task.plan.slot)
+            .and_then(|slot| slot.volume_node);
+        let was_never_used = has_failed && pinned == Some(self.node) && self.records().count() == empty.len();
+        if pinned.is_some() && (was_never_used || has_no_data()) {
+            draft.pin_slot(self.task, None);
+            return was_never_used;
+        }
+        !empty.is_empty()
+    }
+}
