@@ -18,8 +18,8 @@ use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 use super::{ExplainContext, Explanation, Fix, Issue, job, task, timeline};
 use crate::ops::service::hostname::hostname_warning;
 use crate::orchestrator::context::{ServiceContext, TaskNodeState};
-use crate::orchestrator::restart;
 use crate::orchestrator::slot::{self, SlotTasks};
+use crate::orchestrator::{listen, restart};
 use crate::scheduler::{filter, needs_node};
 use crate::state::predicates::is_starting;
 use crate::status::ServiceStatus;
@@ -65,6 +65,9 @@ impl ExplainContext<'_> {
         facts.extend(
             desired.and_then(|desired| hostname_warning(&service.name, &service.settings, &desired.template)),
         );
+        facts.extend(
+            ServiceContext::new(self.state, service).and_then(|scope| describe_unused_targets(&scope)),
+        );
 
         // List the issues, and explain the placement of the oldest pending task.
         if let Some(service_ctx) = ServiceContext::for_live_set(self.state, service) {
@@ -91,6 +94,16 @@ impl ExplainContext<'_> {
         explanation.fixes.extend(min_available_fix(self, service));
         Some(explanation)
     }
+}
+
+fn describe_unused_targets(scope: &ServiceContext<'_>) -> Option<String> {
+    let ports: Vec<String> = listen::unused_targets(scope).iter().map(u16::to_string).collect();
+    (!ports.is_empty()).then(|| {
+        format!(
+            "nothing listens on container port {}: publish the port that the program uses, and bind it to 0.0.0.0",
+            ports.join(" or ")
+        )
+    })
 }
 
 /// Names the release after which the service began to crash.

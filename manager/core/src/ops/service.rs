@@ -14,6 +14,7 @@ pub mod depends;
 pub mod docker_write;
 mod error;
 pub mod hostname;
+mod image_label;
 mod job;
 pub mod privilege;
 pub mod release;

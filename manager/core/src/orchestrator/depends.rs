@@ -16,8 +16,8 @@
 //!
 //! `stack start` waits for the dependencies that it also starts. An update waits only for dependencies that are being
 //! deployed or have no good revision. A dependency that is merely unhealthy does not block it, because the update may
-//! be the fix, unless the service is never restarted. A rollback does not wait, unless the service has never run. An optional dependency is awaited only until
-//! it is in trouble.
+//! be the fix, unless the service is never restarted. A rollback does not wait, unless the service has never run. An
+//! optional dependency is awaited only until it is in trouble. `run_once` holds back a job whose deploy was rolled back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,7 +34,7 @@ use shoal_proto::time::Timestamp;
 
 use super::context::ServiceContext;
 use super::release::is_new_set_up;
-use super::{job, restart};
+use super::{job, restart, run_once};
 use crate::draft::Draft;
 use crate::state::predicates::is_running;
 use crate::state::{State, fold_name};
@@ -78,12 +78,18 @@ pub fn blocks_revision(state: &State, service: ServiceId, revision: RevisionId) 
         .service(service)
         .filter(|service| !service.waits_for.is_empty());
     let digest = |id| state.revision(id).map(|revision| revision.digest);
-    waiting.is_some_and(|waiting| digest(revision) == digest(waiting.revision) || !has_run(state, waiting.id))
+    waiting
+        .is_some_and(|waiting| digest(revision) == digest(waiting.revision) || !blocks_update(state, waiting))
 }
 
 /// Returns whether only the service's new template waits for dependencies, so that the previous one can fill new slots.
+///
+/// A service without tasks starts with the new template, unless that cannot start without an operator.
 pub(super) fn blocks_update(state: &State, service: &Service) -> bool {
-    !service.waits_for.is_empty() && has_run(state, service.id)
+    let is_stuck = |dependency| matches!(evaluate(state, service, dependency), DependencyState::Stuck(_));
+    !service.waits_for.is_empty()
+        && (has_run(state, service.id)
+            || (service.good_revision.is_some() && service.waits_for.iter().any(is_stuck)))
 }
 
 impl Draft<'_> {
@@ -122,7 +128,7 @@ impl Draft<'_> {
 pub(super) fn blocks_rollout(draft: &mut Draft<'_>, scope: &ServiceContext<'_>) -> bool {
     let Some(rollout) = scope
         .running_rollout()
-        .filter(|_| has_run(scope.state, scope.service.id))
+        .filter(|_| scope.service.good_revision.is_some() || has_run(scope.state, scope.service.id))
     else {
         return false;
     };
@@ -166,6 +172,9 @@ pub fn reason(state: &State, service: &Service) -> Option<Reason> {
 
 /// Evaluates one dependency of the service `waiting`. An optional one that is stuck or in trouble counts as met.
 fn evaluate(state: &State, waiting: &Service, dependency: &Dependency) -> DependencyState {
+    if let Some(reason) = run_once::hold_reason(state, waiting, dependency) {
+        return DependencyState::Stuck(reason);
+    }
     match evaluate_condition(state, waiting, dependency) {
         DependencyState::Stuck(_) if !dependency.required => DependencyState::Met,
         DependencyState::Pending if !dependency.required && is_in_trouble(state, dependency) => {

@@ -108,6 +108,18 @@ fn awaited_ports(
     })
 }
 
+/// Returns the targets of the desired version if its running tasks listen on none of them.
+pub(crate) fn unused_targets(scope: &ServiceContext<'_>) -> BTreeSet<u16> {
+    let mut ports = targets(scope, scope.desired);
+    let is_running = tasks_that_ran(scope, scope.desired)
+        .into_iter()
+        .any(is_unfinished);
+    if !is_running || !listening(scope, scope.desired).is_some_and(|used| used.is_disjoint(&ports)) {
+        ports.clear();
+    }
+    ports
+}
+
 fn targets(scope: &ServiceContext<'_>, revision: &Revision) -> BTreeSet<u16> {
     let (earlier, current) = (ports::earlier(scope.state, scope.service), TargetPorts::default());
     let own = ports::position(&earlier, revision.id).map_or(&current, |index| &earlier[index].targets);

@@ -10,15 +10,21 @@
 //! crash, crash, exit 0 after 10 s                     completes the slot
 //! exit 0 after an hour                                is restarted
 //! exit 0 after an hour, exit 0 after 10 s             is restarted
-//! updated after an hour, exit 0 after 10 s            is restarted, and fails the update
+//! updated while it kept running, exit 0 after 10 s    is restarted, and fails the update
 //! ```
+//!
+//! A stack's rollback leaves such work at the undone version. If that version has not started, it is held back.
 
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{RestartCondition, Service, ServiceSettings, TaskTemplate};
+use shoal_proto::object::stack::StackRevision;
 use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::object::update::RolloutDirection;
 use shoal_proto::spec::dependency::{Condition, Dependency};
 
 use super::context::ServiceContext;
+use super::crash_loop::run_ms;
+use super::probation::has_crashed;
 use crate::state::State;
 
 /// The longest run of a service that completes without a restart policy.
@@ -64,9 +70,30 @@ pub(super) fn completes(scope: &ServiceContext<'_>, ended: &Task) -> bool {
                 .is_some_and(|first| end.ms_since(*first) > FIRST_RUN_MAX_MS)
     });
     !has_old_run
+        && !replaces_a_worker(scope, ended)
         && !state
             .tasks_of_service(service.id)
             .any(|task| shows_a_worker(task))
+}
+
+/// Returns whether the version before that of `ended` kept running until it was stopped: for the monitor period, and for
+/// longer than its tasks that crashed.
+fn replaces_a_worker(scope: &ServiceContext<'_>, ended: &Task) -> bool {
+    let state = scope.state;
+    let program = |task: &Task| state.template_of(task).map(|template| &template.container);
+    let tasks = || state.tasks_of_service(scope.service.id);
+    let earlier =
+        tasks().filter(|task| task.status.running_since.is_some() && program(task) != program(ended));
+    let Some(last) = earlier.max_by_key(|task| task.id) else {
+        return false;
+    };
+    let ran_ms = match (last.status.state, last.status.running_since) {
+        (TaskState::Running, Some(since)) => ended.status.since.ms_since(since),
+        (TaskState::Shutdown, _) => run_ms(last),
+        _ => return false,
+    };
+    let mut crashed = tasks().filter(|task| has_crashed(task) && program(task) == program(last));
+    ran_ms >= scope.service.settings.update.monitor_ms && crashed.all(|task| run_ms(task) < ran_ms)
 }
 
 /// Returns whether the settings of a service and the dependencies of its stack say that it runs once.
@@ -107,6 +134,55 @@ pub(crate) fn would_repeat(state: &State, service: &Service, template: &TaskTemp
             && tasks
                 .max_by_key(|task| task.id)
                 .is_some_and(|task| is_final_completion(task)))
+}
+
+/// Returns whether work that runs once has yet to start its desired version, because it waits for a dependency.
+pub(crate) fn is_pending(state: &State, service: &Service) -> bool {
+    let has_started =
+        |task: &Task| task.plan.revision == service.revision && task.status.running_since.is_some();
+    !service.waits_for.is_empty()
+        && !state.tasks_of_service(service.id).any(|task| has_started(task))
+        && state
+            .revisions_of(service.id)
+            .any(|revision| would_repeat(state, service, &revision.template))
+}
+
+/// Returns whether a service runs another program than in a revision of its stack.
+pub(crate) fn differs_from(state: &State, service: &Service, revision: &StackRevision) -> bool {
+    let program = |id| state.revision(id).map(|revision| &revision.template.container);
+    let recorded = revision.services.get(&service.id).and_then(|id| program(*id));
+    recorded.is_some_and(|recorded| Some(recorded) != program(service.revision))
+}
+
+/// Returns whether the stack's newest revision is a rollback that has left the service at the undone version.
+pub(crate) fn is_left_by_rollback(state: &State, service: &Service) -> bool {
+    let is_left = || {
+        let revisions = &state.stack(service.stack?)?.revisions;
+        let newest = revisions.last()?;
+        let restored = newest.restores?;
+        let target = revisions.iter().find(|revision| revision.number == restored)?;
+        let is_untouched = newest.services.get(&service.id) == Some(&service.revision);
+        Some(is_untouched && differs_from(state, service, target))
+    };
+    is_left() == Some(true)
+}
+
+/// Returns why pending work must not start: its stack, or the service of its `dependency`, was rolled back after it was
+/// deployed. A migration would otherwise run against the version that the operator has returned to.
+pub(super) fn hold_reason(state: &State, service: &Service, dependency: &Dependency) -> Option<Reason> {
+    let deployed_at = state.revision(service.revision)?.meta.created_at;
+    let target = state.service_named(&dependency.service);
+    let is_target_undone = target
+        .and_then(|target| target.rollout.as_ref())
+        .is_some_and(|rollout| {
+            rollout.direction == RolloutDirection::Rollback
+                && rollout.started_at > deployed_at
+                && matches!(rollout.reason, Some(Reason::Operator(_)))
+        });
+    let is_held = (is_target_undone || is_left_by_rollback(state, service)) && is_pending(state, service);
+    is_held.then(|| {
+        Reason::Other("the deploy of this version was rolled back; deploy again to run it".to_owned())
+    })
 }
 
 /// Returns whether the task exited with 0, and was not restarted.

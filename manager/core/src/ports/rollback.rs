@@ -27,8 +27,8 @@ pub struct PortRollback {
     ports: Option<EarlierPorts>,
     /// The frontends that services give up in the same transaction.
     vacated: BTreeSet<String>,
-    /// The routes with which the service ends, if they are already decided.
-    routes: Option<Vec<Route>>,
+    /// Settings with the routes and published ports with which the service ends, if they are already decided.
+    decided: Option<ServiceSettings>,
 }
 
 impl PortRollback {
@@ -93,10 +93,10 @@ impl PortRollback {
         }
     }
 
-    /// Makes the service end with `routes`, if given, in place of those that the revision's ports imply.
+    /// Makes the service end with the frontends of `decided`, if given, in place of those that the revision's ports imply.
     #[must_use]
-    pub fn ending_with(self, routes: Option<Vec<Route>>) -> Self {
-        Self { routes, ..self }
+    pub fn ending_with(self, decided: Option<ServiceSettings>) -> Self {
+        Self { decided, ..self }
     }
 
     pub fn is_vacated(&self, frontend: &str) -> bool {
@@ -106,8 +106,8 @@ impl PortRollback {
     /// Changes the frontends of `after`, which is `before` with any other settings that the rollback restores.
     pub fn apply(&self, state: &State, before: &Service, after: &mut Service, now: Timestamp) {
         self.restore_ports(state, before, after, now);
-        if let Some(routes) = &self.routes {
-            restrictions::set_routes(after, routes.clone(), now);
+        if let Some(decided) = &self.decided {
+            restrictions::set_frontends(after, decided, now);
         }
         restrictions::keep_addresses(before, after);
     }
@@ -138,7 +138,13 @@ impl PortRollback {
             return Vec::new();
         };
         let present = targets(&after.settings.ingress_ports, &after.settings.routes);
-        let needed = targets(&ports.removed_ports, &ports.removed_routes).into_keys();
+        // A port that stays closed for the sake of a route has a warning of its own.
+        let mut wanted = ServiceSettings {
+            ingress_ports: ports.removed_ports.clone(),
+            ..after.settings.clone()
+        };
+        restrictions::keep_closed(&after.settings, &mut wanted, &[]);
+        let needed = targets(&wanted.ingress_ports, &ports.removed_routes).into_keys();
         let warning = |name: String| {
             format!(
                 "service {} does not get {name} back, because it is in use or no longer valid: add it with `shoal service update`",
@@ -184,7 +190,7 @@ pub fn rollback_warnings(state: &State, transaction: &Transaction) -> Vec<String
     warnings.chain(restricted).flatten().collect()
 }
 
-/// Returns the routes that are stricter than in the earlier settings, if the write of `after` starts a rollback.
+/// Returns the routes and ports that are stricter than in the earlier settings, if the write of `after` starts a rollback.
 fn restriction_warnings(state: &State, after: &Service) -> Option<Vec<String>> {
     let before = state.service(after.id)?;
     if before.revision == after.revision || after.rollout.as_ref()?.direction != RolloutDirection::Rollback {
@@ -195,7 +201,7 @@ fn restriction_warnings(state: &State, after: &Service) -> Option<Vec<String>> {
     let earlier = [&before.rollback_settings, &before.previous_settings]
         .into_iter()
         .flatten();
-    let notes = earlier.flat_map(|earlier| restrictions::applied_to(&earlier.routes, after, &others).1);
+    let notes = earlier.flat_map(|earlier| restrictions::applied_to(earlier, after, &others).1);
     Some(Vec::from_iter(notes.collect::<BTreeSet<_>>()))
 }
 

@@ -1,4 +1,5 @@
-//! Keeps a rollback from opening a route, or a published port to more addresses.
+//! Keeps a rollback from opening a route, or a published port to more addresses. `bypass` covers the ports
+//! that a restricted route has replaced.
 //!
 //! A route's *restrictions* are its password and its list of allowed addresses. A request belongs to the route with the
 //! longest matching path, so a rollback could open a location in three ways:
@@ -12,10 +13,13 @@
 //!
 //! Of two passwords the newer one stays, and of two lists the addresses that are on both.
 
+mod bypass;
+
 use shoal_proto::object::service::{IngressPort, Service, ServiceSettings};
 use shoal_proto::spec::route::{ADDRESS_RANGES_MAX, Route, parse_address_range};
 use shoal_proto::time::Timestamp;
 
+pub use self::bypass::keep_closed;
 use super::{AUTOMATIC_WRITER, replace};
 use crate::state::State;
 
@@ -88,7 +92,7 @@ pub fn keep(services: &mut [Rerouting], others: &[&Route]) -> Vec<String> {
     notes
 }
 
-/// Applies [`keep`] to `restored`, which are stored services with the settings that a rollback gives them.
+/// Applies all rules to `restored`, which are stored services with the settings that a rollback gives them.
 pub fn keep_in(state: &State, restored: &mut [Service], now: Timestamp) -> Vec<String> {
     let rerouting = |service: &Service| Rerouting {
         before: state
@@ -103,9 +107,16 @@ pub fn keep_in(state: &State, restored: &mut [Service], now: Timestamp) -> Vec<S
         .filter(|(owner, _)| restored.iter().all(|service| service.id != owner.id));
     let others: Vec<_> = others.map(|(_, route)| route).collect();
     let mut notes = keep(&mut reroutings, &others);
-    for (service, rerouting) in restored.iter_mut().zip(reroutings) {
-        set_routes(service, rerouting.after, now);
+    let taken = reroutings.iter().flat_map(|rerouting| &rerouting.after);
+    let taken: Vec<_> = taken.chain(others).collect();
+    for (service, rerouting) in restored.iter_mut().zip(&reroutings) {
+        let mut settings = ServiceSettings {
+            routes: rerouting.after.clone(),
+            ..service.settings.clone()
+        };
         if let Some(before) = state.service(service.id) {
+            notes.extend(keep_closed(&before.settings, &mut settings, &taken));
+            set_frontends(service, &settings, now);
             notes.extend(keep_addresses(before, service));
         }
     }
@@ -136,24 +147,35 @@ pub fn keep_addresses(before: &Service, restored: &mut Service) -> Vec<String> {
     notes
 }
 
-/// Gives a service the routes that [`keep`] has chosen.
-pub fn set_routes(service: &mut Service, routes: Vec<Route>, now: Timestamp) {
+/// Gives a service the routes and the published ports of `chosen`.
+pub fn set_frontends(service: &mut Service, chosen: &ServiceSettings, now: Timestamp) {
     let settings = ServiceSettings {
-        routes,
+        routes: chosen.routes.clone(),
+        ingress_ports: chosen.ingress_ports.clone(),
         ..service.settings.clone()
     };
     replace(service, settings, AUTOMATIC_WRITER, now);
 }
 
-/// Returns the `earlier` routes with the restrictions that `service` has, and a note for each route that this changes.
-pub fn applied_to(earlier: &[Route], service: &Service, others: &[&Route]) -> (Vec<Route>, Vec<String>) {
+/// Returns the `earlier` settings with the restrictions that `service` has, and a note for each route or port that this
+/// changes.
+pub fn applied_to(
+    earlier: &ServiceSettings,
+    service: &Service,
+    others: &[&Route],
+) -> (ServiceSettings, Vec<String>) {
     let mut services = [Rerouting {
         before: service.settings.routes.clone(),
-        after: earlier.to_vec(),
+        after: earlier.routes.clone(),
     }];
-    let notes = keep(&mut services, others);
+    let mut notes = keep(&mut services, others);
     let [Rerouting { after, .. }] = services;
-    (after, notes)
+    let mut settings = ServiceSettings {
+        routes: after,
+        ..earlier.clone()
+    };
+    notes.extend(keep_closed(&service.settings, &mut settings, others));
+    (settings, notes)
 }
 
 fn note(route: &Route) -> String {

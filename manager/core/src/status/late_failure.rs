@@ -56,9 +56,23 @@ impl<'a> StatusEvaluator<'a> {
         (version(rollout.from)? != version(service.revision)?).then_some(last)
     }
 
+    /// Returns a task that failed soon after the service was created, and that the restart policy does not replace.
+    pub(crate) fn failure_after_creation(&self, service: &Service) -> Option<&'a Task> {
+        if service.rollout.is_some() || service.settings.mode.is_job() {
+            return None;
+        }
+        let given_up = self
+            .state
+            .slots_of(service.id)
+            .filter(|slot| slot.exhausted.is_some());
+        let mut crashed = given_up.filter_map(|slot| self.unrecovered_crash(service, slot));
+        crashed.find(|task| task.status.since.ms_since(service.meta.created_at) <= QUIET_MAX_MS)
+    }
+
     /// Returns the slot's last crashed task of the desired revision, until a later task has outlasted all that crashed.
     fn unrecovered_crash(&self, service: &Service, slot: &Slot) -> Option<&'a Task> {
-        if slot.revision != service.revision || slot.attempts_total == 0 {
+        let has_given_up = slot.exhausted.is_some();
+        if slot.revision != service.revision || (slot.attempts_total == 0 && !has_given_up) {
             return None;
         }
         let tasks = || {
@@ -67,7 +81,9 @@ impl<'a> StatusEvaluator<'a> {
         };
         // One kill is no evidence against the program, but a series may be the kernel's, for lack of memory.
         let is_crash = |task: &Task| {
-            has_crashed(task) && has_started(task) && (!was_killed(task) || slot.attempts_total > 1)
+            has_crashed(task)
+                && has_started(task)
+                && (!was_killed(task) || slot.attempts_total > 1 || has_given_up)
         };
         let crashed = || tasks().filter(|task| is_crash(task));
         let last = crashed().next_back()?;

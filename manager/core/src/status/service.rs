@@ -16,8 +16,7 @@ use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::job;
 use crate::orchestrator::slot::{live_tasks, tasks_by_slot};
 use crate::scheduler::needs_node;
-use crate::state::predicates::running_traits;
-use crate::state::predicates::{accepts_connections, is_running};
+use crate::state::predicates::{accepts_connections, is_running, running_traits};
 use crate::text;
 
 /// The task counts and the health of a service.

@@ -119,13 +119,14 @@ pub(super) fn waits_after_update(
             is_rolling_out || !other.waits_for.is_empty() || other.good_revision.is_none()
         })
     };
-    let runs_once = settings.restart.condition == RestartCondition::None && settings.schedule.is_none();
+    let is_never_retried =
+        settings.restart.condition == RestartCondition::None && settings.schedule.is_none();
     let dependencies = settings.depends_on.iter();
     dependencies
         .filter(|dependency| {
             contains_dependency(&before.waits_for, dependency)
                 || is_deploying(dependency)
-                || (runs_once && dependency.condition == Condition::Healthy)
+                || (is_never_retried && dependency.condition == Condition::Healthy)
         })
         .cloned()
         .collect()

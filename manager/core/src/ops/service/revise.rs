@@ -26,7 +26,7 @@ use super::job;
 use super::resolve::{guard_references, resolve};
 use super::retry::retry_failing_slots;
 use super::rollout_action::resumed_without_failures;
-use super::{ServiceEffect, ServicePlan, privilege, release, separation};
+use super::{ServiceEffect, ServicePlan, image_label, privilege, release, separation};
 use crate::allocator::address::update_ingress_attachment;
 use crate::allocator::port::PortError;
 use crate::allocator::{address, port};
@@ -296,6 +296,7 @@ pub(super) fn plan_rollback(
     service.addresses = address::virtual_ips(request.state, &service, &revision.template, request.now)?;
     let mut transaction = Transaction::new();
     guard_references(&mut transaction, &revision.template);
+    image_label::follow(request, &mut service, &revision.template);
     set_revision(&mut service, &revision);
     end_for_rollback(request.state, &mut service, revision.digest);
     service.rollback_settings = None;

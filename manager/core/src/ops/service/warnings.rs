@@ -129,10 +129,7 @@ pub fn kept_settings_warnings(before: &Service, after: &Service) -> Vec<String> 
     };
     let mut kept = differences(earlier, &before.settings);
     // `rollback --settings` would keep the restrictions too, and they have a warning of their own.
-    let earlier = &ServiceSettings {
-        routes: restrictions::applied_to(&earlier.routes, after, &[]).0,
-        ..earlier.clone()
-    };
+    let earlier = &restrictions::applied_to(earlier, after, &[]).0;
     // A port or route that the rollback restores may have another position.
     let [earlier, restored] = [earlier, &after.settings].map(|settings| {
         let mut sorted = settings.clone();

@@ -10,7 +10,8 @@
 //!     └─────────► rolling back ──► rolled back
 //! ```
 //!
-//! A converged deployment also records a *late failure*, while a version that it introduced keeps crashing.
+//! A converged deployment also records a *late failure*, while a version that it introduced keeps crashing, or has
+//! failed and is not restarted.
 
 use shoal_proto::object::Cause;
 use shoal_proto::object::health::HealthState;
@@ -132,10 +133,17 @@ fn track_late_failure(state: &State, now: Timestamp, stack: &Stack) -> Option<(T
             .as_ref()
             .filter(|it| it.state == DeployState::Converged)?;
         // A later deployment also lists a version that was set by hand.
-        let is_introduced = service.rollout.as_ref()?.started_at >= revision.created_at;
+        let is_introduced = service
+            .rollout
+            .as_ref()
+            .map_or(service.meta.created_at, |rollout| rollout.started_at)
+            >= revision.created_at;
+        let crashed = status
+            .late_failure(service)
+            .or_else(|| status.failure_after_creation(service));
         let is_healthy =
             || status.service_without_routes(service).health.health.state == HealthState::Healthy;
-        let (failure, result) = match status.late_failure(service) {
+        let (failure, result) = match crashed {
             Some(task) if is_introduced && outcome.failure.is_none() => (
                 Some((service.name.clone(), restart::end_reason(task))),
                 "failed later",

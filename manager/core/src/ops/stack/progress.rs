@@ -22,7 +22,7 @@ use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::depends::{
     self, all_slots_match, is_condition_met, is_current_and_meets, last_exhausted_task,
 };
-use crate::orchestrator::{crash_loop, restart};
+use crate::orchestrator::{crash_loop, restart, run_once};
 use crate::scheduler::explain::tally;
 use crate::seen::Seen;
 use crate::state::State;
@@ -113,8 +113,9 @@ fn evaluate_service(
     now: Timestamp,
     rule: ConvergenceRule,
 ) -> DeployProgress {
-    // A deployment neither starts a run of a scheduled job nor waits for one.
-    if service.runs.is_some() {
+    // A deployment neither starts a run of a scheduled job nor waits for one. Nor does a rollback answer for the jobs
+    // that it leaves as they are.
+    if service.runs.is_some() || run_once::is_left_by_rollback(state, service) {
         return DeployProgress::Converged;
     }
     let failed = |reason: Reason| DeployProgress::Failed(service.name.clone(), reason);

@@ -84,7 +84,7 @@ pub fn rollback(
         cause: request.cause,
         settings: BTreeMap::new(),
         ports: port_rollbacks(plan.state, target, request.cause),
-        routes: BTreeMap::new(),
+        restricted: BTreeMap::new(),
         skipped_jobs: skipped_jobs(plan.state, target, request.cause),
     };
     // The restrictions depend on the final routes of all services, so they need a second plan.
@@ -142,6 +142,7 @@ pub fn rollback(
     }
     planner.warnings.extend(notes);
     if !skipped_jobs.is_empty() {
+        planner.warnings.extend(held_job_warnings(plan.state, target));
         planner.warnings.push(format!(
             "the rollback does not run {skipped_jobs} again: `shoal stack rollback --run-jobs --to {} {}` runs the \
              earlier version",
@@ -187,6 +188,21 @@ fn skipped_jobs(state: &State, target: &StackRevision, cause: RollbackCause) -> 
         .collect()
 }
 
+/// Returns a warning for each job whose undone version still waits for a dependency, and so will not start.
+fn held_job_warnings(state: &State, target: &StackRevision) -> Vec<String> {
+    let services = target.services.keys().filter_map(|id| state.service(*id));
+    let held = services.filter(|service| {
+        run_once::is_pending(state, service) && run_once::differs_from(state, service, target)
+    });
+    held.map(|job| {
+        format!(
+            "the new version of {} has not started, and does not until the next deploy",
+            job.name
+        )
+    })
+    .collect()
+}
+
 /// Appends `note` to a failure's reason, unless the service's own rollback has already done so.
 fn add_note(reason: &mut Reason, note: &str) {
     match reason {
@@ -230,8 +246,8 @@ struct StackRestorer<'s> {
     /// count with the wrong baseline.
     settings: BTreeMap<ServiceId, ServiceSettings>,
     ports: BTreeMap<ServiceId, PortRollback>,
-    /// The final routes of the services that keep a restriction, by case-folded name.
-    routes: BTreeMap<String, Vec<Route>>,
+    /// Settings with the final routes and ports of the services that keep a restriction, by case-folded name.
+    restricted: BTreeMap<String, ServiceSettings>,
     /// The case-folded names of the jobs that the rollback would run, and therefore leaves as they are.
     skipped_jobs: BTreeSet<String>,
 }
@@ -268,8 +284,8 @@ impl StackRestorer<'_> {
         Ok(planner)
     }
 
-    /// Records the routes of the services whose planned ones, in `after`, would open a location. Returns a note for each
-    /// such route. A hostname belongs to one stack, so no other service matters.
+    /// Records the frontends of the services whose planned ones, in `after`, would open a location. Returns a note for
+    /// each such route or port. A hostname belongs to one stack, so no other service matters.
     fn keep_restrictions(&mut self, before: &State, after: &State) -> Vec<String> {
         let mut services = BTreeMap::<String, Rerouting>::new();
         let is_routed = |route: &Route| before.routes().any(|(_, other)| other.key() == route.key());
@@ -295,10 +311,21 @@ impl StackRestorer<'_> {
             routes.clone_from(&service.settings.routes);
         }
         let mut kept = Vec::from_iter(services.values().cloned());
-        let notes = restrictions::keep(&mut kept, &[]);
-        for ((name, planned), kept) in services.into_iter().zip(kept) {
-            if kept.after != planned.after {
-                self.routes.insert(name, kept.after);
+        let mut notes = restrictions::keep(&mut kept, &[]);
+        let taken: Vec<&Route> = kept.iter().flat_map(|kept| &kept.after).collect();
+        for (name, kept) in services.into_keys().zip(&kept) {
+            let Some(planned) = after.service_named(&name) else {
+                continue;
+            };
+            let mut settings = ServiceSettings {
+                routes: kept.after.clone(),
+                ..planned.settings.clone()
+            };
+            if let Some(live) = before.service(planned.id) {
+                notes.extend(restrictions::keep_closed(&live.settings, &mut settings, &taken));
+            }
+            if settings != planned.settings {
+                self.restricted.insert(name, settings);
             }
         }
         notes
@@ -335,9 +362,9 @@ impl StackRestorer<'_> {
         id: ServiceId,
     ) -> Result<(), PlanError> {
         let mut target_spec = self.stored_spec(plan.state, &planner.scratch, name, id)?;
-        let routes = self.routes.get(&fold_name(name)).cloned();
-        if let Some(routes) = &routes {
-            target_spec.settings.routes.clone_from(routes);
+        let restricted = self.restricted.get(&fold_name(name)).cloned();
+        if let Some(restricted) = &restricted {
+            target_spec.settings.routes.clone_from(&restricted.routes);
         }
         // A job that was removed since stays away, so nothing can wait for it.
         let is_skipped = |name: &str| self.skipped_jobs.contains(&fold_name(name));
@@ -384,7 +411,7 @@ impl StackRestorer<'_> {
                 .get(&live.id)
                 .cloned()
                 .unwrap_or_default()
-                .ending_with(routes),
+                .ending_with(restricted),
             new_settings.is_none(),
         );
         let effect = planner.revise(plan.ids, (name, ChangeKind::Updated), |request| {

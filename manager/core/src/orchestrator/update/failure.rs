@@ -10,8 +10,9 @@
 //! restart policy does not restart it.
 //!
 //! A slot has also failed if its new task is not running within the progress deadline, 10 minutes by default. The
-//! deadline excludes the start period of the health check, the restart delay, the old task's shutdown, time before a resume, and waits for dependencies or at
-//! the stop gate. Each progress report from the agent, such as for an image pull, restarts it.
+//! deadline excludes the start period of the health check, the restart delay, the old task's shutdown, time before a
+//! resume, and waits for dependencies or at the stop gate. Each progress report from the agent, such as for an
+//! image pull, restarts it.
 
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::Service;

@@ -364,7 +364,7 @@ fn rollback_of_the_template_warns_of_each_setting_that_it_keeps() {
 }
 
 #[test]
-fn rollback_does_not_warn_of_the_image_label() {
+fn rollback_restores_the_image_label_without_a_warning() {
     let mut fixture = Fixture::new();
     let web = create_web(&mut fixture);
     let mut changed = spec("app:2", web.settings.mode.scale().unwrap());
@@ -378,4 +378,5 @@ fn rollback_does_not_warn_of_the_image_label() {
     })
     .unwrap();
     assert!(crate::ops::service::kept_settings_warnings(&before, &after).is_empty());
+    assert_eq!(after.settings.labels["com.docker.stack.image"], "app:1");
 }
