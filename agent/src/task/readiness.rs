@@ -7,7 +7,8 @@
 //! | neither | at once |
 //!
 //! A check that passes does not show that clients can connect. A task with one therefore also waits for required target
-//! ports. And a first task that has a target port on loopback, and no other port, waits without a limit.
+//! ports. And a first task that has a target port on loopback, or only on a network that published ports and routes do
+//! not use, and no other port, waits without a limit.
 //!
 //! The Engine runs its first check after a whole interval, so the agent runs the same command about every second until
 //! the task is ready. A failed extra check has no effect. A container that has a port gets extra checks only once it
@@ -48,8 +49,8 @@ pub struct Readiness {
     waiting_since: Option<Timestamp>,
     /// When the task was first seen to listen on one of them.
     listening_since: Option<Timestamp>,
-    /// The first of them that was seen on a loopback address.
-    loopback_port: Option<u16>,
+    /// The first of them that was seen on an address that clients do not reach, and a description of that address.
+    misbound: Option<(u16, &'static str)>,
 }
 
 impl TaskRecord {
@@ -108,6 +109,14 @@ impl TaskRecord {
         // Ports that have closed again still count, because each change of the message postpones the progress deadline.
         let mut open: BTreeSet<u16> = self.status.listening.iter().flatten().copied().collect();
         open.extend(&listeners.reachable);
+        // The Engine decides where a host port arrives.
+        let host_ports = &assigned.template.host_ports;
+        let is_unreached = |port: &u16| {
+            listeners.on_other_network.contains(port)
+                && awaited.ports.contains(port)
+                && host_ports.iter().all(|host| host.container_port != *port)
+        };
+        open.retain(|port| !is_unreached(port));
         let missing: Vec<u16> = awaited
             .ports
             .iter()
@@ -119,7 +128,9 @@ impl TaskRecord {
         }
         let is_misbound = !awaited.are_used
             && open.is_empty()
-            && missing.iter().any(|port| listeners.loopback.contains(port));
+            && missing
+                .iter()
+                .any(|port| listeners.loopback.contains(port) || is_unreached(port));
         if seen.health.is_some() && !is_misbound && (!awaited.is_required || missing.is_empty()) {
             return None;
         }
@@ -131,13 +142,12 @@ impl TaskRecord {
         }
         readiness.due_at = end;
         let is_missing = |port: &u16| awaited.ports.is_empty() || missing.contains(port);
-        let on_loopback = listeners.loopback.iter().copied();
-        readiness.loopback_port = readiness
-            .loopback_port
-            .into_iter()
-            .chain(on_loopback)
-            .find(is_missing);
-        Some(wait_message(&missing, readiness.loopback_port))
+        let on_loopback = listeners.loopback.iter().map(|port| (*port, "loopback"));
+        let unreached = missing.iter().filter(|port| is_unreached(port));
+        let unreached = unreached.map(|port| (*port, "a network that published ports and routes do not use"));
+        let mut misbound = readiness.misbound.into_iter().chain(on_loopback).chain(unreached);
+        readiness.misbound = misbound.find(|(port, _)| is_missing(port));
+        Some(wait_message(&missing, readiness.misbound))
     }
 
     /// Returns whether an unhealthy task is within its start grace, and reports its check's `output` if so.
@@ -149,7 +159,13 @@ impl TaskRecord {
         self.readiness.due_at = Some(end);
         // The first output stays, because each change of the message postpones the progress deadline.
         if !self.status.message.starts_with(NEVER_HEALTHY) {
-            let message = format!("{NEVER_HEALTHY}; if it starts slowly, set start_period: {output}");
+            let grace = match assigned.start_grace_ms.div_ceil(1_000) {
+                seconds if seconds.is_multiple_of(60) => format!("{}m", seconds / 60),
+                seconds => format!("{seconds}s"),
+            };
+            let message = format!(
+                "{NEVER_HEALTHY}, {grace} after its start; if it starts slowly, set start_period: {output}"
+            );
             self.advance(TaskState::Starting, &message, now);
         }
         true
@@ -172,15 +188,15 @@ impl Readiness {
     }
 }
 
-fn wait_message(missing: &[u16], loopback_port: Option<u16>) -> String {
+fn wait_message(missing: &[u16], misbound: Option<(u16, &str)>) -> String {
     let ports: Vec<String> = missing.iter().map(u16::to_string).collect();
     let subject = match ports.as_slice() {
         [] => "a port, as its earlier tasks did".to_owned(),
         [port] => format!("port {port}"),
         _ => format!("ports {}", ports.join(", ")),
     };
-    let remedy = match loopback_port {
-        Some(port) => format!("; it listens on port {port} only on loopback: bind it to 0.0.0.0"),
+    let remedy = match misbound {
+        Some((port, place)) => format!("; it listens on port {port} only on {place}: bind it to 0.0.0.0"),
         None if missing.is_empty() => "; if it no longer needs one, give it a health check".to_owned(),
         None => String::new(),
     };

@@ -25,7 +25,7 @@ impl DefaultRoute {
         routes.map_or(Self::Unknown, |routes| Self::parse(&routes))
     }
 
-    fn parse(text: &str) -> Self {
+    pub(super) fn parse(text: &str) -> Self {
         let defaults = routes::entries(text)
             .filter(|line| line.destination.is_unspecified() && line.mask.is_unspecified());
         let first = defaults.min_by_key(|line| line.metric);

@@ -1,9 +1,13 @@
 //! Reads the TCP ports on which the programs in a network namespace listen.
 
 use std::collections::BTreeSet;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use shoal_daemon::routes;
+
+use super::default_route::DefaultRoute;
 
 /// The state of a listening socket in `/proc/net/tcp`.
 const LISTEN: &str = "0A";
@@ -17,34 +21,62 @@ pub struct Listeners {
     pub reachable: BTreeSet<u16>,
     /// The ports that are bound to a loopback address.
     pub loopback: BTreeSet<u16>,
+    /// The reachable ports that are bound only outside the default route's network, which published ports and routes use.
+    pub on_other_network: BTreeSet<u16>,
 }
 
 impl Listeners {
     /// Reads the listeners of a process's network namespace. Returns `None` if the process has exited.
     pub fn of_process(pid: u32) -> Option<Self> {
-        let mut listeners = Self::default();
+        let mut sockets = Vec::new();
         for table in ["tcp", "tcp6"] {
             match File::open(format!("/proc/{pid}/net/{table}")) {
-                Ok(file) => listeners.add(BufReader::new(file).lines().map_while(Result::ok)),
+                Ok(file) => sockets.extend(listening_sockets(
+                    BufReader::new(file).lines().map_while(Result::ok),
+                )),
                 // The kernel has no IPv6.
                 Err(error) if table == "tcp6" && error.kind() == ErrorKind::NotFound => {}
                 Err(_) => return None,
             }
         }
-        Some(listeners)
+        let route_table = fs::read_to_string(format!("/proc/{pid}/net/route")).ok()?;
+        Some(Self::classify(&sockets, &route_table))
     }
 
-    /// Adds the rows of a table. The kernel lists the listening sockets first, so the connections are not read.
-    fn add(&mut self, lines: impl Iterator<Item = String>) {
-        for socket in lines.skip(1).map_while(|row| listening_socket(&row)) {
+    fn classify(sockets: &[SocketAddr], route_table: &str) -> Self {
+        let (mut listeners, mut on_default_network) = (Self::default(), BTreeSet::new());
+        for socket in sockets {
             let address = socket.ip().to_canonical();
             if !address.is_loopback() {
-                self.reachable.insert(socket.port());
+                listeners.reachable.insert(socket.port());
+                on_default_network
+                    .extend((!is_on_other_network(address, route_table)).then_some(socket.port()));
             } else if address != ENGINE_RESOLVER {
-                self.loopback.insert(socket.port());
+                listeners.loopback.insert(socket.port());
             }
         }
+        listeners.on_other_network = &listeners.reachable - &on_default_network;
+        listeners
     }
+}
+
+/// Returns whether an address is in a subnet of the namespace that does not hold the default gateway.
+fn is_on_other_network(address: IpAddr, route_table: &str) -> bool {
+    let (IpAddr::V4(address), DefaultRoute::Via(gateway)) = (address, DefaultRoute::parse(route_table))
+    else {
+        return false;
+    };
+    !gateway.is_unspecified()
+        && routes::entries(route_table).any(|route| {
+            route.gateway.is_unspecified()
+                && address & route.mask == route.destination
+                && gateway & route.mask != route.destination
+        })
+}
+
+/// Parses the rows of a table. The kernel lists the listening sockets first, so the connections are not read.
+fn listening_sockets(lines: impl Iterator<Item = String>) -> impl Iterator<Item = SocketAddr> {
+    lines.skip(1).map_while(|row| listening_socket(&row))
 }
 
 /// Parses a row such as `0: 0100007F:1F40 00000000:0000 0A`. An address consists of 32-bit words in the host's order.
@@ -67,7 +99,7 @@ fn listening_socket(row: &str) -> Option<SocketAddr> {
 
 #[cfg(test)]
 mod tests {
-    use super::{IpAddr, Listeners};
+    use super::{IpAddr, Listeners, listening_sockets};
 
     fn row(address: &str, port: u16, state: &str) -> String {
         let bytes = match address.parse().unwrap() {
@@ -92,10 +124,32 @@ mod tests {
             row("127.0.0.11", 40_000, "0A"),
             row("10.1.0.5", 50_000, "01"),
         ];
-        let mut listeners = Listeners::default();
-        listeners.add(rows.into_iter());
+        let listeners = Listeners::classify(&Vec::from_iter(listening_sockets(rows.into_iter())), "");
         assert_eq!(listeners.reachable, [80, 81, 82].into());
         assert_eq!(listeners.loopback, [90, 91, 92].into());
+    }
+
+    #[test]
+    fn finds_the_ports_that_the_default_network_does_not_reach() {
+        let route = |to: [u8; 4], gateway: [u8; 4], mask: [u8; 4]| {
+            let [to, gateway, mask] = [to, gateway, mask].map(u32::from_ne_bytes);
+            format!("eth0\t{to:08X}\t{gateway:08X}\t0003\t0\t0\t0\t{mask:08X}\t0\t0\t0\n")
+        };
+        let table = [
+            "Iface\tDestination\tGateway\n".to_owned(),
+            route([0; 4], [10, 1, 128, 0], [0; 4]),
+            route([10, 1, 0, 0], [0; 4], [255, 255, 0, 0]),
+            route([10, 2, 0, 0], [0; 4], [255, 255, 0, 0]),
+        ];
+        let sockets = [
+            "0.0.0.0:80",
+            "[::]:81",
+            "10.1.0.5:82",
+            "10.2.0.5:82",
+            "10.2.0.5:83",
+        ];
+        let listeners = Listeners::classify(&sockets.map(|socket| socket.parse().unwrap()), &table.concat());
+        assert_eq!(listeners.on_other_network, [83].into());
     }
 
     #[test]

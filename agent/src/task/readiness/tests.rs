@@ -137,6 +137,27 @@ fn listener_on_loopback_is_named_and_does_not_count() {
 }
 
 #[test]
+fn target_port_on_another_network_is_named_and_does_not_count() {
+    let listen_on_other_network = |node: &mut SimulatedNode| {
+        node.change(|seen| {
+            let listeners = seen.listeners.as_mut().unwrap();
+            (listeners.reachable, listeners.on_other_network) = ([8000].into(), [8000].into());
+        });
+    };
+    for is_update in [false, true] {
+        let mut node = awaiting(&[8000], is_update, is_update);
+        listen_on_other_network(&mut node);
+        assert_eq!(node.wait(HOUR_MS), TaskState::Starting);
+        let message = &node.status(1).message;
+        assert!(message.contains("port 8000 only on a network that"), "{message}");
+        assert_eq!(node.listen(&[8000]), TaskState::Running);
+    }
+    let mut unpublished = awaiting(&[], true, true);
+    listen_on_other_network(&mut unpublished);
+    assert_eq!(unpublished.wait(0), TaskState::Running);
+}
+
+#[test]
 fn ports_that_are_not_required_are_awaited_for_a_bounded_time() {
     for (are_used, open, wait_ms) in [
         (false, &[][..], UNKNOWN_PORTS_WAIT_MS),
@@ -251,6 +272,7 @@ fn task_that_was_never_healthy_is_reported_at_once_and_stopped_after_its_grace()
     node.fail_check(unhealthy("migrating 2"));
     let message = &node.status(1).message;
     assert!(message.ends_with("start_period: migrating 1"), "{message}");
+    assert!(message.contains("10m after its start"), "{message}");
     node.restart_agent();
     assert_eq!(node.wait(500_000), TaskState::Starting);
     assert_eq!(node.wait(100_000), TaskState::Failed);
