@@ -16,6 +16,7 @@ use shoal_proto::object::update::RolloutDirection;
 use shoal_terminal::wait::{self, Goal, WaitArgs, WaitSummary};
 
 use super::stack::outcome;
+use super::warn;
 
 /// Arguments of `service wait`.
 #[derive(Debug, Args)]
@@ -79,8 +80,17 @@ pub(super) async fn stack(session: &Session, args: StackWaitArgs) -> anyhow::Res
         let state = revision.outcome.as_ref().map(|outcome| outcome.state);
         let rows = cluster.services(vec![format!("stack={}", stack.name)]).await?;
         let (mut deployed, mut later) = (BTreeMap::new(), BTreeMap::new());
+        let undone = jobs_left_by(&mut cluster, &stack, revision).await?;
         for service in rows.iter().map(|row| &row.service) {
             let id = service.id.to_string();
+            if undone.contains(&service.name) && revision.services.get(&service.id) == Some(&service.revision)
+            {
+                warn(&[format!(
+                    "not waiting for {}, which the rollback did not run again",
+                    service.name
+                )]);
+                continue;
+            }
             match (state, goal_of_later_change(service, revision)) {
                 (Some(DeployState::Converged), Some(goal)) => later.insert(id, goal),
                 (Some(DeployState::Converged | DeployState::RolledBack), _) => {
@@ -103,6 +113,29 @@ pub(super) async fn stack(session: &Session, args: StackWaitArgs) -> anyhow::Res
         summary.finish((!rows.is_empty()).then_some(wait::CONVERGED), result)
     };
     args.wait.run(attach).await
+}
+
+/// Returns the names of the jobs that `revision`, if it is a rollback, has left at the undone version. Their results are
+/// not the rollback's.
+async fn jobs_left_by(
+    cluster: &mut ClusterClient,
+    stack: &Stack,
+    revision: &StackRevision,
+) -> anyhow::Result<Vec<String>> {
+    let is_stored = |number: &u64| stack.revisions.iter().any(|stored| stored.number == *number);
+    let Some(restored) = revision.restores.filter(is_stored) else {
+        return Ok(Vec::new());
+    };
+    let wanted = cluster.stack_revision(&stack.name, restored).await?.services;
+    let mut kept = cluster
+        .stack_revision(&stack.name, revision.number)
+        .await?
+        .services;
+    kept.retain(|kept| {
+        let mut namesakes = wanted.iter().filter(|wanted| wanted.name == kept.name);
+        namesakes.any(|wanted| wanted.template.container != kept.template.container)
+    });
+    Ok(kept.into_iter().map(|spec| spec.name).collect())
 }
 
 fn was_rolled_back_before(service: &Service, deploy: &StackRevision) -> bool {

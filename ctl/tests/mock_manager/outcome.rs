@@ -1,7 +1,7 @@
 //! Tests that exit code 0 means that every service of a command works, also if the deploy's record has converged.
 
 use shoal_proto::object::health::HealthState;
-use shoal_proto::object::service::{IngressPort, SchedulingMode, Service};
+use shoal_proto::object::service::{IngressPort, SchedulingMode, Service, ServiceSpec};
 
 use super::backup::assert_exit;
 use super::*;
@@ -131,6 +131,10 @@ async fn wait_fails_for_a_stopped_service() {
 async fn late_failure_shows_in_the_history_and_fails_a_wait() {
     let mut shop = Shop::new(HealthState::Healthy, TaskState::Running);
     shop.late_failure = Some(Reason::Other("exit code 3".to_owned()));
+    let first_deploy = shop.run(WAIT).await;
+    assert_exit(&first_deploy, ROLLOUT_FAILED, "shop_api: exit code 3");
+    assert!(!String::from_utf8_lossy(&first_deploy.stderr).contains("undo it"));
+    shop.service.previous_revision = Some(RevisionId::new(Timestamp::ZERO, 1));
     let failure = "shop_api: exit code 3; undo it with `shoal service rollback shop_api`";
     assert_exit(&shop.run(WAIT).await, ROLLOUT_FAILED, failure);
     let history = lines(&shop.run("stack history --format json shop").await);
@@ -138,6 +142,51 @@ async fn late_failure_shows_in_the_history_and_fails_a_wait() {
         [&history[0]["Status"], &history[0]["Failure"]],
         ["failed later", failure]
     );
+}
+
+#[tokio::test]
+async fn wait_after_a_rollback_leaves_out_only_the_job_that_it_did_not_run() {
+    for (kept_image, code, message) in [
+        ("migrate:2", 0, "not waiting for shop_api"),
+        ("migrate:1", ROLLOUT_FAILED, "shop_api is down"),
+    ] {
+        let mut rollback = revision(3, 2);
+        rollback.restores = Some(1);
+        rollback.outcome = Some(DeployOutcome {
+            state: DeployState::Converged,
+            since: Timestamp::ZERO,
+            failure: None,
+        });
+        let mut listing = wire::ListServicesResponse::decode(services().as_slice()).expect("a listing");
+        listing.services[0].status = Some(wire::ServiceHealth {
+            health: Some(HealthState::Down.with_reason("it failed", Timestamp::ZERO).into()),
+            ..wire::ServiceHealth::default()
+        });
+        let reads = AtomicUsize::new(0);
+        let output = run(WAIT, move |method| match method {
+            "GetStack" => Ok(stack(&[revision(1, 1), revision(2, 2), rollback.clone()])),
+            "GetStackRevision" => {
+                let mut spec = ServiceSpec {
+                    name: "shop_api".to_owned(),
+                    settings: Default::default(),
+                    template: Default::default(),
+                };
+                // The CLI reads the restored revision first.
+                let image = ["migrate:1", kept_image][reads.fetch_add(1, Ordering::Relaxed)];
+                image.clone_into(&mut spec.template.container.image);
+                let detail = wire::StackRevisionDetail {
+                    revision: Some((&rollback).into()),
+                    services: vec![(&spec).into()],
+                    ..wire::StackRevisionDetail::default()
+                };
+                Ok(detail.encode_to_vec())
+            }
+            "ListServices" => Ok(listing.encode_to_vec()),
+            "ListTasks" => Ok(tasks(TaskState::Pending)),
+            _ => Ok(Vec::new()),
+        });
+        assert_exit(&output.await, code, message);
+    }
 }
 
 #[tokio::test]

@@ -272,7 +272,7 @@ pub(crate) async fn failure_with_advice(
     let failure = failure_message(cluster, revision.outcome.as_ref()).await;
     match services
         .iter()
-        .find(|row| revision.has_left_crashing(&row.service))
+        .find(|row| revision.has_left_crashing(&row.service) && row.service.previous_revision.is_some())
     {
         Some(row) => format!("{failure}; {}", undo_advice(&row.service.name)),
         None => failure,

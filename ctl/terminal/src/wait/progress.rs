@@ -190,7 +190,7 @@ pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
         (None, Some(release)) => release::for_release(row, release, tasks),
         (None, None) => for_replicas(row, tasks),
     };
-    changing::with_rows(health::qualify(progress, row), tasks)
+    changing::with_rows(health::qualify(progress, row, tasks), tasks)
 }
 
 /// Computes the progress of a service that is neither a job nor in an unpromoted release.

@@ -1,12 +1,13 @@
 //! Adds the managers' health of a service to its progress, so that a wait never contradicts a listing.
 
-use shoal_client::api::ServiceRow;
+use shoal_client::api::{ServiceRow, TaskRow};
 use shoal_proto::object::health::HealthState::{Degraded, Down, Stopped, Updating};
+use shoal_proto::object::task::TaskState;
 
 use super::{Phase, Progress, ProgressState};
 use crate::wait::Goal;
 
-pub(super) fn qualify(mut progress: Progress, row: &ServiceRow) -> Progress {
+pub(super) fn qualify(mut progress: Progress, row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
     let (name, health) = (&row.service.name, &row.status.health);
     progress.caveat = match health.state {
         // The managers cannot tell a dead node from one that is cut off.
@@ -18,7 +19,7 @@ pub(super) fn qualify(mut progress: Progress, row: &ServiceRow) -> Progress {
         }
         Degraded | Down => Some(format!("{name} is {}", health.state)),
         Stopped => Some(format!("{name} is stopped")),
-        _ => None,
+        _ => unused_ports(tasks).map(|ports| format!("nothing in {name} listens on container port {ports}")),
     };
     // No command but `job run` can end the problems of a schedule.
     let has_problem = matches!(health.state, Degraded | Down) && row.service.runs.is_none();
@@ -30,6 +31,23 @@ pub(super) fn qualify(mut progress: Progress, row: &ServiceRow) -> Progress {
         progress.hold = Some(health.reason.clone());
     }
     progress
+}
+
+/// Lists the ports that the running tasks were awaited on, if they listen on none of them.
+fn unused_ports(tasks: &[TaskRow]) -> Option<String> {
+    let running = tasks
+        .iter()
+        .filter(|row| row.up_to_date && row.task.status.state == TaskState::Running);
+    let mut running = running.map(|row| &row.task);
+    let awaited = running
+        .clone()
+        .find_map(|task| task.plan.awaited_ports.as_deref())?;
+    let is_unused = running.all(|task| {
+        let open = task.status.listening.as_ref();
+        open.is_some_and(|open| open.iter().all(|port| !awaited.ports.contains(port)))
+    });
+    let ports: Vec<String> = awaited.ports.iter().map(u16::to_string).collect();
+    (is_unused && !ports.is_empty()).then(|| ports.join(" or "))
 }
 
 /// Keeps a service that is degraded or down from reaching its goal.

@@ -9,6 +9,7 @@ use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
 use shoal_proto::object::Meta;
 use shoal_proto::object::health::HealthState;
 use shoal_proto::object::job::{JobState, JobStatus};
+use shoal_proto::object::listen::AwaitedPorts;
 use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::service::{SchedulingMode, Service, ServiceSettings, SlotKey};
 use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
@@ -177,6 +178,24 @@ fn a_stop_names_the_down_node_on_which_a_task_may_still_run() {
     let progress = for_service(&service(0, None), &[task]);
     assert_eq!(progress.state, ProgressState::Converged);
     assert!(progress.caveat.unwrap().contains("may keep running on h1"));
+}
+
+#[test]
+fn the_result_names_target_ports_if_the_program_listens_on_none() {
+    let caveat = |listening: Option<Vec<u16>>| {
+        let mut row = task(0, 1, NEW, DesiredState::Running, TaskState::Running);
+        row.task.plan.awaited_ports = Some(Box::new(AwaitedPorts {
+            ports: vec![80, 443],
+            ..AwaitedPorts::default()
+        }));
+        row.task.status.listening = listening;
+        for_service(&service(1, None), &[row]).caveat
+    };
+    assert_eq!(
+        caveat(Some(vec![3000])).unwrap(),
+        "nothing in web listens on container port 80 or 443"
+    );
+    assert_eq!((caveat(Some(vec![80])), caveat(None)), (None, None));
 }
 
 #[test]
