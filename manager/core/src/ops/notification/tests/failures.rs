@@ -185,6 +185,8 @@ fn deploy_that_fails_later_is_named_with_the_way_back() {
         failure: Some(("shop_web".to_owned(), failure())),
     });
     fixture.put(stack);
+    let web = fixture.state.service_named("shop_web").unwrap().id;
+    fixture.edit_service(web, |web| web.previous_revision = Some(web.revision));
     let mut watched = Watched::on(fixture);
     assert_eq!(watched.pass(600), ["deploy shop failed"]);
     assert_eq!(
