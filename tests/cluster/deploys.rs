@@ -99,7 +99,7 @@ volumes: {rows: {}}";
     shell("shoal service scale --detach once_app=2")?.ok()?;
     shell("for _ in $(seq 60); do shoal exec once_app.2 true && break; sleep 1; done")?.ok()?;
     assert_seen_by("once_app.2", "1: seed1 migrate1 seed2 migrate2 seed3 migrate3")?;
-    shell("shoal stack rollback once")?.ok()?;
+    shell("shoal stack rollback once && shoal stack wait once")?.ok()?;
     assert_seen_by("once_app.2", "1: seed1 migrate1 seed2 migrate2 seed3 migrate3")?;
     shell("shoal stack rollback --run-jobs --to 1 once")?.ok()?;
     let counts = shell("shoal exec once_app.1 grep -c -e seed1 -e migrate1 /d/runs")?.ok()?;

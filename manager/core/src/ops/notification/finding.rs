@@ -322,7 +322,9 @@ impl Survey<'_> {
             let subject = subject(DEPLOY, &stack.name);
             let finding = self.failure(subject, revision.created_at, &context, reason);
             match self.state.service_named(service) {
-                Some(service) if revision.has_left_crashing(service) && service.rollout.is_some() => {
+                Some(service)
+                    if revision.has_left_crashing(service) && service.previous_revision.is_some() =>
+                {
                     Some(finding.with_undo_advice(service))
                 }
                 _ => (!matches!(reason, Reason::Operator(_))).then_some(finding),
