@@ -26,6 +26,8 @@ pub(super) enum ActionCall {
     RerunJob,
     RestartStack,
     RollBackStack(u64),
+    /// Also runs the earlier versions of the stack's jobs.
+    RollBackStackAndJobs(u64),
     PromoteStack,
     AbortStack,
     Drain,
@@ -37,7 +39,7 @@ impl ActionCall {
         match self {
             Self::Scale(_) => Verb::Scale,
             Self::Restart | Self::RestartStack => Verb::Restart,
-            Self::RollBack(_) | Self::RollBackStack(_) => Verb::RollBack,
+            Self::RollBack(_) | Self::RollBackStack(_) | Self::RollBackStackAndJobs(_) => Verb::RollBack,
             Self::Promote | Self::PromoteStack => Verb::Promote,
             Self::AbortRelease | Self::AbortRollout | Self::AbortStack => Verb::Abort,
             Self::RunScheduledJob | Self::RerunJob => Verb::Run,
@@ -50,6 +52,7 @@ impl ActionCall {
         match self {
             Self::Scale(count) => format!("Scale {name} to {count}"),
             Self::RollBack(to) | Self::RollBackStack(to) => format!("Roll back {name} to revision {to}"),
+            Self::RollBackStackAndJobs(to) => format!("Roll back {name} to revision {to}, and run its jobs"),
             Self::RunScheduledJob | Self::RerunJob => format!("Run {name} now"),
             _ => format!("{} {name}", self.verb().label()),
         }
@@ -65,7 +68,7 @@ impl ActionCall {
             Self::AbortRollout => "SteerService",
             Self::RunScheduledJob => "SteerJob",
             Self::RestartStack => "RestartStack",
-            Self::RollBackStack(_) => "RollbackStack",
+            Self::RollBackStack(_) | Self::RollBackStackAndJobs(_) => "RollbackStack",
             Self::PromoteStack | Self::AbortStack => "ControlStackRelease",
             Self::Drain | Self::Activate => "UpdateNode",
         }
@@ -106,6 +109,7 @@ impl ActionCall {
             Self::RunScheduledJob => format!("job run {name}"),
             Self::RestartStack => format!("stack restart {name}"),
             Self::RollBackStack(to) => format!("stack rollback --to {to} {name}"),
+            Self::RollBackStackAndJobs(to) => format!("stack rollback --run-jobs --to {to} {name}"),
             Self::PromoteStack => format!("stack promote {name}"),
             Self::AbortStack => format!("stack abort {name}"),
             Self::Drain => format!("node update --availability drain {name}"),
@@ -158,6 +162,12 @@ impl ActionCall {
                     .await?
                     .warnings
             }
+            Self::RollBackStackAndJobs(to) => {
+                cluster
+                    .rollback_stack(name, with_jobs_to(to), false)
+                    .await?
+                    .warnings
+            }
             Self::Drain => cluster.update_node(name, availability("drain")).await?.warnings,
             Self::Activate => cluster.update_node(name, availability("active")).await?.warnings,
         })
@@ -169,5 +179,12 @@ pub(super) const fn rollback_to(to_revision: u64) -> RollbackOptions {
         to_revision,
         settings: false,
         run_jobs: false,
+    }
+}
+
+pub(super) const fn with_jobs_to(to_revision: u64) -> RollbackOptions {
+    RollbackOptions {
+        run_jobs: true,
+        ..rollback_to(to_revision)
     }
 }

@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use anyhow::Context as _;
 use shoal_client::api::simulate::TaskOutcome;
 use shoal_client::api::{ClusterClient, DeployResult, OperatorRow, ServiceDetail, ServiceRow, SpecNames};
-use shoal_client::exit::{Exit, ExitError};
+use shoal_client::exit::{self, Exit, ExitError};
 use shoal_client::plan::interruption::Replacement;
 use shoal_client::plan::{self, PlannedChange, from_deployment, interruption};
 use shoal_client::view;
@@ -19,7 +19,7 @@ use shoal_proto::object::service::{Service, ServiceSpec};
 use shoal_proto::object::update::RolloutDirection;
 use shoal_text::words::{count_of, short_digests};
 
-use super::call::{ActionCall, rollback_to};
+use super::call::{ActionCall, rollback_to, with_jobs_to};
 use super::offer;
 use super::request::{ActionRequest, ActionTarget, Verb};
 
@@ -37,6 +37,8 @@ pub(super) struct ActionPlan {
     pub(super) changes: Vec<PlannedChange>,
     /// The tasks that a drain affects.
     pub(super) tasks: Vec<TaskOutcome>,
+    /// The revision of a stack's rollback that leaves jobs as they are. The dialog then offers a plan that runs them.
+    pub(super) skips_jobs_of: Option<u64>,
     /// The state that must not change before the call.
     basis: Vec<String>,
 }
@@ -119,7 +121,8 @@ async fn plan_stack(
                 .iter()
                 .find(|revision| Some(revision.number) == request.to.or(default_target));
             let failure = target.and_then(|revision| revision.outcome.as_ref()?.failure.as_ref());
-            plan.roll_back_stack(cluster.rollback_stack(&stack.name, rollback_to(to), true).await?);
+            let dry_run = plan.choose_stack_rollback(cluster, to, request.runs_jobs).await?;
+            plan.roll_back_stack(dry_run);
             plan.warnings.extend(failure.map(|(service, reason)| {
                 format!("This revision failed when it was deployed, in {service}: {reason}")
             }));
@@ -189,6 +192,7 @@ impl ActionPlan {
             warnings: Vec::new(),
             changes: Vec::new(),
             tasks: Vec::new(),
+            skips_jobs_of: None,
             basis: Vec::new(),
         })
     }
@@ -328,6 +332,41 @@ impl ActionPlan {
         Ok(to)
     }
 
+    /// Returns the dry run of a stack's rollback. It includes the jobs on request, or if nothing else would change.
+    async fn choose_stack_rollback(
+        &mut self,
+        cluster: &mut ClusterClient,
+        to: u64,
+        runs_jobs: bool,
+    ) -> anyhow::Result<DeployResult> {
+        let with_jobs = cluster.rollback_stack(&self.name, with_jobs_to(to), true).await;
+        if !runs_jobs {
+            let changed = |dry_run: &DeployResult| {
+                dry_run
+                    .changes
+                    .iter()
+                    .filter(|change| change.action != "unchanged")
+                    .count()
+            };
+            match cluster.rollback_stack(&self.name, rollback_to(to), true).await {
+                Ok(plain) => {
+                    self.skips_jobs_of = with_jobs
+                        .is_ok_and(|all| changed(&all) > changed(&plain))
+                        .then_some(to);
+                    return Ok(plain);
+                }
+                Err(error) if with_jobs.is_err() || exit::from_error(&error) == Exit::NoManager => {
+                    return Err(error);
+                }
+                Err(_) => {}
+            }
+        }
+        self.call = ActionCall::RollBackStackAndJobs(to);
+        self.warnings
+            .push("The earlier version of each changed job runs again.".to_owned());
+        with_jobs
+    }
+
     fn roll_back_stack(&mut self, dry_run: DeployResult) {
         for change in dry_run
             .changes
@@ -343,7 +382,7 @@ impl ActionPlan {
         }
         self.effects.push(SETTINGS_STAY.to_owned());
         self.changes = from_deployment(&dry_run);
-        self.warnings = interruption::in_plan(&dry_run);
+        self.warnings.extend(interruption::in_plan(&dry_run));
         self.warnings.extend(dry_run.warnings);
     }
 

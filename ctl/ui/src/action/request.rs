@@ -85,6 +85,8 @@ pub(super) struct ActionRequest {
     pub(super) replicas: Option<u64>,
     /// The revision of a rollback, if it is not the default one.
     pub(super) to: Option<u64>,
+    /// Whether a stack's rollback runs the earlier versions of its jobs.
+    pub(super) runs_jobs: bool,
     /// The fingerprint of the confirmed plan. Empty in the request for a plan.
     pub(super) fingerprint: String,
 }
@@ -126,6 +128,7 @@ impl ActionRequest {
             name: field(&kind.to_string()).to_owned(),
             replicas,
             to: fields.contains_key("to").then(|| number("to")).transpose()?,
+            runs_jobs: field("jobs") == "run",
             fingerprint: field("plan").to_owned(),
         })
     }

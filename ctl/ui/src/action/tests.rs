@@ -3,6 +3,7 @@
 mod fixture;
 
 use clap::Parser as _;
+use prost::Message as _;
 use regex::Regex;
 use shoal_client::api::OperatorRow;
 use shoal_client::exit::{self, Exit};
@@ -10,10 +11,11 @@ use shoal_ctl::cli::Cli;
 use shoal_proto::object::node::Availability;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::ReleasePhase;
-use shoal_proto::object::service::SchedulingMode;
+use shoal_proto::object::service::{SchedulingMode, ServiceSpec};
 use shoal_proto::object::stack::{DeployOutcome, DeployState};
-use shoal_proto::object::update::RolloutDirection;
+use shoal_proto::object::update::{FailureAction, RolloutDirection, UpdateOrder};
 use shoal_proto::time::Timestamp;
+use shoal_proto::wire;
 use tonic::Status;
 
 use self::fixture::{MockCluster, MockState, revision_id};
@@ -27,7 +29,7 @@ const IDLE: Change = |_| {};
 const DRAINED: Change = |state| state.node.plan.availability = Availability::Drain;
 
 /// For each call: a state in which it applies, its form, and a part of its plan.
-const ACTIONS: [(Change, &str, &str); 15] = [
+const ACTIONS: [(Change, &str, &str); 16] = [
     (IDLE, "scale&service=shop_api&replicas=3", "Starts 2 tasks"),
     (IDLE, "restart&service=shop_api", "start-first"),
     (IDLE, "rollback&service=shop_api", "api:1"),
@@ -43,6 +45,7 @@ const ACTIONS: [(Change, &str, &str); 15] = [
         "rollback&stack=shop&to=2",
         "--to 2 shop",
     ),
+    (IDLE, "rollback&stack=shop&jobs=run", "--run-jobs --to 1 shop"),
     (MockState::release, "promote&stack=shop", "all conn"),
     (MockState::release, "abort&stack=shop", "api:1"),
     (IDLE, "drain&node=h1", "1 task would move"),
@@ -117,6 +120,41 @@ async fn every_action_sends_the_same_request_as_its_command() {
         run_command(plan.call.command(&mock.client.target_flags(), &plan.name) + " --detach").await;
         assert_eq!(mock.take_request(plan.call.method()), sent, "{action}");
     }
+}
+
+#[tokio::test]
+async fn a_restart_leaves_the_order_and_the_failure_action_to_the_defaults() {
+    let mock = MockCluster::start(IDLE).await;
+    let dialog = mock.show("restart&service=shop_api").await.unwrap();
+    mock.confirm(&dialog).await.unwrap();
+    let sent = mock.take_request("UpdateService").unwrap();
+    let sent = wire::UpdateServiceRequest::decode(sent.as_slice()).unwrap();
+    let spec: ServiceSpec = sent.spec.unwrap().try_into().unwrap();
+    let policy = spec.settings.update;
+    assert_eq!(
+        (policy.order, policy.failure_action),
+        (UpdateOrder::Auto, FailureAction::Auto)
+    );
+}
+
+#[tokio::test]
+async fn a_rollback_offers_the_jobs_that_it_would_skip() {
+    // The first dry run of a plan includes the jobs, and the second does not.
+    let mock = MockCluster::start(|state| state.rollbacks = vec![Ok("rolled back"), Ok("unchanged")]).await;
+    let dialog = mock.show("rollback&stack=shop").await.unwrap();
+    let (offer, confirmation) = dialog.split_once("Include the jobs").unwrap();
+    assert!(
+        submit(offer).runs_jobs && !submit(confirmation).runs_jobs,
+        "{dialog}"
+    );
+
+    let without_jobs = mock.show("rollback&stack=shop").await.unwrap();
+    assert!(!without_jobs.contains("jobs"), "{without_jobs}");
+
+    let refusal = Status::failed_precondition("stack shop differs from revision 1 only in its jobs");
+    mock.state.lock().unwrap().rollbacks = vec![Ok("rolled back"), Err(refusal)];
+    let only_jobs = mock.show("rollback&stack=shop").await.unwrap();
+    assert!(only_jobs.contains("--run-jobs --to 1 shop"), "{only_jobs}");
 }
 
 #[tokio::test]

@@ -39,6 +39,8 @@ pub(super) struct MockState {
     /// The simulated result of a drain for the service's task.
     pub(super) drain_result: &'static str,
     pub(super) failure: Option<Status>,
+    /// The responses to the next rollbacks of the stack, as the change of its service.
+    pub(super) rollbacks: Vec<Result<&'static str, Status>>,
 }
 
 impl MockState {
@@ -56,6 +58,7 @@ impl MockState {
             deploy_outcome: None,
             drain_result: "moves",
             failure: None,
+            rollbacks: Vec::new(),
         };
         state.service.previous_revision = Some(revision_id(1));
         change(&mut state);
@@ -162,6 +165,9 @@ impl MockState {
             .encode_to_vec(),
             "GetNode" => wire::Node::from(&self.node).encode_to_vec(),
             "GetStack" => responses::stack(&history.collect::<Vec<_>>()),
+            "RollbackStack" if !self.rollbacks.is_empty() => {
+                responses::deployed_service(self.rollbacks.remove(0)?)
+            }
             "RollbackStack" => responses::deployed_service("rolled back"),
             "SteerJob" => {
                 self.service.live_set += 1;
