@@ -71,6 +71,7 @@ pub(crate) fn assigned(n: u64, desired: DesiredState) -> AssignedTask {
         refresh_image: false,
         awaited_ports: None,
         start_grace_ms: 0,
+        lease_ms: 0,
         credentials: Vec::new(),
         default_log: None,
         spares: Vec::new(),

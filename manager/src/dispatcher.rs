@@ -5,7 +5,7 @@
 //! | Call | Agent to leader | Leader to agent |
 //! | --- | --- | --- |
 //! | `Session` | hello, task reports | welcome, assignments, commands |
-//! | `Heartbeat` | applied index | heartbeat period |
+//! | `Heartbeat` | applied index | heartbeat period, leases |
 //! | `FetchContent` | version id | content of a secret or config |
 //! | `CopyImage` | task id | the result of copying its image from another node |
 //! | `Bulk` | responses, stream output | requests, stream input |
@@ -27,6 +27,7 @@ mod image_query;
 mod images;
 mod inbox;
 mod ingress;
+mod leases;
 mod pipe;
 mod reports;
 mod service;

@@ -232,6 +232,11 @@ pub const ADDITIONS: &[Addition] = &[
     added(5, "Assigned", "kept_data", KEPT_DATA),
     added(5, "ServiceSettings", "data", "`x-shoal.data`"),
     added(5, "ServiceSettings", "lease_ms", "`lease`"),
+    added(5, "TaskPlan", "lease_ms", "`lease`"),
+    added(5, "TaskStatus", "lease_ms", "`lease`"),
+    added(5, "Assigned", "lease_ms", "`lease`"),
+    added(5, "TaskPlan", "stopped_unstarted", "one writer on shared storage"),
+    added(5, "Reason", "UnconfirmedWriter", "one writer on shared storage"),
 ];
 
 /// Returns a peer's level from the value that it `announced`, which is zero if it announced none.

@@ -31,6 +31,11 @@ pub const REPLICAS_MAX: u64 = 100_000;
 pub const DURATION_MS_MAX: u64 = 10 * 365 * 24 * 3_600 * 1_000;
 /// Allowed lifetime of a single-use join token, in milliseconds.
 pub const ONE_USE_TOKEN_MS: std::ops::RangeInclusive<u64> = 1_000..=30 * 24 * 3_600 * 1_000;
+/// Allowed length of a task's lease, in milliseconds. The shortest outlasts an election or a restart of the agent.
+pub const LEASE_MS: std::ops::RangeInclusive<u64> = 15_000..=24 * 3_600 * 1_000;
+/// The time that a task has to stop after its lease has run out, before it is killed. Leaders and agents of all
+/// releases must agree on it.
+pub const LEASE_KILL_DELAY_MS: u64 = 5_000;
 /// Maximum number of objects written by one transaction.
 pub const TRANSACTION_OBJECTS_MAX: usize = 1_000;
 /// Length of the gRPC frame header: a compression flag and the message length.

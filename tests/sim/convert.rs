@@ -79,6 +79,7 @@ fn assigned_task(assignment: &Assignment) -> AssignedTask {
         refresh_image: config.refresh_image,
         awaited_ports: plan.awaited_ports.as_deref().cloned(),
         start_grace_ms: plan.start_grace_ms,
+        lease_ms: plan.lease_ms,
         templates: {
             let templates = config
                 .contents

@@ -438,6 +438,7 @@ fn classify_pending_reason(reason: &Reason) -> Option<CoveragePoint> {
         | Reason::VolumeBackup(_)
         | Reason::Displacing { .. }
         | Reason::Displaced(_)
+        | Reason::UnconfirmedWriter { .. }
         | Reason::NetworkFull { .. } => None,
     }
 }
@@ -471,6 +472,7 @@ fn classify_stop_reason(reason: &Reason) -> Option<CoveragePoint> {
         | Reason::VolumeBackup(_)
         | Reason::Displacing { .. }
         | Reason::Displaced(_)
+        | Reason::UnconfirmedWriter { .. }
         | Reason::NetworkFull { .. }
         | Reason::WaitsFor { .. }
         | Reason::MinAvailable { .. } => None,

@@ -137,6 +137,7 @@ fn decode_task(
         refresh_image: assignment.refresh_image,
         awaited_ports: task.plan.awaited_ports.map(|awaited| *awaited),
         start_grace_ms: task.plan.start_grace_ms,
+        lease_ms: task.plan.lease_ms,
         expected_copies: Default::default(),
         kept_data: assignment.kept_data.unwrap_or_default().try_into()?,
     };

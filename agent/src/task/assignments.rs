@@ -95,6 +95,9 @@ pub struct AssignedTask {
     /// The instructions about anonymous volumes and host paths.
     #[serde(default, with = "nil_if_default")]
     pub kept_data: KeptData,
+    /// The length of the lease without which the task must not run, or zero.
+    #[serde(default)]
+    pub lease_ms: u64,
 }
 
 /// Stores empty instructions as nil, which an older format can omit.
@@ -306,6 +309,7 @@ impl AssignedTask {
             refresh_image: false,
             awaited_ports: None,
             start_grace_ms: 0,
+            lease_ms: 0,
         }
     }
 

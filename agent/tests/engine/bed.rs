@@ -290,6 +290,7 @@ pub(crate) fn shell(script: &str) -> AssignedTask {
         refresh_image: false,
         awaited_ports: None,
         start_grace_ms: 0,
+        lease_ms: 0,
         credentials: Vec::new(),
         default_log: None,
         spares: Vec::new(),

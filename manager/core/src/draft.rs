@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_proto::id::{NodeId, RevisionId, ServiceId, StackId, TaskId};
+use shoal_proto::level;
 use shoal_proto::object::Meta;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Revision, Service, Slot, SlotKey};
@@ -349,7 +350,7 @@ impl<'a> Draft<'a> {
 
     /// Stops a task without passing the stop gate or draining its connections.
     pub fn stop_immediately(&mut self, id: TaskId, desired: DesiredState, reason: Reason) {
-        let now = self.now;
+        let (now, state) = (self.now, self.state);
         // Desired states are in lifecycle order and only move forward.
         let Some(task) = self.task(id).filter(|task| task.plan.desired < desired) else {
             return;
@@ -360,6 +361,8 @@ impl<'a> Draft<'a> {
         let Some(task) = self.task_mut(id) else {
             return;
         };
+        task.plan.stopped_unstarted |=
+            task.plan.desired == DesiredState::Ready && state.level() >= level::FIFTH;
         task.plan.desired = desired;
         task.plan.pending = None;
         task.plan.stop_reason.get_or_insert_with(|| Box::new(reason));

@@ -22,6 +22,7 @@ mod route;
 mod service;
 pub mod task;
 mod timeline;
+mod writer;
 
 use shoal_proto::id::{NodeId, RevisionId, TaskId};
 use shoal_proto::object::reason::Reason;

@@ -21,6 +21,8 @@
 //!   |
 //! slot_reconciler            create, start and stop the tasks of each slot
 //!   |
+//! writer                     keep the leases and the waits of the only writer of shared storage
+//!   |
 //! reaper                     delete old tasks, slots and revisions
 //! ```
 //!
@@ -53,6 +55,7 @@ pub(crate) mod stop;
 pub mod surge;
 pub mod up_to_date;
 pub mod update;
+pub mod writer;
 
 use std::sync::Arc;
 
@@ -117,6 +120,7 @@ pub fn reconcile(draft: &mut Draft<'_>, capacity: &mut TentativeCapacity, id: Se
             Vec::new()
         }
     };
+    writer::reconcile(draft, id, &tasks);
     reaper::reap(draft, id, &tasks, &kept);
 }
 

@@ -1,8 +1,8 @@
 //! The leader's in-memory record of agent sessions, heartbeats and task progress. It is not replicated: each
 //! leader starts empty and fills it from the agents' full reports.
 //!
-//! Only five decisions may depend on it: node liveness, witnesses, progress deadlines, a release's error rate, and
-//! whether all nodes have acknowledged an index. If an entry is missing, the leader must wait.
+//! Only six decisions may depend on it: node liveness, leases, witnesses, progress deadlines, a release's error rate,
+//! and whether all nodes have acknowledged an index. If an entry is missing, the leader must wait.
 
 mod responses;
 mod roll_call;
@@ -61,6 +61,8 @@ pub struct SeenNode {
     pub applied_index: u64,
     /// The heartbeat period last sent to the agent. If `None`, the cluster's setting applies.
     pub period_ms: Option<u64>,
+    /// When this leader last granted leases to the node, in any session.
+    leases_renewed_at: Option<Timestamp>,
     proxy: Option<IngressReport>,
 }
 
@@ -212,6 +214,7 @@ impl Seen {
             agent_stopping: false,
             applied_index,
             period_ms: None,
+            leases_renewed_at: self.nodes.get(&node).and_then(|before| before.leases_renewed_at),
             proxy: None,
         };
         // A new node's first session has epoch 1.
@@ -272,6 +275,18 @@ impl Seen {
     ) -> Result<(), SeenError> {
         self.current_session_mut(node, session)?.period_ms = Some(period_ms);
         Ok(())
+    }
+
+    /// Records that a node's leases are renewed. Returns `false` if the node has not connected to this leader.
+    pub(crate) fn record_lease_renewal(&mut self, node: NodeId, now: Timestamp) -> bool {
+        let seen = self.nodes.get_mut(&node);
+        seen.map(|seen| seen.leases_renewed_at = Some(now)).is_some()
+    }
+
+    /// Returns the latest time at which this or an earlier leader can have granted a lease to the node.
+    pub(crate) fn leases_renewed_by(&self, node: NodeId) -> Timestamp {
+        let renewed_at = self.node(node).and_then(|seen| seen.leases_renewed_at);
+        renewed_at.unwrap_or(self.leader_since)
     }
 
     /// Records the health of a node's Engine.

@@ -13,6 +13,7 @@
 //! - A service with a slot that is down is `degraded`, or `down` if no slot is available.
 //! - A service with a route that is down is `degraded`, or `down` if its tasks refuse the connections of every route.
 //! - A global service that no node may run is `down`. A service that `stack stop` has stopped is `stopped`.
+//! - A service that should have stopped is `unknown` while a task may still write to its shared storage.
 //! - On a manager that cannot confirm its state with a quorum, every object is `unknown`.
 
 mod backup;
@@ -24,6 +25,7 @@ mod notifier;
 mod route;
 mod service;
 mod slot;
+mod writer;
 
 use shoal_proto::object::health::Health;
 use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Stopped, Unknown, Updating};

@@ -52,9 +52,14 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         let message = request.into_inner();
         let session: SessionId = parse_field("session_id", &message.session_id)?;
         let period_ms = self.0.record_heartbeat(node, session, message.applied_index);
+        let leases_ms = match period_ms.filter(|_| message.renews_leases) {
+            Some(period_ms) => self.0.renew_leases(node, period_ms).await,
+            None => Default::default(),
+        };
         Ok(Response::new(wire::HeartbeatResponse {
             known: period_ms.is_some(),
             heartbeat_period_ms: period_ms.unwrap_or_default(),
+            leases_ms,
         }))
     }
 

@@ -115,7 +115,20 @@ pub enum Reason {
     },
     /// The task stops to make room for the service with this name.
     Displaced(String),
+    /// A task may still write to shared storage that allows only one writer.
+    UnconfirmedWriter {
+        /// The name of that task's service.
+        service: String,
+        node: NodeId,
+        /// Whether the node is up and the task's stop is overdue. Otherwise the node is down.
+        is_stopping: bool,
+        /// The lease that ends the wait, or zero.
+        lease_ms: u64,
+    },
 }
+
+/// The words that identify [`Reason::UnconfirmedWriter`] in its text form, which a cluster below level 5 stores.
+const MAY_STILL_WRITE: &str = "may still write to shared storage on node";
 
 /// One half of a network's subnet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -326,6 +339,14 @@ impl Reason {
         matches!(self, Self::TooManyFailures { .. } | Self::ReleaseFailed(_))
     }
 
+    /// Returns whether this is [`Self::UnconfirmedWriter`] or its text form.
+    pub fn is_writer_wait(&self) -> bool {
+        match self {
+            Self::Other(text) => text.contains(MAY_STILL_WRITE),
+            other => matches!(other, Self::UnconfirmedWriter { .. }),
+        }
+    }
+
     /// Formats the reason with node names. `node_name` returns `None` for an unknown node, which is then
     /// shown by its id, as `Display` shows every node.
     pub fn describe(&self, node_name: impl Fn(NodeId) -> Option<String>) -> String {
@@ -369,10 +390,7 @@ impl fmt::Display for Reason {
             Self::NodeRemoved(node) => write!(f, "node {node} was removed"),
             Self::NodeDrained(node) => write!(f, "node {node} is drained"),
             Self::Rebalanced(node) => write!(f, "moving to node {node} to rebalance load"),
-            Self::NodeUnsuitable(node, obstacle) => {
-                let cause = obstacle.sentence("it", 1);
-                write!(f, "node {node} is no longer suitable: {cause}")
-            }
+            Self::NodeUnsuitable(node, obstacle) => write_unsuitable(f, *node, obstacle),
             Self::HostRebooted => write!(f, "host was rebooted"),
             Self::EngineRestarted => write!(f, "engine restarted without live-restore"),
             Self::ContainerGone => write!(f, "container was removed manually"),
@@ -387,12 +405,13 @@ impl fmt::Display for Reason {
                 )
             }
             Self::VolumeBackup(volume) => write!(f, "stopped to back up volume {volume}"),
-            Self::Displacing { node, .. } => {
-                write!(
-                    f,
-                    "waiting for tasks of lower priority to make room on node {node}"
-                )
-            }
+            Self::Displacing { node, .. } => write_displacing(f, *node),
+            Self::UnconfirmedWriter {
+                service,
+                node,
+                is_stopping,
+                lease_ms,
+            } => write_unconfirmed_writer(f, (service, *node), *is_stopping, *lease_ms),
             Self::Displaced(service) => write!(f, "displaced by {service}, which has a higher priority"),
             Self::ReleaseFailed(failure) => write!(f, "the release failed: {failure}"),
             Self::Superseded(task) => write!(f, "superseded by task {}", short_id(*task)),
@@ -420,6 +439,43 @@ impl fmt::Display for Reason {
                 obstacle,
             } => write_waits_for(f, service, *condition, obstacle.as_deref()),
         }
+    }
+}
+
+fn write_unsuitable(f: &mut fmt::Formatter<'_>, node: NodeId, obstacle: &Obstacle) -> fmt::Result {
+    let cause = obstacle.sentence("it", 1);
+    write!(f, "node {node} is no longer suitable: {cause}")
+}
+
+fn write_displacing(f: &mut fmt::Formatter<'_>, node: NodeId) -> fmt::Result {
+    write!(
+        f,
+        "waiting for tasks of lower priority to make room on node {node}"
+    )
+}
+
+fn write_unconfirmed_writer(
+    f: &mut fmt::Formatter<'_>,
+    (service, node): (&str, NodeId),
+    is_stopping: bool,
+    lease_ms: u64,
+) -> fmt::Result {
+    write!(f, "{service} {MAY_STILL_WRITE} {node}")?;
+    let command = format!("`shoal service update --interrupt {service}`");
+    match (is_stopping, lease_ms) {
+        (true, _) => write!(
+            f,
+            ", where it does not stop; once it can no longer write, run {command}"
+        ),
+        (false, 0) => write!(
+            f,
+            ", which is down; once that host is off, run {command}; for automatic failover, set x-shoal.lease"
+        ),
+        (false, _) => write!(
+            f,
+            ", which is down; waiting for its lease of {} s to run out",
+            lease_ms.div_ceil(1_000)
+        ),
     }
 }
 

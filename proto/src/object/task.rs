@@ -92,6 +92,12 @@ pub struct TaskPlan {
     /// has one replica or none from then on.
     #[serde(default)]
     pub was_one_of_several: bool,
+    /// The length of the lease that the leader grants to the task. Zero if it needs none.
+    #[serde(default)]
+    pub lease_ms: u64,
+    /// Whether the task was stopped while its desired state was `Ready`, so that it can never have run.
+    #[serde(default)]
+    pub stopped_unstarted: bool,
 }
 
 /// The progress of removing a task from load balancing.
@@ -151,6 +157,8 @@ impl TaskPlan {
             awaited_ports: None,
             start_grace_ms: 0,
             was_one_of_several: false,
+            lease_ms: 0,
+            stopped_unstarted: false,
         }
     }
 
@@ -199,6 +207,9 @@ pub struct TaskStatus {
     /// The container's writable anonymous volumes and its bind mounts. Empty until the agent has looked at them.
     #[serde(default)]
     pub mounts: Vec<DataMount>,
+    /// The length of the lease that the task's node enforces. Zero if it enforces none.
+    #[serde(default)]
+    pub lease_ms: u64,
 }
 
 impl TaskStatus {
@@ -222,6 +233,7 @@ impl TaskStatus {
         if cluster_level < level::FIFTH {
             self.listening = None;
             self.mounts.clear();
+            self.lease_ms = 0;
         }
         self
     }

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::limits::{LIST_ENTRIES_MAX, REPLICAS_MAX, SERVICE_NAME_MAX};
+use crate::limits::{LEASE_MS, LIST_ENTRIES_MAX, REPLICAS_MAX, SERVICE_NAME_MAX};
 use crate::object::backup;
 use crate::object::service::{
     EndpointMode, HostPort, IngressPort, NetworkTarget, Placement, SLOT_ATTEMPTS_MAX, SchedulingMode,
@@ -183,6 +183,8 @@ pub enum SpecError {
     ScheduleTimeTooShort(&'static str, u64),
     #[error("priority {0} is out of range: expected -{PRIORITY_MAX} to {PRIORITY_MAX}")]
     Priority(i64),
+    #[error("a lease of {0} ms is out of range: set 15s to 24h, or 0s for none")]
+    Lease(u64),
     #[error(transparent)]
     Separation(#[from] SeparationError),
 }
@@ -347,6 +349,9 @@ fn check_settings(settings: &ServiceSettings) -> Result<(), SpecError> {
         return Err(SpecError::RollbackOfRollback);
     }
     check_priority(settings.priority)?;
+    if settings.lease_ms != 0 && !LEASE_MS.contains(&settings.lease_ms) {
+        return Err(SpecError::Lease(settings.lease_ms));
+    }
     at_most("min_available", settings.min_available, REPLICAS_MAX)?;
     at_most("drain in ms", settings.drain_ms.unwrap_or(0), DRAIN_MAX_MS)?;
     let restart = &settings.restart;

@@ -13,7 +13,7 @@ use shoal_proto::id::ServiceId;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::SlotKey;
-use shoal_proto::object::task::{DesiredState, Task};
+use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::spec::container::Mount;
 
 use super::Draft;
@@ -106,6 +106,7 @@ impl Draft<'_> {
             }
             let lost_node = self
                 .evicted_from(task)
+                .or_else(|| self.orphaned_on(task))
                 .or_else(|| self.skipped_predecessor_node(task));
             if let Some(node) = lost_node {
                 transaction.rely_on_status(node);
@@ -141,6 +142,19 @@ impl Draft<'_> {
             Reason::NodeDown(node) => self.state.node(*node),
             _ => None,
         }
+    }
+
+    /// Returns the lost node on which the task's lease has run out. If the node recovers first, it may renew the lease.
+    fn orphaned_on(&self, task: &Task) -> Option<&Arc<Node>> {
+        let node = task
+            .plan
+            .node
+            .filter(|_| task.status.state == TaskState::Orphaned)?;
+        self.state.node(node).filter(|_| {
+            self.state
+                .task(task.id)
+                .is_some_and(|stored| is_unfinished(stored))
+        })
     }
 
     /// Returns the drained node from which this step stops the task. The stop must conflict if the drain is

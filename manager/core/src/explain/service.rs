@@ -54,6 +54,7 @@ impl ExplainContext<'_> {
         );
         facts.extend(self.status().describe_release(service));
         facts.extend(service.job.iter().map(|job| job::run_status(self, service, job)));
+        explanation.add_writer_wait(self, service);
         if service.removed_at.is_some() {
             return Some(explanation);
         }
@@ -62,7 +63,7 @@ impl ExplainContext<'_> {
             return Some(explanation);
         }
         let desired = self.state.revision(service.revision);
-        facts.extend(
+        explanation.facts.extend(
             desired.and_then(|desired| hostname_warning(&service.name, &service.settings, &desired.template)),
         );
         facts.extend(

@@ -96,7 +96,9 @@ fn status_reason(ctx: &ExplainContext<'_>, task: &Task) -> Option<String> {
         return Some(format!("the task is stopping{reason}"));
     }
     if let Some(reason) = task.plan.pending.as_deref() {
-        let is_moving = task.plan.node.is_some() && !matches!(reason, Reason::WaitsFor { .. });
+        let is_moving = task.plan.node.is_some()
+            && !matches!(reason, Reason::WaitsFor { .. })
+            && !reason.is_writer_wait();
         let prefix = if is_moving { "waiting to be moved: " } else { "" };
         let displaced = neighbours::displacement_of(ctx.state, task).map(|cause| format!("{cause}; "));
         return Some(format!(

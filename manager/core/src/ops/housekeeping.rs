@@ -8,6 +8,7 @@ use shoal_proto::object::node::{Node, NodeRole};
 use shoal_proto::time::Timestamp;
 
 use crate::orchestrator::reaper::all_terminal;
+use crate::orchestrator::writer;
 use crate::scheduler::volumes::needed_volumes_on;
 use crate::state::predicates::is_lost;
 use crate::state::{Change, Guard, ObjectKey, State, Transaction};
@@ -56,11 +57,15 @@ pub fn departure_step(
 }
 
 /// Returns whether a node is being removed, its tasks have stopped, and it holds no volume that a service still uses.
-/// A lost node's tasks are not waited for, because it will never report that they have stopped.
+/// A lost node's tasks are not waited for, because it will never report that they have stopped, unless one is the only
+/// writer of shared storage.
 pub fn is_ready_for_deletion(state: &State, node: &Node) -> bool {
     node.plan.removing_since.is_some()
         && (is_lost(node) || all_terminal(state.tasks_on_node(node.id)))
         && needed_volumes_on(state, node.id).is_empty()
+        && !state
+            .tasks_on_node(node.id)
+            .any(|task| writer::may_write(state, task))
 }
 
 /// Returns whether load balancers have had the time to see the health path of a node fail that is being removed.

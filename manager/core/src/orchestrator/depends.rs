@@ -109,10 +109,14 @@ impl Draft<'_> {
             .clone()
     }
 
-    /// Raises a task's desired state from `Ready` so that it starts, unless it waits for a dependency.
+    /// Raises a task's desired state from `Ready` so that it starts, unless it waits for a dependency or for the
+    /// only writer of its shared storage.
     pub(super) fn promote(&mut self, id: TaskId) {
         let state = self.state;
-        let is_unblocked = |task: &Task| !blocks_revision(state, task.plan.service, task.plan.revision);
+        let is_unblocked = |task: &Task| {
+            !blocks_revision(state, task.plan.service, task.plan.revision)
+                && super::writer::may_start(self, task)
+        };
         if self
             .task(id)
             .is_some_and(|task| task.plan.desired == DesiredState::Ready && is_unblocked(task))

@@ -478,7 +478,8 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
                 .map(|(_, reason)| reason.clone()),
         };
         let current = self.draft.latest_task(main).plan.pending.as_deref();
-        if main.plan.node.is_some() && current != wait_reason.as_ref() {
+        let waits_for_writer = current.is_some_and(Reason::is_writer_wait);
+        if main.plan.node.is_some() && current != wait_reason.as_ref() && !waits_for_writer {
             self.draft.set_pending(main.id, wait_reason);
         }
     }
@@ -544,6 +545,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             replaces,
             start_after,
         });
+        super::writer::admit(self.draft, id);
         if dependency.is_some() {
             self.draft.set_pending(id, dependency);
         }

@@ -83,10 +83,17 @@ fn serving_task(state: &State, service: ServiceId, slot: SlotKey) -> Option<&Arc
     };
     let is_serving = |task: &&Arc<Task>| {
         let node = task.plan.node.and_then(|node| state.node(node));
-        task.plan.desired.wants_to_run() && is_unfinished(task) && node.is_some_and(|node| may_stay(node))
+        task.plan.desired.wants_to_run()
+            && is_unfinished(task)
+            && node.is_some_and(|node| may_stay(node))
+            && !waits_for_writer(task)
     };
     let serving = state.tasks_of_slot(service, slot).filter(is_serving);
     serving.max_by_key(|task| (task.status.state == TaskState::Running, task.id))
+}
+
+fn waits_for_writer(task: &Task) -> bool {
+    task.plan.pending.as_deref().is_some_and(Reason::is_writer_wait)
 }
 
 /// Returns the result for a slot that has no serving task after the simulation. `old` is its previous task.
@@ -94,7 +101,9 @@ fn unreplaced_result(state: &State, old: &Task) -> SlotResult {
     let (service, slot) = (old.plan.service, old.plan.slot);
     let is_active = |task: &&Arc<Task>| task.plan.desired.wants_to_run() && is_unfinished(task);
     let active: Vec<&Arc<Task>> = state.tasks_of_slot(service, slot).filter(is_active).collect();
-    let waiting = active.iter().find(|task| task.plan.node.is_none());
+    let waiting = active
+        .iter()
+        .find(|task| task.plan.node.is_none() || waits_for_writer(task));
     if let Some(task) = active.iter().find(|task| task.id == old.id) {
         let pending = waiting
             .and_then(|task| task.plan.pending.as_deref())

@@ -8,6 +8,7 @@ use shoal_proto::object::volume::describe_data;
 
 use crate::draft::Draft;
 use crate::explain::data;
+use crate::orchestrator::writer;
 use crate::scheduler::data::TaskData;
 use crate::state::State;
 use crate::state::predicates::{is_global, is_serving};
@@ -148,6 +149,13 @@ impl<'a> Replicas<'a> {
                     }
                     None => text::reason(self.state, tasks[0].plan.pending.as_deref()?),
                 });
+            }
+            let mut writers = replicas.iter().filter_map(|(task, _)| self.state.task(*task));
+            if writers.any(|task| task.plan.lease_ms == 0 && writer::may_write(self.state, task)) {
+                return Some(
+                    "it writes to shared storage, and fails over by itself only with x-shoal.lease"
+                        .to_owned(),
+                );
             }
             (replicas.len() > 1).then(|| format!("all {} replicas run there", replicas.len()))
         };

@@ -79,7 +79,7 @@ impl StatusEvaluator<'_> {
             let services = self
                 .state
                 .services()
-                .filter(|service| service.removed_at.is_none());
+                .filter(|service| service.removed_at.is_none() || self.writer_wait(service).is_some());
             entries.extend(services.map(|service| {
                 entry(
                     "service",

@@ -101,7 +101,7 @@ impl StatusEvaluator<'_> {
                 count(&|task| task.status.state == TaskState::Complete)
             },
             health: ServiceHealth {
-                health: self.unknown_if_stale(health),
+                health: self.unknown_if_stale(self.unless_writing(service, health)),
                 available: with_canaries(available),
                 updated,
                 crashing: count_slots(&|task| is_active_and_current(task) && self.crash_loop(task).is_some()),

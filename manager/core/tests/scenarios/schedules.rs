@@ -16,6 +16,7 @@ use shoal_proto::object::health::HealthState;
 use shoal_proto::object::job::JobAction;
 use shoal_proto::object::service::{SchedulingMode, Service, ServiceSpec};
 use shoal_proto::object::stack::{DeployState, StackSpec};
+use shoal_proto::spec::container::{Mount, MountKind};
 use shoal_proto::spec::dependency::{Condition, Dependency};
 use shoal_proto::spec::resources::Resources;
 use shoal_proto::spec::schedule::{JobSchedule, Overlap, Schedule};
@@ -340,4 +341,31 @@ fn run_outlasts_a_short_registry_outage_but_fails_in_a_long_one() {
     assert_eq!(after(CompleteAfter(5_000), 20), "complete complete");
     let history = after(ImageBehavior::PullFails, 720);
     assert!(history.starts_with("complete complete failed"), "{history}");
+}
+
+#[test]
+fn no_run_starts_beside_one_that_may_still_write_to_shared_storage() {
+    let mut job = ScheduledJob::new(CompleteAfter(600_000), |spec, policy| {
+        let mut kind = MountKind::volume("data");
+        if let MountKind::Volume { driver_options, .. } = &mut kind {
+            driver_options.insert("type".to_owned(), "nfs".to_owned());
+        }
+        spec.template.container.mounts.push(Mount {
+            destination: "/data".to_owned(),
+            read_only: false,
+            kind,
+        });
+        policy.timeout_ms = Some(90_000);
+    });
+    job.after(61);
+    let node = job.world.running(job.service().id)[0].plan.node.unwrap();
+    let name = job.world.nodes[&node].clone();
+    job.world.disconnect(&name);
+    for _ in 0..20 {
+        job.after(10);
+        assert_eq!(job.running(), [1]);
+    }
+    job.world.reconnect(&name, crate::world::agent::Rebooted::No);
+    job.after(1);
+    assert_eq!(job.running(), [2]);
 }

@@ -6,6 +6,7 @@
 
 pub(crate) mod agent;
 mod data;
+mod lease;
 pub(crate) mod log;
 pub(crate) mod net;
 
@@ -215,6 +216,7 @@ impl World {
 
     fn reconcile(&mut self) -> bool {
         self.heartbeats();
+        self.renew_leases();
         let mut step = self.leader.step(&self.state, &self.seen, self.now);
         if step.transactions.is_empty() && !step.heartbeat_requests.is_empty() {
             // The agents respond to a roll call at once.
@@ -268,7 +270,7 @@ impl World {
     pub(crate) fn settle(&mut self) {
         for _ in 0..STEPS_MAX {
             let decided = self.step();
-            let worked = self.work();
+            let worked = self.work() | self.report_leases();
             if !decided && !worked && self.wake_at.is_none_or(|at| at > self.now) {
                 return;
             }

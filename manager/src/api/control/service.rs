@@ -318,6 +318,12 @@ pub(super) async fn control_rollout(
         api.authorize_service(&context, &request.r#ref)?;
         super::standby::confirm_service(api, &request.r#ref).await?;
     }
+    let named = refs::service_or_removed(&api.state(), &request.r#ref).ok();
+    if let Some(removed) =
+        named.filter(|it| it.removed_at.is_some() && action_kind == RolloutAction::Interrupt)
+    {
+        return interrupt_removed(api, &context, removed.id).await;
+    }
     revise_service(
         api,
         &context,
@@ -326,6 +332,25 @@ pub(super) async fn control_rollout(
         |plan, id| rollout_action::apply_rollout_action(plan, id, action_kind),
     )
     .await
+}
+
+/// Ends the wait for the writer of a removed service.
+async fn interrupt_removed(
+    api: &Api,
+    context: &WriteContext,
+    id: ServiceId,
+) -> RpcResult<wire::ServiceWritten> {
+    let writer = context.writer();
+    api.write(context, |plan| {
+        let planned =
+            rollout_action::apply_rollout_action(&mut plan.revise_as(&writer), id, RolloutAction::Interrupt);
+        Ok(planned.map_err(from_rejection)?.transaction)
+    })
+    .await?;
+    Ok(Response::new(wire::ServiceWritten {
+        id: id.to_string(),
+        ..Default::default()
+    }))
 }
 
 pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> RpcResult<wire::Done> {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use shoal_core::explain::task::crash_loop;
 use shoal_core::orchestrator::up_to_date::is_up_to_date;
+use shoal_core::orchestrator::writer;
 use shoal_core::state::predicates::lost_since;
 use shoal_core::state::{ObjectKey, State, fold_name};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
@@ -302,6 +303,7 @@ pub(super) fn derived_columns(state: &State, task: &Task, task_progress: &TaskPr
         up_to_date: is_up_to_date(state, task),
         unheard_names: unacked_node_names(state, task),
         unknown_since_ms: lost_since(state, task).map(|since| since.as_ms()),
+        writer_wait: writer::describe_lost(state, task).unwrap_or_default(),
         of_job: service.is_some_and(|service| service.settings.mode.is_job()),
         role: service.map_or(0, |service| {
             wire::TaskRole::from(service.role_of(&task.plan)).into()

@@ -46,6 +46,7 @@ pub(super) async fn send_heartbeats(mut client: DispatcherClient<Channel>, welco
         session_id: welcome.session_id,
         epoch: welcome.epoch,
         applied_index: 0,
+        renews_leases: false,
     };
     while client
         .heartbeat(request.clone())

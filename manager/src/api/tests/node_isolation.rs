@@ -109,6 +109,7 @@ impl TwoAgents {
             session_id: self.owner.welcome.session_id.clone(),
             epoch: self.owner.welcome.epoch,
             applied_index: 0,
+            renews_leases: false,
         };
         let response = self.other.client.heartbeat(request).await.unwrap().into_inner();
         assert!(

@@ -54,6 +54,7 @@ async fn accepts_heartbeats_only_for_the_open_session() {
         session_id: session_id.to_owned(),
         epoch: 1,
         applied_index: 0,
+        renews_leases: false,
     };
     let session = agent.welcome.session_id.clone();
     assert!(

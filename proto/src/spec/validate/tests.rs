@@ -386,3 +386,15 @@ fn only_a_volume_with_a_device_can_be_shared() {
         );
     }
 }
+
+#[test]
+fn lease_must_outlast_an_election_and_end_within_a_day() {
+    for lease_ms in [14_999, 86_400_001] {
+        assert!(validation_error(|spec| spec.settings.lease_ms = lease_ms).contains("set 15s to 24h"));
+    }
+    for lease_ms in [0, 15_000, 86_400_000] {
+        let mut spec = spec();
+        spec.settings.lease_ms = lease_ms;
+        assert_eq!(validate(&spec), Ok(()));
+    }
+}

@@ -39,6 +39,8 @@ oneofs! {
         Displacing { node: node_id, tasks: task_ids } =
             Displacing: Displacing { node_id, task_ids } in "displacing",
         Displaced(displaced) = Displaced(displaced),
+        UnconfirmedWriter { service, node: node_id, is_stopping, lease_ms } =
+            UnconfirmedWriter: UnconfirmedWriter { service, node_id, is_stopping, lease_ms } in "unconfirmed_writer",
         ReleaseFailed(release_failed) = ReleaseFailed(release_failed),
         ScaledDown = ScaledDown: Nothing {},
         ServiceRemoved = ServiceRemoved: Nothing {},

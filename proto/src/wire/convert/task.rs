@@ -29,7 +29,7 @@ messages! {
         addresses,
         connection_drain as leaving,
         generic_resources as given,
-        moves_to, replica_set, awaited_ports, start_grace_ms, was_one_of_several,
+        moves_to, replica_set, awaited_ports, start_grace_ms, was_one_of_several, lease_ms, stopped_unstarted,
     };
     AwaitedPorts = AwaitedPorts { ports, is_required, are_used };
     TaskStatus = TaskStatus {
@@ -37,7 +37,7 @@ messages! {
         host_ports, version, state,
         since as since_ms,
         running_since as running_since_ms,
-        epoch, reason, fault, exit_code, container, healthy, listening, mounts,
+        epoch, reason, fault, exit_code, container, healthy, listening, mounts, lease_ms,
     };
 }
 

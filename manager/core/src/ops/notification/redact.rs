@@ -66,6 +66,7 @@ pub(super) fn public_reason(state: &State, reason: &Reason) -> String {
         | Reason::MinAvailable { .. }
         | Reason::Displacing { .. }
         | Reason::Displaced(_)
+        | Reason::UnconfirmedWriter { .. }
         | Reason::HostRebooted
         | Reason::EngineRestarted
         | Reason::ContainerGone => text::reason(state, reason),

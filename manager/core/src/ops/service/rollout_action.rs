@@ -1,5 +1,6 @@
 //! Plans operator actions on an unfinished rollout: pause, resume, continue despite failures, and abort.
-//! An interruption overrides the waits of the stop gate, also those of a drain.
+//! An interruption overrides the waits of the stop gate, also those of a drain, and the wait for a writer of shared
+//! storage.
 
 use std::sync::Arc;
 
@@ -16,10 +17,10 @@ use super::revise::{
 };
 use super::{ServiceEffect, ServicePlan, release};
 use crate::orchestrator::stop::StopWait;
+use crate::orchestrator::writer;
 use crate::ports::PortRollback;
 use crate::settings::restrictions;
 use crate::state::Transaction;
-use crate::state::predicates::rollout_state;
 
 /// The reason why a rollout action was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -78,10 +79,15 @@ pub fn apply_rollout_action(
     id: ServiceId,
     action: RolloutAction,
 ) -> Result<ServicePlan, ReviseError> {
-    let before = live_service(request.state, id)?;
-    if action == RolloutAction::Interrupt && rollout_state(before) == RolloutState::Completed {
-        return interrupt(request, before);
+    // A removed service may still have a writer.
+    if let Some(service) = request
+        .state
+        .service(id)
+        .filter(|_| action == RolloutAction::Interrupt)
+    {
+        return interrupt(request, service);
     }
+    let before = live_service(request.state, id)?;
     let name = || before.name.clone();
     let current = before.rollout.as_ref();
     let rollout = current
@@ -136,11 +142,15 @@ pub fn apply_rollout_action(
     Ok(finish_plan(before, service, Transaction::new()))
 }
 
-/// Stops the service's tasks that wait at the stop gate. Later stops pass the gate as usual.
+/// Stops the service's tasks that wait at the stop gate. Later stops pass the gate as usual. Also records
+/// its unconfirmed writers as ended.
 fn interrupt(request: &ReviseRequest<'_>, service: &Service) -> Result<ServicePlan, ReviseError> {
-    let mut transaction = Transaction::new();
+    let mut transaction = writer::declare_ended(request.state, service, request.writer, request.now);
     let tasks = request.state.tasks_of_service(service.id);
-    for task in tasks.filter(|task| StopWait::of(service, task).is_some()) {
+    let is_at_gate = |task: &&Arc<Task>| {
+        StopWait::of(service, task).is_some() && writer::wait_for(request.state, task, request.now).is_none()
+    };
+    for task in tasks.filter(is_at_gate) {
         let mut slot = request.state.tasks_of_slot(service.id, task.plan.slot).rev();
         let cause = slot.find_map(|next| next.plan.replaces().filter(|(old, _)| *old == task.id));
         let reason = cause.map_or_else(

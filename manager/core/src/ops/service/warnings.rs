@@ -13,6 +13,7 @@ use shoal_proto::object::stack::IMAGE_LABEL;
 use shoal_proto::object::update::RolloutDirection;
 
 use crate::ops::route;
+use crate::orchestrator::writer::storage::{is_exclusive, may_be_shared};
 use crate::scheduler::explain::tally;
 use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
 use crate::settings::{differences, restrictions};
@@ -46,6 +47,7 @@ pub fn admission_warnings(state: &State, settings: &ServiceSettings, template: &
     let warnings = [
         port_warning,
         min_available_warning(settings),
+        lease_warning(settings, template),
         cgroup_parent_warning(template),
         traefik_warning(settings),
     ];
@@ -54,6 +56,17 @@ pub fn admission_warnings(state: &State, settings: &ServiceSettings, template: &
         .flatten()
         .chain(route::warnings(state, settings, template))
         .collect()
+}
+
+/// Warns about a lease that no task would get.
+fn lease_warning(settings: &ServiceSettings, template: &TaskTemplate) -> Option<String> {
+    let applies =
+        is_exclusive(settings, settings.update.order) && template.container.mounts.iter().any(may_be_shared);
+    (settings.lease_ms > 0 && !applies).then(|| {
+        "the lease has no effect: it is for a single replica that writes to shared storage, without start-first or a \
+         release strategy"
+            .to_owned()
+    })
 }
 
 /// Warns if Traefik would bypass the weights of a canary, because it dials task addresses instead of the virtual IP.

@@ -79,6 +79,7 @@ impl RolloutProgress<'_, '_> {
                     | Reason::WaitsFor { .. }
                     | Reason::MinAvailable { .. }
                     | Reason::Displacing { .. }
+                    | Reason::UnconfirmedWriter { .. }
                     | Reason::Other(_)
             )
         ) {

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_core::ops::{housekeeping, volume_move};
+use shoal_core::orchestrator::writer;
 use shoal_core::scheduler::volumes::needed_volumes_on;
 use shoal_core::state::predicates::is_lost;
 use shoal_core::state::{State, Transaction};
@@ -35,6 +36,7 @@ pub(crate) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
         let node = refs::node(&state, &request.r#ref)?;
         if !request.force {
             check_volumes(&state, &node)?;
+            check_writers(&state, &node)?;
         }
         if let Some(manager) = &node.plan.manager {
             api.store.raft.check_removal(manager.raft_id).await?;
@@ -70,6 +72,18 @@ pub(crate) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
         done.index = api.state().index();
     }
     Ok(Response::new(done))
+}
+
+/// Rejects the removal of a lost node on which a task may still write, because another would start in its place.
+fn check_writers(state: &State, node: &Node) -> Result<(), Status> {
+    let mut tasks = state.tasks_on_node(node.id);
+    let name = node.name();
+    match tasks.find_map(|task| writer::describe_lost(state, task)) {
+        Some(wait) => Err(Status::failed_precondition(format!(
+            "node {name} was not removed: {wait}. If its host is off, run `shoal node rm --force {name}`"
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Rejects the removal if the node holds a volume that a service needs.

@@ -1,4 +1,4 @@
-//! The script settings and commands for `priority`, `apart_from` and the loss of a node.
+//! The script settings and commands for `priority`, `apart_from`, `lease` and the loss of a node.
 
 use std::collections::BTreeSet;
 
@@ -14,6 +14,7 @@ use super::Scenario;
 pub(super) fn apply_setting(settings: &mut ServiceSettings, key: &str, value: &str) -> bool {
     match key {
         "priority" => settings.priority = value.parse().expect("a number"),
+        "lease" => settings.lease_ms = super::duration_ms(value),
         "rebalance" => settings.stays_in_place = value == "false",
         "apart-from" | "rather-apart-from" => {
             let rule = |text: &str| {
