@@ -30,6 +30,7 @@ use crate::engine::watcher::{self, EngineObservation};
 use crate::engine::{Engine, ListedContainer};
 use crate::handle::{AgentHandle, AgentProgress, ManagerCommand, Outbox, ShutdownProgress};
 use crate::ingress::{self, NodeIngress};
+use crate::lease::LeaseKeeper;
 use crate::network::{Kernel, wireguard};
 use crate::reporter::EngineStatus;
 use crate::secrets::SecretFiles;
@@ -85,6 +86,7 @@ pub struct Agent {
     /// The Engine instance id from the last container list. `None` after a restart or outage of the Engine.
     instance: Option<String>,
     mount_guard: MountGuard,
+    leases: LeaseKeeper,
     network: NodeNetwork,
     ingress: NodeIngress,
     executor: Executor,
@@ -139,6 +141,7 @@ impl Agent {
             deps.store.sibling_path(ingress::SETTINGS_FILE),
             applied_index_tx,
         );
+        let (leases, renewals) = LeaseKeeper::new(deps.files.secrets_dir().with_file_name("leases"));
         let (saver, state) = watch::channel(Arc::new(saved.clone()));
         let handle = AgentHandle {
             commands: commands_tx,
@@ -147,6 +150,7 @@ impl Agent {
             progress: progress_rx,
             applied_index,
             ingress: ingress.handle(),
+            leases: renewals,
             probes: network.probes(),
             wireguard: network.wireguard_status(),
         };
@@ -167,6 +171,7 @@ impl Agent {
             leaving: false,
             instance: None,
             mount_guard: MountGuard::default(),
+            leases,
             network,
             executor,
             probes: ContainerProbes::default(),
@@ -200,6 +205,7 @@ impl Agent {
                 Some(event) = self.executor_events.recv() => LoopInput::Executor(event),
                 Some(watch_event) = watch_events.recv() => LoopInput::Watcher(watch_event),
                 () = self.network.changed() => LoopInput::Tick,
+                () = self.leases.changed() => LoopInput::Tick,
                 Ok(()) = self.ingress.open_ports.changed() => LoopInput::Tick,
                 () = tokio::time::sleep(next_pass_in) => LoopInput::Tick,
             };
@@ -380,6 +386,7 @@ impl Agent {
         if is_synced {
             self.scans.update(&self.executor, &mut self.local);
         }
+        self.leases.update(&mut self.local, is_synced);
         let plan = reconcile(&mut self.local, &env);
         // Update the network first, so that traffic is diverted before a container is stopped.
         self.network.update(&self.local, self.ingress.firewall_ports());

@@ -23,6 +23,14 @@ pub fn wall() -> Timestamp {
     Timestamp::from_ms(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 
+/// Returns the milliseconds since the host booted, including the time for which it was suspended. All processes of
+/// the host share this clock.
+pub fn uptime_ms() -> Option<u64> {
+    let text = std::fs::read_to_string("/proc/uptime").ok()?;
+    let seconds = Duration::try_from_secs_f64(text.split(' ').next()?.parse().ok()?).ok()?;
+    u64::try_from(seconds.as_millis()).ok()
+}
+
 /// Parses an RFC 3339 time, in UTC or with an offset, into nanoseconds since the Unix epoch. Returns `None`
 /// for invalid text and for times before the epoch, such as the Engine's zero time in year 1.
 pub fn parse_rfc3339_ns(text: &str) -> Option<u64> {

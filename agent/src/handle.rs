@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::engine::ContainerState;
 use crate::ingress::IngressHandle;
+use crate::lease::LeaseRenewals;
 use crate::network::probe::Probes;
 use crate::network::wireguard;
 use crate::reporter::Reporter;
@@ -132,6 +133,7 @@ pub struct AgentHandle {
     pub(crate) commands: mpsc::UnboundedSender<ManagerCommand>,
     pub(crate) state: watch::Receiver<Arc<PersistedState>>,
     pub(crate) ingress: IngressHandle,
+    pub(crate) leases: LeaseRenewals,
     /// Reports for the manager.
     pub outbox: Arc<Outbox>,
     /// The node's current progress.

@@ -10,6 +10,7 @@ pub mod engine;
 pub mod handle;
 mod ingress;
 mod inherited_fds;
+pub mod lease;
 pub mod network;
 pub mod reporter;
 pub mod secrets;

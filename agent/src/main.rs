@@ -1,5 +1,5 @@
 //! Entry point of `shoal-agent`. Parses the command line, then runs the daemon, sends a request to the
-//! running daemon, or runs userspace WireGuard.
+//! running daemon, or runs userspace WireGuard or the guard of a lease.
 
 use std::process::ExitCode;
 
@@ -49,6 +49,10 @@ async fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Reconnect(args) => reconnect(args).await?,
         Command::Leave(args) => leave(args).await?,
         Command::Status(socket) => print_line(connect(&socket).await?.status().await?)?,
+        Command::LeaseGuard { dir } => {
+            log_to_stderr("warn");
+            shoal_agent::lease::guard::run(&dir)?;
+        }
         Command::Tunnel(args) => {
             log_to_stderr("warn");
             userspace::run(&args.device, &args.socket).await?;

@@ -32,6 +32,7 @@ mod fake;
 pub mod generic_resources;
 mod hook;
 mod impairment;
+pub mod lease;
 mod mount_options;
 pub mod network;
 mod observe;

@@ -197,6 +197,7 @@ const LAYERINGS: &[Layering] = &[
             &["engine"],
             &["ingress", "secrets", "volumes"],
             &["reporter", "task"],
+            &["lease"],
             &["handle"],
             &["session"],
             &["docker_socket"],

@@ -38,6 +38,13 @@ pub enum Command {
     /// Run userspace WireGuard for encrypted networks; the daemon starts it if the kernel has no WireGuard
     #[command(hide = true)]
     Tunnel(TunnelArgs),
+    /// Kill a task's container once its lease has run out; the daemon starts it for each task with a lease
+    #[command(hide = true)]
+    LeaseGuard {
+        /// Directory of the lease
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+    },
 }
 
 /// Arguments of `tunnel`.

@@ -1,6 +1,6 @@
 //! Sends heartbeats from a dedicated thread with its own runtime and connection, so that a busy agent cannot
 //! delay them. A heartbeat also carries the node's applied index, and is sent early when that index changes
-//! or the leader requests it.
+//! or the leader requests it. Its response renews the node's leases.
 //!
 //! The applied index is the Raft index of the newest assignment set for which the node's network is
 //! configured.
@@ -15,6 +15,8 @@ use tokio::sync::{Notify, watch};
 use tonic::transport::Channel;
 
 use super::{SessionContext, status_error};
+use crate::clock;
+use crate::lease::LeaseRenewals;
 
 /// Minimum interval between heartbeats, even if the applied index changes faster.
 const INTERVAL_MIN_MS: u64 = 20;
@@ -44,6 +46,7 @@ pub(super) struct HeartbeatHandle {
 #[derive(Clone)]
 struct HeartbeatTriggers {
     applied: watch::Receiver<u64>,
+    leases: LeaseRenewals,
     roll_call: Arc<Notify>,
 }
 
@@ -56,6 +59,7 @@ pub(super) fn start(context: &SessionContext) -> HeartbeatHandle {
     let roll_call = Arc::new(Notify::new());
     let triggers = HeartbeatTriggers {
         applied: context.agent.applied_index.clone(),
+        leases: context.agent.leases.clone(),
         roll_call: roll_call.clone(),
     };
     let failures_tx = failures.clone();
@@ -116,6 +120,8 @@ async fn send_heartbeats(
     let mut client: Option<DispatcherClient<Channel>> = None;
     loop {
         let applied_index = *triggers.applied.borrow_and_update();
+        let renewal_interval = triggers.leases.interval();
+        let sent_at_ms = renewal_interval.and_then(|_| clock::uptime_ms());
         // After a leader change, the agent must notice the failure and reconnect before the new leader marks
         // the node down. So one period plus this timeout must fit in the deadline of the core's
         // `evaluate_without_session`.
@@ -130,6 +136,7 @@ async fn send_heartbeats(
                 session_id: target.session.clone(),
                 epoch: target.epoch,
                 applied_index,
+                renews_leases: sent_at_ms.is_some(),
             };
             let response = connected.heartbeat(request).await.map_err(status_error)?;
             client = Some(connected);
@@ -141,6 +148,9 @@ async fn send_heartbeats(
             }
             Ok(Ok(response)) => {
                 errors = 0;
+                if let Some(sent_at_ms) = sent_at_ms {
+                    triggers.leases.record(sent_at_ms, &response.leases_ms);
+                }
                 // The period can change during a session. Older managers leave the field zero.
                 if response.heartbeat_period_ms > 0 {
                     period = Duration::from_millis(response.heartbeat_period_ms);
@@ -154,17 +164,20 @@ async fn send_heartbeats(
             }
             Err(_) => return format!("heartbeat to {}: no response within {timeout:?}", target.address),
         }
-        wait(period, applied_index, &mut triggers).await;
+        let interval = renewal_interval.map_or(period, |interval| interval.min(period));
+        wait(interval, applied_index, &mut triggers).await;
     }
 }
 
-/// Waits until the next heartbeat is due, the applied index changes, or the leader requests a heartbeat.
+/// Waits until the next heartbeat is due, the applied index or the leased tasks change, or the leader requests a
+/// heartbeat.
 async fn wait(period: Duration, applied_index: u64, triggers: &mut HeartbeatTriggers) {
     tokio::time::sleep(Duration::from_millis(INTERVAL_MIN_MS)).await;
     let remaining = period.saturating_sub(Duration::from_millis(INTERVAL_MIN_MS));
     tokio::select! {
         Ok(_) = triggers.applied.wait_for(|index| *index != applied_index) => {}
         () = triggers.roll_call.notified() => {}
+        () = triggers.leases.tasks_changed() => {}
         () = tokio::time::sleep(remaining) => {}
     }
 }

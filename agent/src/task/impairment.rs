@@ -39,6 +39,8 @@ const PAUSE_MAX_MS: u64 = 30_000;
 pub enum Impairment {
     Paused,
     Disconnected,
+    /// See the `lease` module.
+    LeaseExpired,
 }
 
 impl Impairment {
@@ -46,6 +48,7 @@ impl Impairment {
         match self {
             Self::Paused => "the container was paused on its node",
             Self::Disconnected => "the container was disconnected from its network",
+            Self::LeaseExpired => "stopped because its node could not renew its lease",
         }
     }
 }

@@ -23,6 +23,7 @@ use shoal_proto::time::Timestamp;
 use crate::engine::data::kept_volumes;
 use crate::engine::{ContainerState, ObservedContainer};
 use crate::task::assignments::{AssignedTask, Assignments};
+use crate::task::lease::{self, HeldLease};
 use crate::task::{DesiredTask, JobOutcome, NodeEnv, ShutdownPhase, TaskAction, TaskJob, TaskRecord};
 
 /// How long a stopped container without an assignment is kept before it is removed.
@@ -45,6 +46,8 @@ pub struct LocalState {
     pub unreadable: BTreeMap<TaskId, Option<String>>,
     /// Tasks that may not start because of containers outside the cluster, each with its status message.
     pub held_back: BTreeMap<TaskId, String>,
+    /// The leases that the node holds.
+    pub leases: BTreeMap<TaskId, HeldLease>,
     /// When each stopped, unassigned container was first seen as a leftover, by container id.
     pub leftover_since: BTreeMap<String, Timestamp>,
     /// The phase of the host shutdown, if one is in progress.
@@ -175,6 +178,7 @@ fn step_task(
             .or_else(|| predecessor_wait_message(local, by_task, assigned.inherits?))
             .or_else(|| scan_wait_message(local, by_task, assigned))
             .or_else(|| local.held_back.get(&task).cloned())
+            .or_else(|| lease::wait_message(assigned, local.leases.get(&task)))
     });
     let desired = match assigned {
         Some(assigned) => Some(DesiredTask::Assigned(assigned, wait_message.as_deref())),
@@ -194,6 +198,9 @@ fn step_task(
     let Some(record) = local.records.get_mut(&task) else {
         return;
     };
+    if let Some(assigned) = assigned {
+        record.observe_lease(assigned, local.leases.get(&task), container, env.now);
+    }
     if let Some(problem) = local.unreadable.get(&task) {
         if let Some(message) = problem {
             record.report_unreadable(message, container, env.now);
