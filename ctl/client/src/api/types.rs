@@ -150,6 +150,8 @@ pub struct TaskRow {
     /// When the task's node went down, if the task had not terminated. Its state is then the last one
     /// reported.
     pub unknown_since: Option<Timestamp>,
+    /// The reason and the remedy, if the task is the only writer of shared storage and its node is down.
+    pub writer_wait: Option<String>,
     /// The startup step that the agent last reported. It is not stored in the cluster state.
     pub progress: String,
     /// The host ports of the task's template.
@@ -375,6 +377,7 @@ pub(super) fn task_row(row: wire::TaskRow) -> anyhow::Result<TaskRow> {
         up_to_date: row.up_to_date,
         unacked_nodes: row.unheard_names,
         unknown_since: row.unknown_since_ms.map(Timestamp::from_ms),
+        writer_wait: Some(row.writer_wait).filter(|wait| !wait.is_empty()),
         progress: row.progress,
         host_ports: decode_all(row.host_ports)?,
     })

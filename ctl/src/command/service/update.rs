@@ -77,7 +77,8 @@ struct RolloutActionArgs {
     /// Abort the update and roll all tasks back to the last good revision
     #[arg(long, group = "action")]
     abort: bool,
-    /// Stop the tasks that wait for other replicas, even if the service then goes down
+    /// Stop the tasks that wait for other replicas, even if the service then goes down, and confirm that a task on a
+    /// node that is down no longer writes to shared storage
     #[arg(long, group = "action")]
     interrupt: bool,
 }
@@ -389,6 +390,8 @@ async fn control_rollout(
             warn_about_interruption(&mut cluster, &detail.row).await;
             return wait::aborted(&mut cluster, vec![response.id], args.wait).await;
         }
+        // An interruption also ends the wait for the writer of a removed service.
+        _ if detail.row.service.removed_at.is_some() => Goal::Removed,
         // When the resumed rollout is itself a rollback, completing it is not a failure.
         _ if has_rollback(&detail.row.service) => Goal::Settled,
         _ => Goal::Converged,

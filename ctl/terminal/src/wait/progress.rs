@@ -15,6 +15,7 @@ mod health;
 mod job;
 mod release;
 mod text;
+mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -190,6 +191,7 @@ pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
         (None, Some(release)) => release::for_release(row, release, tasks),
         (None, None) => for_replicas(row, tasks),
     };
+    let progress = writer::qualify(progress, tasks, row.service.wants_no_replicas());
     changing::with_rows(health::qualify(progress, row, tasks), tasks)
 }
 
@@ -421,7 +423,7 @@ pub fn for_removal(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
         down_nodes: down_nodes(tasks.iter()),
         ..Progress::default()
     };
-    Some(changing::with_rows(progress, tasks))
+    Some(changing::with_rows(writer::qualify(progress, tasks, true), tasks))
 }
 
 /// Returns true if the task is running as desired, or has completed and will not be restarted.

@@ -142,6 +142,7 @@ fn task_row(number: u128, node: u128) -> TaskRow {
         up_to_date: false,
         unacked_nodes: Vec::new(),
         unknown_since: None,
+        writer_wait: None,
         progress: String::new(),
         host_ports: Vec::new(),
         role: Default::default(),

@@ -39,6 +39,7 @@ fn task(state: TaskState) -> TaskRow {
         up_to_date: true,
         unacked_nodes: Vec::new(),
         unknown_since: None,
+        writer_wait: None,
         progress: String::new(),
         host_ports: Vec::new(),
     }

@@ -134,6 +134,7 @@ fn task(id: u128, slot: u64, revision_number: u128, desired: DesiredState, state
         up_to_date: revision_number == NEW,
         unacked_nodes: Vec::new(),
         unknown_since: None,
+        writer_wait: None,
         progress: String::new(),
         role: Default::default(),
         host_ports: Vec::new(),
@@ -196,6 +197,26 @@ fn the_result_names_target_ports_if_the_program_listens_on_none() {
         "nothing in web listens on container port 80 or 443"
     );
     assert_eq!((caveat(Some(vec![80])), caveat(None)), (None, None));
+}
+
+#[test]
+fn a_stop_or_removal_waits_for_the_writer_of_shared_storage() {
+    let wait = "web may still write to shared storage on node h1";
+    // The leader may not have seen the request yet.
+    for desired in [DesiredState::Running, DesiredState::Remove] {
+        let tasks = [TaskRow {
+            unknown_since: Some(Timestamp::ZERO),
+            writer_wait: Some(wait.to_owned()),
+            ..task(0, 1, NEW, desired, TaskState::Running)
+        }];
+        for progress in [
+            for_service(&service(0, None), &tasks),
+            super::for_removal("1", &tasks).unwrap(),
+        ] {
+            assert_eq!(progress.state, ProgressState::InProgress);
+            assert_eq!(progress.decision.as_deref(), Some(wait));
+        }
+    }
 }
 
 #[test]
