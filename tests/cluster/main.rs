@@ -45,6 +45,7 @@ mod notifications;
 mod observer;
 mod offsite;
 mod one_host;
+mod one_writer;
 mod operators;
 mod outage;
 mod packages;
