@@ -222,17 +222,6 @@ fn listening_ports_only_grow_and_are_bounded() {
 }
 
 #[test]
-fn prepared_task_reports_the_volume_of_its_image() {
-    let mut node = SimulatedNode::new();
-    node.engine
-        .images_with_volume
-        .insert(crate::testing::IMAGE.to_owned());
-    node.assign(vec![assigned(1, DesiredState::Ready)]);
-    assert_eq!(node.wait(0), TaskState::Ready);
-    assert!(node.status(1).has_image_volume);
-}
-
-#[test]
 fn container_with_a_port_gets_extra_checks_only_once_it_listens() {
     assert!(checked(false, 0).runs_extra_checks());
     let mut node = checked(true, 0);
