@@ -120,11 +120,8 @@ impl Agent {
             deps.node_info.ipv6,
         );
         if let Some(sockets) = &deps.docker_sockets {
-            sockets.enable_bridges(
-                Arc::clone(&deps.engine),
-                network.reconciler(),
-                deps.node_info.clone(),
-            );
+            let engine = Arc::clone(&deps.engine);
+            sockets.enable_bridges(engine, network.reconciler(), deps.node_info.clone());
         }
         let (executor, executor_events) = Executor::new(
             Arc::clone(&deps.engine),

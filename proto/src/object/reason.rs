@@ -397,12 +397,9 @@ impl fmt::Display for Reason {
             Self::Updated => write!(f, "replaced by a newer revision"),
             Self::ScaledDown => write!(f, "service was scaled down"),
             Self::ServiceRemoved => write!(f, "service was removed"),
-            Self::VolumeMoving(volume) => {
-                write!(
-                    f,
-                    "stopped to move {}, or to use another copy of it",
-                    describe_data(volume)
-                )
+            Self::VolumeMoving(name) => {
+                let data = describe_data(name);
+                write!(f, "stopped to move {data}, or to use another copy of it")
             }
             Self::VolumeBackup(volume) => write!(f, "stopped to back up volume {volume}"),
             Self::Displacing { node, .. } => write_displacing(f, *node),

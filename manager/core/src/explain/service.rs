@@ -66,7 +66,7 @@ impl ExplainContext<'_> {
         explanation.facts.extend(
             desired.and_then(|desired| hostname_warning(&service.name, &service.settings, &desired.template)),
         );
-        facts.extend(
+        explanation.facts.extend(
             ServiceContext::new(self.state, service).and_then(|scope| describe_unused_targets(&scope)),
         );
 
