@@ -374,6 +374,9 @@ pub trait Engine: Send + Sync + 'static {
     /// Lists the running containers that do not belong to the cluster.
     async fn foreign_containers(&self, cluster: ClusterId) -> EngineResult<Vec<ForeignContainer>>;
 
+    /// Lists the containers of `docker compose`, running or not.
+    async fn compose_containers(&self, cluster: ClusterId) -> EngineResult<Vec<ForeignContainer>>;
+
     /// Makes sure that a running container's health check runs, on an Engine that does not resume checks when it
     /// restarts. Returns once the check has produced a result.
     async fn resume_health_check(&self, container: &str) -> EngineResult<()>;

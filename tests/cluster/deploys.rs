@@ -6,7 +6,8 @@ use std::time::Duration;
 use shoal_bed::{Output, Result};
 use shoal_tests::cluster::Cluster;
 
-use crate::exit_code::{FAILURE, ROLLOUT_FAILED, SUCCESS, assert_exit};
+use crate::exit_code::{DENIED, FAILURE, ROLLOUT_FAILED, SUCCESS, USAGE, assert_exit};
+use crate::operators::add_operator;
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -25,6 +26,7 @@ shoal_tests::scenarios!(
         seed_and_migration_run_once_for_each_version,
         restore_rejects_an_archive_without_data_and_keeps_the_volume,
         ships_a_directory_and_updates_the_service_when_it_changes,
+        relative_data_becomes_volumes_that_keep_it,
         templates_and_hostnames_work_on_every_node,
         container_output_is_escaped_and_not_truncated,
         compose_accepts_the_output_of_stack_config,
@@ -334,6 +336,88 @@ fn ships_a_directory_and_updates_the_service_when_it_changes(cluster: &Cluster) 
     assert_eq!(cluster.running("dir_app"), first);
     run(cluster, "dir", "echo 2 >conf/sub/a; rm conf/key; deploy")?.ok()?;
     assert_eq!(cluster.ok(list)?, "./run:#!/bin/true\n./sub/a:2");
+    Ok(())
+}
+
+/// A deployer on h1 deploys a project with data. Only `web` has a constraint, and the shared path takes `app` along.
+fn relative_data_becomes_volumes_that_keep_it(cluster: &Cluster) -> Result<()> {
+    let file = "
+services:
+  app:
+    image: shoal/idle:1
+    init: true
+    volumes: ['./data:/data', './state.db:/state.db:rw', './new:/opt']
+    deploy: {QUICK}
+  web: {image: 'shoal/idle:1', init: true, volumes: ['./data/up:/www:ro'], deploy: {QUICK, ON_H2}}";
+    write(cluster, "rel", file)?;
+    add_operator(cluster, "rel", "--role deployer --stack rel")?;
+    let shell = |line: &str| {
+        run(
+            cluster,
+            "rel",
+            &format!("export SHOAL_CONFIG=/root/contexts/rel; {line}"),
+        )
+    };
+    let files = "mkdir -p data/up; echo rows >data/a; ln data/a data/b; ln -s a data/c; touch data/up/.gitkeep; \
+                 echo old >state.db; chmod 640 data/a; chmod 700 data; chown 70:71 data data/a";
+    shell(files)?.ok()?;
+
+    // A stopped container of a Compose project on a node, and a running one here, each hold the data.
+    let labels = "-l com.docker.compose.project=rel -l com.docker.compose.config-hash=1";
+    let h2 = cluster.bed.host(2);
+    h2.sh(&format!(
+        "docker create --name rel-old {labels} -v /srv/rel/data:/data shoal/idle:1"
+    ))?;
+    assert_exit(
+        &shell("deploy")?,
+        USAGE,
+        &["/srv/rel/data on node h2", "shoal migrate"],
+    );
+    h2.sh("docker rm rel-old")?;
+    shell("docker run -d --name rel-writer --network none -v $PWD/data:/data shoal/idle:1")?.ok()?;
+    assert_exit(
+        &shell("deploy")?,
+        USAGE,
+        &["container rel-writer still writes to ./data"],
+    );
+    assert_exit(
+        &shell("docker rm -f rel-writer; deploy --dry-run")?,
+        SUCCESS,
+        &["to node h2"],
+    );
+    assert_eq!(h2.sh("docker volume ls -q -f name=rel_")?.trim(), "");
+
+    assert_exit(
+        &shell("deploy")?,
+        SUCCESS,
+        &["the local ./data is no longer the live one"],
+    );
+    let seen = cluster.ok(
+        "exec rel_app sh -c 'stat -c %u:%g:%a /data /opt; stat -c %u:%a:%h /data/b; cat /data/c /state.db'",
+    )?;
+    assert_eq!(seen, "70:71:700\n0:0:755\n70:640:2\nrows\nold");
+    cluster.ok("exec rel_app sh -c 'echo photo >/data/up/p; echo new >/state.db; echo kept >/opt/x'")?;
+    assert_eq!(cluster.ok("exec rel_web cat /www/p")?, "photo");
+    assert_eq!(
+        shell("cat state.db; ls data/up; test ! -e new")?.ok()?.trim(),
+        "old"
+    );
+    let restore = "shoal volume restore --replace rel_dir.data backup.tgz";
+    cluster.ok("volume backup --live -o /root/rel/backup.tgz rel_dir.data")?;
+    assert_exit(&shell(restore)?, DENIED, &["only a new volume"]);
+
+    // The data outlasts `down --volumes`, in a checkout that lacks one path and has other content in the rest.
+    assert_exit(
+        &shell("shoal down --volumes --force")?,
+        SUCCESS,
+        &["volumes kept", "rel_dir.data"],
+    );
+    let output = shell("rm state.db; echo edited >data/a; mkdir new; echo 1 >new/x; deploy")?;
+    assert_exit(&output, SUCCESS, &["./data has local changes"]);
+    assert_eq!(
+        cluster.ok("exec rel_app cat /data/a /data/up/p /state.db /opt/x")?,
+        "rows\nphoto\nnew\nkept"
+    );
     Ok(())
 }
 

@@ -11,7 +11,7 @@ use shoal_bed::registry::{Access, Registry};
 use shoal_tests::cluster::Cluster;
 
 use crate::deploys::{run, write};
-use crate::exit_code::{CHECK_FAILED, FAILURE, ROLLED_BACK, ROLLOUT_FAILED, SUCCESS, USAGE, assert_exit};
+use crate::exit_code::{CHECK_FAILED, FAILURE, ROLLED_BACK, ROLLOUT_FAILED, SUCCESS, assert_exit};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -142,7 +142,7 @@ fn only_pulled_images_are_pruned(cluster: &Cluster) -> Result<()> {
     host.sh("docker image inspect shoal/web:2").map(drop)
 }
 
-/// The image declares `VOLUME /data`. Mounting a directory of the project there is rejected. With nothing
+/// The image declares `VOLUME /data`. A directory of the project there becomes a volume. With nothing
 /// mounted there, the deploy succeeds and names the mark for a cache.
 fn volumes_declared_by_the_image_are_detected(cluster: &Cluster) -> Result<()> {
     write(
@@ -150,16 +150,16 @@ fn volumes_declared_by_the_image_are_detected(cluster: &Cluster) -> Result<()> {
         "anon",
         "services: {db: {image: 'db:1', volumes: ['./files:${TARGET}'], deploy: {QUICK}}}",
     )?;
-    run(cluster, "anon", "mkdir files; touch files/x; printf 'FROM shoal/idle:1\\nVOLUME /data' | docker build --quiet --tag db:1 -")?.ok()?;
-    assert_exit(
-        &run(cluster, "anon", "export TARGET=/data; deploy")?,
-        USAGE,
-        &["keeps data in /data", "`- files:/data`"],
-    );
+    run(cluster, "anon", "mkdir files; echo 1 >files/x; printf 'FROM shoal/idle:1\\nVOLUME /data' | docker build --quiet --tag db:1 -")?.ok()?;
     assert_exit(
         &run(cluster, "anon", "export TARGET=/conf; deploy")?,
         SUCCESS,
         &["x-shoal.data: {/data: scratch}"],
+    );
+    assert_exit(
+        &run(cluster, "anon", "export TARGET=/data; deploy")?,
+        SUCCESS,
+        &["a VOLUME of the image, so it becomes volume anon_dir.files"],
     );
     Ok(())
 }

@@ -299,6 +299,16 @@ impl Engine for DockerEngine {
         Ok(foreign.collect())
     }
 
+    async fn compose_containers(&self, cluster: ClusterId) -> EngineResult<Vec<ForeignContainer>> {
+        // An image that Compose has built passes the project's label on to any container, but not this one.
+        let filters = Filters::from([("label", vec!["com.docker.compose.config-hash".to_owned()])]);
+        let options = ListContainersOptionsBuilder::new().all(true).filters(&filters);
+        let listed = self.list_containers(options).await?.into_iter();
+        Ok(listed
+            .filter_map(|summary| convert::foreign_container(summary, cluster))
+            .collect())
+    }
+
     async fn resume_health_check(&self, container: &str) -> EngineResult<()> {
         health_check::resume(self, container).await
     }

@@ -38,8 +38,24 @@ pub(super) async fn list(
             .collect(),
         silent_plugins: listed.silent_plugins,
         keeps_attributes: volumes::keeps_attributes(&*context.engine).await?,
+        compose_mounts: compose_mounts(context).await?,
     };
     out.send(Up::Volumes(report)).await
+}
+
+async fn compose_mounts(context: &SessionContext) -> Result<Vec<wire::ComposeMount>> {
+    let containers = context
+        .engine
+        .compose_containers(context.node_info.cluster)
+        .await?;
+    let mounts = containers.iter().flat_map(|container| {
+        container.writes.iter().map(|source| wire::ComposeMount {
+            project: container.project.clone().unwrap_or_default(),
+            source: source.clone(),
+            hostname: String::new(),
+        })
+    });
+    Ok(mounts.collect())
 }
 
 /// Streams a backup of a volume to the client.

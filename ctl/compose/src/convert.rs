@@ -23,7 +23,8 @@ use shoal_proto::spec::route::Route;
 use shoal_proto::spec::separation::Separation;
 use shoal_text::values::{network_target, to_host_port};
 
-use super::finding::volume_advice;
+pub(crate) use self::content::shipped_file_name;
+use super::model::local::DataVolume;
 use super::model::{self, ComposeModel, MountSource, Ownership, PortMode, Service, full_name};
 
 /// The contents of a secret or config. A blob is uploaded before the transaction that refers to its digest.
@@ -60,8 +61,10 @@ pub struct ConvertedStack {
     pub external_configs: Vec<String>,
     /// Names of the external volumes, which must already exist on a node.
     pub external_volumes: Vec<String>,
-    /// Local directories that are mounted writable, and so may be intended for data.
+    /// Shipped directories that are mounted writable, and so may be intended for data.
     pub writable_directories: Vec<WritableDirectory>,
+    /// The volumes that take the place of local paths.
+    pub data_volumes: Vec<DataVolume>,
 }
 
 impl ConvertedStack {
@@ -104,21 +107,6 @@ pub struct WritableDirectory {
     pub target: String,
 }
 
-impl WritableDirectory {
-    /// Returns the error message for an image that declares a volume at the target path.
-    pub fn error_message(&self) -> String {
-        let Self {
-            service,
-            source,
-            target,
-        } = self;
-        let advice = volume_advice(source, target);
-        format!(
-            "the image of {service} keeps data in {target}, but nodes get only a read-only copy of {source}; add :ro if that is enough. {advice}"
-        )
-    }
-}
-
 /// Converts a model into the specs of the stack named `stack`.
 pub fn convert(model: &ComposeModel, stack: &str) -> ConvertedStack {
     let converter = Converter { model, stack };
@@ -147,6 +135,7 @@ pub fn convert(model: &ComposeModel, stack: &str) -> ConvertedStack {
     converter.add_local_files(&mut out.spec, &mut blobs);
     out.external_volumes = converter.external_volumes();
     out.writable_directories = converter.writable_directories();
+    out.data_volumes.clone_from(&model.data_volumes);
     out.blobs = blobs
         .into_iter()
         .map(|(digest, bytes)| Blob { digest, bytes })
@@ -282,7 +271,7 @@ impl Converter<'_> {
     fn mount(&self, mount: &model::Mount) -> Option<Mount> {
         let mut kind = match &mount.source {
             MountSource::Node(kind) => kind.clone(),
-            MountSource::File(_) => return None,
+            MountSource::Local(_) | MountSource::File(_) => return None,
             // An empty tmpfs hides the image's files at the target. The shipped files are mounted into it.
             MountSource::Directory(_) => MountKind::Tmpfs {
                 size_bytes: 0,

@@ -170,12 +170,3 @@ impl Findings {
         self.dropped
     }
 }
-
-/// Returns advice on replacing the local mount `source` with a named volume.
-pub(crate) fn volume_advice(source: &str, target: &str) -> String {
-    let last = source
-        .split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_'))
-        .rfind(|part| !part.is_empty());
-    let name = last.unwrap_or("data");
-    format!("For data, write `- {name}:{target}` here, and add `{name}:` under the top-level volumes:")
-}

@@ -48,8 +48,8 @@ const PRE_START_UNSUPPORTED: &str = "is not supported; run the step in the image
 const SECRET_DRIVERS_UNSUPPORTED: &str =
     "external secret drivers are not supported; use file:, environment: or external: true";
 const DEPRECATED_EXTERNAL_NAME: &str = "is deprecated; use name: with external: true";
-const MOUNTS: &str = "volumes and absolute host paths are supported; a local file or directory is shipped read-only, as \
-     configs";
+const MOUNTS: &str = "volumes and absolute host paths are supported; a relative path with data becomes a volume of the \
+     stack, and any other is shipped read-only, as configs";
 
 /// Returns every key pattern with its level of support. In a pattern, `*` matches a user-defined name and
 /// `[]` matches a list item.

@@ -11,6 +11,7 @@ pub mod extends;
 pub(super) mod file;
 pub mod include;
 pub mod interpolate;
+pub mod local;
 pub mod merge;
 pub mod normalise;
 pub mod outline;
@@ -24,13 +25,14 @@ use std::path::{Path as FilePath, PathBuf};
 use std::rc::Rc;
 
 use self::interpolate::UnsetPolicy;
+use self::local::DeployedPaths;
 use self::project::{Project, canonical_path};
 use self::relocate::{mapping_values, relocate};
 use self::state::{ExternalIncludes, LoadState, Variables};
 use self::unset::UnsetUse;
 use super::build::{self, ImageBuild, ImageSource};
-use super::finding::{Finding, Findings};
-use super::model::ComposeModel;
+use super::finding::{Finding, Findings, Severity};
+use super::model::{ComposeModel, MountSource};
 use super::source::Sources;
 use super::yaml::tree::{Entry, Node, Value};
 use super::{check, convert, read};
@@ -71,6 +73,8 @@ pub struct LoadOptions {
     pub external_includes: ExternalIncludes,
     /// Whether the images of services with `build:` will be built.
     pub images: ImageSource,
+    /// Whether the caller gets the findings about local paths from [`LoadedStack::resolve_local_paths`] instead.
+    pub defers_local_paths: bool,
 }
 
 /// The errors and warnings from loading, with the source text needed to display them.
@@ -105,9 +109,31 @@ pub struct LoadedStack {
     pub unset_in_configs: Vec<(String, String)>,
     /// The warnings.
     pub report: LoadReport,
+    /// The model as it was read, if it mounts a local path.
+    unresolved: Option<ComposeModel>,
 }
 
 impl LoadedStack {
+    pub const fn has_local_paths(&self) -> bool {
+        self.unresolved.is_some()
+    }
+
+    /// Returns the model with the choices for local paths that agree with the cluster, and the findings about those paths.
+    pub fn resolve_local_paths(&self, deployed: &DeployedPaths) -> (ComposeModel, Findings) {
+        let (mut findings, mut repeated) = (Findings::default(), Findings::default());
+        let Some(mut model) = self.unresolved.clone() else {
+            return (self.model.clone(), findings);
+        };
+        local::resolve(&mut model, &self.stack, deployed, &mut findings);
+        validate(&mut model, &self.stack, &mut repeated);
+        for finding in repeated.sorted() {
+            if finding.level == Severity::Error {
+                findings.push(finding.clone());
+            }
+        }
+        (model, findings)
+    }
+
     /// Returns the merged tree as a standalone Compose file, with `name:` set to the stack name and paths
     /// relative to the current directory.
     pub fn to_standalone_tree(&self) -> Node {
@@ -215,11 +241,10 @@ fn load_into(options: &LoadOptions, report: &mut LoadReport) -> Option<LoadedSta
     if options.images == ImageSource::Built {
         builds = build::assign_image_names(&mut model, builds, &stack, findings);
     }
-    check::check_model(&mut model, &stack, findings);
-    if findings.can_deploy() {
-        check::check_specs(&model, &convert(&model, &stack).spec, findings);
-    }
+    let unresolved = resolve_offline(&mut model, &stack, options, findings);
+    validate(&mut model, &stack, findings);
     Some(LoadedStack {
+        unresolved,
         unset,
         unset_in_configs,
         builds,
@@ -231,6 +256,34 @@ fn load_into(options: &LoadOptions, report: &mut LoadReport) -> Option<LoadedSta
         env_files: env_files.iter().map(|path| path.display().to_string()).collect(),
         report: LoadReport::default(),
     })
+}
+
+/// Resolves the local paths as a first deploy would. Returns the model as it was, if it has any.
+fn resolve_offline(
+    model: &mut ComposeModel,
+    stack: &str,
+    options: &LoadOptions,
+    findings: &mut Findings,
+) -> Option<ComposeModel> {
+    let mut mounts = model.services.values().flat_map(|service| &service.mounts);
+    let unresolved = mounts
+        .any(|mount| matches!(mount.value.source, MountSource::Local(_)))
+        .then(|| model.clone())?;
+    let mut deferred = Findings::default();
+    let findings = if options.defers_local_paths {
+        &mut deferred
+    } else {
+        findings
+    };
+    local::resolve(model, stack, &DeployedPaths::default(), findings);
+    Some(unresolved)
+}
+
+fn validate(model: &mut ComposeModel, stack: &str, findings: &mut Findings) {
+    check::check_model(model, stack, findings);
+    if findings.can_deploy() {
+        check::check_specs(model, &convert(model, stack).spec, findings);
+    }
 }
 
 /// Returns the active profiles, from the options and from `COMPOSE_PROFILES`.

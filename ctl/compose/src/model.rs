@@ -7,6 +7,8 @@
 //! An object's key is its name in the Compose file. A local file is shipped by uploading it to the cluster as
 //! a config or secret.
 
+pub mod local;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -22,6 +24,7 @@ use shoal_proto::spec::dependency::{Condition, Dependency};
 use shoal_proto::spec::route::Route;
 use shoal_proto::spec::separation::Separation;
 
+use self::local::{DataVolume, LocalPath, ProjectPaths};
 use super::source::SourceSpan;
 
 /// The key of the network for services without a `networks:` key.
@@ -64,6 +67,9 @@ pub struct ComposeModel {
     pub configs: BTreeMap<String, Content>,
     /// Services that have no active profile, each with its list of profiles.
     pub inactive: BTreeMap<String, Vec<String>>,
+    pub paths: ProjectPaths,
+    /// The mounted volumes that take the place of local paths. Each also has an entry in `volumes`.
+    pub data_volumes: Vec<DataVolume>,
 }
 
 impl ComposeModel {
@@ -173,6 +179,8 @@ impl Mount {
 pub enum MountSource {
     /// A source on the node. The name of a volume is its key under the top-level `volumes:`.
     Node(MountKind),
+    /// A local path that `load::local` has yet to replace with one of the other sources.
+    Local(LocalPath),
     /// A local file, shipped as a config or secret.
     File(LocalFile),
     /// A local directory, shipped file by file.

@@ -58,7 +58,7 @@ pub struct ModelReader<'a> {
     pub lookup: Lookup<'a>,
     /// The variables in scope for each Compose file. Files without an entry use `lookup`.
     pub scopes: &'a Scopes,
-    /// Cache of the files read for secrets, configs and mounts.
+    /// Cache of the files read for secrets and configs.
     pub(crate) files: FileCache,
     /// Cache of environment files.
     pub env_files: EnvFileCache,
@@ -89,7 +89,9 @@ pub fn model(tree: &Node, reader: &mut ModelReader<'_>) -> ComposeModel {
             Some(network::read(reader, entry, path))
         }),
         volumes: objects(reader, &root, "volumes", |reader, entry, path| {
-            Some(network::read_volume(reader, entry, path))
+            let volume = network::read_volume(reader, entry, path);
+            local::check_device(reader, &volume, path);
+            Some(volume)
         }),
         secrets: objects(reader, &root, "secrets", |reader, entry, path| {
             Some(content::read(reader, Secret, entry, path))
@@ -98,6 +100,8 @@ pub fn model(tree: &Node, reader: &mut ModelReader<'_>) -> ComposeModel {
             Some(content::read(reader, Config, entry, path))
         }),
         inactive: BTreeMap::new(),
+        paths: local::project_paths(reader, &root),
+        data_volumes: Vec::new(),
     };
     remove_inactive(&mut model, reader.profiles);
     links::apply(reader, &root, &mut model);

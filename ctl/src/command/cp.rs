@@ -186,7 +186,7 @@ async fn upload(session: &Session, task: &str, args: &CpArgs) -> anyhow::Result<
     )?;
     let keeps_owners = args.archive;
     let reading = spawn_blocking(move || {
-        let mut writer = BufWriter::with_capacity(CHUNK_BYTES_MAX, ChunkWriter { input, bytes: 0 });
+        let mut writer = BufWriter::with_capacity(CHUNK_BYTES_MAX, ChunkWriter::new(input));
         let warnings = match local {
             Some(local) => local.pack(&name, keeps_owners, &mut writer)?,
             None => io::copy(&mut io::stdin(), &mut writer).map(|_| Vec::new())?,
@@ -241,15 +241,21 @@ fn report(bytes: u64, route: &str) {
     anstream::eprintln!("copied {} {}", format_bytes(bytes), escape::line(route));
 }
 
-fn is_closed(error: &(dyn std::error::Error + 'static)) -> bool {
+pub(super) fn is_closed(error: &(dyn std::error::Error + 'static)) -> bool {
     error
         .downcast_ref::<io::Error>()
         .is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
 }
 
-struct ChunkWriter {
+pub(super) struct ChunkWriter {
     input: mpsc::Sender<Vec<u8>>,
     bytes: u64,
+}
+
+impl ChunkWriter {
+    pub(super) const fn new(input: mpsc::Sender<Vec<u8>>) -> Self {
+        Self { input, bytes: 0 }
+    }
 }
 
 impl Write for ChunkWriter {

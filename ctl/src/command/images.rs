@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 
 use clap::ValueEnum;
 use shoal_client::api::{ClusterClient, ImageLookup, RegistryCredential};
-use shoal_client::exit::{self, Exit, usage_error};
-use shoal_compose::ConvertedStack;
+use shoal_client::exit::{self, Exit};
 use shoal_proto::object::registry::{is_denial, registry_of};
 use shoal_proto::object::service::{Platform, ServiceSpec, TaskTemplate};
 use shoal_proto::spec::constraint;
@@ -232,29 +231,6 @@ impl<'a> ImageResolver<'a> {
                  push it, or correct the tag; no changes made"
         )
     }
-
-    /// Rejects uploading a local directory that is mounted writable at a `VOLUME` path of the image, because
-    /// such a directory holds data.
-    pub(super) async fn reject_data_directories(&mut self, stack: &ConvertedStack) -> anyhow::Result<()> {
-        for directory in &stack.writable_directories {
-            let mut services = stack.spec.services.iter();
-            let Some(service) = services.find(|service| service.name == directory.service) else {
-                continue;
-            };
-            let image = service.template.container.image_reference();
-            let credential = self.credential(&image);
-            let volumes = self.cluster.image_volumes(&image, true, credential).await;
-            let volumes = volumes.unwrap_or_default();
-            if volumes.iter().any(|path| is_same_path(path, &directory.target)) {
-                return Err(usage_error(directory.error_message()));
-            }
-        }
-        Ok(())
-    }
-}
-
-fn is_same_path(left: &str, right: &str) -> bool {
-    std::path::Path::new(left) == std::path::Path::new(right)
 }
 
 /// Stores the digest in the service's spec, and the platforms unless the Compose file sets its own.

@@ -3,6 +3,7 @@
 mod backups;
 mod build;
 pub mod config;
+mod data;
 pub mod deploy;
 pub mod diff;
 pub mod files;

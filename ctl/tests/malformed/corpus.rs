@@ -216,7 +216,7 @@ pub(crate) const FILES: &[(&str, &str)] = &[
         "expected [source:]",
     ),
     (
-        "services: {web: {image: x, volumes: ['./none:/x']}}\n",
+        "services: {web: {image: x, volumes: ['./none:/x:ro']}}\n",
         "cannot be read on this machine",
     ),
     (

@@ -9,6 +9,7 @@
 mod backup;
 mod ingress;
 mod lists;
+mod local_data;
 mod messages;
 mod outcome;
 mod project;

@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 
 use shoal_core::ops::access::facts::NodeFacts;
-use shoal_core::ops::access::{Permissions, Permitted};
+use shoal_core::ops::access::{Denial, Permissions, Permitted};
 use shoal_core::ops::content::not_uploaded;
 use shoal_core::ops::required_grant::RequiredGrant;
 use shoal_core::ops::service::privilege::check_policy;
@@ -131,6 +131,36 @@ impl Api {
         };
         self.authorize(&self.state(), caller, &context.cause.action, |permissions| {
             permissions.with_facts(&facts).check_volume(&row.name)
+        })
+    }
+
+    /// Checks that the caller may restore a volume. A deployer may only create one of its own, as the deploy of a local
+    /// directory does, because a second copy could take the place of the one in use.
+    pub(crate) async fn authorize_restore(
+        &self,
+        caller: &Caller,
+        context: &WriteContext,
+        start: &wire::RestoreVolumeStart,
+    ) -> Result<(), Status> {
+        if caller.restricted().is_none() {
+            return Ok(());
+        }
+        let (state, name) = (self.linearizable_view().await?.state, &start.name);
+        let reports = self.dispatcher.list_all_volumes(&state, false).await;
+        let mut reported = reports.values().flatten().flat_map(|report| &report.volumes);
+        let exists =
+            state.volumes_named(name).next().is_some() || reported.any(|volume| volume.name == *name);
+        self.authorize(&state, caller, &context.cause.action, |permissions| {
+            permissions.with_facts(&NodeFacts::default()).check_volume(name)?;
+            if !exists && !start.replace && !start.use_copy {
+                return Ok(());
+            }
+            Err(Denial {
+                object: format!("volume {name}"),
+                reason:
+                    "a deployer can fill only a new volume; restoring an existing one needs the admin role"
+                        .to_owned(),
+            })
         })
     }
 

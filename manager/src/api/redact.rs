@@ -20,7 +20,7 @@ use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::object::content::Content;
 use shoal_proto::object::operator::Operator;
 use shoal_proto::object::service::{Revision, Service, TaskTemplate};
-use shoal_proto::object::stack::Stack;
+use shoal_proto::object::stack::{FILLED_FROM_LABEL, Stack};
 use shoal_proto::spec::container::MountKind;
 use shoal_proto::wire;
 use tonic::{Request, Status};
@@ -154,13 +154,20 @@ impl Redactor {
     /// Hides the driver options of a volume, which may include the password of a file server.
     pub(crate) fn volume(&self, row: &mut wire::VolumeRow) {
         let stack = Some(row.stack_name.as_str()).filter(|name| !name.is_empty());
-        let is_foreign = self
-            .restricted
-            .as_ref()
-            .is_some_and(|operator| !operator.rights.manages(stack));
-        if is_foreign && let Some(volume) = &mut row.seen {
+        if !self.manages(stack)
+            && let Some(volume) = &mut row.seen
+        {
             hide_values(&mut volume.options);
+            // It could confirm a guess of the files' content.
+            volume.labels.remove(FILLED_FROM_LABEL);
         }
+    }
+
+    /// Returns whether the caller may deploy the stack of this name.
+    pub(crate) fn manages(&self, stack: Option<&str>) -> bool {
+        self.restricted
+            .as_ref()
+            .is_none_or(|operator| operator.rights.manages(stack))
     }
 }
 

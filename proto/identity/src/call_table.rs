@@ -200,7 +200,7 @@ pub const ACCESS_RULES: &[AccessRule] = &[
     operators("/shoal.v1.Control/ReplaceOperatorToken", Admin, "operator token"),
     operators("/shoal.v1.Control/ResolveImage", Deployer, "image resolve"),
     operators("/shoal.v1.Control/RestartStack", Deployer, "stack restart"),
-    operators("/shoal.v1.Control/RestoreVolume", Admin, "volume restore"),
+    operators("/shoal.v1.Control/RestoreVolume", Deployer, "volume restore"),
     operators("/shoal.v1.Control/ResumeScheduling", Admin, "cluster resume"),
     operators("/shoal.v1.Control/RevokeOperator", Admin, "operator revoke"),
     operators(

@@ -66,7 +66,7 @@ fn compose_project_keeps_its_volume_and_its_data_directory() -> Result<()> {
     Ok(())
 }
 
-/// Also writes the project's data, because a deploy rejects an empty directory earlier than a full one.
+/// Also writes the project's data.
 fn incomplete_files_are_refused(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     let on_compose = containers(&cluster.bed)?;
@@ -76,7 +76,7 @@ fn incomplete_files_are_refused(cluster: &Cluster) -> Result<()> {
         "-c blog.shoal.yaml",
     ];
     assert_output(&migrate(host, "report")?, 0, &offer);
-    assert_output(&migrate(host, "report -c compose.yaml blog")?, 2, &offer);
+    assert_output(&migrate(host, "report -c compose.yaml blog")?, 8, &offer);
     host.sh(
         "touch empty && echo rows >data/table && docker exec blog-web-1 sh -c 'echo photo >/uploads/file; echo first >/sessions/file'",
     )?;

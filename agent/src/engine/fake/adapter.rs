@@ -103,6 +103,12 @@ impl Engine for FakeEngine {
         self.call(FakeCall::Read, |core| core.foreign.clone())
     }
 
+    async fn compose_containers(&self, cluster: ClusterId) -> EngineResult<Vec<ForeignContainer>> {
+        let mut containers = self.foreign_containers(cluster).await?;
+        containers.retain(|container| container.project.is_some());
+        Ok(containers)
+    }
+
     async fn resume_health_check(&self, container: &str) -> EngineResult<()> {
         self.with(|core| core.calls.push(format!("resume health check {container}")));
         Ok(())

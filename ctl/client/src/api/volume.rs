@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::{Stream, StreamExt as _};
 use shoal_proto::object::data::DataOrigin;
-use shoal_proto::object::volume::Volume;
+use shoal_proto::object::volume::{FoundCopy, Volume};
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire::{self, restore_volume_up as up};
 pub use shoal_proto::wire::{BackupVolumeRequest, MoveVolumesRequest, RestoreVolumeStart, UseVolumesRequest};
@@ -23,6 +23,8 @@ pub struct VolumeList {
     pub rows: Vec<VolumeRow>,
     /// The name of each node that did not respond, with the reason.
     pub unresponsive: Vec<(String, String)>,
+    /// The writable mounts of the nodes' Compose projects.
+    pub compose_mounts: Vec<wire::ComposeMount>,
 }
 
 /// One volume on one node.
@@ -95,6 +97,8 @@ pub struct EngineVolume {
     pub users: Vec<String>,
     /// The name of each container that mounts the volume, also after its exit, with the path of the mount.
     pub mounts: Vec<(String, String)>,
+    /// Whether a cluster has given this copy an identity, which shows that it was complete.
+    pub has_identity: bool,
 }
 
 /// Whether a listing includes the disk usage of each volume.
@@ -184,6 +188,7 @@ impl ClusterClient {
         Ok(VolumeList {
             rows: rows.collect::<anyhow::Result<_>>()?,
             unresponsive: unresponsive.collect(),
+            compose_mounts: response.compose_mounts,
         })
     }
 
@@ -256,6 +261,7 @@ fn engine_volume(reported: wire::VolumeSeen) -> EngineVolume {
         .collect();
     let users = reported.users.into_iter().filter(|user| !user.ended);
     EngineVolume {
+        has_identity: FoundCopy::from_text(reported.mark.as_deref()).mark().is_some(),
         driver: reported.driver,
         options: reported.options,
         labels: reported.labels,

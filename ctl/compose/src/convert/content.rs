@@ -54,7 +54,7 @@ impl Converter<'_> {
     /// as a config.
     pub(super) fn add_local_files(&self, stack: &mut StackSpec, blobs: &mut BTreeMap<Digest, Vec<u8>>) {
         for (_, local) in self.model.services.values().flat_map(local_files) {
-            let name = self.local_file_name(local);
+            let name = shipped_file_name(self.stack, &local.source);
             let specs = match local.owner {
                 Some(_) => &mut stack.secrets,
                 None => &mut stack.configs,
@@ -89,19 +89,6 @@ impl Converter<'_> {
             _ => None,
         });
         writable.collect()
-    }
-
-    /// Returns the config or secret name for a local file. The name depends only on the path as written, so
-    /// changed contents become a new version of the same object.
-    fn local_file_name(&self, local: &LocalFile) -> String {
-        let base = local.source.rsplit('/').next().unwrap_or_default();
-        let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-        let base: String = base.chars().map(|c| if allowed(c) { c } else { '_' }).collect();
-        let path_digest = Digest::of(local.source.as_bytes());
-        let path_hash = data_encoding::HEXLOWER.encode(&path_digest.as_bytes()[..4]);
-        let mut name = format!("{}_file_{path_hash}_{base}", self.stack);
-        name.truncate(CONTENT_NAME_MAX);
-        name
     }
 
     /// Returns a service's secret references, including mounted local files that only their owner may read.
@@ -158,18 +145,34 @@ impl Converter<'_> {
             let owner = local.owner.map(|(uid, gid)| (uid.to_string(), gid.to_string()));
             let (uid, gid) = owner.unwrap_or_default();
             let mode = local.mode;
-            files.push((self.local_file_name(local), FileTarget { path, uid, gid, mode }));
+            files.push((
+                shipped_file_name(self.stack, &local.source),
+                FileTarget { path, uid, gid, mode },
+            ));
         }
         files.sort_by(|a, b| (&a.0, &a.1.path).cmp(&(&b.0, &b.1.path)));
         files
     }
 }
 
+/// Returns the config or secret name for a local file. The name depends only on the path as written, so
+/// changed contents become a new version of the same object.
+pub(crate) fn shipped_file_name(stack: &str, source: &str) -> String {
+    let base = source.rsplit('/').next().unwrap_or_default();
+    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    let base: String = base.chars().map(|c| if allowed(c) { c } else { '_' }).collect();
+    let path_digest = Digest::of(source.as_bytes());
+    let path_hash = data_encoding::HEXLOWER.encode(&path_digest.as_bytes()[..4]);
+    let mut name = format!("{stack}_file_{path_hash}_{base}");
+    name.truncate(CONTENT_NAME_MAX);
+    name
+}
+
 /// Returns the local files that a service mounts, each with its path in the container. A nested mount hides
 /// the files of a directory at and below its target.
 fn local_files(service: &Service) -> impl Iterator<Item = (String, &LocalFile)> {
     service.mounts.iter().flat_map(|mount| match &mount.value.source {
-        MountSource::Node(_) => Vec::new(),
+        MountSource::Node(_) | MountSource::Local(_) => Vec::new(),
         MountSource::File(local) => vec![(mount.value.target.clone(), local)],
         MountSource::Directory(directory) => {
             let root = mount.value.target.trim_end_matches('/');

@@ -1,13 +1,13 @@
 //! Reads a service's `volumes:`, in short and long syntax, and its `tmpfs:`.
 //!
 //! A bind source is either an absolute path on the node, or a local path on the machine that runs the CLI.
-//! `local::read` loads a local path, whose files are then shipped to the nodes as configs or secrets.
 
 use std::collections::BTreeMap;
 
 use shoal_proto::spec::container::{BindRecursion, MountKind};
 
 use super::{ModelReader, Section, local};
+use crate::model::local::LocalPath;
 use crate::model::{Mount, MountSource, Spanned};
 use crate::short_syntax::{self, ShortMount};
 use crate::yaml::key_path::KeyPath;
@@ -91,7 +91,10 @@ fn from_short(
         }
         // A backslash marks a local path on Windows.
         Some(source) if source.starts_with(['.', '~']) || source.contains('\\') => {
-            local::read(reader, (item.span, path), &source, (&short.target, read_only))?
+            MountSource::Local(LocalPath {
+                is_marked_writable: short.options.iter().any(|option| option == "rw"),
+                ..local::read(reader, path, source)
+            })
         }
         Some(source) if source.is_empty() => {
             return reader.reject(item.span, path, "the source before the colon is empty");
@@ -129,9 +132,7 @@ fn from_long(reader: &mut ModelReader<'_>, item: &Node, section: &Section<'_, '_
     }
     let read_only = reader.is_true(section, "read_only");
     let source = match reader.text(section, "source") {
-        Some(local) if kind == "bind" && !local.starts_with('/') => {
-            local::read(reader, (item.span, path), &local, (&target, read_only))?
-        }
+        Some(local) if kind == "bind" && !local.starts_with('/') => local::read_long(reader, section, local),
         source => match node_source(reader, section, &kind, source) {
             Ok(kind) => MountSource::Node(kind),
             Err(message) => return reader.reject(item.span, path, message),

@@ -32,6 +32,7 @@ use shoal_terminal::wait::{Goal, WaitArgs, WaitSummary, success_label, suggest_s
 use shoal_text::words::short_digests;
 
 use super::build::{BuildMode, DockerCli, build_all, keep_uploaded_images};
+use super::data::{self, LocalData};
 use super::files::ComposeFileArgs;
 use super::locations::ConflictLocations;
 use super::select::SelectArgs;
@@ -113,6 +114,7 @@ pub(super) struct PreparedStack {
     pub(super) stack: String,
     pub(super) converted: ConvertedStack,
     pub(super) credentials: Vec<RegistryCredential>,
+    pub(super) data: LocalData,
     /// The stack's services before the deploy.
     before: Vec<ServiceRow>,
     /// The specs of those that the file has, by name.
@@ -142,20 +144,11 @@ pub(super) async fn prepare(
     session: &Session,
     options: &PrepareOptions<'_>,
 ) -> anyhow::Result<PreparedStack> {
-    let loaded = options.files.load(options.stack.clone())?;
+    let loaded = options.files.load_for_cluster(options.stack.clone())?;
     for file in &loaded.env_files {
         anstream::eprintln!("variables from {file}");
     }
-    if loaded.model.services.is_empty() && options.prune {
-        let message =
-            "the file has no services, and --prune would remove the whole stack: use `shoal stack rm`";
-        return Err(usage_error(message));
-    }
-    if options.select.is_partial() && options.prune {
-        let message = "--only cannot be combined with --prune: --only leaves the other services unchanged, but \
-             --prune removes them";
-        return Err(usage_error(message));
-    }
+    check_prune(&loaded, options)?;
     let mut converted = shoal_compose::convert(&loaded.model, &loaded.stack);
     let specs = converted.spec.services.iter();
     let declared = backups::held_by(specs.map(|spec| (&spec.name, &spec.settings.backups)));
@@ -174,6 +167,7 @@ pub(super) async fn prepare(
         warn_about_duplicate_stack(&mut cluster, &loaded).await?;
     }
     let running = running_specs(&mut cluster, &converted.spec.services, &before).await?;
+    let mut data = LocalData::settle(&mut cluster, &loaded, &before, options, &mut converted).await?;
     converted.check_live_directories(&running).map_err(usage_error)?;
     let live = before.iter().map(|row| &row.service);
     let held = backups::held_by(live.map(|service| (&service.name, &service.settings.backups)));
@@ -190,8 +184,9 @@ pub(super) async fn prepare(
         .iter_mut()
         .filter(|service| !built.contains(&service.name));
     resolver.pin_all(unbuilt, &running, options.resolve).await?;
-    resolver.reject_data_directories(&converted).await?;
-    let credentials = resolver.accepted_credentials();
+    let accepted = resolver.accepted_credentials();
+    data.add_image_volumes(&mut cluster, &credentials, (&loaded, options), &mut converted)
+        .await?;
     let leftovers = match options.prune || options.select.is_partial() {
         true => Vec::new(),
         false => leftovers::warnings(&loaded, &converted.spec, &before),
@@ -201,11 +196,26 @@ pub(super) async fn prepare(
         locations: ConflictLocations::new(&loaded),
         stack: loaded.stack,
         converted,
-        credentials,
+        credentials: accepted,
+        data,
         before,
         running,
         leftovers,
     })
+}
+
+fn check_prune(loaded: &LoadedStack, options: &PrepareOptions<'_>) -> anyhow::Result<()> {
+    if loaded.model.services.is_empty() && options.prune {
+        let message =
+            "the file has no services, and --prune would remove the whole stack: use `shoal stack rm`";
+        return Err(usage_error(message));
+    }
+    if options.select.is_partial() && options.prune {
+        let message = "--only cannot be combined with --prune: --only leaves the other services unchanged, but \
+             --prune removes them";
+        return Err(usage_error(message));
+    }
+    Ok(())
 }
 
 /// Builds the images of the services with `build:`, and uploads those that no registry gets. Returns the names of the
@@ -282,6 +292,7 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
         volume_pins: Vec::new(),
     };
     if args.dry_run {
+        data::preview(&mut prepared, &deploy_options).await?;
         return dry_run(prepared, deploy_options, args.wait.format).await;
     }
     apply(prepared, deploy_options, args.wait).await
@@ -294,6 +305,7 @@ async fn apply(
     wait: WaitArgs,
 ) -> anyhow::Result<Exit> {
     let mut summary = WaitSummary::start(wait);
+    data::fill(&mut prepared, &deploy_options).await?;
     // The blobs are the data of the secrets and configs.
     for blob in &prepared.converted.blobs {
         prepared.cluster.upload(&blob.bytes).await?;

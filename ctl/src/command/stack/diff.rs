@@ -82,6 +82,7 @@ async fn diff_files(session: &Session, args: &StackDiffArgs) -> anyhow::Result<V
         external_volumes: prepared.converted.external_volumes.clone(),
         ..DeployOptions::default()
     };
+    super::data::preview(&mut prepared, &options).await?;
     let planned = prepared.submit(options).await?;
     warn(&planned.warnings);
     Ok(plan::from_deployment(&planned))

@@ -13,7 +13,7 @@ use shoal_compose::load::interpolate::UnsetPolicy;
 use shoal_compose::load::outline::{self, Declared, Outline};
 use shoal_compose::load::process_env;
 use shoal_compose::load::state::ExternalIncludes;
-use shoal_compose::{ComposeInput, LoadOptions, LoadReport, LoadedStack};
+use shoal_compose::{ComposeInput, Findings, LoadOptions, LoadReport, LoadedStack};
 use shoal_terminal::render::output::{Format, FormatArgs, print_line, write_stdout};
 use shoal_text::escape;
 use shoal_text::words::count_of;
@@ -22,6 +22,7 @@ use crate::command::warn;
 
 /// Maximum number of bytes read from standard input.
 const STDIN_BYTES_MAX: u64 = 4 << 20;
+const UNDEPLOYABLE: &str = "the file cannot be deployed; fix the errors above";
 
 /// Flags that locate the files of a Compose project.
 #[derive(Debug, Clone, Args)]
@@ -149,13 +150,44 @@ impl ComposeFileArgs {
     ///
     /// Fails if the files are invalid or standard input cannot be read.
     pub(crate) fn load(&self, stack: Option<String>) -> anyhow::Result<LoadedStack> {
-        let result = self.try_load(stack)?;
+        let loaded = self.load_with(&self.load_options(stack)?)?;
+        for volume in &loaded.model.data_volumes {
+            anstream::eprintln!("note: {}", escape::line(&super::data::describe(volume)));
+        }
+        Ok(loaded)
+    }
+
+    /// Like [`Self::load`], but leaves the findings about local paths to the caller, who can compare them with the cluster.
+    pub(super) fn load_for_cluster(&self, stack: Option<String>) -> anyhow::Result<LoadedStack> {
+        self.load_with(&LoadOptions {
+            defers_local_paths: true,
+            ..self.load_options(stack)?
+        })
+    }
+
+    /// Prints further findings about the loaded files. Fails if they prevent a deploy.
+    pub(super) fn report(&self, loaded: &LoadedStack, mut findings: Findings) -> anyhow::Result<()> {
+        if self.strict {
+            findings.promote_warnings();
+        }
+        anstream::eprint!(
+            "{}",
+            diagnostic::text(&loaded.report.sources, &findings, color_mode())
+        );
+        findings
+            .can_deploy()
+            .then_some(())
+            .ok_or_else(|| usage_error(UNDEPLOYABLE))
+    }
+
+    fn load_with(&self, options: &LoadOptions) -> anyhow::Result<LoadedStack> {
+        let result = self.try_load(options);
         let report = match &result {
             Ok(loaded) => &loaded.report,
             Err(report) => report,
         };
         print_report(report);
-        let loaded = result.map_err(|_| usage_error("the file cannot be deployed; fix the errors above"))?;
+        let loaded = result.map_err(|_| usage_error(UNDEPLOYABLE))?;
         for note in super::notes::collect(&loaded.model) {
             anstream::eprintln!("note: {}", escape::line(&note));
         }
@@ -163,21 +195,21 @@ impl ComposeFileArgs {
     }
 
     /// Loads the files without printing. With `--strict`, warnings become errors.
-    fn try_load(&self, stack: Option<String>) -> anyhow::Result<Result<LoadedStack, Box<LoadReport>>> {
-        let result = shoal_compose::load(&self.load_options(stack)?);
+    fn try_load(&self, options: &LoadOptions) -> Result<LoadedStack, Box<LoadReport>> {
+        let result = shoal_compose::load(options);
         if !self.strict {
-            return Ok(result);
+            return result;
         }
         let promote_warnings = |mut report: Box<LoadReport>| {
             report.findings.promote_warnings();
             report
         };
-        Ok(match result {
+        match result {
             Ok(loaded) if loaded.report.findings.count(Severity::Warning) > 0 => {
                 Err(promote_warnings(Box::new(loaded.report)))
             }
             result => result.map_err(promote_warnings),
-        })
+        }
     }
 
     /// Returns whether any file was given with `-c`.
@@ -273,7 +305,7 @@ pub(crate) fn check(args: &StackCheckArgs) -> anyhow::Result<Exit> {
         write_stdout(&format!("{} can be deployed: {services}\n", loaded.stack));
         return Ok(Exit::Success);
     }
-    let outcome = args.files.try_load(args.stack.clone())?;
+    let outcome = args.files.try_load(&args.files.load_options(args.stack.clone())?);
     let valid = outcome.is_ok();
     let report: LoadReport = match outcome {
         Ok(loaded) => loaded.report,

@@ -37,8 +37,8 @@ pub struct StackRmArgs {
 /// Flags of `stack rm` and `down`.
 #[derive(Debug, Args)]
 pub struct RemovalFlags {
-    /// Also remove the volumes that the stacks created, with their data, and forget their host paths; prompts for
-    /// confirmation
+    /// Also remove the volumes that the stacks created, with their data, except those of relative paths, and forget
+    /// their host paths; prompts for confirmation
     #[arg(short, long, conflicts_with = "detach")]
     volumes: bool,
     #[command(flatten)]

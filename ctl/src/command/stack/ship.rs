@@ -117,7 +117,7 @@ impl Recipients<'_> {
     }
 }
 
-fn is_ready(node: &Node) -> bool {
+pub(super) fn is_ready(node: &Node) -> bool {
     node.status.state == NodeState::Ready
 }
 
@@ -128,7 +128,7 @@ fn platform(node: &Node) -> (&str, &str) {
 }
 
 /// Returns whether a node is eligible under `placement`, regardless of its current load.
-fn is_eligible(placement: &Placement, node: &Node) -> bool {
+pub(super) fn is_eligible(placement: &Placement, node: &Node) -> bool {
     let satisfied = |text: &String| constraint::parse(text).is_ok_and(|constraint| constraint.matches(node));
     let Some(description) = &node.status.description else {
         return false;

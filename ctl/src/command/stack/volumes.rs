@@ -21,7 +21,8 @@ pub(super) struct StackVolumes {
     owners: BTreeMap<String, String>,
     /// The volumes that the stacks created, and their host paths. Only these may be removed.
     owned: Vec<VolumeRow>,
-    /// Volumes that the stacks use but did not create: `external` ones, and those that Swarm or Compose left.
+    /// Volumes that always stay: `external` ones, those that Swarm or Compose left, and those of relative paths, whose
+    /// directories Compose keeps too.
     external: Vec<VolumeRow>,
 }
 
@@ -85,7 +86,9 @@ impl StackVolumes {
             let name = row.origin().map_or(&row.name, |origin| &origin.service);
             let is_named_after = |stack: &String| name.starts_with(&format!("{stack}_"));
             let is_adopted = row.stack.is_empty() && stacks.iter().any(is_named_after);
-            if stacks.contains(&row.stack) {
+            if stacks.contains(&row.stack) && super::data::replaces_local_path(&row) {
+                volumes.external.push(row);
+            } else if stacks.contains(&row.stack) {
                 volumes.owned.push(row);
             } else if used || is_adopted {
                 volumes.external.push(row);

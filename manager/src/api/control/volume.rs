@@ -5,6 +5,7 @@
 //! it is unused.
 
 pub(super) mod choice;
+mod compose;
 pub(super) mod discovery;
 pub(super) mod relocate;
 pub(super) mod rows;
@@ -51,6 +52,7 @@ pub(super) async fn list(
         api.dispatcher.list_all_volumes(&view.state, request.sizes).await
     };
     let unresponsive_nodes = unresponsive_nodes(&view.state, &node_volumes);
+    let compose_mounts = compose::mounts(&view.state, &node_volumes, &redactor);
     let mut volumes = rows::rows(&view.state, node_volumes);
     volumes.retain(|row| rows::matches_filters(&filters, row));
     volumes.iter_mut().for_each(|row| redactor.volume(row));
@@ -58,6 +60,7 @@ pub(super) async fn list(
         volumes,
         silent: unresponsive_nodes,
         index: view.index(),
+        compose_mounts,
     }))
 }
 

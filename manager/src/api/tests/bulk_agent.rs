@@ -152,6 +152,7 @@ fn volume_report(disk: &FakeDisk, request: u64) -> wire::VolumeReport {
         volumes: disk.values().cloned().collect(),
         silent_plugins: disk.keys().filter(|name| *name == "stall").cloned().collect(),
         keeps_attributes: !disk.contains_key("old"),
+        compose_mounts: Vec::new(),
     }
 }
 

@@ -57,6 +57,16 @@ pub(in crate::migrate) fn group(project: &ComposeProject, files: &LoadedStack) -
             .containers
             .push(SavedContainer::new(&container.inspected));
     }
+    // A move fills no volume. A directory that a container writes to already has a better remedy.
+    if workload.findings.blockers.is_empty() {
+        for volume in &converted.data_volumes {
+            let path = &volume.path;
+            workload.findings.block(format!(
+                "{path} would start empty: write it as an absolute path on {}",
+                project.host
+            ));
+        }
+    }
     for network in &project.networks {
         add_network(project, network, &mut group);
     }

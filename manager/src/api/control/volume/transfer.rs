@@ -68,6 +68,7 @@ pub(crate) async fn restore(
     };
     let action = format!("volume restore {}", start.name);
     let context = WriteContext::new(&caller, &start.request_id, action)?;
+    api.authorize_restore(&caller, &context, &start).await?;
     let node = target_node(api, &start).await?;
     check_no_shared_user(&api.state(), &start.name)?;
     super::check_no_backup(&api.state(), &start.name, node)?;
