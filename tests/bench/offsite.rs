@@ -27,7 +27,7 @@ pub(crate) fn measure(arguments: &OffsiteArguments) -> Result<()> {
     Shoal::form(&bed)?;
     let (host, s3) = (bed.host(1), S3Server::start(&bed)?);
     let sh = |command: &str| host.exec_with_timeout(TIMEOUT, &s3.script(command))?.ok();
-    s3.add_target(host, "offsite", "--cluster-schedule none")?;
+    s3.add_target(host, "offsite", "--cluster-schedule none --min-age 0")?;
     sh(
         "shoal service create --no-resolve-image --name db --mount type=volume,source=data,target=/data \
         --backup volume=data,to=offsite,live=true shoal/idle:1",

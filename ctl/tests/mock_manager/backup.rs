@@ -328,7 +328,7 @@ async fn state_is_downloaded_encrypted_once_its_cluster_is_chosen() {
     let (cluster, id) = (ours.cluster, ours.id());
     let manifest = Manifest {
         version: "0.3.0".to_owned(),
-        level: 3,
+        level: 4,
         cluster,
         created_at: Timestamp::ZERO,
         index: 1,
@@ -425,6 +425,9 @@ async fn target_gets_defaults_and_an_update_keeps_other_settings() {
     .await;
     let mut spec = added.spec.clone().unwrap();
     assert_eq!(spec.location.as_ref().unwrap().prefix, "p");
+    assert_eq!(spec.min_age_ms, 7 * 86_400_000);
+    let unlimited = put(&format!("{ADD} {RECIPIENT} --min-age 0"), Vec::new()).await;
+    assert_eq!(unlimited.spec.unwrap().min_age_ms, 0);
     let cron = &mut spec.cluster_schedule.as_mut().unwrap().cron;
     assert_eq!(std::mem::replace(cron, "@hourly".to_owned()), "@daily");
     let row = wire::BackupTargetRow {

@@ -20,7 +20,11 @@ pub(super) struct Offsite {
 impl Offsite {
     pub(super) fn new(cluster: Cluster) -> Result<Self> {
         let s3 = S3Server::start(&cluster.bed)?;
-        s3.add_target(cluster.bed.host(1), "offsite", "--cluster-schedule none")?;
+        s3.add_target(
+            cluster.bed.host(1),
+            "offsite",
+            "--cluster-schedule none --min-age 0",
+        )?;
         Ok(Self { s3, cluster })
     }
 

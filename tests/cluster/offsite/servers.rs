@@ -11,7 +11,7 @@ use crate::exit_code::{FAILURE, ROLLOUT_FAILED, SUCCESS, assert_exit};
 fn create_with_target(site: &Offsite, name: &str, bucket: &str, endpoint: &str) -> Result<()> {
     site.sh(&format!(
         "shoal backup target add {name} s3://{bucket}/{name} --endpoint {endpoint} --credentials offsite-keys \
-         --recipient {} --cluster-schedule none",
+         --recipient {} --cluster-schedule none --min-age 0",
         site.s3.recipient
     ))?;
     site.create_service_with(name, 1, &format!("to={name},live=true,keep=1"))

@@ -67,7 +67,11 @@ impl Application {
         site.add_wildcard()?;
         site.cluster.ok("cluster update --rebalance-after 10s")?;
         let s3 = S3Server::start(&site.cluster.bed)?;
-        s3.add_target(site.host(1), "offsite", "--cluster-schedule '* * * * *'")?;
+        s3.add_target(
+            site.host(1),
+            "offsite",
+            "--cluster-schedule '* * * * *' --min-age 0",
+        )?;
         let application = Self {
             s3,
             site,

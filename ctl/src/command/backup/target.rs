@@ -10,6 +10,7 @@ use shoal_client::session::Session;
 use shoal_client::view::ListItem;
 use shoal_proto::calendar;
 use shoal_proto::cluster_backup::Encryption;
+use shoal_proto::level;
 use shoal_proto::spec::backup::{BackupTargetSpec, DEFAULT_KEEP, KEEP_MAX};
 use shoal_proto::spec::schedule::Schedule;
 use shoal_proto::suggest::suggest_names;
@@ -21,9 +22,12 @@ use super::has_private_key;
 use super::location::{S3ServerArgs, bucket_url};
 use crate::command::write_each;
 
+/// Long enough to notice that a deployer has lowered `keep`, or has run backups to push older ones out.
+const DEFAULT_MIN_AGE_MS: u64 = 7 * 86_400_000;
+
 const ADD_HELP: &str = "\
 --endpoint, --credentials and --recipient are required. Create the key pair with `age-keygen -o backup.key`, and keep that
-file outside the cluster. Without --min-age, a deployer can delete the backups of their volumes by lowering `keep`.
+file outside the cluster.
 
 Example:
   shoal backup target add offsite s3://backups/prod --endpoint https://s3.example.com --credentials s3 --recipient age1...";
@@ -88,7 +92,7 @@ pub struct BackupTargetFlags {
     /// Number of backups of the cluster's state to keep (default 14)
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=i64::from(KEEP_MAX)))]
     cluster_keep: Option<u32>,
-    /// Delete no backup that is younger than this, such as 30d, whatever a volume's `keep` is (default 0)
+    /// Delete no backup that is younger than this, such as 30d, whatever a volume's `keep` is (default 7d)
     #[arg(long, value_name = "DURATION", value_parser = parse_days_or_duration_ms)]
     min_age: Option<u64>,
 }
@@ -107,6 +111,10 @@ impl TargetCommand {
                 };
                 flags.apply(Some(&bucket), &mut spec)?;
                 write_each(session, &[name], async |cluster, name| {
+                    let mut spec = spec.clone();
+                    if flags.min_age.is_none() && cluster.level().await? >= level::FOURTH {
+                        spec.min_age_ms = DEFAULT_MIN_AGE_MS;
+                    }
                     cluster.put_backup_target(name, &spec, None).await
                 })
                 .await
