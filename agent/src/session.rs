@@ -26,6 +26,7 @@ mod convert;
 mod describe;
 mod exec;
 mod heartbeat;
+mod host_paths;
 mod host_usage;
 mod image;
 mod logs;

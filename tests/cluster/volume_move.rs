@@ -14,6 +14,7 @@ shoal_tests::scenarios!(
         moves_a_volume_with_its_service_and_keeps_the_source,
         uses_only_the_copy_that_was_last_written_or_chosen,
         waits_for_the_disk_of_a_bound_directory,
+        finds_the_files_of_a_host_path_and_follows_their_copy,
         move_after_an_election_waits_for_the_agents,
         move_survives_client_and_manager_crashes,
         cancelled_move_leaves_the_volume_on_its_source,
@@ -94,6 +95,7 @@ fn moves_a_volume_with_its_service_and_keeps_the_source(cluster: &Cluster) -> Re
     );
     assert_serves_on(cluster, "plain", 3)?;
     assert!(has_volume(cluster, 2, "plain"));
+    cluster.ok("volume ls --filter node=h2 | grep 'plain.*stale copy'")?;
 
     // The copy on h2 blocks a move back, and does not attract a replacement task.
     let error = cluster
@@ -147,6 +149,36 @@ fn uses_only_the_copy_that_was_last_written_or_chosen(cluster: &Cluster) -> Resu
     wipe(2)?;
     create_service_with_volume(cluster, "chosen", "shoal/idle:1")?;
     cluster.ok("service rm chosen").map(drop)
+}
+
+fn finds_the_files_of_a_host_path_and_follows_their_copy(cluster: &Cluster) -> Result<()> {
+    let (manager, fill) = (
+        cluster.bed.host(1),
+        "mkdir -p /srv/rows && echo kept >/srv/rows/file && chown 70 /srv/rows/file",
+    );
+    manager.sh("mkdir -p /srv/rows")?;
+    cluster.bed.host(3).sh(fill)?;
+    manager.put(
+        "/root/rows.yaml",
+        "services: {db: {image: 'shoal/idle:1', volumes: ['/srv/rows:/data', '/srv/new/logs:/logs']}}",
+    )?;
+    cluster.ok("stack deploy --resolve-image never -c /root/rows.yaml rows")?;
+    assert_serves_on(cluster, "rows_db", 3)?;
+    cluster.bed.host(3).sh("test -d /srv/new/logs")?;
+
+    let choice = "volume use --node h2 --from h3 rows:/srv/rows rows:/srv/new/logs";
+    let error = manager.expect_failure(&format!("shoal {choice}"))?;
+    assert!(error.contains("node h2 has no path"), "{error}");
+    cluster
+        .bed
+        .host(2)
+        .sh(&format!("{fill} && mkdir -p /srv/new/logs"))?;
+    cluster.ok(&format!("{choice} --empty"))?;
+    assert_serves_on(cluster, "rows_db", 2)?;
+
+    cluster.ok("stack rm --volumes --force rows")?;
+    assert!(!cluster.ok("volume ls")?.contains("/srv/rows"));
+    cluster.bed.host(2).sh("test -s /srv/rows/file").map(drop)
 }
 
 fn waits_for_the_disk_of_a_bound_directory(cluster: &Cluster) -> Result<()> {

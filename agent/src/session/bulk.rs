@@ -22,7 +22,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    SessionContext, convert, exec, host_usage, image, logs, status_error, task_stream, upload, usage, volume,
+    SessionContext, convert, exec, host_paths, host_usage, image, logs, status_error, task_stream, upload,
+    usage, volume,
 };
 use crate::engine::exec::ATTACHED;
 use crate::network::port_conflict;
@@ -231,7 +232,7 @@ async fn route(
         Down::UploadBackup(params) => upload::run(engine, cluster, out, params, input).await,
         Down::LoadImage(params) => image::load(&**engine, out, params, input).await,
         Down::SaveImage(reference) => image::save(&**engine, out, &reference).await,
-        Down::LookForPaths(params) => check_paths(out, params).await,
+        Down::LookForPaths(params) => host_paths::look(&**engine, out, params).await,
         Down::LookForPorts(params) => check_ports(out, params).await,
         Down::ListForeignNetworks(_) => {
             let (request, names) = (out.request, engine.foreign_networks(cluster).await?);
@@ -259,19 +260,6 @@ async fn report_health_log(context: &SessionContext, out: &Responder, task: Task
     let (request, results) = (out.request, results.collect());
     out.send(Up::HealthLog(wire::HealthLog { request, results }))
         .await
-}
-
-/// Reports which of the requested host paths do not exist. A path that cannot be checked is not reported as
-/// missing.
-async fn check_paths(out: &Responder, params: wire::LookForPaths) -> Result<()> {
-    let request = out.request;
-    let mut missing = Vec::new();
-    for path in params.paths {
-        if tokio::fs::try_exists(&path).await.is_ok_and(|exists| !exists) {
-            missing.push(path);
-        }
-    }
-    out.send(Up::Paths(wire::PathsSeen { request, missing })).await
 }
 
 /// Reports which of the requested ports are already in use. Identifying the owner can be slow, so this runs

@@ -3,6 +3,7 @@
 //! | The other container mounts, read-write | It is | The task |
 //! | --- | --- | --- |
 //! | one of the task's volumes | a Swarm task, or in the Compose project named like the task's stack | waits |
+//! | a local volume that a new service writes to | anything | waits |
 //! | a host path that the task writes to | the same service, under Swarm or Compose | waits |
 //! | either | anything else | runs, with a warning |
 //!
@@ -93,14 +94,20 @@ struct MountConflict<'a> {
     data: String,
     container: &'a str,
     blocks: bool,
+    /// Whether Swarm or Compose would start the container again.
+    is_managed: bool,
 }
 
 impl MountConflict<'_> {
     fn wait_message(&self) -> String {
         let Self { data, container, .. } = self;
+        let remedy = match self.is_managed {
+            true => "stop its Swarm service or Compose project".to_owned(),
+            false => format!("run `docker stop {container}` on the node"),
+        };
         format!(
             "waiting for {data}: container {container}, which is not a task of this cluster, mounts it read-write; \
-             stop its Swarm service or Compose project"
+             {remedy}"
         )
     }
 
@@ -136,9 +143,12 @@ fn conflicts<'a>(
             .filter_map(Mount::data_path);
         let (data, blocks) = if container.volumes.contains(source) {
             let project = assigned.stack.as_ref().unwrap_or(&assigned.service_name);
+            let mut mounts = assigned.template.container.mounts.iter();
+            let is_first_writer = assigned.kept_data.is_first_use
+                && mounts.any(|mount| !mount.read_only && mount.local_volume() == Some(source));
             (
                 format!("volume {source}"),
-                other.is_task || other.project.as_ref() == Some(project),
+                is_first_writer || other.is_task || other.project.as_ref() == Some(project),
             )
         } else if paths.any(|path| path == Path::new(source)) {
             (format!("host path {source}"), false)
@@ -148,6 +158,7 @@ fn conflicts<'a>(
         Some(MountConflict {
             data,
             container: &other.name,
+            is_managed: other.is_task || other.project.is_some(),
             blocks: blocks || other.service.as_ref() == Some(&assigned.service_name),
         })
     })

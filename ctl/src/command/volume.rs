@@ -204,6 +204,7 @@ fn status(row: &VolumeRow) -> &'static str {
         (Some(record), _) if record.problem() == Some(CopyProblem::Replaced) => "deleted and created again",
         (Some(record), _) if record.problem() == Some(CopyProblem::Stale) => "stale copy",
         (Some(record), _) if record.is_spare() => "spare copy",
+        (None, _) if row.is_stale => "stale copy",
         (None, _) if local => "not managed by the cluster",
         _ => "",
     }
@@ -369,6 +370,11 @@ mod tests {
         assert_eq!(status(&unmanaged), "not managed by the cluster");
         // `Note` is the key of earlier releases, with their wording.
         assert_eq!(to_json(&unmanaged)["Note"], "not placed by the cluster");
+        let moved = VolumeRow {
+            is_stale: true,
+            ..unmanaged.clone()
+        };
+        assert_eq!(status(&moved), "stale copy");
         let mut remote = unmanaged.clone();
         remote.observed.as_mut().unwrap().driver = "nfs".to_owned();
         assert_eq!(

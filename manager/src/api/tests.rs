@@ -8,6 +8,7 @@ mod content;
 mod exec;
 mod failover;
 mod host;
+mod host_path;
 mod image;
 mod job;
 mod logs;

@@ -61,4 +61,6 @@ pub struct KeptData {
     /// The data of earlier tasks. A written volume takes the place of a new anonymous one. A local host path must exist,
     /// and is never created. A network path must be on a network file system.
     pub mounts: Vec<DataMount>,
+    /// Whether the service has yet to run well, so that any other writer to its local volumes keeps the task waiting.
+    pub is_first_use: bool,
 }

@@ -51,7 +51,7 @@ fn with_bind(source: &str) -> AssignedTask {
 }
 
 #[tokio::test]
-async fn task_waits_while_swarm_or_its_compose_project_writes_to_its_data() {
+async fn task_waits_while_its_predecessor_outside_the_cluster_writes_to_its_data() {
     let swarm = ForeignContainer {
         is_task: true,
         ..writer_of("data")
@@ -64,7 +64,10 @@ async fn task_waits_while_swarm_or_its_compose_project_writes_to_its_data() {
         service: Some("stack_web".to_owned()),
         ..writer_of("/srv/db")
     };
+    let mut first = with_volume(1);
+    first.kept_data.is_first_use = true;
     let cases = [
+        (writer_of("data"), first),
         (swarm, with_volume(1)),
         (compose, with_volume(1)),
         (same_service, with_bind("/srv/db/")),
@@ -84,7 +87,7 @@ async fn task_waits_while_swarm_or_its_compose_project_writes_to_its_data() {
 }
 
 #[tokio::test]
-async fn any_other_writer_causes_a_warning() {
+async fn any_other_writer_only_warns_a_replacement() {
     let mut node = TestNode::new();
     let other = ForeignContainer {
         project: Some("backup".to_owned()),

@@ -148,6 +148,7 @@ fn only_a_written_volume_that_outlives_its_task_stays() {
         outlives_task,
         scratch: scratch.iter().map(|path| (*path).to_owned()).collect(),
         mounts: Vec::new(),
+        is_first_use: false,
     };
     for (first, latest, writes, remaining) in [
         (kept(true, &[]), kept(true, &[]), true, 1),

@@ -40,6 +40,8 @@ pub struct VolumeRow {
     pub observed: Option<EngineVolume>,
     /// Whether the node was queried and responded.
     pub node_responded: bool,
+    /// Whether a move or a choice has replaced this copy, which has no record.
+    pub is_stale: bool,
     /// The name of the service that owns the data, or empty if that service was removed.
     pub service: String,
     /// The name of the stack that created the volume, or empty.
@@ -248,6 +250,7 @@ pub(super) fn volume_row(row: wire::VolumeRow) -> anyhow::Result<VolumeRow> {
         record: row.known.map(decode).transpose()?,
         observed: row.seen.map(engine_volume),
         node_responded: row.answered,
+        is_stale: row.is_stale,
         service: row.service_name,
         stack: row.stack_name,
     })

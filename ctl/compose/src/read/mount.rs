@@ -3,8 +3,9 @@
 //! A bind source is either an absolute path on the node, or a local path on the machine that runs the CLI.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
-use shoal_proto::spec::container::{BindRecursion, MountKind};
+use shoal_proto::spec::container::{BindRecursion, MountKind, is_data_path};
 
 use super::{ModelReader, Section, local};
 use crate::model::local::LocalPath;
@@ -83,9 +84,9 @@ fn from_short(
                 reader.warning(item.span, path, SELINUX_RELABEL_WARNING);
             }
             MountSource::Node(MountKind::Bind {
+                create: !read_only && is_data_path(Path::new(&source)),
                 source,
                 propagation,
-                create: false,
                 recursion: BindRecursion::default(),
             })
         }

@@ -14,9 +14,9 @@ use shoal_terminal::wait::{self, Goal, WaitArgs};
 use crate::command::{timeout, warn};
 
 pub(super) const HELP: &str = "\
-The cluster stops every task that mounts the volume, copies the files with a checksum, and starts the tasks on the
-destination. The move continues if this command is interrupted; run it again to wait. If the copy fails, the tasks start on
-the source again.
+The destination first gets the services' images. The cluster then stops every task that mounts the volume, copies the files
+with a checksum, and starts the tasks on the destination. The copy continues if this command is interrupted; run it again to
+wait. If the copy fails, the tasks start on the source again.
 
 Examples:
   shoal volume move --to h2 shop_data

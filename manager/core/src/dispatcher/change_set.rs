@@ -92,6 +92,7 @@ fn changes_service_metadata(event: &StateEvent) -> bool {
                 || before.stack != after.stack
                 || before.settings.labels != after.settings.labels
                 || before.settings.data != after.settings.data
+                || before.good_revision.is_some() != after.good_revision.is_some()
                 || before.settings.mode.is_single() != after.settings.mode.is_single()
                 || before.settings.release.is_some() != after.settings.release.is_some()
                 || before.registry_credentials != after.registry_credentials

@@ -8,13 +8,14 @@ use shoal_proto::object::task::Task;
 use shoal_proto::spec::data::DataScope;
 
 use crate::scheduler::data::TaskData;
+use crate::scheduler::volumes::exclusive_volume;
 use crate::state::State;
 
 pub(super) fn kept_data(state: &State, task: &Task) -> Option<KeptData> {
-    let settings = &state
+    let service = state
         .service(task.plan.service)
-        .filter(|_| state.level() >= level::FIFTH)?
-        .settings;
+        .filter(|_| state.level() >= level::FIFTH)?;
+    let settings = &service.settings;
     let data = TaskData::of(state, task)?;
     let volumes = data.anonymous_volumes().filter_map(|volume| {
         Some(DataMount {
@@ -52,5 +53,8 @@ pub(super) fn kept_data(state: &State, task: &Task) -> Option<KeptData> {
         outlives_task: settings.keeps_anonymous_volumes() && !task.plan.has_left_several(),
         scratch: scratch.map(|mark| mark.path.clone()).collect(),
         mounts,
+        is_first_use: service.good_revision.is_none()
+            && !settings.mode.is_job()
+            && exclusive_volume(data.template).is_some(),
     })
 }

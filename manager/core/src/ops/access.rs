@@ -39,6 +39,7 @@ use shoal_proto::object::grant::GrantKind;
 use shoal_proto::object::operator::{Operator, OperatorRole};
 use shoal_proto::object::service::{Revision, Service, TaskTemplate};
 use shoal_proto::object::update::RolloutState;
+use shoal_proto::object::volume::{describe_data, host_path_in};
 use shoal_proto::spec::container::MountKind;
 use shoal_proto::spec::image::{comparison_key, has_upload_tag};
 
@@ -47,6 +48,7 @@ use self::facts::NodeFacts;
 pub use self::grants::name_pattern;
 pub(super) use self::rollback::check_leaders_rollback;
 use super::required_grant::RequiredGrant;
+use super::service::privilege::path_access;
 use crate::state::{Change, Object, ObjectKey, State, Transaction, used_by};
 
 /// Checks requests against the rights of an operator that is not an admin.
@@ -173,12 +175,15 @@ impl<'a> Permissions<'a> {
         self.check_service_grants(service, required)
     }
 
-    /// Checks that the operator may delete a volume: the volume is its own, and it could mount it.
+    /// Checks that the operator may delete a volume or forget a host path: it is its own, and it could mount it.
     ///
     /// Fails if the volume has another owner, binds a host directory, or is used by a service with host access.
     pub fn check_volume(&self, name: &str) -> Permitted {
-        let (object, owner) = (format!("volume {name}"), self.owner_of_name(name));
+        let (object, owner) = (describe_data(name), self.owner_of_volume(name));
         self.check_owner(&object, owner.as_deref())?;
+        if let Some(path) = host_path_in(name) {
+            return self.check_grants(&object, vec![path_access(path, GrantKind::Path)]);
+        }
         let mut required = self.existing_host_access(name);
         required.extend(self.grant_for_volume(None, &owner, name));
         self.check_grants(&object, required)

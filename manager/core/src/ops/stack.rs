@@ -22,6 +22,7 @@ pub mod remove;
 pub mod response;
 pub mod rollback;
 mod settings;
+mod spelling;
 pub mod stop;
 
 pub use drift::drifted_services;

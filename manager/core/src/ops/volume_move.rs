@@ -22,7 +22,7 @@ use shoal_proto::object::task::Task;
 use shoal_proto::object::volume::{Relocation, RelocationState, Volume, describe_data};
 use shoal_proto::spec::constraint;
 
-use crate::ops::{ErrorKind, PlanError, volume_copy};
+use crate::ops::{ErrorKind, PlanError, host_path, volume_copy};
 use crate::orchestrator::restart::is_exhausted;
 use crate::scheduler::data::TaskData;
 use crate::scheduler::filter::{PlacementRequest, VolumeBinding, availability_obstacle};
@@ -125,14 +125,7 @@ pub fn begin(
             }
             None => {}
         }
-        if let Some(path) = volume.host_path() {
-            return reject(format!(
-                "{path} is a host path, which Shoal does not copy: stop its services, copy the files, and run \
-                 `shoal volume use --node {} {}`",
-                text::node_for_command(state, to.id),
-                text::shell_quote(&volume.name)
-            ));
-        }
+        host_path::check_is_volume(&volume.name, "move")?;
         if volume.mounted_as() != volume.name {
             return reject(format!(
                 "cannot move volume {}, because its name comes from a template",

@@ -30,7 +30,8 @@ use shoal_proto::spec::docker_api::DockerWrite;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use super::volume::discovery::{self, DiscoveredVolumes};
+use super::volume::discovery::DiscoveredVolumes;
+use super::volume::search;
 use super::{docker, member, registry};
 use crate::api::filters::Filters;
 use crate::api::read::ReadView;
@@ -163,7 +164,7 @@ pub(super) async fn revisions(
     Ok(view.respond(wire::ListRevisionsResponse { revisions }))
 }
 
-/// Creates a service. The same transaction records the existing volumes that it mounts, which `discover`
+/// Creates a service. The same transaction records the existing volumes that it mounts, which a search
 /// finds on the nodes, and any registry credential in the request.
 pub(super) async fn create(
     api: &Api,
@@ -177,10 +178,10 @@ pub(super) async fn create(
     let action = format!("service create {}", spec.name);
     let context = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
     let writer = context.writer();
-    let volumes = discovery::discover(
+    let volumes = search::before_write(
         api,
         &context,
-        std::slice::from_ref(&spec),
+        (&request.stack, std::slice::from_ref(&spec)),
         &[],
         request.volume_pin.as_slice(),
     )
@@ -253,7 +254,7 @@ pub(super) async fn update(
         credentials: request.credential.as_slice(),
         specs: std::slice::from_ref(&spec),
         docker_write: docker::parse_write(request.docker_write)?,
-        volumes: discovery::discover(api, &context, std::slice::from_ref(&spec), &[], &[]).await?,
+        volumes: search::before_write(api, &context, ("", std::slice::from_ref(&spec)), &[], &[]).await?,
     };
     let changed = revise_service(
         api,
@@ -390,10 +391,21 @@ pub(super) async fn scale(api: &Api, request: Request<wire::ScaleServicesRequest
         .iter()
         .try_for_each(|entry| api.authorize_service(&context, &entry.r#ref))?;
     let writer = context.writer();
+    let state = api.state();
+    let to_one = request.scales.iter().filter(|entry| entry.replicas == 1);
+    let services = to_one.filter_map(|entry| refs::service(&state, &entry.r#ref).ok());
+    let starting: Vec<_> = services.map(Arc::unwrap_or_clone).collect();
+    let data = search::before_start(api, &context, &starting).await?;
     let outcome = api
-        .write(&context, |plan| plan_scaling(plan, &request.scales, &writer))
+        .write(&context, |plan| {
+            let mut transaction = plan_scaling(plan, &request.scales, &writer)?;
+            data.adopt(plan, &mut transaction);
+            Ok(transaction)
+        })
         .await?;
-    Ok(Response::new(outcome.to_done()))
+    let mut done = outcome.to_done();
+    done.warnings.extend(data.warnings);
+    Ok(Response::new(done))
 }
 
 /// Plans the scaling of all services as one transaction.

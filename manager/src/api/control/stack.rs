@@ -17,6 +17,7 @@ use std::sync::Arc;
 use shoal_core::ops::service::admission_warnings;
 use shoal_core::ops::service::hostname::hostname_warning;
 use shoal_core::ops::service::stop::RunState;
+use shoal_core::ops::service::stop::with_saved_count;
 use shoal_core::ops::stack::deploy::{DeployRequest, Prune};
 use shoal_core::ops::stack::response::{StackChange, StackResponse};
 use shoal_core::ops::stack::rollback::{RollbackCause, StackRollbackRequest};
@@ -33,7 +34,7 @@ use super::network::check_mtu;
 use super::registry;
 use super::service::port_conflicts;
 use super::service::rollback_scope;
-use super::volume::discovery;
+use super::volume::search;
 use crate::api::filters::Filters;
 use crate::api::redact::Redactor;
 use crate::api::write::split_request;
@@ -98,10 +99,10 @@ pub(super) async fn deploy(
         caller: stack_caller(&context, &writer, request.dry_run),
     };
     let conflicts = check_against_nodes(api, &state, &spec, request.dry_run).await?;
-    let volumes = discovery::discover(
+    let volumes = search::before_write(
         api,
         &context,
-        &spec.services,
+        (&spec.name, &spec.services),
         &request.external_volumes,
         &request.volume_pins,
     )
@@ -129,7 +130,7 @@ pub(super) async fn deploy(
     .map_err(|status| explain_deploy_race(api, &state, &spec.name, status))?;
     // Add warnings and, for a dry run, the predicted placement.
     let state = api.state();
-    let path_warnings = host_paths::missing_path_warnings(api, &state, &spec.services).await;
+    let path_warnings = host_paths::missing_path_warnings(api, &state, &spec, &volumes).await;
     let spec_warnings = spec
         .services
         .iter()
@@ -266,12 +267,23 @@ pub(super) async fn stop(
     let writer = context.writer();
     let stack_caller = stack_caller(&context, &writer, false);
     api.authorize_stack(&context, &request.r#ref)?;
-    commit_plan(api, &context, &request.r#ref, |plan| {
+    let state = api.state();
+    let stack = refs::stack(&state, &request.r#ref).ok().filter(|_| request.start);
+    let services = stack.iter().flat_map(|stack| state.live_services(stack.id));
+    let stopped = services.filter(|service| service.is_stopped());
+    let starting: Vec<_> = stopped.map(|service| with_saved_count(&service)).collect();
+    let data = search::before_start(api, &context, &starting).await?;
+    let mut response = commit_plan(api, &context, &request.r#ref, |plan| {
         let stack = refs::stack(plan.state, &request.r#ref)?;
-        stack::stop::set_run_state(plan, (&stack, &request.services), run_state, stack_caller)
-            .map_err(from_rejection)
+        let mut planned =
+            stack::stop::set_run_state(plan, (&stack, &request.services), run_state, stack_caller)
+                .map_err(from_rejection)?;
+        data.adopt(plan, &mut planned.transaction);
+        Ok(planned)
     })
-    .await
+    .await?;
+    response.get_mut().warnings.extend(data.warnings);
+    Ok(response)
 }
 
 fn stack_caller<'a>(context: &'a WriteContext, writer: &'a str, dry_run: bool) -> StackCaller<'a> {

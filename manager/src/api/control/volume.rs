@@ -2,13 +2,15 @@
 //!
 //! Volume data lives on the nodes, and the cluster state only records which node holds a volume. Handlers
 //! therefore query every agent and merge the results with those records. A volume can be removed only while
-//! it is unused.
+//! it is unused. A host path has only a record, and its removal leaves the files.
 
 pub(super) mod choice;
 mod compose;
 pub(super) mod discovery;
+mod paths;
 pub(super) mod relocate;
 pub(super) mod rows;
+pub(super) mod search;
 mod sharing;
 pub(super) mod transfer;
 
@@ -19,6 +21,7 @@ use shoal_core::ops::volume_copy;
 use shoal_core::state::{State, Transaction};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::task::DesiredState;
+use shoal_proto::object::volume::{describe_data, host_path_in};
 use shoal_proto::wire;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Request, Response, Status};
@@ -82,7 +85,10 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
     let action = format!("volume rm {}", request.name);
     let context = WriteContext::new(&caller, &request.request_id, action)?;
     let state = api.linearizable_view().await?.state;
-    let node_volumes = list_once_released(api, &state, &request.name, &request.node).await;
+    let node_volumes = match host_path_in(&request.name) {
+        Some(_) => NodeVolumes::new(),
+        None => list_once_released(api, &state, &request.name, &request.node).await,
+    };
     // A retry finds no volume if the first attempt removed it. The data is known to be gone only if every
     // node has responded.
     let all_responded = node_volumes.values().all(|result| rows::gap(result).is_none());
@@ -189,8 +195,9 @@ fn select(
         rows.retain(is_on_member);
     }
     let row = rows::select_one(rows, &unresponsive_nodes, name, node)?;
-    // `answered` means that the node responded. The record on a removed node needs no response.
-    if row.answered || row.hostname.is_empty() {
+    // `answered` means that the node responded. The record on a removed node needs no response, nor does
+    // that of a host path.
+    if row.answered || row.hostname.is_empty() || host_path_in(name).is_some() {
         return Ok(row);
     }
     let reason = unresponsive_nodes.iter().find(|node| node.node_id == row.node_id);
@@ -210,8 +217,9 @@ pub(super) fn node_of(row: &wire::VolumeRow) -> Result<NodeId, Status> {
 
 fn in_use(row: &wire::VolumeRow, user: &str) -> Status {
     Status::failed_precondition(format!(
-        "volume {} on node {} is in use by {user}: remove that first",
-        row.name, row.hostname
+        "{} on node {} is in use by {user}: remove that first",
+        describe_data(&row.name),
+        row.hostname
     ))
 }
 

@@ -24,8 +24,9 @@ use super::FakeAgent;
 pub(super) const ARCHIVE_END: &str = "END";
 
 /// The volumes of a fake host, by name. The names also stand for its existing paths, loaded images and ports
-/// in use. The data of a volume or image is kept in `mountpoint`. Removing a volume named `stuck` fails.
-type FakeDisk = Arc<Mutex<BTreeMap<String, wire::VolumeSeen>>>;
+/// in use. The data of a volume or image is kept in `mountpoint`. Removing a volume named `stuck` fails, and
+/// so does any pull on a host with the name `offline`.
+pub(super) type FakeDisk = Arc<Mutex<BTreeMap<String, wire::VolumeSeen>>>;
 
 /// Returns a fake host with an empty local volume for each of `names`.
 pub(super) fn disk(names: &[&str]) -> FakeDisk {
@@ -108,12 +109,11 @@ async fn serve_bulk(mut client: DispatcherClient<Channel>, bulk_id: u64, disk: F
                 }
                 error = fill_volume(&disk, args, files);
             }
-            Some(Down::LookForPaths(args)) => {
-                let contents = disk.lock().unwrap().clone();
-                let missing = args.paths.into_iter();
-                let missing = missing.filter(|path| !contents.contains_key(path)).collect();
-                send(Up::Paths(wire::PathsSeen { request, missing })).await;
+            Some(Down::LookForPaths(args)) => send(Up::Paths(path_report(&disk, args, request))).await,
+            Some(Down::Pull(_)) if disk.lock().unwrap().contains_key("offline") => {
+                "no route".clone_into(&mut error)
             }
+            Some(Down::Pull(pull)) => drop(disk.lock().unwrap().entry(pull.image).or_default()),
             Some(Down::ListForeignNetworks(_)) => {
                 let names = disk.lock().unwrap().keys().cloned().collect();
                 send(Up::ForeignNetworks(wire::ForeignNetworks { request, names })).await;
@@ -131,6 +131,26 @@ async fn serve_bulk(mut client: DispatcherClient<Channel>, bulk_id: u64, disk: F
         }
         send(Up::End(wire::BulkEnd { request, error })).await;
     }
+}
+
+/// Describes paths. One has files if its `created_at_ms` is set, and hangs if its driver is `hung`.
+fn path_report(disk: &FakeDisk, args: wire::LookForPaths, request: u64) -> wire::PathsSeen {
+    let mut report = wire::PathsSeen {
+        request,
+        ..wire::PathsSeen::default()
+    };
+    for path in args.paths {
+        match disk.lock().unwrap().get(&path) {
+            None => report.missing.push(path),
+            Some(entry) if entry.driver == "hung" => {}
+            Some(entry) => report.found.push(wire::HostPathSeen {
+                path,
+                is_network: false,
+                modified_at_ms: Some(entry.created_at_ms).filter(|ms| *ms > 0),
+            }),
+        }
+    }
+    report
 }
 
 fn local_image(disk: &FakeDisk, name: &str, request: u64) -> wire::LocalImage {

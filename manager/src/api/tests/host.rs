@@ -4,6 +4,7 @@
 //! manager's requests from a `disk`: an in-memory map whose keys are the paths and images that exist on the
 //! host.
 
+use shoal_proto::object::service::{SchedulingMode, ServiceSettings};
 use shoal_proto::wire;
 use tonic::Code;
 
@@ -36,6 +37,12 @@ async fn deploy_warns_about_missing_bind_mount_paths() {
         };
         let mut service = web_with_mount(wire::mount::Kind::Bind(bind));
         "shop_web".clone_into(&mut service.name);
+        // A single replica would stay on the node with the path.
+        let global = ServiceSettings {
+            mode: SchedulingMode::Global,
+            ..ServiceSettings::default()
+        };
+        service.settings = Some((&global).into());
         let spec = wire::StackSpec {
             name: "shop".to_owned(),
             services: vec![service],
@@ -58,6 +65,11 @@ async fn deploy_warns_about_missing_bind_mount_paths() {
     assert!(
         missing_on_all[0].contains("/srv/b does not exist on any eligible node"),
         "{missing_on_all:?}"
+    );
+    let created_on_one = warnings("/srv/a", true).await;
+    assert!(
+        created_on_one[0].contains("host2, so tasks there start with an empty"),
+        "{created_on_one:?}"
     );
     assert_eq!(
         warnings("/srv/b", true).await,

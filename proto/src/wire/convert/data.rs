@@ -11,7 +11,7 @@ messages! {
     DataMark = DataMark { path where absolute_path, scope };
     DataMount = DataMount { destination, source, storage };
     DataOrigin = DataOrigin { service, slot, path, storage };
-    KeptData = KeptData { outlives_task, scratch, mounts };
+    KeptData = KeptData { outlives_task, scratch, mounts, is_first_use };
 }
 
 enums! {

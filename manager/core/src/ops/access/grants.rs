@@ -29,6 +29,7 @@ use super::owner::Owner;
 use super::{Permissions, describe, name_of};
 use crate::ops::required_grant::RequiredGrant;
 use crate::ops::service::privilege::host_access;
+use crate::scheduler::data::TaskData;
 use crate::state::{Object, ObjectKey, fold_name, used_by};
 
 /// The default ports of the Engine's API, the managers, the daemons' metrics, the agents' DNS and the overlay network.
@@ -280,7 +281,7 @@ impl Permissions<'_> {
         owner: &Owner,
         name: &str,
     ) -> Option<RequiredGrant> {
-        let name_owner = self.owner_of_name(name);
+        let name_owner = self.owner_of_volume(name);
         if name_owner != *owner {
             return Some(volume_grant(name, &belonging_to(&name_owner)));
         }
@@ -298,7 +299,9 @@ impl Permissions<'_> {
             .filter(|other| other.removed_at.is_none())
             .find_map(|other| {
                 let template = &self.state.revision(other.revision)?.template;
+                let anonymous = TaskData::of_service(self.state, other.id, template).anonymous_volumes();
                 if !volumes_of(template)
+                    .chain(anonymous.map(|volume| volume.name.as_str()))
                     .any(|volume| name_pattern(volume, &other.name).is_some_and(may_be_equal))
                 {
                     return None;

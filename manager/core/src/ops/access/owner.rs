@@ -49,6 +49,21 @@ impl Permissions<'_> {
         existing.or_else(expected).map(str::to_owned)
     }
 
+    /// Returns the owner of a volume or host path. An anonymous volume belongs to the stack of its service, whatever its
+    /// own name is.
+    pub(super) fn owner_of_volume(&self, name: &str) -> Owner {
+        let mut records = self.state.volumes_named(name);
+        let Some((origin, holder)) = records.find_map(|volume| volume.origin.as_ref().zip(volume.owner()))
+        else {
+            return self.owner_of_name(name);
+        };
+        if holder != origin.service {
+            return Some(fold_name(holder));
+        }
+        let stack = self.state.service_named(holder).and_then(|service| service.stack);
+        self.owner(stack, holder)
+    }
+
     fn stack_exists(&self, name: &str) -> bool {
         let is_match =
             |object: &Object| matches!(object, Object::Stack(stack) if fold_name(&stack.name) == name);

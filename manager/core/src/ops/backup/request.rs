@@ -11,7 +11,7 @@ use shoal_proto::time::Timestamp;
 
 use super::run::enqueue;
 use crate::ops::ErrorKind::{AlreadyInUse, FailedPrecondition, Invalid, NotFound, Transient};
-use crate::ops::PlanError;
+use crate::ops::{PlanError, host_path};
 use crate::state::{Guard, ObjectKey, State, Transaction};
 use crate::text;
 
@@ -203,6 +203,7 @@ fn check_claim(
 /// Returns the subject and the target of `shoal backup run`. An empty `volume` selects the cluster's state, and an
 /// empty `target` the default.
 pub fn resolve(state: &State, volume: &str, target: &str) -> Result<(SeriesSubject, String), PlanError> {
+    host_path::check_is_volume(volume, "back up")?;
     let mut targets = state.backup_targets();
     let subject = match (targets.next(), targets.next()) {
         _ if !volume.is_empty() => SeriesSubject::Volume(volume.to_owned()),

@@ -224,7 +224,7 @@ fn local_volume_access(options: &BTreeMap<String, String>) -> Option<RequiredGra
     Some(RequiredGrant::new(description, GrantKind::Option, "privileged"))
 }
 
-fn path_access(path: &str, kind: GrantKind) -> RequiredGrant {
+pub(crate) fn path_access(path: &str, kind: GrantKind) -> RequiredGrant {
     let description = format!("volumes: {path}");
     // A label can expand to any path, and changes without a new template.
     if path.contains(".Labels") || !path.starts_with('/') {

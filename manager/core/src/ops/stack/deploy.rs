@@ -16,13 +16,12 @@ use shoal_proto::object::Meta;
 use shoal_proto::object::service::{Revision, Service, ServiceSettings, ServiceSpec};
 use shoal_proto::object::stack::{ContentSpec, Stack, StackFailureAction, StackRevision, StackSpec};
 use shoal_proto::object::update::FailureAction;
-use shoal_proto::spec::spelling::normalized;
 
 use super::planner::{RequestMode, StackCaller, StackPlan, StackPlanner, plan_services};
+use super::spelling::keep_spelling;
 use super::{drift, history, outcome, settings};
 use crate::ops::content::{BlobCheck, ContentId, put_changed, put_new};
 use crate::ops::network;
-use crate::ops::service::resolve::resolve;
 use crate::ops::service::retry::retry_failing_slots;
 use crate::ops::service::{depends, revise, stop};
 use crate::ops::{ChangeKind, ErrorKind, PlanContext, PlanError};
@@ -400,18 +399,6 @@ fn plan_service(
         drift::record_drift(change, &planner.scratch, &stored, &desired.settings, last);
     }
     Ok(())
-}
-
-/// Gives `spec` the stored template if it only spells that template differently.
-fn keep_spelling(state: &State, stored: &Service, spec: &mut ServiceSpec) {
-    let mut resolved = spec.template.clone();
-    if let Some(current) = state.revision(stored.revision)
-        && resolve(state, &mut resolved, &spec.settings).is_ok()
-        && resolved != *current.template
-        && normalized(&resolved) == normalized(&current.template)
-    {
-        spec.template.clone_from(&current.template);
-    }
 }
 
 /// Returns the declared settings of each service: from this file, or from the last deployment for services

@@ -81,7 +81,8 @@ pub fn choose(
 
 /// Returns the record of a host path, and the one that says that its files are on the chosen node.
 fn chosen_path(state: &State, name: &str, choice: &Choice<'_>) -> Result<(Arc<Volume>, Volume), PlanError> {
-    let Some(old) = replaced_record(state, name, choice.node, choice.from)? else {
+    let is_known = state.volumes_named(name).next().is_some();
+    let Some(old) = replaced_record(state, name, choice.node, choice.from.filter(|_| is_known))? else {
         return refuse(format!(
             "no service uses the host path {name}: list them with `shoal volume ls`"
         ));

@@ -139,7 +139,10 @@ fn tied_copies(state: &State, name: &str, node: NodeId) -> Vec<Arc<Volume>> {
         return Vec::new();
     };
     let users: Vec<_> = services(state, used).map(|(service, _)| service).collect();
-    let tied = tied_volumes(state, used, |other| !other.is_spare());
+    // A host path cannot be restored. Its services wait until an operator has chosen its node too.
+    let tied = tied_volumes(state, used, |other| {
+        !other.is_spare() && other.host_path().is_none()
+    });
     let can_switch =
         is_enabled(state) && used.node != node && !users.iter().any(|service| is_global(service));
     match can_switch && (tied.len() > 1 || users.len() > 1) {

@@ -86,7 +86,10 @@ fn missing_volumes<'a>(
     node: &'a Node,
     node_volumes: &'a NodeVolumes,
 ) -> impl Iterator<Item = String> + 'a {
-    state.volumes_on_node(node.id).filter_map(move |volume| {
+    let volumes = state
+        .volumes_on_node(node.id)
+        .filter(|volume| volume.host_path().is_none());
+    volumes.filter_map(move |volume| {
         let name = &volume.name;
         let newer = volume.copy_record().others.into_iter().find(|other| other.is_newer && other.mark.is_some());
         let newer = newer.map(|other| format!(", and node {} has a newer one", node_name(state, other.node)));
@@ -114,7 +117,7 @@ async fn survey_volumes(api: &Api, force: bool) -> Result<(), Status> {
         .nodes()
         .filter(|node| failed.contains(&node.id) || node.status.state == NodeState::EngineDown);
     match unchecked.next() {
-        Some(node) if !force && state.volumes().next().is_some() => {
+        Some(node) if !force && state.volumes().any(|volume| volume.host_path().is_none()) => {
             Err(Status::failed_precondition(format!(
                 "cannot check node {0} for newer copies of volumes: see `shoal why {0}`, or pass --force",
                 node.name()

@@ -14,6 +14,7 @@ use shoal_core::state::predicates::is_lost;
 use shoal_core::state::{State, Transaction};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::node::Node;
+use shoal_proto::object::volume::{describe_data, host_path_in};
 use shoal_proto::wire;
 use tonic::{Request, Response, Status};
 
@@ -44,7 +45,8 @@ pub(crate) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
         if request.force || is_lost(&node) {
             let mut done = force_remove(api, &context, &node).await?;
             done.warnings.extend(needed_volumes_on(&state, node.id).into_iter().map(|(volume, service)| {
-                format!("{service} cannot start without its volume {volume}; `shoal why {service}` shows how to restore it or start empty")
+                let data = describe_data(volume);
+                format!("{service} cannot start without its {data}; `shoal why {service}` shows how to restore it or start empty")
             }));
             return Ok(Response::new(done));
         }
@@ -95,8 +97,12 @@ fn check_volumes(state: &State, node: &Node) -> Result<(), Status> {
     let name = node.name();
     let list: Vec<String> = needed
         .iter()
-        .map(|(volume, service)| format!("volume {volume} of service {service}"))
+        .map(|(volume, service)| format!("{} of service {service}", describe_data(volume)))
         .collect();
+    let on_path = needed
+        .iter()
+        .find(|(name, _)| host_path_in(name).is_some())
+        .map(|(_, service)| *service);
     // Build the commands that would move the volumes to another node, for the error message.
     let (volumes, users): (BTreeSet<&str>, BTreeSet<&str>) = needed.into_iter().unzip();
     let users: Vec<_> = users
@@ -119,6 +125,10 @@ fn check_volumes(state: &State, node: &Node) -> Result<(), Status> {
         )
     } else if is_lost(node) {
         "Bring the node back to keep the data".to_owned()
+    } else if let Some(service) = on_path {
+        format!(
+            "To keep the data, first run `shoal node update --availability drain {name}`, and move it as `shoal why {service}` then shows"
+        )
     } else {
         format!("To keep the data, first run `{}`", commands.join(" && "))
     };

@@ -3,17 +3,22 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use futures::future::join_all;
+use shoal_core::ops::host_path;
 use shoal_core::scheduler::filter::PlacementRequest;
 use shoal_core::state::State;
 use shoal_proto::id::NodeId;
 use shoal_proto::object::node::Availability;
-use shoal_proto::object::service::{ServiceSpec, TaskTemplate};
+use shoal_proto::object::service::TaskTemplate;
+use shoal_proto::object::stack::StackSpec;
+use shoal_proto::object::volume::host_path_name;
 use shoal_proto::spec::container::MountKind;
 use shoal_proto::wire;
 
 use crate::api::Api;
+use crate::api::control::volume::discovery::DiscoveredVolumes;
 use crate::dispatcher::{AgentRequest, AgentResponse};
 
 /// Returns the active, connected nodes that are suitable for the template, regardless of the tasks that
@@ -32,13 +37,20 @@ pub(super) fn eligible_nodes(api: &Api, state: &State, template: &TaskTemplate) 
 struct PathCheck<'a> {
     service: &'a str,
     path: &'a str,
+    /// Whether a node creates the path if it is missing.
+    is_created: bool,
     /// The nodes that are eligible for the service.
     nodes: Vec<NodeId>,
 }
 
 /// Returns a warning for each bind mount source that is missing on a node eligible for its service.
-pub(super) async fn missing_path_warnings(api: &Api, state: &State, services: &[ServiceSpec]) -> Vec<String> {
-    let checks = path_checks(api, state, services);
+pub(super) async fn missing_path_warnings(
+    api: &Api,
+    state: &State,
+    stack: &StackSpec,
+    data: &DiscoveredVolumes,
+) -> Vec<String> {
+    let checks = path_checks(api, state, stack, data);
     let missing_by_node = query_missing_paths(api, &checks).await;
 
     let mut warnings = Vec::new();
@@ -53,31 +65,39 @@ pub(super) async fn missing_path_warnings(api: &Api, state: &State, services: &[
             .filter(lacks_path)
             .filter_map(|id| Some(state.node(*id)?.name()))
             .collect();
-        if !lacking_nodes.is_empty() {
-            warnings.push(format_warning(
-                check.service,
-                check.path,
-                &lacking_nodes,
-                check.nodes.len(),
-            ));
+        let is_new = check.is_created && lacking_nodes.len() == check.nodes.len();
+        if !lacking_nodes.is_empty() && !is_new {
+            warnings.push(format_warning(check, &lacking_nodes));
         }
     }
     warnings
 }
 
-/// Returns one check for each distinct bind mount source of each service.
-fn path_checks<'a>(api: &Api, state: &State, services: &'a [ServiceSpec]) -> Vec<PathCheck<'a>> {
+/// Returns one check for each distinct bind mount source of each service, unless its tasks stay on the node with it.
+fn path_checks<'a>(
+    api: &Api,
+    state: &State,
+    stack: &'a StackSpec,
+    data: &DiscoveredVolumes,
+) -> Vec<PathCheck<'a>> {
     let mut checks = Vec::new();
-    for service in services {
-        let paths: BTreeSet<&str> = bind_sources(&service.template).collect();
+    for service in &stack.services {
+        let is_located = |path: &str| {
+            host_path::is_located(state, &stack.name, service, path)
+                || (service.settings.mode.is_single()
+                    && data.has_located(&host_path_name(&stack.name, Path::new(path))))
+        };
+        let mut paths: BTreeMap<&str, bool> = bind_sources(&service.template).collect();
+        paths.retain(|path, _| !is_located(path));
         if paths.is_empty() {
             continue;
         }
         let nodes = eligible_nodes(api, state, &service.template);
-        for path in paths {
+        for (path, is_created) in paths {
             checks.push(PathCheck {
                 service: &service.name,
                 path,
+                is_created,
                 nodes: nodes.clone(),
             });
         }
@@ -95,7 +115,10 @@ async fn query_missing_paths(api: &Api, checks: &[PathCheck<'_>]) -> BTreeMap<No
     }
     let queries = paths_by_node.into_iter().map(async |(node, paths)| {
         let paths = paths.into_iter().map(str::to_owned).collect();
-        let query = AgentRequest::LookForPaths(wire::LookForPaths { paths });
+        let query = AgentRequest::LookForPaths(wire::LookForPaths {
+            paths,
+            describe: false,
+        });
         match api.dispatcher.query_agent(node, query).await {
             Ok(AgentResponse::Paths(report)) => (node, report.missing),
             _ => (node, Vec::new()),
@@ -104,27 +127,26 @@ async fn query_missing_paths(api: &Api, checks: &[PathCheck<'_>]) -> BTreeMap<No
     join_all(queries).await.into_iter().collect()
 }
 
-/// Returns the bind mount sources to check. Skips those that are created on demand, and templated ones, which
+/// Returns the bind mount sources to check, each with whether it is created on demand. Skips templated ones, which
 /// differ by node.
-fn bind_sources(template: &TaskTemplate) -> impl Iterator<Item = &str> {
+fn bind_sources(template: &TaskTemplate) -> impl Iterator<Item = (&str, bool)> {
     let mounts = template.container.mounts.iter();
     mounts.filter_map(|mount| match &mount.kind {
-        MountKind::Bind {
-            source,
-            create: false,
-            ..
-        } if !source.contains("{{") => Some(source.as_str()),
+        MountKind::Bind { source, create, .. } if !source.contains("{{") => Some((source.as_str(), *create)),
         _ => None,
     })
 }
 
-fn format_warning(
-    service: &str,
-    path: &str,
-    lacking_nodes: &[Cow<'_, str>],
-    eligible_count: usize,
-) -> String {
-    if lacking_nodes.len() == eligible_count {
+fn format_warning(check: &PathCheck<'_>, lacking_nodes: &[Cow<'_, str>]) -> String {
+    let PathCheck { service, path, .. } = check;
+    if check.is_created {
+        return format!(
+            "service {service}: {path} does not exist on {}, so tasks there start with an empty directory: if they need \
+             its files, add a constraint for the nodes that have it",
+            lacking_nodes.join(", ")
+        );
+    }
+    if lacking_nodes.len() == check.nodes.len() {
         return format!(
             "service {service}: {path} does not exist on any eligible node, so its tasks will fail: create \
              the path on an eligible node"

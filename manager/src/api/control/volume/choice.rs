@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_core::ops::volume_copy::{self, Choice};
+use shoal_core::ops::volume_copy::{self, Choice, Sightings};
 use shoal_core::ops::volume_move;
 use shoal_core::scheduler::volumes::switched_volume;
 use shoal_core::state::State;
 use shoal_proto::id::NodeId;
+use shoal_proto::object::volume::host_path_in;
 use shoal_proto::wire;
 use tonic::{Request, Response};
 
@@ -41,7 +42,11 @@ pub(crate) async fn handle(
         from,
         allow_empty: request.empty,
     };
-    let seen = sightings(&api.dispatcher.list_all_volumes(&state, false).await);
+    super::paths::check_choice(api, &state, &choice).await?;
+    let seen = match names.iter().all(|name| host_path_in(name).is_some()) {
+        true => Sightings::new(),
+        false => sightings(&api.dispatcher.list_all_volumes(&state, false).await),
+    };
     let outcome = api
         .write(&context, |plan| {
             volume_copy::choose(plan, &choice, &seen).map_err(error::from_rejection)
@@ -50,7 +55,8 @@ pub(crate) async fn handle(
     wait_for_switch(api).await;
     let volumes = names
         .iter()
-        .filter_map(|name| outcome.state.volumes_named(name).next());
+        .flat_map(|name| outcome.state.volumes_named(name))
+        .filter(|volume| volume.node == choice.node);
     let services = volumes.flat_map(|volume| volume_move::services(&outcome.state, volume));
     // While scheduling is paused, no service changes.
     let services = services.filter(|_| !state.is_paused());

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use shoal_core::ops::PlanContext;
 use shoal_core::ops::access::name_pattern;
+use shoal_core::ops::host_path::LocatedPath;
 use shoal_core::ops::required_grant::RequiredGrant;
 use shoal_core::ops::service::privilege::existing_volume_access;
 use shoal_core::ops::volume_copy::{self, Sightings};
@@ -40,8 +41,8 @@ use crate::commit::WriteContext;
 use crate::dispatcher::volumes::{NodeVolumes, sightings};
 
 /// Time that a write waits for an unresponsive node. Longer than it takes to declare a node down.
-const UNRESPONSIVE_NODE_TIMEOUT: Duration = Duration::from_secs(14);
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const UNRESPONSIVE_NODE_TIMEOUT: Duration = Duration::from_secs(14);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The result of a discovery.
 #[derive(Debug, Clone, Default)]
@@ -52,6 +53,7 @@ pub(crate) struct DiscoveredVolumes {
     unused: Vec<Arc<Volume>>,
     sightings: Sightings,
     pins: VolumePins,
+    pub(super) paths: Vec<LocatedPath>,
     /// Warnings about other containers that write to the services' volumes, and about nodes that were not searched.
     pub(crate) warnings: Vec<String>,
 }
@@ -62,7 +64,7 @@ pub(crate) struct DiscoveredVolumes {
 /// Fails if an eligible, unresponsive node that is not yet down could hold one of the volumes, because starting a task
 /// with an empty volume cannot be undone. Also fails if a volume exists with other driver options, or on more
 /// nodes than the service has replicas, or if it gives host access that is not permitted.
-pub(crate) async fn discover(
+pub(super) async fn discover(
     api: &Api,
     context: &WriteContext,
     services: &[ServiceSpec],
@@ -131,6 +133,7 @@ pub(crate) async fn discover(
         unused,
         sightings: sightings(&inventory.0),
         pins,
+        paths: Vec::new(),
         warnings,
     })
 }
@@ -526,6 +529,23 @@ fn ambiguous_volume_error(service: &str, name: &str, nodes: &str) -> Status {
 }
 
 impl DiscoveredVolumes {
+    /// Returns the nodes that this request gives to the service's volumes.
+    pub(super) fn nodes_of(&self, service: &ServiceSpec) -> Vec<NodeId> {
+        let is_mounted = |name: &str| named_volumes(&service.template).any(|own| own == name);
+        let found = self.found.iter().filter(|(name, _)| is_mounted(name));
+        let pinned = self
+            .pins
+            .get(&service.name)
+            .into_iter()
+            .flat_map(|pin| &pin.nodes);
+        found.map(|(_, node)| node).chain(pinned).copied().collect()
+    }
+
+    /// Returns whether this request has found the node of a host path's record.
+    pub(crate) fn has_located(&self, name: &str) -> bool {
+        self.paths.iter().any(|path| path.name == name)
+    }
+
     /// Adds records for the discovered volumes to `transaction`, so that tasks are scheduled on the nodes that have
     /// their data.
     pub(crate) fn adopt(&self, plan: &mut PlanContext<'_>, transaction: &mut Transaction) {
@@ -535,6 +555,9 @@ impl DiscoveredVolumes {
                 continue;
             }
             transaction.put(volume_copy::adopted(plan, name, *node, &self.sightings));
+        }
+        for path in &self.paths {
+            path.record(plan, transaction);
         }
         for volume in &self.unused {
             if let Some(fresh) = volume_copy::reclaim(plan, volume, &self.sightings) {

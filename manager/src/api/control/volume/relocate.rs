@@ -1,10 +1,11 @@
-//! Handles `MoveVolumes`: validates the volumes on their nodes and records the move. A background job on the
-//! leader then copies the data.
+//! Handles `MoveVolumes`: validates the volumes on their nodes, gets their services' images to the destination, and
+//! records the move. A background job on the leader then copies the data.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_core::ops::volume_move;
+use shoal_core::ops::image_prune::supports_image_requests;
+use shoal_core::ops::{host_path, volume_move};
 use shoal_core::state::{State, Transaction};
 use shoal_proto::id::{NodeId, VolumeId};
 use shoal_proto::level;
@@ -40,6 +41,9 @@ pub(crate) async fn handle(
     if state.level() < LEVEL_MIN {
         let message = level::upgrade_needed("`shoal volume move`", LEVEL_MIN);
         return Err(Status::failed_precondition(message));
+    }
+    for name in &names {
+        host_path::check_is_volume(name, "move").map_err(error::from_rejection)?;
     }
     // Resolve each name to one volume record.
     let from = (!request.from.is_empty())
@@ -77,6 +81,9 @@ pub(crate) async fn handle(
             volumes.retain(|volume| needs_copy(volume, to.id));
             volume_move::begin(state, &volumes, &to, request.remove_source).map_err(error::from_rejection)
         };
+        if !begin(&state)?.changes.is_empty() {
+            fetch_images(api, &state, &volumes, &to).await?;
+        }
         api.write(&context, |plan| begin(plan.state)).await?
     };
     let services = volumes
@@ -89,6 +96,35 @@ pub(crate) async fn handle(
         service_ids: services.into_iter().collect(),
         warnings,
     }))
+}
+
+/// Gets the images of the tasks that a move stops to its destination, so that they are not down during a pull.
+async fn fetch_images(api: &Api, state: &State, volumes: &[Arc<Volume>], to: &Node) -> Result<(), Status> {
+    let moving = volumes
+        .iter()
+        .filter(|volume| needs_copy(volume, to.id) && supports_image_requests(to));
+    let tasks = moving.flat_map(|volume| volume_move::users(state, volume));
+    let active = tasks.filter(|task| task.plan.desired.wants_to_run());
+    let services: BTreeSet<_> = active.map(|task| task.plan.service).collect();
+    for service in services.into_iter().filter_map(|id| state.service(id)) {
+        let Some(revision) = state.revision(service.revision) else {
+            continue;
+        };
+        let (dispatcher, image) = (&api.dispatcher, revision.template.container.image_reference());
+        let found = dispatcher.look_for_image(&[to.id], &image).await;
+        if found.values().any(|found| found.present) || dispatcher.pull_image(revision, to.id).await {
+            continue;
+        }
+        dispatcher.copy_image(revision, to.id).await.map_err(|cause| {
+            Status::failed_precondition(format!(
+                "nothing was moved, because node {0} can neither pull nor copy the image {image} of service {1} \
+                 ({cause}): run `docker pull` or `docker load` on {0}, and try again",
+                to.name(),
+                service.name
+            ))
+        })?;
+    }
+    Ok(())
 }
 
 /// Returns false for a volume that is already on the destination, as after a repeated command. That command

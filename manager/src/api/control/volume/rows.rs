@@ -5,11 +5,19 @@
 //! `answered` is true if the node responded, and `hostname` is empty if the node was removed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
 
+use shoal_core::ops::volume_move;
+use shoal_core::scheduler::data::TaskData;
+use shoal_core::state::predicates::host_path_owner;
 use shoal_core::state::{State, fold_name};
 use shoal_proto::id::NodeId;
+use shoal_proto::object::service::Service;
 use shoal_proto::object::stack::NAMESPACE_LABEL;
 use shoal_proto::object::task::Task;
+use shoal_proto::object::volume::{FoundCopy, Volume, host_path_in, host_path_name};
+use shoal_proto::spec::container::Mount;
 use shoal_proto::suggest::suggest_names;
 use shoal_proto::wire;
 use tonic::Status;
@@ -43,12 +51,10 @@ pub(crate) fn gap(result: &Result<wire::VolumeReport, String>) -> Option<String>
 pub(crate) fn rows(state: &State, node_volumes: NodeVolumes) -> Vec<wire::VolumeRow> {
     let mut rows = BTreeMap::<(String, NodeId), wire::VolumeRow>::new();
     for volume in state.volumes() {
-        let service = state.service(volume.service);
-        let service = service.filter(|service| service.removed_at.is_none());
         let row = wire::VolumeRow {
             answered: node_volumes.get(&volume.node).is_some_and(Result::is_ok),
             known: Some(volume.as_ref().into()),
-            service_name: service.map(|service| service.name.clone()).unwrap_or_default(),
+            service_name: service_names(state, volume).join(","),
             ..empty_row(state, &volume.name, volume.node)
         };
         rows.insert((volume.name.clone(), volume.node), row);
@@ -60,7 +66,10 @@ pub(crate) fn rows(state: &State, node_volumes: NodeVolumes) -> Vec<wire::Volume
                 .entry(key)
                 .or_insert_with(|| empty_row(state, &reported.name, node));
             entry.answered = true;
-            entry.stack_name = reported.labels.get(NAMESPACE_LABEL).cloned().unwrap_or_default();
+            if let Some(stack) = reported.labels.get(NAMESPACE_LABEL) {
+                entry.stack_name.clone_from(stack);
+            }
+            entry.is_stale = entry.known.is_none() && is_left_behind(state, &reported, node);
             entry.seen = Some(reported);
         }
     }
@@ -69,12 +78,63 @@ pub(crate) fn rows(state: &State, node_volumes: NodeVolumes) -> Vec<wire::Volume
     rows
 }
 
+/// Returns the owning service of a volume, or all services that a host path ties to its node.
+fn service_names<'s>(state: &'s State, volume: &'s Volume) -> Vec<&'s str> {
+    let mut services: Vec<&Service> = Vec::new();
+    if volume.host_path().is_some() {
+        services.extend(volume_move::services(state, volume).map(|(service, _)| service));
+    }
+    if services.is_empty() {
+        // The record of an anonymous volume or a host path passes to the next service of the same name.
+        let owner = match &volume.origin {
+            Some(origin) => state.service_named(&origin.service),
+            None => state.service(volume.service),
+        };
+        services.extend(
+            owner
+                .map(AsRef::as_ref)
+                .filter(|it: &&Service| it.removed_at.is_none()),
+        );
+    }
+    let mut names: Vec<_> = services
+        .into_iter()
+        .map(|service| service.name.as_str())
+        .collect();
+    names.sort_unstable();
+    names
+}
+
+/// Returns the stack of an anonymous volume or a host path, which may have no label.
+fn stack_of<'s>(state: &'s State, name: &str) -> Option<&'s str> {
+    let mut records = state.volumes_named(name);
+    let (origin, owner) = records.find_map(|volume| volume.origin.as_ref().zip(volume.owner()))?;
+    if owner != origin.service {
+        return Some(owner);
+    }
+    Some(&state.stack(state.service_named(owner)?.stack?)?.name)
+}
+
+/// Returns whether a move or a choice has replaced a copy that has no record.
+fn is_left_behind(state: &State, reported: &wire::VolumeSeen, node: NodeId) -> bool {
+    let mark = FoundCopy::from_text(reported.mark.as_deref()).mark();
+    mark.is_some_and(|mark| {
+        let is_later = |volume: &Arc<Volume>| {
+            let identity = volume.identity();
+            volume.node != node
+                && identity.lineage == mark.identity.lineage
+                && identity.since > mark.identity.since
+        };
+        mark.is_superseded || state.volumes_named(&reported.name).any(is_later)
+    })
+}
+
 fn empty_row(state: &State, name: &str, node: NodeId) -> wire::VolumeRow {
     let hostname = state.node(node).map(|node| node.name().into_owned());
     wire::VolumeRow {
         name: name.to_owned(),
         node_id: node.to_string(),
         hostname: hostname.unwrap_or_default(),
+        stack_name: stack_of(state, name).unwrap_or_default().to_owned(),
         ..wire::VolumeRow::default()
     }
 }
@@ -84,12 +144,15 @@ pub(crate) fn matches_filters(filters: &Filters, row: &wire::VolumeRow) -> bool 
     let labels = reported
         .map(|reported| reported.labels.clone())
         .unwrap_or_default();
-    let driver = reported.map_or("local", |reported| reported.driver.as_str());
+    let default_driver = host_path_in(&row.name).map_or("local", |_| "");
+    let driver = reported.map_or(default_driver, |reported| reported.driver.as_str());
     let is_node =
         |node: &str| fold_name(node) == fold_name(&row.hostname) || refs::is_partial_id(&row.node_id, node);
     filters.matches_name("name", &row.name)
         && filters.matches("node", is_node)
-        && filters.matches("service", |service| service == row.service_name)
+        && filters.matches("service", |service| {
+            row.service_name.split(',').any(|name| name == service)
+        })
         && filters.matches("stack", |stack| stack == row.stack_name)
         && filters.matches("driver", |value| value == driver)
         && filters.matches_labels("label", &labels)
@@ -152,16 +215,60 @@ pub(crate) fn select_one(
     }
 }
 
-/// Returns the name of the first task on `node` that mounts the volume and has not ended.
+/// Returns the name of the first task that has not ended, and uses the volume or host path on `node`.
 pub(crate) fn mounting_task(state: &State, name: &str, node: NodeId) -> Option<String> {
-    let mounts = |task: &&std::sync::Arc<Task>| {
-        let template = state.template_of(task);
+    let record = state.volumes_named(name).find(|volume| volume.node == node);
+    let mounts = |task: &&Arc<Task>| {
+        let Some((data, service)) = TaskData::of(state, task).zip(state.service(task.plan.service)) else {
+            return false;
+        };
+        let is_named = |mount: &Mount| match mount.host_path() {
+            Some(path) => host_path_name(host_path_owner(state, service), Path::new(path)) == name,
+            None => mount.volume() == Some(name),
+        };
         !task.status.state.is_terminal()
-            && template.is_some_and(|template| {
-                let mut mounts = template.container.mounts.iter();
-                mounts.any(|mount| mount.volume() == Some(name))
-            })
+            && (data.template.container.mounts.iter().any(is_named)
+                || task.status.mounts.iter().any(|mount| mount.source == name)
+                || record.is_some_and(|record| data.uses(record)))
     };
     let task = state.tasks_on_node(node).find(mounts)?;
     Some(task_name(state, task))
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::id::VolumeId;
+    use shoal_proto::object::volume::{CopyIdentity, CopyMark};
+    use shoal_proto::time::Timestamp;
+
+    use super::*;
+
+    #[test]
+    fn a_superseded_copy_without_a_record_is_stale() {
+        let since = Timestamp::from_ms(1);
+        let (id, node) = (VolumeId::new(since, 1), NodeId::new(since, 2));
+        for is_superseded in [false, true] {
+            let identity = CopyIdentity {
+                lineage: id,
+                data: id,
+                since,
+            };
+            let volume = wire::VolumeSeen {
+                mark: Some(
+                    CopyMark {
+                        identity,
+                        is_superseded,
+                    }
+                    .to_string(),
+                ),
+                ..wire::VolumeSeen::default()
+            };
+            let report = wire::VolumeReport {
+                volumes: vec![volume],
+                ..wire::VolumeReport::default()
+            };
+            let rows = rows(&State::default(), [(node, Ok(report))].into());
+            assert_eq!(rows[0].is_stale, is_superseded);
+        }
+    }
 }

@@ -58,8 +58,8 @@ pub(super) async fn warnings(
             warnings.extend(writers.map(|user| {
                 format!(
                     "container {} on node {} mounts volume {} read-write, and is not a task of this cluster: stop \
-                     it, because two writers can corrupt the data. New tasks start beside it, unless it is a Swarm \
-                     task or in the Compose project of the stack's name",
+                     it, because two writers can corrupt the data. A new service that writes to a local volume waits \
+                     for that, and so does any task beside a Swarm task or the Compose project of the stack's name",
                     user.container,
                     node_name(state, *node),
                     volume.name

@@ -3,7 +3,8 @@
 //! the node that has their data.
 
 use futures::StreamExt as _;
-use shoal_core::ops::{PlanContext, volume_copy, volume_move};
+use shoal_core::ops::{PlanContext, host_path, volume_copy, volume_move};
+use shoal_core::scheduler::data::TaskData;
 use shoal_core::state::State;
 use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::spec::constraint;
@@ -25,6 +26,7 @@ pub(crate) async fn backup(
     request: Request<wire::BackupVolumeRequest>,
 ) -> RpcResult<ResponseStream<wire::VolumePiece>> {
     let (caller, request) = split_request(request)?;
+    host_path::check_is_volume(&request.name, "back up").map_err(error::from_rejection)?;
     let row = resolve(api, &request.name, &request.node).await?;
     // The hooks are commands that run in a task, like an exec. Their text may contain passwords, so the audit
     // log gets only the flags.
@@ -66,6 +68,7 @@ pub(crate) async fn restore(
             "the first message must specify the volume to restore",
         ));
     };
+    host_path::check_is_volume(&start.name, "restore").map_err(error::from_rejection)?;
     let action = format!("volume restore {}", start.name);
     let context = WriteContext::new(&caller, &start.request_id, action)?;
     api.authorize_restore(&caller, &context, &start).await?;
@@ -162,6 +165,9 @@ fn mounting_service(state: &State, name: &str) -> Option<ServiceId> {
             && revision.is_some_and(|revision| {
                 let mut mounts = revision.template.container.mounts.iter();
                 mounts.any(|mount| mount.volume() == Some(name))
+                    || TaskData::of_revision(state, revision)
+                        .volumes()
+                        .any(|own| own == name)
             })
     };
     state.services().find(mounts).map(|service| service.id)
