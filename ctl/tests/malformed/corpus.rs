@@ -216,14 +216,6 @@ pub(crate) const FILES: &[(&str, &str)] = &[
         "expected [source:]",
     ),
     (
-        "services: {web: {image: x, volumes: ['./none:/x:ro']}}\n",
-        "cannot be read on this machine",
-    ),
-    (
-        "services: {web: {image: x, volumes: ['.:/x']}}\n",
-        "contains the whole project",
-    ),
-    (
         "services: {web: {image: x, volumes: ['/a:b']}}\n",
         "not an absolute path",
     ),

@@ -384,7 +384,7 @@ fn only(wanted: &'static str, response: Vec<u8>) -> impl Fn(&str) -> Result<Vec<
     move |method| {
         Ok(match method {
             "GetClusterStatus" => wire::ClusterStatus {
-                level: 3,
+                level: 4,
                 ..Default::default()
             }
             .encode_to_vec(),

@@ -127,6 +127,21 @@ async fn a_deploy_that_would_lack_data_is_refused() {
 }
 
 #[tokio::test]
+async fn a_path_that_can_be_neither_shipped_nor_a_volume_is_refused() {
+    for (mount, message) in [
+        ("./none:/x:ro", "cannot be read on this machine"),
+        (".:/x", "contains the whole project"),
+    ] {
+        for command in [DEPLOY, "stack check"] {
+            let (folder, output) = run_with(mount, command, wire::ListVolumesResponse::default()).await;
+            assert_exit(&output, USAGE, message);
+            let sent = backup::received::<wire::DeployStackRequest>(&folder, "DeployStack");
+            assert!(sent.is_none_or(|request| request.dry_run));
+        }
+    }
+}
+
+#[tokio::test]
 async fn removing_the_stack_with_its_volumes_keeps_the_data() {
     let (folder, output) = run_with(
         "./d:/data",

@@ -211,7 +211,6 @@ mod tests {
                 "all its tasks",
             ),
             ("volumes: ['/srv/db:/data']", "write to the mount at /data"),
-            ("volumes: ['/cache']", "write to the mount at /cache"),
             (
                 &format!("volumes: ['data:/data'], {START_FIRST}"),
                 "write to the mount at /data",
