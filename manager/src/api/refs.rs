@@ -11,6 +11,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use shoal_core::ops::content::ContentId;
+use shoal_core::orchestrator::writer;
 use shoal_core::state::{State, fold_name};
 use shoal_proto::id::StackId;
 use shoal_proto::object::content::Content;
@@ -169,8 +170,23 @@ pub(crate) fn service_or_removed(state: &State, reference: &str) -> Result<Arc<S
     let named = state.service_named(reference);
     match named.or_else(|| state.service(reference.parse().ok()?)) {
         Some(service) => Ok(Arc::clone(service)),
-        None => scan_services(state, reference),
+        None => {
+            scan_services(state, reference).or_else(|error| removed_writer(state, reference).ok_or(error))
+        }
     }
+}
+
+/// Returns the removed service of this name whose task may still write to shared storage. It keeps its name for the
+/// command that ends that wait.
+fn removed_writer(state: &State, name: &str) -> Option<Arc<Service>> {
+    let mut named = state
+        .services()
+        .filter(|service| fold_name(&service.name) == fold_name(name));
+    let is_writing = |service: &&Arc<Service>| {
+        let mut tasks = state.tasks_of_service(service.id);
+        tasks.any(|task| writer::may_write(state, task))
+    };
+    named.find(is_writing).cloned()
 }
 
 /// Resolves a reference to an operator. A name that has been reused selects the operator that is not revoked, or
