@@ -86,7 +86,7 @@ pub struct AssignedTask {
     /// Whether to try a pull of an image that is named by its tag, even if the node has it. Never written to disk.
     #[serde(skip)]
     pub refresh_image: bool,
-    /// The ports on which the task must listen before it is ready, unless it has a health check.
+    /// The ports on which the task must listen before it is ready.
     #[serde(default)]
     pub awaited_ports: Option<AwaitedPorts>,
     /// How long after its start a task that has never been healthy is not stopped for that.

@@ -1,13 +1,9 @@
 //! Marks that change the way in which Shoal treats the data at a path of a service's containers.
 
-mod check;
-
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-
-pub use check::{DataMarkError, drop_outdated, validate};
 
 /// An operator's statement about the data at one path.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

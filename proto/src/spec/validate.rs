@@ -4,8 +4,11 @@
 //! These checks need only the spec. Conflicts with the names and ports of other services are detected where
 //! the change is applied.
 
+pub mod data;
+
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::data::DataMarkError;
 use crate::limits::{LEASE_MS, LIST_ENTRIES_MAX, REPLICAS_MAX, SERVICE_NAME_MAX};
 use crate::object::backup;
 use crate::object::service::{
@@ -18,7 +21,6 @@ use crate::spec::separation::SEPARATIONS_MAX;
 
 use crate::spec::backup::BackupSpecError;
 use crate::spec::constraint::{self, ConstraintError, SeparationError, SpreadError};
-use crate::spec::data::{self, DataMarkError};
 use crate::spec::placeholder::{UnknownPlaceholder, parse_segments};
 use crate::spec::release::{self, ReleaseError};
 use crate::spec::route::{self, RouteError};

@@ -146,7 +146,7 @@ fn blank_header(kind: PathKind) -> Header {
     header.set_uid(0);
     header.set_gid(0);
     header.set_size(0);
-    header.set_mtime(jiff::Timestamp::now().as_second().unsigned_abs());
+    header.set_mtime(shoal_client::clock::now().as_ms() / 1000);
     header
 }
 

@@ -37,7 +37,7 @@ use crate::orchestrator::update::new_rollout;
 use crate::ports::{self, PortRollback};
 use crate::settings::{self, restrictions};
 use crate::state::{State, Transaction, template_digest};
-use shoal_proto::spec::data;
+use shoal_proto::spec::validate::data;
 use shoal_proto::spec::validate::{validate, validate_change};
 
 /// The context of a request to change a service.

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use super::{DataMark, DataScope};
 use crate::object::service::{ServiceSettings, ServiceSpec};
 use crate::spec::container::{ContainerSpec, MountKind};
+use crate::spec::data::{DataMark, DataScope};
 
 /// The maximum number of marks of a service.
 const MARKS_MAX: usize = 64;
