@@ -559,8 +559,7 @@ impl World {
             container_plan.map(|planned| planned.expect("the simulation's templates are valid"));
         let result = match (action, &host.prepare_error) {
             (TaskAction::Prepare(_), Some(error)) => JobOutcome::Failed(error.clone()),
-            _ if self.is_scripted => host.perform_with_volumes(action, container_plan),
-            _ => host.engine.perform(action, container_plan),
+            _ => host.perform(action, container_plan),
         };
         self.oracle.ground_truth.record_action(action, &result);
         self.count_pull(action, &result);

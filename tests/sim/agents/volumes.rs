@@ -11,40 +11,21 @@ use shoal_agent::volumes::{self, VolumeError};
 use super::Agent;
 
 impl Agent {
-    /// Performs an action, unless the task must wait for its volumes. Like Docker, creates a missing volume empty.
-    pub(super) fn perform_with_volumes(
-        &mut self,
-        action: &TaskAction,
-        plan: Option<ContainerPlan>,
-    ) -> JobOutcome {
-        if let Err(error) = self.check_volumes(action) {
-            if let TaskAction::Start(_, container) = action {
-                self.engine.remove(container).ok();
-            }
-            return JobOutcome::Deferred(error.to_string());
-        }
-        for volume in plan.iter().flat_map(|plan| &plan.volumes) {
-            if self.engine.files(&volume.name).is_none() {
-                self.engine.put_files(&volume.name, &[]);
-            }
-        }
-        self.engine.perform(action, plan)
-    }
-
-    fn check_volumes(&mut self, action: &TaskAction) -> Result<(), VolumeError> {
-        let (TaskAction::Prepare(task) | TaskAction::Start(task, _)) = action else {
-            return Ok(());
+    /// Performs an action with the executor's checks of the task's data. Like the executor, they use the assignment
+    /// with which the job began.
+    pub(super) fn perform(&mut self, action: &TaskAction, plan: Option<ContainerPlan>) -> JobOutcome {
+        let task = action.task();
+        let is_checked = matches!(action, TaskAction::Prepare(_) | TaskAction::Start(..));
+        let Some(input) = self.job_inputs.get(&task).filter(|_| is_checked).cloned() else {
+            return self.engine.perform_on(action, plan, &self.local, &self.node_info);
         };
-        let Some(assigned) = self.job_inputs.get(task).cloned() else {
-            return Ok(());
+        let current = self.local.assignments.tasks.insert(task, input);
+        let outcome = self.engine.perform_on(action, plan, &self.local, &self.node_info);
+        match current {
+            Some(current) => self.local.assignments.tasks.insert(task, current),
+            None => self.local.assignments.tasks.remove(&task),
         };
-        let cluster = self.node_info.cluster;
-        self.call(async |engine| volumes::check_copies(engine, cluster, &assigned.expected_copies).await)?;
-        let missing = assigned
-            .required_volumes
-            .iter()
-            .find(|name| self.engine.files(name).is_none());
-        missing.map_or(Ok(()), |name| Err(VolumeError::Missing(name.clone())))
+        outcome
     }
 
     pub(crate) fn remove_volume(&mut self, name: &str) -> Result<(), VolumeError> {
