@@ -1,7 +1,8 @@
 //! Checks G7: Shoal never deletes the newest data that survived the faults, and uses it or waits, unless the operator
 //! chose otherwise.
 //!
-//! A *story* is one line of events in the life of a database with one volume, on three hosts.
+//! A *story* is one line of events in the life of a database on three hosts. Its data is in a named volume, or in
+//! another [place](story::Place).
 //!
 //! ```text
 //! data save move:2 write backup recover follow:1
@@ -19,8 +20,11 @@ mod bucket;
 mod commands;
 mod controllers;
 mod events;
+mod hosts;
+mod lease;
 mod model;
 mod site;
+mod storage;
 mod story;
 
 use std::collections::BTreeMap;
@@ -36,6 +40,8 @@ use crate::trace::TraceMode;
 
 /// A sample has one story for this many cases of the other guarantees.
 const CASES_PER_STORY: usize = 4;
+/// It adds one story about another place for this many about a named volume.
+const STORIES_PER_OTHER_PLACE: usize = 4;
 
 /// Replays the story in `words` with its trace. Without words, runs the named stories and a sample.
 pub(super) fn check(options: &Options, words: &[String]) -> bool {
@@ -46,10 +52,13 @@ pub(super) fn check(options: &Options, words: &[String]) -> bool {
     }
     let (started, count) = (Instant::now(), options.cases / CASES_PER_STORY);
     let random = (0..count).map(|index| story::random((options.sample * count + index) as u64));
+    let count = count / STORIES_PER_OTHER_PLACE;
+    let elsewhere = (0..count).map(|index| story::random_elsewhere((options.sample * count + index) as u64));
     let stories: Vec<String> = NAMED
         .iter()
         .map(|text| (*text).to_owned())
         .chain(random)
+        .chain(elsewhere)
         .collect();
     let failures = in_parallel(stories.len(), |index| {
         Some((play(&stories[index], TraceMode::Off)?, index))

@@ -5,7 +5,7 @@ use shoal_core::explain::{ExplainContext, Explanation};
 use super::events::SETTLE_MS;
 use super::model::Journal;
 use super::site::{Reply, SERVICE, Site, refuse_if};
-use super::story::HOSTS;
+use super::story::{HOSTS, Place};
 
 impl Site<'_> {
     /// Returns `None` unless the service should be running.
@@ -36,12 +36,8 @@ impl Site<'_> {
         lines.join("\n            ")
     }
 
-    pub(super) fn follow_advice(&mut self, position: usize) {
-        self.await_detection();
-        self.settle(SETTLE_MS);
-        if self.explanation().is_none() || self.run_until(|site| site.serving_host().is_some()) {
-            return;
-        }
+    /// Returns the fixes that the operator can paste now.
+    fn offers(&self) -> Vec<String> {
         let mut fixes = self.explanation().unwrap_or_default().fixes;
         // These need a host that is down, or send the operator to a listing that is empty.
         fixes.retain(|fix| fix.changes.is_empty() && !fix.description.contains("once that is back"));
@@ -52,15 +48,29 @@ impl Site<'_> {
                 .any(|command| command.starts_with("shoal service rollback"))
         });
         fixes.retain(|fix| !(self.bucket.is_empty() && fix.description.contains("shoal backup ls")));
-        let offers: Vec<String> = fixes
+        // A mark ends the wait by declaring that the files are no data, after which G7 does not apply.
+        fixes.retain(|fix| !fix.commands.concat().contains("--data-add"));
+        fixes
             .iter()
             .filter(|fix| !fix.commands.is_empty())
             .map(|fix| fix.commands.join(" && "))
-            .collect();
+            .collect()
+    }
+
+    pub(super) fn follow_advice(&mut self, position: usize) {
+        self.await_detection();
+        self.settle(SETTLE_MS);
+        if self.explanation().is_none() || self.run_until(|site| site.serving_host().is_some()) {
+            return;
+        }
+        self.forbid(self.story.has_lease, "a service with a lease does not fail over");
+        let offers = self.offers();
         let is_offered = |text: &str| offers.iter().any(|offer| offer.contains(text));
         if let Some(host) = self
             .reachable_live_host()
-            .filter(|host| self.disk(*host).is_some())
+            .filter(|host| self.disk(*host).is_some() && !self.is_drained(*host))
+            // The writer of shared storage may have been succeeded by one whose start nobody has seen.
+            .filter(|_| !self.story.place.is_shared())
         {
             self.forbid(
                 !self.was_recovered && self.model.is_written,
@@ -121,6 +131,21 @@ impl Site<'_> {
         let from = value("--from").and_then(named);
         match words[..] {
             [":", ..] => Ok(()),
+            ["shoal", "volume", "use", ..] if self.story.place == Place::HostPath => {
+                // The advice leaves it to the operator to copy the files, or to restore them.
+                let source = from
+                    .filter(|from| self.is_up(*from))
+                    .and_then(|from| self.disk(from));
+                self.fill(host?, &source.unwrap_or_else(|| Journal("w0 ".to_owned())));
+                self.use_copy(host?, from, false)
+            }
+            ["shoal", "volume", "move", ..] => {
+                let to = value("--to").and_then(named).ok_or("the command names no node")?;
+                self.move_volume(to, false)
+            }
+            ["shoal", "service", "scale", "db=0"] => self.scale(0),
+            ["shoal", "service", "scale", "db=1"] => self.scale(1),
+            ["shoal", "service", "update", "--interrupt", SERVICE] => self.interrupt(),
             ["shoal", "volume", "use", ..] => self.use_copy(host?, from, words.contains(&"--empty")),
             ["shoal", "volume", "rm", ..] => self.remove_volume(host?),
             ["shoal", "volume", "backup", ..] => {

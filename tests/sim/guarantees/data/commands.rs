@@ -2,6 +2,8 @@
 
 use shoal_core::ops::backup::{request, run};
 use shoal_core::ops::housekeeping::delete_node;
+use shoal_core::ops::service::revise;
+use shoal_core::ops::service::rollout_action::apply_rollout_action;
 use shoal_core::ops::service::stop::RunState;
 use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
 use shoal_core::ops::stack::{RequestMode, StackCaller, remove, stop};
@@ -14,13 +16,14 @@ use shoal_proto::object::cluster::{Cluster, Recovery, Restore};
 use shoal_proto::object::node::{NodeState, NodeStatus};
 use shoal_proto::object::service::{SchedulingMode, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_proto::object::stack::{Stack, StackSpec};
+use shoal_proto::object::update::RolloutAction;
 use shoal_proto::spec::backup::{DEFAULT_TIMEOUT_MS, VolumeBackup};
 
+use super::lease::LEASE_MS;
 use super::model::Journal;
-use super::site::{Reply, SERVICE, Site, TARGET, VOLUME, refuse_if};
-use super::story::HOSTS;
-use crate::guarantees::case::Storage;
-use crate::guarantees::spec::mount;
+use super::site::{Reply, SERVICE, STACK, Site, TARGET, VOLUME, refuse_if};
+use super::storage::data_mount;
+use super::story::{HOSTS, Place};
 use crate::managers::{Origin, PendingProposal};
 use crate::services::IMAGES;
 
@@ -48,7 +51,7 @@ impl Site<'_> {
             .container
             .labels
             .insert("version".to_owned(), self.world.now.to_string());
-        template.container.mounts.push(mount(Storage::Volume));
+        template.container.mounts.extend(data_mount(self.story.place));
         let backup = VolumeBackup {
             volume: VOLUME.to_owned(),
             target: TARGET.to_owned(),
@@ -59,11 +62,12 @@ impl Site<'_> {
         };
         let settings = ServiceSettings {
             mode: SchedulingMode::Replicated { replicas: 1 },
-            backups: vec![backup],
+            backups: Vec::from_iter((self.story.place == Place::NamedVolume).then_some(backup)),
+            lease_ms: if self.story.has_lease { LEASE_MS } else { 0 },
             ..ServiceSettings::default()
         };
         StackSpec {
-            name: "shop".to_owned(),
+            name: STACK.to_owned(),
             services: vec![ServiceSpec {
                 name: SERVICE.to_owned(),
                 settings,
@@ -132,8 +136,43 @@ impl Site<'_> {
         })
     }
 
+    /// Scales the database, and waits for a stop like the command.
+    pub(super) fn scale(&mut self, replicas: u64) -> Reply {
+        let id = self
+            .state()
+            .service_named(SERVICE)
+            .ok_or("there is no service")?
+            .id;
+        self.request(|plan| Ok(revise::scale(&mut plan.revise_as(OPERATOR), id, replicas)?.transaction))?;
+        let is_idle = |site: &Self| !(0..HOSTS).any(|host| site.is_up(host) && site.is_running(host));
+        refuse_if(
+            replicas == 0 && !self.run_until(is_idle),
+            "the service does not stop",
+        )
+    }
+
+    /// Switches the unreachable hosts off, as the advice demands, and then declares that their writers have ended.
+    pub(super) fn interrupt(&mut self) -> Reply {
+        for host in 0..HOSTS {
+            if !self.is_up(host) {
+                self.power_off(host);
+            }
+        }
+        let id = self
+            .state()
+            .service_named(SERVICE)
+            .ok_or("there is no service")?
+            .id;
+        self.request(|plan| {
+            Ok(
+                apply_rollout_action(&mut plan.revise_as(OPERATOR), id, RolloutAction::Interrupt)?
+                    .transaction,
+            )
+        })
+    }
+
     pub(super) fn move_volume(&mut self, to: usize, remove_source: bool) -> Reply {
-        let mut records: Vec<_> = self.state().volumes_named(VOLUME).cloned().collect();
+        let mut records: Vec<_> = self.state().volumes_named(&self.volume).cloned().collect();
         let is_taken = self.disk(to).is_some() || records.iter().any(|volume| volume.node == self.node(to));
         refuse_if(is_taken, "the destination has the volume")?;
         records.retain(|volume| !volume.is_spare() && self.state().node(volume.node).is_some());
@@ -167,12 +206,18 @@ impl Site<'_> {
             is_used || self.state().volumes().any(|volume| volume.copying().is_some()),
             "the volume is in use",
         )?;
-        let transaction = volume_copy::removed(self.state(), VOLUME, node);
+        let transaction = volume_copy::removed(self.state(), &self.volume, node);
         refuse_if(
             transaction.is_empty() && self.disk(host).is_none(),
             "there is no such volume",
         )?;
-        let has_mark = |host: usize| self.world.agents[host].engine.found_copy(VOLUME).mark().is_some();
+        let has_mark = |host: usize| {
+            self.world.agents[host]
+                .engine
+                .found_copy(&self.volume)
+                .mark()
+                .is_some()
+        };
         let is_last_trace = !has_mark(host) && !self.reachable_live_host().is_some_and(has_mark);
         if self.state().node(node).is_some() {
             self.check_idle(host)?;
@@ -198,12 +243,12 @@ impl Site<'_> {
         self.commit(transaction);
         self.removed.insert(host);
         self.world.unplug(host);
-        self.world.cut_power(host);
+        self.power_off(host);
         self.wipe(host)
     }
 
     pub(super) fn use_copy(&mut self, host: usize, from: Option<usize>, allow_empty: bool) -> Reply {
-        let (names, seen) = ([VOLUME.to_owned()], self.sightings(|_| true));
+        let (names, seen) = ([self.volume.clone()], self.sightings(|_| true));
         let choice = Choice {
             names: &names,
             node: self.node(host),
@@ -217,15 +262,15 @@ impl Site<'_> {
 
     /// Restores with `--replace`. Unless the command warns otherwise, the operator expects the service to use the result.
     pub(super) fn restore(&mut self, host: usize, content: &Journal, switch: bool) -> Reply {
-        let node = self.node(host);
-        volume_move::check_no_move(self.state(), VOLUME).map_err(|error| error.message)?;
-        let transaction = volume_copy::restored(&mut self.plan_context(), VOLUME, node, switch)
+        let (node, name) = (self.node(host), self.volume.clone());
+        volume_move::check_no_move(self.state(), &self.volume).map_err(|error| error.message)?;
+        let transaction = volume_copy::restored(&mut self.plan_context(), &name, node, switch)
             .map_err(|error| error.message)?;
         self.receive(host, content)?;
         self.commit(transaction);
         self.was_restored = true;
         if let Some(warning) =
-            volume_copy::unused_restore_warning(self.state(), VOLUME, node).filter(|_| !switch)
+            volume_copy::unused_restore_warning(self.state(), &self.volume, node).filter(|_| !switch)
         {
             self.log(|_| format!("  warning: {warning}"));
             return Ok(());

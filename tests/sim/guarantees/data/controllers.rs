@@ -9,10 +9,10 @@ use shoal_core::ops::volume_copy::{self, Sightings, SurveyTrigger};
 use shoal_core::ops::volume_move;
 use shoal_core::schedule::PeriodicCalendar;
 use shoal_proto::id::{NodeId, VolumeId};
-use shoal_proto::object::volume::{FoundCopy, Relocation, RelocationState, Volume};
+use shoal_proto::object::volume::{Relocation, RelocationState, Volume};
 
 use super::model::{CopyRole, Journal};
-use super::site::{Reply, Site, VOLUME, refuse_if};
+use super::site::{Reply, Site, refuse_if};
 use super::story::HOSTS;
 
 const SURVEY_RETRY_MS: u64 = 10_000;
@@ -85,8 +85,9 @@ impl Site<'_> {
     pub(super) fn sightings(&self, is_selected: impl Fn(&NodeId) -> bool) -> Sightings {
         let hosts = (0..HOSTS).filter(|host| self.is_connected(*host) && is_selected(&self.node(*host)));
         let list = |host: usize| {
-            let found = self.world.agents[host].engine.found_copy(VOLUME);
-            BTreeMap::from_iter((found != FoundCopy::Missing).then(|| (VOLUME.to_owned(), found)))
+            let engine = &self.world.agents[host].engine;
+            let names = engine.volume_names().into_iter();
+            BTreeMap::from_iter(names.map(|name| (name.clone(), engine.found_copy(&name))))
         };
         hosts.map(|host| (self.node(host), list(host))).collect()
     }
@@ -163,7 +164,7 @@ impl Site<'_> {
     pub(super) fn receive(&mut self, host: usize, content: &Journal) -> Reply {
         self.check_idle(host)?;
         self.fill(host, content);
-        self.world.agents[host].engine.mark_filled(VOLUME);
+        self.world.agents[host].engine.mark_filled(&self.volume);
         self.model.roles[host] = CopyRole::Unused;
         Ok(())
     }
@@ -179,7 +180,7 @@ impl Site<'_> {
 
     pub(super) fn delete_copy(&mut self, host: usize) -> Reply {
         self.world.agents[host]
-            .remove_volume(VOLUME)
+            .remove_volume(&self.volume)
             .map_err(|error| error.to_string())?;
         self.model.roles[host] = CopyRole::Unused;
         self.world.reconcile_agent(host);

@@ -4,14 +4,14 @@ use shoal_core::ops::service::stop::RunState;
 use shoal_core::state::Transaction;
 use shoal_core::state::predicates::rollout_state;
 use shoal_proto::object::backup::BackupTarget;
-use shoal_proto::object::node::{Availability, Node};
+use shoal_proto::object::node::Availability;
 use shoal_proto::object::task::TaskState;
 use shoal_proto::object::update::RolloutState;
 use shoal_proto::object::volume::CopyStage;
 
 use super::model::Journal;
 use super::site::{Reply, Site, TARGET, refuse_if};
-use super::story::{HOSTS, Incident};
+use super::story::{HOSTS, Incident, Place};
 use crate::agents::AgentEvent;
 
 /// The time for a restart or a move.
@@ -72,6 +72,7 @@ impl Site<'_> {
     }
 
     fn set_up(&mut self) -> Reply {
+        self.set_up_storage();
         let mut transaction = Transaction::new();
         transaction.put(BackupTarget {
             name: TARGET.to_owned(),
@@ -82,22 +83,12 @@ impl Site<'_> {
         if self.story.is_adopted {
             self.write(0, 'w');
         }
-        self.set_other_hosts(Availability::Pause);
+        self.set_availability(|host| host != 0, Availability::Pause);
         self.deploy()?;
         self.settle(SETTLE_MS);
-        self.set_other_hosts(Availability::Active);
+        self.set_availability(|host| host != 0, Availability::Active);
         self.perform(Incident::Write)?;
         self.perform(Incident::Save)
-    }
-
-    fn set_other_hosts(&mut self, availability: Availability) {
-        let mut transaction = Transaction::new();
-        for node in self.state().nodes().filter(|node| node.id != self.node(0)) {
-            let mut node = Node::clone(node);
-            node.plan.availability = availability;
-            transaction.put(node);
-        }
-        self.commit(transaction);
     }
 
     fn perform(&mut self, incident: Incident) -> Reply {
@@ -115,25 +106,10 @@ impl Site<'_> {
                 }
             }
             Incident::Election => self.world.lose_leader(),
-            Incident::Lose(host) | Incident::Cut(host) => {
-                refuse_if(
-                    (0..HOSTS).all(|other| other == host || !self.is_up(other)),
-                    "no host would be left",
-                )?;
-                self.record_absence(host);
-                self.world.unplug(host);
-                // A stream cannot continue after it has lost messages.
-                self.world.break_session(host);
-                if incident == Incident::Lose(host) {
-                    self.world.cut_power(host);
-                }
-            }
-            Incident::Heal => {
-                for host in (0..HOSTS).filter(|host| !self.removed.contains(host)) {
-                    self.world.restore_link(host);
-                    self.world.power_on(host);
-                }
-            }
+            Incident::Lose(host) => self.cut_off(host).map(|()| self.power_off(host))?,
+            Incident::Cut(host) => self.cut_off(host)?,
+            Incident::Reboot(host) => self.reboot(host)?,
+            Incident::Heal => (0..HOSTS).for_each(|host| self.bring_back(host)),
             Incident::Wipe(host) | Incident::Recreate(host)
                 if !self.is_up(host) && self.has_new_volume(host) =>
             {
@@ -176,6 +152,11 @@ impl Site<'_> {
                 let id = oldest.map(|backup| backup.id.clone());
                 let content = self.download(id.as_deref())?;
                 self.restore(host, &content, incident == Incident::RestoreAndUse(host))
+            }
+            Incident::Drain(host) => self.drain(host),
+            Incident::Undrain => {
+                self.set_availability(|_| true, Availability::Active);
+                Ok(())
             }
             Incident::Stop => self.set_run_state(RunState::Stopped),
             Incident::Start => self.set_run_state(RunState::Started),
@@ -237,6 +218,9 @@ impl Site<'_> {
     fn end(&mut self) -> Reply {
         self.log(|_| "the faults end".to_owned());
         self.perform(Incident::Heal)?;
+        if (0..HOSTS).any(|host| self.is_drained(host)) {
+            self.perform(Incident::Undrain)?;
+        }
         self.settle(SETTLE_MS);
         let is_afresh = self.is_cleared();
         if self.stack().is_err() && self.deploy().is_err() {
@@ -255,6 +239,21 @@ impl Site<'_> {
             self.perform(Incident::Crash).ok();
         }
         self.follow_advice(self.story.seed as usize);
+        if self.story.place == Place::NamedVolume {
+            return self.check_backups_resume();
+        }
+        // The next task must find the last write too.
+        self.deploy()?;
+        self.settle(SETTLE_MS);
+        let is_serving = self.run_until(|site| site.serving_host().is_some());
+        self.forbid(
+            !is_serving,
+            "a deploy stops the service after all faults have ended",
+        );
+        Ok(())
+    }
+
+    fn check_backups_resume(&mut self) -> Reply {
         self.await_rollouts();
         if self
             .state()

@@ -12,14 +12,16 @@ use shoal_proto::time::Timestamp;
 
 use super::bucket::StoredBackup;
 use super::controllers::ControllerMemory;
+use super::lease::GrantedLease;
 use super::model::{CopyRole, Expectation, Journal};
-use super::story::{DataStory, HOSTS};
+use super::story::{DataStory, HOSTS, Place};
 use crate::agents::AgentEvent;
-use crate::link::LeaderMessage;
+use crate::link::{AgentMessage, LeaderMessage};
 use crate::managers::{Origin, PendingProposal};
 use crate::trace::{Trace, TraceMode};
 use crate::world::{EPOCH_MS, Event, Faults, World};
 
+pub(super) const STACK: &str = "shop";
 pub(super) const SERVICE: &str = "db";
 pub(super) const VOLUME: &str = "data";
 pub(super) const TARGET: &str = "offsite";
@@ -53,6 +55,10 @@ pub(super) struct Site<'s> {
     pub(super) story: &'s DataStory,
     pub(super) world: World,
     pub(super) model: Expectation,
+    /// The name under which the volume commands take the data. An anonymous volume has one once a task has started.
+    pub(super) volume: String,
+    /// The leases that each host holds.
+    pub(super) leases: [BTreeMap<TaskId, GrantedLease>; HOSTS],
     /// Oldest first.
     pub(super) bucket: Vec<StoredBackup>,
     pub(super) controllers: ControllerMemory,
@@ -81,6 +87,8 @@ impl<'s> Site<'s> {
             story,
             world,
             model: Expectation::default(),
+            volume: VOLUME.to_owned(),
+            leases: Default::default(),
             bucket: Vec::new(),
             controllers: ControllerMemory::default(),
             saved: Vec::new(),
@@ -135,32 +143,6 @@ impl<'s> Site<'s> {
         self.model.live_host().filter(|host| self.is_up(*host))
     }
 
-    pub(super) fn disk(&self, host: usize) -> Option<Journal> {
-        let files = self.world.agents[host].engine.files(VOLUME)?;
-        Some(Journal(String::from_utf8_lossy(files).into_owned()))
-    }
-
-    pub(super) fn disks(&self) -> [Option<Journal>; HOSTS] {
-        std::array::from_fn(|host| self.disk(host))
-    }
-
-    pub(super) fn fill(&mut self, host: usize, content: &Journal) {
-        self.world.agents[host]
-            .engine
-            .put_files(VOLUME, content.0.as_bytes());
-    }
-
-    pub(super) fn write(&mut self, host: usize, kind: char) {
-        let before = self.disk(host).unwrap_or_default();
-        let permitted = self.model.permitted.clone();
-        let after = self.model.write(host, &before, kind);
-        // Nobody knows of a write on a host that is cut off, so it cannot overrule the operator's choice.
-        if !self.is_up(host) {
-            self.model.permitted = permitted;
-        }
-        self.fill(host, &after);
-    }
-
     /// Checks a copy that Shoal has just deleted or overwritten, although no command named it.
     pub(super) fn check_deletion(&mut self, deleted: Option<Journal>) {
         let Some(deleted) = deleted.filter(|deleted| self.model.wanted.continues(deleted)) else {
@@ -185,7 +167,7 @@ impl<'s> Site<'s> {
         self.log(|site| format!("{:?}", site.model));
         for host in 0..HOSTS {
             self.log(|site| {
-                let mark = site.world.agents[host].engine.found_copy(VOLUME).to_text();
+                let mark = site.world.agents[host].engine.found_copy(&site.volume).to_text();
                 let records: Vec<_> = site
                     .state()
                     .volumes_on_node(site.node(host))
@@ -276,7 +258,7 @@ impl<'s> Site<'s> {
     /// replaced it. G7 then lets a running task continue.
     fn is_reported_rival(&self, host: usize) -> bool {
         let lineage = |host: usize| {
-            let mark = self.world.agents[host].engine.found_copy(VOLUME).mark();
+            let mark = self.world.agents[host].engine.found_copy(&self.volume).mark();
             mark.filter(|mark| !mark.is_superseded)
                 .map(|mark| mark.identity.lineage)
         };
@@ -332,6 +314,7 @@ impl<'s> Site<'s> {
                 self.handle(event);
             }
             self.expire_absences();
+            self.enforce_leases();
             if self.world.now == tick && self.world.leadership.is_some() {
                 self.run_controllers();
             }
@@ -344,20 +327,38 @@ impl<'s> Site<'s> {
                 self.world.dispatch(event);
                 self.world.send_early_heartbeat(host);
             }
-            Event::Agent(host, _, AgentEvent::JobDone(_, TaskAction::Start(task, _))) => {
+            Event::ToLeader(term, host, AgentMessage::Heartbeat(..)) if self.story.has_lease => {
+                self.world.dispatch(event);
+                self.renew_leases(term, host);
+            }
+            Event::Agent(host, _, AgentEvent::JobDone(_, TaskAction::Stop(_, ref container)))
+                if self.story.place == Place::ImageAtStop =>
+            {
+                if self.world.agents[host].running_task(container).is_some() {
+                    self.write_at_stop(host, container);
+                }
+                self.world.dispatch(event);
+            }
+            Event::Agent(host, _, AgentEvent::JobDone(_, TaskAction::Start(task, ref container))) => {
+                let container = container.clone();
                 let before = self.world.agents[host].running().len();
                 self.world.dispatch(event);
                 if self.world.agents[host].running().len() > before {
-                    self.check_start(host, task);
+                    self.check_start(host, task, &container);
                 }
             }
             _ => self.world.dispatch(event),
         }
     }
 
-    fn check_start(&mut self, host: usize, task: TaskId) {
-        let content = self.disk(host).unwrap_or_default();
+    fn check_start(&mut self, host: usize, task: TaskId, container: &str) {
+        let content = self.mounted_content(host, container);
         self.log(|_| format!("  the database starts on h{} with {content:?}", host + 1));
+        let writers: usize = self.world.agents.iter().map(|agent| agent.running().len()).sum();
+        self.forbid(
+            self.story.place.is_shared() && writers > 1,
+            "two containers write to shared storage at once",
+        );
         // The operator's choice of another copy has yet to reach this host. `settle` checks that the task stops.
         let is_cut_off = self.world.agents[host].session.is_none();
         let is_overtaken = self.overtaken.as_ref().is_some_and(|(at, before)| {
@@ -386,6 +387,7 @@ impl<'s> Site<'s> {
             .filter_map(|other| self.disk(*other))
             .filter(|copy| self.model.permitted.contains(copy))
             .collect();
+        self.learn_volume_name(host, container);
         self.write(host, 's');
         if self.is_up(host) {
             self.model.permitted = kept;
@@ -396,7 +398,7 @@ impl<'s> Site<'s> {
     pub(super) fn record_choice(&mut self, host: usize) {
         let content = self.disk(host).unwrap_or_default();
         self.overtaken = Some((self.world.now, self.model.clone()));
-        let found = self.world.agents[host].engine.found_copy(VOLUME);
+        let found = self.world.agents[host].engine.found_copy(&self.volume);
         if matches!(found, FoundCopy::Missing | FoundCopy::Unmarked) {
             self.unreported.insert(host);
         }

@@ -99,6 +99,23 @@ pub(super) const NAMED: &[&str] = &[
     "seed=75358695 backup stop rm:1 start recover lose:1 recover recover heal@500 lose:1 follow:1 lose:2 lose:1 follow:1",
     "use-empty:2 recover rm-stack@0 save recover-use:2",
     "backup lose:1 restore:2@500 move-rm:3@1500",
+    "reboot:1 write drain:1 undrain write drain:1 follow:1",
+    // The data in an image's `VOLUME` passes to each next task.
+    "image deploy write crash write stop start write reboot:1 rm-stack deploy",
+    "image drain:1 undrain write drain:1 follow:1 write deploy",
+    "image lose:1 follow:1 write heal deploy",
+    "image-late deploy deploy reboot:1 stop start drain:1 undrain",
+    "image-late stop start rm-stack deploy",
+    // A host path exists on every node, and only one has the files.
+    "host-path reboot:1 write drain:1 undrain write deploy rm-stack deploy",
+    "host-path drain:1 follow:1 write undrain deploy",
+    "host-path lose:1 follow:1 write heal crash",
+    // The writer of shared storage is cut off, and keeps writing.
+    "shared cut:1 write deploy write heal write",
+    "shared cut:1 stop write start write follow:1 write",
+    "shared-path cut:1 rm-stack deploy write follow:1 write",
+    "shared lease cut:1@4000 write election follow:1 write heal",
+    "shared-path lease cut:1 write follow:1 write reboot:2 drain:3",
 ];
 
 /// The phrases of random stories. Each `H` becomes a host, and `D` the host that probably has the data.
@@ -109,6 +126,52 @@ const PHRASES: &str = "write, write, write backup, backup, backup backup backup,
     rm-stack wipe:D deploy, rm-stack rm:D deploy, save, save, recover, recover, recover, recover-early deploy, \
     recover-use:H, follow:H, follow:H, lose:D follow:H, lose:H lose:D follow:H, move:H write recover, \
     lose:D recover, stop rm:H start";
+
+/// The phrases for every place other than a named volume.
+const COMMON_PHRASES: &str = "write, write, crash, election, lose:D, lose:H, cut:D, cut:D write, heal, heal, reboot:D, \
+    reboot:H, drain:D, drain:H, drain:D undrain, undrain, stop, start, stop start, deploy, deploy, rm-stack, \
+    rm-stack deploy";
+const ADVICE_PHRASES: &str = "follow:H, lose:D follow:H, cut:D follow:H, drain:D follow:H";
+const MOVE_PHRASES: &str = "move:H, move-rm:H, move:H@2500 cancel";
+
+/// The first words of the stories about other places, each with its further phrases.
+const OTHER_PLACES: [(&str, &[&str]); 8] = [
+    ("image", &[ADVICE_PHRASES, MOVE_PHRASES]),
+    // Until its first stop, nothing tells this database from a stateless service.
+    ("image-late deploy", &[MOVE_PHRASES]),
+    ("host-path", &[ADVICE_PHRASES]),
+    ("host-path", &[]),
+    ("shared", &[ADVICE_PHRASES]),
+    ("shared lease", &[ADVICE_PHRASES]),
+    ("shared-path", &[ADVICE_PHRASES]),
+    ("shared-path lease", &[ADVICE_PHRASES]),
+];
+
+/// The place of the database's data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Place {
+    NamedVolume,
+    /// The image's `VOLUME`.
+    Image,
+    /// The same, for a database that writes only when it is stopped.
+    ImageAtStop,
+    /// A directory that exists on the disk of every host.
+    HostPath,
+    /// An NFS volume.
+    SharedVolume,
+    /// A directory at which every host has mounted the same network file system.
+    SharedPath,
+}
+
+impl Place {
+    pub(super) const fn is_anonymous(self) -> bool {
+        matches!(self, Self::Image | Self::ImageAtStop)
+    }
+
+    pub(super) const fn is_shared(self) -> bool {
+        matches!(self, Self::SharedVolume | Self::SharedPath)
+    }
+}
 
 /// An event. Its number is a host, counted from zero, unless stated otherwise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,6 +188,11 @@ pub(super) enum Incident {
     /// The host loses its link, and its containers keep running.
     Cut(usize),
     Heal,
+    /// The host loses power, and returns after the managers have marked it as down.
+    Reboot(usize),
+    Drain(usize),
+    /// All drains end.
+    Undrain,
     /// The volume and its containers are deleted behind Shoal's back.
     Wipe(usize),
     /// A wipe, and then `docker volume create`.
@@ -156,6 +224,8 @@ pub(super) enum Incident {
 #[derive(Debug)]
 pub(super) struct DataStory {
     pub(super) seed: u64,
+    pub(super) place: Place,
+    pub(super) has_lease: bool,
     pub(super) keep: u32,
     pub(super) method: BackupMethod,
     /// Whether an empty database is almost as large as a full one.
@@ -170,6 +240,8 @@ impl DataStory {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let mut story = Self {
             seed: 0,
+            place: Place::NamedVolume,
+            has_lease: false,
             keep: 2,
             method: BackupMethod::Live,
             is_padded: false,
@@ -188,6 +260,12 @@ impl DataStory {
         match word.split_once(['=', '@']).unwrap_or((word, "")) {
             ("seed", seed) => self.seed = seed.parse().ok()?,
             ("keep", keep) => self.keep = keep.parse().ok()?,
+            ("image", "") => self.place = Place::Image,
+            ("image-late", "") => self.place = Place::ImageAtStop,
+            ("host-path", "") => self.place = Place::HostPath,
+            ("shared", "") => self.place = Place::SharedVolume,
+            ("shared-path", "") => self.place = Place::SharedPath,
+            ("lease", "") => self.has_lease = true,
             ("cold", "") => self.method = BackupMethod::Stop,
             ("dump", "") => self.method = BackupMethod::Command(vec!["dump".to_owned()]),
             ("padded", "") => self.is_padded = true,
@@ -224,6 +302,9 @@ fn incident(word: &str) -> Option<Incident> {
         "lose" => Incident::Lose(host?),
         "cut" => Incident::Cut(host?),
         "heal" => Incident::Heal,
+        "reboot" => Incident::Reboot(host?),
+        "drain" => Incident::Drain(host?),
+        "undrain" => Incident::Undrain,
         "wipe" => Incident::Wipe(host?),
         "recreate" => Incident::Recreate(host?),
         "move" => Incident::Move(host?),
@@ -248,14 +329,31 @@ fn incident(word: &str) -> Option<Incident> {
     })
 }
 
-/// Returns the story of a seed.
+/// Returns the story of a seed about a named volume.
 pub(super) fn random(seed: u64) -> String {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut below = |count: usize| rng.random_range(0..count);
     let method = ["", " padded", " cold", " cold padded", " dump"][below(5)];
     let origin = ["", "", " adopted"][below(3)];
-    let mut text = format!("seed={seed} keep={}{method}{origin} backup", 1 + below(2));
-    let phrases: Vec<&str> = PHRASES.split(", ").collect();
+    let text = format!("seed={seed} keep={}{method}{origin} backup", 1 + below(2));
+    continued(text, PHRASES, &mut rng)
+}
+
+/// Returns the story of a seed about another place.
+pub(super) fn random_elsewhere(seed: u64) -> String {
+    let (opening, further) = OTHER_PLACES[seed as usize % OTHER_PLACES.len()];
+    let phrases = [&[COMMON_PHRASES], further].concat().join(", ");
+    continued(
+        format!("seed={seed} {opening}"),
+        &phrases,
+        &mut StdRng::seed_from_u64(seed),
+    )
+}
+
+/// Appends random phrases to a story.
+fn continued(mut text: String, phrases: &str, rng: &mut StdRng) -> String {
+    let mut below = |count: usize| rng.random_range(0..count);
+    let phrases: Vec<&str> = phrases.split(", ").collect();
     let mut data_host = "1".to_owned();
     for _ in 0..3 + below(8) {
         for word in phrases[below(phrases.len())].split(' ') {
