@@ -99,16 +99,16 @@ pub(super) const NAMED: &[&str] = &[
     "seed=75358695 backup stop rm:1 start recover lose:1 recover recover heal@500 lose:1 follow:1 lose:2 lose:1 follow:1",
     "use-empty:2 recover rm-stack@0 save recover-use:2",
     "backup lose:1 restore:2@500 move-rm:3@1500",
-    "reboot:1 write drain:1 undrain write drain:1 follow:1",
+    "reboot:1 write drain:1 undrain write drain:1 crash follow:1",
     // The data in an image's `VOLUME` passes to each next task.
     "image deploy write crash write stop start write reboot:1 rm-stack deploy",
-    "image drain:1 undrain write drain:1 follow:1 write deploy",
+    "image drain:1 undrain write drain:1 crash follow:1 write deploy",
     "image lose:1 follow:1 write heal deploy",
     "image-late deploy deploy reboot:1 stop start drain:1 undrain",
     "image-late stop start rm-stack deploy",
     // A host path exists on every node, and only one has the files.
     "host-path reboot:1 write drain:1 undrain write deploy rm-stack deploy",
-    "host-path drain:1 follow:1 write undrain deploy",
+    "host-path drain:1 crash follow:1 write undrain deploy",
     "host-path lose:1 follow:1 write heal crash",
     // The writer of shared storage is cut off, and keeps writing.
     "shared cut:1 write deploy write heal write",
@@ -131,7 +131,7 @@ const PHRASES: &str = "write, write, write backup, backup, backup backup backup,
 const COMMON_PHRASES: &str = "write, write, crash, election, lose:D, lose:H, cut:D, cut:D write, heal, heal, reboot:D, \
     reboot:H, drain:D, drain:H, drain:D undrain, undrain, stop, start, stop start, deploy, deploy, rm-stack, \
     rm-stack deploy";
-const ADVICE_PHRASES: &str = "follow:H, lose:D follow:H, cut:D follow:H, drain:D follow:H";
+const ADVICE_PHRASES: &str = "follow:H, lose:D follow:H, cut:D follow:H, drain:D crash follow:H";
 const MOVE_PHRASES: &str = "move:H, move-rm:H, move:H@2500 cancel";
 
 /// The first words of the stories about other places, each with its further phrases.
