@@ -187,7 +187,7 @@ fn as_values(settings: &ServiceSettings) -> BTreeMap<&'static str, String> {
         ("priority", priority.to_string()),
         ("apart_from", format!("{apart_from:?}")),
         ("rebalance", stays_in_place.to_string()),
-        ("data", format!("{data:?}")),
+        ("x-shoal.data", format!("{data:?}")),
         ("lease", lease_ms.to_string()),
     ])
 }

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | has written to an anonymous volume | gets a record, and the slot's next task mounts it |
 //! | runs on a host path without a record, as after an upgrade or a scale to one replica | is adopted where it is |
+//! | runs away from the recorded data, as after the removal of a mark | takes the place of that |
 //! | finds a network file system or a socket at a host path | pins no task from then on |
 //! | has started | is in use |
 //! | could not start, and no task has ever started on the node | loses its records, so the next task may go elsewhere |
@@ -160,12 +161,40 @@ impl<'a> PlacedTask<'a> {
                 .flat_map(|record| &record.origin)
                 .any(|origin| matches!(origin.storage, Storage::Written | Storage::Local));
         for record in records {
+            if record.meta.version == 0 {
+                self.retire_older(draft, &record);
+            }
             draft.put_volume(self.task, record);
         }
         if has_data && (has_news || is_unfinished(self.task)) {
             draft.pin_slot(self.task, Some(self.node));
         }
         has_news
+    }
+
+    /// Gives up the service's earlier place for the data of `new`. It has run without that, as while the path was marked,
+    /// and must not return to it. The files stay.
+    fn retire_older(self, draft: &mut Draft<'_>, new: &Volume) {
+        let state = self.data.state;
+        let is_older = |volume: &&Arc<Volume>| {
+            let origins = volume.origin.as_ref().zip(new.origin.as_ref());
+            origins.is_some_and(|(old, new)| (&old.service, &old.path) == (&new.service, &new.path))
+        };
+        for old in self.data.anonymous_volumes().filter(is_older) {
+            let plain = Volume {
+                origin: None,
+                ..Volume::clone(old)
+            };
+            draft.put_volume(self.task, plain);
+        }
+        for old in self.data.host_paths().filter(is_older) {
+            let mut others = state
+                .tasks_on_node(old.node)
+                .filter(|task| task.plan.desired.wants_to_run());
+            if !others.any(|task| TaskData::of(state, task).is_some_and(|data| data.uses(old))) {
+                draft.delete(ObjectKey::Volume(old.id));
+            }
+        }
     }
 
     /// Returns the record for a written anonymous volume, unless it has one or goes with its task.
@@ -182,9 +211,11 @@ impl<'a> PlacedTask<'a> {
         };
         let is_at_path =
             |volume: &&Arc<Volume>| volume.origin.as_ref().is_some_and(|it| it.path == origin.path);
-        let record = match self.data.anonymous_volumes().find(is_at_path) {
+        let is_active = self.task.plan.desired.wants_to_run();
+        let mut kept = self.data.anonymous_volumes().filter(is_at_path);
+        let record = match kept.find(|volume| volume.name == mount.source || !is_active) {
             // The only replica has another number than the slot that wrote the volume.
-            Some(kept) if kept.relocation.is_none() && self.task.plan.desired.wants_to_run() => {
+            Some(kept) if kept.relocation.is_none() && is_active => {
                 Some(Volume::clone(kept)).filter(|kept| kept.origin.as_ref() != Some(&origin))?
             }
             Some(_) => return None,

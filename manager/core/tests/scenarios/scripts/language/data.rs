@@ -8,13 +8,18 @@ use shoal_proto::spec::data::{DataMark, DataScope};
 
 use super::Scenario;
 
-/// Applies `bind=/srv/db`, `bind=/srv/db:ro`, `scratch=/data` or `per-node=/srv/db`. A host path has the same path in
+/// Applies `bind=/srv/db`, `bind=/srv/db:ro`, `scratch=/data`, `per-node=/srv/db` or `marks=`, which removes those two.
+/// A host path has the same path in
 /// the container. Returns `false` if the key is unknown.
 pub(super) fn apply_setting(spec: &mut ServiceSpec, key: &str, value: &str) -> bool {
     let path = value.trim_end_matches(":ro").to_owned();
     let scope = match key {
         "scratch" => DataScope::Scratch,
         "per-node" => DataScope::PerNode,
+        "marks" => {
+            spec.settings.data.clear();
+            return true;
+        }
         "bind" => {
             spec.template.container.mounts.push(Mount {
                 destination: path.clone(),
