@@ -13,6 +13,7 @@
 pub mod depends;
 pub mod docker_write;
 mod error;
+pub mod hidden_data;
 pub mod hostname;
 mod image_label;
 mod job;

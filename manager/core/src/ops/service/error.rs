@@ -3,6 +3,7 @@
 use shoal_proto::id::ServiceId;
 
 use super::depends::DependencyError;
+use super::hidden_data::HiddenData;
 use super::release::ReleaseActionError;
 use super::resolve::ResolveError;
 use super::rollout_action::RolloutActionError;
@@ -91,6 +92,8 @@ pub enum ReviseError {
         partner: String,
         label: String,
     },
+    #[error(transparent)]
+    HidesData(Box<HiddenData>),
     /// The rollout's state does not allow the requested action.
     #[error(transparent)]
     RolloutAction(#[from] RolloutActionError),
