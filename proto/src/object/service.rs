@@ -153,6 +153,11 @@ impl ServiceSettings {
         mark.map(|mark| mark.scope)
     }
 
+    /// Returns whether an exit with code 0 leaves a port or a route without a task, because the policy restarts none.
+    pub fn is_down_after_exit(&self) -> bool {
+        self.is_exposed() && !self.mode.is_job() && self.restart.condition != RestartCondition::Any
+    }
+
     /// Returns whether any node may forward connections from outside the cluster to the tasks.
     pub fn is_exposed(&self) -> bool {
         !self.ingress_ports.is_empty() || !self.routes.is_empty()

@@ -93,8 +93,9 @@ pub fn counts_as_failure(scope: &ServiceContext<'_>, task: &Task) -> bool {
         None => true,
         Some(since) => monitor_ms > 0 && task.status.since.ms_since(since) <= monitor_ms,
     };
-    // A run-once task that completed has not failed.
+    // A run-once task that completed has not failed. One with a port or a route was meant to serve.
     let ran_once = task.status.state == TaskState::Complete
+        && !scope.service.settings.is_down_after_exit()
         && (scope.service.settings.restart.condition != RestartCondition::Any
             || super::run_once::completes(scope, task));
     super::blame::is_against_rollout(scope, task)

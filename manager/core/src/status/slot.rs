@@ -51,6 +51,10 @@ impl StatusEvaluator<'_> {
                 Down.with_reason("its health check is failing", status.since)
             }
             TaskState::Running if let Some(health) = self.wrong_copy(task) => health,
+            TaskState::Complete if scope.service.settings.is_down_after_exit() => Down.with_reason(
+                "its program exited with code 0, and is not restarted",
+                status.since,
+            ),
             TaskState::Running | TaskState::Complete | TaskState::Shutdown => {
                 Healthy.with_reason("", status.since)
             }

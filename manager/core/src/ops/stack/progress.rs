@@ -157,12 +157,13 @@ fn evaluate_service(
     if !service.waits_for.is_empty() {
         return converged_if(preexisting.has_stuck_dependency());
     }
-    if is_condition_met(&ctx, Condition::Completed) {
+    let may_complete = !service.settings.is_down_after_exit();
+    if may_complete && is_condition_met(&ctx, Condition::Completed) {
         return DeployProgress::Converged;
     }
     let exhausted_task = last_exhausted_task(&ctx);
-    if let Some(exhausted_task) =
-        exhausted_task.filter(|exhausted_task| exhausted_task.status.state != TaskState::Complete)
+    if let Some(exhausted_task) = exhausted_task
+        .filter(|exhausted_task| exhausted_task.status.state != TaskState::Complete || !may_complete)
     {
         // A slot that exhausted its restarts before the deployment does not fail the deployment.
         return if exhausted_task.status.since < revision.created_at && !is_affected {
