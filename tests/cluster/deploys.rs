@@ -159,6 +159,13 @@ volumes: {{data: {{}}}}")
     };
     for name in ["db", "postgres"] {
         write(cluster, "rename", &file(name))?;
+        if name == "postgres" {
+            let refused = run(cluster, "rename", "deploy")?;
+            assert!(
+                !refused.success() && refused.text().contains("add --prune"),
+                "{refused:?}"
+            );
+        }
         run(cluster, "rename", "deploy --prune")?.ok()?;
     }
     assert_eq!(

@@ -164,7 +164,7 @@ impl TaskRecord {
                 seconds => format!("{seconds}s"),
             };
             let message = format!(
-                "{NEVER_HEALTHY}, {grace} after its start; if it starts slowly, set start_period: {output}"
+                "{NEVER_HEALTHY}, {grace} after its start; if it starts slowly, set start_period, and if it is broken, roll it back: {output}"
             );
             self.advance(TaskState::Starting, &message, now);
         }

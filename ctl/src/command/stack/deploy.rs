@@ -189,7 +189,7 @@ pub(super) async fn prepare(
         .await?;
     let leftovers = match options.prune || options.select.is_partial() {
         true => Vec::new(),
-        false => leftovers::warnings(&loaded, &converted.spec, &before),
+        false => leftovers::check(&mut cluster, (&loaded, &converted.spec), &before).await?,
     };
     Ok(PreparedStack {
         cluster,
