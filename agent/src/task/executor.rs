@@ -357,7 +357,7 @@ impl Executor {
             let message = "waiting for network encryption to be ready on this node";
             return Err(JobOutcome::Deferred(message.to_owned()));
         }
-        volumes.attach_anonymous(&*self.engine, &mut plan).await?;
+        volumes.settle_mounts(&*self.engine, &mut plan).await?;
         self.ensure_volumes(assigned.task, &plan).await?;
         let creation = self.create_with_files(assigned, &mut plan);
         let container = limited(&self.permits, PERMIT_HOLD, creation).await?;

@@ -53,7 +53,7 @@ impl FakeCore {
             (TaskAction::Prepare(_), Some(check), Some(plan)) => self.call_now(async |engine| {
                 check.run(engine).await?;
                 engine.with(|core| core.pull_if_missing(&plan.image))?;
-                check.attach_anonymous(engine, plan).await?;
+                check.settle_mounts(engine, plan).await?;
                 engine.with(|core| plan.volumes.iter().for_each(|volume| core.add_volume(volume)));
                 Ok(())
             }),

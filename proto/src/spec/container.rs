@@ -205,6 +205,9 @@ const SYSTEM_PATHS: &str = "/boot /dev /lib /proc /run /sys /tmp/.X11-unix /usr/
     /etc/group /etc/hostname /etc/hosts /etc/localtime /etc/machine-id /etc/os-release /etc/passwd /etc/resolv.conf \
     /etc/ssl/certs /etc/timezone";
 
+/// The files that describe a host's time zone. Minimal hosts have none, and current distributions no `/etc/timezone`.
+const TIME_ZONE_PATHS: [&str; 3] = ["/etc/localtime", "/etc/timezone", "/usr/share/zoneinfo"];
+
 /// Returns whether a host path can hold an application's data, because it is not a part of the system.
 pub fn is_data_path(path: &Path) -> bool {
     path.parent().is_some()
@@ -251,6 +254,12 @@ impl Mount {
         self.host_path()
             .map(Path::new)
             .filter(|path| !self.read_only && is_data_path(path))
+    }
+
+    /// Returns whether a node that lacks the source of this bind mount starts the task without it.
+    pub fn is_optional(&self) -> bool {
+        let is_time_zone = |path: &Path| TIME_ZONE_PATHS.iter().any(|known| path.starts_with(known));
+        self.host_path().map(Path::new).is_some_and(is_time_zone)
     }
 
     pub const fn is_anonymous_volume(&self) -> bool {

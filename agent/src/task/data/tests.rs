@@ -322,3 +322,24 @@ fn node_without_the_host_path_rejects_the_task_and_gets_no_volume() {
         assert!(node.engine.volume_names().is_empty());
     }
 }
+
+#[test]
+fn task_starts_without_a_time_zone_file_that_its_node_lacks() {
+    let mut node = node();
+    node.engine
+        .host_paths
+        .insert("/etc/timezone".to_owned(), HostPath::Missing);
+    let mut task = with_mount(single(DesiredState::Running), "/conf", MountKind::volume("conf"));
+    for path in ["/etc/timezone", "/etc/localtime"] {
+        task = with_mount(task, path, bind(path, false));
+    }
+    node.run_tasks(&[&task]);
+    let status = node.status(1);
+    assert_eq!(status.state, TaskState::Running, "{status:?}");
+    let sources = Vec::from_iter(status.mounts.iter().map(|mount| mount.source.as_str()));
+    assert!(
+        sources.contains(&"/etc/localtime") && !sources.contains(&"/etc/timezone"),
+        "{sources:?}"
+    );
+    assert_eq!(node.engine.host_paths["/etc/timezone"], HostPath::Missing);
+}

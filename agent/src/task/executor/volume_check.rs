@@ -51,7 +51,8 @@ impl VolumeCheck {
             };
             let kept = kept_host_path(&assigned.kept_data, source);
             // The Engine finds a missing source only after the named volumes exist. The agent may replace its socket.
-            let precedes_volumes = has_volumes && !create && !source.ends_with("/docker.sock");
+            let precedes_volumes =
+                has_volumes && !create && !mount.is_optional() && !source.ends_with("/docker.sock");
             Some((expand(source)?, kept)).filter(|_| kept.is_some() || precedes_volumes)
         });
         let reported = local.records.get(&assigned.task).into_iter();
@@ -94,8 +95,18 @@ impl VolumeCheck {
         self.check_inherited(engine, &self.inherited).await
     }
 
-    /// Names the anonymous volumes in `plan`, and checks those of earlier tasks. The node must have the image.
-    pub(in crate::task) async fn attach_anonymous(
+    /// Adapts the mounts in `plan` to this node, which must have the image.
+    pub(in crate::task) async fn settle_mounts(
+        &self,
+        engine: &dyn Engine,
+        plan: &mut ContainerPlan,
+    ) -> Result<(), JobOutcome> {
+        omit_missing_optional(engine, plan).await;
+        self.attach_anonymous(engine, plan).await
+    }
+
+    /// Names the anonymous volumes in `plan`, and checks those of earlier tasks.
+    async fn attach_anonymous(
         &self,
         engine: &dyn Engine,
         plan: &mut ContainerPlan,
@@ -136,6 +147,18 @@ impl VolumeCheck {
         let found = volumes::find(engine, self.cluster, name).await;
         Ok(found.map_err(deferred)?.is_some())
     }
+}
+
+/// Removes the optional mounts whose source is missing. Compose would create a directory in place of the host's file.
+async fn omit_missing_optional(engine: &dyn Engine, plan: &mut ContainerPlan) {
+    let mut present = Vec::new();
+    for mount in std::mem::take(&mut plan.spec.mounts) {
+        match mount.host_path().filter(|_| mount.is_optional()) {
+            Some(path) if engine.host_path(path).await == HostPath::Missing => {}
+            _ => present.push(mount),
+        }
+    }
+    plan.spec.mounts = present;
 }
 
 fn deferred(error: impl ToString) -> JobOutcome {

@@ -66,6 +66,7 @@ async fn deploy_warns_about_missing_bind_mount_paths() {
         missing_on_all[0].contains("/srv/b does not exist on any eligible node"),
         "{missing_on_all:?}"
     );
+    assert_eq!(warnings("/etc/timezone", false).await, [""; 0]);
     let created_on_one = warnings("/srv/a", true).await;
     assert!(
         created_on_one[0].contains("host2, so tasks there start with an empty"),

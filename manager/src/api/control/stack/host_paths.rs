@@ -128,9 +128,13 @@ async fn query_missing_paths(api: &Api, checks: &[PathCheck<'_>]) -> BTreeMap<No
 }
 
 /// Returns the bind mount sources to check, each with whether it is created on demand. Skips templated ones, which
-/// differ by node.
+/// differ by node, and optional ones.
 fn bind_sources(template: &TaskTemplate) -> impl Iterator<Item = (&str, bool)> {
-    let mounts = template.container.mounts.iter();
+    let mounts = template
+        .container
+        .mounts
+        .iter()
+        .filter(|mount| !mount.is_optional());
     mounts.filter_map(|mount| match &mount.kind {
         MountKind::Bind { source, create, .. } if !source.contains("{{") => Some((source.as_str(), *create)),
         _ => None,
