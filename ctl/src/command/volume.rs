@@ -205,6 +205,7 @@ fn status(row: &VolumeRow) -> &'static str {
         (Some(record), _) if record.problem() == Some(CopyProblem::Stale) => "stale copy",
         (Some(record), _) if record.is_spare() => "spare copy",
         (None, _) if row.is_stale => "stale copy",
+        (None, _) if !row.service.is_empty() => "anonymous, nothing kept yet",
         (None, _) if local => "not managed by the cluster",
         _ => "",
     }
@@ -375,6 +376,11 @@ mod tests {
             ..unmanaged.clone()
         };
         assert_eq!(status(&moved), "stale copy");
+        let anonymous = VolumeRow {
+            service: "shop_cache".to_owned(),
+            ..unmanaged.clone()
+        };
+        assert_eq!(status(&anonymous), "anonymous, nothing kept yet");
         let mut remote = unmanaged.clone();
         remote.observed.as_mut().unwrap().driver = "nfs".to_owned();
         assert_eq!(

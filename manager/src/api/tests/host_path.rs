@@ -257,12 +257,12 @@ async fn an_anonymous_volume_belongs_to_the_stack_of_its_service() {
     let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
     let (up, disk) = (agent.up.clone(), disk(&[&name]));
     tokio::spawn(run_fake_agent(agent, disk.clone()));
-    let mount = DataMount {
-        destination: "/data".to_owned(),
-        source: name.clone(),
-        storage: Storage::Written,
-    };
-    let report = async |state| {
+    let report = async |state, storage| {
+        let mount = DataMount {
+            destination: "/data".to_owned(),
+            source: name.clone(),
+            storage,
+        };
         let mut report = task_report(&task, state);
         report.status.as_mut().unwrap().mounts = vec![(&mount).into()];
         let message = Some(wire::session_up::Message::Reports(wire::TaskReports {
@@ -270,8 +270,15 @@ async fn an_anonymous_volume_belongs_to_the_stack_of_its_service() {
         }));
         up.send(wire::SessionUp { message }).await.unwrap();
     };
-    report(wire::TaskState::Running).await;
+    report(wire::TaskState::Starting, Storage::Untouched).await;
     let store = &fixture.manager.store;
+    let reported = store.wait_for(|state| state.tasks().next()?.status.mounts.first().map(drop));
+    tokio::time::timeout(TEST_TIMEOUT, reported).await.unwrap();
+    let listing = control.list_volumes(wire::ListVolumesRequest::default()).await;
+    let row = listing.unwrap().into_inner().volumes.remove(0);
+    assert_eq!((row.known, row.service_name.as_str()), (None, "shop_db"));
+
+    report(wire::TaskState::Running, Storage::Written).await;
     let recorded = store.wait_for(|state| state.volumes().next().map(drop));
     tokio::time::timeout(TEST_TIMEOUT, recorded).await.unwrap();
     assert_eq!(
@@ -298,7 +305,7 @@ async fn an_anonymous_volume_belongs_to_the_stack_of_its_service() {
     assert_fails(mounted, Code::PermissionDenied, &["stack shop"]);
 
     scale(&mut control, 0).await;
-    report(wire::TaskState::Shutdown).await;
+    report(wire::TaskState::Shutdown, Storage::Written).await;
     let deleted = store.wait_for(|state| state.tasks().next().is_none().then_some(()));
     tokio::time::timeout(TEST_TIMEOUT, deleted).await.unwrap();
     remove(&mut owner, &name).await.unwrap();

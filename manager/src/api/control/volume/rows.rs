@@ -13,6 +13,7 @@ use shoal_core::scheduler::data::TaskData;
 use shoal_core::state::predicates::host_path_owner;
 use shoal_core::state::{State, fold_name};
 use shoal_proto::id::NodeId;
+use shoal_proto::object::data::DataMount;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::stack::NAMESPACE_LABEL;
 use shoal_proto::object::task::Task;
@@ -69,6 +70,10 @@ pub(crate) fn rows(state: &State, node_volumes: NodeVolumes) -> Vec<wire::Volume
             if let Some(stack) = reported.labels.get(NAMESPACE_LABEL) {
                 entry.stack_name.clone_from(stack);
             }
+            if entry.known.is_none() {
+                let service = service_with_anonymous(state, &reported.name, node);
+                service.unwrap_or_default().clone_into(&mut entry.service_name);
+            }
             entry.is_stale = entry.known.is_none() && is_left_behind(state, &reported, node);
             entry.seen = Some(reported);
         }
@@ -78,23 +83,33 @@ pub(crate) fn rows(state: &State, node_volumes: NodeVolumes) -> Vec<wire::Volume
     rows
 }
 
-/// Returns the owning service of a volume, or all services that a host path ties to its node.
+/// Returns the service whose task mounts a volume without a record as an anonymous one.
+fn service_with_anonymous<'s>(state: &'s State, name: &str, node: NodeId) -> Option<&'s str> {
+    let is_it = |mount: &DataMount| mount.source == name && mount.storage.is_anonymous_volume();
+    let mut tasks = state
+        .tasks_on_node(node)
+        .filter(|task| !task.status.state.is_terminal());
+    let task = tasks.find(|task| task.status.mounts.iter().any(is_it))?;
+    Some(&state.service(task.plan.service)?.name)
+}
+
+/// Returns the owning service of a volume, or all services that a host path ties to its node. A volume that is older
+/// than its services, because it was filled or restored for them, has no owner and lists them all too.
 fn service_names<'s>(state: &'s State, volume: &'s Volume) -> Vec<&'s str> {
+    // The record of an anonymous volume or a host path passes to the next service of the same name.
+    let owner = match &volume.origin {
+        Some(origin) => state.service_named(&origin.service),
+        None => state.service(volume.service),
+    };
+    let owner = owner
+        .map(AsRef::as_ref)
+        .filter(|it: &&Service| it.removed_at.is_none());
     let mut services: Vec<&Service> = Vec::new();
-    if volume.host_path().is_some() {
+    if volume.host_path().is_some() || (owner.is_none() && !volume.is_spare()) {
         services.extend(volume_move::services(state, volume).map(|(service, _)| service));
     }
     if services.is_empty() {
-        // The record of an anonymous volume or a host path passes to the next service of the same name.
-        let owner = match &volume.origin {
-            Some(origin) => state.service_named(&origin.service),
-            None => state.service(volume.service),
-        };
-        services.extend(
-            owner
-                .map(AsRef::as_ref)
-                .filter(|it: &&Service| it.removed_at.is_none()),
-        );
+        services.extend(owner);
     }
     let mut names: Vec<_> = services
         .into_iter()
