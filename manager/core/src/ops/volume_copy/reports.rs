@@ -359,7 +359,10 @@ fn due_marks(copies: &[Volume], unrecorded: &[OtherCopy], sightings: &Sightings)
         let idle = mark.identity;
         let mut identities = used.iter().map(|volume| volume.identity());
         // A volume that was removed and then started empty has a new lineage. As the only record, it is no other replica's.
-        let is_restart = |own: CopyIdentity| copies.len() == 1 && own.lineage.created_at() > idle.since;
+        // It replaces nothing until a task has started on it, because a task that cannot start tries one node after another.
+        let is_restart = |own: CopyIdentity| {
+            matches!(copies, [only] if !only.is_empty()) && own.lineage.created_at() > idle.since
+        };
         !mark.is_superseded
             && identities
                 .any(|own| own.since > idle.since && (own.lineage == idle.lineage || is_restart(own)))

@@ -487,3 +487,28 @@ fn a_task_on_a_stale_copy_is_reported_and_stops_if_it_predates_a_recovery() {
     assert!(!site.fixture.get_task(task).plan.desired.wants_to_run());
     assert!(site.suggests("--node", b));
 }
+
+#[test]
+fn a_volume_on_which_no_task_has_started_supersedes_no_other() {
+    let (mut site, [a, b, _]) = Site::new(ONE, "data");
+    let (first, left) = (site.record(), site.disks[&a]["data"]);
+    site.remove();
+    let mut removal = Transaction::default();
+    removal.delete(first);
+    site.commit(removal);
+    site.put(b, "data", FoundCopy::Unmarked);
+    let id = site.plan(|plan, _| plan.ids.volume(plan.now));
+    site.fixture.put(Volume {
+        is_unused: true,
+        ..Volume::new(id, "data", b, site.service)
+    });
+    site.settle();
+    assert_eq!(site.disks[&a]["data"], left);
+
+    site.fixture.put(Volume {
+        is_unused: false,
+        ..site.record()
+    });
+    site.settle();
+    assert!(site.disks[&a]["data"].mark().unwrap().is_superseded);
+}
