@@ -452,6 +452,14 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         let volume = self.scope.pinning_volume(main).unwrap_or_default();
         self.draft
             .set_pending(main.id, self.scope.pinned_reason(main, volume));
+        // A task that has returned to its data ends an outage, which would otherwise last as long as the drain.
+        let has_returned = matches!(main.plan.replaces(), Some((_, Reason::VolumeMoving(_))));
+        if has_returned
+            && main.plan.desired == DesiredState::Ready
+            && matches!(self.scope.task_node_state(main), TaskNodeState::MustLeave(_))
+        {
+            self.promote_when_due(main);
+        }
     }
 
     /// Cancels a rebalance move. It is not retried, because the task is healthy where it is.
