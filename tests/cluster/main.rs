@@ -12,6 +12,7 @@ mod command_line;
 mod compat;
 mod context;
 mod dashboard;
+mod data;
 mod deploys;
 mod dns;
 mod docker_api;
