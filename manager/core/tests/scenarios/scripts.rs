@@ -132,7 +132,7 @@ fn failover_at_any_step_gives_the_same_outcome() {
         // A new leader restarts its timeouts for unresponsive nodes and slow tasks, so later commands of the
         // script may come too early. A different outcome is accepted only if it disappears when the old
         // timeouts are kept. The invariants are checked in both runs.
-        let is_timed = has_command("lose") || text.contains(" deadline=");
+        let is_timed = has_command("lose") || text.contains(" deadline=") || text.contains("no progress for");
         for &pass in baseline.steps() {
             step_count += 1;
             if step_count % stride != offset {
