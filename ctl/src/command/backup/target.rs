@@ -97,18 +97,22 @@ pub struct BackupTargetFlags {
     min_age: Option<u64>,
 }
 
+fn default_spec() -> BackupTargetSpec {
+    BackupTargetSpec {
+        cluster_schedule: Some(Schedule {
+            cron: "@daily".to_owned(),
+            time_zone: None,
+        }),
+        cluster_keep: DEFAULT_KEEP,
+        ..BackupTargetSpec::default()
+    }
+}
+
 impl TargetCommand {
     pub(super) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
             Self::Add { name, bucket, flags } => {
-                let mut spec = BackupTargetSpec {
-                    cluster_schedule: Some(Schedule {
-                        cron: "@daily".to_owned(),
-                        time_zone: None,
-                    }),
-                    cluster_keep: DEFAULT_KEEP,
-                    ..BackupTargetSpec::default()
-                };
+                let mut spec = default_spec();
                 flags.apply(Some(&bucket), &mut spec)?;
                 write_each(session, &[name], async |cluster, name| {
                     let mut spec = spec.clone();

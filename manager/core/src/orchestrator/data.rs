@@ -50,10 +50,14 @@ pub(super) fn update_records(draft: &mut Draft<'_>, service: &Service, tasks: &[
                 .rev()
                 .filter_map(|task| PlacedTask::new(state, service, task))
         };
-        let (latest, latest_run) = (
-            placed().next(),
-            placed().find(|placed| may_have_written(placed.task)),
-        );
+        let latest_run = placed().find(|placed| may_have_written(placed.task));
+        // Two leaders' tasks of one millisecond have no order, so the pin shows which was placed last.
+        let pinned = state
+            .slot(service.id, tasks[0].plan.slot)
+            .and_then(|slot| slot.volume_node);
+        let latest = placed()
+            .find(|placed| Some(placed.node) == pinned)
+            .or_else(|| placed().next());
         if let Some(run) = latest_run {
             run.mark_used(draft);
         }
