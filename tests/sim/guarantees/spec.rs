@@ -4,6 +4,7 @@ use shoal_proto::object::release::{ReleasePolicy, ReleaseStep, Strategy};
 use shoal_proto::object::service::{IngressPort, SchedulingMode, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_proto::object::update::{UpdateOrder, UpdatePolicy};
 use shoal_proto::spec::container::{BindRecursion, HealthCheck, Mount, MountKind};
+use shoal_proto::spec::data::{DataMark, DataScope};
 use shoal_proto::spec::route::Route;
 use shoal_proto::spec::separation::Separation;
 
@@ -20,6 +21,13 @@ const HOST_MEMORY_BYTES: u64 = 4 << 30;
 /// Returns the service under test.
 pub(super) fn service(case: &Case, version: usize, application: Application, port: u16) -> ServiceSpec {
     let mut spec = plain(case, SERVICE, image(version), case.replicas);
+    // Each node has files of its own here. The data check covers a host path with which a service stays.
+    if case.storage == Some(Storage::Bind) {
+        spec.settings.data.push(DataMark {
+            path: mount(Storage::Bind).destination,
+            scope: DataScope::PerNode,
+        });
+    }
     let ServiceSpec {
         settings, template, ..
     } = &mut spec;
