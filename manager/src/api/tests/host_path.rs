@@ -270,7 +270,7 @@ async fn an_anonymous_volume_belongs_to_the_stack_of_its_service() {
         }));
         up.send(wire::SessionUp { message }).await.unwrap();
     };
-    report(wire::TaskState::Starting, Storage::Untouched).await;
+    report(wire::TaskState::Running, Storage::Untouched).await;
     let store = &fixture.manager.store;
     let reported = store.wait_for(|state| state.tasks().next()?.status.mounts.first().map(drop));
     tokio::time::timeout(TEST_TIMEOUT, reported).await.unwrap();
