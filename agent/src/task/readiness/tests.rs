@@ -260,7 +260,10 @@ fn task_that_was_never_healthy_is_reported_at_once_and_stopped_after_its_grace()
     node.fail_check(unhealthy("migrating 1"));
     node.fail_check(unhealthy("migrating 2"));
     let message = &node.status(1).message;
-    assert!(message.ends_with("start_period: migrating 1"), "{message}");
+    assert!(
+        message.ends_with("roll it back: migrating 1") && message.contains("set start_period"),
+        "{message}"
+    );
     assert!(message.contains("10m after its start"), "{message}");
     node.restart_agent();
     assert_eq!(node.wait(500_000), TaskState::Starting);
