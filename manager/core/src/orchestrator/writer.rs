@@ -1,6 +1,6 @@
 //! Keeps shared storage at one writer. A node that is down may only be cut off, so its task may still be writing.
 //!
-//! Every start of a task passes [`may_start`]. The task stays prepared while a *rival* exists: another task on the
+//! Every start of a task passes `may_start`. The task stays prepared while a *rival* exists: another task on the
 //! same storage that was allowed to start and has not ended. The rule reads only stored tasks, and a task that has not
 //! ended is never deleted. It therefore holds whatever created the new task, and across leaders.
 //!
@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | its agent reports that | the dispatcher |
 //! | its lease has run out | [`lease`] |
-//! | an operator runs `service update --interrupt` | [`declare_ended`] |
+//! | an operator runs `service update --interrupt` | `declare_ended` |
 //! | an operator runs `node rm --force` | the slot reconciler or the reaper |
 //!
 //! [`storage`] decides which tasks the rule covers.
