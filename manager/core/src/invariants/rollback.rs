@@ -1,12 +1,12 @@
 //! Invariant 26: the leader rolls back an update only if the update policy requires it, and never rolls back
 //! a rollback. The target is the last good revision or, if there is none, the revision that the update
-//! started from.
+//! started from. Its host ports may be closed, or limited to the address that the update gave them.
 //!
 //! A *good* revision has run in all replicas for the monitor period. A *rollout* is an update or a rollback,
 //! and a revision's *template* is its task definition.
 
 use shoal_proto::object::network::ingress_network;
-use shoal_proto::object::service::{NetworkTarget, Service, TaskTemplate};
+use shoal_proto::object::service::{HostPort, NetworkTarget, Service, TaskTemplate};
 use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 
 use super::{Transition, changed_services, is_by_leader};
@@ -67,16 +67,40 @@ fn check_rollback(
     };
     // The expected target is the last good revision, or else the revision that the update started from. Either is
     // skipped if it has the template that failed.
-    let failed_template = template_for(before.revision);
+    let (failed, actual) = (template_for(before.revision), template_for(new.to));
+    let restores = |copy: &Option<TaskTemplate>, original: &TaskTemplate| {
+        (copy.as_ref().zip(failed.as_ref())).is_some_and(|(copy, failed)| is_copy(copy, original, failed))
+    };
     let candidates = [before.good_revision, Some(old.from)].into_iter().flatten();
     let expected = candidates
-        .map(template_for)
-        .find(|template| *template != failed_template);
-    if expected != Some(template_for(new.to)) {
+        .filter_map(template_for)
+        .find(|template| restores(&actual, template) || !restores(&failed, template));
+    if actual == failed || !expected.is_some_and(|expected| restores(&actual, &expected)) {
         violations.push(format!(
             "service {id} was rolled back to a template other than its last good one"
         ));
     }
+}
+
+/// Returns whether `copy` is `original`, except for host ports that the `failed` template closed or limited.
+fn is_copy(copy: &TaskTemplate, original: &TaskTemplate, failed: &TaskTemplate) -> bool {
+    let limited = |port: &HostPort| {
+        let addresses = failed.host_ports.iter().filter_map(|other| other.host_ip);
+        let ports = addresses.map(|address| HostPort {
+            host_ip: Some(address),
+            ..port.clone()
+        });
+        ports.chain([port.clone()]).collect::<Vec<_>>()
+    };
+    let allowed: Vec<HostPort> = original.host_ports.iter().flat_map(limited).collect();
+    let mut kept = (original.host_ports.iter()).filter(|port| failed.host_ports.contains(port));
+    let with_its_ports = TaskTemplate {
+        host_ports: original.host_ports.clone(),
+        ..copy.clone()
+    };
+    with_its_ports == *original
+        && copy.host_ports.iter().all(|port| allowed.contains(port))
+        && kept.all(|port| copy.host_ports.contains(port))
 }
 
 #[cfg(test)]
