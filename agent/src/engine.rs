@@ -171,6 +171,8 @@ pub struct ObservedContainer {
     pub task: TaskId,
     /// The host's boot id when the container was created.
     pub boot: String,
+    /// The ID of the container's image.
+    pub image_id: Option<String>,
     pub state: ContainerState,
     /// The health status. `None` without a health check, or after the container has exited.
     pub health: Option<Health>,
@@ -395,6 +397,9 @@ pub trait Engine: Send + Sync + 'static {
     /// Returns the paths that a local image declares with `VOLUME`, or `None` if the node does not have the
     /// image.
     async fn image_volumes(&self, reference: &str) -> EngineResult<Option<Vec<String>>>;
+
+    /// Returns the ID of a local image, if the Engine reports one.
+    async fn image_id(&self, reference: &str) -> EngineResult<Option<String>>;
 
     /// Returns `None` if the node does not have the image, or the Engine does not describe it.
     async fn image_content(&self, reference: &str) -> EngineResult<Option<ImageContent>>;

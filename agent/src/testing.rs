@@ -72,6 +72,8 @@ pub(crate) fn assigned(n: u64, desired: DesiredState) -> AssignedTask {
         awaited_ports: None,
         start_grace_ms: 0,
         lease_ms: 0,
+        declares_port: false,
+        image_pin: None,
         credentials: Vec::new(),
         default_log: None,
         spares: Vec::new(),

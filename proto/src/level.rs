@@ -236,6 +236,14 @@ pub const ADDITIONS: &[Addition] = &[
     added(5, "TaskStatus", "lease_ms", "`lease`"),
     added(5, "Assigned", "lease_ms", "`lease`"),
     added(5, "TaskPlan", "stopped_unstarted", "one writer on shared storage"),
+    added(5, "ServiceSettings", "declares_port", "`expose`"),
+    added(5, "TaskPlan", "declares_port", "`expose`"),
+    added(5, "Assigned", "declares_port", "`expose`"),
+    added(5, "TaskStatus", "image_id", "a task's image ID"),
+    added(5, "TaskPlan", "image_pin", "a task's image ID"),
+    added(5, "Assigned", "image_pin", "a task's image ID"),
+    added(5, "Service", "earlier_images", "a task's image ID"),
+    added(5, "TaskStatus", "stopped_as_faulty", "the cause of a stop"),
     added(5, "Reason", "UnconfirmedWriter", "one writer on shared storage"),
 ];
 

@@ -24,6 +24,7 @@ pub mod content;
 pub mod data;
 pub mod grant;
 pub mod health;
+pub mod image;
 pub mod ingress;
 pub mod job;
 pub mod listen;

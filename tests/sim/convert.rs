@@ -80,6 +80,8 @@ fn assigned_task(assignment: &Assignment) -> AssignedTask {
         awaited_ports: plan.awaited_ports.as_deref().cloned(),
         start_grace_ms: plan.start_grace_ms,
         lease_ms: plan.lease_ms,
+        declares_port: plan.declares_port,
+        image_pin: plan.image_pin.as_deref().cloned(),
         templates: {
             let templates = config
                 .contents

@@ -104,7 +104,7 @@ const LAYERINGS: &[Layering] = &[
             &["seen", "settings", "step", "text"],
             &["allocator"],
             &["draft", "ports"],
-            &["scheduler"],
+            &["images", "scheduler"],
             &["orchestrator"],
             &["dispatcher"],
             &["leader", "status"],

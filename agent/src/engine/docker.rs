@@ -340,6 +340,10 @@ impl Engine for DockerEngine {
         Ok(found.map(|image| image.config.and_then(|config| config.volumes).unwrap_or_default()))
     }
 
+    async fn image_id(&self, reference: &str) -> EngineResult<Option<String>> {
+        Ok(image::inspect(self, reference).await?.and_then(|image| image.id))
+    }
+
     async fn image_content(&self, reference: &str) -> EngineResult<Option<super::ImageContent>> {
         image::content(self, reference).await
     }

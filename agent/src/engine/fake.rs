@@ -54,6 +54,8 @@ pub enum FakeCall {
 pub struct FakeCore {
     containers: BTreeMap<String, FakeContainer>,
     images: BTreeSet<String>,
+    /// The IDs of the images that have one, by reference.
+    image_ids: BTreeMap<String, String>,
     /// The images that have a `VOLUME`, at [`IMAGE_VOLUME`].
     pub images_with_volume: BTreeSet<String>,
     /// The paths on the host that are not directories on its own disk.
@@ -101,6 +103,14 @@ impl FakeCore {
             images,
             generation: 1,
             ..Self::default()
+        }
+    }
+
+    /// Adds the local image `id`, and moves `tag` to it.
+    pub fn build(&mut self, tag: &str, id: &str) {
+        for reference in [tag, id] {
+            self.images.insert(reference.to_owned());
+            self.image_ids.insert(reference.to_owned(), id.to_owned());
         }
     }
 
@@ -300,6 +310,7 @@ impl FakeCore {
             name: plan.name.clone(),
             task: plan.task,
             boot: plan.labels.get(LABEL_BOOT).cloned().unwrap_or_default(),
+            image_id: self.image_ids.get(&plan.image).cloned(),
             state: ContainerState::Created,
             health: None,
             exit_code: None,

@@ -138,6 +138,8 @@ fn decode_task(
         awaited_ports: task.plan.awaited_ports.map(|awaited| *awaited),
         start_grace_ms: task.plan.start_grace_ms,
         lease_ms: task.plan.lease_ms,
+        declares_port: task.plan.declares_port,
+        image_pin: task.plan.image_pin.map(|pin| *pin),
         expected_copies: Default::default(),
         kept_data: assignment.kept_data.unwrap_or_default().try_into()?,
     };

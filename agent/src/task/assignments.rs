@@ -18,6 +18,7 @@ use shoal_proto::id::{ClusterId, NetworkId, RevisionId, ServiceId, TaskId, Versi
 use shoal_proto::level::VERSION;
 use shoal_proto::net::view::{View, ViewChange};
 use shoal_proto::object::data::KeptData;
+use shoal_proto::object::image::ImagePin;
 use shoal_proto::object::listen::AwaitedPorts;
 use shoal_proto::object::network::Network;
 use shoal_proto::object::reason::Reason;
@@ -98,6 +99,12 @@ pub struct AssignedTask {
     /// The length of the lease without which the task must not run, or zero.
     #[serde(default)]
     pub lease_ms: u64,
+    /// Whether the service declares a TCP port with `expose:`.
+    #[serde(default)]
+    pub declares_port: bool,
+    /// The image that the task runs, whatever its tag names now.
+    #[serde(default)]
+    pub image_pin: Option<ImagePin>,
 }
 
 /// Stores empty instructions as nil, which an older format can omit.
@@ -310,6 +317,8 @@ impl AssignedTask {
             awaited_ports: None,
             start_grace_ms: 0,
             lease_ms: 0,
+            declares_port: false,
+            image_pin: None,
         }
     }
 

@@ -130,6 +130,7 @@ fn stand_in(entry: &ListedContainer) -> ObservedContainer {
         name: entry.name.clone(),
         task: entry.task,
         boot: String::new(),
+        image_id: None,
         state: entry.state,
         health: entry.health.clone(),
         exit_code: None,

@@ -314,7 +314,7 @@ impl Executor {
     async fn prepare(
         &self,
         assigned: &AssignedTask,
-        plan: Box<ContainerPlan>,
+        mut plan: Box<ContainerPlan>,
         volumes: &VolumeCheck,
         cluster: ClusterId,
     ) -> JobResult {
@@ -325,7 +325,9 @@ impl Executor {
             return Err(EngineError::Rejected(problem.message).into());
         }
         let _holds = self.hold_images(&plan).await;
-        self.refresh_image(assigned, &plan).await;
+        if !self.use_pinned_image(assigned, &mut plan).await? {
+            self.refresh_image(assigned, &plan).await;
+        }
         // Mounts can create volumes and host directories, which a failed pull must not leave behind.
         if plan.spec.pull != PullPolicy::Always && plan.spec.mounts.is_empty() {
             match self.create_container(assigned, plan.clone(), volumes).await {

@@ -22,7 +22,7 @@ const REMOVAL_WAIT_MS: u64 = 300;
 const OOM_EVENT_WAIT_MS: u64 = 1_000;
 
 impl TaskRecord {
-    /// Records the container's id, mounts, ports, health and exit in the task's status.
+    /// Records the container's id, image, mounts, ports, health and exit in the task's status.
     pub(super) fn observe(
         &mut self,
         desired: DesiredTask<'_>,
@@ -37,6 +37,13 @@ impl TaskRecord {
         let container = Some(ContainerId::from(seen.id.as_str()));
         if status.container != container {
             status.container = container;
+            status.version += 1;
+        }
+        if status.image_id.is_none()
+            && seen.image_id.is_some()
+            && matches!(desired, DesiredTask::Assigned(assigned, _) if !assigned.template.container.has_fixed_image())
+        {
+            status.image_id.clone_from(&seen.image_id);
             status.version += 1;
         }
         self.observe_mounts(seen);
@@ -154,6 +161,10 @@ impl TaskRecord {
                 }
             }
         };
+        self.status.stopped_as_faulty = matches!(
+            self.stop_cause,
+            Some(StopCause::Unhealthy(_) | StopCause::Hook(_))
+        );
         self.end(state, termination, env.now);
     }
 

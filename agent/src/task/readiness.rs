@@ -93,7 +93,7 @@ impl TaskRecord {
             && self.stop_cause.is_none()
             && self.readiness.passed_at.is_none()
             && matches!(seen.health, Some(Health::Starting | Health::Unhealthy(_)));
-        let must_listen = check.exposes_port || assigned.awaited_ports.is_some();
+        let must_listen = check.exposes_port || assigned.declares_port || assigned.awaited_ports.is_some();
         let is_due = awaits_pass && !seen.is_paused && (seen.listens() || !must_listen);
         check.extra.as_ref().filter(|_| is_due)
     }

@@ -75,6 +75,17 @@ fn task_is_running_once_healthy_and_fails_once_unhealthy() {
     let status = node.status(1);
     assert_eq!((status.state, status.fault), (TaskState::Failed, Fault::Own));
     assert!(status.message.contains("no answer"), "{}", status.message);
+    assert!(status.stopped_as_faulty);
+}
+
+#[test]
+fn task_reports_the_id_of_an_image_without_a_digest() {
+    let mut node = SimulatedNode::new();
+    let task = assigned(1, DesiredState::Running);
+    node.engine.build(&task.template.container.image, "sha256:1");
+    node.assign(vec![task]);
+    node.settle();
+    assert_eq!(node.status(1).image_id.as_deref(), Some("sha256:1"));
 }
 
 /// Returns the assignment of task `n` with one `post_start` hook.

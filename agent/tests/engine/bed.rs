@@ -291,6 +291,8 @@ pub(crate) fn shell(script: &str) -> AssignedTask {
         awaited_ports: None,
         start_grace_ms: 0,
         lease_ms: 0,
+        declares_port: false,
+        image_pin: None,
         credentials: Vec::new(),
         default_log: None,
         spares: Vec::new(),

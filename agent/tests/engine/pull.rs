@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use shoal_agent::engine::{Engine as _, RegistryCredentials};
 use shoal_agent::task::assignments::AssignedTask;
+use shoal_proto::object::image::ImagePin;
 use shoal_proto::object::task::{Fault, TaskState};
 use shoal_proto::spec::container::PullPolicy;
 
@@ -206,5 +207,46 @@ fn reports_forbidden_and_unreachable_registry_errors() {
         &mut node,
         &task_from("registry.invalid"),
         "lookup registry.invalid",
+    );
+}
+
+#[test]
+fn pinned_task_runs_its_image_after_the_tag_has_moved() {
+    let (bed, tag) = (shared(), "shoal-test/moved:1");
+    let mut node = TestNode::new(bed, 119);
+    let of_tag = |image: &str, pinned: Option<&str>| {
+        let mut task = shell_with("exec sleep 600", |t| {
+            (t.container.image, t.container.pull) = (image.to_owned(), PullPolicy::Never);
+            t.container.stop_grace_ms = Some(0);
+        });
+        task.image_pin = pinned.map(|id| ImagePin {
+            ids: vec![id.to_owned()],
+            is_required: true,
+        });
+        task
+    };
+    let base = node.run(&of_tag(IMAGE, None));
+    let build = |version: &str| bed.docker(&["commit", "-c", &format!("ENV V={version}"), &base, tag]);
+    let old = build("old").trim().to_owned();
+    assert_ne!(build("new").trim(), old);
+    let restored = of_tag(tag, Some(&old));
+    let container = node.run(&restored);
+    assert_eq!(
+        bed.docker(&["exec", &container, "sh", "-c", "echo $V"]).trim(),
+        "old"
+    );
+    assert_eq!(
+        node.status(restored.task).and_then(|status| status.image_id),
+        Some(old)
+    );
+
+    let lost = of_tag(tag, Some(&format!("sha256:{}", "0".repeat(64))));
+    node.assign(&[&lost]);
+    let ended = node.wait_for_terminal(lost.task);
+    assert_eq!(ended.state, TaskState::Rejected);
+    assert!(
+        ended.message.contains("now names another image"),
+        "{}",
+        ended.message
     );
 }

@@ -347,7 +347,9 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.environment", Supported),
     (
         "services.*.expose",
-        NoEffect("every port is open between the tasks of a network"),
+        DependsOnValue(
+            "a TCP port holds back the extra health checks until the task listens; every port is open between the tasks of a network",
+        ),
     ),
     (
         "services.*.extends",

@@ -327,6 +327,7 @@ impl Fixture {
             rollback_settings: None,
             retried_at: None,
             earlier_ports: Vec::new(),
+            earlier_images: Vec::new(),
             runs: None,
             registry_credentials: Vec::new(),
             docker_write: None,

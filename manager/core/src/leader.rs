@@ -30,6 +30,7 @@ use crate::allocator::{ingress_move, overlay};
 use crate::dispatcher::liveness::LivenessCache;
 use crate::draft::Draft;
 use crate::ids::IdSource;
+use crate::images;
 use crate::orchestrator::capacity::TentativeCapacity;
 use crate::orchestrator::{connection_drain, listen, promote_placed, reconcile};
 use crate::scheduler::retry::{self, RetryTriggers};
@@ -196,6 +197,7 @@ impl Leader {
             step.wake_by(now);
         }
         self.schedule(&mut draft, retry_scope, &reconciled);
+        images::pin_placed(&mut draft);
         promote_placed(&mut draft);
         self.reconcile_blocks(&mut draft);
         self.keep_dirty(&mut draft);

@@ -5,6 +5,7 @@ pub mod dispatcher;
 pub mod draft;
 pub mod explain;
 pub mod ids;
+mod images;
 #[cfg(feature = "invariants")]
 pub mod invariants;
 pub mod leader;

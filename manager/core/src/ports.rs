@@ -104,7 +104,7 @@ pub fn record(state: &State, before: &Service, after: &mut Service, template: &T
 
 /// Returns whether two templates share their ports. A change of placement may keep the tasks, and the ingress network
 /// follows from the frontends.
-fn is_same_version(one: &TaskTemplate, other: &TaskTemplate) -> bool {
+pub(crate) fn is_same_version(one: &TaskTemplate, other: &TaskTemplate) -> bool {
     let comparable = |template: &TaskTemplate| {
         let mut template = TaskTemplate {
             placement: Placement::default(),

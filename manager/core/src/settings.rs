@@ -85,7 +85,8 @@ pub fn merge(base: &ServiceSettings, ours: &ServiceSettings, theirs: &ServiceSet
         apart_from,
         stays_in_place,
         data,
-        lease_ms
+        lease_ms,
+        declares_port
     )
 }
 
@@ -169,6 +170,7 @@ fn as_values(settings: &ServiceSettings) -> BTreeMap<&'static str, String> {
         stays_in_place,
         data,
         lease_ms,
+        declares_port,
     } = settings;
     BTreeMap::from([
         ("replicas", format!("{mode:?}")),
@@ -189,5 +191,6 @@ fn as_values(settings: &ServiceSettings) -> BTreeMap<&'static str, String> {
         ("rebalance", stays_in_place.to_string()),
         ("x-shoal.data", format!("{data:?}")),
         ("lease", lease_ms.to_string()),
+        ("expose", declares_port.to_string()),
     ])
 }

@@ -19,6 +19,7 @@ use crate::digest::Digest;
 use crate::id::{NetworkId, NodeId, RevisionId, ServiceId, StackId};
 use crate::level;
 use crate::object::Meta;
+use crate::object::image::RevisionImages;
 use crate::object::job::{JobRun, JobRuns, JobStatus};
 use crate::object::reason::Reason;
 use crate::object::registry::{Registry, ServiceCredential, registry_of};
@@ -98,6 +99,9 @@ pub struct ServiceSettings {
     /// How long a task on shared storage keeps running on a node that is cut off. Zero means no limit, and no failover.
     #[serde(default)]
     pub lease_ms: u64,
+    /// Whether the Compose file declares a TCP port with `expose:`, which counts like an image's `EXPOSE`.
+    #[serde(default)]
+    pub declares_port: bool,
 }
 
 impl ServiceSettings {
@@ -129,6 +133,7 @@ impl ServiceSettings {
             self.update = self.update.at_fourth_level();
             self.rollback = self.rollback.at_fourth_level();
             self.restart.may_complete = false;
+            self.declares_port = false;
         }
     }
 
@@ -564,6 +569,9 @@ pub struct Service {
     /// The ports of the stored revisions that do not serve the published ports and routes as the settings have them.
     #[serde(default)]
     pub earlier_ports: Vec<EarlierPorts>,
+    /// The images of the stored revisions that have no digest, for a rollback.
+    #[serde(default)]
+    pub earlier_images: Vec<RevisionImages>,
 }
 
 impl Service {

@@ -15,6 +15,7 @@ use crate::limits::LISTENING_PORTS_MAX;
 use crate::object::Meta;
 use crate::object::container_id::ContainerId;
 use crate::object::data::DataMount;
+use crate::object::image::ImagePin;
 use crate::object::listen::AwaitedPorts;
 use crate::object::reason::Reason;
 use crate::object::service::SlotKey;
@@ -98,6 +99,12 @@ pub struct TaskPlan {
     /// Whether the task was stopped while its desired state was `Ready`, so that it can never have run.
     #[serde(default)]
     pub stopped_unstarted: bool,
+    /// Whether the service declares a TCP port with `expose:`. Immutable.
+    #[serde(default)]
+    pub declares_port: bool,
+    /// The image that the task's version has run under a tag without a digest. Set together with the node.
+    #[serde(default)]
+    pub image_pin: Option<Box<ImagePin>>,
 }
 
 /// The progress of removing a task from load balancing.
@@ -159,6 +166,8 @@ impl TaskPlan {
             was_one_of_several: false,
             lease_ms: 0,
             stopped_unstarted: false,
+            declares_port: false,
+            image_pin: None,
         }
     }
 
@@ -210,6 +219,12 @@ pub struct TaskStatus {
     /// The length of the lease that the task's node enforces. Zero if it enforces none.
     #[serde(default)]
     pub lease_ms: u64,
+    /// The Engine's ID of the container's image, if the template names it only by a tag that can move.
+    #[serde(default)]
+    pub image_id: Option<String>,
+    /// Whether the agent stopped the task because its health check or a `post_start` hook failed.
+    #[serde(default)]
+    pub stopped_as_faulty: bool,
 }
 
 impl TaskStatus {
@@ -234,6 +249,8 @@ impl TaskStatus {
             self.listening = None;
             self.mounts.clear();
             self.lease_ms = 0;
+            self.image_id = None;
+            self.stopped_as_faulty = false;
         }
         self
     }

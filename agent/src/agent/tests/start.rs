@@ -1,6 +1,7 @@
 //! Tests of a task's way from its prepared container to readiness.
 
-use shoal_proto::spec::container::HealthCheck;
+use shoal_proto::object::image::ImagePin;
+use shoal_proto::spec::container::{HealthCheck, PullPolicy};
 
 use super::*;
 use crate::engine::{ExtraCheck, ObservedCheck};
@@ -58,4 +59,52 @@ async fn prepared_task_gets_its_secret_files_back_after_a_reboot() {
     node.assign(vec![task]);
     node.until_state(1, TaskState::Running).await;
     assert_eq!(std::fs::read(&path).expect("secret"), bytes);
+}
+
+#[tokio::test]
+async fn pinned_task_runs_its_image_after_the_tag_has_moved() {
+    let mut node = TestNode::new();
+    node.engine.with(|core| {
+        core.build("shop:1", "sha256:old");
+        core.build("shop:1", "sha256:new");
+    });
+    let cases = [
+        (
+            &["sha256:gone", "sha256:old"][..],
+            PullPolicy::Missing,
+            "sha256:old",
+        ),
+        (&["sha256:old"], PullPolicy::Always, "sha256:old"),
+        (&["sha256:new"], PullPolicy::Missing, "shop:1"),
+        (&["sha256:gone"], PullPolicy::Missing, "shop:1"),
+    ];
+    let mut tasks = Vec::new();
+    for (number, (ids, pull, expected)) in (1..).zip(cases) {
+        let mut task = pinned(number, ids, false);
+        Arc::make_mut(&mut task.template).container.pull = pull;
+        tasks.push(task);
+        node.assign(tasks.clone());
+        node.until_state(number, TaskState::Running).await;
+        let container = format!("c{number:04}");
+        let image = node
+            .engine
+            .with(|core| core.plan_of(&container).expect("made").image.clone());
+        assert_eq!(image, expected);
+    }
+    tasks.push(pinned(5, &["sha256:gone"], true));
+    node.assign(tasks);
+    node.until_message(5, "the tag shop:1 now names another image")
+        .await;
+    node.until_state(5, TaskState::Rejected).await;
+    assert_eq!((node.count("create"), node.count("pull")), (4, 0));
+}
+
+fn pinned(number: u64, ids: &[&str], is_required: bool) -> AssignedTask {
+    let mut task = assigned(number, DesiredState::Running);
+    Arc::make_mut(&mut task.template).container.image = "shop:1".to_owned();
+    task.image_pin = Some(ImagePin {
+        ids: ids.iter().map(|id| (*id).to_owned()).collect(),
+        is_required,
+    });
+    task
 }

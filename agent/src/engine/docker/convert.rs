@@ -184,6 +184,7 @@ pub(super) fn observed_container(response: ContainerInspectResponse) -> Option<O
             .to_owned(),
         task,
         boot: labels.get(LABEL_BOOT).cloned().unwrap_or_default(),
+        image_id: response.image,
         state: run_state,
         health: state
             .health

@@ -144,7 +144,11 @@ impl Engine for FakeEngine {
         })
     }
 
-    /// The fake's images are only names.
+    async fn image_id(&self, reference: &str) -> EngineResult<Option<String>> {
+        self.call(FakeCall::Read, |core| core.image_ids.get(reference).cloned())
+    }
+
+    /// The fake's images have no content.
     async fn image_content(&self, _reference: &str) -> EngineResult<Option<crate::engine::ImageContent>> {
         Ok(None)
     }

@@ -1,6 +1,7 @@
 //! Pulls the images that a task needs: its own image and any mounted images. If the task's own image cannot be
 //! pulled, another node may have it.
 
+use shoal_proto::object::image::ImagePin;
 use shoal_proto::object::registry::{demands_login, registry_of};
 use shoal_proto::spec::container::{Mount, MountKind, PullPolicy};
 
@@ -20,6 +21,46 @@ impl Executor {
         holds
     }
 
+    /// Makes `plan` run the image that the task's version has run, and returns whether the node has it. Fails if the
+    /// task must run no other.
+    pub(super) async fn use_pinned_image(
+        &self,
+        assigned: &AssignedTask,
+        plan: &mut ContainerPlan,
+    ) -> Result<bool, JobOutcome> {
+        let Some(pin) = &assigned.image_pin else {
+            return Ok(false);
+        };
+        let mut found = self.first_present(pin).await?;
+        if found.is_none() && pin.is_required && !self.engine.image_present(&plan.image).await? {
+            // The registry's tag may not have moved.
+            self.pull_images(assigned, plan).await?;
+            found = self.first_present(pin).await?;
+        }
+        let Some(id) = found else {
+            return if pin.is_required {
+                Err(EngineError::Rejected(moved_tag_message(assigned, &plan.image)).into())
+            } else {
+                Ok(false)
+            };
+        };
+        // The tag stays where possible, because `docker ps` shows it.
+        let is_always_pulled = plan.spec.pull == PullPolicy::Always;
+        if is_always_pulled || self.engine.image_id(&plan.image).await?.as_ref() != Some(id) {
+            plan.image.clone_from(id);
+        }
+        Ok(true)
+    }
+
+    async fn first_present<'p>(&self, pin: &'p ImagePin) -> Result<Option<&'p String>, EngineError> {
+        for id in &pin.ids {
+            if self.engine.image_present(id).await? {
+                return Ok(Some(id));
+            }
+        }
+        Ok(None)
+    }
+
     /// Pulls the task's images according to its pull policy.
     pub(super) async fn pull_images(
         &self,
@@ -35,8 +76,9 @@ impl Executor {
         };
         let credentials = Some(assigned.credentials.as_slice());
         for (image, credentials) in required_images(&plan.image, &plan.spec.mounts, credentials) {
-            // A pull cannot change the content of a digest.
-            let may_be_outdated = policy == PullPolicy::Always && !image.contains('@');
+            // A pull cannot change the content of a digest or an ID.
+            let may_be_outdated =
+                policy == PullPolicy::Always && !image.contains('@') && !image.starts_with("sha256:");
             if !may_be_outdated && self.engine.image_present(image).await? {
                 continue;
             }
@@ -80,6 +122,14 @@ impl Executor {
                 }
             })
     }
+}
+
+fn moved_tag_message(assigned: &AssignedTask, tag: &str) -> String {
+    format!(
+        "the tag {tag} now names another image, and the one that this version ran is not on this node: load that image \
+         again, or release the tag's current one with `shoal service update --force {}`",
+        assigned.service_name
+    )
 }
 
 /// Adds the remedy to the error of a registry that demands a credential.

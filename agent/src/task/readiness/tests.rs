@@ -40,6 +40,10 @@ fn awaiting(ports: &[u16], is_required: bool, are_used: bool) -> SimulatedNode {
 fn checked(exposes_port: bool, start_grace_ms: u64) -> SimulatedNode {
     let mut task = assigned(1, DesiredState::Running);
     task.start_grace_ms = start_grace_ms;
+    with_check(task, exposes_port)
+}
+
+fn with_check(mut task: AssignedTask, exposes_port: bool) -> SimulatedNode {
     Arc::make_mut(&mut task.template).container.health = Some(HealthCheck {
         test: vec!["CMD".into(), "true".into()],
         ..HealthCheck::default()
@@ -288,4 +292,14 @@ fn spared_task_becomes_ready_by_an_extra_check_and_then_has_no_grace() {
     );
     node.fail_check(unhealthy("refused"));
     assert_eq!(node.status(1).state, TaskState::Failed);
+}
+
+#[test]
+fn declared_port_holds_back_extra_checks_until_the_task_listens() {
+    let mut task = assigned(1, DesiredState::Running);
+    task.declares_port = true;
+    let mut node = with_check(task, false);
+    assert!(!node.runs_extra_checks());
+    node.listen(&[5432]);
+    assert!(node.runs_extra_checks());
 }

@@ -129,6 +129,7 @@ impl SpecFields {
             stays_in_place,
             data,
             lease_ms,
+            declares_port,
         } = settings;
         self.mode(mode);
         self.map("deploy.labels", labels);
@@ -141,6 +142,7 @@ impl SpecFields {
             EndpointMode::DnsRoundRobin => self.scalar("deploy.endpoint_mode", "dnsrr"),
         }
         self.list("ports", ingress_ports.iter().map(format_ingress_port));
+        self.optional("expose", declares_port.then_some("a TCP port"));
         for route in routes {
             self.entry("x-shoal.routes", &route.to_string(), format_route(route));
         }

@@ -53,6 +53,15 @@ pub(super) fn read(reader: &mut ModelReader<'_>, parent: &Section<'_, '_>, key: 
     out
 }
 
+/// Returns whether `expose:` has a TCP port. The numbers have no effect, so they are not checked.
+pub(super) fn exposes_tcp(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> bool {
+    let is_tcp = |port: &String| match port.split_once('/') {
+        Some((_, protocol)) => protocol.eq_ignore_ascii_case("tcp"),
+        None => !port.is_empty(),
+    };
+    reader.texts(service, "expose").iter().any(is_tcp)
+}
+
 fn read_raw_port(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option<RawPort> {
     if let Some(scalar) = item.as_scalar() {
         return Some(RawPort {

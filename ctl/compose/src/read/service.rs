@@ -53,6 +53,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, entry: &Entry, path: KeyPath<'_
             .filter(|name| !name.is_empty()),
         profiles: reader.texts(section, "profiles"),
     };
+    service.settings.declares_port = port::exposes_tcp(reader, section);
     deploy::read(reader, section, &mut service);
     engine::check(reader, section, &service);
     Some(service)

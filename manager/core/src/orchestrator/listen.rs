@@ -36,6 +36,7 @@ use crate::state::predicates::{is_serving, is_unfinished, traits_of, update_orde
 struct StartTerms {
     awaited_ports: Option<AwaitedPorts>,
     grace_ms: u64,
+    declares_port: bool,
 }
 
 /// Sets the awaited ports and the start grace of the tasks that this step has created.
@@ -55,6 +56,7 @@ pub fn set_start_terms(draft: &mut Draft<'_>) {
             .or_insert_with(|| start_terms(state, revision).unwrap_or_default());
         task.plan.awaited_ports = terms.awaited_ports.clone().map(Box::new);
         task.plan.start_grace_ms = terms.grace_ms;
+        task.plan.declares_port = terms.declares_port;
     }
 }
 
@@ -74,6 +76,7 @@ fn start_terms(state: &State, revision: RevisionId) -> Option<StartTerms> {
     Some(StartTerms {
         awaited_ports: awaited_ports(&scope, revision, replaced),
         grace_ms,
+        declares_port: scope.service.settings.declares_port,
     })
 }
 

@@ -109,7 +109,7 @@ impl PortRollback {
         if let Some(decided) = &self.decided {
             restrictions::set_frontends(after, decided, now);
         }
-        restrictions::keep_addresses(before, after);
+        restrictions::keep_addresses(&before.settings.ingress_ports, &mut after.settings.ingress_ports);
     }
 
     fn restore_ports(&self, state: &State, before: &Service, after: &mut Service, now: Timestamp) {
@@ -133,7 +133,7 @@ impl PortRollback {
     }
 
     /// Returns a warning for each frontend that the revision needs, and that could not return to `after`.
-    pub fn warnings(&self, after: &Service) -> Vec<String> {
+    pub fn warnings(&self, state: &State, after: &Service) -> Vec<String> {
         let Some(ports) = &self.ports else {
             return Vec::new();
         };
@@ -144,6 +144,7 @@ impl PortRollback {
             ..after.settings.clone()
         };
         restrictions::keep_closed(&after.settings, &mut wanted, &[]);
+        restrictions::keep_replaced(state, after, &after.settings, &mut wanted);
         let needed = targets(&wanted.ingress_ports, &ports.removed_routes).into_keys();
         let warning = |name: String| {
             format!(
@@ -182,16 +183,17 @@ pub fn rollback_warnings(state: &State, transaction: &Transaction) -> Vec<String
             .revisions_of(after.id)
             .filter(|older| is_same_version(&older.template, &copy.template));
         let ports = PortRollback::new(state, state.service(after.id)?, originals.next_back()?.id);
-        (after.rollout.as_ref()?.direction == RolloutDirection::Rollback).then(|| ports.warnings(after))
+        (after.rollout.as_ref()?.direction == RolloutDirection::Rollback)
+            .then(|| ports.warnings(state, after))
     });
     let restricted = transaction
         .services()
-        .filter_map(|after| restriction_warnings(state, after));
+        .filter_map(|after| restriction_warnings(state, transaction, after));
     warnings.chain(restricted).flatten().collect()
 }
 
 /// Returns the routes and ports that are stricter than in the earlier settings, if the write of `after` starts a rollback.
-fn restriction_warnings(state: &State, after: &Service) -> Option<Vec<String>> {
+fn restriction_warnings(state: &State, transaction: &Transaction, after: &Service) -> Option<Vec<String>> {
     let before = state.service(after.id)?;
     if before.revision == after.revision || after.rollout.as_ref()?.direction != RolloutDirection::Rollback {
         return None;
@@ -201,8 +203,39 @@ fn restriction_warnings(state: &State, after: &Service) -> Option<Vec<String>> {
     let earlier = [&before.rollback_settings, &before.previous_settings]
         .into_iter()
         .flatten();
-    let notes = earlier.flat_map(|earlier| restrictions::applied_to(earlier, after, &others).1);
-    Some(Vec::from_iter(notes.collect::<BTreeSet<_>>()))
+    let notes = earlier
+        .clone()
+        .flat_map(|earlier| restrictions::applied_to(earlier, after, &others).1);
+    let mut notes: BTreeSet<_> = notes.collect();
+    if let Some(template) = original_template(state, transaction, before, after) {
+        for settings in earlier.map(AsRef::as_ref).chain([&after.settings]) {
+            notes.extend(restrictions::port_notes(state, before, after, settings, template));
+        }
+    }
+    Some(Vec::from_iter(notes))
+}
+
+/// Returns the stored template that the rollback of `after` has copied, apart from its host ports.
+fn original_template<'s>(
+    state: &'s State,
+    transaction: &Transaction,
+    before: &Service,
+    after: &Service,
+) -> Option<&'s TaskTemplate> {
+    let copy = transaction.changes.iter().find_map(|change| match change {
+        Change::Put(Object::Revision(copy)) if copy.id == after.revision => Some(&copy.template),
+        _ => None,
+    })?;
+    let older = state
+        .revisions_of(after.id)
+        .filter(|older| older.id != before.revision);
+    older.map(|older| older.template.as_ref()).rfind(|older| {
+        let with_its_ports = TaskTemplate {
+            host_ports: older.host_ports.clone(),
+            ..TaskTemplate::clone(copy)
+        };
+        is_same_version(older, &with_its_ports)
+    })
 }
 
 /// Gives the settings that an automatic rollback of `service` would restore the ports of the revision that it would

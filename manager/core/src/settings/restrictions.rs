@@ -1,5 +1,5 @@
 //! Keeps a rollback from opening a route, or a published port to more addresses. `bypass` covers the ports
-//! that a restricted route has replaced.
+//! that a restricted route has replaced, and `published` applies the rules for ports to both of their modes.
 //!
 //! A route's *restrictions* are its password and its list of allowed addresses. A request belongs to the route with the
 //! longest matching path, so a rollback could open a location in three ways:
@@ -14,12 +14,14 @@
 //! Of two passwords the newer one stays, and of two lists the addresses that are on both.
 
 mod bypass;
+mod published;
 
 use shoal_proto::object::service::{IngressPort, Service, ServiceSettings};
 use shoal_proto::spec::route::{ADDRESS_RANGES_MAX, Route, parse_address_range};
 use shoal_proto::time::Timestamp;
 
-pub use self::bypass::keep_closed;
+pub use self::bypass::{keep_closed, keep_replaced};
+pub use self::published::{keep_ports, port_notes};
 use super::{AUTOMATIC_WRITER, replace};
 use crate::state::State;
 
@@ -117,26 +119,34 @@ pub fn keep_in(state: &State, restored: &mut [Service], now: Timestamp) -> Vec<S
         if let Some(before) = state.service(service.id) {
             notes.extend(keep_closed(&before.settings, &mut settings, &taken));
             set_frontends(service, &settings, now);
-            notes.extend(keep_addresses(before, service));
+            notes.extend(keep_addresses(
+                &before.settings.ingress_ports,
+                &mut service.settings.ingress_ports,
+            ));
         }
     }
     notes
 }
 
-/// Keeps a published port on its one address if a rollback would publish it on all. Returns a note for each such port.
-pub fn keep_addresses(before: &Service, restored: &mut Service) -> Vec<String> {
-    let single = |port: &IngressPort| port.host_ip.filter(|address| !address.is_unspecified());
+/// Keeps a port on its one address if a rollback would publish it on all, and on loopback if it would publish it on
+/// any other. Returns a note for each such port.
+pub fn keep_addresses(before: &[IngressPort], restored: &mut [IngressPort]) -> Vec<String> {
+    // The address of a port, ordered from the widest reach to the narrowest.
+    let limit = |port: &IngressPort| {
+        let address = port.host_ip.filter(|address| !address.is_unspecified())?;
+        Some((address.is_loopback(), address))
+    };
+    // A port that has no number is known by its target.
+    let key = |port: &IngressPort| {
+        let target = (port.published_port == 0).then_some(port.container_port);
+        (port.published_port, port.protocol, target)
+    };
     let mut notes = Vec::new();
-    for port in restored
-        .settings
-        .ingress_ports
-        .iter_mut()
-        .filter(|port| single(port).is_none())
-    {
-        let current = before.settings.ingress_ports.iter();
-        let current =
-            current.filter(|it| (it.published_port, it.protocol) == (port.published_port, port.protocol));
-        if let Some(Some(address)) = current.map(single).min() {
+    for port in restored {
+        let current = before.iter().filter(|other| key(other) == key(port));
+        if let Some(Some((is_local, address))) = current.map(limit).min()
+            && limit(port).is_none_or(|(was_local, _)| is_local && !was_local)
+        {
             port.host_ip = Some(address);
             notes.push(format!(
                 "the address of port {} was not restored, because a rollback never opens it beyond {address}",

@@ -74,6 +74,9 @@ fn carry_over_fields(merged: &mut TaskStatus, stored: &TaskStatus) {
         let reported = merged.listening.replace(ports.clone());
         merged.add_listening(reported.into_iter().flatten());
     }
+    if merged.image_id.is_none() {
+        merged.image_id.clone_from(&stored.image_id);
+    }
     if merged.container.is_none() {
         merged.container.clone_from(&stored.container);
     }

@@ -125,8 +125,7 @@ impl StatusEvaluator<'_> {
     }
 }
 
-/// Returns whether a task was killed from outside. Only its message shows that the agent stopped it as unhealthy.
+/// Returns whether a task was killed from outside.
 pub(super) fn was_killed(task: &Task) -> bool {
-    !task.status.message.starts_with("unhealthy container")
-        && task.status.exit_code.is_none_or(|code| KILLED.contains(&code))
+    !task.status.stopped_as_faulty && task.status.exit_code.is_none_or(|code| KILLED.contains(&code))
 }

@@ -284,11 +284,12 @@ fn replacement_does_not_report_a_node_as_down_after_its_return() {
 
 #[test]
 fn restarted_task_must_outlast_the_crashed_one() {
-    for (count, exit_code, expected) in [
-        (1, 137, Healthy),
-        (1, 1, Updating),
-        (2, 137, Updating),
-        (3, 1, Down),
+    for (count, exit_code, stopped_as_faulty, expected) in [
+        (1, 137, false, Healthy),
+        (1, 137, true, Updating),
+        (1, 1, false, Updating),
+        (2, 137, false, Updating),
+        (3, 1, false, Down),
     ] {
         let mut fixture = Fixture::new();
         let (node, web, start) = (fixture.node(), fixture.service("web", 1), fixture.now);
@@ -297,6 +298,7 @@ fn restarted_task_must_outlast_the_crashed_one() {
             task.plan.desired = DesiredState::Shutdown;
             (task.status.state, task.status.exit_code) = (TaskState::Failed, Some(exit_code));
             (task.status.running_since, task.status.since) = (Some(start), since);
+            task.status.stopped_as_faulty = stopped_as_faulty;
         });
         fixture.now = since;
         fixture.task(web, 1, Some(node), TaskState::Running);

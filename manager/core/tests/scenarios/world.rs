@@ -63,6 +63,8 @@ pub(crate) struct World {
     pub(crate) agents: BTreeMap<NodeId, Agent>,
     /// Container behavior by image name.
     pub(crate) image_behaviors: BTreeMap<String, ImageBehavior>,
+    /// The IDs of the images that a script has built on all nodes, by tag and by ID.
+    pub(crate) local_images: BTreeMap<String, String>,
     /// Short task names, numbered per slot in order of creation.
     pub(crate) names: BTreeMap<TaskId, String>,
     /// The number of tasks created in each slot.
@@ -104,6 +106,7 @@ impl World {
             started_at: now,
             agents: BTreeMap::new(),
             image_behaviors: BTreeMap::new(),
+            local_images: BTreeMap::new(),
             names: BTreeMap::new(),
             nodes: BTreeMap::new(),
             tasks_created: BTreeMap::new(),

@@ -40,7 +40,7 @@ messages! {
         endpoint, ingress_ports,
         drain_ms where if_set(duration),
         depends_on, min_available, release, routes, schedule, backups,
-        priority, apart_from, stays_in_place, data,
+        priority, apart_from, stays_in_place, data, declares_port,
         lease_ms where duration,
     };
     Separation = Separation { service where valid_name(SERVICE_NAME_MAX), across, is_preference };
@@ -80,7 +80,7 @@ messages! {
         settings_changed_at as settings_changed_at_ms,
         live_set, release,
         docker_write, runs,
-    } withholding(rollback_settings, retried_at, registry_credentials, earlier_ports);
+    } withholding(rollback_settings, retried_at, registry_credentials, earlier_ports, earlier_images);
     DockerWrite = DockerWrite {
         form, previous_form, is_rollback,
         at as at_ms,

@@ -13,6 +13,7 @@ use super::field::Convert;
 use crate::id::{NodeId, TaskId};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::object::container_id::ContainerId;
+use crate::object::image::ImagePin;
 use crate::object::listen::AwaitedPorts;
 use crate::object::reason::Reason;
 use crate::object::task::{ConnectionDrain, Task, TaskPlan, TaskStatus};
@@ -30,14 +31,16 @@ messages! {
         connection_drain as leaving,
         generic_resources as given,
         moves_to, replica_set, awaited_ports, start_grace_ms, was_one_of_several, lease_ms, stopped_unstarted,
+        declares_port, image_pin,
     };
+    ImagePin = ImagePin { ids, is_required };
     AwaitedPorts = AwaitedPorts { ports, is_required, are_used };
     TaskStatus = TaskStatus {
         message where max_bytes(MESSAGE_BYTES_MAX),
         host_ports, version, state,
         since as since_ms,
         running_since as running_since_ms,
-        epoch, reason, fault, exit_code, container, healthy, listening, mounts, lease_ms,
+        epoch, reason, fault, exit_code, container, healthy, listening, mounts, lease_ms, image_id, stopped_as_faulty,
     };
 }
 

@@ -60,6 +60,7 @@ fn objects_round_trip() {
         rollback_settings: None,
         retried_at: None,
         earlier_ports: Vec::new(),
+        earlier_images: Vec::new(),
         registry_credentials: Vec::new(),
         runs: service.runs.map(|runs| {
             Box::new(JobRuns {

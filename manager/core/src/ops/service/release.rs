@@ -294,7 +294,13 @@ fn abort(
         .and_then(|rollout| request.state.revision(rollout.from));
     let old = old.ok_or_else(|| ReviseError::NoPreviousRevision(service.name.clone()))?;
     let template = TaskTemplate::clone(&old.template);
-    let mut planned = plan_rollback(request, service, restored, template, RollbackTrigger::Aborted)?;
+    let mut planned = plan_rollback(
+        request,
+        service,
+        restored,
+        (old.id, template),
+        RollbackTrigger::Aborted,
+    )?;
     // The version guard of the member that gives up a port protects that port.
     planned.transaction.guards.retain(|guard| match guard {
         Guard::PortFree { protocol, port, .. } => !ports.is_vacated(&published_name(*protocol, *port)),

@@ -31,6 +31,7 @@ use crate::allocator::address::update_ingress_attachment;
 use crate::allocator::port::PortError;
 use crate::allocator::{address, port};
 use crate::ids::IdSource;
+use crate::images;
 use crate::orchestrator::depends::has_run;
 use crate::orchestrator::release::switch::end_for_rollback;
 use crate::orchestrator::update::new_rollout;
@@ -115,6 +116,7 @@ pub fn create(
         rollback_settings: None,
         retried_at: None,
         earlier_ports: Vec::new(),
+        earlier_images: Vec::new(),
         runs: None,
         registry_credentials: Vec::new(),
     };
@@ -163,6 +165,7 @@ pub fn update(
         let from = update_origin(before);
         set_revision(&mut service, &revision);
         service.previous_revision = Some(from);
+        images::record(request.state, before, &mut service, None);
         service.waits_for = depends::waits_after_update(request.state, before, &service.settings);
         service.rollout = Some(new_rollout(
             RolloutDirection::Update,
@@ -238,17 +241,23 @@ pub fn rollback(
         request.now,
     );
     restrictions::keep_in(request.state, slice::from_mut(&mut service), request.now);
-    plan_rollback(request, before, service, template, RollbackTrigger::Requested)
+    plan_rollback(
+        request,
+        before,
+        service,
+        (older.id, template),
+        RollbackTrigger::Requested,
+    )
 }
 
-/// Plans a rollback to `template` with its ports, and to `settings` if given. Creates no revision if the template is
+/// Plans a rollback to the `template` of the revision `origin` with its ports, and to `settings` if given. Creates no revision if the template is
 /// unchanged.
 ///
 /// Fails if the combined spec is invalid, changes the mode, or publishes a port that is in use.
 pub fn restore(
     request: &mut ReviseRequest<'_>,
     id: ServiceId,
-    mut template: TaskTemplate,
+    (origin, mut template): (RevisionId, TaskTemplate),
     settings: Option<ServiceSettings>,
     port_rollback: &PortRollback,
 ) -> Result<ServicePlan, ReviseError> {
@@ -265,6 +274,7 @@ pub fn restore(
     depends::validate(request.state, Some(before), &spec)?;
     let mut service = with_settings(request, before, spec.settings, &template)?;
     port_rollback.apply(request.state, before, &mut service, request.now);
+    restrictions::keep_ports(request.state, before, &mut service, &mut template, request.now);
     update_ingress_attachment(request.state, &mut template, &service.settings);
     let current = request.state.revision(before.revision);
     if current.is_some_and(|current| current.digest == template_digest(&template)) {
@@ -273,7 +283,13 @@ pub fn restore(
         ports::record(request.state, before, &mut service, &template);
         return Ok(finish_plan(before, service, Transaction::new()));
     }
-    plan_rollback(request, before, service, template, RollbackTrigger::Requested)
+    plan_rollback(
+        request,
+        before,
+        service,
+        (origin, template),
+        RollbackTrigger::Requested,
+    )
 }
 
 /// The cause of an operator's rollback.
@@ -285,15 +301,16 @@ pub(super) enum RollbackTrigger {
     Aborted,
 }
 
-/// Plans a rollback to `template`. `service` must already have its final settings.
+/// Plans a rollback to the `template` of the revision `origin`. `service` must already have its final settings.
 pub(super) fn plan_rollback(
     request: &mut ReviseRequest<'_>,
     before: &Arc<Service>,
     mut service: Service,
-    mut template: TaskTemplate,
+    (origin, mut template): (RevisionId, TaskTemplate),
     trigger: RollbackTrigger,
 ) -> Result<ServicePlan, ReviseError> {
     let number = before.last_revision_number + 1;
+    restrictions::keep_ports(request.state, before, &mut service, &mut template, request.now);
     update_ingress_attachment(request.state, &mut template, &service.settings);
     let revision = new_revision(request, before.id, number, template);
     service.addresses = address::virtual_ips(request.state, &service, &revision.template, request.now)?;
@@ -301,6 +318,7 @@ pub(super) fn plan_rollback(
     guard_references(&mut transaction, &revision.template);
     image_label::follow(request, &mut service, &revision.template);
     set_revision(&mut service, &revision);
+    images::record(request.state, before, &mut service, Some(origin));
     end_for_rollback(request.state, &mut service, revision.digest);
     service.rollback_settings = None;
     if has_run(request.state, before.id) {

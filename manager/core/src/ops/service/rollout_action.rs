@@ -239,7 +239,13 @@ fn abort(
         request.now,
     );
     restrictions::keep_in(request.state, std::slice::from_mut(&mut service), request.now);
-    plan_rollback(request, before, service, template, RollbackTrigger::Aborted)
+    plan_rollback(
+        request,
+        before,
+        service,
+        (target.id, template),
+        RollbackTrigger::Aborted,
+    )
 }
 
 #[cfg(test)]

@@ -89,10 +89,11 @@ pub fn rollback(
     };
     // The restrictions depend on the final routes of all services, so they need a second plan.
     let mut planner = restorer.restore_services(plan, request.caller)?;
-    let notes = restorer.keep_restrictions(plan.state, &planner.scratch);
+    let mut notes = restorer.keep_restrictions(plan.state, &planner.scratch);
     if !notes.is_empty() {
         planner = restorer.restore_services(plan, request.caller)?;
     }
+    add_port_notes(&mut notes, plan.state, &planner.scratch, target);
     // Reject a rollback that changes nothing. Revision number 0 selects the newest.
     let (services, names) = planner.services();
     let newest = history::find(stack, 0)?;
@@ -151,6 +152,26 @@ pub fn rollback(
     }
     history::add(&mut planner.transaction, plan.state, updated_stack, revision);
     Ok(planner.finish(number))
+}
+
+/// Adds a note for each port of `target` that stays closed or limited in the planned state `after`.
+fn add_port_notes(notes: &mut Vec<String>, before: &State, after: &State, target: &StackRevision) {
+    let found = target.services.keys().filter_map(|id| {
+        let earlier = detail::service(before, target, *id)?;
+        let (live, planned) = (before.service(*id)?, after.service(*id)?);
+        Some(restrictions::port_notes(
+            before,
+            live,
+            planned,
+            &earlier.settings,
+            &earlier.template,
+        ))
+    });
+    for note in found.flatten() {
+        if !notes.contains(&note) {
+            notes.push(note);
+        }
+    }
 }
 
 /// Returns the case-folded names of the jobs, and of the services that run once, that a return to `target` would run
@@ -414,11 +435,12 @@ impl StackRestorer<'_> {
                 .ending_with(restricted),
             new_settings.is_none(),
         );
+        let origin = self.target.services.get(&id).map_or(live.revision, |id| *id);
         let effect = planner.revise(plan.ids, (name, ChangeKind::Updated), |request| {
-            revise::restore(request, live.id, template, new_settings, &ports)
+            revise::restore(request, live.id, (origin, template), new_settings, &ports)
         })?;
         if let Some(restored) = planner.scratch.service(live.id).filter(|_| keeps_settings) {
-            planner.warnings.extend(ports.warnings(restored));
+            planner.warnings.extend(ports.warnings(plan.state, restored));
             self.settings
                 .entry(live.id)
                 .and_modify(|baseline| follow_ports(baseline, &live.settings, &restored.settings));

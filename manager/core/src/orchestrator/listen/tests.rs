@@ -157,3 +157,12 @@ fn start_grace_is_granted_only_where_no_other_version_can_serve() {
     });
     assert!(!has_grace(&database));
 }
+
+#[test]
+fn declared_port_reaches_new_tasks_and_is_not_awaited() {
+    let mut web = Web::new(&[]);
+    web.fixture
+        .edit_service(web.service.id, |web| web.settings.declares_port = true);
+    let terms = web.terms();
+    assert_eq!((terms.declares_port, terms.awaited_ports), (true, None));
+}

@@ -27,6 +27,7 @@ use super::new_rollout;
 use crate::allocator::address::update_ingress_attachment;
 use crate::allocator::{port, route};
 use crate::draft::Draft;
+use crate::images;
 use crate::orchestrator::depends::find_cycle_through;
 use crate::ports::{self, PortRollback};
 use crate::settings::{self, AUTOMATIC_WRITER, restrictions};
@@ -65,6 +66,13 @@ impl Undo {
             service.previous_settings = None;
         }
         let mut template = TaskTemplate::clone(&older.template);
+        kept.extend(restrictions::keep_ports(
+            draft.state,
+            &before,
+            &mut service,
+            &mut template,
+            draft.now,
+        ));
         update_ingress_attachment(draft.state, &mut template, &service.settings);
         let target = Revision {
             digest: template_digest(&template),
@@ -104,6 +112,7 @@ impl Undo {
         };
         if let Some(before) = draft.state.service(after.id) {
             ports::record(draft.state, before, &mut after, &target.template);
+            images::record(draft.state, before, &mut after, Some(target.id));
         }
         after
     }

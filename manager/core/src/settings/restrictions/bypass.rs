@@ -8,12 +8,18 @@
 //! ```
 //!
 //! The route that replaced the port stays, so the earlier version remains reachable for the clients that it admits.
+//!
+//! The route may also belong to another service of the stack, such as a gateway. Shoal cannot see where that service
+//! forwards to, so it assumes that a deploy which closes a port and restricts such a route replaces one with the other.
 
-use shoal_proto::object::service::{IngressPort, Protocol, ServiceSettings};
+use shoal_proto::object::service::{IngressPort, Protocol, Service, ServiceSettings};
+use shoal_proto::object::stack::StackRevision;
 use shoal_proto::object::target::Frontend as _;
 use shoal_proto::spec::route::Route;
 
 use super::covers;
+use super::published::with_host_ports;
+use crate::state::State;
 
 /// Removes each port from `restored` that `before` has replaced with a restricted route, and keeps that route unless
 /// it is among the `taken` ones of other services. Returns a note for each removed port.
@@ -45,12 +51,67 @@ pub fn keep_closed(
             }
         }
         restored.routes.sort();
-        notes.push(format!(
-            "port {} was not restored, because it would bypass the restrictions of route {guard}",
-            port.published_port
-        ));
+        notes.push(note(port, guard));
     }
     notes
+}
+
+/// Removes each port from `restored` that a deploy has replaced with a restricted route of another service. `before` has
+/// the ports that are open now. Returns a note for each removed port.
+pub fn keep_replaced(
+    state: &State,
+    service: &Service,
+    before: &ServiceSettings,
+    restored: &mut ServiceSettings,
+) -> Vec<String> {
+    let mut notes = Vec::new();
+    restored.ingress_ports.retain(|port| {
+        let guard = is_reopened(before, port).then(|| replacing_route(state, service, port));
+        notes.extend(guard.flatten().map(|guard| note(port, guard)));
+        guard.flatten().is_none()
+    });
+    notes
+}
+
+/// Returns a route of another service that became restricted in the deploy which last closed `port`, and still is in the
+/// newest deploy.
+fn replacing_route<'s>(state: &'s State, service: &Service, port: &IngressPort) -> Option<&'s Route> {
+    let stack = state.stack(service.stack?)?;
+    let deploys = stack.revisions.iter().filter(|deploy| deploy.restores.is_none());
+    let deploys: Vec<&StackRevision> = deploys.collect();
+    let public_ports = |deploy: &StackRevision| {
+        let revision = state.revision(*deploy.services.get(&service.id)?)?;
+        let mut ports =
+            with_host_ports(deploy.settings.get(&service.id)?, &revision.template.host_ports).ingress_ports;
+        ports.retain(is_public);
+        Some(ports)
+    };
+    let has_target =
+        |ports: &[IngressPort], of: &IngressPort| ports.iter().any(|it| it.target() == of.target());
+    let last_open = deploys
+        .iter()
+        .rposition(|deploy| public_ports(deploy).is_some_and(|ports| has_target(&ports, port)))?;
+    let (earlier, closing) = (deploys[last_open], *deploys.get(last_open + 1)?);
+    let (old, new) = public_ports(earlier).zip(public_ports(closing))?;
+    // A port with a new target shows that the program has moved to it.
+    if new.iter().any(|added| !has_target(&old, added)) {
+        return None;
+    }
+    let restricts = |deploy: &StackRevision, route: &Route| {
+        let mut routes = deploy.settings.values().flat_map(|settings| &settings.routes);
+        routes.any(|other| other.key() == route.key() && other.is_restricted())
+    };
+    let newest = *deploys.last()?;
+    let others = closing.settings.iter().filter(|(id, _)| **id != service.id);
+    let mut routes = others.flat_map(|(_, settings)| &settings.routes);
+    routes.find(|route| route.is_restricted() && !restricts(earlier, route) && restricts(newest, route))
+}
+
+fn note(port: &IngressPort, guard: &Route) -> String {
+    format!(
+        "port {} was not restored, because it would bypass the restrictions of route {guard}",
+        port.published_port
+    )
 }
 
 /// Returns whether other hosts can send HTTP requests to the port.

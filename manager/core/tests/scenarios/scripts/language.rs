@@ -36,6 +36,7 @@ use crate::world::net;
 use crate::world::{FailoverTimeouts, World, parse_generic_request, parse_generic_resources};
 
 mod data;
+mod images;
 mod placement;
 mod ports;
 mod release;
@@ -140,6 +141,7 @@ impl Scenario {
             "advance" => self.world.advance(duration_ms(first)),
             "leader-change" => self.world.change_leader(),
             "image" => self.set_image_behavior(first, &rest[1..]),
+            "build" | "rmi" | "images" => self.handle_local_images(command, rest),
             "show" => self.show(first),
             "layout" => self.show_layout(),
             "why" => self.show_why(first),
@@ -671,6 +673,7 @@ fn apply_template_setting(template: &mut TaskTemplate, key: &str, value: &str) -
         "reserve-pids" => template.resources.reservations.pids = value.parse().expect("a number"),
         "needs" => template.generic = parse_generic_request(value),
         "stop-grace" => template.container.stop_grace_ms = Some(duration_ms(value)),
+        "host-port" if value == "none" => template.host_ports.clear(),
         "host-port" => template.host_ports.push(host_port(value)),
         "network" => template.networks.push(net::attachment(value)),
         "log-driver" => {

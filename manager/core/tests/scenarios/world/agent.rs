@@ -115,7 +115,10 @@ impl World {
             let Some(status) = self.next_status(id, &task) else {
                 continue;
             };
-            let status = self.with_mounts(&task, status);
+            let status = TaskStatus {
+                image_id: self.image_id_of(&task),
+                ..self.with_mounts(&task, status)
+            };
             let agent = self.agents.get_mut(&id).expect("an agent");
             if status.state == TaskState::Running {
                 agent.containers.insert(task.id);
@@ -206,7 +209,23 @@ impl World {
 
     pub(super) fn behavior_of(&self, task: &Task) -> Option<ImageBehavior> {
         let template = self.state.template_of(task)?;
-        self.image_behaviors.get(&template.container.image).copied()
+        let image_id = self.image_id_of(task);
+        if image_id.is_none() && task.plan.image_pin.is_some() {
+            return Some(ImageBehavior::PullFails);
+        }
+        self.image_behaviors
+            .get(image_id.as_ref().unwrap_or(&template.container.image))
+            .copied()
+    }
+
+    /// Returns the ID of a task's image, if a script has built it and the task may run it.
+    fn image_id_of(&self, task: &Task) -> Option<String> {
+        let pin = task.plan.image_pin.as_deref();
+        let tag = &self.state.template_of(task)?.container.image;
+        let tag = pin.is_none_or(|pin| !pin.is_required).then_some(tag);
+        let mut names = pin.into_iter().flat_map(|pin| &pin.ids).chain(tag);
+        let local = names.find_map(|name| self.local_images.get(name));
+        task.status.image_id.as_ref().or(local).cloned()
     }
 
     fn status(&self, state: TaskState) -> TaskStatus {

@@ -191,7 +191,13 @@ fn restore_rolls_back_and_applies_settings_only_if_given() {
     let restore_with = |settings| {
         let old_template = old_template.clone();
         move |request: &mut ReviseRequest<'_>| {
-            restore(request, before.id, old_template, settings, &Default::default())
+            restore(
+                request,
+                before.id,
+                (before.revision, old_template),
+                settings,
+                &Default::default(),
+            )
         }
     };
     // Without settings, the old template returns as revision 3 and the five replicas stay.
