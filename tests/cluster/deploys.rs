@@ -347,28 +347,8 @@ fn ships_a_directory_and_updates_the_service_when_it_changes(cluster: &Cluster) 
 }
 
 /// A deployer on h1 deploys a project with data. Only `web` has a constraint, and the shared path takes `app` along.
-fn relative_data_becomes_volumes_that_keep_it(cluster: &Cluster) -> Result<()> {
-    let file = "
-services:
-  app:
-    image: shoal/idle:1
-    init: true
-    volumes: ['./data:/data', './state.db:/state.db:rw', './new:/opt']
-    deploy: {QUICK}
-  web: {image: 'shoal/idle:1', init: true, volumes: ['./data/up:/www:ro'], deploy: {QUICK, ON_H2}}";
-    write(cluster, "rel", file)?;
-    add_operator(cluster, "rel", "--role deployer --stack rel")?;
-    let shell = |line: &str| {
-        run(
-            cluster,
-            "rel",
-            &format!("export SHOAL_CONFIG=/root/contexts/rel; {line}"),
-        )
-    };
-    let files = "mkdir -p data/up; echo rows >data/a; ln data/a data/b; ln -s a data/c; touch data/up/.gitkeep; \
-                 echo old >state.db; chmod 640 data/a; chmod 700 data; chown 70:71 data data/a";
-    shell(files)?.ok()?;
-
+/// Checks that the refused deploys of the stack `rel`, and its dry run, leave no volume.
+fn data_in_use_fills_no_volume(cluster: &Cluster, shell: impl Fn(&str) -> Result<Output>) -> Result<()> {
     // A stopped container of a Compose project on a node, and a running one here, each hold the data.
     let labels = "-l com.docker.compose.project=rel -l com.docker.compose.config-hash=1";
     let h2 = cluster.bed.host(2);
@@ -393,6 +373,32 @@ services:
         &["to node h2"],
     );
     assert_eq!(h2.sh("docker volume ls -q -f name=rel_")?.trim(), "");
+    Ok(())
+}
+
+fn relative_data_becomes_volumes_that_keep_it(cluster: &Cluster) -> Result<()> {
+    let file = "
+services:
+  app:
+    image: shoal/idle:1
+    init: true
+    volumes: ['./data:/data', './state.db:/state.db:rw', './new:/opt']
+    deploy: {QUICK}
+  web: {image: 'shoal/idle:1', init: true, volumes: ['./data/up:/www:ro'], deploy: {QUICK, ON_H2}}";
+    write(cluster, "rel", file)?;
+    add_operator(cluster, "rel", "--role deployer --stack rel")?;
+    let shell = |line: &str| {
+        run(
+            cluster,
+            "rel",
+            &format!("export SHOAL_CONFIG=/root/contexts/rel; {line}"),
+        )
+    };
+    let files = "mkdir -p data/up; echo rows >data/a; ln data/a data/b; ln -s a data/c; touch data/up/.gitkeep; \
+                 echo old >state.db; chmod 640 data/a; chmod 700 data; chown 70:71 data data/a";
+    shell(files)?.ok()?;
+
+    data_in_use_fills_no_volume(cluster, shell)?;
 
     assert_exit(
         &shell("deploy")?,
