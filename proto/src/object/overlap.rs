@@ -115,8 +115,8 @@ impl<'a> Handover<'a> {
 /// Returns the container's path of a writable mount that outlives the task: a named volume, or a host path
 /// that can hold data.
 pub fn lasting_mount(template: &TaskTemplate) -> Option<&str> {
-    let mut writable = template.container.mounts.iter().filter(|mount| !mount.read_only);
-    let mount = writable.find(|mount| mount.volume().is_some() || mount.data_path().is_some());
+    let mut mounts = template.container.mounts.iter();
+    let mount = mounts.find(|mount| mount.written_data().is_some());
     mount.map(|mount| mount.destination.as_str())
 }
 

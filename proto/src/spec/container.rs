@@ -256,6 +256,17 @@ impl Mount {
             .filter(|path| !self.read_only && is_data_path(path))
     }
 
+    /// Returns the volume's name or the host path, if the task can write data there that outlives it.
+    pub fn written_data(&self) -> Option<&str> {
+        let volume = self.volume().filter(|_| !self.read_only);
+        volume.or_else(|| self.data_path()?.to_str())
+    }
+
+    /// Returns whether the mount is writable, and may be the same storage on several nodes.
+    pub fn may_be_shared(&self) -> bool {
+        !self.read_only && self.volume().or(self.host_path()).is_some() && self.local_volume().is_none()
+    }
+
     /// Returns whether a node that lacks the source of this bind mount starts the task without it.
     pub fn is_optional(&self) -> bool {
         let is_time_zone = |path: &Path| TIME_ZONE_PATHS.iter().any(|known| path.starts_with(known));

@@ -1,9 +1,6 @@
 //! Describes the failover and the overlap that a service gives up for its data, and the setting that restores them.
 
 use shoal_proto::object::service::{SchedulingMode, ServiceSpec};
-use shoal_proto::object::update::{RolloutDirection, UpdateOrder};
-use shoal_proto::spec::container::Mount;
-use shoal_proto::spec::data::DataScope;
 
 /// Returns whether a change can get a [`note`]: the service has one replica, and is new or gets other mounts.
 pub fn is_due(before: Option<&ServiceSpec>, after: &ServiceSpec) -> bool {
@@ -43,7 +40,7 @@ fn anonymous_volume(
 ) -> Option<String> {
     let paths = template.container.anonymous_volume_paths(of_image);
     let path = paths.iter().find(|path| settings.data_scope(path).is_none())?;
-    settings.release.is_none().then(|| {
+    settings.keeps_anonymous_volumes().then(|| {
         format!(
             "stays on one node and stops first once it writes to {path}; for a cache, set x-shoal.data: {{{path}: scratch}}"
         )
@@ -55,14 +52,14 @@ fn shared_storage(
         settings, template, ..
     }: &ServiceSpec,
 ) -> Option<String> {
-    if settings.lease_ms > 0 || settings.order(RolloutDirection::Update) == UpdateOrder::StartFirst {
+    if settings.lease_ms > 0 || !settings.is_exclusive(settings.update.order) {
         return None;
     }
-    let is_shared = |mount: &&Mount| {
-        mount.volume().is_some() || settings.data_scope(&mount.destination) == Some(DataScope::Shared)
-    };
-    let mut writable = template.container.mounts.iter().filter(|mount| !mount.read_only);
-    let path = &writable.find(is_shared)?.destination;
+    // Only a node knows the file system of a host path.
+    let mut mounts = template.container.mounts.iter();
+    let path = &mounts
+        .find(|mount| settings.shares_storage(mount, |_| false))?
+        .destination;
     Some(format!(
         "waits for a lost node, whose task may still write to {path}; for automatic failover, set x-shoal.lease: 1m"
     ))
@@ -114,6 +111,11 @@ mod tests {
             ("x-shoal: {data: {/cache: scratch}}", Some("/cache"), None),
             ("volumes: ['nfs:/db']", Some("/db"), Some("x-shoal.lease")),
             ("volumes: ['nfs:/db'], x-shoal: {lease: 1m}", None, None),
+            (
+                "volumes: ['nfs:/db', /cache], deploy: {update_config: {x-shoal: {strategy: blue-green}}}",
+                None,
+                None,
+            ),
             (
                 "volumes: ['nfs:/db'], deploy: {update_config: {order: start-first}}",
                 None,

@@ -5,6 +5,7 @@ use shoal_client::exit::usage_error;
 use shoal_compose::LoadedStack;
 use shoal_proto::object::service::{Service, ServiceSpec, TaskTemplate};
 use shoal_proto::object::stack::StackSpec;
+use shoal_proto::spec::container::Mount;
 
 /// Returns a warning for each of the stack's services that is neither in `spec` nor in an inactive profile.
 ///
@@ -55,8 +56,7 @@ pub(super) async fn check(
 
 /// Returns the names of the volumes, and the host paths, to which tasks of the template can write.
 fn written_data(template: &TaskTemplate) -> impl Iterator<Item = &str> {
-    let writable = template.container.mounts.iter().filter(|mount| !mount.read_only);
-    writable.filter_map(|mount| mount.volume().or_else(|| mount.data_path()?.to_str()))
+    template.container.mounts.iter().filter_map(Mount::written_data)
 }
 
 fn warning(Service { name, settings, .. }: &Service) -> String {

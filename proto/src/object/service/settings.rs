@@ -9,6 +9,7 @@ use crate::level;
 use crate::object::release::ReleasePolicy;
 use crate::object::update::{RolloutDirection, UpdateOrder, UpdatePolicy};
 use crate::spec::backup::VolumeBackup;
+use crate::spec::container::Mount;
 use crate::spec::data::{DataMark, DataScope};
 use crate::spec::dependency::Dependency;
 use crate::spec::route::Route;
@@ -115,6 +116,21 @@ impl ServiceSettings {
     /// beside another.
     pub const fn keeps_anonymous_volumes(&self) -> bool {
         self.mode.is_single() && !self.mode.is_job() && self.release.is_none()
+    }
+
+    /// Returns whether the service runs one task at a time when it is updated in this `order`. `start-first` and a release
+    /// strategy state that two tasks may overlap.
+    pub fn is_exclusive(&self, order: UpdateOrder) -> bool {
+        self.mode.is_single() && order != UpdateOrder::StartFirst && self.release.is_none()
+    }
+
+    /// Returns whether a mount writes to shared storage. For a host path without a mark, `is_on_network` decides.
+    pub fn shares_storage(&self, mount: &Mount, is_on_network: impl FnOnce(&str) -> bool) -> bool {
+        let is_shared = |path| match self.data_scope(&mount.destination) {
+            Some(scope) => scope == DataScope::Shared,
+            None => is_on_network(path),
+        };
+        mount.may_be_shared() && mount.host_path().is_none_or(is_shared)
     }
 
     /// Returns the scope with which an operator has marked a path in the container.

@@ -11,9 +11,9 @@ use shoal_proto::object::release::Strategy;
 use shoal_proto::object::service::{SchedulingMode, Service, ServiceSettings, TaskTemplate};
 use shoal_proto::object::stack::IMAGE_LABEL;
 use shoal_proto::object::update::RolloutDirection;
+use shoal_proto::spec::container::Mount;
 
 use crate::ops::route;
-use crate::orchestrator::writer::storage::{is_exclusive, may_be_shared};
 use crate::scheduler::explain::tally;
 use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
 use crate::settings::{differences, restrictions};
@@ -60,8 +60,8 @@ pub fn admission_warnings(state: &State, settings: &ServiceSettings, template: &
 
 /// Warns about a lease that no task would get.
 fn lease_warning(settings: &ServiceSettings, template: &TaskTemplate) -> Option<String> {
-    let applies =
-        is_exclusive(settings, settings.update.order) && template.container.mounts.iter().any(may_be_shared);
+    let applies = settings.is_exclusive(settings.update.order)
+        && template.container.mounts.iter().any(Mount::may_be_shared);
     (settings.lease_ms > 0 && !applies).then(|| {
         "the lease has no effect: it is for a single replica that writes to shared storage, without start-first or a \
          release strategy"

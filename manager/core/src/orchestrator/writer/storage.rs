@@ -6,25 +6,12 @@
 //! | a host path | if it is marked as shared, or has no mark and is on a network file system |
 
 use shoal_proto::object::data::Storage;
-use shoal_proto::object::service::{Service, ServiceSettings};
+use shoal_proto::object::service::Service;
 use shoal_proto::object::task::Task;
-use shoal_proto::object::update::UpdateOrder;
 use shoal_proto::spec::container::Mount;
-use shoal_proto::spec::data::DataScope;
 
 use crate::state::State;
 use crate::state::predicates::update_order;
-
-/// Returns whether the settings call for one task at a time. `start-first` and a release strategy state that two
-/// tasks may overlap.
-pub(crate) fn is_exclusive(settings: &ServiceSettings, order: UpdateOrder) -> bool {
-    settings.mode.is_single() && order != UpdateOrder::StartFirst && settings.release.is_none()
-}
-
-/// Returns whether a mount is writable, and may be the same storage on several nodes.
-pub(crate) fn may_be_shared(mount: &Mount) -> bool {
-    !mount.read_only && source(mount).is_some() && mount.local_volume().is_none()
-}
 
 /// Returns whether the task would be a sole writer if its host paths turned out to be shared.
 pub(super) fn may_be_sole_writer(state: &State, task: &Task) -> bool {
@@ -47,7 +34,7 @@ pub(super) fn is_contended(state: &State, writer: &Task, task: &Task) -> bool {
 fn exclusive_service<'s>(state: &'s State, task: &Task) -> Option<&'s Service> {
     let service = state.service(task.plan.service)?;
     let had_several = service.is_stopped() && service.stopped_replicas > Some(1);
-    let is_single = is_exclusive(&service.settings, update_order(service)) && service.release.is_none();
+    let is_single = service.settings.is_exclusive(update_order(service)) && service.release.is_none();
     (is_single && !had_several).then_some(service)
 }
 
@@ -58,7 +45,7 @@ fn source(mount: &Mount) -> Option<&str> {
 fn candidate_mounts<'s>(state: &'s State, task: &Task) -> impl Iterator<Item = &'s Mount> + use<'s> {
     let template = state.template_of(task).into_iter();
     let mounts = template.flat_map(|template| &template.container.mounts);
-    mounts.filter(|mount| may_be_shared(mount))
+    mounts.filter(|mount| mount.may_be_shared())
 }
 
 /// Returns the mounts that make the task a sole writer.
@@ -66,12 +53,9 @@ fn shared_mounts<'s>(state: &'s State, task: &'s Task) -> impl Iterator<Item = &
     let service = exclusive_service(state, task).into_iter();
     service.flat_map(move |service| {
         candidate_mounts(state, task).filter(move |mount| {
-            mount
-                .host_path()
-                .is_none_or(|path| match service.settings.data_scope(&mount.destination) {
-                    Some(scope) => scope == DataScope::Shared,
-                    None => is_on_network(state, task, path),
-                })
+            service
+                .settings
+                .shares_storage(mount, |path| is_on_network(state, task, path))
         })
     })
 }
