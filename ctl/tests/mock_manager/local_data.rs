@@ -39,13 +39,25 @@ async fn run_with(mount: &str, args: &str, volumes: wire::ListVolumesResponse) -
         ..wire::ListNodesResponse::default()
     };
     let (folder, child) = start_in(folder, args, move |method| match method {
-        "DeployStack" => Ok(deployed_network()),
+        "DeployStack" => Ok(deployed_with_nodes()),
         "GetStack" => Ok(stack(&[revision(2, 2)])),
         "ListNodes" => Ok(nodes.encode_to_vec()),
         "ListVolumes" => Ok(volumes.encode_to_vec()),
         _ => Ok(Vec::new()),
     });
     (folder, wait_for_exit(child).await)
+}
+
+/// Returns a deploy's response that places the volumes on the only node.
+fn deployed_with_nodes() -> Vec<u8> {
+    let mut response =
+        wire::StackDeployed::decode(deployed_network().as_slice()).expect("the response is valid");
+    response.volume_groups.push(wire::VolumeGroup {
+        volumes: ["shop_dir.d", "shop_file.d.table"].map(str::to_owned).into(),
+        services: vec!["shop_db".to_owned()],
+        node_ids: vec![NodeId::new(Timestamp::ZERO, 1).to_string()],
+    });
+    response.encode_to_vec()
 }
 
 /// Returns a listing with the volume of `./d`, which has no record.

@@ -23,7 +23,7 @@
 //! replacement.
 
 pub mod claims;
-mod colocation;
+pub mod colocation;
 mod crowding;
 pub mod data;
 pub mod displacement;

@@ -28,7 +28,7 @@ use crate::orchestrator::context::{ServiceContext, TaskNodeState};
 use crate::state::State;
 use crate::state::predicates::is_serving;
 use cluster::DryRunCluster;
-pub use placement::{PlacementPreview, preview_placement};
+pub use placement::{PlacementPreview, preview_placement, state_after};
 pub use release::validate_capacity;
 
 /// Maximum number of leader steps in one simulation.

@@ -341,8 +341,7 @@ mod tests {
             revision,
             index: 0,
             changes: (1..).zip(changes).map(change).collect(),
-            warnings: Vec::new(),
-            names: Default::default(),
+            ..DeployResult::default()
         }
     }
 

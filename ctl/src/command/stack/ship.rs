@@ -117,7 +117,7 @@ impl Recipients<'_> {
     }
 }
 
-pub(super) fn is_ready(node: &Node) -> bool {
+fn is_ready(node: &Node) -> bool {
     node.status.state == NodeState::Ready
 }
 

@@ -10,9 +10,11 @@
 
 use std::collections::BTreeSet;
 
-use shoal_proto::id::{NodeId, ServiceId};
+use shoal_proto::id::{NodeId, ServiceId, StackId};
+use shoal_proto::object::node::{Availability, Node, NodeState};
 use shoal_proto::object::service::{SlotKey, TaskTemplate};
 use shoal_proto::object::task::Task;
+use shoal_proto::spec::container::Mount;
 
 use super::data::{TaskData, named_volumes};
 use super::filter::{VolumeBinding, VolumeLocation};
@@ -29,7 +31,12 @@ pub(super) fn preference(draft: &Draft<'_>, template: &TaskTemplate, task: &Task
     if !has_data || task.plan.slot != SlotKey::Number(1) {
         return None;
     }
-    let partners = partners(state, task.plan.service, own)?;
+    let mut others = members(state, state.service(task.plan.service)?.stack?);
+    others.retain(|(service, _)| *service != task.plan.service);
+    let partners = take_partners(&mut others, own, TaskData::shares_with);
+    if partners.is_empty() {
+        return None;
+    }
     let mut nodes: BTreeSet<NodeId> = partners
         .iter()
         .flat_map(|(service, data)| places(draft, *service, *data))
@@ -49,34 +56,90 @@ pub(super) fn preference(draft: &Draft<'_>, template: &TaskTemplate, task: &Task
     }]))
 }
 
-/// Returns the other services of the stack that data ties to `service`, directly or through others, if there are any.
-fn partners<'a>(
-    state: &'a State,
-    service: ServiceId,
-    own: TaskData<'a>,
-) -> Option<Vec<(ServiceId, TaskData<'a>)>> {
-    let members = state.stack_members(state.service(service)?.stack?);
-    let others = members.filter_map(|key| match key {
-        ObjectKey::Service(id) if *id != service => state.service(*id),
+/// Volumes that must be on one node, because services mount them together.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VolumeGroup {
+    pub volumes: BTreeSet<String>,
+    pub services: Vec<ServiceId>,
+    /// The ready nodes that suit all the services, and have as much of their data as any other node.
+    pub nodes: Vec<NodeId>,
+}
+
+/// Returns the nodes on which a stack's volumes can be filled before any task starts. Host paths form no group, because
+/// constraints may separate the services that share one.
+pub fn volume_groups(state: &State, stack: StackId) -> Vec<VolumeGroup> {
+    let shares_volume = |one: TaskData<'_>, other: TaskData<'_>| {
+        named_volumes(one.template).any(|name| named_volumes(other.template).any(|theirs| theirs == name))
+    };
+    let (mut rest, mut groups) = (members(state, stack), Vec::new());
+    while let Some(first) = rest.pop() {
+        let mut group = take_partners(&mut rest, first.1, shares_volume);
+        group.push(first);
+        let mounts = group.iter().flat_map(|(_, data)| &data.template.container.mounts);
+        let volumes = BTreeSet::from_iter(mounts.filter_map(Mount::volume).map(str::to_owned));
+        if !volumes.is_empty() {
+            groups.push(VolumeGroup {
+                volumes,
+                services: group.iter().map(|(service, _)| *service).collect(),
+                nodes: nodes_for(state, &group),
+            });
+        }
+    }
+    groups
+}
+
+fn nodes_for(state: &State, group: &[Member<'_>]) -> Vec<NodeId> {
+    let names = BTreeSet::from_iter(group.iter().flat_map(|(_, data)| data.names()));
+    let held = |node: &Node| {
+        let records = names.iter().flat_map(|name| state.volumes_named(name));
+        records
+            .filter(|volume| volume.node == node.id && !volume.is_spare())
+            .count()
+    };
+    let most_held = state.nodes().map(|node| held(node)).max();
+    let suitable = state.nodes().filter(|node| {
+        node.status.state == NodeState::Ready
+            && node.plan.availability != Availability::Drain
+            && node.plan.removing_since.is_none()
+            && Some(held(node)) == most_held
+            && group.iter().all(|(_, data)| data.suits(node.id))
+    });
+    suitable.map(|node| node.id).collect()
+}
+
+type Member<'a> = (ServiceId, TaskData<'a>);
+
+/// Returns the services of a stack that data can tie to a node.
+fn members(state: &State, stack: StackId) -> Vec<Member<'_>> {
+    let services = state.stack_members(stack).filter_map(|key| match key {
+        ObjectKey::Service(id) => state.service(*id),
         _ => None,
     });
-    let mut others: Vec<_> = others
-        .filter(|other| other.removed_at.is_none() && !is_global(other))
-        .filter_map(|other| {
+    services
+        .filter(|service| service.removed_at.is_none() && !is_global(service))
+        .filter_map(|service| {
             Some((
-                other.id,
-                TaskData::of_revision(state, state.revision(other.revision)?),
+                service.id,
+                TaskData::of_revision(state, state.revision(service.revision)?),
             ))
         })
-        .collect();
+        .collect()
+}
+
+/// Removes from `others` the services that are tied to `own`, directly or through others, and returns them.
+fn take_partners<'a>(
+    others: &mut Vec<Member<'a>>,
+    own: TaskData<'a>,
+    is_tied: impl Fn(TaskData<'a>, TaskData<'a>) -> bool,
+) -> Vec<Member<'a>> {
     let (mut group, mut unvisited) = (Vec::new(), vec![own]);
     while let Some(data) = unvisited.pop() {
-        for partner in others.extract_if(.., |(_, other)| data.shares_with(*other)) {
+        for partner in others.extract_if(.., |(_, other)| is_tied(data, *other)) {
             unvisited.push(partner.1);
             group.push(partner);
         }
     }
-    (!group.is_empty()).then_some(group)
+    group
 }
 
 /// Returns the nodes of a service's data and of its active tasks, with those of this step.

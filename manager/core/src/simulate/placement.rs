@@ -39,12 +39,9 @@ pub fn preview_placement(
     now: Timestamp,
 ) -> BTreeMap<ServiceId, PlacementPreview> {
     let mut new_sets = place_new_sets(state, &transaction, now);
-    let mut after = state.clone();
-    let proposal = Proposal::new(now.max(state.newest_time()), Cause::default(), vec![transaction]);
-    let applied = after.apply(state.index() + 1, &proposal);
-    if applied.results.iter().any(Result::is_err) {
+    let Some(after) = state_after(state, transaction, now) else {
         return BTreeMap::new();
-    }
+    };
     let mut cluster = DryRunCluster::new(&after, now, IdSource::from_seed(state.index()));
     let moved = services
         .iter()
@@ -65,6 +62,14 @@ pub fn preview_placement(
         })
     };
     services.iter().map(|id| (*id, preview(*id))).collect()
+}
+
+/// Returns the state after `transaction`, or `None` if that would be rejected.
+pub fn state_after(state: &State, transaction: Transaction, now: Timestamp) -> Option<State> {
+    let mut after = state.clone();
+    let proposal = Proposal::new(now.max(state.newest_time()), Cause::default(), vec![transaction]);
+    let applied = after.apply(state.index() + 1, &proposal);
+    applied.results.iter().all(Result::is_ok).then_some(after)
 }
 
 fn changes_only_placement(before: &State, after: &State, service: ServiceId) -> bool {

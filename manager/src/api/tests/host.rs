@@ -4,12 +4,13 @@
 //! manager's requests from a `disk`: an in-memory map whose keys are the paths and images that exist on the
 //! host.
 
-use shoal_proto::object::service::{SchedulingMode, ServiceSettings};
+use shoal_proto::object::service::{SchedulingMode, ServiceSettings, ServiceSpec, TaskTemplate};
+use shoal_proto::spec::container::Mount;
 use shoal_proto::wire;
 use tonic::Code;
 
 use super::bulk_agent::{disk, run_fake_agent};
-use super::volume::web_with_mount;
+use super::volume::{web_with_mount, web_with_volume};
 use super::{FakeAgent, TEST_TIMEOUT, operator, request_id};
 use crate::tests::fixture::TestManager;
 
@@ -76,6 +77,89 @@ async fn deploy_warns_about_missing_bind_mount_paths() {
         warnings("/srv/b", true).await,
         [""; 0],
         "the path is created on the node"
+    );
+    agent_tasks.iter().for_each(tokio::task::JoinHandle::abort);
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn dry_run_ranks_the_nodes_for_volumes_that_belong_together() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let (mut agent_tasks, mut ids) = (Vec::new(), Vec::new());
+    for (name, paths) in [("host1", &["/srv/a"][..]), ("host2", &[]), ("host3", &["/srv/a"])] {
+        let agent = FakeAgent::join(&fixture, name).await;
+        agent_tasks.push(tokio::spawn(run_fake_agent(agent, disk(paths))));
+        let nodes = control.list_nodes(wire::ListNodesRequest::default()).await;
+        let all = nodes
+            .unwrap()
+            .into_inner()
+            .nodes
+            .into_iter()
+            .map(|row| row.node.unwrap().id);
+        let new = Vec::from_iter(all.filter(|id| !ids.contains(id)));
+        ids.extend(new);
+    }
+    let service = |name: &str, volumes: &[&str], change: fn(&mut TaskTemplate)| {
+        let mut spec = ServiceSpec::try_from(web_with_volume("unused")).unwrap();
+        spec.name = format!("shop_{name}");
+        let mounts = volumes.iter().map(|volume| Mount {
+            destination: format!("/{volume}"),
+            ..ServiceSpec::try_from(web_with_volume(volume))
+                .unwrap()
+                .template
+                .container
+                .mounts
+                .remove(0)
+        });
+        spec.template.container.mounts = mounts.collect();
+        change(&mut spec.template);
+        wire::ServiceSpec::from(&spec)
+    };
+    let services = vec![
+        service("db", &["rows"], |template| {
+            template
+                .placement
+                .constraints
+                .push("node.hostname!=host1".to_owned())
+        }),
+        service("backup", &["rows", "files"], |_| {}),
+        service("app", &["files"], |template| {
+            let bind = wire::BindMount {
+                source: "/srv/a".to_owned(),
+                ..wire::BindMount::default()
+            };
+            let mut spec = ServiceSpec::try_from(web_with_mount(wire::mount::Kind::Bind(bind))).unwrap();
+            spec.template.container.mounts[0].read_only = true;
+            template
+                .container
+                .mounts
+                .append(&mut spec.template.container.mounts);
+        }),
+    ];
+    let deploy = wire::DeployStackRequest {
+        request_id: request_id(1),
+        spec: Some(wire::StackSpec {
+            name: "shop".to_owned(),
+            services,
+            ..wire::StackSpec::default()
+        }),
+        dry_run: true,
+        ..wire::DeployStackRequest::default()
+    };
+    let expected = wire::VolumeGroup {
+        volumes: ["files", "rows"].map(str::to_owned).into(),
+        services: ["shop_app", "shop_backup", "shop_db"].map(str::to_owned).into(),
+        node_ids: ids.into_iter().rev().take(2).collect(),
+    };
+    assert_eq!(
+        control
+            .deploy_stack(deploy)
+            .await
+            .unwrap()
+            .into_inner()
+            .volume_groups,
+        [expected]
     );
     agent_tasks.iter().for_each(tokio::task::JoinHandle::abort);
     fixture.manager.stop().await;

@@ -30,6 +30,8 @@ pub struct DeployResult {
     pub warnings: Vec<String>,
     /// Dry run only: display names for the IDs in the specs.
     pub names: SpecNames,
+    /// Dry run of a deploy only: the nodes for the stack's volumes.
+    pub volume_groups: Vec<wire::VolumeGroup>,
 }
 
 impl DeployResult {
@@ -119,6 +121,7 @@ pub(super) fn decode_deploy_result(response: wire::StackDeployed) -> anyhow::Res
         changes: changes.collect::<anyhow::Result<_>>()?,
         warnings: response.warnings,
         names: response.names.unwrap_or_default(),
+        volume_groups: response.volume_groups,
     })
 }
 

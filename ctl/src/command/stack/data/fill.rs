@@ -1,23 +1,23 @@
 //! Chooses the node of each new volume, and restores the local files into it.
 //!
-//! The services that are tied together by volumes get one node: the one with their other volumes, or else the one that a
-//! dry run predicts. A missing directory needs no fill, so the scheduler places it like any named volume.
+//! A dry run ranks the nodes for each group of volumes that belong together. A missing directory needs no fill, so the
+//! scheduler places it like any named volume.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::BufWriter;
 
 use anyhow::Context as _;
 use futures::StreamExt as _;
 use shoal_client::api::volume::RestoreVolumeStart;
-use shoal_client::api::{ClusterClient, DeployOptions, DeployResult};
+use shoal_client::api::{ClusterClient, DeployOptions};
 use shoal_client::exit::usage_error;
 use shoal_compose::model::local::{DataVolume, PathKind};
 use shoal_proto::limits::CHUNK_BYTES_MAX;
-use shoal_proto::object::node::{Availability, Node};
+use shoal_proto::object::node::Node;
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::object::stack::FILLED_FROM_LABEL;
-use shoal_proto::spec::container::{Mount, MountKind};
+use shoal_proto::spec::container::MountKind;
+use shoal_proto::wire::VolumeGroup;
 use shoal_text::values::format_bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -25,7 +25,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::{LocalData, NewVolume, archive, describe, mounts_of, note, tree};
 use crate::command::cp::{ChunkWriter, is_closed};
 use crate::command::stack::deploy::PreparedStack;
-use crate::command::stack::ship::{is_eligible, is_ready};
+use crate::command::stack::ship::is_eligible;
 use crate::command::volume::backup::new_spinner;
 use crate::command::volume::warn_unresponsive_nodes;
 use crate::command::warn;
@@ -119,7 +119,7 @@ async fn plan(prepared: &mut PreparedStack, options: &DeployOptions) -> anyhow::
             data: &prepared.data,
             services: &services,
             nodes: &nodes,
-            planned: &planned,
+            groups: &planned.volume_groups,
         };
         for new in new {
             let node = chooser.choose(&new.volume).map_err(usage_error)?.clone();
@@ -195,7 +195,7 @@ struct NodeChooser<'a> {
     data: &'a LocalData,
     services: &'a [ServiceSpec],
     nodes: &'a [Node],
-    planned: &'a DeployResult,
+    groups: &'a [VolumeGroup],
 }
 
 impl<'a> NodeChooser<'a> {
@@ -209,105 +209,46 @@ impl<'a> NodeChooser<'a> {
                 global.name
             ));
         }
-        let (users, volumes) = self.tied_to(name);
-        let copies = Vec::from_iter(volumes.iter().flat_map(|volume| self.data.copies(volume)));
-        let held = |node: &Node| {
-            copies
+        let group = self.groups.iter().find(|group| group.volumes.contains(name));
+        let group = group.ok_or_else(|| format!("the managers are too old to place {path}: upgrade them"))?;
+        // The dry run lacks the new services that `--only` leaves out.
+        let users = group
+            .volumes
+            .iter()
+            .flat_map(|volume| mounts_of(self.services, volume));
+        let users = Vec::from_iter(
+            users
+                .map(|(user, _)| user)
+                .filter(|user| user.settings.mode.scale().is_some()),
+        );
+        let ranked = (group.node_ids.iter())
+            .filter_map(|id| self.nodes.iter().find(|node| node.id.to_string() == *id));
+        let suitable = Vec::from_iter(ranked.filter(|node| {
+            users
                 .iter()
-                .filter(|row| row.node_id == node.id.to_string())
-                .count()
-        };
-        let most_held = self.nodes.iter().map(held).max();
-        let mut suitable = Vec::from_iter(self.nodes.iter().filter(|node| {
-            is_ready(node)
-                && Some(held(node)) == most_held
-                && users
-                    .iter()
-                    .all(|user| is_eligible(&user.template.placement, node))
+                .all(|user| is_eligible(&user.template.placement, node))
         }));
-        let names = Vec::from_iter(users.iter().map(|user| user.name.as_str())).join(", ");
+        let names = group.services.join(", ");
         if suitable.is_empty() {
+            let mut copies = group.volumes.iter().flat_map(|volume| self.data.copies(volume));
             let beside = copies
-                .first()
-                .map(|row| format!(" beside volume {} on {}", row.name, row.node))
-                .unwrap_or_default();
+                .next()
+                .map(|row| format!(" beside volume {} on {}", row.name, row.node));
             return Err(format!(
-                "no ready node can run {names}{beside}, so {path} has no place: see `shoal node ls` and the constraints"
+                "no ready node can run {names}{}, so {path} has no place: see `shoal node ls` and the constraints",
+                beside.unwrap_or_default()
             ));
         }
-        if volumes.iter().any(|volume| has_subpath(self.services, volume)) {
-            suitable.retain(|node| mounts_subpaths(node));
-        }
-        let rank = |node: &&Node| {
-            let is_shunned = node.plan.availability != Availability::Active || node.full_disk().is_some();
-            (
-                self.lacks_host_path(&users, node),
-                is_shunned,
-                Reverse(self.predicted_tasks(&users, node)),
-            )
-        };
-        suitable.into_iter().min_by_key(rank).ok_or_else(|| {
+        let needs_subpaths = group
+            .volumes
+            .iter()
+            .any(|volume| has_subpath(self.services, volume));
+        suitable.into_iter().find(|node| !needs_subpaths || mounts_subpaths(node)).ok_or_else(|| {
             format!(
                 "a single writable file needs Docker Engine {SUBPATH_ENGINE} or later, and no node that can run {names} has \
                  that: upgrade one, or mount the file's directory instead"
             )
         })
-    }
-
-    /// Returns the services and the local volumes that must share a node with a volume.
-    fn tied_to<'n>(&self, volume: &'n str) -> (Vec<&'a ServiceSpec>, BTreeSet<&'n str>)
-    where
-        'a: 'n,
-    {
-        let own = |service: &'a ServiceSpec| {
-            service
-                .template
-                .container
-                .mounts
-                .iter()
-                .filter_map(Mount::local_volume)
-        };
-        let (mut users, mut volumes) = (Vec::new(), BTreeSet::from([volume]));
-        let mut others = Vec::from_iter(
-            self.services
-                .iter()
-                .filter(|service| service.settings.mode.scale().is_some()),
-        );
-        while let Some(index) = others
-            .iter()
-            .position(|service| own(service).any(|name| volumes.contains(name)))
-        {
-            let user = others.swap_remove(index);
-            for name in own(user) {
-                volumes.insert(name);
-            }
-            users.push(user);
-        }
-        (users, volumes)
-    }
-
-    fn predicted_tasks(&self, users: &[&ServiceSpec], node: &Node) -> u64 {
-        let changes = self
-            .planned
-            .changes
-            .iter()
-            .filter(|change| users.iter().any(|user| user.name == change.name));
-        changes
-            .filter_map(|change| change.placements.get(&*node.name()))
-            .sum()
-    }
-
-    /// Returns whether the dry run found that the node lacks a host path of the services. The manager reports that only as text.
-    fn lacks_host_path(&self, users: &[&ServiceSpec], node: &Node) -> bool {
-        let mut lacking = self.planned.warnings.iter().filter_map(|warning| {
-            let (service, rest) = warning.strip_prefix("service ")?.split_once(": ")?;
-            let (nodes, _) = rest
-                .split_once(" does not exist on ")?
-                .1
-                .split_once(", so tasks")?;
-            users.iter().any(|user| user.name == service).then_some(nodes)
-        });
-        lacking.any(|nodes| nodes.split(", ").any(|name| name == node.name()))
     }
 }
 

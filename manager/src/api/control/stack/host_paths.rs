@@ -73,6 +73,26 @@ pub(super) async fn missing_path_warnings(
     warnings
 }
 
+/// Returns those of `nodes` that lack the source of a bind mount of one of the services, which come with their names.
+pub(super) async fn lacking_nodes(
+    api: &Api,
+    services: &[(&str, &TaskTemplate)],
+    nodes: &[NodeId],
+) -> BTreeSet<NodeId> {
+    let mut checks = Vec::new();
+    for &(service, template) in services {
+        checks.extend(bind_sources(template).map(|(path, is_created)| PathCheck {
+            service,
+            path,
+            is_created,
+            nodes: nodes.to_vec(),
+        }));
+    }
+    let mut missing = query_missing_paths(api, &checks).await;
+    missing.retain(|_, paths| !paths.is_empty());
+    missing.into_keys().collect()
+}
+
 /// Returns one check for each distinct bind mount source of each service, unless its tasks stay on the node with it.
 fn path_checks<'a>(
     api: &Api,

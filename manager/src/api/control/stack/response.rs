@@ -13,6 +13,7 @@ pub(super) fn deployed(result: StackResponse, index: u64) -> wire::StackDeployed
         changes: result.changes.into_iter().map(change_to_wire).collect(),
         warnings: result.warnings,
         names: result.names.map(names),
+        volume_groups: Vec::new(),
     }
 }
 
