@@ -87,7 +87,7 @@ fn has_volume(cluster: &Cluster, host: usize, name: &str) -> bool {
 fn moves_a_volume_with_its_service_and_keeps_the_source(cluster: &Cluster) -> Result<()> {
     create_service_with_volume(cluster, "plain", "shoal/idle:1")?;
     let output = cluster.bed.host(1).sh("shoal volume move --to h3 plain 2>&1")?;
-    assert!(output.contains("`shoal volume rm --node NODE plain`"), "{output}");
+    assert!(output.contains("shoal volume rm --node h2 plain"), "{output}");
     assert_eq!(
         cluster.running("plain").len(),
         1,
@@ -96,6 +96,10 @@ fn moves_a_volume_with_its_service_and_keeps_the_source(cluster: &Cluster) -> Re
     assert_serves_on(cluster, "plain", 3)?;
     assert!(has_volume(cluster, 2, "plain"));
     cluster.ok("volume ls --filter node=h2 | grep 'plain.*stale copy'")?;
+
+    cluster.ok("exec plain sh -c 'echo later >/data/since-the-move'")?;
+    cluster.ok("volume backup --live -o live.tar.gz plain && tar -tzf live.tar.gz | grep since-the-move")?;
+    cluster.ok("volume backup --node h2 -o stale.tar.gz plain 2>&1 | grep 'h2 has a stale copy'")?;
 
     // The copy on h2 blocks a move back, and does not attract a replacement task.
     let error = cluster

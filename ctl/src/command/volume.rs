@@ -2,6 +2,7 @@
 
 pub mod backup;
 mod choice;
+pub(super) mod copies;
 mod coverage;
 mod relocate;
 mod short_name;
@@ -10,11 +11,12 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use shoal_client::api::ClusterClient;
 use shoal_client::api::volume::{VolumeList, VolumeRow, VolumeSizes};
-use shoal_client::exit::Exit;
+use shoal_client::exit::{Exit, usage_error};
 use shoal_client::inspect;
 use shoal_client::legacy::{Output, with_old_keys};
 use shoal_client::session::Session;
 use shoal_client::view::ListItem;
+use shoal_proto::object::stack::LOCAL_PATH_LABEL;
 use shoal_proto::object::volume::{CopyProblem, RelocationState, Volume};
 use shoal_proto::suggest::suggest_names;
 use shoal_terminal::confirm::ConfirmArgs;
@@ -173,7 +175,10 @@ fn list_item(row: &VolumeRow, sizes: VolumeSizes) -> ListItem {
         or_dash(&observed.driver),
         row.anonymous_mount().unwrap_or_else(|| or_dash(&row.service)),
         or_dash(&observed.users.join(", ")),
-        status(row).to_owned(),
+        match (status(row), observed.labels.get(LOCAL_PATH_LABEL)) {
+            ("", Some(path)) => format!("replaces {path}"),
+            (status, _) => status.to_owned(),
+        },
     ];
     if sizes == VolumeSizes::Compute {
         cells.insert(
@@ -198,13 +203,12 @@ fn status(row: &VolumeRow) -> &'static str {
     match (&row.record, &row.observed) {
         (Some(record), _) if record.copying().is_some() => "being moved",
         (Some(_), _) if row.node.is_empty() => "its node has left the cluster",
+        (Some(record), _) if row.host_path().is_some() && record.is_spare() => "host path, not in use",
         (Some(_), _) if row.host_path().is_some() => "host path",
         (Some(_), None) if row.node_responded => "missing on its node",
         (Some(_), None) => "no report from its node",
         (Some(record), _) if record.problem() == Some(CopyProblem::Replaced) => "deleted and created again",
-        (Some(record), _) if record.problem() == Some(CopyProblem::Stale) => "stale copy",
-        (Some(record), _) if record.is_spare() => "spare copy",
-        (None, _) if row.is_stale => "stale copy",
+        _ if row.superseded_as().is_some() => row.superseded_as().unwrap_or_default(),
         (None, _) if !row.service.is_empty() => "anonymous, nothing kept yet",
         (None, _) if local => "not managed by the cluster",
         _ => "",
@@ -273,52 +277,34 @@ async fn find_by_name<'a>(
     Ok(rows)
 }
 
-/// Builds the list filters for `volume rm`. The manager resolves `--node`, so the listing and the removal
+/// Builds the list filters for a command with `--node`. The manager resolves that, so the listing and the command
 /// select the same node.
-fn filters(args: &VolumeRmArgs) -> Vec<String> {
-    let names = args.volumes.iter().map(|name| format!("name={name}"));
-    let node = (!args.node.is_empty()).then(|| format!("node={}", args.node));
+fn filters(volumes: &[String], node: &str) -> Vec<String> {
+    let names = volumes.iter().map(|name| format!("name={name}"));
+    let node = (!node.is_empty()).then(|| format!("node={node}"));
     names.chain(node).collect()
-}
-
-/// Describes the rows in a message, such as `volume shop_data on node h1`.
-pub(super) fn describe<'r>(rows: impl IntoIterator<Item = &'r VolumeRow>) -> String {
-    let describe = |row: &VolumeRow| match (row.host_path(), row.anonymous_mount()) {
-        (Some(path), _) => format!("{path} on node {}", row.node),
-        (None, Some(mount)) => format!("volume {} ({mount}) on node {}", row.short_name(), row.node),
-        (None, None) => format!("volume {} on node {}", row.short_name(), row.node),
-    };
-    Vec::from_iter(rows.into_iter().map(describe)).join(", ")
-}
-
-/// Returns the effect of removing the rows, for a confirmation.
-pub(super) fn removal_consequence<'r>(rows: impl IntoIterator<Item = &'r VolumeRow>) -> String {
-    let (paths, volumes): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.host_path().is_some());
-    let mut effects = Vec::new();
-    if !volumes.is_empty() {
-        effects.push(format!(
-            "the data in these volumes will be permanently deleted: {}",
-            describe(volumes)
-        ));
-    }
-    if !paths.is_empty() {
-        effects.push(format!(
-            "these host paths keep their files, but their services may then start on other nodes: {}",
-            describe(paths)
-        ));
-    }
-    effects.join("; ")
 }
 
 async fn remove(session: &Session, args: VolumeRmArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
-    let listing = cluster.volumes(filters(&args), VolumeSizes::Skip).await?;
+    let listing = cluster
+        .volumes(filters(&args.volumes, &args.node), VolumeSizes::Skip)
+        .await?;
     warn_unresponsive_nodes(&listing);
     let mut targets = Vec::new();
     for name in &args.volumes {
-        targets.extend(find_by_name(&mut cluster, &listing, name).await?);
+        let rows = find_by_name(&mut cluster, &listing, name).await?;
+        if rows.len() > 1 {
+            return Err(usage_error(format!(
+                "volume {name} exists on several nodes, each with its own data; select one with --node:{}",
+                copies::removal_commands(&rows)
+            )));
+        }
+        targets.extend(rows);
     }
-    args.confirm.confirm(&removal_consequence(targets)).await?;
+    args.confirm
+        .confirm(&copies::removal_consequence(targets, !args.node.is_empty()))
+        .await?;
     for_each(&args.volumes, async |name| {
         warn(&cluster.remove_volume(name, &args.node).await?.warnings);
         print_line(name);

@@ -7,6 +7,7 @@
 #![cfg(unix)]
 
 mod backup;
+mod copies;
 mod ingress;
 mod lists;
 mod local_data;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::{Stream, StreamExt as _};
 use shoal_proto::object::data::DataOrigin;
-use shoal_proto::object::volume::{FoundCopy, Volume};
+use shoal_proto::object::volume::{CopyProblem, FoundCopy, Volume};
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire::{self, restore_volume_up as up};
 pub use shoal_proto::wire::{BackupVolumeRequest, MoveVolumesRequest, RestoreVolumeStart, UseVolumesRequest};
@@ -57,6 +57,20 @@ impl VolumeRow {
     /// Returns the path on the host, if the row is not a volume of the Engine.
     pub fn host_path(&self) -> Option<&str> {
         self.record.as_ref()?.host_path()
+    }
+
+    /// Returns whether the services use this copy. Another node may have a live one too, for another replica.
+    pub fn is_live(&self) -> bool {
+        (self.record.as_ref()).is_some_and(|record| !record.is_spare() && record.problem().is_none())
+    }
+
+    /// Returns `stale copy` or `spare copy` if the services last used another one.
+    pub fn superseded_as(&self) -> Option<&'static str> {
+        match &self.record {
+            Some(record) if record.problem() == Some(CopyProblem::Stale) => Some("stale copy"),
+            Some(record) => record.is_spare().then_some("spare copy"),
+            None => self.is_stale.then_some("stale copy"),
+        }
     }
 
     /// Returns whether the Engine has generated the name.

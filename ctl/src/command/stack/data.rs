@@ -197,12 +197,8 @@ impl LocalData {
             }
         }
         guard::check_writers(&new).await.map_err(usage_error)?;
-        let is_resumed = self.running.is_empty() && new.iter().any(|new| new.survey.has_content);
-        if let Some(DataVolume { name, path, .. }) = edited.first().filter(|_| is_resumed) {
-            return Err(usage_error(format!(
-                "{path} has changed since it filled volume {name}, and other volumes would be filled only now: fill it \
-                 again after `shoal volume rm {name}`, or move {path} away to keep the volume"
-            )));
+        if let Some(volume) = edited.first().filter(|_| self.running.is_empty()) {
+            guard::check_same_age(self, volume, &new).map_err(usage_error)?;
         }
         for DataVolume { name, path, .. } in edited {
             warn(&[format!(

@@ -9,7 +9,8 @@ use shoal_client::exit::{Exit, ExitError};
 use shoal_proto::object::stack::NAMESPACE_LABEL;
 use shoal_proto::spec::container::MountKind;
 
-use crate::command::volume::{describe, removal_consequence, warn_unresponsive_nodes};
+use crate::command::volume::copies::{describe, removal_commands, removal_consequence};
+use crate::command::volume::warn_unresponsive_nodes;
 use crate::command::warn;
 
 /// The volumes of stacks that are about to be removed.
@@ -136,7 +137,7 @@ impl StackVolumes {
 
     /// Returns the confirmation prompt that lists the volumes to delete, or `None` if there are none.
     pub(super) fn deletion_prompt(&self) -> Option<String> {
-        (!self.owned.is_empty()).then(|| removal_consequence(&self.owned))
+        (!self.owned.is_empty()).then(|| removal_consequence(&self.owned, false))
     }
 
     /// Prints the volumes that are kept, with their nodes: the external ones, and the stacks' own unless
@@ -150,11 +151,11 @@ impl StackVolumes {
         let kept = self.owned.iter().filter(stays).chain(&self.external);
         let (paths, volumes): (Vec<_>, Vec<_>) = kept.partition(|row| row.host_path().is_some());
         if !volumes.is_empty() {
-            let names = describe(volumes);
-            anstream::eprintln!("volumes kept with their data: {names} (remove with `shoal volume rm`)");
+            let (names, commands) = (describe(&volumes), removal_commands(&volumes));
+            anstream::eprintln!("volumes kept with their data: {names}\nto delete them, run:{commands}");
         }
         if !paths.is_empty() {
-            anstream::eprintln!("host paths kept with their files: {}", describe(paths));
+            anstream::eprintln!("host paths kept with their files: {}", describe(&paths));
         }
     }
 

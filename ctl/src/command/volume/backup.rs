@@ -12,7 +12,8 @@ use anyhow::Context as _;
 use clap::{Args, ValueHint};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use indicatif::{ProgressBar, ProgressStyle};
-use shoal_client::api::volume::{BackupVolumeRequest, RestoreVolumeStart};
+use shoal_client::api::ClusterClient;
+use shoal_client::api::volume::{BackupVolumeRequest, RestoreVolumeStart, VolumeSizes};
 use shoal_client::exit::{Exit, ExitError, usage_error};
 use shoal_client::session::Session;
 use shoal_proto::backup::{BackupVerifier, TrailerError, is_exact};
@@ -22,7 +23,7 @@ use shoal_text::values::format_bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::coverage;
+use super::{copies, coverage};
 use crate::command::output_file::OutputFile;
 use crate::command::warn;
 
@@ -35,7 +36,7 @@ pub struct BackupArgs {
     /// Output file, or - for standard output (a gzipped tar archive that ends with its checksum)
     #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     output: PathBuf,
-    /// Node to back up from, if several nodes have a volume of that name
+    /// Node to back up from; defaults to the one with the live copy
     #[arg(long, default_value = "", hide_default_value = true)]
     node: String,
     /// Allow the backup while a task uses the volume; files may change during the copy
@@ -80,10 +81,11 @@ pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Resul
     let mut output = OutputFile::create(&args.output)?;
     let is_file = output.is_file();
     let mut cluster = session.cluster().await?;
+    let (node, source) = select_copy(&mut cluster, &args).await?;
     let request = BackupVolumeRequest {
         live: args.live || !args.before.is_empty(),
         name: args.volume.clone(),
-        node: args.node.clone(),
+        node: node.clone(),
         before: args.before,
         after: args.after,
     };
@@ -113,14 +115,37 @@ pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Resul
         output.commit().context("cannot write the backup")?;
     } else {
         output.commit_unproved()?;
-        coverage::check(&mut cluster, &args.volume, &args.node).await?;
+        coverage::check(&mut cluster, &args.volume, &node).await?;
     }
     if is_file {
         print_line(args.output.display());
     }
     let size = format_bytes(bytes);
-    anstream::eprintln!("backed up volume {}: {size}, checksum verified", args.volume);
+    anstream::eprintln!("backed up {source}: {size}, checksum verified");
     Ok(Exit::Success)
+}
+
+/// Returns the node for the request, which may be empty, and a description of its copy. Warns about a superseded one.
+async fn select_copy(
+    cluster: &mut ClusterClient,
+    BackupArgs { volume, node, .. }: &BackupArgs,
+) -> anyhow::Result<(String, String)> {
+    let filters = super::filters(std::slice::from_ref(volume), node);
+    let listing = cluster.volumes(filters, VolumeSizes::Skip).await?;
+    let rows = Vec::from_iter(listing.rows.iter().filter(|row| row.name == *volume));
+    if node.is_empty() {
+        if let Some(live) = copies::default_source(&rows)? {
+            return Ok((live.node_id.clone(), copies::describe(&[live])));
+        }
+    } else if let [row] = rows[..]
+        && let Some(role) = row.superseded_as()
+    {
+        warn(&[format!(
+            "node {node} has a {role} of volume {volume}, not the one that its services last used: omit --node to back that up"
+        )]);
+        return Ok((node.clone(), copies::describe(&rows)));
+    }
+    Ok((node.clone(), format!("volume {volume}")))
 }
 
 /// Writes the chunks to `output`, and fails unless the checksum matches. Returns the size in bytes.

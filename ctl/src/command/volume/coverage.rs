@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use shoal_client::api::ClusterClient;
 use shoal_client::api::volume::{VolumeRow, VolumeSizes};
 
-use super::describe;
+use super::copies::describe;
 
 /// An empty `node` matches any node.
 pub(super) async fn check(cluster: &mut ClusterClient, volume: &str, node: &str) -> anyhow::Result<()> {
@@ -20,10 +20,10 @@ pub(super) async fn check(cluster: &mut ClusterClient, volume: &str, node: &str)
         let mut own = outer.iter().filter(|(other, _)| other == container);
         own.any(|(_, root)| !root.is_empty() && path != root && Path::new(path).starts_with(root))
     };
-    let missing = describe(
-        rows.iter()
-            .filter(|row| holds_anonymous_data(row) && mounts(row).any(is_below)),
-    );
+    let missing = rows
+        .iter()
+        .filter(|row| holds_anonymous_data(row) && mounts(row).any(is_below));
+    let missing = describe(&Vec::from_iter(missing));
     ensure!(
         missing.is_empty(),
         "the backup of volume {volume} lacks the files in {missing}: back that up too, with `shoal volume backup`"

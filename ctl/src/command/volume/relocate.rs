@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use shoal_client::api::ClusterClient;
-use shoal_client::api::volume::{MoveVolumesRequest, StartedMove};
+use shoal_client::api::volume::{MoveVolumesRequest, StartedMove, VolumeSizes};
 use shoal_client::exit::{Exit, ExitError};
 use shoal_client::session::Session;
 use shoal_proto::object::volume::{Relocation, RelocationState, Volume};
@@ -66,16 +66,28 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<Exi
             let moved = wait_for_move(&mut cluster, &started, wait);
             timeout::with_timeout(wait.explicit_timeout_ms(), moved).await?;
             if !args.remove_source && !wait.quiet {
-                let volumes = args.volumes.join(" ");
-                anstream::eprintln!(
-                    "note: the source node keeps its copy; find that node in `shoal volume ls`, and delete the copy with \
-                     `shoal volume rm --node NODE {volumes}`"
-                );
+                note_sources(&mut cluster, &args.volumes).await;
             }
         }
         wait::services(&mut cluster, started.services, Goal::Running, wait).await
     })
     .await
+}
+
+/// Prints the commands that delete the copies that a move has left. The move is done, so a failed listing is no error.
+async fn note_sources(cluster: &mut ClusterClient, volumes: &[String]) {
+    let listing = cluster
+        .volumes(super::filters(volumes, ""), VolumeSizes::Skip)
+        .await
+        .unwrap_or_default();
+    let stale = listing
+        .rows
+        .iter()
+        .filter(|row| row.is_stale && volumes.contains(&row.name));
+    match super::copies::removal_commands(&Vec::from_iter(stale)).as_str() {
+        "" => anstream::eprintln!("note: the source node keeps its copy: see `shoal volume ls`"),
+        commands => anstream::eprintln!("note: the source node keeps its copy; to delete it, run:{commands}"),
+    }
 }
 
 /// Waits until every volume has moved. There is no default timeout, because the leader ends a move if it

@@ -11,6 +11,7 @@ use shoal_proto::spec::container::{Mount, MountKind};
 use tokio::process::Command;
 
 use super::{LocalData, NewVolume, label, mounts_of};
+use crate::command::volume::copies::{describe, removal_commands};
 
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -116,6 +117,23 @@ pub(super) fn check_complete(
             row.node
         )),
     }
+}
+
+/// Fails if `new` would get today's files, while the volume of an `edited` path keeps older ones.
+pub(super) fn check_same_age(data: &LocalData, edited: &DataVolume, new: &[NewVolume]) -> Result<(), String> {
+    let with_content = new.iter().filter(|new| new.survey.has_content);
+    let others = Vec::from_iter(with_content.map(|new| new.volume.path.as_str())).join(", ");
+    if others.is_empty() {
+        return Ok(());
+    }
+    let copies = Vec::from_iter(data.listed.rows.iter().filter(|row| row.name == edited.name));
+    Err(format!(
+        "{path} has changed since it filled {}, and {others} would be copied only now, so their data may not match. To use \
+         the volume as it is, move {path} away. To delete it and copy {path} again, run:{}",
+        describe(&copies),
+        removal_commands(&copies),
+        path = edited.path
+    ))
 }
 
 /// Fails if a running container of this machine's Docker can write to one of the paths. If Docker cannot be queried, the
