@@ -27,6 +27,7 @@ shoal_tests::scenarios!(
         restore_rejects_an_archive_without_data_and_keeps_the_volume,
         ships_a_directory_and_updates_the_service_when_it_changes,
         relative_data_becomes_volumes_that_keep_it,
+        a_late_chown_reaches_the_volume_through_the_printed_command,
         templates_and_hostnames_work_on_every_node,
         container_output_is_escaped_and_not_truncated,
         compose_accepts_the_output_of_stack_config,
@@ -347,6 +348,23 @@ fn ships_a_directory_and_updates_the_service_when_it_changes(cluster: &Cluster) 
 }
 
 /// A deployer on h1 deploys a project with data. Only `web` has a constraint, and the shared path takes `app` along.
+/// As under Compose, an empty directory keeps its owner, and a missing one belongs to root.
+fn a_late_chown_reaches_the_volume_through_the_printed_command(cluster: &Cluster) -> Result<()> {
+    let file = "services: {app: {image: 'shoal/idle:1', init: true, user: '70', volumes: ['./own:/own', './late:/late'], \
+                deploy: {QUICK}}}";
+    write(cluster, "owners", file)?;
+    run(cluster, "owners", "mkdir own; chown 70 own; deploy")?.ok()?;
+    cluster.ok("exec owners_app sh -c 'touch /own/a && ! touch /late/a'")?;
+    let line = "mkdir late; chown 70:71 late; deploy 2>&1 | grep './late has local changes of owners' | cut -d'`' -f2";
+    let command = run(cluster, "owners", line)?.ok()?;
+    assert_eq!(
+        command.trim(),
+        "shoal run --service owners_app --user 0 --entrypoint chown -- -R 70:71 /late"
+    );
+    run(cluster, "owners", &command)?.ok()?;
+    cluster.ok("exec owners_app touch /late/a").map(drop)
+}
+
 /// Checks that the refused deploys of the stack `rel`, and its dry run, leave no volume.
 fn data_in_use_fills_no_volume(cluster: &Cluster, shell: impl Fn(&str) -> Result<Output>) -> Result<()> {
     // A stopped container of a Compose project on a node, and a running one here, each hold the data.

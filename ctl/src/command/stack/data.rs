@@ -6,6 +6,7 @@
 //!
 //! The local files are only ever read.
 
+mod access;
 mod archive;
 mod fill;
 mod guard;
@@ -192,9 +193,20 @@ impl LocalData {
             guard::check_host_paths(self, volume)
                 .and_then(|()| guard::check_complete(self, volume))
                 .map_err(usage_error)?;
-            if self.is_edited(volume).await {
+            let Some(row) = self.copies(&volume.name).find(|row| row.observed.is_some()) else {
+                continue;
+            };
+            let (fingerprint, access) = tree::from_label(label(row, FILLED_FROM_LABEL));
+            if is_edited(volume, fingerprint).await {
                 edited.push(volume);
             }
+            let local = volume.clone();
+            let change = tree::in_background(move || Ok(access::find_change(&local, access))).await?;
+            warn(
+                change
+                    .and_then(|change| change.warning(volume, &self.services))
+                    .as_slice(),
+            );
         }
         guard::check_writers(&new).await.map_err(usage_error)?;
         if let Some(volume) = edited.first().filter(|_| self.running.is_empty()) {
@@ -208,17 +220,12 @@ impl LocalData {
         }
         Ok(new)
     }
+}
 
-    /// Returns whether the local path has other content than the volume got from it.
-    async fn is_edited(&self, volume: &DataVolume) -> bool {
-        let Some(row) = self.copies(&volume.name).find(|row| row.observed.is_some()) else {
-            return false;
-        };
-        let survey = tree::survey(volume, tree::Reading::Fingerprint).await;
-        survey.is_ok_and(|survey| {
-            survey.has_content && label(row, FILLED_FROM_LABEL) != Some(&survey.fingerprint())
-        })
-    }
+/// Returns whether the local path has other content than the volume got from it.
+async fn is_edited(volume: &DataVolume, filled_from: Option<&str>) -> bool {
+    let survey = tree::survey(volume, tree::Reading::Fingerprint).await;
+    survey.is_ok_and(|survey| survey.has_content && filled_from != Some(&survey.fingerprint()))
 }
 
 fn label<'a>(row: &'a VolumeRow, name: &str) -> Option<&'a String> {

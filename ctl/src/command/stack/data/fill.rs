@@ -145,7 +145,7 @@ fn needs_fill(NewVolume { volume, survey }: &NewVolume, services: &[ServiceSpec]
 
 /// Returns the labels with which a task would create the volume, and the fingerprint.
 fn labels(new: &NewVolume, services: &[ServiceSpec]) -> BTreeMap<String, String> {
-    let mut all = BTreeMap::from([(FILLED_FROM_LABEL.to_owned(), new.survey.fingerprint())]);
+    let mut all = BTreeMap::from([(FILLED_FROM_LABEL.to_owned(), new.survey.to_label())]);
     for (_, mount) in mounts_of(services, &new.volume.name) {
         if let MountKind::Volume { labels, .. } = &mount.kind {
             all.extend(labels.clone());

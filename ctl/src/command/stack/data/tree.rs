@@ -11,6 +11,8 @@ use anyhow::Context as _;
 use shoal_compose::model::local::{DataVolume, PathKind, is_placeholder};
 use shoal_proto::digest::Digest;
 
+use super::access::Access;
+
 /// Up to these limits the fingerprint covers the content, and so is the same in a fresh clone. Beyond them it covers times.
 const HASHED_BYTES_MAX: u64 = 16 << 20;
 const HASHED_FILES_MAX: u64 = 1_000;
@@ -116,12 +118,14 @@ pub(super) struct Survey {
     pub(super) stamp: u64,
     /// The sum over the names and contents.
     content: u64,
+    pub(super) access: Access,
 }
 
 impl Survey {
     /// Counts a member without reading it.
     pub(super) fn count(&mut self, name: &Path, metadata: &Metadata) {
         self.exists = true;
+        self.access.count(name, metadata);
         if metadata.is_file() || metadata.is_symlink() {
             self.has_content |= metadata.len() > 0 && !is_placeholder(name);
             self.bytes = self.bytes.saturating_add(metadata.len());
@@ -144,6 +148,11 @@ impl Survey {
         format!("{:016x}", if self.is_small() { self.content } else { self.stamp })
     }
 
+    /// Returns the value of the label that records a fill.
+    pub(super) fn to_label(&self) -> String {
+        format!("{}/{}", self.fingerprint(), self.access.to_label())
+    }
+
     fn add(&mut self, name: &Path, member: &Member, reading: Reading) -> io::Result<()> {
         let Member::Local(location, metadata) = member else {
             return Ok(());
@@ -164,7 +173,16 @@ impl Survey {
     }
 }
 
-fn hash(name: &Path, value: &[u8]) -> u64 {
+/// Reverses [`Survey::to_label`]. A volume without the label has no fingerprint, and was created like a missing path.
+pub(super) fn from_label(label: Option<&String>) -> (Option<&str>, Access) {
+    let (fingerprint, access) = label.and_then(|text| text.split_once('/')).unzip();
+    (
+        fingerprint,
+        access.and_then(Access::from_label).unwrap_or_default(),
+    )
+}
+
+pub(super) fn hash(name: &Path, value: &[u8]) -> u64 {
     let digest = Digest::of(&[name.as_os_str().as_bytes(), Digest::of(value).as_bytes()].concat());
     digest
         .as_bytes()
