@@ -24,7 +24,7 @@
 //! | a task starts on a stale copy of its volume | The deploy carries a `VolumePin` for each service, from which the manager writes the slots' records. The template gets no constraint. |
 //! | Swarm's history names a stale copy | Only a running task, a single copy or the operator selects the copy. |
 //! | a tag names another image on each node | Anonymous volumes are read from the task's container. Images are compared by their layers and settings, because ids differ between the Engine's image stores. |
-//! | an anonymous volume is lost | A project's containers stay, so the pin hands their volumes to the service, and an undo finds them in place. Swarm deletes them, so such a service is refused. |
+//! | an anonymous volume is lost | The pin hands it to the service. A project's containers stay, so an undo finds it in place. Swarm would delete it with its task, so `swarm/holder.rs` keeps it, and an undo mounts it by name. |
 //! | a task changes hosts after the plan | The plan is made again after the preparation, and the hosts are checked before the services are removed. |
 //! | two tasks write to one volume | One side starts only after the other reports its tasks as ended. A down node with such a task stops the command. |
 //! | the user's own file replaces every task | A stack deploy keeps a template that differs only in spelling (`proto/src/spec/spelling.rs`). |

@@ -111,9 +111,6 @@ struct SelectionArgs {
     /// Use this workstation's credentials for the images' registries; a move sends them to the cluster
     #[arg(long)]
     with_registry_auth: bool,
-    /// Start with empty anonymous volumes; those of a Swarm service cannot move
-    #[arg(long)]
-    discard_anonymous_volumes: bool,
     #[command(flatten)]
     choices: DataChoices,
     #[command(flatten)]
@@ -125,7 +122,6 @@ impl SelectionArgs {
         let Self {
             mut names,
             with_registry_auth,
-            discard_anonymous_volumes,
             choices,
             files,
         } = self;
@@ -149,7 +145,6 @@ impl SelectionArgs {
             names,
             project,
             with_registry_auth,
-            discard_anonymous_volumes,
             choices,
         })
     }

@@ -55,22 +55,53 @@ pub(super) fn idle_service_with_two_copies_needs_a_choice(cluster: &Cluster) -> 
     Ok(())
 }
 
-pub(super) fn anonymous_volume_is_found_in_the_running_container(cluster: &Cluster) -> Result<()> {
+pub(super) fn anonymous_volume_moves_and_returns(cluster: &Cluster) -> Result<()> {
     let (first, second) = (cluster.bed.host(1), cluster.bed.host(2));
     first.sh("docker tag shoal/idle:1 store")?;
     second.sh(
         "printf 'FROM shoal/idle:1\\nVOLUME /rows' | DOCKER_BUILDKIT=0 docker build -t store -t store:old -",
     )?;
     create(cluster, &["--name store --constraint node.hostname==h2 store"])?;
-    let problem = "store keeps /rows in an anonymous volume";
-    assert_refused(cluster, "move store", 1, &[problem])?;
+    let on_swarm = |command: &str| {
+        second.sh(&format!(
+            "docker exec $(docker ps -qf name=^store) sh -c '{command}'"
+        ))
+    };
+    on_swarm("echo first >/rows/log")?;
     second.sh("docker tag shoal/idle:1 store")?;
     assert_refused(
         cluster,
         "move store",
         1,
-        &[problem, "runs an image that is no longer store"],
-    )
+        &["runs an image that is no longer store"],
+    )?;
+    second.sh("docker tag store:old store")?;
+
+    let holders_end = || {
+        second.wait_sh(
+            "the holder to go",
+            TIMEOUT,
+            "! docker ps --all | grep shoal-migrate-hold",
+        )
+    };
+    assert_output(
+        &migrate(first, "move store")?,
+        0,
+        &["store keeps its anonymous volume"],
+    );
+    holders_end()?;
+    cluster.ok("exec store sh -c 'echo second >>/rows/log'")?;
+    cluster.ok("service update --force store")?;
+    assert_eq!(cluster.ok("exec store cat /rows/log")?, "first\nsecond");
+    migrate(first, "undo --force store")?.ok()?;
+    assert_eq!(
+        on_swarm("echo third >>/rows/log; cat /rows/log")?,
+        "first\nsecond\nthird"
+    );
+    migrate(first, "move store")?.ok()?;
+    holders_end()?;
+    assert_eq!(cluster.ok("exec store cat /rows/log")?, "first\nsecond\nthird");
+    Ok(())
 }
 
 pub(super) fn tasks_keep_the_content_of_their_host(cluster: &Cluster) -> Result<()> {

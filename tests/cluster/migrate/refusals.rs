@@ -7,7 +7,7 @@ use shoal_bed::{Bed, Result, image, swarm};
 use shoal_tests::cluster::Cluster;
 
 use super::host_content::{
-    anonymous_volume_is_found_in_the_running_container, idle_service_with_two_copies_needs_a_choice,
+    anonymous_volume_moves_and_returns, idle_service_with_two_copies_needs_a_choice,
     tasks_keep_the_content_of_their_host,
 };
 use super::{TIMEOUT, containers, migrate};
@@ -22,7 +22,7 @@ shoal_tests::scenarios!(
         only_an_admin_moves,
         rejected_deploy_stops_nothing,
         idle_service_with_two_copies_needs_a_choice,
-        anonymous_volume_is_found_in_the_running_container,
+        anonymous_volume_moves_and_returns,
         tasks_keep_the_content_of_their_host,
         finish_keeps_unused_objects,
         host_needs_an_agent_and_swarm_a_quorum,
@@ -87,8 +87,6 @@ fn all_problems_are_reported_together(cluster: &Cluster) -> Result<()> {
     )?;
     swarm::wait_converged(host)?;
     let problems = [
-        "twin keeps /scratch in an anonymous volume",
-        "cache keeps /cache in an anonymous volume",
         "odd: Shoal does not support TaskTemplate.ContainerSpec.Privileges.CredentialSpec",
         "an update of slow is in progress",
         "Shoal already has a service twin",
@@ -112,9 +110,9 @@ fn all_problems_are_reported_together(cluster: &Cluster) -> Result<()> {
     )?;
     assert_refused(cluster, "undo twin", 1, &["no move of twin"])?;
     assert_output(
-        &migrate(host, "move --discard-anonymous-volumes cache")?,
+        &migrate(host, "move cache")?,
         0,
-        &["starts with an empty /cache"],
+        &["cache keeps its anonymous volume"],
     );
     host.sh("docker rm -f guest")?;
     create(cluster, &[])?;

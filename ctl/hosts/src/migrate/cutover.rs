@@ -257,7 +257,7 @@ impl Migration {
         step(&format!("stopping {count} on {}", record.origin_name()));
         match record.is_project() {
             true => project::control::stop(&self.engine, record).await?,
-            false => swarm::control::stop(&self.engine, record).await?,
+            false => swarm::control::stop(&self.engine, &mut self.cluster, record).await?,
         }
         for (name, network) in &record.origin.networks {
             let removed = retry(RELEASE_TIMEOUT, async || {

@@ -238,10 +238,6 @@ fn add_group(text: &mut ReportText, from: &EngineAddress, group: &Group, selecti
     let flags = [
         (" --read-secrets", !secrets.is_empty()),
         (" --with-registry-auth", selection.with_registry_auth),
-        (
-            " --discard-anonymous-volumes",
-            selection.discard_anonymous_volumes,
-        ),
     ];
     let flags: String = flags
         .into_iter()

@@ -21,7 +21,6 @@ pub struct Selection {
     /// The files of a Compose project.
     pub project: Option<LoadedStack>,
     pub with_registry_auth: bool,
-    pub discard_anonymous_volumes: bool,
     pub choices: DataChoices,
 }
 

@@ -1,6 +1,7 @@
 //! A snapshot of a Docker Swarm, read through a manager's Engine.
 
 pub(super) mod control;
+pub(super) mod holder;
 mod replicas;
 pub(super) mod translate;
 
@@ -20,6 +21,8 @@ use super::view::{
 
 /// The name of the temporary service that reads secrets.
 pub(super) const READER_SERVICE: &str = "shoal-migrate-secrets";
+/// With the id of a service, the name of the temporary one that keeps its anonymous volumes.
+const HOLDER_PREFIX: &str = "shoal-migrate-hold-";
 /// With the id of a record, the name of the config that shows an unfinished move to other workstations.
 const MARKER_PREFIX: &str = "shoal-migrate-unfinished-";
 
@@ -59,9 +62,9 @@ impl Swarm {
             secrets: engine.get("/secrets").await?,
             configs: engine.get("/configs").await?,
         };
-        swarm
-            .services
-            .retain(|service| service.spec.name != READER_SERVICE);
+        swarm.services.retain(|service| {
+            service.spec.name != READER_SERVICE && !service.spec.name.starts_with(HOLDER_PREFIX)
+        });
         swarm.services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
         swarm
             .configs

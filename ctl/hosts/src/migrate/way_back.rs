@@ -2,6 +2,9 @@
 //!
 //! They are edited as raw JSON, because they must keep the fields that Shoal does not know.
 
+use std::collections::BTreeMap;
+use std::path::Path;
+
 use anyhow::Context as _;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
@@ -12,9 +15,12 @@ use super::view::{EngineContainer, EngineNetwork, SwarmService, SwarmSpec, Verba
 
 /// The service label that lists the constraints that an undo has added.
 const PINS_LABEL: &str = "shoal.migrate.pins";
+/// The service label with the anonymous volumes that an undo has mounted by name. It maps each to the mount that it
+/// replaces, which is null for an image's `VOLUME`.
+const VOLUMES_LABEL: &str = "shoal.migrate.volumes";
 
 impl SavedService {
-    /// Saves a service in a form that outlives its networks, and without the constraints of an earlier undo.
+    /// Saves a service in a form that outlives its networks, and without the constraints and mounts of an earlier undo.
     pub(super) fn new(service: &SwarmService, networks: &[Verbatim<EngineNetwork>]) -> Self {
         let mut spec = service.spec.json.clone();
         let attachments = service.spec.attachments().iter().map(|attachment| {
@@ -31,6 +37,18 @@ impl SavedService {
             spec["EndpointSpec"]["Ports"] = json!(service.endpoint.ports);
         }
         let mut labels = service.spec.labels.clone();
+        if let Some(replaced) = labels.remove(VOLUMES_LABEL) {
+            let replaced: Value = serde_json::from_str(&replaced).unwrap_or_default();
+            let own = mounts(&spec).map(|mount| {
+                mount["Source"]
+                    .as_str()
+                    .and_then(|name| replaced.get(name))
+                    .unwrap_or(mount)
+            });
+            let own: Value = own.filter(|mount| !mount.is_null()).cloned().collect();
+            spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = own;
+            spec["Labels"] = json!(labels);
+        }
         if let Some(pins) = labels.remove(PINS_LABEL) {
             let mut constraints = service.spec.constraints().to_vec();
             constraints.retain(|constraint| pins.split(',').all(|pin| pin != constraint.as_str()));
@@ -61,6 +79,27 @@ impl SavedService {
         };
         self.spec["Mode"][mode][key] = count.into();
         true
+    }
+
+    /// Returns the service with its anonymous volumes mounted by name, which the next move reverses. `volumes` has
+    /// the names by their paths.
+    pub(super) fn with_volumes(&self, volumes: &BTreeMap<String, String>) -> Self {
+        let (mut all, mut replaced) = (Vec::from_iter(mounts(&self.spec).cloned()), BTreeMap::new());
+        for (path, volume) in volumes {
+            let is_at_path =
+                |mount: &&mut Value| mount["Target"].as_str().map(Path::new) == Some(Path::new(path));
+            if let Some(mount) = all.iter_mut().find(is_at_path) {
+                replaced.insert(volume, mount.clone());
+                mount["Source"] = json!(volume);
+            } else {
+                replaced.insert(volume, Value::Null);
+                all.push(json!({"Type": "volume", "Source": volume, "Target": path}));
+            }
+        }
+        let mut saved = self.clone();
+        saved.spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = all.into();
+        saved.spec["Labels"][VOLUMES_LABEL] = json!(replaced).to_string().into();
+        saved
     }
 
     /// Returns the service with further constraints, which the next move drops.
@@ -140,6 +179,13 @@ impl SavedContainer {
             endpoints: endpoints.collect(),
         }
     }
+}
+
+fn mounts(spec: &Value) -> impl Iterator<Item = &Value> {
+    spec["TaskTemplate"]["ContainerSpec"]["Mounts"]
+        .as_array()
+        .into_iter()
+        .flatten()
 }
 
 fn select(object: &Value, keys: &[&str]) -> Value {

@@ -7,7 +7,9 @@
 use crate::RELEASES;
 
 /// The starts of the lines that a release has broken on purpose. Each has an upgrade step in the changelog.
-const WITHDRAWN: [&str; 2] = [
+const WITHDRAWN: [&str; 4] = [
+    "argument shoal migrate move --discard-anonymous-volumes:",
+    "argument shoal migrate report --discard-anonymous-volumes:",
     "argument shoal stack restart --discard-anonymous-volumes:",
     "argument shoal stack stop --discard-anonymous-volumes:",
 ];

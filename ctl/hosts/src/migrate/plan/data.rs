@@ -7,7 +7,7 @@ use shoal_proto::object::service::SchedulingMode;
 use shoal_proto::spec::container::{Mount, MountKind, SHARED_VOLUME_LABEL};
 
 use super::ServicePlanner;
-use crate::migrate::group::{self, WorkloadKind};
+use crate::migrate::group::{self, OriginContainer, WorkloadKind};
 use crate::migrate::list;
 use crate::migrate::observe::MountedVolume;
 
@@ -164,73 +164,96 @@ impl ServicePlanner<'_> {
         ))
     }
 
-    /// Hands the anonymous volumes of a project's single replica to its service, and blocks a single replica that would
-    /// lose one. Swarm deletes them with its task, on a host whose Engine is out of reach, and could not take them back.
+    /// Hands the anonymous volumes of a single replica to its service, and blocks the service if it would lose one.
     ///
     /// An image's tag does not show them: it can name another image on each node, and another one than a container has.
     pub(super) fn check_anonymous_volumes(&mut self) {
         let (name, settings) = (&self.name, &self.service.settings);
         // The volumes of any other service go with its tasks, also in Shoal.
         let is_single = matches!(settings.mode, SchedulingMode::Replicated { replicas: ..=1 });
-        let discards = self.selection.discard_anonymous_volumes || !is_single;
-        let can_keep = self.kind == WorkloadKind::Project
-            && !discards
-            && settings.release.is_none()
-            && self.replicas.containers.len() == 1;
         let is_at_stake = |mounted: &&MountedVolume| {
             group::is_anonymous(&mounted.volume)
                 && settings.data_scope(&mounted.destination).is_none()
                 && group::mounts(self.service).all(|mount| mount.volume() != Some(mounted.volume.as_str()))
         };
-        // A mount that the files have gained would hide the volume.
-        let is_visible = |path: &str| {
-            let mut mounts =
-                group::mounts(self.service).filter(|mount| Path::new(&mount.destination) == Path::new(path));
-            !path.is_empty()
-                && mounts
-                    .all(|mount| matches!(&mount.kind, MountKind::Volume { name, .. } if name.is_empty()))
-        };
-        let describe = |mounted: &MountedVolume| match mounted.destination.as_str() {
-            "" => format!("directory (volume {:.12})", mounted.volume),
-            path => path.to_owned(),
-        };
-        let (mut paths, mut silent) = (BTreeSet::new(), BTreeSet::new());
+        let (mut emptied, mut silent) = (BTreeSet::new(), BTreeSet::new());
         for container in &self.replicas.containers {
             let Some(host) = self.observed.volumes.get(&container.host) else {
                 silent.insert(&container.host);
-                paths.extend(self.declared_anonymous_volumes());
+                emptied.extend(self.declared_anonymous_volumes());
                 continue;
             };
             let own = host
                 .mounts
                 .iter()
                 .filter(|mounted| mounted.container == container.name);
-            for mounted in own.filter(is_at_stake) {
-                if can_keep && is_visible(&mounted.destination) {
-                    let kept = self.anonymous_volumes.entry(name.clone()).or_default();
-                    kept.insert(mounted.destination.clone(), mounted.volume.clone());
-                    self.data_hosts.insert(name.clone(), vec![container.host.clone()]);
+            for MountedVolume {
+                volume, destination, ..
+            } in own.filter(is_at_stake)
+            {
+                let path = match destination.as_str() {
+                    "" => format!("directory (volume {volume:.12})"),
+                    path => path.to_owned(),
+                };
+                if !is_single {
+                    emptied.insert(path);
+                } else if let Some(obstacle) = self.handover_obstacle(container, destination) {
+                    self.findings
+                        .block(format!("{name} keeps {path} in an anonymous volume, {obstacle}"));
                 } else {
-                    paths.insert(describe(mounted));
+                    self.anonymous_volumes
+                        .entry(name.clone())
+                        .or_default()
+                        .insert(path.clone(), volume.clone());
+                    self.data_hosts.insert(name.clone(), vec![container.host.clone()]);
+                    if self.kind != WorkloadKind::Project {
+                        self.findings.differs(format!(
+                            "{name} keeps its anonymous volume, and stays with it on {}; for a cache, set x-shoal.data: {{{path}: scratch}}",
+                            container.host
+                        ));
+                    }
                 }
             }
         }
-        match list(paths) {
-            paths if paths.is_empty() => {}
-            paths if discards => self.findings.differs(format!("{name} starts with an empty {paths}")),
-            paths => self.findings.block(format!(
-                "{name} keeps {paths} in an anonymous volume, which does not move: copy the files to a named volume and \
-                 mount that, or pass --discard-anonymous-volumes"
-            )),
+        if !is_single && !emptied.is_empty() {
+            self.findings
+                .differs(format!("{name} starts with an empty {}", list(emptied)));
         }
         match list(silent) {
-            hosts if hosts.is_empty() || discards => {}
+            hosts if hosts.is_empty() || !is_single => {}
             _ if !self.has_agents => drop(self.findings.uninspected.insert(name.clone())),
             hosts => self.findings.block(format!(
                 "{name} may have anonymous volumes on {hosts}, where no agent has listed the volumes: see `shoal node ls` and \
-                 `shoal volume ls`, or pass --discard-anonymous-volumes"
+                 `shoal volume ls`"
             )),
         }
+    }
+
+    /// Returns why the service cannot take over the container's anonymous volume at `path`, with the remedy.
+    fn handover_obstacle(&self, container: &OriginContainer, path: &str) -> Option<String> {
+        let hides_it =
+            |mount: &Mount| Path::new(&mount.destination) == Path::new(path) && !mount.is_anonymous_volume();
+        Some(if path.is_empty() {
+            format!(
+                "whose path the agent of {} does not report: upgrade that agent",
+                container.host
+            )
+        } else if self.kind != WorkloadKind::Project && !container.is_running {
+            format!(
+                "which Swarm deletes with its ended task: copy the files that you need, and run `docker service scale {}=0`",
+                self.name
+            )
+        } else if group::mounts(self.service).any(hides_it) {
+            "which a mount in the files would hide: remove that mount, or apply it with `docker compose up` first".to_owned()
+        } else if self.replicas.containers.len() > 1 {
+            "and has several containers for one replica: remove the others".to_owned()
+        } else if !self.service.settings.keeps_anonymous_volumes() {
+            format!(
+                "which a release strategy discards: remove the strategy, or set x-shoal.data: {{{path}: scratch}}"
+            )
+        } else {
+            return None;
+        })
     }
 
     /// Returns the anonymous volumes that are likely in a container that cannot be inspected.

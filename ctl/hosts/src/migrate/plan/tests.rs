@@ -55,8 +55,6 @@ struct WorldHost {
 struct CaseArgs {
     #[arg(long)]
     project: bool,
-    #[arg(long)]
-    discard_anonymous_volumes: bool,
     #[command(flatten)]
     choices: DataChoices,
 }
@@ -136,7 +134,6 @@ fn run(world: &Value, line: &str) -> anyhow::Result<String> {
     let (observed, dir) = (observe(&world), tempfile::tempdir()?);
     let mut selection = Selection {
         choices: args.choices,
-        discard_anonymous_volumes: args.discard_anonymous_volumes,
         ..Selection::default()
     };
     let survey = if args.project {
@@ -269,5 +266,27 @@ fn way_back_admits_one_host_after_another_and_the_next_move_drops_its_constraint
     assert!(pinned_specs(&saved, &["d".to_owned()], &hosts).is_err());
     *at(&mut world, "service/Spec") = steps[1].spec.clone();
     assert_eq!(*at(&mut world, "container/Future"), json!(true));
+    assert_eq!(save(&world), saved);
+}
+
+#[test]
+fn way_back_mounts_the_anonymous_volumes_by_name_and_the_next_move_reverses_that() {
+    let save = |world: &Value| {
+        translate::groups(&World::deserialize(world).unwrap().swarm)[0]
+            .origin
+            .services["shop_db"]
+            .clone()
+    };
+    let mut world = initial_world();
+    *at(&mut world, "container/Mounts") = json!([{"Type": "volume", "Target": "/declared"}]);
+    let saved = save(&world);
+    let volumes =
+        [("/declared", "aaa"), ("/of-image", "bbb")].map(|(path, name)| (path.to_owned(), name.to_owned()));
+    *at(&mut world, "service/Spec") = saved.with_volumes(&volumes.into()).spec;
+    let expected = json!([
+        {"Type": "volume", "Source": "aaa", "Target": "/declared"},
+        {"Type": "volume", "Source": "bbb", "Target": "/of-image"},
+    ]);
+    assert_eq!(*at(&mut world, "container/Mounts"), expected);
     assert_eq!(save(&world), saved);
 }

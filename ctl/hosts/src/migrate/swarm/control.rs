@@ -7,20 +7,21 @@ use anyhow::{Context as _, bail, ensure};
 use data_encoding::{BASE64, BASE64URL};
 use http::Request;
 use serde_json::json;
+use shoal_client::api::ClusterClient;
 use shoal_proto::object::registry::registry_of;
 use shoal_proto::spec::container::DEFAULT_STOP_GRACE_MS;
 
-use super::{MARKER_PREFIX, read_nodes, to_host};
+use super::{MARKER_PREFIX, holder, read_nodes, to_host};
 use crate::migrate::engine::{Engine, encoded};
 use crate::migrate::hosts::OriginHost;
 use crate::migrate::images::Credentials;
-use crate::migrate::record::{MoveRecord, SavedService};
+use crate::migrate::record::{MovePhase, MoveRecord, SavedService};
 use crate::migrate::view::{SwarmContent, SwarmService, SwarmTask, SwarmTaskState};
 use crate::migrate::{group, list};
 use crate::setup::retry;
 
 /// The time for Swarm to act on a request.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the time within which the tasks of a move must have stopped.
 pub(in crate::migrate) fn stop_timeout(record: &MoveRecord) -> Duration {
@@ -31,7 +32,11 @@ pub(in crate::migrate) fn stop_timeout(record: &MoveRecord) -> Duration {
 }
 
 /// Removes the services, and waits until their tasks have ended.
-pub(in crate::migrate) async fn stop(engine: &Engine, record: &MoveRecord) -> anyhow::Result<()> {
+pub(in crate::migrate) async fn stop(
+    engine: &Engine,
+    cluster: &mut ClusterClient,
+    record: &MoveRecord,
+) -> anyhow::Result<()> {
     let hosts: Vec<_> = read_nodes(engine).await?.iter().map(to_host).collect();
     let tasks: Vec<SwarmTask> = engine.get("/tasks").await?;
     for service in engine.get::<Vec<SwarmService>>("/services").await? {
@@ -66,10 +71,16 @@ pub(in crate::migrate) async fn stop(engine: &Engine, record: &MoveRecord) -> an
         );
     }
     mark_unfinished(engine, record).await?;
+    holder::hold(engine, cluster, record).await?;
     for service in record.origin.services.values() {
         engine.delete(&format!("/services/{}", service.id)).await?;
     }
-    wait_for_removed(engine, record).await
+    wait_for_removed(engine, record).await?;
+    // In a later phase, Shoal's containers have the same names.
+    if record.phase == MovePhase::Stopping {
+        holder::wait_for_deletion(cluster, record).await?;
+    }
+    Ok(())
 }
 
 /// Waits until no task of a removed service can still run.
@@ -111,6 +122,13 @@ pub(in crate::migrate) async fn restore(
             .workloads
             .iter()
             .find_map(|workload| workload.data_hosts.get(name));
+        let mut kept = record
+            .workloads
+            .iter()
+            .filter_map(|workload| workload.anonymous_volumes.get(name));
+        let saved = &kept
+            .next()
+            .map_or_else(|| saved.clone(), |volumes| saved.with_volumes(volumes));
         let steps = pinned_specs(saved, data_hosts.map_or(&[], Vec::as_slice), &hosts)?;
         restore_service(engine, saved, &steps, credentials)
             .await
@@ -278,7 +296,9 @@ pub(in crate::migrate) async fn mark_unfinished(engine: &Engine, record: &MoveRe
     Ok(())
 }
 
+/// Removes the marker and the holders of a move that has ended.
 pub(in crate::migrate) async fn unmark(engine: &Engine, record: &MoveRecord) -> anyhow::Result<()> {
+    holder::release(engine, record).await?;
     match record.is_project() {
         true => Ok(()),
         false => {
