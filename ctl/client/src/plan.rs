@@ -183,6 +183,12 @@ fn notes(change: &StackChange) -> Vec<String> {
         ));
     }
     for (setting, (writer, at)) in &change.reset_settings {
+        // "Resetting data" would read as a loss of files.
+        let setting = if setting == "data" {
+            "x-shoal.data"
+        } else {
+            setting
+        };
         notes.push(format!(
             "resetting {setting} to the file's value (changed by {writer} {})",
             time_ago(*at)

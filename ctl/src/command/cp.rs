@@ -26,7 +26,7 @@ use super::warn;
 pub(crate) const HELP: &str = "\
 Needs the same rights as exec, and no program in the image. A directory is copied whole, and DIR/. copies its content. \
 A service stands for its first running task. An upload reaches only that task, and ends with it unless the destination is in \
-a volume. An interrupted transfer changes no file.
+a volume. An interrupted transfer changes no file. For the data of a stopped service, use `shoal volume backup`.
 
 Examples:
   shoal cp db:/backups/dump.sql .

@@ -25,7 +25,7 @@ Examples:
 pub(crate) const DOWN_HELP: &str = "\
 Examples:
   shoal down
-  shoal down --volumes    # with its data";
+  shoal down --volumes    # with its volumes, except those of relative paths";
 
 pub(crate) const RESTART_HELP: &str = "\
 Examples:

@@ -129,7 +129,7 @@ pub enum StackCommand {
     /// Remove one or more stacks with their services, networks, secrets and configs; keeps volumes
     #[command(
         visible_aliases = ["remove", "down"],
-        after_help = "Examples:\n  shoal stack rm shop\n  shoal stack rm --volumes shop    # with its data"
+        after_help = "Examples:\n  shoal stack rm shop\n  shoal stack rm --volumes shop    # with its volumes, except those of relative paths"
     )]
     Rm(rm::StackRmArgs),
 }

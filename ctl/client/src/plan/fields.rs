@@ -161,7 +161,7 @@ impl SpecFields {
             (*lease_ms > 0).then(|| format_duration(*lease_ms)),
         );
         for dependency in depends_on {
-            self.entry("depends_on", &dependency.service, dependency);
+            self.scalar(&format!("depends_on.{}", dependency.service), dependency);
         }
     }
 

@@ -465,3 +465,24 @@ fn schedules_show_their_next_three_times() {
         assert!(text.contains(expected), "{text}");
     }
 }
+
+#[test]
+fn names_each_dependency_and_the_key_of_reset_data_marks() {
+    let mut after = web();
+    after
+        .settings
+        .depends_on
+        .push(shoal_proto::spec::dependency::Dependency {
+            service: "shop_db".to_owned(),
+            condition: Default::default(),
+            required: true,
+            restart: false,
+        });
+    let mut changed = change("updated", Some(web()), Some(after));
+    changed.reset_settings = [("data".to_owned(), ("eve".to_owned(), Timestamp::from_ms(1)))].into();
+    let text = render::text(&from_deployment(&deployed(vec![changed], SpecNames::default())));
+    assert!(
+        text.contains("depends_on.shop_db") && text.contains("resetting x-shoal.data to"),
+        "{text}"
+    );
+}

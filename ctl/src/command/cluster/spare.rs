@@ -15,6 +15,10 @@ pub(super) fn format_line(spare: &SpareCapacity) -> String {
     match &spare.loss {
         None if spare.nodes == 0 => "no task needs rescheduling if any one node fails".to_owned(),
         None => format!("all tasks can be rescheduled if any one node{scope} fails"),
+        Some(loss) if loss.is_pinned && spare.fragile.len() > 1 => format!(
+            "enough capacity if any one node{scope} fails, but {} services depend on one node (see the note below)",
+            spare.fragile.len()
+        ),
         Some(loss) if loss.is_pinned => format!(
             "enough capacity if any one node{scope} fails, but {} would wait for its data on node {}",
             loss.task, loss.node_name
@@ -65,6 +69,19 @@ mod tests {
     use shoal_client::api::simulate::{NodeLoss, SpareCapacity};
 
     use super::{format_line, to_json};
+
+    #[test]
+    fn counts_all_services_that_depend_on_one_node() {
+        let spare = SpareCapacity {
+            loss: Some(NodeLoss {
+                is_pinned: true,
+                ..NodeLoss::default()
+            }),
+            fragile: vec![Default::default(); 4],
+            ..SpareCapacity::default()
+        };
+        assert!(format_line(&spare).contains("but 4 services depend on one node"));
+    }
 
     #[test]
     fn names_the_first_node_that_cannot_be_lost() {

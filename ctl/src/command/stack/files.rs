@@ -22,7 +22,7 @@ use crate::command::warn;
 
 /// Maximum number of bytes read from standard input.
 const STDIN_BYTES_MAX: u64 = 4 << 20;
-const UNDEPLOYABLE: &str = "the file cannot be deployed; fix the errors above";
+const UNDEPLOYABLE: &str = "the file cannot be deployed until the errors above are resolved";
 
 /// Flags that locate the files of a Compose project.
 #[derive(Debug, Clone, Args)]
