@@ -113,3 +113,23 @@ async fn removals_name_the_role_of_each_copy() {
         assert!(!folder.path().join("RemoveVolume").exists());
     }
 }
+
+#[tokio::test]
+async fn removing_a_node_names_the_volumes_that_stay_on_its_disk() {
+    let node = Node {
+        id: NodeId::new(Timestamp::ZERO, 3),
+        meta: Meta::default(),
+        plan: Default::default(),
+        status: Default::default(),
+    };
+    let listing = wire::ListVolumesResponse {
+        volumes: vec![copy_on("h3")],
+        ..Default::default()
+    };
+    let output = run("node rm --force h3", move |method| match method {
+        "GetNode" => Ok(wire::Node::from(&node).encode_to_vec()),
+        "ListVolumes" => Ok(listing.encode_to_vec()),
+        _ => Ok(Vec::new()),
+    });
+    assert_exit(&output.await, 0, "keeps these volumes on its disk: shop_dir.d");
+}

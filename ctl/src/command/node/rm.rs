@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use shoal_client::api::volume::VolumeSizes;
 use shoal_client::api::{ClusterClient, NodeUpdate};
 use shoal_client::exit::{self, Exit, ExitError};
 use shoal_client::session::Session;
@@ -16,6 +17,8 @@ use tokio::time::sleep;
 use super::DRAIN;
 use super::preview::warn_of_interruptions;
 use crate::command::{for_each, timeout, warn};
+
+const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) const HELP: &str = "A node that holds a service's volume cannot be removed: move the volume first, or abandon it with \
      --force.\n\
@@ -52,7 +55,22 @@ pub(super) async fn run(session: &Session, args: NodeRmArgs) -> anyhow::Result<E
             if args.cancel {
                 cancel(&mut cluster, node).await?;
             } else {
+                let left = if args.wait.quiet {
+                    Vec::new()
+                } else {
+                    volumes_on(&mut cluster, node).await
+                };
                 remove(&mut cluster, node, &args).await?;
+                if !left.is_empty() {
+                    let note = format!(
+                        "the host {node} keeps these volumes on its disk: {}",
+                        left.join(", ")
+                    );
+                    anstream::eprintln!(
+                        "note: {}; `docker volume rm` there deletes them",
+                        escape::line(&note)
+                    );
+                }
             }
             args.wait.print_accepted(&format!("{node}\n"));
             Ok(())
@@ -62,6 +80,18 @@ pub(super) async fn run(session: &Session, args: NodeRmArgs) -> anyhow::Result<E
         Ok(exit)
     };
     args.wait.run(remove_all).await
+}
+
+/// Returns the node's local volumes that outlive its tasks. They only make a note, so a failed or slow listing is empty.
+async fn volumes_on(cluster: &mut ClusterClient, node: &str) -> Vec<String> {
+    let listing = cluster.volumes(vec![format!("node={node}")], VolumeSizes::Skip);
+    let listing = tokio::time::timeout(LIST_TIMEOUT, listing)
+        .await
+        .ok()
+        .and_then(Result::ok);
+    let mut rows = listing.unwrap_or_default().rows;
+    rows.retain(|row| row.observed.is_some() && (row.record.is_some() || row.is_stale));
+    rows.into_iter().map(|row| row.name).collect()
 }
 
 async fn cancel(cluster: &mut ClusterClient, node: &str) -> anyhow::Result<()> {
