@@ -170,9 +170,8 @@ pub fn settings_of(spec: &ServiceSpec, names: &SpecNames) -> Vec<(String, String
         .collect()
 }
 
-/// Returns the remarks on a change: reverted drift (changes made outside the stack's deploys), replica counts,
-/// new image digests, scheduled times, the steps of a canary or blue-green release, and predicted placement.
-fn notes(change: &StackChange) -> Vec<String> {
+/// Returns the remarks on the changes from outside the stack's deploys that this one reverts.
+fn drift_notes(change: &StackChange) -> Vec<String> {
     let mut notes = Vec::new();
     if let Some((cause, at)) = &change.drift {
         notes.push(format!(
@@ -194,6 +193,13 @@ fn notes(change: &StackChange) -> Vec<String> {
             time_ago(*at)
         ));
     }
+    notes
+}
+
+/// Returns the remarks on a change: reverted drift, replica counts,
+/// new image digests, scheduled times, the steps of a canary or blue-green release, and predicted placement.
+fn notes(change: &StackChange) -> Vec<String> {
+    let mut notes = drift_notes(change);
     if change.action == "started" && change.after.is_some() {
         notes.push("starts the stopped service".to_owned());
     }

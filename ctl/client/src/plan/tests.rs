@@ -40,6 +40,7 @@ fn deployed(changes: Vec<StackChange>, names: SpecNames) -> DeployResult {
         changes,
         warnings: Vec::new(),
         names,
+        volume_groups: Vec::new(),
     }
 }
 

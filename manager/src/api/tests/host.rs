@@ -90,7 +90,7 @@ async fn dry_run_ranks_the_nodes_for_volumes_that_belong_together() {
     for (name, paths) in [("host1", &["/srv/a"][..]), ("host2", &[]), ("host3", &["/srv/a"])] {
         let agent = FakeAgent::join(&fixture, name).await;
         agent_tasks.push(tokio::spawn(run_fake_agent(agent, disk(paths))));
-        let nodes = control.list_nodes(wire::ListNodesRequest::default()).await;
+        let nodes = control.list_nodes(wire::ListRequest::default()).await;
         let all = nodes
             .unwrap()
             .into_inner()

@@ -204,16 +204,19 @@ impl ServicePlanner<'_> {
                     self.anonymous_volumes
                         .entry(name.clone())
                         .or_default()
-                        .insert(path.clone(), volume.clone());
+                        .insert(path, volume.clone());
                     self.data_hosts.insert(name.clone(), vec![container.host.clone()]);
-                    if self.kind != WorkloadKind::Project {
-                        self.findings.differs(format!(
-                            "{name} keeps its anonymous volume, and stays with it on {}; for a cache, set x-shoal.data: {{{path}: scratch}}",
-                            container.host
-                        ));
-                    }
                 }
             }
+        }
+        let kept = self
+            .anonymous_volumes
+            .get(name)
+            .filter(|_| self.kind != WorkloadKind::Project);
+        for path in kept.into_iter().flat_map(|volumes| volumes.keys()) {
+            self.findings.differs(format!(
+                "{name} keeps its anonymous volume, and stays on that host; for a cache, set x-shoal.data: {{{path}: scratch}}"
+            ));
         }
         if !is_single && !emptied.is_empty() {
             self.findings
