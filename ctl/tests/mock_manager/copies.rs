@@ -84,7 +84,8 @@ async fn backup_takes_the_live_copy_and_names_a_stale_one() {
 
 #[tokio::test]
 async fn removals_name_the_role_of_each_copy() {
-    let commands = "\n  shoal volume rm --node h1 shop_dir.d    # live copy\n  shoal volume rm --node h3 shop_dir.d    # stale copy";
+    let live = "  shoal volume rm --node h1 shop_dir.d    # live copy\n";
+    let stale = "  shoal volume rm --node h3 shop_dir.d    # stale copy\n";
     for (args, nodes, code, message) in [
         (
             "volume rm --node h1 shop_dir.d",
@@ -98,14 +99,15 @@ async fn removals_name_the_role_of_each_copy() {
             USAGE,
             "on node h3 (stale copy)",
         ),
-        ("volume rm --force shop_dir.d", &["h1", "h3"], USAGE, commands),
+        ("volume rm --force shop_dir.d", &["h1", "h3"], USAGE, stale),
         (
             "stack rm shop",
             &["h1", "h3"],
             0,
             "on node h1 (live copy), volume shop_dir.d on node h3 (stale copy)",
         ),
-        ("stack rm shop", &["h1", "h3"], 0, commands),
+        ("stack rm shop", &["h1", "h3"], 0, live),
+        ("stack rm shop", &["h1", "h3"], 0, stale),
         ("volume ls", &["h1"], 0, "replaces ./d"),
     ] {
         let (folder, output) = run_with(args, nodes).await;
