@@ -94,6 +94,14 @@ services:
   web: {image: shoal/idle:1, command: [/bin/web], environment: {VERSION: '${V}'}, ports: ['8090:8000']}
 ";
 
+/// Services that may run anywhere, and keep `/data` in an anonymous volume and in a host path.
+const KEPT: &str = "\
+services:
+  anonymous: {image: shoal/idle:1, volumes: [/data], deploy: {update_config: {monitor: 0s}}}
+  path: {image: shoal/idle:1, volumes: ['/srv/kept:/data'], deploy: {update_config: {monitor: 0s}}}
+";
+const KEPT_SERVICES: [&str; 2] = ["kept_anonymous", "kept_path"];
+
 /// `domainname` without `hostname` needs level 2.
 const NEWER: &str = "\
 services:
@@ -142,6 +150,7 @@ fn upgrades_from_0_4_0_without_downtime() -> Result<()> {
     let with_plain_service = |cluster: &Cluster, release| {
         deploy_plain(cluster, 1)?;
         let before = cluster.wait_running("plain_web", 1, TIMEOUT)?;
+        write_kept_data(cluster)?;
         upgrade(cluster, release)?;
         deploy_plain(cluster, 1)?;
         assert_eq!(cluster.running("plain_web"), before);
@@ -150,6 +159,7 @@ fn upgrades_from_0_4_0_without_downtime() -> Result<()> {
     let cluster = upgrade_under_load(FOURTH_RELEASE, with_plain_service)?;
     old_programs_work_at_the_new_level(&cluster, FOURTH_RELEASE)?;
     plain_service_is_updated_without_a_failed_request(&cluster)?;
+    data_of_running_tasks_is_adopted(&cluster)?;
     old_managers_are_refused(&cluster, FOURTH_RELEASE)
 }
 
@@ -423,6 +433,9 @@ fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
     // A deploy of the unchanged file needs nothing of the new level.
     if release.level >= FOURTH_RELEASE.level {
         first.sh(DEPLOY)?;
+        // The restart would lose the anonymous volume. Its node's agent may still be reconnecting.
+        let restart = "shoal stack restart kept 2>&1 | grep 'anonymous volume.*upgrade --finish'";
+        first.wait_sh("the restart to be refused", TIMEOUT, restart)?;
     }
 
     // Finishing the upgrade needs every manager to be reachable.
@@ -462,6 +475,41 @@ fn deploy_plain(cluster: &Cluster, version: u32) -> Result<()> {
         .exec_with_timeout(TIMEOUT, &command)?
         .ok()
         .map(drop)
+}
+
+/// Deploys [`KEPT`] with the release, and writes a file in each service.
+fn write_kept_data(cluster: &Cluster) -> Result<()> {
+    cluster.bed.on_all(|host| host.sh("mkdir /srv/kept").map(drop))?;
+    let host = cluster.bed.host(1);
+    host.put("/root/kept.yaml", KEPT)?;
+    host.exec_with_timeout(
+        TIMEOUT,
+        "shoal stack deploy --resolve-image never -c kept.yaml kept",
+    )?
+    .ok()?;
+    for service in KEPT_SERVICES {
+        host.sh(&format!("shoal exec {service} sh -c 'echo rows >/data/file'"))?;
+    }
+    Ok(())
+}
+
+/// The tasks that the release started leave their files to the next ones, on the same nodes.
+fn data_of_running_tasks_is_adopted(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(1);
+    let listed = "shoal volume ls | grep kept_anonymous:/data && shoal volume ls | grep kept:/srv/kept";
+    host.wait_sh("the records of the data", TIMEOUT, listed)?;
+    let before = KEPT_SERVICES.map(|service| cluster.running(service).remove(0));
+    host.exec_with_timeout(TIMEOUT, "shoal stack restart kept")?
+        .ok()?;
+    for (service, old) in KEPT_SERVICES.into_iter().zip(before) {
+        let new = cluster.wait_running(service, 1, TIMEOUT)?.remove(0);
+        assert!(
+            new.host == old.host && new.container != old.container,
+            "{old:?} became {new:?}"
+        );
+        assert_eq!(host.sh(&format!("shoal exec {service} cat /data/file"))?, "rows");
+    }
+    Ok(())
 }
 
 /// The default update order also protects a task that the release started.

@@ -467,7 +467,7 @@ impl TaskRecord {
             self.advance(TaskState::Preparing, "", env.now);
             return Some(TaskAction::Prepare(self.task));
         }
-        if data::has_outdated_volumes(&assigned.kept_data, seen) {
+        if data::has_outdated_volumes(assigned, seen) {
             // The container has never run, so it may be created again.
             self.started = None;
             return Some(TaskAction::Remove(self.task, seen.id.clone()));

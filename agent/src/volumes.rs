@@ -28,10 +28,10 @@ use bytes::Bytes;
 use futures::StreamExt;
 use shoal_proto::id::ClusterId;
 use shoal_proto::object::data::Storage;
-use shoal_proto::object::volume::{CopyProblem, FoundCopy};
+use shoal_proto::object::volume::{CopyProblem, FoundCopy, is_generated_name};
 use tokio::sync::mpsc;
 
-use crate::engine::data::{LABEL_ANONYMOUS, is_generated_name};
+use crate::engine::data::LABEL_ANONYMOUS;
 use crate::engine::{
     ContainerOwner, ContainerState, Engine, EngineError, LABEL_CLUSTER, LABEL_STAGED, ObservedVolume,
     VolumeUser,

@@ -226,7 +226,7 @@ pub const ADDITIONS: &[Addition] = &[
     added(5, "Assigned", "start_grace_ms", "a task's start grace"),
     added(5, "RestartPolicy", "may_complete", "a service that completes"),
     added(5, "TaskStatus", "mounts", KEPT_DATA),
-    added(5, "TaskPlan", "was_one_of_several", KEPT_DATA),
+    added(5, "TaskPlan", "disowns_data", KEPT_DATA),
     added(5, "Volume", "origin", KEPT_DATA),
     added(5, "Volume", "is_unused", KEPT_DATA),
     added(5, "Assigned", "kept_data", KEPT_DATA),

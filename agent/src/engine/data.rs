@@ -18,6 +18,8 @@ pub const LABEL_ANONYMOUS: &str = "io.shoal.anonymous";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostPath {
     Found(Storage),
+    /// A directory on the node's own disk that has no files, and is no mount point.
+    Empty,
     Missing,
     /// The path's file system hangs.
     Unresponsive,
@@ -26,11 +28,6 @@ pub enum HostPath {
 /// Returns whether the value of [`LABEL_NEW_VOLUMES`] or [`LABEL_KEPT_VOLUMES`] has the volume.
 pub fn is_listed(label: Option<&String>, volume: &str) -> bool {
     label.is_some_and(|names| names.split(',').any(|name| name == volume))
-}
-
-/// Returns whether a volume's name has the form that the Engine gives to an anonymous one.
-pub fn is_generated_name(name: &str) -> bool {
-    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Returns the instructions for a task about which the agent has none: written volumes stay.

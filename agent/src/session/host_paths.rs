@@ -31,7 +31,8 @@ pub(super) async fn look(engine: &dyn Engine, out: &Responder, params: wire::Loo
         match state {
             HostPath::Missing => report.missing.push(path),
             HostPath::Found(storage) if params.describe => descriptions.push(describe(path, storage)),
-            HostPath::Found(_) | HostPath::Unresponsive => {}
+            HostPath::Empty if params.describe => descriptions.push(describe(path, Storage::Local)),
+            HostPath::Found(_) | HostPath::Empty | HostPath::Unresponsive => {}
         }
     }
     report.found = join_all(descriptions).await.into_iter().flatten().collect();
@@ -40,7 +41,7 @@ pub(super) async fn look(engine: &dyn Engine, out: &Responder, params: wire::Loo
 
 async fn describe(path: String, storage: Storage) -> Option<wire::HostPathSeen> {
     let mut modified_at_ms = None;
-    if storage == Storage::Local {
+    if matches!(storage, Storage::Local | Storage::MountPoint) {
         let root = PathBuf::from(&path);
         let search = tokio::task::spawn_blocking(move || latest_change(&root));
         modified_at_ms = tokio::time::timeout(SEARCH_TIMEOUT, search).await.ok()?.ok()?;

@@ -82,31 +82,52 @@ impl TaskRecord {
     }
 }
 
-/// Returns the template's source of the bind mount at `destination`. The mounts of secrets and configs have none.
-fn bind_source<'a>(template: &'a TaskTemplate, destination: &str) -> Option<&'a str> {
-    let has_destination = |written: &str| match (written.split_once("{{"), written.rsplit_once("}}")) {
+/// Returns whether a template's path, which may have placeholders, can stand for `destination`.
+fn may_expand_to(written: &str, destination: &str) -> bool {
+    match (written.split_once("{{"), written.rsplit_once("}}")) {
         (Some((before, _)), Some((_, after))) => {
             destination.starts_with(before) && destination.ends_with(after.trim_end_matches('/'))
         }
         _ => is_same_path(written, destination),
-    };
+    }
+}
+
+/// Returns whether the template puts a mount, a config or a secret at `destination`.
+fn has_mount_at(template: &TaskTemplate, destination: &str) -> bool {
+    let container = &template.container;
+    let mounts = container.mounts.iter().map(|mount| &mount.destination);
+    let configs = container.configs.iter().map(|used| &used.file.path);
+    let secrets = container.secret_files().map(|used| &used.file.path);
+    (mounts.chain(configs).chain(secrets)).any(|path| may_expand_to(path, destination))
+}
+
+/// Returns the template's source of the bind mount at `destination`. The mounts of secrets and configs have none.
+fn bind_source<'a>(template: &'a TaskTemplate, destination: &str) -> Option<&'a str> {
     let mounts = template.container.mounts.iter();
-    let mounts = mounts.filter(|mount| mount.host_path().is_some() && has_destination(&mount.destination));
+    let mounts =
+        mounts.filter(|mount| mount.host_path().is_some() && may_expand_to(&mount.destination, destination));
     mounts
         .min_by_key(|mount| mount.destination.contains("{{"))?
         .host_path()
 }
 
 /// Returns whether a container that has not started has other anonymous volumes than it would get now.
-pub(super) fn has_outdated_volumes(kept: &KeptData, seen: &ObservedContainer) -> bool {
+pub(super) fn has_outdated_volumes(assigned: &AssignedTask, seen: &ObservedContainer) -> bool {
+    let kept = &assigned.kept_data;
+    let lacks_kept = kept_volumes(kept).any(|volume| {
+        kept_volume_at(kept, &volume.destination) == Some(volume)
+            && !seen.volumes.contains(&volume.source)
+            && !has_mount_at(&assigned.template, &volume.destination)
+    });
     let mut volumes = seen
         .mounts
         .iter()
         .filter(|mount| mount.storage.is_anonymous_volume());
-    volumes.any(|mount| match kept_volume_at(kept, &mount.destination) {
-        Some(wanted) => !seen.volumes.contains(&wanted.source),
-        None => mount.storage == Storage::Written && is_scratch(kept, &mount.destination),
-    })
+    lacks_kept
+        || volumes.any(|mount| match kept_volume_at(kept, &mount.destination) {
+            Some(wanted) => !seen.volumes.contains(&wanted.source),
+            None => mount.storage == Storage::Written && is_scratch(kept, &mount.destination),
+        })
 }
 
 impl LocalState {

@@ -140,7 +140,7 @@ pub(super) fn kept_host_path(kept: &KeptData, source: &str) -> Option<Storage> {
         .filter(|mount| !is_per_task && is_same_path(&mount.source, source));
     paths
         .map(|mount| mount.storage)
-        .find(|storage| matches!(storage, Storage::Local | Storage::Network))
+        .find(|storage| matches!(storage, Storage::Local | Storage::MountPoint | Storage::Network))
 }
 
 pub(super) fn placeholder_values(assigned: &AssignedTask, node_info: &NodeInfo) -> PlaceholderValues {

@@ -11,12 +11,7 @@ use super::*;
 fn recorded(name: &str, service: &str, path: &str, storage: Storage) -> wire::VolumeRow {
     let at = Timestamp::from_ms(7);
     let volume = Volume {
-        origin: Some(DataOrigin {
-            service: service.to_owned(),
-            slot: 1,
-            path: path.to_owned(),
-            storage,
-        }),
+        origin: Some(DataOrigin::new(("", service), 1, path, storage)),
         ..Volume::new(
             VolumeId::new(at, 1),
             name,

@@ -172,7 +172,6 @@ impl From<ReviseError> for PlanError {
             ReviseError::Privileged { .. }
             | ReviseError::PinnedTogether { .. }
             | ReviseError::PinnedWithoutLabel { .. }
-            | ReviseError::HidesData(_)
             | ReviseError::NoPreviousRevision(_)
             | ReviseError::SameTemplate { .. }
             | ReviseError::OnlyRestarted(_)

@@ -31,6 +31,8 @@ pub enum Storage {
     Network,
     /// A host path that is a socket, a device or a pipe.
     Special,
+    /// A host path that is the mount point of one of the node's own disks. Its record is [`Self::Local`].
+    MountPoint,
 }
 
 impl Storage {
@@ -49,6 +51,23 @@ pub struct DataOrigin {
     /// An anonymous volume's path in the container, or the path on the host.
     pub path: String,
     pub storage: Storage,
+    /// The name of the service's stack. Empty if it has none.
+    pub stack: String,
+    /// Whether a task has found a disk mounted at the host path. Only `shoal volume use` resets it.
+    pub is_mount_point: bool,
+}
+
+impl DataOrigin {
+    pub fn new((stack, service): (&str, &str), slot: u64, path: &str, storage: Storage) -> Self {
+        Self {
+            service: service.to_owned(),
+            slot,
+            path: path.to_owned(),
+            storage,
+            stack: stack.to_owned(),
+            is_mount_point: false,
+        }
+    }
 }
 
 /// The instructions for a task's agent about anonymous volumes and host paths.
@@ -58,8 +77,9 @@ pub struct KeptData {
     pub outlives_task: bool,
     /// The paths of the anonymous volumes that never do.
     pub scratch: Vec<String>,
-    /// The data of earlier tasks. A written volume takes the place of a new anonymous one. A local host path must exist,
-    /// and is never created. A network path must be on a network file system.
+    /// The data of earlier tasks. A written volume is mounted unless the template has another mount there. A local host
+    /// path must exist, and is never created. A mount point must have its disk, or files. A network path must be on a
+    /// network file system.
     pub mounts: Vec<DataMount>,
     /// Whether the service has yet to run well, so that any other writer to its local volumes keeps the task waiting.
     pub is_first_use: bool,

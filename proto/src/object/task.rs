@@ -89,10 +89,10 @@ pub struct TaskPlan {
     /// How long after its start a task that has never been healthy is not stopped for that. Immutable.
     #[serde(default)]
     pub start_grace_ms: u64,
-    /// Whether the task was scaled away as one of several replicas. Its data then stays its own, although the service
-    /// has one replica or none from then on.
+    /// Whether the task's data is not kept for its service, because the task was scaled away as one of several replicas,
+    /// or an operator has removed that data.
     #[serde(default)]
-    pub was_one_of_several: bool,
+    pub disowns_data: bool,
     /// The length of the lease that the leader grants to the task. Zero if it needs none.
     #[serde(default)]
     pub lease_ms: u64,
@@ -131,9 +131,9 @@ impl TaskPlan {
         }
     }
 
-    /// Returns whether the task has been scaled away as one of several replicas. A scale-down can be undone until then.
-    pub fn has_left_several(&self) -> bool {
-        self.was_one_of_several && (!self.desired.wants_to_run() || self.connection_drain.is_some())
+    /// Returns whether [`Self::disowns_data`] is final. A scale-down can be undone until the task begins to stop.
+    pub fn has_disowned_data(&self) -> bool {
+        self.disowns_data && (!self.desired.wants_to_run() || self.connection_drain.is_some())
     }
 
     /// Returns the stop reason of a task that had to make room for another.
@@ -163,7 +163,7 @@ impl TaskPlan {
             replica_set: 0,
             awaited_ports: None,
             start_grace_ms: 0,
-            was_one_of_several: false,
+            disowns_data: false,
             lease_ms: 0,
             stopped_unstarted: false,
             declares_port: false,

@@ -83,6 +83,11 @@ pub fn host_path_in(name: &str) -> Option<&str> {
         .filter(|path| path.starts_with('/'))
 }
 
+/// Returns whether a volume's name has the form that the Engine gives to an anonymous one.
+pub fn is_generated_name(name: &str) -> bool {
+    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
 /// Names the data of a record in a message, as in `volume shop_db` or `host path /srv/db`.
 pub fn describe_data(name: &str) -> String {
     host_path_in(name).map_or_else(|| format!("volume {name}"), |path| format!("host path {path}"))

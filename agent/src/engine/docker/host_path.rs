@@ -4,6 +4,7 @@
 //! links are followed only up to the first file system that may hang.
 
 use std::collections::BTreeMap;
+use std::fs::DirEntry;
 use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -94,6 +95,7 @@ impl MountTable {
     fn listed_storage(&self, path: &Path) -> Storage {
         match self.holder(path) {
             Some(entry) if entry.is_network() => Storage::Network,
+            Some(entry) if entry.point == path => Storage::MountPoint,
             _ => Storage::Local,
         }
     }
@@ -109,6 +111,25 @@ impl MountTable {
             return Storage::Special;
         }
         self.listed_storage(&path)
+    }
+
+    /// Returns the state of a path that exists.
+    fn describe(&self, path: &Path) -> HostPath {
+        match self.storage(path) {
+            Storage::Local if self.has_no_files(&self.resolve(path, LINKS_MAX)) => HostPath::Empty,
+            storage => HostPath::Found(storage),
+        }
+    }
+
+    /// Returns whether `directory` has only directories below it, such as those that the Engine creates for other mounts.
+    /// It enters no other file system, and none that may hang.
+    fn has_no_files(&self, directory: &Path) -> bool {
+        let is_off_limits = |entry: &MountEntry| entry.may_hang() || entry.point == directory;
+        let is_bare = |entry: DirEntry| {
+            entry.file_type().is_ok_and(|kind| kind.is_dir()) && self.has_no_files(&entry.path())
+        };
+        !self.holder(directory).is_some_and(is_off_limits)
+            && (directory.read_dir()).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(is_bare)))
     }
 }
 
@@ -135,7 +156,7 @@ pub(super) async fn find(source: &str) -> HostPath {
         // Only a lookup inside a directory triggers its automount. For a file it fails with another error.
         match path.join(".").metadata() {
             Err(error) if error.kind() == ErrorKind::NotFound => HostPath::Missing,
-            _ => HostPath::Found(MountTable::read().storage(&path)),
+            _ => MountTable::read().describe(&path),
         }
     });
     found.await.unwrap_or(HostPath::Unresponsive)
@@ -201,6 +222,21 @@ mod tests {
             Storage::Special,
         ];
         assert_eq!(storages, expected);
+    }
+
+    #[test]
+    fn a_mount_point_without_its_disk_is_empty() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
+        let (disk, link) = (root.join("disk"), root.join("link"));
+        std::fs::create_dir_all(disk.join("other/mount")).unwrap();
+        std::os::unix::fs::symlink("disk", &link).unwrap();
+        let unmounted = MountTable::parse("/dev/sda1 / ext4 rw 0 0");
+        let mounted = MountTable::parse(&format!("/dev/sdb {} xfs rw 0 0", disk.display()));
+        assert_eq!(mounted.describe(&link), HostPath::Found(Storage::MountPoint));
+        assert_eq!(unmounted.describe(&link), HostPath::Empty);
+        std::fs::write(disk.join("other/rows"), "").unwrap();
+        assert_eq!(unmounted.describe(&link), HostPath::Found(Storage::Local));
     }
 
     #[tokio::test]

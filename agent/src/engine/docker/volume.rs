@@ -20,12 +20,12 @@ use futures::{StreamExt, TryStreamExt};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use shoal_proto::id::ClusterId;
-use shoal_proto::object::volume::{CopyMark, FoundCopy};
+use shoal_proto::object::volume::{CopyMark, FoundCopy, is_generated_name};
 use shoal_proto::time::Timestamp;
 
 use super::files::{self, FILE_OPERATION_TIMEOUT};
 use super::{DockerEngine, Filters, container, convert, mark};
-use crate::engine::data::{LABEL_KEPT_VOLUMES, LABEL_NEW_VOLUMES, is_generated_name, is_listed};
+use crate::engine::data::{LABEL_KEPT_VOLUMES, LABEL_NEW_VOLUMES, is_listed};
 use crate::engine::{
     AnonymousMount, ContainerOwner, ContainerState, EngineError, EngineResult, EngineStream, LABEL_CLUSTER,
     LABEL_TASK, LABEL_VOLUME_HELPER, LOCAL_DRIVER, ObservedVolume, Upload, VolumePlan, VolumeUser, bind,

@@ -81,6 +81,7 @@ impl FakeCore {
     fn bind(&mut self, source: &str, create: bool) -> EngineResult<Storage> {
         match self.host_path(source) {
             HostPath::Found(storage) => Ok(storage),
+            HostPath::Empty => Ok(Storage::Local),
             HostPath::Missing if create => {
                 self.host_paths.remove(source);
                 Ok(Storage::Local)

@@ -225,6 +225,35 @@ fn prepared_successor_starts_on_the_volume_that_its_predecessor_wrote_last() {
 }
 
 #[test]
+fn written_volume_stays_mounted_when_the_image_no_longer_declares_it() {
+    for is_prepared in [false, true] {
+        let mut node = node();
+        node.run_tasks(&[&single(DesiredState::Running)]);
+        node.engine.images_with_volume.clear();
+        if is_prepared {
+            node.run_tasks(&[&single(DesiredState::Running), &successor(DesiredState::Ready)]);
+        }
+        node.write_rows();
+        node.run_tasks(&[&single(DesiredState::Shutdown), &successor(DesiredState::Running)]);
+        assert_eq!(node.rows_of(successor(DesiredState::Running).task), b"rows");
+    }
+}
+
+#[test]
+fn mount_of_the_template_takes_the_place_of_a_written_volume() {
+    let mut node = node();
+    node.run_tasks(&[&single(DesiredState::Running)]);
+    node.write_rows();
+    let next = with_mount(
+        successor(DesiredState::Running),
+        "/data",
+        MountKind::volume("named"),
+    );
+    node.run_tasks(&[&single(DesiredState::Shutdown), &next]);
+    assert_eq!(node.rows_of(next.task), b"");
+}
+
+#[test]
 fn successor_waits_for_the_last_scan_and_takes_nothing_from_another_slot() {
     for (slot, rows) in [(1, &b"rows"[..]), (2, b"")] {
         let mut node = node();
@@ -296,6 +325,34 @@ fn host_path_with_data_is_awaited_and_not_created() {
     node.now += 10_000;
     node.settle();
     assert_eq!(node.status(1).state, TaskState::Running);
+}
+
+#[test]
+fn empty_mount_point_is_awaited_until_it_has_its_disk_or_files_or_is_accepted() {
+    for (kept, found) in [
+        (Storage::MountPoint, HostPath::Found(Storage::MountPoint)),
+        (Storage::MountPoint, HostPath::Found(Storage::Local)),
+        (Storage::Local, HostPath::Empty),
+    ] {
+        let mut node = node();
+        node.engine
+            .host_paths
+            .insert("/mnt/db".to_owned(), HostPath::Empty);
+        let mut task = with_mount(single(DesiredState::Running), "/data", bind("/mnt/db", true));
+        task.kept_data.mounts = vec![mount("/data", "/mnt/db", Storage::MountPoint)];
+        node.run_tasks(&[&task]);
+        let message = &node.status(1).message;
+        assert!(
+            message.contains("is not mounted") && message.contains("volume use --empty --node"),
+            "{message}"
+        );
+        assert_eq!(node.engine.all().count(), 0);
+        node.engine.host_paths.insert("/mnt/db".to_owned(), found);
+        task.kept_data.mounts[0].storage = kept;
+        node.now += 10_000;
+        node.run_tasks(&[&task]);
+        assert_eq!(node.status(1).state, TaskState::Running);
+    }
 }
 
 #[test]

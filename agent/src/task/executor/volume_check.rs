@@ -2,11 +2,12 @@
 //! reuse them.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
 use shoal_proto::id::ClusterId;
 use shoal_proto::object::data::Storage;
-use shoal_proto::object::volume::{CopyProblem, CopyStage, ExpectedCopy};
+use shoal_proto::object::volume::{CopyProblem, CopyStage, ExpectedCopy, host_path_name};
 use shoal_proto::spec::container::MountKind;
 
 use crate::engine::data::{HostPath, kept_volumes};
@@ -23,13 +24,21 @@ pub(in crate::task) struct VolumeCheck {
     assigned: Arc<AssignedTask>,
     /// The expected copies of the template's named volumes.
     expected: BTreeMap<String, ExpectedCopy>,
-    /// The host paths that must exist, each with its storage if earlier tasks have data there.
-    host_paths: Vec<(String, Option<Storage>)>,
+    host_paths: Vec<RequiredPath>,
     /// The paths at which an earlier container of this task had anonymous volumes. Some Engines describe an image
     /// without its `VOLUME`s.
     anonymous_paths: Vec<String>,
     /// The volumes of earlier tasks that the task's container mounts, if it exists.
     inherited: Vec<String>,
+}
+
+/// A host path that must exist.
+struct RequiredPath {
+    path: String,
+    /// Its storage, if earlier tasks have data there.
+    kept: Option<Storage>,
+    /// The command with which an operator accepts the path without its files.
+    start_empty: String,
 }
 
 impl VolumeCheck {
@@ -53,7 +62,17 @@ impl VolumeCheck {
             // The Engine finds a missing source only after the named volumes exist. The agent may replace its socket.
             let precedes_volumes =
                 has_volumes && !create && !mount.is_optional() && !source.ends_with("/docker.sock");
-            Some((expand(source)?, kept)).filter(|_| kept.is_some() || precedes_volumes)
+            let owner = assigned.stack.as_ref().unwrap_or(&assigned.service_name);
+            let record = host_path_name(owner, Path::new(source));
+            let required = RequiredPath {
+                path: expand(source)?,
+                kept,
+                start_empty: format!(
+                    "shoal volume use --empty --node {} '{record}'",
+                    node_info.hostname
+                ),
+            };
+            (kept.is_some() || precedes_volumes).then_some(required)
         });
         let reported = local.records.get(&assigned.task).into_iter();
         let reported = reported.flat_map(|record| &record.status.mounts);
@@ -72,8 +91,8 @@ impl VolumeCheck {
 
     /// Checks the named volumes and the host paths.
     pub(in crate::task) async fn run(&self, engine: &dyn Engine) -> Result<(), JobOutcome> {
-        for (path, kept) in &self.host_paths {
-            check_host_path(path, *kept, engine.host_path(path).await)?;
+        for required in &self.host_paths {
+            check_host_path(required, engine.host_path(&required.path).await)?;
         }
         volumes::check_copies(engine, self.cluster, &self.expected)
             .await
@@ -119,6 +138,8 @@ impl VolumeCheck {
         let mut paths =
             paths.ok_or_else(|| EngineError::NotFound(format!("No such image: {}", plan.image)))?;
         paths.extend_from_slice(&self.anonymous_paths);
+        // The image may have moved or dropped its `VOLUME`, as PostgreSQL 18 has.
+        paths.extend(kept_volumes(kept).map(|volume| volume.destination.clone()));
         paths.sort();
         let inherited = name_anonymous_volumes(plan, &self.assigned, &paths);
         self.check_inherited(engine, &inherited).await
@@ -165,26 +186,30 @@ fn deferred(error: impl ToString) -> JobOutcome {
     JobOutcome::Deferred(error.to_string())
 }
 
-/// Fails unless a task may mount a host path. `kept` is the storage on which its earlier tasks have their data.
-fn check_host_path(path: &str, kept: Option<Storage>, found: HostPath) -> Result<(), JobOutcome> {
+/// Fails unless a task may mount a host path.
+fn check_host_path(required: &RequiredPath, found: HostPath) -> Result<(), JobOutcome> {
+    let path = &required.path;
     let rejected = |message| Err(EngineError::Rejected(message).into());
-    match (kept, found) {
+    match (required.kept, found) {
         (_, HostPath::Unresponsive) => Err(deferred(format!(
             "waiting for host path {path}: its file system does not respond; check its server or disk"
         ))),
-        (Some(Storage::Network), HostPath::Missing | HostPath::Found(Storage::Local | Storage::Special)) => {
-            rejected(format!(
-                "host path {path} holds the service's data on a network file system, which this node does not have \
+        (Some(Storage::Network), _) if found != HostPath::Found(Storage::Network) => rejected(format!(
+            "host path {path} holds the service's data on a network file system, which this node does not have \
                  there: mount it, or mark the path with `x-shoal.data`"
-            ))
-        }
+        )),
         (Some(_), HostPath::Missing) => Err(deferred(format!(
             "waiting for host path {path}, which held the service's data and is missing: mount its disk, or create \
              the path on the node to start empty"
         ))),
+        (Some(Storage::MountPoint), HostPath::Empty) => Err(deferred(format!(
+            "waiting for the disk at host path {path}, which held the service's data and is not mounted: mount it, or \
+             start empty with `{}`",
+            required.start_empty
+        ))),
         (None, HostPath::Missing) => rejected(format!(
             "bind source path does not exist: {path}; create it on this node"
         )),
-        (_, HostPath::Found(_)) => Ok(()),
+        (_, HostPath::Found(_) | HostPath::Empty) => Ok(()),
     }
 }

@@ -17,17 +17,17 @@ use crate::task::assignments::AssignedTask;
 const PATH_CHARS_MAX: usize = 64;
 const ID_CHARS: usize = 8;
 
-/// Names the volumes in `plan`, given the paths of the image's `VOLUME`s. Returns the volumes of earlier tasks that the
-/// container then mounts. As in Compose, a volume passes to the one with the same destination.
+/// Names the volumes in `plan`, given the `paths` that get one even without a mount. Returns the volumes of earlier tasks
+/// that the container then mounts. As in Compose, a volume passes to the one with the same destination.
 pub(crate) fn name_anonymous_volumes(
     plan: &mut ContainerPlan,
     assigned: &AssignedTask,
-    image_volumes: &[String],
+    paths: &[String],
 ) -> Vec<String> {
     let kept = &assigned.kept_data;
     let needs_name =
         |path: &str| kept_volume_at(kept, path).is_some() || (kept.outlives_task && !is_scratch(kept, path));
-    for path in image_volumes {
+    for path in paths {
         let destination = PathBuf::from_iter(Path::new("/").join(path).components())
             .display()
             .to_string();

@@ -33,7 +33,10 @@ pub(super) fn kept_data(state: &State, task: &Task) -> Option<KeptData> {
             let has_data_here = !volume.is_unused && Some(volume.node) == task.plan.node;
             let applies =
                 origin.storage == Storage::Network || (origin.storage == Storage::Local && has_data_here);
-            applies.then_some(origin.storage)
+            applies.then_some(match origin.storage {
+                Storage::Local if origin.is_mount_point => Storage::MountPoint,
+                storage => storage,
+            })
         })?;
         Some(DataMount {
             destination: mount.destination.clone(),
@@ -50,7 +53,7 @@ pub(super) fn kept_data(state: &State, task: &Task) -> Option<KeptData> {
         .iter()
         .filter(|mark| mark.scope == DataScope::Scratch);
     Some(KeptData {
-        outlives_task: settings.keeps_anonymous_volumes() && !task.plan.has_left_several(),
+        outlives_task: settings.keeps_anonymous_volumes() && !task.plan.has_disowned_data(),
         scratch: scratch.map(|mark| mark.path.clone()).collect(),
         mounts,
         is_first_use: service.good_revision.is_none()

@@ -308,8 +308,11 @@ impl<'a> Permissions<'a> {
             Object::Secret(secret) => required.extend(self.grant_for_stack_label(&secret.labels)),
             Object::Config(config) => required.extend(self.grant_for_stack_label(&config.labels)),
             Object::Stack(_) => {}
-            // `service update --interrupt` stops the tasks that wait at the stop gate.
-            Object::Task(task) if !task.plan.desired.wants_to_run() && self.state.task(task.id).is_some() => {
+            // `service update --interrupt` stops the tasks that wait at the stop gate, and `volume rm` marks ended ones.
+            Object::Task(task)
+                if (!task.plan.desired.wants_to_run() || task.status.state.is_terminal())
+                    && self.state.task(task.id).is_some() =>
+            {
                 return self.check_managed(&ObjectKey::Service(task.plan.service));
             }
             Object::BackupSeries(series) => return self.check_series(series),

@@ -76,6 +76,11 @@ fn binds(spec: &ServiceSpec) -> impl Iterator<Item = (&str, bool)> {
     })
 }
 
+/// Returns the name of a service's stack, given the `owner` of its host paths. It is empty for a service without one.
+fn stack_name<'a>(owner: &'a str, service: &str) -> &'a str {
+    if owner == service { "" } else { owner }
+}
+
 fn suitable_nodes(state: &State, template: &TaskTemplate) -> BTreeSet<NodeId> {
     let request = PlacementRequest::for_template(template);
     let suitable = state
@@ -187,12 +192,14 @@ impl PathGroup<'_> {
         placed: impl Fn(&ServiceSpec) -> Vec<NodeId>,
     ) -> BTreeSet<NodeId> {
         let mut nodes = BTreeSet::new();
+        let is_of_stack =
+            |volume: &Volume, stack: &str| volume.origin.as_ref().is_some_and(|it| it.stack == stack);
         for spec in self.services.iter().filter(|spec| spec.settings.mode.is_single()) {
             let named = named_volumes(&spec.template).flat_map(|name| state.volumes_named(name));
             let volumes = named.chain(
                 state
                     .volumes_owned_by(&spec.name)
-                    .filter(|it| it.host_path().is_none()),
+                    .filter(|it| it.host_path().is_none() && is_of_stack(it, stack_name(owner, &spec.name))),
             );
             let paths = binds(spec).filter(|(path, _)| is_located(state, owner, spec, path));
             let paths = paths.flat_map(|(path, _)| records(state, owner, spec, path));
@@ -272,12 +279,7 @@ impl PathGroup<'_> {
                     text::list(&names)
                 )
             });
-            let origin = DataOrigin {
-                service: (*service).to_owned(),
-                slot: 0,
-                path: (*path).to_owned(),
-                storage,
-            };
+            let origin = DataOrigin::new((stack_name(owner, service), service), 0, path, storage);
             Some(LocatedPath {
                 name,
                 node,

@@ -5,14 +5,16 @@
 //! later deploy of the same file changes nothing.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use shoal_proto::id::{NodeId, ServiceId};
+use shoal_proto::id::NodeId;
 use shoal_proto::object::data::{DataOrigin, Storage};
-use shoal_proto::object::service::{Slot, SlotKey};
+use shoal_proto::object::service::{Service, Slot, SlotKey};
 use shoal_proto::object::volume::Volume;
 
 use super::{PlanContext, volume_copy};
 use crate::scheduler::data::named_volumes;
+use crate::state::predicates::origin_names;
 use crate::state::{Change, Object, Transaction};
 
 /// The pins of a request, by service name.
@@ -35,15 +37,15 @@ pub fn add(plan: &mut PlanContext<'_>, transaction: &mut Transaction, pins: &Vol
             Change::Put(Object::Service(service)) if plan.state.service(service.id).is_none() => {
                 if let Some(pin) = pins.get(&service.name) {
                     pinned.push((service.revision, &pin.nodes));
-                    heirs.push((service.id, service.name.clone(), pin));
+                    heirs.push((Arc::clone(service), pin));
                 }
             }
             Change::Put(Object::Revision(revision)) => drop(revisions.insert(revision.id, revision.clone())),
             _ => {}
         }
     }
-    for (id, name, pin) in heirs {
-        add_anonymous(plan, transaction, (id, &name), pin);
+    for (service, pin) in heirs {
+        add_anonymous(plan, transaction, &service, pin);
     }
     // The owning service of each chosen copy, by volume name and node.
     let mut copies: BTreeMap<&str, BTreeMap<NodeId, _>> = BTreeMap::new();
@@ -77,22 +79,18 @@ pub fn add(plan: &mut PlanContext<'_>, transaction: &mut Transaction, pins: &Vol
 }
 
 /// Records the pin's anonymous volumes as if a task of the service had written to them.
-fn add_anonymous(
-    plan: &mut PlanContext<'_>,
-    transaction: &mut Transaction,
-    (service, service_name): (ServiceId, &str),
-    pin: &VolumePin,
-) {
+fn add_anonymous(plan: &mut PlanContext<'_>, transaction: &mut Transaction, heir: &Service, pin: &VolumePin) {
     let Some(&node) = pin.nodes.first() else {
         return;
     };
+    let new_stack = transaction.changes.iter().find_map(|change| match change {
+        Change::Put(Object::Stack(stack)) if Some(stack.id) == heir.stack => Some(stack.name.clone()),
+        _ => None,
+    });
+    let (stack, service_name) = origin_names(plan.state, heir);
+    let (names, service) = ((new_stack.as_deref().unwrap_or(stack), service_name), heir.id);
     for (path, name) in &pin.anonymous_volumes {
-        let origin = Some(DataOrigin {
-            service: service_name.to_owned(),
-            slot: 1,
-            path: path.clone(),
-            storage: Storage::Written,
-        });
+        let origin = Some(DataOrigin::new(names, 1, path, Storage::Written));
         let is_chosen = |volume: &Volume| volume.name == *name && volume.node == node;
         // An earlier move can have left another volume for this path. It stays, as a volume without a service.
         for other in plan

@@ -6,6 +6,7 @@
 //! | runs on a host path without a record, as after an upgrade or a scale to one replica | is adopted where it is |
 //! | runs away from the recorded data, as after the removal of a mark | takes the place of that |
 //! | finds a network file system or a socket at a host path | pins no task from then on |
+//! | finds a disk mounted at a host path | needs that disk from then on |
 //! | has started | is in use |
 //! | could not start, and no task has ever started on the node | loses its records, so the next task may go elsewhere |
 
@@ -23,7 +24,7 @@ use shoal_proto::object::volume::{CopyRecord, CopyStage, Volume};
 use super::slot::SlotTasks;
 use crate::draft::Draft;
 use crate::scheduler::data::{TaskData, named_volumes};
-use crate::state::predicates::{could_not_start, has_started, is_unfinished};
+use crate::state::predicates::{could_not_start, has_started, is_unfinished, origin_names};
 use crate::state::{ObjectKey, State};
 
 /// Updates the records from the service's `tasks`, which are sorted by slot. Returns whether the place of any data has
@@ -39,7 +40,7 @@ pub(super) fn update_records(draft: &mut Draft<'_>, service: &Service, tasks: &[
     // Right after a scale-down, it is not decided yet which replica stays.
     let staying = tasks
         .iter()
-        .filter(|task| task.plan.desired.wants_to_run() && !task.plan.has_left_several());
+        .filter(|task| task.plan.desired.wants_to_run() && !task.plan.has_disowned_data());
     let is_settled = service.settings.mode.is_job()
         || staying.map(|task| task.plan.slot).collect::<BTreeSet<_>>().len() <= 1;
     let mut has_moved = false;
@@ -73,9 +74,9 @@ pub(super) fn mark_one_of_several(draft: &mut Draft<'_>, slot_tasks: &SlotTasks<
         .all
         .iter()
         .filter(|task| !task.status.mounts.is_empty());
-    for task in has_reported.filter(|task| !task.plan.was_one_of_several) {
+    for task in has_reported.filter(|task| !task.plan.disowns_data) {
         if let Some(task) = draft.task_mut(task.id) {
-            task.plan.was_one_of_several = true;
+            task.plan.disowns_data = true;
         }
     }
 }
@@ -123,6 +124,11 @@ impl<'a> PlacedTask<'a> {
         records.filter(move |volume| volume.node == self.node)
     }
 
+    /// A job's task may still be desired to run after it has ended.
+    fn is_disowned(self) -> bool {
+        self.task.plan.has_disowned_data() || (self.task.plan.disowns_data && !is_unfinished(self.task))
+    }
+
     fn mark_used(self, draft: &mut Draft<'_>) {
         // A write to the record would restart a move.
         for volume in self
@@ -143,7 +149,7 @@ impl<'a> PlacedTask<'a> {
             .slot(self.service.id, self.task.plan.slot)
             .and_then(|slot| slot.volume_node);
         // If the slot is pinned elsewhere, an operator has given this place up.
-        if self.task.plan.has_left_several() || pinned.is_some_and(|pinned| pinned != self.node) {
+        if self.is_disowned() || pinned.is_some_and(|pinned| pinned != self.node) {
             return false;
         }
         let mut records = self.data.new_path_records(draft, self.task, self.node);
@@ -154,8 +160,14 @@ impl<'a> PlacedTask<'a> {
         for mount in &self.task.status.mounts {
             records.extend(match mount.storage {
                 Storage::Written => self.anonymous_record(draft, mount),
-                Storage::Network | Storage::Special => self.freed_path(mount),
-                Storage::Untouched | Storage::Local => None,
+                Storage::Network | Storage::Special => {
+                    self.changed_path(mount, |it| it.storage = mount.storage)
+                }
+                // An operator may have accepted the path without its disk since the task ended.
+                Storage::MountPoint if is_unfinished(self.task) => {
+                    self.changed_path(mount, |it| it.is_mount_point = true)
+                }
+                Storage::Untouched | Storage::Local | Storage::MountPoint => None,
             });
         }
         let has_news = !records.is_empty();
@@ -207,12 +219,8 @@ impl<'a> PlacedTask<'a> {
         if !settings.keeps_anonymous_volumes() || settings.data_scope(&mount.destination).is_some() {
             return None;
         }
-        let origin = DataOrigin {
-            service: self.service.name.clone(),
-            slot: self.slot,
-            path: mount.destination.clone(),
-            storage: Storage::Written,
-        };
+        let names = origin_names(self.data.state, self.service);
+        let origin = DataOrigin::new(names, self.slot, &mount.destination, Storage::Written);
         let is_at_path =
             |volume: &&Arc<Volume>| volume.origin.as_ref().is_some_and(|it| it.path == origin.path);
         let is_active = self.task.plan.desired.wants_to_run();
@@ -237,14 +245,15 @@ impl<'a> PlacedTask<'a> {
         })
     }
 
-    /// Returns the record of a host path with the storage that the task has found there.
-    fn freed_path(self, mount: &DataMount) -> Option<Volume> {
+    /// Returns the record of a host path, if `change` makes a difference to it.
+    fn changed_path(self, mount: &DataMount, change: impl FnOnce(&mut DataOrigin)) -> Option<Volume> {
         let is_mounted =
             |volume: &&Arc<Volume>| volume.host_path().map(Path::new) == Some(Path::new(&mount.source));
-        let mut record = Volume::clone(self.records().find(is_mounted)?);
-        record.origin.as_mut()?.storage = mount.storage;
+        let stored = self.records().find(is_mounted)?;
+        let mut record = Volume::clone(stored);
+        change(record.origin.as_mut()?);
         record.is_unused = false;
-        Some(record)
+        (record.origin != stored.origin).then_some(record)
     }
 
     /// Frees the slot of its latest task if no data holds it. Returns whether the next task may go elsewhere for that.

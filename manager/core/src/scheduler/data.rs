@@ -7,7 +7,7 @@
 //! | an anonymous volume, such as an image's `VOLUME` | with one replica, unless it is marked | once a task has written to it |
 //! | a shared volume, a tmpfs | never | |
 //!
-//! A template names only the first kind. The other records are found by the name of their stack or service, so they
+//! A template names only the first kind. The other records are found by the names of their stack and service, so they
 //! outlast a removal and apply to the next deploy. [`TaskData`] joins both, and every decision about data starts from it.
 //! `orchestrator::data` keeps the records up to date with the agents' reports.
 
@@ -26,7 +26,7 @@ use shoal_proto::spec::container::{Mount, is_data_path};
 use super::filter::PlacementRequest;
 use crate::draft::Draft;
 use crate::state::State;
-use crate::state::predicates::host_path_owner;
+use crate::state::predicates::{host_path_owner, origin_names};
 
 /// Returns the names of the template's named volumes that store their data on the task's node.
 pub fn named_volumes(template: &TaskTemplate) -> impl Iterator<Item = &str> {
@@ -116,6 +116,7 @@ impl<'a> TaskData<'a> {
                     !tasks.any(|task| task.plan.desired.wants_to_run())
                 };
                 origin.storage == Storage::Written
+                    && origin.stack == origin_names(self.state, service).0
                     && (is_own_slot || (service.settings.keeps_anonymous_volumes() && is_vacant()))
                     && !service.settings.mode.is_job()
                     && service.settings.data_scope(&origin.path).is_none()
@@ -185,12 +186,12 @@ impl<'a> TaskData<'a> {
         let writable = self.binds().filter(|(mount, _)| !mount.read_only);
         let records = writable.filter_map(|(_, path)| {
             let name = Some(host_path_name(owner, path)).filter(|name| !is_elsewhere_too(name))?;
-            let origin = DataOrigin {
-                service: service.name.clone(),
-                slot: 0,
-                path: path.display().to_string(),
-                storage: Storage::Local,
-            };
+            let origin = DataOrigin::new(
+                origin_names(self.state, service),
+                0,
+                path.to_str()?,
+                Storage::Local,
+            );
             Some(Volume {
                 origin: Some(origin),
                 ..draft.new_volume(task, &name, node)?

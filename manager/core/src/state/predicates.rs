@@ -164,6 +164,12 @@ pub fn kept_volume<'t>(state: &State, service: &Service, task: &'t Task) -> Opti
     })
 }
 
+/// Returns the names of a service's stack and of the service, as the origin of its data has them.
+pub fn origin_names<'s>(state: &'s State, service: &'s Service) -> (&'s str, &'s str) {
+    let stack = service.stack.and_then(|id| state.stack(id));
+    (stack.map_or("", |stack| &stack.name), &service.name)
+}
+
 /// Returns the name under which a service shares host paths: that of its stack, or else its own.
 pub fn host_path_owner<'s>(state: &'s State, service: &'s Service) -> &'s str {
     let stack = service.stack.and_then(|id| state.stack(id));

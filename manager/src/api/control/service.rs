@@ -31,6 +31,7 @@ use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
 use super::volume::discovery::DiscoveredVolumes;
+use super::volume::guard::DataGuard;
 use super::volume::search;
 use super::{docker, member, registry};
 use crate::api::filters::Filters;
@@ -396,10 +397,14 @@ pub(super) async fn scale(api: &Api, request: Request<wire::ScaleServicesRequest
     let services = to_one.filter_map(|entry| refs::service(&state, &entry.r#ref).ok());
     let starting: Vec<_> = services.map(Arc::unwrap_or_clone).collect();
     let data = search::before_start(api, &context, &starting).await?;
+    let to_zero = request.scales.iter().filter(|entry| entry.replicas == 0);
+    let stopping = Vec::from_iter(to_zero.filter_map(|entry| refs::service(&state, &entry.r#ref).ok()));
+    let guard = DataGuard::new(api, &stopping).await;
     let outcome = api
         .write(&context, |plan| {
             let mut transaction = plan_scaling(plan, &request.scales, &writer)?;
             data.adopt(plan, &mut transaction);
+            guard.check(plan.state, &transaction)?;
             Ok(transaction)
         })
         .await?;
@@ -454,6 +459,8 @@ async fn revise_service(
 ) -> RpcResult<wire::ServiceWritten> {
     api.authorize_service(context, reference)?;
     let writer = context.writer();
+    let stored = refs::service(&api.state(), reference).ok();
+    let guard = DataGuard::new(api, stored.as_slice()).await;
     let (mut service_id, mut warnings) = (None, Vec::new());
     let outcome = api
         .write(context, |plan| {
@@ -476,6 +483,7 @@ async fn revise_service(
             let mut transaction = planned.transaction;
             validate_capacity(plan.state, &transaction, plan.now).map_err(from_rejection)?;
             side_writes.volumes.adopt(plan, &mut transaction);
+            guard.check(plan.state, &transaction)?;
             registry::store_credentials(
                 &mut transaction,
                 plan.state,

@@ -34,6 +34,7 @@ use super::network::check_mtu;
 use super::registry;
 use super::service::port_conflicts;
 use super::service::rollback_scope;
+use super::volume::guard::DataGuard;
 use super::volume::search;
 use crate::api::filters::Filters;
 use crate::api::redact::Redactor;
@@ -305,10 +306,14 @@ async fn commit_plan(
     stack: &str,
     mut make_plan: impl FnMut(&mut PlanContext<'_>) -> Result<StackPlan, Status> + Send,
 ) -> RpcResult<wire::StackDeployed> {
+    let state = api.state();
+    let services = refs::stack(&state, stack).map(|stack| state.live_services(stack.id));
+    let guard = DataGuard::new(api, &services.unwrap_or_default()).await;
     let mut planned_response = None;
     let outcome = api
         .write(context, |plan| {
             let planned = make_plan(plan)?;
+            guard.check(plan.state, &planned.transaction)?;
             planned_response = Some(planned.response);
             Ok(planned.transaction)
         })

@@ -7,6 +7,7 @@
 pub(super) mod choice;
 mod compose;
 pub(super) mod discovery;
+pub(super) mod guard;
 mod paths;
 pub(super) mod relocate;
 pub(super) mod rows;

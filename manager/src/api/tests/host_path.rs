@@ -1,7 +1,8 @@
 //! Tests of the volume commands on host paths and anonymous volumes, and of the search for a host path's files.
 
 use shoal_proto::object::data::{DataMount, Storage};
-use shoal_proto::wire;
+use shoal_proto::object::task::TaskState;
+use shoal_proto::{level, wire};
 use tonic::{Code, Status};
 
 use super::bulk_agent::{FakeDisk, disk, run_fake_agent};
@@ -310,6 +311,96 @@ async fn an_anonymous_volume_belongs_to_the_stack_of_its_service() {
     tokio::time::timeout(TEST_TIMEOUT, deleted).await.unwrap();
     remove(&mut owner, &name).await.unwrap();
     assert!(disk.lock().unwrap().is_empty());
+    fixture.manager.stop().await;
+}
+
+/// Deploys `service` on `host1` with `disk`, and returns the ID of its task once that runs.
+async fn run_on(fixture: &TestManager, disk: &FakeDisk, service: wire::ServiceSpec) -> String {
+    let agent = FakeAgent::join(fixture, "host1").await;
+    let (up, store) = (agent.up.clone(), &fixture.manager.store);
+    tokio::spawn(run_fake_agent(agent, disk.clone()));
+    deploy(&mut local_admin(fixture).await, service).await.unwrap();
+    let placed = store.wait_for(|state| Some(state.tasks().find(|task| task.plan.node.is_some())?.id));
+    let task = tokio::time::timeout(TEST_TIMEOUT, placed)
+        .await
+        .unwrap()
+        .to_string();
+    let message = Some(wire::session_up::Message::Reports(wire::TaskReports {
+        reports: vec![task_report(&task, wire::TaskState::Running)],
+    }));
+    up.send(wire::SessionUp { message }).await.unwrap();
+    let runs = store.wait_for(|state| {
+        let is_running = state.tasks().any(|task| task.status.state == TaskState::Running);
+        (is_running && state.volumes().all(|volume| !volume.is_unused)).then_some(())
+    });
+    tokio::time::timeout(TEST_TIMEOUT, runs).await.unwrap();
+    task
+}
+
+#[tokio::test]
+async fn data_is_replaced_only_by_a_volume_or_by_files_that_a_node_has() {
+    for (next, entry) in [(web_with_volume("new"), "new"), (with_path(), PATH)] {
+        let fixture = TestManager::init().await;
+        let (mut control, host) = (local_admin(&fixture).await, disk(&[]));
+        run_on(&fixture, &host, web_with_volume("old")).await;
+        let refused = deploy(&mut control, next.clone()).await;
+        assert_fails(
+            refused,
+            Code::FailedPrecondition,
+            &["keeps /data in volume old", entry],
+        );
+        host.lock()
+            .unwrap()
+            .extend(disk(&[entry]).lock().unwrap().clone());
+        set_files(&host, 5);
+        deploy(&mut control, next).await.unwrap();
+        fixture.manager.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn a_task_with_an_anonymous_volume_ends_only_after_the_upgrade() {
+    let fixture = TestManager::init().await;
+    fixture
+        .change_cluster(|cluster| cluster.level = level::FOURTH)
+        .await;
+    let name = "ab".repeat(32);
+    let (mut control, host) = (local_admin(&fixture).await, disk(&[&name]));
+    let task_id = run_on(&fixture, &host, web_spec()).await;
+    host.lock().unwrap().get_mut(&name).unwrap().users = vec![wire::VolumeUser {
+        task_id,
+        writes: true,
+        destination: "/db".to_owned(),
+        ..wire::VolumeUser::default()
+    }];
+    let restart = || wire::RestartStackRequest {
+        request_id: new_request_id(),
+        r#ref: "shop".to_owned(),
+        ..Default::default()
+    };
+    let stop = wire::ScaleServicesRequest {
+        request_id: new_request_id(),
+        scales: vec![wire::Scale {
+            r#ref: "shop_db".to_owned(),
+            replicas: 0,
+        }],
+    };
+    let (code, advice) = (
+        Code::FailedPrecondition,
+        ["shop_db keeps /db", "upgrade --finish"],
+    );
+    assert_fails(control.restart_stack(restart()).await, code, &advice);
+    assert_fails(control.scale_services(stop).await, code, &advice);
+    assert_fails(
+        deploy(&mut control, web_with_volume("other")).await,
+        code,
+        &advice,
+    );
+    deploy(&mut control, web_spec()).await.unwrap();
+    fixture
+        .change_cluster(|cluster| cluster.level = level::CURRENT)
+        .await;
+    control.restart_stack(restart()).await.unwrap();
     fixture.manager.stop().await;
 }
 

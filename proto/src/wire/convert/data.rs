@@ -10,11 +10,11 @@ use crate::wire;
 messages! {
     DataMark = DataMark { path where absolute_path, scope };
     DataMount = DataMount { destination, source, storage };
-    DataOrigin = DataOrigin { service, slot, path, storage };
+    DataOrigin = DataOrigin { service, slot, path, storage, stack, is_mount_point };
     KeptData = KeptData { outlives_task, scratch, mounts, is_first_use };
 }
 
 enums! {
     DataScope = DataScope { Scratch, PerNode, Shared }
-    Storage = Storage { Untouched, Written, Local, Network, Special }
+    Storage = Storage { Untouched, Written, Local, Network, Special, MountPoint }
 }

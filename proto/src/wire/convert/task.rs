@@ -30,7 +30,7 @@ messages! {
         addresses,
         connection_drain as leaving,
         generic_resources as given,
-        moves_to, replica_set, awaited_ports, start_grace_ms, was_one_of_several, lease_ms, stopped_unstarted,
+        moves_to, replica_set, awaited_ports, start_grace_ms, disowns_data, lease_ms, stopped_unstarted,
         declares_port, image_pin,
     };
     ImagePin = ImagePin { ids, is_required };

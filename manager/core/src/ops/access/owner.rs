@@ -53,15 +53,11 @@ impl Permissions<'_> {
     /// own name is.
     pub(super) fn owner_of_volume(&self, name: &str) -> Owner {
         let mut records = self.state.volumes_named(name);
-        let Some((origin, holder)) = records.find_map(|volume| volume.origin.as_ref().zip(volume.owner()))
-        else {
-            return self.owner_of_name(name);
-        };
-        if holder != origin.service {
-            return Some(fold_name(holder));
+        match records.find_map(|volume| volume.origin.as_ref()) {
+            None => self.owner_of_name(name),
+            Some(origin) if origin.stack.is_empty() => self.owner_of_name(&origin.service),
+            Some(origin) => Some(fold_name(&origin.stack)),
         }
-        let stack = self.state.service_named(holder).and_then(|service| service.stack);
-        self.owner(stack, holder)
     }
 
     fn stack_exists(&self, name: &str) -> bool {

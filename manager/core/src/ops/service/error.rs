@@ -3,7 +3,6 @@
 use shoal_proto::id::ServiceId;
 
 use super::depends::DependencyError;
-use super::hidden_data::HiddenData;
 use super::release::ReleaseActionError;
 use super::resolve::ResolveError;
 use super::rollout_action::RolloutActionError;
@@ -92,8 +91,6 @@ pub enum ReviseError {
         partner: String,
         label: String,
     },
-    #[error(transparent)]
-    HidesData(Box<HiddenData>),
     /// The rollout's state does not allow the requested action.
     #[error(transparent)]
     RolloutAction(#[from] RolloutActionError),

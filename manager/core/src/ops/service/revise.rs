@@ -145,9 +145,6 @@ pub fn update(
     data::drop_outdated(&mut spec, &before.settings);
     validate(&spec)?;
     validate_change(before, &spec)?;
-    if let Some(hidden) = super::hidden_data::find(request.state, before, &spec.template) {
-        return Err(ReviseError::HidesData(Box::new(hidden)));
-    }
     depends::validate(request.state, Some(before), &spec)?;
     resolve(request.state, &mut spec.template, &spec.settings)?;
     let mut service = with_settings(request, before, spec.settings, &spec.template)?;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use shoal_proto::id::NodeId;
 use shoal_proto::level;
 use shoal_proto::object::service::{Service, Slot};
+use shoal_proto::object::task::Task;
 use shoal_proto::object::volume::{CopyProblem, CopyRecord, CopyStage, FoundCopy, Volume, host_path_in};
 
 use super::{
@@ -16,7 +17,9 @@ use crate::ops::volume_move::{
     best_destination, check_no_move, services, services_with_removed, suggest_destination, validate_service,
 };
 use crate::ops::{ErrorKind, PlanContext, PlanError};
+use crate::scheduler::data::TaskData;
 use crate::scheduler::filter::availability_obstacle;
+use crate::state::predicates::is_unfinished;
 use crate::state::{Guard, ObjectKey, State, Transaction};
 use crate::text;
 
@@ -87,11 +90,14 @@ fn chosen_path(state: &State, name: &str, choice: &Choice<'_>) -> Result<(Arc<Vo
             "no service uses the host path {name}: list them with `shoal volume ls`"
         ));
     };
-    let next = Volume {
+    let mut next = Volume {
         node: choice.node,
         is_unused: false,
         ..Volume::clone(&old)
     };
+    if let Some(origin) = &mut next.origin {
+        origin.is_mount_point = false;
+    }
     Ok((old, next))
 }
 
@@ -324,7 +330,25 @@ pub fn removed(state: &State, name: &str, node: NodeId) -> Transaction {
             None => transaction.delete(volume.clone()),
         };
     }
+    disown_in_history(state, &mut transaction, name, node);
     transaction
+}
+
+/// Marks the ended tasks that used an anonymous volume or a host path, because their reports would restore its record.
+fn disown_in_history(state: &State, transaction: &mut Transaction, name: &str, node: NodeId) {
+    let Some(volume) = record_on(state, name, node).filter(|volume| volume.origin.is_some()) else {
+        return;
+    };
+    for task in state.tasks_on_node(node) {
+        if !is_unfinished(task)
+            && !task.plan.disowns_data
+            && TaskData::of(state, task).is_some_and(|data| data.uses(volume))
+        {
+            let mut task = Task::clone(task);
+            task.plan.disowns_data = true;
+            transaction.put(task);
+        }
+    }
 }
 
 /// Returns the commands that start a service empty once the node `lost` is removed.

@@ -13,7 +13,7 @@ use shoal_core::explain::ExplainContext;
 use shoal_core::ops::rebalance;
 use shoal_core::ops::service::revise::{self, ReviseError, RollbackScope};
 use shoal_core::ops::service::stop::RunState;
-use shoal_core::ops::service::{ServiceEffect, ServicePlan, rollout_action};
+use shoal_core::ops::service::{ServiceEffect, ServicePlan, hidden_data, rollout_action};
 use shoal_core::state::Transaction;
 use shoal_proto::id::ServiceId;
 use shoal_proto::level;
@@ -122,6 +122,7 @@ impl Scenario {
             "stack-start" => self.set_run_state(first, RunState::Started),
             "routes" => self.show_routes(first),
             "volumes" => self.show_volumes(),
+            "volume-rm" => self.remove_volume(first),
             "use" => self.use_copy(first, rest[1]),
             "abandon-volumes" => self.abandon_volumes(first),
             "restore" => self.restore(first, &rest[1..]),
@@ -300,8 +301,11 @@ impl Scenario {
         let service = self.world.service_named(name);
         let mut spec = self.world.state.spec_of(&service).expect("its revision");
         apply_settings(&mut spec, &parse_settings(rest));
-        self.world
-            .operator(|request| revise::redeploy(request, service.id, spec));
+        self.world.operator(|request| {
+            let planned = revise::redeploy(request, service.id, spec).map_err(|error| error.to_string())?;
+            hidden_data::check(request.state, &planned.transaction).map_err(|error| error.message)?;
+            Ok::<_, String>(planned)
+        });
     }
 
     /// Handles `restore db volume=data node=n3`. Writes the volume record that restoring a backup to a node

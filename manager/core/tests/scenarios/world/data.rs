@@ -1,5 +1,6 @@
 //! The disks of the simulated agents. An image's `VOLUME` is at `/data`. Every node has every host path, but
-//! `/only/NODE` exists on one node, and `/nfs` is a network file system.
+//! `/only/NODE` exists on one node, `/nfs` is a network file system, and `/disk` is a mount point on n1. A task that requires
+//! that disk logs it.
 
 use shoal_core::dispatcher::assignment::assignments_for;
 use shoal_proto::object::data::{DataMount, Storage};
@@ -30,12 +31,20 @@ impl World {
                 source: source.to_owned(),
                 storage: if source.starts_with("/nfs") {
                     Storage::Network
+                } else if source == "/disk" && self.nodes[&node] == "n1" {
+                    Storage::MountPoint
                 } else {
                     Storage::Local
                 },
             });
         }
         let has_run = task.status.running_since.is_some();
+        let starts_on_disk = !has_run
+            && status.state == TaskState::Running
+            && status.mounts.iter().any(|mount| mount.source == "/disk");
+        if starts_on_disk && self.kept(task, Storage::MountPoint).is_some() {
+            log::log_line(self, format!("{} requires its disk", self.names[&task.id]));
+        }
         let writes = match self.behavior_of(task) {
             Some(ImageBehavior::HasVolume) => false,
             Some(ImageBehavior::WritesVolume) => true,
@@ -63,12 +72,16 @@ impl World {
         status
     }
 
+    /// Returns the data of earlier tasks on `storage` that the leader names for the task.
+    fn kept(&self, task: &Task, storage: Storage) -> Option<DataMount> {
+        let assignments = assignments_for(&self.state, task.plan.node?);
+        let mut kept = assignments.tasks.get(&task.id)?.kept_data.mounts.iter();
+        kept.find(|mount| mount.storage == storage).cloned()
+    }
+
     /// Returns the volume that the leader names for the task, or else a new one.
     fn volume_at_start(&self, task: &Task, writes: bool) -> DataMount {
-        let assignments = assignments_for(&self.state, task.plan.node.expect("a node"));
-        let mut kept = assignments.tasks[&task.id].kept_data.mounts.iter();
-        let kept = kept.find(|mount| mount.storage == Storage::Written).cloned();
-        kept.unwrap_or_else(|| DataMount {
+        self.kept(task, Storage::Written).unwrap_or_else(|| DataMount {
             destination: "/data".to_owned(),
             source: format!("anonymous-{}", self.names[&task.id].replace('/', "-")),
             storage: if writes {

@@ -27,7 +27,7 @@ use shoal_proto::id::NodeId;
 use shoal_proto::object::grant::matches_pattern;
 use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::service::{SchedulingMode, ServiceSpec, TaskTemplate};
-use shoal_proto::object::volume::Volume;
+use shoal_proto::object::volume::{Volume, is_generated_name};
 use shoal_proto::spec::container::MountKind;
 use shoal_proto::suggest::suggest_names;
 use shoal_proto::wire;
@@ -185,9 +185,7 @@ fn resolve_pins(
 ) -> Result<VolumePins, Status> {
     let resolve = |pin: &wire::VolumePin| {
         let (service, nodes) = (&pin.service, &pin.nodes);
-        let is_plain = |(path, name): (&String, &String)| {
-            path.starts_with('/') && name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
-        };
+        let is_plain = |(path, name): (&String, &String)| path.starts_with('/') && is_generated_name(name);
         let has_volume = |spec: &ServiceSpec| match pin.anonymous_volumes.is_empty() {
             true => named_volumes(&spec.template).next().is_some(),
             false => spec.settings.mode.is_single() && pin.anonymous_volumes.iter().all(is_plain),

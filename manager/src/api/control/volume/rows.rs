@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use shoal_core::ops::volume_move;
 use shoal_core::scheduler::data::TaskData;
-use shoal_core::state::predicates::host_path_owner;
+use shoal_core::state::predicates::{host_path_owner, origin_names};
 use shoal_core::state::{State, fold_name};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::data::DataMount;
@@ -96,9 +96,11 @@ fn service_with_anonymous<'s>(state: &'s State, name: &str, node: NodeId) -> Opt
 /// Returns the owning service of a volume, or all services that a host path ties to its node. A volume that is older
 /// than its services, because it was filled or restored for them, has no owner and lists them all too.
 fn service_names<'s>(state: &'s State, volume: &'s Volume) -> Vec<&'s str> {
-    // The record of an anonymous volume or a host path passes to the next service of the same name.
+    // The record of an anonymous volume or a host path passes to the next service of the same name and stack.
     let owner = match &volume.origin {
-        Some(origin) => state.service_named(&origin.service),
+        Some(origin) => state
+            .service_named(&origin.service)
+            .filter(|service| origin_names(state, service).0 == origin.stack),
         None => state.service(volume.service),
     };
     let owner = owner
@@ -122,11 +124,7 @@ fn service_names<'s>(state: &'s State, volume: &'s Volume) -> Vec<&'s str> {
 /// Returns the stack of an anonymous volume or a host path, which may have no label.
 fn stack_of<'s>(state: &'s State, name: &str) -> Option<&'s str> {
     let mut records = state.volumes_named(name);
-    let (origin, owner) = records.find_map(|volume| volume.origin.as_ref().zip(volume.owner()))?;
-    if owner != origin.service {
-        return Some(owner);
-    }
-    Some(&state.stack(state.service_named(owner)?.stack?)?.name)
+    records.find_map(|volume| Some(volume.origin.as_ref()?.stack.as_str()))
 }
 
 /// Returns whether a move or a choice has replaced a copy that has no record.

@@ -1,7 +1,7 @@
 //! The script settings and commands for host paths and anonymous volumes.
 
 use shoal_core::ops::PlanContext;
-use shoal_core::ops::volume_copy::{Choice, Sightings, choose};
+use shoal_core::ops::volume_copy::{Choice, Sightings, choose, removed};
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::spec::container::{BindRecursion, Mount, MountKind};
 use shoal_proto::spec::data::{DataMark, DataScope};
@@ -9,8 +9,8 @@ use shoal_proto::spec::data::{DataMark, DataScope};
 use super::Scenario;
 
 /// Applies `bind=/srv/db`, `bind=/srv/db:ro`, `scratch=/data`, `per-node=/srv/db` or `marks=`, which removes those two.
-/// A host path has the same path in
-/// the container. Returns `false` if the key is unknown.
+/// A volume or host path has its own name as its path in the container, unless `at=/data` follows it. `mounts=` removes
+/// all of them. Returns `false` if the key is unknown.
 pub(super) fn apply_setting(spec: &mut ServiceSpec, key: &str, value: &str) -> bool {
     let path = value.trim_end_matches(":ro").to_owned();
     let scope = match key {
@@ -18,6 +18,19 @@ pub(super) fn apply_setting(spec: &mut ServiceSpec, key: &str, value: &str) -> b
         "per-node" => DataScope::PerNode,
         "marks" => {
             spec.settings.data.clear();
+            return true;
+        }
+        "mounts" => {
+            spec.template.container.mounts.clear();
+            return true;
+        }
+        "at" => {
+            spec.template
+                .container
+                .mounts
+                .last_mut()
+                .expect("a mount")
+                .destination = path;
             return true;
         }
         "bind" => {
@@ -53,15 +66,25 @@ impl Scenario {
                 .origin
                 .as_ref()
                 .map(|origin| format!(", {:?}", origin.storage));
+            let is_disk = volume.origin.as_ref().is_some_and(|origin| origin.is_mount_point);
+            let disk = if is_disk { ", a mount point" } else { "" };
             let unused = if volume.is_unused { ", unused" } else { "" };
             lines.push(format!(
-                "{} on {node}{}{unused}",
+                "{} on {node}{}{disk}{unused}",
                 volume.name,
                 storage.unwrap_or_default()
             ));
         }
         lines.sort();
         world.log.extend(lines);
+    }
+
+    /// Handles `volume-rm NAME`.
+    pub(super) fn remove_volume(&mut self, name: &str) {
+        let state = &self.world.state;
+        let node = state.volumes_named(name).next().expect("a record").node;
+        let transaction = removed(state, name, node);
+        self.world.apply(vec![transaction]);
     }
 
     /// Handles `use shop:/srv/db n2`, which says that the files of a host path are on that node.
