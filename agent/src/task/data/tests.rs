@@ -276,10 +276,7 @@ fn successor_waits_for_the_last_scan_and_takes_nothing_from_another_slot() {
 fn kept_volume_is_never_deleted_and_is_created_only_on_request() {
     let mut node = node();
     let mut task = assigned(1, DesiredState::Running);
-    task.kept_data.mounts = vec![
-        mount("/data", "old", Storage::Written),
-        mount("/of/an/older/image", "older", Storage::Written),
-    ];
+    task.kept_data.mounts = vec![mount("/data", "old", Storage::Written)];
     let id = VolumeId::new(at(1), 1);
     let identity = CopyIdentity {
         lineage: id,
