@@ -20,6 +20,10 @@ use crate::reconciler::{TIMINGS, apply_view, kernel_without_resolvers};
 
 const READY: [&str; 1] = ["task2"];
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// The time in which a client sends its SYN twice.
+const RETRANSMISSION: Duration = Duration::from_millis(1_500);
+/// Enough connections for some to go to each of two tasks.
+const CONNECTIONS: usize = 40;
 
 /// Both ends of a connection to a task.
 struct Connection {
@@ -126,6 +130,47 @@ fn connection_survives_a_downgrade_and_an_upgrade() {
         connection.assert_works();
         bed.settle(&READY);
         connection.assert_works();
+    });
+}
+
+#[test]
+fn connection_that_a_crashed_task_refuses_reaches_the_other_task_of_its_slot() {
+    with_either_bridging("overlap", |mut bed| {
+        let listener = listen(&mut bed, "task2");
+        let with_slots = |slot_of: fn(u64) -> u64| {
+            bed.settle_as(&["task1", "task2"], |node_index, ready| {
+                let mut view = cluster(node_index, ready);
+                for (number, task) in (0..).zip(view.endpoints.values_mut()) {
+                    task.slot = Some(slot_of(number));
+                }
+                view
+            });
+        };
+        let paths = [
+            (&bed.client, "10.99.0.11:8001"),
+            (&bed.client, "10.99.0.12:8001"),
+            (&bed.containers["caller1"], "10.128.16.2:80"),
+            (&bed.nodes[1], "127.0.0.1:8001"),
+        ];
+        // Opens many connections at once, and counts those that are open and refused after one retransmission.
+        let connect = |(from, to): (&NetNamespace, &str)| {
+            from.within(async || {
+                let attempt = |_| tokio::time::timeout(RETRANSMISSION, tokio::net::TcpStream::connect(to));
+                let results = futures::future::join_all((0..CONNECTIONS).map(attempt)).await;
+                let (open, refused): (Vec<_>, Vec<_>) = results.iter().flatten().partition(|it| it.is_ok());
+                open.iter().for_each(|_| drop(listener.accept()));
+                (open.len(), refused.len())
+            })
+        };
+        with_slots(|number| number);
+        for path in paths {
+            assert!(connect(path).1 > 0, "a replica refuses at once: {}", path.1);
+        }
+        with_slots(|_| 1);
+        for path in paths {
+            let (open, refused) = connect(path);
+            assert!(open > 0 && refused == 0, "{}: {open} open, {refused} refused", path.1);
+        }
     });
 }
 

@@ -23,6 +23,7 @@
 //! | `@by_hand`, `@resolvers` | each bridge with its standalone containers' addresses; their resolver |
 //! | `@peers`, `@entries` | the other nodes' host addresses; their connection marks, by MAC address |
 //! | `@lost` | the addresses of tasks that were given up on a node that is down |
+//! | `@overlapping` | the addresses of ready tasks that share a slot, as an old and a new one do in an update |
 //! | `@selves` | each load-balanced address of a local task, paired with itself |
 //! | `@virtual`, `@balanced` | all virtual IPs; the DNAT chains of those with ready tasks |
 //! | `@claimed`, `@open` | the same for published ports, with `_at` for ports bound to one address |
@@ -119,6 +120,7 @@ fn guard(family: IpFamily) -> Vec<String> {
         // Local processes may send from 127.0.0.1 to Shoal's devices, but packets from those devices must not
         // reach loopback addresses.
         format!("{ip} daddr {} drop", family.loopback()),
+        drop_refusal(family),
         format!(
             "iifname vmap {{ \"{VXLAN_DEVICE}\" : goto tunnel, \"{ENCRYPTED_DEVICE}\" : goto sealed-tunnel, \"{WIREGUARD_DEVICE}\" : \
              goto sealing }}"
@@ -130,6 +132,13 @@ fn guard(family: IpFamily) -> Vec<String> {
         "goto own-network".to_owned(),
     ];
     first.into_iter().chain(neighbours).chain(rest).collect()
+}
+
+/// Drops the reset with which an overlapping task refuses a balanced connection, because that task may have just crashed.
+/// Conntrack has already deleted the entry, so the client's next SYN is balanced anew and can reach the other task.
+fn drop_refusal(family: IpFamily) -> String {
+    let ip = family.nft_keyword();
+    format!("tcp flags & rst == rst tcp sequence 0 ct status dnat {ip} saddr @overlapping drop")
 }
 
 /// Rules for packets from outside the cluster, which may reach tasks only through published ports.

@@ -28,6 +28,8 @@ const GATEWAYS: SetType = SetType::set("ifname . address");
 const REPLY_ONLY: SetType = SetType::set("address");
 /// Addresses of lost tasks.
 const LOST: SetType = SetType::set("address");
+/// Addresses of ready tasks that share a slot.
+const OVERLAPPING: SetType = SetType::set("address");
 /// Host addresses of the other nodes.
 const PEERS: SetType = SetType::set("address");
 /// `@entries`: maps a peer's MAC address to its connection mark.
@@ -123,6 +125,7 @@ fn add_sets(table: &mut Ruleset, view: &View, addressing: FamilyAddressing) {
     let lost = view.endpoints.values().filter(|endpoint| endpoint.is_lost);
     let lost = lost.flat_map(|endpoint| endpoint.addresses.values().copied());
     table.add_set("lost", LOST, lost.map(address));
+    table.add_set("overlapping", OVERLAPPING, overlapping_addresses(view).map(address));
     table.add_set("transports", TRANSPORTS, ["tcp", "udp", "sctp"]);
     let virtual_ips = virtual_ips(view).map(|(_, _, ip)| address(ip));
     table.add_set("virtual", VIRTUAL, virtual_ips);
@@ -177,6 +180,17 @@ fn add_bridge_sets(table: &mut Ruleset, view: &View, addressing: FamilyAddressin
     table.add_set("closed", CLOSED, internal_bridges);
     table.add_set("gateways", GATEWAYS, gateways);
     table.add_set("by_hand", STANDALONE, standalone);
+}
+
+/// Returns the addresses of the ready tasks that share their slot with another. A global service's slot is the node.
+fn overlapping_addresses(view: &View) -> impl Iterator<Item = Ipv4Addr> {
+    let mut slots = BTreeMap::<_, Vec<_>>::new();
+    for task in view.endpoints.values().filter(|task| view::is_ready(task)) {
+        let slot = (task.service, view::role(task), task.slot.ok_or(task.node));
+        slots.entry(slot).or_default().push(task);
+    }
+    let tasks = slots.into_values().filter(|tasks| tasks.len() > 1).flatten();
+    tasks.flat_map(|task| task.addresses.values().copied())
 }
 
 /// Returns the addresses of local tasks on an isolated network, for tasks that also have another network.
