@@ -310,6 +310,7 @@ impl Agent {
             } => self.local.observe_failure(&container, task, &cause),
             ExecutorEvent::CheckPassed(task) => self.executor.scan_after_pass(task, &self.local),
             ExecutorEvent::FinalScan(task, written) => self.local.observe_final_scan(task, &written),
+            ExecutorEvent::Trial(task, finding) => self.local.observe_trial(task, finding),
             ExecutorEvent::Serving(task) => self.local.observe_check_pass(task, clock::now()),
             ExecutorEvent::Foreign(list) => self.mount_guard.record(list, clock::now()),
             ExecutorEvent::Outcome(task, result) => {

@@ -476,6 +476,9 @@ pub trait Engine: Send + Sync + 'static {
     /// it does not exist.
     async fn scan_volume(&self, name: &str) -> EngineResult<Option<Storage>>;
 
+    /// Returns whether any file in the container's writable volumes and host paths may have changed since its start.
+    async fn may_have_changed_data(&self, container: &str) -> EngineResult<bool>;
+
     /// Looks for a path on the host. Returns in time even if its file system hangs.
     async fn host_path(&self, path: &str) -> data::HostPath;
 

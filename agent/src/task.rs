@@ -44,6 +44,7 @@ mod shutdown;
 pub mod store;
 pub mod sweeper;
 mod termination;
+mod trial;
 
 use std::sync::Arc;
 
@@ -61,6 +62,7 @@ pub use self::impairment::Impairment;
 pub use self::readiness::Readiness;
 pub use self::shutdown::ShutdownPhase;
 use self::termination::{Termination, truncate_message};
+pub use self::trial::{Trial, TrialFinding, TrialProbe};
 use crate::engine::{ContainerState, EngineError, ObservedContainer};
 
 /// Base delay of the exponential backoff for retrying a job, for example while the Engine is unresponsive.
@@ -124,6 +126,8 @@ pub struct TaskRecord {
     pub had_address: bool,
     #[serde(skip)]
     pub readiness: Readiness,
+    #[serde(skip)]
+    pub trial: Trial,
     /// Whether this agent process has prepared the task.
     #[serde(skip)]
     pub is_prepared: bool,
@@ -221,6 +225,7 @@ impl TaskRecord {
             impairment: None,
             had_address: false,
             readiness: Readiness::default(),
+            trial: Trial::default(),
             is_prepared: false,
         };
         record.advance(TaskState::Accepted, "", now);

@@ -74,6 +74,7 @@ pub(crate) fn assigned(n: u64, desired: DesiredState) -> AssignedTask {
         lease_ms: 0,
         declares_port: false,
         image_pin: None,
+        trial_ms: 0,
         credentials: Vec::new(),
         default_log: None,
         spares: Vec::new(),

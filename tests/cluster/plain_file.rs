@@ -9,11 +9,22 @@ use shoal_bed::{Host, Output, Result, rootfs, wait_for};
 use shoal_tests::cluster::Cluster;
 use shoal_tests::stacks::copy_stack;
 
-use crate::exit_code::{ROLLED_BACK, assert_exit};
+use crate::exit_code::{ROLLED_BACK, ROLLOUT_FAILED, assert_exit};
 use crate::observer::{Observer, Step, Version};
 
 /// Exceeds the default progress deadline.
 const TIMEOUT: Duration = Duration::from_secs(900);
+
+const UPLOADS: &str = r#"
+services:
+  web:
+    image: shoal/idle:1
+    command: [sh, -c, "mkdir -p /www; echo up >/www/index.html; $SCRIPT"]
+    healthcheck: {test: "wget -qO- 127.0.0.1:8000 && touch /tmp/checked", interval: 10s, retries: 2}
+    ports: ["8002:8000"]
+    volumes: ["./uploads:/uploads"]
+    stop_grace_period: 1s
+"#;
 
 #[test]
 fn releases_fail_no_request_and_bad_ones_are_rolled_back() -> Result<()> {
@@ -28,8 +39,28 @@ fn releases_fail_no_request_and_bad_ones_are_rolled_back() -> Result<()> {
             })
         });
         Stack::new(&cluster, "plain", 8000).watch(Stack::good_and_crashing_releases)?;
+        bad_releases_of_a_service_with_uploads(cluster.bed.host(1))?;
         checked.join().expect("the checks of the second stack pass")
     })
+}
+
+/// A service with data stops first. Its old version returns by itself unless the new one has changed that data.
+fn bad_releases_of_a_service_with_uploads(host: &Host) -> Result<()> {
+    host.put("/root/compose.yaml", UPLOADS)?;
+    let deploy = |script: &str| {
+        let deploy = format!("SCRIPT='{script}' shoal stack deploy --resolve-image never uploads");
+        host.exec_with_timeout(TIMEOUT, &deploy)
+    };
+    deploy("httpd -f -p 8000 -h /www")?.ok()?;
+    // The second version passes its check once, and the Engine notices only after the monitor period that it is broken.
+    let fading = "httpd -p 8000 -h /www; until [ -e /tmp/checked ]; do sleep 0.1; done; rm /www/*; sleep 1d";
+    for broken in ["exit 1", fading] {
+        assert_exit(&deploy(broken)?, ROLLED_BACK, &["uploads_web was rolled back"]);
+        host.sh("curl -fsS 127.0.0.1:8002")?;
+    }
+    let paused = deploy("touch /uploads/migrated; exit 1")?;
+    assert_exit(&paused, ROLLOUT_FAILED, &["shoal service rollback uploads_web"]);
+    host.sh("shoal stack rm uploads").map(drop)
 }
 
 /// Takes the ten minutes of the progress deadline.

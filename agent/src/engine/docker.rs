@@ -10,6 +10,7 @@
 mod anonymous;
 mod auth;
 mod baseline;
+mod changes;
 mod container;
 mod convert;
 mod create;
@@ -446,6 +447,10 @@ impl Engine for DockerEngine {
 
     async fn scan_volume(&self, name: &str) -> EngineResult<Option<Storage>> {
         anonymous::scan_volume(self, name).await
+    }
+
+    async fn may_have_changed_data(&self, container: &str) -> EngineResult<bool> {
+        changes::may_have_changed_data(self, container).await
     }
 
     async fn host_path(&self, path: &str) -> HostPath {

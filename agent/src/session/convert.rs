@@ -140,6 +140,7 @@ fn decode_task(
         lease_ms: task.plan.lease_ms,
         declares_port: task.plan.declares_port,
         image_pin: task.plan.image_pin.map(|pin| *pin),
+        trial_ms: task.plan.trial_ms,
         expected_copies: Default::default(),
         kept_data: assignment.kept_data.unwrap_or_default().try_into()?,
     };

@@ -105,6 +105,9 @@ pub struct AssignedTask {
     /// The image that the task runs, whatever its tag names now.
     #[serde(default)]
     pub image_pin: Option<ImagePin>,
+    /// The length of the task's trial, or zero.
+    #[serde(default)]
+    pub trial_ms: u64,
 }
 
 /// Stores empty instructions as nil, which an older format can omit.
@@ -319,6 +322,7 @@ impl AssignedTask {
             lease_ms: 0,
             declares_port: false,
             image_pin: None,
+            trial_ms: 0,
         }
     }
 

@@ -11,8 +11,8 @@ use shoal_proto::id::TaskId;
 use shoal_proto::object::task::TaskState;
 use shoal_proto::time::Timestamp;
 
-use super::TaskRecord;
 use super::reconcile::LocalState;
+use super::{TaskRecord, TrialFinding};
 use crate::engine::{ContainerState, Health, ListedContainer, ObservedContainer};
 use crate::network::default_route::DefaultRoute;
 
@@ -78,6 +78,13 @@ impl LocalState {
     pub fn observe_check_pass(&mut self, task: TaskId, now: Timestamp) {
         if let Some(record) = self.records.get_mut(&task) {
             record.readiness.passed_at = Some(now);
+        }
+    }
+
+    /// Records the result of a task's [`TrialProbe`](super::TrialProbe).
+    pub fn observe_trial(&mut self, task: TaskId, finding: TrialFinding) {
+        if let Some(record) = self.records.get_mut(&task) {
+            record.trial.finding = Some(finding);
         }
     }
 

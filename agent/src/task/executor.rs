@@ -72,7 +72,7 @@ use crate::task::assignments::AssignedTask;
 use crate::task::hook;
 use crate::task::plan::{NodeInfo, plan};
 use crate::task::reconcile::LocalState;
-use crate::task::{JobOutcome, TaskAction};
+use crate::task::{JobOutcome, TaskAction, TrialFinding};
 
 /// Maximum number of jobs that concurrently create, start or remove containers, and separately of background
 /// inspections. Pulls, hooks and stops are exempt, because they can take arbitrarily long.
@@ -146,6 +146,8 @@ pub enum ExecutorEvent {
     Serving(TaskId),
     /// The volumes to which a task had written when its container disappeared.
     FinalScan(TaskId, Vec<String>),
+    /// The result of a probe of a task's trial.
+    Trial(TaskId, TrialFinding),
     /// The running containers outside the cluster.
     Foreign(EngineResult<Vec<ForeignContainer>>),
     /// The Engine did not respond.

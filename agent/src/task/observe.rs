@@ -48,8 +48,10 @@ impl TaskRecord {
         }
         self.observe_mounts(seen);
         self.readiness.due_at = None;
+        self.trial.probe = None;
         match seen.state {
             ContainerState::Running => self.observe_running(desired, seen, env, instance),
+            ContainerState::Exited if self.awaits_data_scan(desired, seen) => {}
             ContainerState::Exited => self.observe_exit(seen, env, instance),
             ContainerState::Created | ContainerState::Removing => {}
         }
@@ -94,6 +96,7 @@ impl TaskRecord {
         };
         let port_wait = assigned.filter(|_| matches!(health, None | Some(Health::Healthy)));
         if let Some(message) = port_wait.and_then(|assigned| self.port_wait(assigned, seen, env.now)) {
+            self.give_up_on_ports(desired, seen, env.now);
             return self.advance(TaskState::Starting, &message, env.now);
         }
         match &health {
@@ -101,8 +104,9 @@ impl TaskRecord {
                 self.advance(TaskState::Starting, "running post_start hooks", env.now);
             }
             None | Some(Health::Healthy) => {
-                let warning = self.warning.clone();
-                self.advance(TaskState::Running, &warning, env.now);
+                let doubt = self.confirm(desired, seen, env.now);
+                let message = doubt.map_or_else(|| self.warning.clone(), str::to_owned);
+                self.advance(TaskState::Running, &message, env.now);
             }
             Some(Health::Starting) if self.status.state < TaskState::Running => {
                 self.advance(TaskState::Starting, "waiting for the health check", env.now);

@@ -213,7 +213,12 @@ fn step_task(
         // Leave an unassigned task unchanged until the managers decide to keep or remove it.
         (_, None) => return,
     };
-    let times = [plan.wake_at, record.not_before, record.readiness.due_at];
+    let times = [
+        plan.wake_at,
+        record.not_before,
+        record.readiness.due_at,
+        record.trial.due_at,
+    ];
     plan.wake_at = times.into_iter().flatten().filter(|at| *at > env.now).min();
     plan.actions.extend(action);
 }

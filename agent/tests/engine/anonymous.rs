@@ -114,6 +114,28 @@ fn write_at_the_stop_reaches_the_next_task_and_outlives_the_service() {
 }
 
 #[test]
+fn task_that_fails_its_trial_reports_whether_it_has_changed_any_data() {
+    let mut node = TestNode::new(bed(), 20);
+    let uploads = bed().dir.join("uploads");
+    for (script, is_unchanged) in [
+        ("cat /uploads/deep/file /data/from-image; touch /tmp/own", true),
+        ("touch -r /data/from-image /uploads/deep/file", false),
+        ("rm /uploads/deep/file", false),
+        ("echo 2 >> /data/from-image", false),
+    ] {
+        std::fs::create_dir_all(uploads.join("deep")).expect("a directory");
+        std::fs::write(uploads.join("deep/file"), "1").expect("a file");
+        let mut task = single("shop_trial", &format!("{script}; exit 1"));
+        add_bind(&mut task, &uploads.display().to_string(), "/uploads");
+        Arc::make_mut(&mut task.template).container.mounts[0].read_only = false;
+        task.trial_ms = 60_000;
+        node.assign(&[&task]);
+        let status = node.wait_for_state(task.task, TaskState::Failed);
+        assert_eq!(status.left_data_unchanged, is_unchanged, "{script}");
+    }
+}
+
+#[test]
 fn owners_and_mount_points_are_no_writes() {
     let mut node = TestNode::new(bed(), 2);
     let mut task = single(

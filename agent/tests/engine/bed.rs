@@ -293,6 +293,7 @@ pub(crate) fn shell(script: &str) -> AssignedTask {
         lease_ms: 0,
         declares_port: false,
         image_pin: None,
+        trial_ms: 0,
         credentials: Vec::new(),
         default_log: None,
         spares: Vec::new(),

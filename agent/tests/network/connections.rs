@@ -169,7 +169,11 @@ fn connection_that_a_crashed_task_refuses_reaches_the_other_task_of_its_slot() {
         with_slots(|_| 1);
         for path in paths {
             let (open, refused) = connect(path);
-            assert!(open > 0 && refused == 0, "{}: {open} open, {refused} refused", path.1);
+            assert!(
+                open > 0 && refused == 0,
+                "{}: {open} open, {refused} refused",
+                path.1
+            );
         }
     });
 }

@@ -105,6 +105,9 @@ pub struct TaskPlan {
     /// The image that the task's version has run under a tag without a digest. Set together with the node.
     #[serde(default)]
     pub image_pin: Option<Box<ImagePin>>,
+    /// The monitor period, if an update has created the task and the task must prove itself. Otherwise zero. Immutable.
+    #[serde(default)]
+    pub trial_ms: u64,
 }
 
 /// The progress of removing a task from load balancing.
@@ -168,6 +171,7 @@ impl TaskPlan {
             stopped_unstarted: false,
             declares_port: false,
             image_pin: None,
+            trial_ms: 0,
         }
     }
 
@@ -225,6 +229,12 @@ pub struct TaskStatus {
     /// Whether the agent stopped the task because its health check or a `post_start` hook failed.
     #[serde(default)]
     pub stopped_as_faulty: bool,
+    /// Whether the task has run, and has yet to show that it still serves at the end of its trial. Kept after it ends.
+    #[serde(default)]
+    pub is_unconfirmed: bool,
+    /// Whether the task has failed its trial, and is known to have changed none of its data.
+    #[serde(default)]
+    pub left_data_unchanged: bool,
 }
 
 impl TaskStatus {
@@ -251,6 +261,8 @@ impl TaskStatus {
             self.lease_ms = 0;
             self.image_id = None;
             self.stopped_as_faulty = false;
+            self.is_unconfirmed = false;
+            self.left_data_unchanged = false;
         }
         self
     }

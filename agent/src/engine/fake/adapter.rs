@@ -241,6 +241,11 @@ impl Engine for FakeEngine {
         self.with(|core| core.remove_keeping(container, kept))
     }
 
+    /// The fake's files have no times.
+    async fn may_have_changed_data(&self, _container: &str) -> EngineResult<bool> {
+        self.call(FakeCall::Read, |_| true)
+    }
+
     /// The fake's images have no files.
     async fn scan_volume(&self, name: &str) -> EngineResult<Option<Storage>> {
         let is_empty = self.call(FakeCall::Read, |core| core.files(name).map(<[u8]>::is_empty))?;

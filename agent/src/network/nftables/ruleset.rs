@@ -125,7 +125,11 @@ fn add_sets(table: &mut Ruleset, view: &View, addressing: FamilyAddressing) {
     let lost = view.endpoints.values().filter(|endpoint| endpoint.is_lost);
     let lost = lost.flat_map(|endpoint| endpoint.addresses.values().copied());
     table.add_set("lost", LOST, lost.map(address));
-    table.add_set("overlapping", OVERLAPPING, overlapping_addresses(view).map(address));
+    table.add_set(
+        "overlapping",
+        OVERLAPPING,
+        overlapping_addresses(view).map(address),
+    );
     table.add_set("transports", TRANSPORTS, ["tcp", "udp", "sctp"]);
     let virtual_ips = virtual_ips(view).map(|(_, _, ip)| address(ip));
     table.add_set("virtual", VIRTUAL, virtual_ips);

@@ -1,5 +1,5 @@
 //! Watches running containers for the changes that cause no Engine event: a new listening port, and the pass of an
-//! extra check. `task::readiness` describes their effect.
+//! extra check. `task::readiness` describes their effect. The probes of `task::trial` run here too.
 //!
 //! A probe is a tokio task that runs for as long as the agent's state calls for it, and wakes the event loop only with
 //! news.
@@ -18,6 +18,7 @@ use crate::clock;
 use crate::engine::{ContainerState, ExtraCheck, ObservedContainer, exec};
 use crate::network::Listeners;
 use crate::task::reconcile::LocalState;
+use crate::task::{TrialFinding, TrialProbe};
 
 /// The bounds of the pause between two reads of a container's listeners, while its task starts.
 const STARTING_PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(250));
@@ -49,6 +50,7 @@ enum ProbeSubject {
     },
     /// Runs the check until it passes.
     Check(ExtraCheck),
+    Trial(TrialProbe),
 }
 
 /// The running probes. Dropping the value stops them.
@@ -78,9 +80,15 @@ fn wanted_probes(local: &LocalState) -> Vec<Probe> {
             .records
             .get(&seen.task)
             .zip(local.assignments.tasks.get(&seen.task));
-        let Some((record, assigned)) = known.filter(|_| seen.state == ContainerState::Running) else {
+        let Some((record, assigned)) = known else {
             continue;
         };
+        let is_running = seen.state == ContainerState::Running;
+        let trial = record
+            .trial
+            .probe
+            .clone()
+            .filter(|_| !record.status.state.is_terminal());
         let check = record
             .extra_check(assigned, seen)
             .cloned()
@@ -91,11 +99,16 @@ fn wanted_probes(local: &LocalState) -> Vec<Probe> {
             known,
             running_since: record.status.running_since,
         });
-        probes.extend(check.into_iter().chain(listeners).map(|subject| Probe {
-            task: seen.task,
-            container: seen.id.clone(),
-            subject,
-        }));
+        let subjects = check.into_iter().chain(listeners).filter(|_| is_running);
+        probes.extend(
+            subjects
+                .chain(trial.map(ProbeSubject::Trial))
+                .map(|subject| Probe {
+                    task: seen.task,
+                    container: seen.id.clone(),
+                    subject,
+                }),
+        );
     }
     probes
 }
@@ -111,6 +124,25 @@ impl Executor {
                 // The future of an exec is large, and most probes watch listeners.
                 Box::pin(self.check_until_passed(&probe.container, check)).await;
                 self.send(ExecutorEvent::CheckPassed(probe.task));
+            }
+            ProbeSubject::Trial(TrialProbe::Confirmation(check)) => {
+                if let Some(check) = check {
+                    Box::pin(self.check_until_passed(&probe.container, check)).await;
+                }
+                Box::pin(self.inspect_now(probe.container, probe.task)).await;
+                self.send(ExecutorEvent::Trial(probe.task, TrialFinding::Passed));
+            }
+            ProbeSubject::Trial(TrialProbe::DataScan { has_exited }) => {
+                let scanned = self.engine.may_have_changed_data(&probe.container).await;
+                let is_changed = scanned.unwrap_or_else(|error| {
+                    tracing::warn!(container = probe.container, %error, "cannot scan a container's data");
+                    true
+                });
+                let finding = TrialFinding::Scanned {
+                    has_exited,
+                    is_changed,
+                };
+                self.send(ExecutorEvent::Trial(probe.task, finding));
             }
             ProbeSubject::Listeners {
                 pid,

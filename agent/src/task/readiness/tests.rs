@@ -1,15 +1,16 @@
-//! Tests of readiness on a simulated node. The test plays the probes: it sets the container's listeners, and reports the
+//! Tests of readiness and of the trial on a simulated node. The test plays the probes: it sets the container's listeners, and reports the
 //! pass of an extra check.
 
 use std::sync::Arc;
 
 use shoal_proto::limits::LISTENING_PORTS_MAX;
 use shoal_proto::object::task::DesiredState;
-use shoal_proto::spec::container::HealthCheck;
+use shoal_proto::spec::container::{HealthCheck, Mount, MountKind};
 
 use super::*;
-use crate::engine::ObservedCheck;
+use crate::engine::{ContainerState, ObservedCheck};
 use crate::task::cache::CacheAge;
+use crate::task::{TrialFinding, TrialProbe};
 use crate::testing::{SimulatedNode, assigned, at, task_id};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -107,6 +108,87 @@ impl SimulatedNode {
 
 fn unhealthy(output: &str) -> Health {
     Health::Unhealthy(output.to_owned())
+}
+
+/// Starts a task whose trial lasts 5 s, and whose start grace lasts 100 s. It has a volume, and must listen on port 80.
+fn on_trial() -> SimulatedNode {
+    let mut task = assigned(1, DesiredState::Running);
+    (task.trial_ms, task.start_grace_ms) = (5_000, 100_000);
+    task.awaited_ports = Some(AwaitedPorts {
+        ports: vec![80],
+        is_required: true,
+        are_used: true,
+    });
+    Arc::make_mut(&mut task.template).container.mounts.push(Mount {
+        destination: "/uploads".to_owned(),
+        read_only: false,
+        kind: MountKind::Bind {
+            source: "/srv/uploads".to_owned(),
+            propagation: String::new(),
+            create: true,
+            recursion: Default::default(),
+        },
+    });
+    start(task)
+}
+
+impl SimulatedNode {
+    /// Plays the probe that the trial has requested.
+    fn probe(&mut self, is_changed: bool) -> TaskState {
+        let finding = match self.local.records[&task_id(1)]
+            .trial
+            .probe
+            .clone()
+            .expect("a probe")
+        {
+            TrialProbe::Confirmation(_) => TrialFinding::Passed,
+            TrialProbe::DataScan { has_exited } => TrialFinding::Scanned {
+                has_exited,
+                is_changed,
+            },
+        };
+        self.local.observe_trial(task_id(1), finding);
+        self.wait(0)
+    }
+}
+
+#[test]
+fn trial_ends_only_while_the_task_still_listens() {
+    let mut node = on_trial();
+    assert_eq!(node.listen(&[80]), TaskState::Running);
+    node.listen(&[]);
+    node.wait(9_000);
+    assert_eq!(
+        node.status(1).message,
+        "waiting for the health check to pass again"
+    );
+    node.probe(false);
+    assert!(node.status(1).is_unconfirmed);
+    assert_eq!(node.status(1).message, "waiting for the program to listen again");
+    node.listen(&[80]);
+    assert!(!node.status(1).is_unconfirmed && node.status(1).message.is_empty());
+    // A later crash needs no scan.
+    node.change(|seen| (seen.state, seen.exit_code) = (ContainerState::Exited, Some(1)));
+    assert_eq!(node.status(1).state, TaskState::Failed);
+    assert!(!node.status(1).left_data_unchanged);
+}
+
+#[test]
+fn task_that_never_listens_is_given_up_unless_it_has_changed_its_data() {
+    let mut migrating = on_trial();
+    migrating.wait(90_000);
+    assert_eq!(migrating.probe(true), TaskState::Starting);
+    assert_eq!(migrating.listen(&[80]), TaskState::Running);
+
+    for is_changed_at_the_stop in [false, true] {
+        let mut node = on_trial();
+        node.wait(89_000);
+        assert_eq!(node.local.records[&task_id(1)].trial.probe, None);
+        node.wait(1_000);
+        assert_eq!(node.probe(false), TaskState::Starting);
+        assert_eq!(node.probe(is_changed_at_the_stop), TaskState::Failed);
+        assert_eq!(node.status(1).left_data_unchanged, !is_changed_at_the_stop);
+    }
 }
 
 #[test]

@@ -91,7 +91,7 @@ impl ExplainContext<'_> {
         explanation.add_neighbours(self, service);
         explanation
             .fixes
-            .extend(rollback_fix(service, late_failure.is_some()));
+            .extend(rollback_fix(service, state, late_failure.is_some()));
         explanation.fixes.extend(min_available_fix(self, service));
         Some(explanation)
     }
@@ -139,13 +139,18 @@ fn start_fix(ctx: &ExplainContext<'_>, service: &Service) -> Option<Fix> {
     })
 }
 
-/// Suggests undoing an update that is paused with failures, or that has failed after it completed.
-fn rollback_fix(service: &Service, has_failed_later: bool) -> Option<Fix> {
+/// Suggests undoing an update that has taken the service down, is paused with failures, or has failed after it completed.
+fn rollback_fix(service: &Service, health: HealthState, has_failed_later: bool) -> Option<Fix> {
     let rollout = service
         .rollout
         .as_ref()
         .filter(|rollout| rollout.direction == RolloutDirection::Update)?;
-    (has_failed_later || (rollout.state == RolloutState::Paused && rollout.failed_slots > 0)).then(|| Fix {
+    let has_failed = match rollout.state {
+        RolloutState::Running => health == HealthState::Down,
+        RolloutState::Paused => rollout.failed_slots > 0,
+        RolloutState::Completed => has_failed_later,
+    };
+    has_failed.then(|| Fix {
         changes: Vec::new(),
         description: "roll back the failed update".to_owned(),
         commands: vec![format!("shoal service rollback {}", service.name)],

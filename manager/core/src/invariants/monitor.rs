@@ -176,7 +176,9 @@ fn failed_early(transition: &Transition<'_>, task: &Task) -> bool {
     let monitor_ms = running_rollout(service).map_or(0, |rollout| policy(service, rollout).monitor_ms);
     let early = match task.status.running_since {
         None => true,
-        Some(since) => monitor_ms > 0 && task.status.since <= since + monitor_ms,
+        Some(since) => {
+            task.status.is_unconfirmed || (monitor_ms > 0 && task.status.since <= since + monitor_ms)
+        }
     };
     // A successful exit is not a failure unless the task is restarted.
     let policy = &service.settings.restart;

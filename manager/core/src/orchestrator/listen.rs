@@ -10,6 +10,9 @@
 //!
 //! A task also gets a *start grace* if no other version could serve in its place. Stopping it for a check that has never
 //! passed would then restore nothing, and could interrupt a migration again and again.
+//!
+//! A task of a running update is on *trial* for the monitor period. Its agent then confirms that it still serves, or
+//! reports whether it has changed its data before it failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,9 +40,10 @@ struct StartTerms {
     awaited_ports: Option<AwaitedPorts>,
     grace_ms: u64,
     declares_port: bool,
+    trial_ms: u64,
 }
 
-/// Sets the awaited ports and the start grace of the tasks that this step has created.
+/// Sets the awaited ports, the start grace and the trial of the tasks that this step has created.
 pub fn set_start_terms(draft: &mut Draft<'_>) {
     let state = draft.state;
     if state.level() < level::FIFTH {
@@ -57,6 +61,7 @@ pub fn set_start_terms(draft: &mut Draft<'_>) {
         task.plan.awaited_ports = terms.awaited_ports.clone().map(Box::new);
         task.plan.start_grace_ms = terms.grace_ms;
         task.plan.declares_port = terms.declares_port;
+        task.plan.trial_ms = terms.trial_ms;
     }
 }
 
@@ -73,7 +78,9 @@ fn start_terms(state: &State, revision: RevisionId) -> Option<StartTerms> {
         0 => DEFAULT_PROGRESS_DEADLINE_MS,
         deadline_ms => deadline_ms,
     };
+    let is_on_trial = replaced.is_some() && !scope.is_paused() && scope.service.release.is_none();
     Some(StartTerms {
+        trial_ms: if is_on_trial { scope.policy().monitor_ms } else { 0 },
         awaited_ports: awaited_ports(&scope, revision, replaced),
         grace_ms,
         declares_port: scope.service.settings.declares_port,

@@ -55,7 +55,7 @@ use super::{release, restart};
 use crate::draft::Draft;
 use crate::scheduler::filter::PlacementRequest;
 use crate::state::State;
-use crate::state::predicates::{is_reachable, is_starting, is_unfinished};
+use crate::state::predicates::{awaits_confirmation, is_reachable, is_starting, is_unfinished};
 
 /// The actions that the rollout allows in this step.
 #[derive(Debug, Default)]
@@ -77,7 +77,7 @@ pub struct RolloutPlan {
 /// Returns whether an ended task counts as a failure of the running rollout.
 ///
 /// The task must belong to the rollout, be up to date, and have failed through its own fault before it ran or
-/// during the monitoring period. A later crash counts if the slot keeps crashing.
+/// during the monitoring period, which lasts until its agent has confirmed it. A later crash counts if the slot keeps crashing.
 pub fn counts_as_failure(scope: &ServiceContext<'_>, task: &Task) -> bool {
     let Some(rollout) = scope
         .running_rollout()
@@ -91,6 +91,7 @@ pub fn counts_as_failure(scope: &ServiceContext<'_>, task: &Task) -> bool {
     let monitor_ms = scope.policy().monitor_ms;
     let ended_early = match task.status.running_since {
         None => true,
+        Some(_) if task.status.is_unconfirmed => true,
         Some(since) => monitor_ms > 0 && task.status.since.ms_since(since) <= monitor_ms,
     };
     // A run-once task that completed has not failed. One with a port or a route was meant to serve.
@@ -324,6 +325,8 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
             .filter_map(|task| task.status.running_since);
         let until = since.max().map(|since| since + scope.policy().monitor_ms);
         self.monitored_until = self.monitored_until.max(until);
+        let mut monitored = slot_tasks.live().filter(is_monitored);
+        self.lagging |= monitored.any(|task| awaits_confirmation(scope.state, task));
     }
 
     /// Returns whether a slot is being replaced: from the creation of the new task until it runs and the old

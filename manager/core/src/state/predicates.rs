@@ -60,6 +60,11 @@ pub fn is_running(state: &State, task: &Task) -> bool {
     task.status.state == TaskState::Running && is_reachable(state, task)
 }
 
+/// Returns whether a running task has yet to show that it still serves at the end of its trial.
+pub fn awaits_confirmation(state: &State, task: &Task) -> bool {
+    task.status.is_unconfirmed && task.plan.desired.wants_to_run() && is_running(state, task)
+}
+
 /// Returns the time when the node of an unfinished task was lost. The task's state is unknown from then on.
 pub fn lost_since(state: &State, task: &Task) -> Option<Timestamp> {
     let node = node_of(state, task)?;

@@ -18,6 +18,9 @@ use crate::state::predicates::is_lost;
 use crate::state::predicates::is_unfinished;
 use crate::text;
 
+/// The time without a task after which a slot that an update stops first counts as down.
+const INTERRUPTION_MAX_MS: u64 = 60_000;
+
 impl StatusEvaluator<'_> {
     /// Returns `unknown`, with the reason, for an unfinished task whose node is down or removed. Returns
     /// `None` if the task's reported state is valid.
@@ -139,8 +142,23 @@ impl StatusEvaluator<'_> {
                 );
                 Down.with_reason(reason.trim_end_matches("; "), since)
             }
+            (None, Some(Reason::Updated)) if let Some(health) = self.interruption(task, predecessor) => {
+                health
+            }
             _ => Updating.with_reason("tasks are starting", since),
         }
+    }
+
+    /// Returns `down` if an update has stopped `old`, and `task` takes longer to start than an interruption should.
+    fn interruption(&self, task: &Task, old: Option<&Arc<Task>>) -> Option<Health> {
+        let old = old.filter(|old| old.status.running_since.is_some() && !is_unfinished(old))?;
+        (old.status.since + INTERRUPTION_MAX_MS <= self.now).then(|| {
+            let name = text::task_name(self.state, task);
+            Down.with_reason(
+                format!("the old task has stopped, and the new {name} is not ready"),
+                old.status.since,
+            )
+        })
     }
 
     /// Follows the moves that led to `task`, as long as the moved tasks never ran. Returns the creation time of the first,

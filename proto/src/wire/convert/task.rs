@@ -32,6 +32,7 @@ messages! {
         generic_resources as given,
         moves_to, replica_set, awaited_ports, start_grace_ms, disowns_data, lease_ms, stopped_unstarted,
         declares_port, image_pin,
+        trial_ms,
     };
     ImagePin = ImagePin { ids, is_required };
     AwaitedPorts = AwaitedPorts { ports, is_required, are_used };
@@ -41,6 +42,7 @@ messages! {
         since as since_ms,
         running_since as running_since_ms,
         epoch, reason, fault, exit_code, container, healthy, listening, mounts, lease_ms, image_id, stopped_as_faulty,
+        is_unconfirmed, left_data_unchanged,
     };
 }
 

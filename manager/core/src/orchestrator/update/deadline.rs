@@ -15,7 +15,7 @@ use super::RolloutProgress;
 use crate::draft::Draft;
 use crate::scheduler::data::TaskData;
 use crate::scheduler::volumes::held_volume;
-use crate::state::predicates::{is_starting, is_unfinished};
+use crate::state::predicates::{awaits_confirmation, is_starting, is_unfinished};
 use crate::text::duration;
 
 impl<'a> RolloutProgress<'_, 'a> {
@@ -67,6 +67,7 @@ impl<'a> RolloutProgress<'_, 'a> {
                 .filter(|predecessor| !is_unfinished(predecessor))
                 .map(|predecessor| predecessor.status.since),
             last_progress_at(draft, task),
+            (task.status.running_since).map(|since| since + task.plan.trial_ms),
             data.volumes()
                 .filter_map(|name| state.backup_series(name)?.released_at)
                 .max(),
@@ -74,11 +75,12 @@ impl<'a> RolloutProgress<'_, 'a> {
         Some(start_times.into_iter().flatten().max()? + deadline_ms + declared_start_ms(template))
     }
 
-    /// Returns the slot's up-to-date replacement task if it has yet to start and is not on a lost node.
+    /// Returns the slot's up-to-date replacement task if it has yet to start or to be confirmed, and is not on a lost node.
     fn starting_task(&self, slot_tasks: &SlotTasks<'a>) -> Option<&'a Task> {
         let newest = slot_tasks.next.or(slot_tasks.main)?;
         let is_replacement = newest.plan.replaces.is_some() || self.scope.began_empty();
-        let is_new_task = is_replacement && is_starting(newest) && self.scope.is_up_to_date(newest);
+        let is_unproven = is_starting(newest) || awaits_confirmation(self.scope.state, newest);
+        let is_new_task = is_replacement && is_unproven && self.scope.is_up_to_date(newest);
         (is_new_task && !self.on_lost_node(newest)).then_some(newest)
     }
 

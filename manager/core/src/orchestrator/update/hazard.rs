@@ -1,5 +1,7 @@
 //! Finds the reason not to roll back a failed update that has no failure action: the old version may no longer work.
 
+use std::iter::successors;
+
 use shoal_proto::object::service::{Revision, TaskTemplate};
 use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::spec::container::SecretUse;
@@ -20,7 +22,7 @@ impl RolloutProgress<'_, '_> {
         }
         let changed_data = self.slots.values().find_map(|slot| {
             let mut ran = slot.all.iter().rev().filter(|task| may_have_run(draft, task));
-            let task = ran.next()?;
+            let task = last_writer(draft, ran.next()?);
             let last = state
                 .revision(task.plan.revision)
                 .filter(|last| last.digest != older.digest)?;
@@ -31,6 +33,16 @@ impl RolloutProgress<'_, '_> {
         let secret = changed_secret(&older.template, &self.scope.desired.template);
         data.or(secret.map(|name| format!("secret {name} has changed")))
     }
+}
+
+/// Returns `latest`, or the last task before it that may have changed the data if `latest` is known not to have.
+fn last_writer<'a>(draft: &Draft<'a>, latest: &'a Task) -> &'a Task {
+    let state = draft.state;
+    let mut history = successors(Some(latest), |task| {
+        Some(state.task(task.plan.replaces()?.0)?.as_ref())
+    });
+    let writer = history.find(|task| may_have_run(draft, task) && !task.status.left_data_unchanged);
+    writer.unwrap_or(latest)
 }
 
 /// Returns whether a task's process exists or has existed, or may without a report of it.

@@ -1,6 +1,7 @@
 //! The default pace of an update, which lets a new version prove itself before the old one is given up.
 //!
-//! A task has *outlasted* the monitor period once it has run that long. With three replicas and a health check:
+//! A task has *outlasted* the monitor period once it has run that long, and its agent has confirmed that it still
+//! serves. With three replicas and a health check:
 //!
 //! ```text
 //! web.1  old ────────────────────┤
@@ -39,16 +40,21 @@ pub(in crate::orchestrator) fn keeps_old_task(
     {
         return false;
     }
-    let Some(until) = monitored_until(scope, new).filter(|until| *until > draft.now) else {
+    let Some(until) = monitored_until(scope, new) else {
         return false;
     };
+    let now = draft.now;
     let mut tasks = scope.state.tasks_of_service(scope.service.id);
-    let is_proven = new.status.healthy.is_some()
-        && tasks.any(|task| monitored_until(scope, task).is_some_and(|until| until <= draft.now));
-    if !is_proven {
+    let is_proven = has_outlasted(scope, new, now)
+        || (new.status.healthy.is_some() && tasks.any(|task| has_outlasted(scope, task, now)));
+    if !is_proven && until > now {
         draft.wake_by(until);
     }
     !is_proven
+}
+
+fn has_outlasted(scope: &ServiceContext<'_>, task: &Task, now: Timestamp) -> bool {
+    !task.status.is_unconfirmed && monitored_until(scope, task).is_some_and(|until| until <= now)
 }
 
 fn is_on_trial(scope: &ServiceContext<'_>) -> bool {
@@ -87,13 +93,18 @@ impl RolloutProgress<'_, '_> {
             return false;
         }
         let tasks = self.slots.values().flat_map(|slot| slot.live());
-        let ends = tasks.filter_map(|task| monitored_until(scope, task));
-        let (outlasted, monitored): (Vec<_>, Vec<_>) = ends.partition(|end| *end <= draft.now);
+        let (now, serving) = (
+            draft.now,
+            tasks.filter(|task| monitored_until(scope, task).is_some()),
+        );
+        let (outlasted, monitored): (Vec<_>, Vec<_>) =
+            serving.partition(|task| has_outlasted(scope, task, now));
         if outlasted.len() as u64 >= policy.parallelism {
             return false;
         }
-        if let Some(end) = monitored.iter().min() {
-            draft.wake_by(*end);
+        let ends = monitored.iter().filter_map(|task| monitored_until(scope, task));
+        if let Some(end) = ends.filter(|end| *end > now).min() {
+            draft.wake_by(end);
         }
         self.in_progress > 0 || !monitored.is_empty()
     }

@@ -113,7 +113,8 @@ impl RolloutProgress<'_, '_> {
             let main = slot_tasks
                 .main
                 .filter(|main| slot_tasks.next.is_none() && self.scope.is_up_to_date(main));
-            let running = main.filter(|main| main.status.state == TaskState::Running);
+            let running =
+                main.filter(|main| main.status.state == TaskState::Running && !main.status.is_unconfirmed);
             let Some(since) = running.and_then(|main| main.status.running_since) else {
                 return last_good;
             };

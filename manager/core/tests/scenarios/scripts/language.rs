@@ -402,6 +402,8 @@ impl Scenario {
             ["no-start"] => Some(ImageBehavior::StartFails),
             ["slow-pull"] => Some(ImageBehavior::SlowPull),
             ["crash"] => Some(ImageBehavior::Crash),
+            ["crash-without-writes"] => Some(ImageBehavior::CrashWithoutWrites),
+            ["breaks-in-trial", after] => Some(ImageBehavior::BreaksInTrial(duration_ms(after))),
             ["never-stops"] => Some(ImageBehavior::NeverStops),
             ["fail-after", after] => Some(ImageBehavior::FailAfter(duration_ms(after))),
             ["complete-after", after] => Some(ImageBehavior::CompleteAfter(duration_ms(after))),

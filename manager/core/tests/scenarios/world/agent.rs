@@ -21,6 +21,10 @@ pub(crate) enum ImageBehavior {
     StartFails,
     /// The container fails as soon as it starts.
     Crash,
+    /// The container fails as soon as it starts, and before it has changed any data.
+    CrashWithoutWrites,
+    /// The container stops serving within its trial, and fails after this many milliseconds.
+    BreaksInTrial(u64),
     /// The container fails after this many milliseconds.
     FailAfter(u64),
     /// The container exits 0 after this many milliseconds.
@@ -165,8 +169,11 @@ impl World {
         if behavior == Some(ImageBehavior::StartFails) {
             return Some(self.terminal_status(TaskState::Failed, Fault::Own, None, "port is taken"));
         }
-        if behavior == Some(ImageBehavior::Crash) {
-            return Some(self.terminal_status(TaskState::Failed, Fault::Own, Some(1), ""));
+        if let Some(crash @ (ImageBehavior::Crash | ImageBehavior::CrashWithoutWrites)) = behavior {
+            return Some(TaskStatus {
+                left_data_unchanged: crash == ImageBehavior::CrashWithoutWrites && task.plan.trial_ms > 0,
+                ..self.terminal_status(TaskState::Failed, Fault::Own, Some(1), "")
+            });
         }
         (behavior != Some(ImageBehavior::NeverReady)).then(|| self.running_status(task, behavior))
     }
@@ -177,6 +184,8 @@ impl World {
         TaskStatus {
             healthy: template.and_then(|template| template.container.health.as_ref().map(|_| true)),
             listening: Some(Vec::from_iter(ports)),
+            is_unconfirmed: matches!(behavior, Some(ImageBehavior::BreaksInTrial(_)))
+                && task.plan.trial_ms > 0,
             ..self.status(TaskState::Running)
         }
     }
@@ -193,7 +202,7 @@ impl World {
             return Some(self.running_status(task, behavior));
         }
         let (after_ms, state, code) = match behavior? {
-            ImageBehavior::FailAfter(ms) => (ms, TaskState::Failed, 1),
+            ImageBehavior::FailAfter(ms) | ImageBehavior::BreaksInTrial(ms) => (ms, TaskState::Failed, 1),
             ImageBehavior::CompleteAfter(ms) => (ms, TaskState::Complete, 0),
             _ => return None,
         };
@@ -204,7 +213,10 @@ impl World {
             .expect("an agent")
             .exit_times
             .insert(task.id, end);
-        (end <= self.now).then(|| self.terminal_status(state, Fault::Own, Some(code), ""))
+        (end <= self.now).then(|| TaskStatus {
+            is_unconfirmed: task.status.is_unconfirmed,
+            ..self.terminal_status(state, Fault::Own, Some(code), "")
+        })
     }
 
     pub(super) fn behavior_of(&self, task: &Task) -> Option<ImageBehavior> {
