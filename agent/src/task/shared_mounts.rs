@@ -1,17 +1,21 @@
-//! Keeps a task from starting on data that a container outside the cluster is writing to.
+//! Keeps a task from starting on data that a container outside its stack is writing to.
 //!
 //! | The other container mounts, read-write | It is | The task |
 //! | --- | --- | --- |
 //! | one of the task's volumes | a Swarm task, or in the Compose project named like the task's stack | waits |
 //! | a local volume that a new service writes to | anything | waits |
 //! | a host path that the task writes to | the same service, under Swarm or Compose | waits |
-//! | either | anything else | runs, with a warning |
+//! | either, and the service is new | the same service of another stack, as when a file is deployed twice | waits |
+//! | either | anything else outside the cluster | runs, with a warning |
 //!
 //! A task with such mounts starts only on a fresh list of the host's containers. The code is pure: it tells the
 //! event loop when to fetch a list.
 
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 
+use shoal_proto::id::TaskId;
 use shoal_proto::object::task::DesiredState;
 use shoal_proto::spec::container::Mount;
 use shoal_proto::time::Timestamp;
@@ -46,7 +50,7 @@ impl MountGuard {
         let list = self.latest.as_ref().map(|(_, list)| list);
         let foreign = list.and_then(|list| list.as_deref().ok()).unwrap_or_default();
         let mut is_due = false;
-        local.held_back.clear();
+        local.held_back = twins(local);
         for container in local.containers.values() {
             let assigned = local.assignments.tasks.get(&container.task);
             let Some(assigned) = assigned.filter(|assigned| has_data(assigned)) else {
@@ -69,9 +73,9 @@ impl MountGuard {
                     .find(|conflict| conflict.blocks)
                     .map(|conflict| conflict.wait_message());
                 let message = wait.or(failure).or_else(|| is_stale.then(String::new));
-                local
-                    .held_back
-                    .extend(message.map(|message| (container.task, message)));
+                if let Some(message) = message {
+                    local.held_back.entry(container.task).or_insert(message);
+                }
             } else if container.state == ContainerState::Running {
                 is_due |= age_ms > WARNING_AGE_MS;
                 if let Some(record) = record.filter(|record| record.warning.is_empty()) {
@@ -86,6 +90,52 @@ impl MountGuard {
         self.is_fetching |= is_due;
         should_fetch
     }
+}
+
+/// Returns the tasks of new services whose data a service of the same name in another stack writes to, each with a message.
+fn twins(local: &LocalState) -> BTreeMap<TaskId, String> {
+    let tasks = || {
+        local
+            .assignments
+            .tasks
+            .values()
+            .filter(|task| task.desired.wants_to_run())
+    };
+    let waiting = tasks().filter(|new| new.kept_data.is_first_use).filter_map(|new| {
+        let is_twin = |other: &&Arc<AssignedTask>| {
+            // Of two new services, the earlier one runs.
+            other.stack != new.stack
+                && short_name(other) == short_name(new)
+                && (!other.kept_data.is_first_use || other.service < new.service)
+        };
+        tasks().filter(is_twin).find_map(|other| {
+            let data = written_data(new).find(|data| written_data(other).any(|own| own == *data))?;
+            let name = &other.service_name;
+            let message =
+                format!("waiting for {data}: service {name} writes to it; give this stack its own data, or stop that service");
+            Some((new.task, message))
+        })
+    });
+    waiting.collect()
+}
+
+/// Returns the name of a task's service within its stack.
+fn short_name(task: &AssignedTask) -> &str {
+    let name = task
+        .stack
+        .as_ref()
+        .and_then(|stack| task.service_name.strip_prefix(stack)?.strip_prefix('_'));
+    name.unwrap_or(&task.service_name)
+}
+
+fn written_data(task: &AssignedTask) -> impl Iterator<Item = &str> {
+    let sources = task
+        .template
+        .container
+        .mounts
+        .iter()
+        .filter_map(Mount::written_data);
+    sources.filter(|source| !source.contains("{{"))
 }
 
 /// Data of a task that another container writes to.

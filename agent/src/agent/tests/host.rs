@@ -87,6 +87,26 @@ async fn task_waits_while_its_predecessor_outside_the_cluster_writes_to_its_data
 }
 
 #[tokio::test]
+async fn new_service_waits_for_its_namesake_in_another_stack() {
+    let mut node = TestNode::new();
+    let live = with_volume(1);
+    let in_preview = |number, name: &str| {
+        let mut task = with_volume(number);
+        (task.stack, task.service_name) = (Some("preview".to_owned()), format!("preview_{name}"));
+        task.kept_data.is_first_use = true;
+        task
+    };
+    node.assign(vec![live, in_preview(2, "web"), in_preview(3, "backup")]);
+    node.until_message(2, "waiting for data: service stack_web writes to it")
+        .await;
+    node.until_state(3, TaskState::Running).await;
+    node.assign(vec![in_preview(2, "web")]);
+    node.handle
+        .send(crate::handle::ManagerCommand::Remove(task_id(1)));
+    node.until_state(2, TaskState::Running).await;
+}
+
+#[tokio::test]
 async fn any_other_writer_only_warns_a_replacement() {
     let mut node = TestNode::new();
     let other = ForeignContainer {

@@ -58,6 +58,6 @@ pub(super) fn kept_data(state: &State, task: &Task) -> Option<KeptData> {
         mounts,
         is_first_use: service.good_revision.is_none()
             && !settings.mode.is_job()
-            && exclusive_volume(data.template).is_some(),
+            && (exclusive_volume(data.template).is_some() || data.binds().any(|(mount, _)| !mount.read_only)),
     })
 }
