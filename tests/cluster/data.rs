@@ -8,7 +8,7 @@ use shoal_tests::cluster::Cluster;
 use shoal_tests::stacks::copy_stack;
 
 use crate::deploys;
-use crate::exit_code::{SUCCESS, TIMED_OUT, assert_exit};
+use crate::exit_code::{SUCCESS, TIMED_OUT, USAGE, assert_exit};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -51,7 +51,7 @@ fn every_kind_of_data_survives_the_life_of_a_stack() -> Result<()> {
         written: Vec::new(),
     };
     deploys::write(&cluster, "notes", STACK)?;
-    shell("chmod 644 db_password.txt; mkdir data; echo photo >data/old; V=1 deploy")?;
+    shell("chmod 644 db_password.txt; mkdir data; echo photo >data/old; V=1 shoal up --resolve-image never")?;
     assert!(
         cluster
             .ok("volume ls -q -f service=notes_web")?
@@ -84,7 +84,16 @@ fn every_kind_of_data_survives_the_life_of_a_stack() -> Result<()> {
     cluster.bed.on_all(Host::reboot_cleanly)?;
     rows.check_and_add("reboot")?;
 
-    shell("export V=2; shoal down && deploy")?;
+    // Under Compose, `./data` would follow a renamed directory.
+    let renamed =
+        "export V=2; shoal down && mv ../notes ../memos && cd ../memos && shoal up --resolve-image never";
+    assert_exit(
+        &deploys::run(&cluster, "notes", renamed)?,
+        USAGE,
+        &["add `-p notes`"],
+    );
+    cluster.bed.host(1).sh("mv memos notes")?;
+    shell("V=2 deploy")?;
     rows.check_and_add("down")?;
     assert_eq!(cluster.ok("exec notes_web cat /data/old")?, "photo");
     assert_eq!(cluster.bed.host(1).sh("ls notes/data")?, "old");

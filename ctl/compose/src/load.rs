@@ -95,6 +95,8 @@ pub struct LoadedStack {
     pub stack: String,
     /// The name that the stack would have without an override: `name:` from the files, or the directory name.
     pub default_name: String,
+    /// Whether only the directory gives the stack its name.
+    pub is_named_after_directory: bool,
     /// The merged YAML tree, including inactive services.
     pub tree: Node,
     /// The base directory for the relative paths in `tree`.
@@ -203,6 +205,7 @@ fn load_into(options: &LoadOptions, report: &mut LoadReport) -> Option<LoadedSta
         tree,
         variables,
         default_name,
+        is_named_after_directory,
     } = merge_project(options, &inputs, &mut state);
     let ProjectInputs { base, env_files, .. } = inputs;
     let scopes = state.scopes;
@@ -251,6 +254,7 @@ fn load_into(options: &LoadOptions, report: &mut LoadReport) -> Option<LoadedSta
         model,
         stack,
         default_name,
+        is_named_after_directory,
         tree,
         project_dir: base,
         env_files: env_files.iter().map(|path| path.display().to_string()).collect(),
@@ -391,6 +395,7 @@ struct MergedProject {
     /// The project's variables, including `COMPOSE_PROJECT_NAME`.
     variables: Rc<Variables>,
     default_name: String,
+    is_named_after_directory: bool,
 }
 
 /// Parses and merges the files. The stack name is determined first, because interpolation may refer to it.
@@ -398,7 +403,9 @@ fn merge_project(options: &LoadOptions, inputs: &ProjectInputs, state: &mut Load
     let mut variables = inputs.variables.clone();
     let documents = project::parse_files(state, &inputs.files);
     let default_name = inputs.default_name(&documents);
-    let name = explicit_name(options, &variables).unwrap_or_else(|| default_name.clone());
+    let name = explicit_name(options, &variables);
+    let is_named_after_directory = name.is_none() && project::name(&documents, &variables).is_none();
+    let name = name.unwrap_or_else(|| default_name.clone());
     variables.insert(PROJECT_NAME_VAR.to_owned(), name);
     let project = Project {
         dir: inputs.base.clone(),
@@ -417,6 +424,7 @@ fn merge_project(options: &LoadOptions, inputs: &ProjectInputs, state: &mut Load
         tree: project::expand_and_merge(state, &project, documents),
         variables: project.variables,
         default_name,
+        is_named_after_directory,
     }
 }
 

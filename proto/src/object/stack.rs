@@ -24,6 +24,8 @@ pub const IMAGE_LABEL: &str = "com.docker.stack.image";
 pub const LOCAL_PATH_LABEL: &str = "io.shoal.path";
 /// The label with the fingerprint of the local files that filled such a volume.
 pub const FILLED_FROM_LABEL: &str = "io.shoal.filled-from";
+/// The label that identifies the directory after which such a volume's stack was named, even once that is renamed.
+pub const PROJECT_DIRECTORY_LABEL: &str = "io.shoal.project-directory";
 
 /// The desired contents of a stack. Objects refer to each other by name, and the manager resolves the names
 /// to IDs.

@@ -22,7 +22,7 @@ use shoal_compose::model::local::DataVolume;
 use shoal_compose::{ConvertedStack, Findings, LoadedStack};
 use shoal_proto::object::registry::registry_of;
 use shoal_proto::object::service::{ServiceSpec, TaskTemplate};
-use shoal_proto::object::stack::{FILLED_FROM_LABEL, LOCAL_PATH_LABEL};
+use shoal_proto::object::stack::{FILLED_FROM_LABEL, LOCAL_PATH_LABEL, PROJECT_DIRECTORY_LABEL};
 use shoal_proto::spec::container::{Mount, MountKind};
 use shoal_text::escape;
 
@@ -34,6 +34,8 @@ use crate::command::warn;
 #[derive(Default)]
 pub(super) struct LocalData {
     stack: String,
+    /// The identity of the project's directory, if the stack is named after it.
+    directory: Option<String>,
     deployed: DeployedPaths,
     listed: VolumeList,
     /// The templates of the stack's current services, by name.
@@ -65,6 +67,7 @@ impl LocalData {
             return Ok(data);
         }
         data.stack.clone_from(&loaded.stack);
+        data.directory = tree::identity(&loaded.project_dir).filter(|_| loaded.is_named_after_directory);
         data.listed = cluster.volumes(Vec::new(), VolumeSizes::Skip).await?;
         for ServiceRow { service, .. } in before {
             let revision = cluster.service(&service.id.text()).await?.revision;
@@ -144,6 +147,7 @@ impl LocalData {
         }
         self.findings = findings;
         let mut settled = shoal_compose::convert(&model, &loaded.stack);
+        (settled.spec.services.iter_mut()).for_each(|service| self.label_directory(service));
         self.services.clone_from(&settled.spec.services);
         options.select.apply(&mut settled)?;
         for (new, old) in settled.spec.services.iter_mut().zip(&converted.spec.services) {
@@ -157,6 +161,33 @@ impl LocalData {
             .retain(|volume| mounts_of(&settled.spec.services, &volume.name).next().is_some());
         *converted = settled;
         Ok(())
+    }
+
+    /// Names the project's directory in the labels of a service's volumes. A volume in use keeps its labels, so that a
+    /// deploy from another checkout restarts nothing.
+    fn label_directory(&self, service: &mut ServiceSpec) {
+        let running = || {
+            self.running
+                .values()
+                .flat_map(|template| &template.container.mounts)
+        };
+        for mount in &mut service.template.container.mounts {
+            let MountKind::Volume { name, labels, .. } = &mut mount.kind else {
+                continue;
+            };
+            let earlier = running().find_map(|old| match &old.kind {
+                MountKind::Volume {
+                    name: old, labels, ..
+                } if old == name => Some(labels),
+                _ => None,
+            });
+            let directory = earlier.map_or(self.directory.as_ref(), |labels| {
+                labels.get(PROJECT_DIRECTORY_LABEL)
+            });
+            if let Some(directory) = directory.filter(|_| labels.contains_key(LOCAL_PATH_LABEL)) {
+                labels.insert(PROJECT_DIRECTORY_LABEL.to_owned(), directory.clone());
+            }
+        }
     }
 
     /// Returns the copies of a volume that its services may use.

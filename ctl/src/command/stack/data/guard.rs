@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use shoal_compose::model::local::DataVolume;
-use shoal_proto::object::stack::{FILLED_FROM_LABEL, LOCAL_PATH_LABEL};
+use shoal_proto::object::stack::{FILLED_FROM_LABEL, LOCAL_PATH_LABEL, PROJECT_DIRECTORY_LABEL};
 use shoal_proto::spec::container::{Mount, MountKind};
 use tokio::process::Command;
 
@@ -18,6 +18,7 @@ const DOCKER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Fails if the data of a new volume's path is somewhere in the cluster.
 pub(super) fn check_cluster(data: &LocalData, volume: &DataVolume) -> Result<(), String> {
     check_host_paths(data, volume)?;
+    check_renamed(data, volume)?;
     let (stack, DataVolume { name, path, .. }) = (&data.stack, volume);
     // The project's directory on the node is unknown, so only the end of a path can be compared.
     let end = PathBuf::from_iter(
@@ -72,6 +73,23 @@ pub(super) fn check_cluster(data: &LocalData, volume: &DataVolume) -> Result<(),
         }
     }
     Ok(())
+}
+
+/// Fails if the project's directory has given its data to a stack of another name, as before it was renamed.
+fn check_renamed(data: &LocalData, DataVolume { path, .. }: &DataVolume) -> Result<(), String> {
+    let Some(directory) = data.directory.as_ref().filter(|_| data.running.is_empty()) else {
+        return Ok(());
+    };
+    let earlier = data.listed.rows.iter().find(|row| {
+        label(row, PROJECT_DIRECTORY_LABEL) == Some(directory) && label(row, LOCAL_PATH_LABEL) == Some(path)
+    });
+    earlier.map_or(Ok(()), |row| {
+        Err(format!(
+            "the live data of this directory's {path} is in volume {}: add `-p {}` to go on with that stack, or `-p {}` to \
+             start another without that data",
+            row.name, row.stack, data.stack
+        ))
+    })
 }
 
 /// Fails if the volume would replace a host path that a service writes to, as it does after `shoal migrate`.

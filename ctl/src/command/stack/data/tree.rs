@@ -182,6 +182,17 @@ pub(super) fn from_label(label: Option<&String>) -> (Option<&str>, Access) {
     )
 }
 
+/// Returns a directory's inode and time of birth, if its file system has both. An inode alone may be reused.
+pub(super) fn identity(directory: &Path) -> Option<String> {
+    let metadata = directory.metadata().ok()?;
+    let born = metadata
+        .created()
+        .ok()?
+        .duration_since(std::time::UNIX_EPOCH)
+        .ok()?;
+    Some(format!("{}/{}", metadata.ino(), born.as_nanos()))
+}
+
 pub(super) fn hash(name: &Path, value: &[u8]) -> u64 {
     let digest = Digest::of(&[name.as_os_str().as_bytes(), Digest::of(value).as_bytes()].concat());
     digest
