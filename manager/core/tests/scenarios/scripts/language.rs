@@ -293,8 +293,12 @@ impl Scenario {
     }
 
     fn create(&mut self, name: &str, rest: &[&str]) {
-        self.world
-            .operator(|request| revise::create(request, parse_spec(name, rest), None));
+        self.world.operator(|request| {
+            let planned =
+                revise::create(request, parse_spec(name, rest), None).map_err(|error| error.to_string())?;
+            hidden_data::check(request.state, &planned.transaction).map_err(|error| error.message)?;
+            Ok::<_, String>(planned)
+        });
     }
 
     fn update(&mut self, name: &str, rest: &[&str]) {
