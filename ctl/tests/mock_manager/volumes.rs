@@ -10,8 +10,9 @@ use super::*;
 
 fn recorded(name: &str, service: &str, path: &str, storage: Storage) -> wire::VolumeRow {
     let at = Timestamp::from_ms(7);
+    let (stack, _) = service.rsplit_once('_').unwrap_or_default();
     let volume = Volume {
-        origin: Some(DataOrigin::new(("", service), 1, path, storage)),
+        origin: Some(DataOrigin::new((stack, service), 1, path, storage)),
         ..Volume::new(
             VolumeId::new(at, 1),
             name,
@@ -23,6 +24,7 @@ fn recorded(name: &str, service: &str, path: &str, storage: Storage) -> wire::Vo
         name: name.to_owned(),
         hostname: "h1".to_owned(),
         answered: true,
+        stack_name: stack.to_owned(),
         known: Some((&volume).into()),
         ..Default::default()
     }

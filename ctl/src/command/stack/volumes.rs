@@ -1,8 +1,6 @@
 //! Volume handling for `stack rm`. Volumes are kept and listed by default, and deleted with `--volumes` after
 //! confirmation.
 
-use std::collections::BTreeMap;
-
 use shoal_client::api::volume::{VolumeRow, VolumeSizes};
 use shoal_client::api::{ClusterClient, NotFound};
 use shoal_client::exit::{Exit, ExitError};
@@ -18,8 +16,6 @@ use crate::command::warn;
 pub(super) struct StackVolumes {
     /// The names of the stacks.
     stacks: Vec<String>,
-    /// The stack of each of their services, by the service's name.
-    owners: BTreeMap<String, String>,
     /// The volumes that the stacks created, and their host paths. Only these may be removed.
     owned: Vec<VolumeRow>,
     /// Volumes that always stay: `external` ones, those that Swarm or Compose left, and those of relative paths, whose
@@ -35,21 +31,9 @@ impl StackVolumes {
         stacks: &[String],
         services: &[String],
     ) -> anyhow::Result<Self> {
-        let mut owners = BTreeMap::new();
-        for stack in stacks {
-            let rows = cluster.services(vec![format!("stack={stack}")]).await?;
-            owners.extend(rows.into_iter().map(|row| (row.service.name, stack.clone())));
-        }
-        let mut found = cluster.volumes(Vec::new(), VolumeSizes::Skip).await?;
+        let found = cluster.volumes(Vec::new(), VolumeSizes::Skip).await?;
         warn_unresponsive_nodes(&found);
-        found
-            .rows
-            .iter_mut()
-            .for_each(|row| set_stack(row, stacks, &owners));
-        Ok(Self {
-            owners,
-            ..Self::classify(found.rows, stacks, services)
-        })
+        Ok(Self::classify(found.rows, stacks, services))
     }
 
     /// Lists the volumes again once the tasks have ended. An untouched anonymous volume has gone with its task, and one
@@ -64,8 +48,7 @@ impl StackVolumes {
         found
             .rows
             .retain(|row| row.origin().is_some() && !self.external.iter().any(|old| is_same(old, row)));
-        for mut row in found.rows {
-            set_stack(&mut row, &self.stacks, &self.owners);
+        for row in found.rows {
             if self.stacks.contains(&row.stack) {
                 self.owned.retain(|old| !is_same(old, &row));
                 self.owned.push(row);
@@ -178,21 +161,6 @@ impl StackVolumes {
             format!("failed to remove some volumes: {}", failed.join("; ")),
         ))
     }
-}
-
-/// Sets the stack of a record that no label assigns to one. The start of a service's name is not enough, because
-/// `shop_old_db` may belong to the stack `shop_old`.
-fn set_stack(row: &mut VolumeRow, stacks: &[String], owners: &BTreeMap<String, String>) {
-    let Some(origin) = row.origin().filter(|_| row.stack.is_empty()) else {
-        return;
-    };
-    let is_owner =
-        |stack: &&String| row.name == format!("{stack}:{}", origin.path) && origin.service != **stack;
-    let stack = match row.host_path() {
-        Some(_) => stacks.iter().find(is_owner),
-        None => owners.get(&origin.service),
-    };
-    row.stack = stack.cloned().unwrap_or_default();
 }
 
 #[cfg(test)]
