@@ -53,7 +53,8 @@ fn bad_releases_of_a_service_with_uploads(host: &Host) -> Result<()> {
     };
     deploy("httpd -f -p 8000 -h /www")?.ok()?;
     // The second version passes its check once, and the Engine notices only after the monitor period that it is broken.
-    let fading = "httpd -p 8000 -h /www; until [ -e /tmp/checked ]; do sleep 0.1; done; rm /www/*; sleep 1d";
+    let fading =
+        "httpd -p 8000 -h /www; until [ -e /tmp/checked ]; do sleep 0.1; done; rm -r /www/*; sleep 1d";
     for broken in ["exit 1", fading] {
         assert_exit(&deploy(broken)?, ROLLED_BACK, &["uploads_web was rolled back"]);
         host.sh("curl -fsS 127.0.0.1:8002")?;

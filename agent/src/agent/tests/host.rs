@@ -100,9 +100,9 @@ async fn new_service_waits_for_its_namesake_in_another_stack() {
     node.until_message(2, "waiting for data: service stack_web writes to it")
         .await;
     node.until_state(3, TaskState::Running).await;
-    node.assign(vec![in_preview(2, "web")]);
-    node.handle
-        .send(crate::handle::ManagerCommand::Remove(task_id(1)));
+    let mut stopped = with_volume(1);
+    stopped.desired = DesiredState::Shutdown;
+    node.assign(vec![stopped, in_preview(2, "web")]);
     node.until_state(2, TaskState::Running).await;
 }
 
