@@ -7,7 +7,9 @@ use shoal_proto::object::data::DataOrigin;
 use shoal_proto::object::volume::{CopyProblem, FoundCopy, Volume};
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire::{self, restore_volume_up as up};
-pub use shoal_proto::wire::{BackupVolumeRequest, MoveVolumesRequest, RestoreVolumeStart, UseVolumesRequest};
+pub use shoal_proto::wire::{
+    BackupVolumeRequest, MoveVolumesRequest, RestoreVolumeStart, UseVolumesRequest, VolumeGroup,
+};
 
 use super::types::decode;
 use super::{ClusterClient, status_to_error};

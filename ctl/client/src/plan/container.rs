@@ -8,6 +8,7 @@
 //! item under a key that identifies it in both specs.
 
 use shoal_proto::id::VersionId;
+use shoal_proto::object::stack::PROJECT_DIRECTORY_LABEL;
 use shoal_proto::spec::container::{BindRecursion, ContainerSpec, FileTarget, HealthCheck, Mount, MountKind};
 use shoal_proto::spec::engine::DeviceRate;
 use shoal_proto::spec::hook::Hook;
@@ -201,7 +202,8 @@ fn format_mount(mount: &Mount) -> String {
             parts.extend(labelled("driver ", driver));
             parts.extend(labelled("subpath ", subpath));
             for (label, map) in [("option", driver_options), ("label", labels)] {
-                parts.extend(map.iter().map(|(key, value)| format!("{label} {key}={value}")));
+                let shown = map.iter().filter(|(key, _)| *key != PROJECT_DIRECTORY_LABEL);
+                parts.extend(shown.map(|(key, value)| format!("{label} {key}={value}")));
             }
             parts.extend(no_copy.then(|| "nocopy".to_owned()));
         }

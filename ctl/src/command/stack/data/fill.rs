@@ -8,7 +8,7 @@ use std::io::BufWriter;
 
 use anyhow::Context as _;
 use futures::StreamExt as _;
-use shoal_client::api::volume::RestoreVolumeStart;
+use shoal_client::api::volume::{RestoreVolumeStart, VolumeGroup};
 use shoal_client::api::{ClusterClient, DeployOptions};
 use shoal_client::exit::usage_error;
 use shoal_compose::model::local::{DataVolume, PathKind};
@@ -17,7 +17,6 @@ use shoal_proto::object::node::Node;
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::object::stack::FILLED_FROM_LABEL;
 use shoal_proto::spec::container::MountKind;
-use shoal_proto::wire::VolumeGroup;
 use shoal_text::values::format_bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

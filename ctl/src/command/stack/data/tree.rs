@@ -184,7 +184,8 @@ pub(super) fn from_label(label: Option<&String>) -> (Option<&str>, Access) {
 
 /// Returns a directory's inode and time of birth, if its file system has both. An inode alone may be reused.
 pub(super) fn identity(directory: &Path) -> Option<String> {
-    let metadata = directory.metadata().ok()?;
+    // The path of the working directory is empty.
+    let metadata = directory.join(".").metadata().ok()?;
     let born = metadata
         .created()
         .ok()?
