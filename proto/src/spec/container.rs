@@ -7,6 +7,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ConfigId, SecretId, VersionId};
+use crate::object::stack::LOCAL_PATH_LABEL;
 use crate::spec::engine::EngineOptions;
 use crate::spec::hook::Hooks;
 
@@ -260,6 +261,11 @@ impl Mount {
     pub fn written_data(&self) -> Option<&str> {
         let volume = self.volume().filter(|_| !self.read_only);
         volume.or_else(|| self.data_path()?.to_str())
+    }
+
+    /// Returns whether this is a volume that takes the place of a relative path in a Compose file.
+    pub fn replaces_local_path(&self) -> bool {
+        matches!(&self.kind, MountKind::Volume { labels, .. } if labels.contains_key(LOCAL_PATH_LABEL))
     }
 
     /// Returns whether the mount is writable, and may be the same storage on several nodes.

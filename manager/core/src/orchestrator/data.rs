@@ -20,12 +20,16 @@ use shoal_proto::object::data::{DataMount, DataOrigin, Storage};
 use shoal_proto::object::service::{Service, SlotKey};
 use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::volume::{CopyRecord, CopyStage, Volume};
+use shoal_proto::time::Timestamp;
 
 use super::slot::SlotTasks;
 use crate::draft::Draft;
 use crate::scheduler::data::{TaskData, named_volumes};
 use crate::state::predicates::{could_not_start, has_started, is_unfinished, origin_names};
 use crate::state::{ObjectKey, State};
+
+/// The longest time from a task's first write to an anonymous volume until the report of it.
+const WRITE_REPORT_LAG_MS: u64 = 90_000;
 
 /// Updates the records from the service's `tasks`, which are sorted by slot. Returns whether the place of any data has
 /// changed. The rest of the service must then wait for the next step, which sees that.
@@ -62,7 +66,8 @@ pub(super) fn update_records(draft: &mut Draft<'_>, service: &Service, tasks: &[
         if let Some(run) = latest_run {
             run.mark_used(draft);
         }
-        has_moved |= latest_run.is_some_and(|run| is_settled && run.adopt(draft))
+        has_moved |= latest_run
+            .is_some_and(|run| (is_settled || run.has_just_run_alone(draft.now)) && run.adopt(draft))
             || latest.is_some_and(|latest| latest.release(draft));
     }
     has_moved
@@ -213,10 +218,28 @@ impl<'a> PlacedTask<'a> {
         }
     }
 
+    /// Returns whether the task was the only replica until a scale-up, which the report of its first write may lag behind.
+    fn has_just_run_alone(self, now: Timestamp) -> bool {
+        let (settings, plan) = (&self.service.settings, &self.task.plan);
+        let scaled_at = self.service.settings_changed_at.get("replicas").copied();
+        let Some(at) = scaled_at.filter(|at| now.ms_since(*at) <= WRITE_REPORT_LAG_MS) else {
+            return false;
+        };
+        let tasks = self.data.state.tasks_of_service(self.service.id);
+        let mut earlier = tasks
+            .filter(|task| task.meta.created_at < at && task.plan.stop_since.is_none_or(|end| end >= at));
+        settings.release.is_none()
+            && !settings.mode.is_job()
+            && self.task.meta.created_at < at
+            && plan.desired.wants_to_run()
+            && earlier.all(|task| task.plan.slot == plan.slot)
+    }
+
     /// Returns the record for a written anonymous volume, unless it has one or goes with its task.
     fn anonymous_record(self, draft: &mut Draft<'_>, mount: &DataMount) -> Option<Volume> {
         let settings = &self.service.settings;
-        if !settings.keeps_anonymous_volumes() || settings.data_scope(&mount.destination).is_some() {
+        let is_kept = settings.keeps_anonymous_volumes() || self.has_just_run_alone(draft.now);
+        if !is_kept || settings.data_scope(&mount.destination).is_some() {
             return None;
         }
         let names = origin_names(self.data.state, self.service);

@@ -368,8 +368,14 @@ fn usable_copies(
         .filter(|volume| volume.is_spare())
         .map(|volume| (volume.node, volume))
         .collect();
-    // Each slot has its own copy of a named volume, unless only other services own the copies in use.
-    let is_shared = state.volumes_named(name).any(|volume| volume.origin.is_some())
+    // Each slot has its own copy of a named volume, unless only other services own the copies in use. A relative
+    // directory is the same for all replicas.
+    let is_directory = state.template_of(task).is_some_and(|template| {
+        let mut mounts = template.container.mounts.iter();
+        mounts.any(|mount| mount.volume() == Some(name) && mount.replaces_local_path())
+    });
+    let is_shared = is_directory
+        || state.volumes_named(name).any(|volume| volume.origin.is_some())
         || (volumes.iter().any(|(_, owner)| *owner != service)
             && volumes
                 .iter()
@@ -393,7 +399,7 @@ fn usable_copies(
         return nodes;
     }
     let replicas = state.service(service).and_then(|it| it.settings.mode.scale());
-    if expanded != name || claimed.is_empty() || replicas <= Some(last_used.len() as u64) {
+    if is_directory || expanded != name || claimed.is_empty() || replicas <= Some(last_used.len() as u64) {
         return last_used;
     }
     // Further replicas take the spare copies, but never one that a later copy has replaced.

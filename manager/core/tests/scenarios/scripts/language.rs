@@ -23,6 +23,7 @@ use shoal_proto::object::service::{
     HostPort, Placement, Platform, Protocol, RestartCondition, SchedulingMode, Service, ServiceSpec, Slot,
     TaskTemplate,
 };
+use shoal_proto::object::stack::LOCAL_PATH_LABEL;
 use shoal_proto::object::task::{Fault, Task, TaskState};
 use shoal_proto::object::update::{FailureAction, RolloutAction, UpdateOrder, UpdatePolicy};
 use shoal_proto::object::volume::Volume;
@@ -707,6 +708,12 @@ fn apply_template_setting(template: &mut TaskTemplate, key: &str, value: &str) -
             read_only: false,
             kind: MountKind::volume(value),
         }),
+        "relative" => {
+            let last = template.container.mounts.last_mut();
+            if let Some(MountKind::Volume { labels, .. }) = last.map(|mount| &mut mount.kind) {
+                labels.insert(LOCAL_PATH_LABEL.to_owned(), value.to_owned());
+            }
+        }
         _ => return false,
     }
     true
