@@ -82,6 +82,24 @@ async fn deploy_warns_about_missing_bind_mount_paths() {
     fixture.manager.stop().await;
 }
 
+/// Returns a service of the stack `shop` that mounts `volumes`, with `change` applied.
+fn with_volumes(name: &str, volumes: &[&str], change: fn(&mut TaskTemplate)) -> wire::ServiceSpec {
+    let mut spec = ServiceSpec::try_from(web_with_volume("unused")).unwrap();
+    spec.name = format!("shop_{name}");
+    let mounts = volumes.iter().map(|volume| Mount {
+        destination: format!("/{volume}"),
+        ..ServiceSpec::try_from(web_with_volume(volume))
+            .unwrap()
+            .template
+            .container
+            .mounts
+            .remove(0)
+    });
+    spec.template.container.mounts = mounts.collect();
+    change(&mut spec.template);
+    wire::ServiceSpec::from(&spec)
+}
+
 #[tokio::test]
 async fn dry_run_ranks_the_nodes_for_volumes_that_belong_together() {
     let fixture = TestManager::init().await;
@@ -100,31 +118,15 @@ async fn dry_run_ranks_the_nodes_for_volumes_that_belong_together() {
         let new = Vec::from_iter(all.filter(|id| !ids.contains(id)));
         ids.extend(new);
     }
-    let service = |name: &str, volumes: &[&str], change: fn(&mut TaskTemplate)| {
-        let mut spec = ServiceSpec::try_from(web_with_volume("unused")).unwrap();
-        spec.name = format!("shop_{name}");
-        let mounts = volumes.iter().map(|volume| Mount {
-            destination: format!("/{volume}"),
-            ..ServiceSpec::try_from(web_with_volume(volume))
-                .unwrap()
-                .template
-                .container
-                .mounts
-                .remove(0)
-        });
-        spec.template.container.mounts = mounts.collect();
-        change(&mut spec.template);
-        wire::ServiceSpec::from(&spec)
-    };
     let services = vec![
-        service("db", &["rows"], |template| {
+        with_volumes("db", &["rows"], |template| {
             template
                 .placement
                 .constraints
                 .push("node.hostname!=host1".to_owned())
         }),
-        service("backup", &["rows", "files"], |_| {}),
-        service("app", &["files"], |template| {
+        with_volumes("backup", &["rows", "files"], |_| {}),
+        with_volumes("app", &["files"], |template| {
             let bind = wire::BindMount {
                 source: "/srv/a".to_owned(),
                 ..wire::BindMount::default()
