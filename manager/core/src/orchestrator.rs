@@ -183,6 +183,7 @@ fn reconcile_live(
         }
     }
     slots.set_keys(&desired_keys);
+    slots.values().for_each(|slot| data::unmark_staying(draft, slot));
     let plan = update::plan(draft, capacity, &scope, &slots);
     if !plan.service_changed {
         SlotReconciler::new(draft, &scope, &plan).reconcile_all(slots.values(), desired_slots.truncated);

@@ -86,6 +86,17 @@ pub(super) fn mark_one_of_several(draft: &mut Draft<'_>, slot_tasks: &SlotTasks<
     }
 }
 
+/// Clears the mark of a slot's running tasks after a scale-down that was undone in time.
+pub(super) fn unmark_staying(draft: &mut Draft<'_>, slot_tasks: &SlotTasks<'_>) {
+    let is_marked =
+        |task: &&Arc<Task>| task.plan.disowns_data && !task.plan.has_disowned_data() && is_unfinished(task);
+    for task in slot_tasks.live().filter(is_marked) {
+        if let Some(task) = draft.task_mut(task.id) {
+            task.plan.disowns_data = false;
+        }
+    }
+}
+
 /// Returns whether the task's process has existed, or may have.
 fn may_have_written(task: &Task) -> bool {
     has_started(task)
