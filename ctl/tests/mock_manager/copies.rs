@@ -2,8 +2,8 @@
 
 use shoal_proto::backup::Checksum;
 use shoal_proto::id::VolumeId;
-use shoal_proto::object::stack::LOCAL_PATH_LABEL;
 use shoal_proto::object::volume::Volume;
+use shoal_proto::spec::container::LOCAL_PATH_LABEL;
 use tempfile::TempDir;
 
 use super::backup::{assert_exit, received};

@@ -1,7 +1,8 @@
 //! Tests of a deploy whose file mounts a relative directory with data.
 
 use shoal_proto::object::node::{NodePlan, NodeState, NodeStatus};
-use shoal_proto::object::stack::{FILLED_FROM_LABEL, LOCAL_PATH_LABEL};
+use shoal_proto::object::stack::FILLED_FROM_LABEL;
+use shoal_proto::spec::container::LOCAL_PATH_LABEL;
 use tempfile::TempDir;
 
 use super::backup::assert_exit;

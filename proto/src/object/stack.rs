@@ -20,9 +20,7 @@ use crate::time::Timestamp;
 pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
 /// The service label that records the image name as written in the Compose file.
 pub const IMAGE_LABEL: &str = "com.docker.stack.image";
-/// The label of a volume that takes the place of a relative path in a Compose file. Its value is that path.
-pub const LOCAL_PATH_LABEL: &str = "io.shoal.path";
-/// The label with the fingerprint of the local files that filled such a volume.
+/// The label with the fingerprint of the local files that filled the volume of a relative path.
 pub const FILLED_FROM_LABEL: &str = "io.shoal.filled-from";
 /// The label that identifies the directory after which such a volume's stack was named, even once that is renamed.
 pub const PROJECT_DIRECTORY_LABEL: &str = "io.shoal.project-directory";

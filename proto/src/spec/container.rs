@@ -7,9 +7,11 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ConfigId, SecretId, VersionId};
-use crate::object::stack::LOCAL_PATH_LABEL;
 use crate::spec::engine::EngineOptions;
 use crate::spec::hook::Hooks;
+
+/// The label of a volume that takes the place of a relative path in a Compose file. Its value is that path.
+pub const LOCAL_PATH_LABEL: &str = "io.shoal.path";
 
 /// The stop grace period of a spec that sets none.
 pub const DEFAULT_STOP_GRACE_MS: u64 = 10_000;

@@ -16,8 +16,7 @@ mod ship;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use shoal_proto::object::stack::LOCAL_PATH_LABEL;
-use shoal_proto::spec::container::MountKind;
+use shoal_proto::spec::container::{LOCAL_PATH_LABEL, MountKind};
 
 use super::file::FileCache;
 use crate::finding::Findings;

@@ -22,8 +22,8 @@ use shoal_compose::model::local::DataVolume;
 use shoal_compose::{ConvertedStack, Findings, LoadedStack};
 use shoal_proto::object::registry::registry_of;
 use shoal_proto::object::service::{ServiceSpec, TaskTemplate};
-use shoal_proto::object::stack::{FILLED_FROM_LABEL, LOCAL_PATH_LABEL, PROJECT_DIRECTORY_LABEL};
-use shoal_proto::spec::container::{Mount, MountKind};
+use shoal_proto::object::stack::{FILLED_FROM_LABEL, PROJECT_DIRECTORY_LABEL};
+use shoal_proto::spec::container::{LOCAL_PATH_LABEL, Mount, MountKind};
 use shoal_text::escape;
 
 pub(super) use self::fill::{fill, preview};

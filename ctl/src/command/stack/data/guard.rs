@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use shoal_compose::model::local::DataVolume;
-use shoal_proto::object::stack::{FILLED_FROM_LABEL, LOCAL_PATH_LABEL, PROJECT_DIRECTORY_LABEL};
-use shoal_proto::spec::container::{Mount, MountKind};
+use shoal_proto::object::stack::{FILLED_FROM_LABEL, PROJECT_DIRECTORY_LABEL};
+use shoal_proto::spec::container::{LOCAL_PATH_LABEL, Mount, MountKind};
 use tokio::process::Command;
 
 use super::{LocalData, NewVolume, label, mounts_of};

@@ -23,11 +23,10 @@ use shoal_proto::object::service::{
     HostPort, Placement, Platform, Protocol, RestartCondition, SchedulingMode, Service, ServiceSpec, Slot,
     TaskTemplate,
 };
-use shoal_proto::object::stack::LOCAL_PATH_LABEL;
 use shoal_proto::object::task::{Fault, Task, TaskState};
 use shoal_proto::object::update::{FailureAction, RolloutAction, UpdateOrder, UpdatePolicy};
 use shoal_proto::object::volume::Volume;
-use shoal_proto::spec::container::{HealthCheck, LogDriver, Mount, MountKind};
+use shoal_proto::spec::container::{HealthCheck, LOCAL_PATH_LABEL, LogDriver, Mount, MountKind};
 use shoal_proto::spec::dependency::{Condition, Dependency};
 use shoal_proto::spec::resources::Resources;
 
