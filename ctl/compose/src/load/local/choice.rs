@@ -12,7 +12,7 @@ use crate::model::local::{PathKind, is_placeholder};
 use crate::model::{Mount, MountSource};
 
 /// The last components of the paths at which applications keep data.
-const DATA_TARGETS: &[&str] = &[
+const DATA_NAMES: &[&str] = &[
     "data",
     "data/db",
     "data/configdb",
@@ -99,9 +99,13 @@ fn is_missing(path: &Path) -> bool {
         .is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
+fn has_data_name(path: &Path) -> bool {
+    DATA_NAMES.iter().any(|end| path.ends_with(end))
+}
+
 fn is_data_target(target: &str) -> bool {
     let target = Path::new(target);
-    DATA_TARGETS.iter().any(|end| target.ends_with(end))
+    has_data_name(target)
         || DATA_PARENTS
             .iter()
             .any(|parent| target.parent() == Some(Path::new(parent)))
@@ -165,6 +169,9 @@ impl PathResolver<'_> {
         }
         if let Some(mount) = writers.iter().find(|mount| is_data_target(&mount.target)) {
             return Some(format!("is mounted at {}, a usual place for data", mount.target));
+        }
+        if has_data_name(&first.local.location) {
+            return Some("has a usual name for data".to_owned());
         }
         match self.load(first) {
             Err(reason) => Some(reason),
