@@ -97,6 +97,17 @@ fn every_kind_of_data_survives_the_life_of_a_stack() -> Result<()> {
     rows.check_and_add("down")?;
     assert_eq!(cluster.ok("exec notes_web cat /data/old")?, "photo");
     assert_eq!(cluster.bed.host(1).sh("ls notes/data")?, "old");
+    second_copy_of_the_stack_takes_turns_on_the_host_path(&cluster)
+}
+
+fn second_copy_of_the_stack_takes_turns_on_the_host_path(cluster: &Cluster) -> Result<()> {
+    let deploy = "V=2 shoal stack deploy --resolve-image never --only media --timeout 10s copy";
+    let output = deploys::run(cluster, "notes", deploy)?;
+    assert_exit(&output, TIMED_OUT, &["service notes_media writes to it"]);
+    cluster.ok("stack stop notes media")?;
+    cluster.wait_running("copy_media", 1, TIMEOUT)?;
+    let output = cluster.shoal("stack start --timeout 10s notes media")?;
+    assert_exit(&output, TIMED_OUT, &["service copy_media writes to it"]);
     Ok(())
 }
 

@@ -5,7 +5,7 @@
 //! | one of the task's volumes | a Swarm task, or in the Compose project named like the task's stack | waits |
 //! | a local volume that a new service writes to | anything | waits |
 //! | a host path that the task writes to | the same service, under Swarm or Compose | waits |
-//! | either, and the service is new | the same service of another stack, as when a file is deployed twice | waits |
+//! | either, and the service is new or was stopped | the same service of another stack, as when a file is deployed twice | waits |
 //! | either | anything else outside the cluster | runs, with a warning |
 //!
 //! A task with such mounts starts only on a fresh list of the host's containers. The code is pure: it tells the
@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use shoal_proto::id::TaskId;
-use shoal_proto::object::task::DesiredState;
+use shoal_proto::object::task::{DesiredState, TaskState};
 use shoal_proto::spec::container::Mount;
 use shoal_proto::time::Timestamp;
 
@@ -50,7 +50,7 @@ impl MountGuard {
         let list = self.latest.as_ref().map(|(_, list)| list);
         let foreign = list.and_then(|list| list.as_deref().ok()).unwrap_or_default();
         let mut is_due = false;
-        local.held_back = twins(local);
+        local.held_back = namesakes(local);
         for container in local.containers.values() {
             let assigned = local.assignments.tasks.get(&container.task);
             let Some(assigned) = assigned.filter(|assigned| has_data(assigned)) else {
@@ -92,27 +92,30 @@ impl MountGuard {
     }
 }
 
-/// Returns the tasks of new services whose data a service of the same name in another stack writes to, each with a message.
-fn twins(local: &LocalState) -> BTreeMap<TaskId, String> {
-    let tasks = || {
-        local
-            .assignments
-            .tasks
-            .values()
-            .filter(|task| task.desired.wants_to_run())
+/// Returns the tasks that wait because a service of the same name in another stack writes to their data, each with a message.
+fn namesakes(local: &LocalState) -> BTreeMap<TaskId, String> {
+    let state = |task: &AssignedTask| local.records.get(&task.task).map(|record| record.status.state);
+    let has_started = |task: &AssignedTask| state(task) >= Some(TaskState::Starting);
+    let yields = |task: &AssignedTask| task.kept_data.yields_to_namesake && !has_started(task);
+    let may_write = |task: &&Arc<AssignedTask>| match has_started(task) {
+        true => state(task).is_some_and(|state| !state.is_terminal()),
+        false => task.desired.wants_to_run(),
     };
-    let waiting = tasks().filter(|new| new.kept_data.is_first_use).filter_map(|new| {
-        let is_twin = |other: &&Arc<AssignedTask>| {
-            // Of two new services, the earlier one runs.
+    let tasks = || local.assignments.tasks.values().filter(may_write);
+    let waiting = tasks().filter(|new| yields(new)).filter_map(|new| {
+        // If both would yield, the earlier service runs.
+        let is_rival = |other: &&Arc<AssignedTask>| {
             other.stack != new.stack
                 && short_name(other) == short_name(new)
-                && (!other.kept_data.is_first_use || other.service < new.service)
+                && (!yields(other) || other.service < new.service)
         };
-        tasks().filter(is_twin).find_map(|other| {
+        tasks().filter(is_rival).find_map(|other| {
             let data = written_data(new).find(|data| written_data(other).any(|own| own == *data))?;
-            let name = &other.service_name;
-            let message =
-                format!("waiting for {data}: service {name} writes to it; give this stack its own data, or stop that service");
+            let message = format!(
+                "waiting for {data}: service {} writes to it; give this stack its own data, stop that service, or set \
+                 update_config.order to start-first if both may write",
+                other.service_name
+            );
             Some((new.task, message))
         })
     });

@@ -83,4 +83,6 @@ pub struct KeptData {
     pub mounts: Vec<DataMount>,
     /// Whether the service has yet to run well, so that any other writer to its local volumes keeps the task waiting.
     pub is_first_use: bool,
+    /// Whether the task waits while a service of the same name in another stack writes to its data. A replacement does not.
+    pub yields_to_namesake: bool,
 }

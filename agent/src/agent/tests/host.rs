@@ -87,13 +87,13 @@ async fn task_waits_while_its_predecessor_outside_the_cluster_writes_to_its_data
 }
 
 #[tokio::test]
-async fn new_service_waits_for_its_namesake_in_another_stack() {
+async fn new_or_stopped_service_waits_for_its_namesake_in_another_stack() {
     let mut node = TestNode::new();
     let live = with_volume(1);
     let in_preview = |number, name: &str| {
         let mut task = with_volume(number);
         (task.stack, task.service_name) = (Some("preview".to_owned()), format!("preview_{name}"));
-        task.kept_data.is_first_use = true;
+        task.kept_data.yields_to_namesake = true;
         task
     };
     node.assign(vec![live, in_preview(2, "web"), in_preview(3, "backup")]);
@@ -102,8 +102,13 @@ async fn new_service_waits_for_its_namesake_in_another_stack() {
     node.until_state(3, TaskState::Running).await;
     let mut stopped = with_volume(1);
     stopped.desired = DesiredState::Shutdown;
-    node.assign(vec![stopped, in_preview(2, "web")]);
+    node.assign(vec![stopped, in_preview(2, "web"), in_preview(3, "backup")]);
     node.until_state(2, TaskState::Running).await;
+    let mut restarted = with_volume(4);
+    restarted.kept_data.yields_to_namesake = true;
+    node.assign(vec![restarted, in_preview(2, "web"), in_preview(3, "backup")]);
+    node.until_message(4, "service preview_web writes to it").await;
+    assert_eq!(node.status(2).state, TaskState::Running);
 }
 
 #[tokio::test]

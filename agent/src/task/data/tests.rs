@@ -147,8 +147,7 @@ fn only_a_written_volume_that_outlives_its_task_stays() {
     let kept = |outlives_task, scratch: &[&str]| KeptData {
         outlives_task,
         scratch: scratch.iter().map(|path| (*path).to_owned()).collect(),
-        mounts: Vec::new(),
-        is_first_use: false,
+        ..KeptData::default()
     };
     for (first, latest, writes, remaining) in [
         (kept(true, &[]), kept(true, &[]), true, 1),

@@ -5,11 +5,13 @@ use std::path::Path;
 use shoal_proto::level;
 use shoal_proto::object::data::{DataMount, KeptData, Storage};
 use shoal_proto::object::task::Task;
+use shoal_proto::object::update::UpdateOrder;
 use shoal_proto::spec::data::DataScope;
 
 use crate::scheduler::data::TaskData;
 use crate::scheduler::volumes::exclusive_volume;
 use crate::state::State;
+use crate::state::predicates::update_order;
 
 pub(super) fn kept_data(state: &State, task: &Task) -> Option<KeptData> {
     let service = state
@@ -52,12 +54,17 @@ pub(super) fn kept_data(state: &State, task: &Task) -> Option<KeptData> {
         .data
         .iter()
         .filter(|mark| mark.scope == DataScope::Scratch);
+    let writes = !settings.mode.is_job()
+        && (exclusive_volume(data.template).is_some() || data.binds().any(|(mount, _)| !mount.read_only));
+    let is_new = service.good_revision.is_none();
+    let follows_stop = settings.mode.is_single() && task.plan.replaces.is_none();
     Some(KeptData {
         outlives_task: settings.keeps_anonymous_volumes() && !task.plan.has_disowned_data(),
         scratch: scratch.map(|mark| mark.path.clone()).collect(),
         mounts,
-        is_first_use: service.good_revision.is_none()
-            && !settings.mode.is_job()
-            && (exclusive_volume(data.template).is_some() || data.binds().any(|(mount, _)| !mount.read_only)),
+        is_first_use: writes && is_new,
+        yields_to_namesake: writes
+            && (is_new || follows_stop)
+            && update_order(service) != UpdateOrder::StartFirst,
     })
 }

@@ -11,7 +11,7 @@ messages! {
     DataMark = DataMark { path where absolute_path, scope };
     DataMount = DataMount { destination, source, storage };
     DataOrigin = DataOrigin { service, slot, path, storage, stack, is_mount_point };
-    KeptData = KeptData { outlives_task, scratch, mounts, is_first_use };
+    KeptData = KeptData { outlives_task, scratch, mounts, is_first_use, yields_to_namesake };
 }
 
 enums! {
