@@ -24,6 +24,7 @@ shoal_tests::scenarios!(
         recreates_a_pruned_network,
         dependents_stop_first,
         seed_and_migration_run_once_for_each_version,
+        first_deploy_of_a_server_that_exits_at_once_fails,
         restore_rejects_an_archive_without_data_and_keeps_the_volume,
         ships_a_directory_and_updates_the_service_when_it_changes,
         relative_data_becomes_volumes_that_keep_it,
@@ -57,6 +58,15 @@ pub(crate) fn run(cluster: &Cluster, stack: &str, line: &str) -> Result<Output> 
         "cd /root/{stack}; deploy() {{ shoal stack deploy --resolve-image never \"$@\" {stack}; }}; {line}"
     );
     cluster.bed.host(1).exec_with_timeout(TIMEOUT, &script)
+}
+
+fn first_deploy_of_a_server_that_exits_at_once_fails(cluster: &Cluster) -> Result<()> {
+    let file = "services: {web: {image: 'shoal/idle:1', command: [sleep, '1'], ports: ['8471:80']}}";
+    write(cluster, "daemon", file)?;
+    let output = run(cluster, "daemon", "deploy --crash-timeout 1s")?;
+    cluster.ok("stack rm daemon")?;
+    assert_exit(&output, ROLLOUT_FAILED, &["exit code 0"]);
+    Ok(())
 }
 
 /// Each run of `seed` and `migrate` appends a line to the volume of `app`.

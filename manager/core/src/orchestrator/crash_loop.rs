@@ -11,7 +11,7 @@ use shoal_proto::time::Timestamp;
 
 use crate::draft::Draft;
 use crate::state::State;
-use crate::state::predicates::has_started;
+use crate::state::predicates::{has_started, is_failed_run};
 
 /// Number of consecutive failures that make a crash loop. From this failure on, the delay doubles each time.
 pub const CRASH_LOOP_THRESHOLD: u64 = 3;
@@ -74,7 +74,7 @@ pub fn record(slot: &mut Slot, ended: &Task, at: Timestamp) {
 
 /// Returns whether an ended task failed before it counted as stable.
 pub fn is_short_crash(ended: &Task) -> bool {
-    ended.status.state != TaskState::Complete && run_ms(ended) < STABLE_RUN_MS
+    (ended.status.state != TaskState::Complete || is_failed_run(ended)) && run_ms(ended) < STABLE_RUN_MS
 }
 
 /// Returns the time for which an ended task ran.

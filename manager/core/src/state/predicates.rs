@@ -88,6 +88,17 @@ pub fn is_serving(state: &State, task: &Task) -> bool {
     would_accept_connections(task) && is_reachable(state, task)
 }
 
+/// Returns whether a task's run was a failure, whatever its exit code. A task that is stopped as unhealthy may exit with 0,
+/// and so does a server that puts itself in the background before it listens on its target ports.
+pub fn is_failed_run(task: &Task) -> bool {
+    let has_targets = (task.plan.awaited_ports.as_ref()).is_some_and(|awaited| !awaited.ports.is_empty());
+    match task.status.state {
+        TaskState::Failed => true,
+        TaskState::Complete => has_targets && task.status.running_since.is_none(),
+        _ => false,
+    }
+}
+
 /// Returns whether `task` waits to start after its predecessor completed, as in a periodic service.
 pub fn is_between_runs(state: &State, task: &Task) -> bool {
     let Some((
@@ -99,10 +110,7 @@ pub fn is_between_runs(state: &State, task: &Task) -> bool {
     else {
         return false;
     };
-    // A task that is stopped as unhealthy may exit with 0 too.
-    let has_failed = state
-        .task(old)
-        .is_some_and(|old| old.status.state == TaskState::Failed)
+    let has_failed = state.task(old).is_some_and(|old| is_failed_run(old))
         || state
             .slot(task.plan.service, task.plan.slot)
             .is_some_and(|slot| slot.crashes.is_some());

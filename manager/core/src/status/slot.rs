@@ -14,8 +14,7 @@ use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::moves::is_move;
 use crate::orchestrator::restart;
 use crate::scheduler::volumes::task_copies;
-use crate::state::predicates::is_lost;
-use crate::state::predicates::is_unfinished;
+use crate::state::predicates::{is_failed_run, is_lost, is_unfinished};
 use crate::text;
 
 /// The time without a task after which a slot that an update stops first counts as down.
@@ -58,6 +57,9 @@ impl StatusEvaluator<'_> {
                 "its program exited with code 0, and is not restarted",
                 status.since,
             ),
+            TaskState::Complete if is_failed_run(task) => {
+                Down.with_reason("its program exited with code 0 before it was ready", status.since)
+            }
             TaskState::Running | TaskState::Complete | TaskState::Shutdown => {
                 Healthy.with_reason("", status.since)
             }
@@ -91,9 +93,8 @@ impl StatusEvaluator<'_> {
         let explain = |reason: &Reason| text::reason(self.state, reason);
         let deadline_ms = scope.policy().progress_deadline_ms;
         let replaced_for = task.plan.replaces().map(|(_, reason)| reason);
-        // A container that is stopped for a failed health check often exits 0.
         let predecessor = task.plan.replaces().and_then(|(id, _)| self.state.task(id));
-        let follows_failure = predecessor.is_some_and(|old| old.status.state == TaskState::Failed);
+        let follows_failure = predecessor.is_some_and(|old| is_failed_run(old));
         // A move gives a task that never ran no clean record, and no new deadline.
         let (first_attempt, earlier_failure) = self.unsuccessful_attempts(task);
         // The duration of a backup does not count against the deadline.
