@@ -1,6 +1,7 @@
 //! Building blocks that all gRPC services of the manager share: result types, request parsing and limits.
 
 pub(crate) mod error;
+mod response_queue;
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -10,6 +11,8 @@ use futures::stream::BoxStream;
 use shoal_proto::wire::InvalidField;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Response, Status, Streaming};
+
+pub(crate) use self::response_queue::ResponseQueue;
 
 pub(crate) type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 pub(crate) type RpcResult<T> = Result<Response<T>, Status>;

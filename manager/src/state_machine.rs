@@ -8,7 +8,7 @@ use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
 use shoal_core::state::limit::WATCH_EVENTS_MAX;
 use shoal_core::state::watch::EventRing;
-use shoal_core::state::{LEVEL, Proposal, State, TransactionResult};
+use shoal_core::state::{LEVEL, Proposal, State, StateEvent, TransactionResult};
 use shoal_proto::object::{Actor, Cause};
 use tokio::sync::watch;
 
@@ -98,7 +98,8 @@ impl Machine for StateMachine {
             let proposal = Proposal::from_bytes(entry).map_err(|error| failed(&error))?;
             let applied = next.apply(index, &proposal);
             let time = proposal.wall_time.unwrap_or(next.newest_time());
-            events.push((index, time, applied.events));
+            let abridged: Vec<_> = applied.events.into_iter().map(StateEvent::abridged).collect();
+            events.push((index, time, abridged));
             let reply = ApplyReply {
                 index,
                 results: applied.results,
@@ -161,10 +162,11 @@ mod tests {
     use std::collections::BTreeMap;
 
     use shoal_core::state::watch::{WatchFilter, WatchResult};
-    use shoal_core::state::{Proposal, Transaction};
-    use shoal_proto::id::NetworkId;
+    use shoal_core::state::{Object, Proposal, Transaction, stored_bytes};
+    use shoal_proto::id::{NetworkId, ServiceId, StackId};
     use shoal_proto::object::Cause;
     use shoal_proto::object::network::{Network, NetworkSpec};
+    use shoal_proto::object::stack::{Stack, StackRevision};
     use shoal_proto::time::Timestamp;
 
     use super::{ApplyReply, StateMachine};
@@ -239,5 +241,49 @@ mod tests {
         entry[1] = 99;
         let error = StateMachine::new().apply(1, &entry).unwrap_err();
         assert!(error.to_string().contains("99"), "{error}");
+    }
+
+    #[test]
+    fn events_of_a_stack_keep_no_copy_of_its_history() {
+        let (machine, now) = (StateMachine::new(), Timestamp::from_ms(1));
+        let empty = Stack {
+            id: StackId::new(now, 1),
+            meta: Default::default(),
+            name: "shop".to_owned(),
+            revisions: Vec::new(),
+            removed_at: None,
+        };
+        let services = (1..=30).map(|number| ServiceId::new(now, number));
+        for number in 1..=20 {
+            let state = machine.state();
+            let mut stack = state.stack(empty.id).map_or(&empty, AsRef::as_ref).clone();
+            stack.revisions.push(StackRevision {
+                number,
+                created_at: now,
+                deployed_by: "ci".to_owned(),
+                services: BTreeMap::new(),
+                settings: services.clone().map(|id| (id, Default::default())).collect(),
+                names: services.clone().map(|id| (id, "shop_web".to_owned())).collect(),
+                restores: None,
+                on_failure: Default::default(),
+                outcome: None,
+            });
+            let mut transaction = Transaction::new();
+            transaction.put(stack);
+            let mut proposal = Proposal::new(now, Cause::default(), vec![transaction]);
+            proposal.level = super::LEVEL;
+            machine.apply(number, &proposal.to_bytes().unwrap()).unwrap();
+        }
+        assert_eq!(machine.state().stack(empty.id).unwrap().revisions.len(), 20);
+        let (_, batches) = machine.events().all_since(19).unwrap();
+        let event = &batches[0][0];
+        for (object, number) in [(event.before(), 19), (event.after(), 20)] {
+            let Some(Object::Stack(stack)) = object else {
+                panic!("{event:?}")
+            };
+            // `shoal events` prints the newest revision's number.
+            assert_eq!(stack.revisions.last().unwrap().number, number);
+            assert!(stored_bytes(stack) < 200, "{stack:?}");
+        }
     }
 }

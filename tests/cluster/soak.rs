@@ -5,6 +5,7 @@
 //! `SHOAL_SOAK_MINUTES`, but not within the first round.
 
 mod application;
+mod pipeline;
 mod usage;
 
 use std::sync::mpsc;
@@ -17,7 +18,7 @@ use rand::seq::SliceRandom as _;
 use shoal_bed::{Host, Output, Result};
 
 use self::application::{Application, DATABASE_HOST};
-use self::usage::{Usage, flush_event_buffers};
+use self::usage::Usage;
 use crate::exit_code::{ROLLED_BACK, assert_exit};
 use crate::observer::{Observer, Step};
 
@@ -82,6 +83,7 @@ fn application_survives_deploys_and_faults() -> Result<()> {
         deploys: 0,
         live_version: version(0),
     };
+    pipeline::deploy(&application, 0..pipeline::WARM_UP)?;
     let mut usage = Usage::default();
     let started = Instant::now();
     let steps = || {
@@ -89,9 +91,8 @@ fn application_survives_deploys_and_faults() -> Result<()> {
             if count >= ROUND.len() && started.elapsed() > length {
                 break;
             }
-            if count % ROUND.len() == 0 {
-                flush_event_buffers(application.host(STEADY_HOST))?;
-            }
+            let first = pipeline::WARM_UP + count * pipeline::BURST;
+            pipeline::deploy(&application, first..first + pipeline::BURST)?;
             soak.run(event, &format!("{} s: {event:?}", started.elapsed().as_secs()))?;
             usage.sample(application.host(STEADY_HOST))?;
         }

@@ -70,7 +70,7 @@ pub use change::{Change, FORMAT, Guard, Proposal, Transaction};
 pub use conflict::Conflict;
 pub use diff::ObjectDiff;
 pub use digest::template_digest;
-pub use encode::{DecodeError, EncodeError};
+pub use encode::{DecodeError, EncodeError, stored_bytes};
 pub use event::StateEvent;
 use idempotency::IdempotencyCache;
 pub use idempotency::{IdempotencyRecord, TransactionResult, WriteEffect, WriteResult};

@@ -15,15 +15,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt, stream};
+use prost::Message as _;
 use shoal_core::ops::access::describe;
 use shoal_core::state::{ObjectKey, State};
 use shoal_daemon::merge::{Merge, TimedStream};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::wire::{self, bulk_down, bulk_up};
-use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::Api;
@@ -31,10 +30,11 @@ use super::control::{ServiceOrTask, service_or_task};
 use super::write::split_request;
 use crate::dispatcher::Pipe;
 use crate::names::{node_name, with_names};
-use crate::rpc::{ResponseStream, RpcResult};
+use crate::rpc::{ResponseQueue, ResponseStream, RpcResult};
 
-/// Number of lines buffered for a slow client.
+/// Number and size of the lines buffered for a slow client.
 const BUFFERED_LINES_MAX: usize = 256;
+const BUFFERED_BYTES_MAX: u32 = 256 * 1024;
 /// Maximum number of concurrent log requests.
 pub(super) const READERS_MAX: usize = 200;
 /// Maximum number of services and tasks that a request may name.
@@ -69,7 +69,7 @@ pub(super) async fn read(
     api.auditor
         .record_access(&caller, "service logs", &objects.join(", "))
         .await;
-    let (out, lines) = mpsc::channel(BUFFERED_LINES_MAX);
+    let (out, lines) = ResponseQueue::new(BUFFERED_LINES_MAX, BUFFERED_BYTES_MAX, wire::LogLine::encoded_len);
     let reader = ServiceLogReader {
         api: api.clone(),
         selection,
@@ -85,7 +85,7 @@ pub(super) async fn read(
         reader.run().await;
         drop(permit);
     });
-    Ok(Response::new(Box::pin(ReceiverStream::new(lines))))
+    Ok(Response::new(lines))
 }
 
 /// The services and tasks that a request names.
@@ -208,7 +208,7 @@ struct ServiceLogReader {
     lost_nodes: BTreeSet<NodeId>,
     /// The number of streams opened so far, which is also the id of the newest one.
     streams_opened: u64,
-    out: mpsc::Sender<Result<wire::LogLine, Status>>,
+    out: ResponseQueue<wire::LogLine>,
 }
 
 impl ServiceLogReader {
@@ -450,7 +450,7 @@ mod tests {
             read_states: BTreeMap::from([(deleted, ReadState::Requested)]),
             lost_nodes: BTreeSet::new(),
             streams_opened: 0,
-            out: mpsc::channel(1).0,
+            out: ResponseQueue::new(1, 1, |_: &wire::LogLine| 0).0,
         };
         reader.poll_tasks(None).await;
         assert!(reader.read_states.is_empty());

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use prost::Message as _;
 use shoal_core::state::State;
 use shoal_core::status::ClusterHealth;
 use shoal_proto::object::health::{HealthState, Problem};
@@ -17,8 +18,9 @@ use super::{Api, managers};
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The same interval for a healthy cluster whose state does not change.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of notices that a manager keeps.
+/// Maximum number and encoded size of the notices that a manager keeps.
 const NOTICES_MAX: usize = 2_000;
+const NOTICES_BYTES_MAX: usize = 1024 * 1024;
 
 /// A bounded queue of the newest notices, numbered from zero.
 #[derive(Debug, Default)]
@@ -29,7 +31,23 @@ struct NoticeQueue {
     /// The number of notices dropped from the front, which is also the number of the oldest one kept.
     discarded: usize,
     events: VecDeque<wire::WatchEvent>,
+    /// The encoded size of `events`.
+    bytes: usize,
     leader_changes: u64,
+}
+
+impl NoticeQueue {
+    /// Appends an event, and drops the oldest ones while the queue is over a limit.
+    fn push(&mut self, event: wire::WatchEvent) {
+        self.bytes += event.encoded_len();
+        self.events.push_back(event);
+        while (self.events.len() > NOTICES_MAX || self.bytes > NOTICES_BYTES_MAX)
+            && let Some(oldest) = self.events.pop_front()
+        {
+            self.bytes -= oldest.encoded_len();
+            self.discarded += 1;
+        }
+    }
 }
 
 impl Notices {
@@ -37,7 +55,7 @@ impl Notices {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a notice about the object with this kind and name, and drops the oldest one if the queue is full.
+    /// Adds a notice about the object with this kind and name.
     fn push(&self, view: &ReadView, (kind, name): (&str, &str), event: &str, message: String) {
         let notice = wire::Notice {
             kind: kind.to_owned(),
@@ -45,17 +63,12 @@ impl Notices {
             event: event.to_owned(),
             message,
         };
-        let mut queue = self.lock();
-        queue.events.push_back(wire::WatchEvent {
+        self.lock().push(wire::WatchEvent {
             index: view.index(),
             at_ms: crate::clock::system_now().as_ms(),
             notice: Some(notice),
             ..Default::default()
         });
-        if queue.events.len() > NOTICES_MAX {
-            queue.events.pop_front();
-            queue.discarded += 1;
-        }
     }
 
     /// Returns the number of the first notice that was recorded at a state index above `index`.
@@ -207,5 +220,29 @@ impl LastObservation {
             api.notices
                 .push(view, (&kind, &name), "recovered", "has recovered".to_owned());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_notices_displace_the_oldest() {
+        let notices = Notices::default();
+        for index in 1..=30 {
+            let notice = wire::Notice {
+                message: "x".repeat(NOTICES_BYTES_MAX / 10),
+                ..Default::default()
+            };
+            notices.lock().push(wire::WatchEvent {
+                index,
+                notice: Some(notice),
+                ..Default::default()
+            });
+        }
+        let mut next = 0;
+        let kept = notices.take(&mut next, 30).into_iter().map(|event| event.index);
+        assert_eq!((Vec::from_iter(kept), next), (Vec::from_iter(22..=30), 30));
     }
 }

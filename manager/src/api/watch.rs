@@ -9,30 +9,33 @@
 //! - `Current`, which confirms that the client has every change up to an index, and serves as a keep-alive;
 //! - notices, if requested: events that are not in the log, such as elections;
 //! - the progress of tasks, such as image pulls, if the request names services.
+//!
+//! A stack comes without its history: see [`StateEvent::abridged`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use prost::Message as _;
 use shoal_core::state::watch::{WatchFilter, WatchResult};
 use shoal_core::state::{Object, State, StateEvent};
 use shoal_proto::id::ServiceId;
 use shoal_proto::object::ObjectKind;
 use shoal_proto::wire::{self, InvalidField, watch_event::What};
-use tokio::sync::{mpsc, watch as channel};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::sync::watch as channel;
 use tonic::{Request, Response, Status};
 
 use super::Api;
 use super::control::{TaskProgress, progress, task_row};
 use super::redact::Redactor;
-use crate::rpc::{ResponseStream, RpcResult, parse_field};
+use crate::rpc::{ResponseQueue, ResponseStream, RpcResult, parse_field};
 
 /// Maximum interval between two `Current` messages, which serve as keep-alives.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Poll interval for task progress that is not in the log. Applies only to watches that name services.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(300);
-/// Number of events buffered for a slow client.
+/// Number and size of the events buffered for a slow client.
 const BUFFERED_EVENTS_MAX: usize = 256;
+const BUFFERED_BYTES_MAX: u32 = 256 * 1024;
 /// How long to wait for this manager to apply the requested index.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of services that a watch may name.
@@ -94,7 +97,11 @@ pub(super) async fn watch(
 
     // Serve the watch in its own task.
     let permit = api.limits.watchers.try_acquire()?;
-    let (out, events) = mpsc::channel(BUFFERED_EVENTS_MAX);
+    let (out, events) = ResponseQueue::new(
+        BUFFERED_EVENTS_MAX,
+        BUFFERED_BYTES_MAX,
+        wire::WatchEvent::encoded_len,
+    );
     let watcher = Watcher {
         api: api.clone(),
         redactor,
@@ -121,14 +128,14 @@ pub(super) async fn watch(
             discarded_until_ms,
             ..Default::default()
         };
-        // The channel is empty, so this cannot fail.
-        watcher.out.try_send(Ok(first)).ok();
+        // The queue is empty, so this neither waits nor fails.
+        watcher.out.send(Ok(first)).await.ok();
     }
     tokio::spawn(async move {
         watcher.run(applied).await;
         drop(permit);
     });
-    Ok(Response::new(Box::pin(ReceiverStream::new(events))))
+    Ok(Response::new(events))
 }
 
 /// Parses the requested kinds. An empty list selects all kinds.
@@ -177,7 +184,7 @@ struct Watcher {
     sent_progress: TaskProgress,
     /// The number of the next notice to send. `None` if the client wants no notices.
     next_notice: Option<usize>,
-    out: mpsc::Sender<Result<wire::WatchEvent, Status>>,
+    out: ResponseQueue<wire::WatchEvent>,
 }
 
 impl Watcher {

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use shoal_core::state::{Change, Proposal, Transaction};
+use shoal_core::state::limit::ENTRY_BYTES_MAX;
+use shoal_core::state::{Change, Proposal, Transaction, stored_bytes};
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::task::{TaskState, TaskStatus};
 use shoal_proto::object::{Actor, Cause};
@@ -24,6 +25,8 @@ use crate::supervisor::essential;
 const QUEUE_CAPACITY: usize = 10_000;
 /// Maximum number of reports per proposal.
 const BATCH_MAX: usize = 500;
+/// Size of the statuses at which a proposal takes no more. The rest of the entry is for the last status and the ids.
+const BATCH_BYTES: usize = ENTRY_BYTES_MAX / 2;
 /// Number of reports in one batch from which the cluster counts as busy.
 const BUSY_BATCH: usize = 16;
 /// Minimum interval between two batches of a busy cluster, unless a full batch is waiting. Each entry costs every
@@ -90,11 +93,18 @@ async fn drain(mut receiver: mpsc::Receiver<QueuedReport>, raft: &RaftHandle, le
 }
 
 /// Takes the first report of each task from `pending`, because a proposal may change an object only once. A
-/// later report of the same task either supersedes that one or stays in `pending`, in order.
+/// later report of the same task either supersedes that one or stays in `pending`, in order. So do the reports
+/// that do not fit in the log entry.
 fn next_batch(pending: &mut Vec<QueuedReport>) -> BTreeMap<TaskId, QueuedReport> {
     let mut batch = BTreeMap::new();
     let mut deferred = Vec::new();
+    let mut bytes = 0;
     for report in pending.drain(..) {
+        if bytes >= BATCH_BYTES {
+            deferred.push(report);
+            continue;
+        }
+        bytes += stored_bytes(&report.status);
         match batch.entry(report.task) {
             Entry::Occupied(mut first) if report.supersedes(first.get()) => drop(first.insert(report)),
             Entry::Occupied(_) => deferred.push(report),
@@ -154,10 +164,11 @@ fn proposal(batch: &BTreeMap<TaskId, QueuedReport>, leader: &LeaderHandle) -> Pr
 #[cfg(test)]
 mod tests {
     use shoal_proto::id::{NodeId, TaskId};
+    use shoal_proto::limits::MESSAGE_BYTES_MAX;
     use shoal_proto::object::task::{TaskState, TaskStatus};
     use shoal_proto::time::Timestamp;
 
-    use super::{QueuedReport, next_batch};
+    use super::{BATCH_MAX, ENTRY_BYTES_MAX, QueuedReport, next_batch, stored_bytes};
 
     fn report(task: u128, state: TaskState) -> QueuedReport {
         let now = Timestamp::from_ms(1);
@@ -199,5 +210,23 @@ mod tests {
                 .all(|report| report.status.state == TaskState::Complete)
         );
         assert!(pending.is_empty());
+    }
+
+    #[test]
+    fn long_reports_are_split_into_batches_that_fit_in_a_log_entry() {
+        let mut pending: Vec<_> = (1..=BATCH_MAX as u128)
+            .map(|task| report(task, TaskState::Failed))
+            .collect();
+        for report in &mut pending {
+            report.status.message = "x".repeat(MESSAGE_BYTES_MAX);
+        }
+        let mut written = 0;
+        while !pending.is_empty() {
+            let batch = next_batch(&mut pending);
+            let bytes: usize = batch.values().map(|report| stored_bytes(&report.status)).sum();
+            assert!(bytes < ENTRY_BYTES_MAX, "{bytes} bytes");
+            written += batch.len();
+        }
+        assert_eq!(written, BATCH_MAX);
     }
 }

@@ -25,7 +25,6 @@ use shoal_proto::level;
 use shoal_proto::wire::{self, session_down::Message};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::Dispatcher;
@@ -35,10 +34,11 @@ use super::inbox::Inbox;
 use super::sessions::{AgentInstance, AssignmentUpdate};
 use crate::ca::rotation;
 use crate::commit::Store;
-use crate::rpc::ResponseStream;
+use crate::rpc::{ResponseQueue, ResponseStream};
 
-/// Number of outgoing messages buffered for a slow agent.
+/// Number and size of the outgoing messages buffered for a slow agent.
 const SEND_BUFFER: usize = 16;
+const SEND_BUFFER_BYTES: u32 = 4 * 1024 * 1024;
 /// Time that a redirect waits for a new leader to become known.
 const REDIRECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
@@ -51,7 +51,7 @@ const LEAVING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sender for messages to the agent. They are boxed because a channel allocates space for 32 messages at a
 /// time.
-type SessionSender = mpsc::Sender<Result<Box<Message>, Status>>;
+type SessionSender = ResponseQueue<Box<Message>>;
 
 /// Starts a session, or redirects the agent if this manager is not the leader.
 pub(super) async fn open(
@@ -104,7 +104,7 @@ pub(super) async fn open(
     dispatcher.sessions.set_warnings(node, session, warnings.clone());
 
     // Serve the session in its own task.
-    let (out, down) = mpsc::channel(SEND_BUFFER);
+    let (out, down) = SessionSender::new(SEND_BUFFER, SEND_BUFFER_BYTES, |message| message.encoded_len());
     let inbox = Inbox {
         dispatcher: dispatcher.clone(),
         node,
@@ -117,7 +117,7 @@ pub(super) async fn open(
     let agent_session = Box::new(AgentSession::new(inbox, out, registration, leader_term));
     tracing::info!(node = hello.description.hostname, node_id = %node, %session, epoch, "session started");
     tokio::spawn(agent_session.run(Box::new(hello), warnings, inbound, commands));
-    Ok(ReceiverStream::new(down).map_ok(|message| wrap(*message)).boxed())
+    Ok(down.map_ok(|message| wrap(*message)).boxed())
 }
 
 /// Waits until this manager is no longer the leader of `term`.

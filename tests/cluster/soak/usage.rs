@@ -1,30 +1,14 @@
 //! Samples the memory and the file descriptors of a host's daemons, to find leaks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use shoal_bed::{Host, Result};
 
 const UNITS: [&str; 3] = ["shoal-manager", "shoal-agent", "shoal-ingress"];
-/// A leader needs more of both than a follower, and the events of one round take about 2 MiB.
+/// A leader needs more of both than a follower, and the audit log gains a record with each command.
 const SLACK_KIB: u64 = 4 * 1024;
 const SLACK_DESCRIPTORS: u64 = 12;
-
-/// Replaces the managers' recent events by a fixed set. An event holds a whole object, so the buffer would otherwise grow
-/// like a leak until it is full, which takes hours.
-pub(super) fn flush_event_buffers(manager: &Host) -> Result<()> {
-    manager.sh(
-        "shoal service create --detach --name filler --replicas 0 --constraint node.hostname==none \
-         --no-resolve-image shoal/idle:1",
-    )?;
-    // Each step has an event for each task, and a buffer holds 20,000.
-    for replicas in [1_000, 0].repeat(10) {
-        manager.sh(&format!("shoal service scale --detach filler={replicas}"))?;
-        let is_scaled = format!("test $(shoal service ps -q filler | wc -l) = {replicas}");
-        manager.wait_sh("the scaled service", Duration::from_secs(120), &is_scaled)?;
-    }
-    manager.sh("shoal service rm filler").map(drop)
-}
+const HEAP_KIB_MAX: u64 = 100 * 1024;
 
 #[derive(Default)]
 pub(super) struct Usage(BTreeMap<&'static str, Series>);
@@ -62,13 +46,17 @@ impl Usage {
         Ok(())
     }
 
-    /// Asserts that no daemon has restarted, and that none has grown since its warm-up.
+    /// Asserts that no daemon has restarted, and that none has become large or has grown since its warm-up.
     pub(super) fn assert_level(&self) {
         for (unit, series) in &self.0 {
             println!("{unit}: {series:?}");
         }
         for (unit, series) in &self.0 {
             assert_eq!(series.pids.len(), 1, "{unit} has restarted");
+            assert!(
+                series.heap_kib.iter().all(|kib| *kib < HEAP_KIB_MAX),
+                "{unit} uses too much memory"
+            );
             assert!(growth(&series.heap_kib) <= SLACK_KIB, "{unit} leaks memory");
             assert!(
                 growth(&series.descriptors) <= SLACK_DESCRIPTORS,

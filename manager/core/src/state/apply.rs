@@ -45,7 +45,7 @@ impl State {
     pub fn apply(&mut self, index: u64, proposal: &Proposal) -> Applied {
         self.skip_entry(index);
         self.newest_time = self.newest_time.max(proposal.now);
-        self.idempotency.expire(self.newest_time);
+        self.idempotency.expire(self.newest_time, self.level());
         if let Some(record) = proposal.request.and_then(|request| self.idempotency.get(request)) {
             return Applied {
                 index,

@@ -143,6 +143,13 @@ impl Proposal {
     }
 }
 
+/// Returns the size of a stored value in a log entry or a snapshot.
+pub fn stored_bytes(value: &impl Serialize) -> usize {
+    let mut bytes = Vec::new();
+    level::encode(&mut bytes, level::CURRENT, value).expect("stored values are made of plain data");
+    bytes.len()
+}
+
 /// Encodes a header followed by `content`.
 pub(super) fn encode(level: u32, content: &impl Serialize) -> Result<Vec<u8>, EncodeError> {
     let mut bytes = Vec::with_capacity(256);

@@ -1,5 +1,9 @@
 //! Change events produced by applying a log entry. They feed watchers and dirty tracking.
 
+use std::collections::BTreeMap;
+
+use shoal_proto::object::stack::{Stack, StackRevision};
+
 use super::object::{Object, ObjectKey};
 
 /// A write or deletion of one object. It carries the complete object before and after, so consumers need no
@@ -47,4 +51,39 @@ impl StateEvent {
             Self::Delete { .. } => None,
         }
     }
+
+    /// Returns the event as watchers receive it. A stack keeps only its newest revision, without the services: every
+    /// deploy rewrites the whole history, and a few dozen copies of it would displace all other events.
+    #[must_use]
+    pub fn abridged(self) -> Self {
+        match self {
+            Self::Put { before, after } => Self::Put {
+                before: before.map(abridge),
+                after: abridge(after),
+            },
+            Self::Delete { before } => Self::Delete {
+                before: abridge(before),
+            },
+        }
+    }
+}
+
+fn abridge(object: Object) -> Object {
+    let Object::Stack(stack) = &object else {
+        return object;
+    };
+    let newest = stack.revisions.last().map(|newest| StackRevision {
+        services: BTreeMap::new(),
+        settings: BTreeMap::new(),
+        names: BTreeMap::new(),
+        deployed_by: newest.deployed_by.clone(),
+        outcome: newest.outcome.clone(),
+        ..*newest
+    });
+    Object::from(Stack {
+        meta: stack.meta.clone(),
+        name: stack.name.clone(),
+        revisions: Vec::from_iter(newest),
+        ..**stack
+    })
 }

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use shoal_proto::id::RequestId;
+use shoal_proto::level;
 use shoal_proto::time::Timestamp;
 
 use super::conflict::Conflict;
-use super::limit::{IDEMPOTENCY_RECORDS_MAX, IDEMPOTENCY_TTL_MS};
+use super::limit::{IDEMPOTENCY_RECORDS_MAX, IDEMPOTENCY_TTL_MS, IDEMPOTENCY_WRITES_MAX};
 use super::object::ObjectKey;
 
 /// The result of one transaction: the objects that it wrote, or the conflict that rejected it.
@@ -52,11 +53,23 @@ pub struct IdempotencyRecord {
     pub results: Vec<TransactionResult>,
 }
 
-/// The most recent results, bounded by [`IDEMPOTENCY_RECORDS_MAX`] and [`IDEMPOTENCY_TTL_MS`].
+impl IdempotencyRecord {
+    /// Returns the number of results of changes. A conflict counts as one.
+    fn writes(&self) -> usize {
+        self.results
+            .iter()
+            .map(|result| result.as_ref().map_or(1, Vec::len))
+            .sum()
+    }
+}
+
+/// The most recent results, bounded by [`IDEMPOTENCY_RECORDS_MAX`], [`IDEMPOTENCY_WRITES_MAX`] and [`IDEMPOTENCY_TTL_MS`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct IdempotencyCache {
     by_request: OrdMap<RequestId, Arc<IdempotencyRecord>>,
     by_index: OrdMap<u64, RequestId>,
+    /// The total of the records' writes.
+    writes: usize,
 }
 
 impl IdempotencyCache {
@@ -66,22 +79,28 @@ impl IdempotencyCache {
 
     pub(crate) fn insert(&mut self, request: RequestId, record: IdempotencyRecord) {
         self.by_index.insert(record.index, request);
+        self.writes += record.writes();
         if let Some(old) = self.by_request.insert(request, Arc::new(record)) {
             self.by_index.remove(&old.index);
+            self.writes -= old.writes();
         }
     }
 
-    /// Drops the oldest records until the age and count limits hold at `now`.
-    pub(crate) fn expire(&mut self, now: Timestamp) {
+    /// Drops the oldest records until the limits of the cluster's level hold at `now`.
+    pub(crate) fn expire(&mut self, now: Timestamp, cluster_level: u32) {
         while let Some(&(index, request)) = self.by_index.get_min() {
             let is_expired = self
                 .get(request)
                 .is_none_or(|record| now.ms_since(record.at) > IDEMPOTENCY_TTL_MS);
-            if !is_expired && self.by_index.len() <= IDEMPOTENCY_RECORDS_MAX {
+            let is_too_large = cluster_level >= level::FIFTH && self.writes > IDEMPOTENCY_WRITES_MAX;
+            if !is_expired && !is_too_large && self.by_index.len() <= IDEMPOTENCY_RECORDS_MAX {
                 return;
             }
             self.by_index.remove(&index);
-            self.by_request.remove(&request);
+            self.writes -= self
+                .by_request
+                .remove(&request)
+                .map_or(0, |record| record.writes());
         }
     }
 
@@ -90,5 +109,35 @@ impl IdempotencyCache {
         self.by_index
             .values()
             .filter_map(|request| Some((*request, self.get(*request)?)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_results_displace_the_oldest_from_level_five_on() {
+        let (mut cache, now) = (IdempotencyCache::default(), Timestamp::from_ms(1));
+        let write = WriteResult {
+            key: ObjectKey::Cluster,
+            version: 1,
+            effect: WriteEffect::Applied,
+        };
+        for index in 1..=12 {
+            let results = vec![Ok(vec![write.clone(); IDEMPOTENCY_WRITES_MAX / 10])];
+            let record = IdempotencyRecord {
+                index,
+                at: now,
+                results,
+            };
+            cache.insert(RequestId::new(now, index.into()), record);
+        }
+        let mut kept_at = |cluster_level| {
+            cache.expire(now, cluster_level);
+            cache.iter().map(|(_, record)| record.index).collect::<Vec<_>>()
+        };
+        assert_eq!(kept_at(level::FOURTH), Vec::from_iter(1..=12));
+        assert_eq!(kept_at(level::FIFTH), Vec::from_iter(3..=12));
     }
 }

@@ -18,11 +18,18 @@ pub const TRANSACTION_GUARDS_MAX: usize = 4_000;
 /// Maximum number of stored request results.
 pub const IDEMPOTENCY_RECORDS_MAX: usize = 10_000;
 
+/// Maximum number of written objects that the stored request results list in total, from level 5 on. Applying the log
+/// depends on this value.
+pub const IDEMPOTENCY_WRITES_MAX: usize = 100_000;
+
 /// How long the result of a write request is stored for retries.
 pub const IDEMPOTENCY_TTL_MS: u64 = 15 * 60 * 1_000;
 
 /// Maximum number of events that a manager buffers for watchers.
 pub const WATCH_EVENTS_MAX: usize = 20_000;
+
+/// Maximum encoded size of the replaced and deleted objects that those events keep in memory.
+pub const WATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Maximum number of audit records of changes and allowed accesses. Applying the log depends on this value.
 pub const AUDIT_ACTIONS_MAX: usize = 20_000;

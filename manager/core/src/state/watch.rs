@@ -2,6 +2,9 @@
 //!
 //! A watcher resumes from a log index. It receives either all later events, in order and without gaps, or an
 //! explicit signal to resync from the full state.
+//!
+//! The buffer is limited by the number of events and by the size of their previous values. The new values need no
+//! limit of their own: each is shared with the state, or with the later event that replaced it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -11,8 +14,9 @@ use shoal_proto::object::ObjectKind;
 use shoal_proto::time::Timestamp;
 
 use super::event::StateEvent;
+use super::limit::WATCH_BYTES_MAX;
 use super::object::Object;
-use super::{EventBatch, State};
+use super::{EventBatch, State, stored_bytes};
 
 /// A ring buffer of one manager's most recent events.
 #[derive(Debug, Clone)]
@@ -20,14 +24,23 @@ pub struct EventRing {
     events_max: usize,
     /// The total number of events in `entries`.
     events: usize,
+    /// The total of `BufferedEntry::bytes` in `entries`.
+    bytes: usize,
     /// Events up to and including this index have been discarded.
     discarded_index: u64,
     newest: u64,
-    entries: VecDeque<(u64, Arc<EventBatch>)>,
-    /// The time of each element of `entries`.
-    times: VecDeque<Timestamp>,
+    entries: VecDeque<BufferedEntry>,
     /// The time of the entry at `discarded_index`.
     discarded_at: Timestamp,
+}
+
+#[derive(Debug, Clone)]
+struct BufferedEntry {
+    index: u64,
+    time: Timestamp,
+    /// The encoded size of the events' previous values.
+    bytes: usize,
+    events: Arc<EventBatch>,
 }
 
 /// The events of several log entries, in order. Batches are shared, because copying them for each node's
@@ -66,15 +79,15 @@ pub struct WatchFilter {
 }
 
 impl EventRing {
-    /// Creates an empty buffer that starts after `index` and holds at most `events_max` events.
+    /// Creates an empty buffer that starts after `index` and holds at most `events_max` events and [`WATCH_BYTES_MAX`].
     pub fn new(index: u64, events_max: usize) -> Self {
         Self {
             events_max,
             events: 0,
+            bytes: 0,
             discarded_index: index,
             newest: index,
             entries: VecDeque::new(),
-            times: VecDeque::new(),
             discarded_at: Timestamp::ZERO,
         }
     }
@@ -91,9 +104,9 @@ impl EventRing {
     pub fn time_of(&self, index: u64) -> Option<Timestamp> {
         let position = self
             .entries
-            .binary_search_by_key(&index, |(entry_index, _)| *entry_index)
+            .binary_search_by_key(&index, |entry| entry.index)
             .ok()?;
-        self.times.get(position).copied()
+        self.entries.get(position).map(|entry| entry.time)
     }
 
     /// Returns the time up to which events were discarded, or zero if none were.
@@ -106,21 +119,34 @@ impl EventRing {
     pub fn push(&mut self, index: u64, time: Timestamp, events: Vec<StateEvent>) {
         self.newest = index;
         // An entry is no later than its successors, so a later time came from a clock that was ahead.
-        let later = self.times.iter_mut().rev().take_while(|earlier| **earlier > time);
-        later.for_each(|earlier| *earlier = time);
+        let later = self
+            .entries
+            .iter_mut()
+            .rev()
+            .take_while(|earlier| earlier.time > time);
+        later.for_each(|earlier| earlier.time = time);
         self.discarded_at = self.discarded_at.min(time);
         if !events.is_empty() {
             self.events += events.len();
-            self.entries.push_back((index, Arc::new(events.into())));
-            self.times.push_back(time);
+            let previous: Vec<&Object> = events.iter().filter_map(StateEvent::before).collect();
+            let bytes = stored_bytes(&previous);
+            self.bytes += bytes;
+            let events = Arc::new(events.into());
+            self.entries.push_back(BufferedEntry {
+                index,
+                time,
+                bytes,
+                events,
+            });
         }
-        while self.events > self.events_max {
-            let Some((index, events)) = self.entries.pop_front() else {
+        while self.events > self.events_max || self.bytes > WATCH_BYTES_MAX {
+            let Some(oldest) = self.entries.pop_front() else {
                 return;
             };
-            self.discarded_index = index;
-            self.discarded_at = self.times.pop_front().unwrap_or_default();
-            self.events -= events.len();
+            self.discarded_index = oldest.index;
+            self.discarded_at = oldest.time;
+            self.events -= oldest.events.len();
+            self.bytes -= oldest.bytes;
         }
     }
 
@@ -140,9 +166,9 @@ impl EventRing {
             return WatchResult::Resync { newest: self.newest };
         };
         let mut events = Vec::new();
-        for (entry_index, batch) in entries {
-            let matching = batch.iter().filter(|event| filter.matches(event));
-            events.extend(matching.map(|event| (*entry_index, event.clone())));
+        for entry in entries {
+            let matching = entry.events.iter().filter(|event| filter.matches(event));
+            events.extend(matching.map(|event| (entry.index, event.clone())));
         }
         WatchResult::Events {
             upto: self.newest,
@@ -154,17 +180,15 @@ impl EventRing {
     /// resync.
     pub fn all_since(&self, index: u64) -> Option<(u64, EventBatches)> {
         let entries = self.entries_since(index)?;
-        let events = entries.map(|(_, events)| Arc::clone(events)).collect();
+        let events = entries.map(|entry| Arc::clone(&entry.events)).collect();
         Some((self.newest, events))
     }
 
     /// Returns the buffered entries after `index`, or `None` if the index is older than the buffer or ahead
     /// of it.
-    fn entries_since(&self, index: u64) -> Option<impl Iterator<Item = &(u64, Arc<EventBatch>)>> {
+    fn entries_since(&self, index: u64) -> Option<impl Iterator<Item = &BufferedEntry>> {
         let in_range = (self.discarded_index..=self.newest).contains(&index);
-        let first = self
-            .entries
-            .partition_point(|(entry_index, _)| *entry_index <= index);
+        let first = self.entries.partition_point(|entry| entry.index <= index);
         in_range.then(|| self.entries.range(first..))
     }
 }

@@ -1,7 +1,5 @@
 //! A stack's revision history: lookup by number, choice of the rollback target, and pruning.
 
-use serde::Serialize;
-use shoal_proto::level;
 use shoal_proto::object::stack::{
     DeployOutcome, DeployState, STACK_HISTORY_BYTES_MAX, STACK_REVISIONS_MAX, Stack, StackRevision,
 };
@@ -9,7 +7,7 @@ use shoal_proto::time::Timestamp;
 
 use crate::ops::{ErrorKind, PlanError};
 use crate::state::limit::ENTRY_BYTES_MAX;
-use crate::state::{State, Transaction};
+use crate::state::{State, Transaction, stored_bytes};
 
 /// Returns the revision with this number, or the newest one if `number` is zero.
 ///
@@ -97,12 +95,6 @@ pub(super) fn add(
     let kept = stack.revisions.len();
     transaction.put(stack);
     kept
-}
-
-fn stored_bytes(value: &impl Serialize) -> usize {
-    let mut bytes = Vec::new();
-    level::encode(&mut bytes, level::CURRENT, value).expect("stacks and transactions are made of plain data");
-    bytes.len()
 }
 
 #[cfg(test)]

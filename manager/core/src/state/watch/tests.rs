@@ -4,11 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_proto::object::ObjectKind;
+use shoal_proto::object::registry::Registry;
 use shoal_proto::object::task::TaskState;
+use shoal_proto::time::Timestamp;
 
 use super::{EventRing, WatchFilter, WatchResult};
 use crate::fixture::Fixture;
-use crate::state::{ObjectKey, Transaction};
+use crate::state::limit::{WATCH_BYTES_MAX, WATCH_EVENTS_MAX};
+use crate::state::{ObjectKey, StateEvent, Transaction};
 
 /// Creates the registries `a`, `b` and `c`, in one log entry each. Returns a buffer for `events_max` events
 /// that received those entries, and the log index before the first.
@@ -18,7 +21,7 @@ fn ring_with_three_events(events_max: usize) -> (EventRing, u64) {
     let mut ring = EventRing::new(start_index, events_max);
     for host in ["a", "b", "c"] {
         let mut transaction = Transaction::new();
-        transaction.put(shoal_proto::object::registry::Registry {
+        transaction.put(Registry {
             meta: Default::default(),
             host: host.to_owned(),
             username: String::new(),
@@ -142,4 +145,32 @@ fn filter_matches_deleted_objects() {
         }),
         0
     );
+}
+
+#[test]
+fn frees_the_oldest_objects_above_the_size_limit() {
+    let mut ring = EventRing::new(0, WATCH_EVENTS_MAX);
+    let mut deleted = Vec::new();
+    // With its other fields, an object is a little larger than a tenth of the limit.
+    for index in 1..=30 {
+        let object = Arc::new(Registry {
+            meta: Default::default(),
+            host: "large".to_owned(),
+            username: String::new(),
+            password: "x".repeat(WATCH_BYTES_MAX / 10),
+        });
+        deleted.push(Arc::downgrade(&object));
+        let before = object.into();
+        ring.push(
+            index,
+            Timestamp::from_ms(index),
+            vec![StateEvent::Delete { before }],
+        );
+    }
+    assert_eq!(deleted.iter().filter_map(std::sync::Weak::upgrade).count(), 9);
+    assert_eq!(
+        (ring.oldest(), ring.discarded_until()),
+        (21, Timestamp::from_ms(21))
+    );
+    assert!(ring.all_since(20).is_none());
 }
