@@ -1,6 +1,7 @@
 //! The health of the voting managers, as Raft sees it from this one.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use shoal_core::state::State;
 use shoal_core::status::ManagerReport;
@@ -11,11 +12,15 @@ use shoal_proto::time::Timestamp;
 use crate::raft::{RaftHandle, RaftMember};
 use crate::supervisor::Supervisor;
 
+const REVERTED: &str = "it has returned with an older copy of its data, and catches up once a quorum works without it. \
+    Start the other managers or, if they are lost for good, run `shoal-manager recover` on the leader";
+
 pub(crate) fn node_of<'s>(state: &'s State, manager: &RaftMember) -> Option<&'s Node> {
     state.node(manager.node.parse().ok()?).map(AsRef::as_ref)
 }
 
-/// Returns a health report for each voter. Only this manager's own report covers background tasks.
+/// Returns a health report for each voter. Only this manager's own report covers background tasks, and only
+/// the leader's reports cover replication.
 pub(crate) fn reports(
     raft: &RaftHandle,
     supervisor: &Supervisor,
@@ -24,24 +29,37 @@ pub(crate) fn reports(
 ) -> Vec<ManagerReport> {
     let report = |manager: &RaftMember| {
         let (id, node) = (manager.raft_id, node_of(state, manager));
-        let failure = if raft.is_reachable(id) {
-            raft.is_disk_full(id)
-                .then(|| HealthState::Down.with_reason("its disk is full, so it accepts no log entries", now))
-                .or_else(|| supervisor.problem(now).filter(|_| id == raft.id()))
-        } else {
-            let unresponsive_ms = u64::try_from(raft.time_since_response(id).as_millis()).unwrap_or(u64::MAX);
-            let since = Timestamp::from_ms(now.as_ms().saturating_sub(unresponsive_ms));
-            Some(HealthState::Down.with_reason(
-                unreachable_message(manager, node, raft.is_connected_one_way(id)),
-                since,
-            ))
+        let name = node.map_or_else(|| manager.node.clone(), |node| node.name().into_owned());
+        let down = |reason: String, duration: Duration| {
+            let duration_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+            let since = Timestamp::from_ms(now.as_ms().saturating_sub(duration_ms));
+            Some(HealthState::Down.with_reason(reason, since))
         };
-        ManagerReport {
-            name: node.map_or_else(|| manager.node.clone(), |node| node.name().into_owned()),
-            failure,
-        }
+        let failure = if raft.is_reverted(id) {
+            down(REVERTED.to_owned(), raft.time_since_response(id))
+        } else if !raft.is_reachable(id) {
+            let reason = unreachable_message(manager, node, raft.is_connected_one_way(id));
+            down(reason, raft.time_since_response(id))
+        } else if raft.is_disk_full(id) {
+            down(
+                "its disk is full, so it accepts no log entries".to_owned(),
+                Duration::ZERO,
+            )
+        } else if let Some(duration) = raft.stalled_for(id) {
+            down(stalled_message(&name), duration)
+        } else {
+            supervisor.problem(now).filter(|_| id == raft.id())
+        };
+        ManagerReport { name, failure }
     };
     raft.members().voters.iter().map(report).collect()
+}
+
+fn stalled_message(name: &str) -> String {
+    format!(
+        "it responds, but stores no new log entries. Unless it is receiving a large snapshot, replace its data: run \
+         `shoal node demote {name}`, then `shoal node promote {name}`"
+    )
 }
 
 /// Explains why a manager is unreachable. If it can still connect to this one, it is running, and the message
@@ -63,3 +81,6 @@ fn unreachable_message(manager: &RaftMember, node: Option<&Node>, has_inbound_co
          systemctl restart shoal-manager`"
     )
 }
+
+#[cfg(test)]
+mod tests;

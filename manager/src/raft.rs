@@ -36,6 +36,7 @@
 //! - An acknowledged write is never dropped to repair a file. A damaged log fails startup and is left
 //!   unmodified.
 //! - Raft ids are never reused. A manager that has lost its data joins as a new member.
+//! - A follower that has lost acknowledged entries catches up only after a quorum without it has confirmed the leader.
 //! - A manager with a full disk rejects new commands, but still votes and responds to heartbeats. If it is
 //!   the leader, it transfers the leadership to a voter with disk space.
 
@@ -44,6 +45,7 @@ mod crypto;
 mod disk;
 mod error;
 mod file;
+mod followers;
 mod handle;
 mod leadership;
 mod log;

@@ -167,6 +167,7 @@ shoal_tests::scenarios!(
     [
         full_disk_blocks_only_writes,
         rejects_a_corrupt_log_and_prints_remedies,
+        follower_with_an_older_copy_of_its_data_catches_up,
     ]
 );
 
@@ -350,4 +351,28 @@ fn rejects_a_corrupt_log_and_prints_remedies(cluster: &Cluster) -> Result<()> {
         "a task was replaced"
     );
     Ok(())
+}
+
+/// A follower returns with an older copy of its directory. It catches up, and then makes a quorum with the leader.
+fn follower_with_an_older_copy_of_its_data_catches_up(cluster: &Cluster) -> Result<()> {
+    let leader = cluster.bed.host(cluster.leader()?);
+    let follower = cluster.bed.host(leader.number() % 3 + 1);
+    let other = cluster.bed.host(follower.number() % 3 + 1);
+    let while_stopped = |command: &str| {
+        follower.sh(&format!(
+            "set -e; systemctl stop shoal-manager; {command}; systemctl start shoal-manager"
+        ))
+    };
+    while_stopped("cp -a /var/lib/shoal/manager /root/older")?;
+    leader.sh("shoal config create after-copy /etc/hostname")?;
+    let has_config = "shoal --stale config ls --format json | grep after-copy";
+    follower.wait_sh("the config", TIMEOUT, has_config)?;
+    while_stopped("rm -r /var/lib/shoal/manager; mv /root/older /var/lib/shoal/manager")?;
+    follower.wait_sh("the forgotten config", TIMEOUT, has_config)?;
+
+    other.sh("systemctl stop shoal-manager")?;
+    let written = leader.wait_sh("a write", TIMEOUT, "shoal config rm after-copy");
+    other.sh("systemctl start shoal-manager")?;
+    written?;
+    wait_caught_up(leader, other)
 }

@@ -65,7 +65,7 @@ pub(crate) fn render(
     .sample(&[], elections);
     page.family(
         "shoal_manager_up",
-        "Whether a manager is reachable and has disk space.",
+        "Whether a manager is reachable and stores log entries.",
     );
     for manager in managers {
         page.sample(&[("node", &manager.name)], u8::from(manager.is_up()));

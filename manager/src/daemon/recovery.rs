@@ -53,6 +53,8 @@ pub(crate) async fn plan(raft: &RaftHandle, state: &State) -> Result<RecoveryPla
         let name = node.map_or(other.node.as_str().into(), |node| node.name());
         let status = if responded {
             "is reachable: check there too, and recover on the manager with the highest entry"
+        } else if raft.is_reverted(other.raft_id) {
+            "has returned with an older copy of its data"
         } else if state
             .cluster()
             .is_some_and(|cluster| cluster.autolock.key.is_some())

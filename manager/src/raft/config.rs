@@ -123,6 +123,8 @@ impl RaftConfig {
             enable_pre_vote: Some(true),
             // A restarted leader waits for the election timeout, so that it does not disturb its successor.
             enable_leader_restore: Some(false),
+            // The transport withholds the conflict of such a follower until that is safe. See `followers.rs`.
+            allow_log_reversion: Some(true),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot.entries),
             max_in_snapshot_log_to_keep: self.snapshot.kept,
             replication_lag_threshold: self.snapshot.entries.max(LAG_ENTRIES) * 2,

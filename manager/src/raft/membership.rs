@@ -222,12 +222,14 @@ impl RaftHandle {
 
     // Probes every voter and returns whether each responded. Cached reachability would miss a manager that
     // has just stopped, and a membership change without a quorum blocks all writes until that manager
-    // returns.
+    // returns. A stalled follower would block them too.
     async fn probe_voters<'m>(&self, members: &'m RaftMembers) -> Vec<(&'m RaftMember, bool)> {
-        let probes = members
-            .voters
-            .iter()
-            .map(|member| async move { (member, self.probe(member).await) });
+        let probes = members.voters.iter().map(|member| async move {
+            (
+                member,
+                self.stalled_for(member.raft_id).is_none() && self.probe(member).await,
+            )
+        });
         futures::future::join_all(probes).await
     }
 

@@ -16,6 +16,7 @@ use super::crypto::keyring::Keyring;
 use super::disk::DiskMonitor;
 use super::error::OpenError;
 use super::file::sync_parent_dir;
+use super::followers::check_followers;
 use super::handle::{HandleInner, RaftHandle};
 use super::leadership::Leadership;
 use super::log::{Log, LogConfig};
@@ -125,6 +126,7 @@ fn spawn_background_tasks(
     spawn(handle, step_down_while_disk_full(handle.clone()));
     spawn(handle, send_heartbeats(handle.clone()));
     spawn(handle, greet_peers(handle.clone()));
+    spawn(handle, check_followers(handle.clone()));
     spawn(handle, step_down_when_unreachable(handle.clone()));
 }
 

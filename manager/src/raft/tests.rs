@@ -6,4 +6,5 @@ mod group;
 mod heartbeats;
 mod history;
 mod membership;
+mod old_copy;
 mod storage;

@@ -163,10 +163,17 @@ impl Network {
     ) -> Result<AppendResult, TransportError> {
         let id = self.target.raft_id;
         self.links.record_response(id, self.class);
+        let result = append_result_from_wire(response.outcome.as_ref())
+            .map_err(|status| self.handle_error(self.class, &status))?;
+        if !self.links.followers.admit(id, &result) {
+            return Err(unreachable(format!(
+                "manager {} has lost acknowledged entries",
+                self.target
+            )));
+        }
         self.links
             .record_status(id, &response.version, response.level, response.disk_full);
-        append_result_from_wire(response.outcome.as_ref())
-            .map_err(|status| self.handle_error(self.class, &status))
+        Ok(result)
     }
 
     fn handle_stream_end(&self) -> TransportError {
@@ -182,7 +189,7 @@ impl Network {
     }
 
     /// Sends a `Greet` request and records the peer's round trip, status and version. Returns whether the
-    /// peer responded.
+    /// peer responded. A reverted follower counts as unreachable.
     pub(crate) async fn greet(&self, disk_full: bool) -> bool {
         let envelope = Some(self.links.envelope(self.target.raft_id));
         let request = wire::RaftGreetRequest { envelope, disk_full };
@@ -192,6 +199,7 @@ impl Network {
         };
         let sent_at = Instant::now();
         match self.call(ChannelClass::Heartbeat, GREET_TIMEOUT, greeting).await {
+            Ok(_) if self.links.followers.is_reverted(self.target.raft_id) => false,
             Ok(response) => {
                 self.links.round_trips.record(&self.target, sent_at.elapsed());
                 self.links.record_status(

@@ -136,7 +136,14 @@ fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec
         ));
     }
     let last_index = api.store.raft.metrics().last_index.unwrap_or_default();
-    for manager in managers {
+    // The problems explain why a reverted manager does not count as reachable.
+    let members = api.store.raft.members();
+    let is_reverted = |node: &str| {
+        members
+            .of_node(node)
+            .is_some_and(|member| api.store.raft.is_reverted(member.raft_id))
+    };
+    for manager in managers.iter().filter(|manager| !is_reverted(&manager.node_id)) {
         let name = if manager.hostname.is_empty() {
             &manager.node_id
         } else {

@@ -30,15 +30,18 @@ pub(super) fn quorum_lost_message(raft: &RaftHandle, state: &State) -> String {
 pub(super) fn missing_managers(raft: &RaftHandle) -> String {
     let voters = raft.members().voters;
     let missing = voters.iter().filter(|voter| !raft.is_reachable(voter.raft_id));
-    let missing: Vec<String> = missing.map(ToString::to_string).collect();
-    match missing.as_slice() {
-        [] => raft.no_quorum_error().to_string(),
-        missing => format!(
-            "{}; no response from {}",
-            raft.no_quorum_error(),
-            missing.join(" and ")
-        ),
+    let (reverted, silent): (Vec<_>, Vec<_>) = missing.partition(|voter| raft.is_reverted(voter.raft_id));
+    let mut parts = vec![raft.no_quorum_error().to_string()];
+    if !silent.is_empty() {
+        let names: Vec<String> = silent.iter().map(ToString::to_string).collect();
+        parts.push(format!("no response from {}", names.join(" and ")));
     }
+    parts.extend(
+        reverted
+            .iter()
+            .map(|voter| format!("{voter} has returned with an older copy of its data")),
+    );
+    parts.join("; ")
 }
 
 /// Returns a notice if this host has booted since its agent last had a session with a leader.

@@ -287,6 +287,25 @@ impl TestManager {
         }
     }
 
+    /// Stops the manager, copies its directory for `revert`, and starts it again.
+    pub(crate) async fn save_copy(&mut self) {
+        self.stop().await;
+        let mut copy = std::process::Command::new("cp");
+        copy.arg("-a")
+            .arg(&self.config.dir)
+            .arg(self.dir.path().join("copy"));
+        assert!(copy.status().unwrap().success());
+        self.start().await.unwrap();
+    }
+
+    /// Restarts the manager with the directory that `save_copy` copied.
+    pub(crate) async fn revert(&mut self) {
+        self.stop().await;
+        std::fs::remove_dir_all(&self.config.dir).unwrap();
+        std::fs::rename(self.dir.path().join("copy"), &self.config.dir).unwrap();
+        self.start().await.unwrap();
+    }
+
     pub(crate) fn is_running(&self) -> bool {
         self.running.is_some()
     }
@@ -414,6 +433,17 @@ impl TestGroup {
         for other in self.hosts.iter().filter(|h| h.address != self.hosts[n].address) {
             partitions.insert((self.hosts[n].address.clone(), other.address.clone()));
         }
+    }
+
+    /// Partitions host `n` from all others, and reconnects those with each other in the same instant.
+    pub(crate) fn move_isolation_to(&self, n: usize) {
+        self.isolate(n);
+        let address = &self.hosts[n].address;
+        self.faults
+            .lock()
+            .unwrap()
+            .partitions
+            .retain(|(isolated, _)| isolated == address);
     }
 
     pub(crate) fn reconnect(&self) {

@@ -19,6 +19,7 @@ use tonic::transport::Channel;
 
 use super::convert::{FORMAT, MAX_MESSAGE_BYTES};
 use super::latency::RoundTrips;
+use crate::raft::followers::Followers;
 use crate::raft::types::RaftMember;
 
 /// Opens connections to other managers.
@@ -96,6 +97,7 @@ pub(crate) struct Links {
     /// The highest feature level that this manager supports.
     pub(crate) level: u32,
     pub(crate) round_trips: RoundTrips,
+    pub(crate) followers: Followers,
     pub(crate) started: Instant,
     dial: Arc<dyn Dial>,
     state: Mutex<LinksState>,
@@ -129,6 +131,7 @@ impl Links {
             me,
             level,
             round_trips: RoundTrips::default(),
+            followers: Followers::default(),
             started: Instant::now(),
             dial,
             state: Mutex::default(),
