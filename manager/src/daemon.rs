@@ -229,10 +229,14 @@ impl Daemon {
     /// Loads the stored identity, if there is one. Under autolock, its private key comes from the keyring.
     fn load_identity(&self, unlock: Option<&UnlockKey>) -> Result<Option<Box<Member>>, DaemonError> {
         let keys = unlock.map(|unlock| autolock::private_keys(&self.args.state_dir(), unlock));
-        Ok(self
+        let member = self
             .identity_store
-            .load_with_keys(keys.transpose()?.unwrap_or_default())?
-            .map(Box::new))
+            .load_with_keys(keys.transpose()?.unwrap_or_default());
+        if member.is_err() {
+            // A lost keyring under autolock looks like an identity without its private key.
+            Keyring::check(&self.args.state_dir()).map_err(StartError::Log)?;
+        }
+        Ok(member?.map(Box::new))
     }
 
     /// Loads the identity after `unlock` or `recover`. Rejects the command and returns `None` if that fails.

@@ -415,6 +415,26 @@ async fn identity_copied_to_another_machine_is_fatal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missing_key_file_is_named_with_and_without_autolock() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let args = args(&temp_dir);
+    let daemon = TestDaemon::start(&args);
+    daemon.init().await.unwrap();
+    daemon.stop().await;
+    let key_file = args.state_dir().join("key");
+    // Under autolock, the identity has no private key of its own.
+    for lost in [&key_file, &args.host.data_dir.join("identity/manager.key")] {
+        std::fs::remove_file(lost).unwrap();
+        let error = TestDaemon::start(&args).ended.await.unwrap().unwrap_err();
+        let expected = format!("the key file {} is missing", key_file.display());
+        assert!(
+            error.needs_operator() && error.to_string().contains(&expected),
+            "{error}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn second_daemon_on_the_same_data_dir_fails() {
     let temp_dir = tempfile::tempdir().unwrap();
     let args = args(&temp_dir);

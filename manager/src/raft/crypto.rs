@@ -55,7 +55,17 @@ pub enum SealError {
         /// The operating system's error.
         source: io::Error,
     },
-    /// The key file is malformed or accessible to other users.
+    /// Other users have access to the key file.
+    #[error(
+        "key file {path} has mode {mode:04o}, which allows access by other users: run `chmod 0600 {path}`"
+    )]
+    ExposedKey {
+        /// The key file.
+        path: PathBuf,
+        /// The file's permission bits.
+        mode: u32,
+    },
+    /// The key file is malformed.
     #[error(
         "key file {path} is damaged: {reason}; restore it from a backup of this manager's data directory"
     )]

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::crypto::SealError;
+use super::snapshot::SNAPSHOTS_DIR;
 use super::transport::latency::{self, SlowPeer};
 use super::types::RaftMember;
 
@@ -41,7 +42,7 @@ pub enum OpenError {
         supported: u32,
     },
     /// The file is corrupt or missing.
-    #[error("{path} is damaged: {reason}; it was left unchanged. {DAMAGED_LOG_REMEDY}")]
+    #[error("{path} is damaged: {reason}; it was left unchanged. {}", remedy(path))]
     Damaged {
         /// The damaged file.
         path: PathBuf,
@@ -51,7 +52,8 @@ pub enum OpenError {
     /// The log has lost acknowledged writes at its end.
     #[error(
         "the raft log {path} is truncated: it ends at write {found}, but write {acknowledged} was \
-         acknowledged; it was left unchanged. {DAMAGED_LOG_REMEDY}"
+         acknowledged; it was left unchanged. {}",
+        remedy(path)
     )]
     Truncated {
         /// The log file.
@@ -60,6 +62,38 @@ pub enum OpenError {
         found: u64,
         /// The number of the last batch known to have been acknowledged.
         acknowledged: u64,
+    },
+    /// No snapshot holds the entries that were purged from the log.
+    #[error(
+        "{dir} lacks the snapshot of the log's entries up to {purged}. Put that file back if you have it. {}",
+        remedy(dir)
+    )]
+    SnapshotMissing {
+        /// The snapshot directory.
+        dir: PathBuf,
+        /// The index of the last purged entry.
+        purged: u64,
+    },
+    /// The directory has encrypted data, but no key file.
+    #[error(
+        "the key file {path} is missing, and the raft log cannot be decrypted without it. Put it back if you have \
+         this manager's copy. {}",
+        remedy(path)
+    )]
+    KeyMissing {
+        /// The key file.
+        path: PathBuf,
+    },
+    /// The key file is corrupt.
+    #[error(
+        "the key file {path} is damaged: {reason}. Replace it if you have this manager's copy. {}",
+        remedy(path)
+    )]
+    KeyDamaged {
+        /// The key file.
+        path: PathBuf,
+        /// The check that failed.
+        reason: String,
     },
     /// The key file cannot be read or unlocked.
     #[error(transparent)]
@@ -90,10 +124,16 @@ impl OpenError {
     }
 }
 
-/// The remedy for a log that cannot be opened.
-pub(crate) const DAMAGED_LOG_REMEDY: &str = "To recover: if the cluster has other working managers, run `shoal node demote` for this node on one \
-     of them, move the contents of this directory elsewhere, restart this manager and `shoal node promote` \
-     it; or restore a cluster backup with `shoal-manager restore`";
+/// Returns the remedy for a damaged or missing file of the Raft directory.
+fn remedy(file: &Path) -> String {
+    let dir = file.ancestors().skip(1).find(|dir| !dir.ends_with(SNAPSHOTS_DIR));
+    format!(
+        "To recover: if the cluster has other working managers, run `shoal node demote` for this node on one \
+         of them, move the contents of {} elsewhere, restart this manager and `shoal node promote` \
+         it; or restore a cluster backup with `shoal-manager restore`",
+        dir.unwrap_or(file).display()
+    )
+}
 
 /// An error from proposing an entry or from a linearizable read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

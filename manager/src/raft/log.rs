@@ -119,7 +119,7 @@ impl LogShared {
     }
 }
 
-fn log_path(dir: &Path) -> PathBuf {
+pub(super) fn log_path(dir: &Path) -> PathBuf {
     dir.join("log.redb")
 }
 
@@ -190,6 +190,11 @@ impl Log {
     /// Returns the Raft id that this log belongs to.
     pub(crate) fn raft_id(&self) -> u64 {
         self.raft_id
+    }
+
+    /// Returns the last entry that was deleted because a snapshot covers it.
+    pub(crate) fn purged(&self) -> Option<LogId> {
+        self.shared.view().purged
     }
 
     /// Returns whether the log has never stored a vote or an entry.

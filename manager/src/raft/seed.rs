@@ -8,7 +8,7 @@ use super::config::RaftConfig;
 use super::crypto::keyring::Keyring;
 use super::disk::DiskMonitor;
 use super::log::{Log, LogConfig};
-use super::snapshot::SnapshotStore;
+use super::snapshot::{SNAPSHOTS_DIR, SnapshotStore};
 use super::start::create_data_dir;
 use super::types::{Membership, RaftMember, SnapshotMeta, StoredMembership, log_id};
 
@@ -43,7 +43,7 @@ pub(crate) async fn seed(
                 .sealer(),
         );
         let snapshots =
-            SnapshotStore::open(&config.dir.join("snapshots"), sealer.clone()).map_err(io::Error::other)?;
+            SnapshotStore::open(&config.dir.join(SNAPSHOTS_DIR), sealer.clone()).map_err(io::Error::other)?;
         snapshots.commit(&snapshots.write_all(&meta, &snapshot)?)?;
         let disk = Arc::new(DiskMonitor::open(&config.dir, config.disk_reserve, None));
         if let Some(full) = disk.full() {

@@ -21,6 +21,9 @@ use super::file::sync_parent_dir;
 use super::record::{decode_snapshot_meta, encode_snapshot_meta};
 use super::types::{LogId, SnapshotMeta, term_of};
 
+/// The name of the snapshot directory in the Raft directory.
+pub(super) const SNAPSHOTS_DIR: &str = "snapshots";
+
 const MAGIC: &[u8; 8] = b"SHOALSNP";
 const FORMAT: u32 = 1;
 
@@ -85,6 +88,16 @@ impl SnapshotStore {
             }
         }
         damaged.map_or(Ok(None), Err)
+    }
+
+    /// Returns the error for a log that was purged up to `purged`, beyond the newest intact snapshot.
+    pub(crate) fn explain_gap(&self, purged: LogId) -> OpenError {
+        let newest = self.list().ok().and_then(|mut paths| paths.pop());
+        let damage = newest.and_then(|path| self.validate(&path).err());
+        damage.unwrap_or_else(|| OpenError::SnapshotMissing {
+            dir: self.dir.clone(),
+            purged: purged.index,
+        })
     }
 
     /// Creates a `.part` file for the snapshot that `meta` describes.
@@ -230,9 +243,7 @@ impl SnapshotStore {
         let file = File::open(path).map_err(OpenError::io(path))?;
         let mut input = BufReader::new(file);
         let mut head = [0u8; 12];
-        input
-            .read_exact(&mut head)
-            .map_err(|e| OpenError::damaged(path, e))?;
+        read_exact(&mut input, &mut head).map_err(|e| OpenError::damaged(path, e))?;
         if &head[..8] != MAGIC {
             return Err(OpenError::damaged(path, "invalid snapshot header"));
         }
@@ -408,7 +419,7 @@ impl SnapshotReader {
 
     fn read_sealed(&mut self) -> io::Result<Vec<u8>> {
         let mut len = [0u8; 4];
-        self.input.read_exact(&mut len)?;
+        read_exact(&mut self.input, &mut len)?;
         let len = u32::from_le_bytes(len) as usize;
         if len > MAX_SEALED_BYTES {
             return Err(io::Error::new(
@@ -417,9 +428,17 @@ impl SnapshotReader {
             ));
         }
         let mut sealed = vec![0u8; len];
-        self.input.read_exact(&mut sealed)?;
+        read_exact(&mut self.input, &mut sealed)?;
         Ok(sealed)
     }
+}
+
+/// Like [`Read::read_exact`], with an error message for operators.
+fn read_exact(input: &mut impl Read, buffer: &mut [u8]) -> io::Result<()> {
+    input.read_exact(buffer).map_err(|error| match error.kind() {
+        io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "the file ends too early"),
+        _ => error,
+    })
 }
 
 /// Returns the associated data of a record, which binds it to its kind and its position in the file. The

@@ -24,7 +24,7 @@ use super::machine::Machine;
 use super::propose::MAX_PROPOSALS;
 use super::quorum::step_down_when_unreachable;
 use super::seed::new_raft_id;
-use super::snapshot::SnapshotStore;
+use super::snapshot::{SNAPSHOTS_DIR, SnapshotStore};
 use super::store::{ApplyProgress, MachineStore};
 use super::transport::NetworkFactory;
 use super::transport::pool::{Dial, Links};
@@ -145,6 +145,7 @@ const WAL_LEVEL: u32 = 2;
 /// Opens the keyring, the snapshots and the log. Blocks on file I/O.
 fn open(config: &RaftConfig, machine: Arc<dyn Machine>) -> Result<OpenedStorage, OpenError> {
     create_data_dir(&config.dir)?;
+    Keyring::check(&config.dir)?;
     let keyring = Keyring::open(&config.dir, config.unlock.clone())?;
     let sealer = Arc::new(keyring.sealer());
     let disk = Arc::new(DiskMonitor::open(
@@ -153,19 +154,24 @@ fn open(config: &RaftConfig, machine: Arc<dyn Machine>) -> Result<OpenedStorage,
         config.free_space_probe.clone(),
     ));
     let snapshots = Arc::new(SnapshotStore::open(
-        &config.dir.join("snapshots"),
+        &config.dir.join(SNAPSHOTS_DIR),
         sealer.clone(),
     )?);
     let newest = snapshots.newest()?;
+    let snapshot = newest.as_ref().and_then(|s| s.meta.last_log_id);
     let applied = machine.clone();
     let log_config = LogConfig {
         allows_wal: Box::new(move |committed| applied.requires_level(WAL_LEVEL, committed)),
         dir: config.dir.clone(),
         new_raft_id: new_raft_id(),
-        snapshot: newest.as_ref().and_then(|s| s.meta.last_log_id),
+        snapshot,
         fault_injector: config.fault_injector.clone(),
     };
     let log = Log::open(log_config, sealer, disk.clone())?;
+    if let Some(purged) = log.purged().filter(|purged| Some(*purged) > snapshot) {
+        tokio::runtime::Handle::current().block_on(log.close());
+        return Err(snapshots.explain_gap(purged));
+    }
     let store = MachineStore::new(machine, snapshots.clone(), newest, disk.clone());
     Ok(OpenedStorage {
         keyring,

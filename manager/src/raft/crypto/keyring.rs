@@ -16,7 +16,9 @@ use shoal_proto::unlock_key::UnlockKey;
 use zeroize::{Zeroize, Zeroizing};
 
 use super::{KEY_LEN, RootKey, SealError, Sealer};
+use crate::raft::error::OpenError;
 use crate::raft::file::write_atomically;
+use crate::raft::log::log_path;
 
 const MAGIC: &[u8; 8] = b"SHOALKEY";
 /// File formats: a single raw key (legacy, only read), plaintext content, and content sealed with the unlock
@@ -71,6 +73,19 @@ impl Keyring {
     /// Returns whether the key file in `dir` needs an unlock key.
     pub fn is_locked(dir: &Path) -> bool {
         matches!(read(&key_path(dir), None), Err(SealError::Locked))
+    }
+
+    /// Fails if the key file in `dir` is damaged, or is missing although there is a log. Changes no file.
+    pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
+        match read(&key_path(dir), None) {
+            Err(SealError::Io { path, source })
+                if source.kind() == io::ErrorKind::NotFound && log_path(dir).exists() =>
+            {
+                Err(OpenError::KeyMissing { path })
+            }
+            Err(SealError::BadKey { path, reason }) => Err(OpenError::KeyDamaged { path, reason }),
+            _ => Ok(()),
+        }
     }
 
     /// Reads the key file in `dir`, or creates it with a random key if it is missing.
@@ -167,9 +182,8 @@ fn read(path: &Path, unlock: Option<&UnlockKey>) -> Result<KeyringContent, SealE
     let mut file = fs::File::open(path).map_err(io_error(path))?;
     let mode = file.metadata().map_err(io_error(path))?.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
-        return Err(bad_key(&format!(
-            "mode {mode:04o} allows access by other users and must be 0600"
-        )));
+        let path = path.to_path_buf();
+        return Err(SealError::ExposedKey { path, mode });
     }
     let mut bytes = Zeroizing::new(Vec::new());
     file.read_to_end(&mut bytes).map_err(io_error(path))?;

@@ -96,6 +96,61 @@ async fn damaged_log_fails_startup_and_is_not_modified() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damaged_or_missing_snapshot_and_key_file_are_named_with_the_remedy() {
+    let mut group = TestGroup::start(1, snapshot_every(10, 0)).await;
+    let dir = group.hosts[0].config.dir.clone();
+    // Write until the log starts after an older snapshot, which is then no substitute for the newest.
+    let mut first_purged = None;
+    while group.hosts[0].raft().metrics().purged_index <= first_purged {
+        group.write("entry").await;
+        first_purged = first_purged.or(group.hosts[0].raft().metrics().purged_index);
+    }
+    let written = group.converged().await;
+    eventually("the log starts after the newest snapshot", || {
+        let metrics = group.hosts[0].raft().metrics();
+        metrics.purged_index == metrics.snapshot_index
+    })
+    .await;
+    group.stop().await;
+    let snapshots = files_below(&dir.join("snapshots")).into_iter();
+    let snapshot = snapshots
+        .filter(|path| path.extension().unwrap() == "snap")
+        .max()
+        .unwrap();
+    let (key, aside) = (dir.join("key"), group.hosts[0].dir.path().join("aside"));
+    let remedy = format!("move the contents of {} elsewhere", dir.display());
+    for (file, is_removed, problem) in [
+        (
+            &snapshot,
+            false,
+            format!("{} is damaged: the file ends too early", snapshot.display()),
+        ),
+        (
+            &snapshot,
+            true,
+            format!("{}/snapshots lacks the snapshot", dir.display()),
+        ),
+        (&key, false, format!("{} is damaged", key.display())),
+        (&key, true, format!("{} is missing", key.display())),
+    ] {
+        std::fs::copy(file, &aside).unwrap();
+        let content = std::fs::read(file).unwrap();
+        let remains = (!is_removed).then(|| content[..content.len() / 2].to_vec());
+        match &remains {
+            Some(half) => std::fs::write(file, half).unwrap(),
+            None => std::fs::remove_file(file).unwrap(),
+        }
+        let error = group.hosts[0].start().await.unwrap_err().to_string();
+        assert!(error.contains(&problem) && error.contains(&remedy), "{error}");
+        assert_eq!(std::fs::read(file).ok(), remains, "{problem}");
+        std::fs::rename(&aside, file).unwrap();
+    }
+    group.hosts[0].start().await.unwrap();
+    assert_eq!(group.converged().await, written);
+    group.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compacts_the_log_by_size() {
     let by_bytes = |config: &mut RaftConfig| {
         config.snapshot = SnapshotThresholds {
