@@ -26,7 +26,7 @@ pub(super) fn deploy(application: &Application, versions: Range<usize>) -> Resul
     let services = (0..SERVICES).map(service).collect::<Vec<_>>().join("\n");
     application
         .host(1)
-        .put("/root/busy.yaml", &format!("services:\n{services}\n"))?;
+        .put("/root/busy.yaml", format!("services:\n{services}\n"))?;
     for version in versions {
         let command =
             format!("V={version} shoal stack deploy -d -q --resolve-image never -c /root/busy.yaml busy");
