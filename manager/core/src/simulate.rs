@@ -125,7 +125,7 @@ pub fn simulate(state: &State, events: &BTreeSet<SimulatedEvent>, now: Timestamp
         .extend(cluster.interruptions.warnings(&cluster.state, "drain"));
     result.duration_ms = cluster.settled_at.ms_since(started_at);
     let affected_nodes: BTreeSet<NodeId> = events.iter().map(SimulatedEvent::node).collect();
-    result.tasks = compare::task_outcomes(&before, &cluster.state, &affected_nodes);
+    result.tasks = compare::task_outcomes(state, &before, &cluster.state, &affected_nodes);
     result
 }
 

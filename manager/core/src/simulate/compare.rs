@@ -1,6 +1,6 @@
 //! Compares the states before and after a simulation to find the outcome of each affected task.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
@@ -14,50 +14,65 @@ use crate::state::State;
 use crate::state::predicates::{is_reachable, is_unfinished};
 use crate::text;
 
-/// Returns the outcome for each slot that lost its task, sorted by task name.
-pub(super) fn task_outcomes(before: &State, after: &State, touched: &BTreeSet<NodeId>) -> Vec<TaskOutcome> {
-    let mut slots: BTreeSet<(ServiceId, SlotKey)> = after
-        .tasks_since(before)
-        .filter_map(|(old, new)| old.or(new))
-        .map(|task| (task.plan.service, task.plan.slot))
+/// Returns the outcome of each task that loses its place, sorted by name. `current` is the real state, and `before`
+/// the state after the work in progress has settled.
+pub(super) fn task_outcomes(
+    current: &State,
+    before: &State,
+    after: &State,
+    touched: &BTreeSet<NodeId>,
+) -> Vec<TaskOutcome> {
+    let changed = after.tasks_since(before).filter_map(|(old, new)| old.or(new));
+    let slots: BTreeSet<(ServiceId, SlotKey)> =
+        changed.map(|task| (task.plan.service, task.plan.slot)).collect();
+    let serving = slots
+        .into_iter()
+        .filter_map(|(service, slot)| serving_task(before, before.tasks_of_slot(service, slot)));
+    // A slot can have several tasks on these nodes: during a release, an update or an earlier drain.
+    let running = touched
+        .iter()
+        .flat_map(|node| current.tasks_on_node(*node))
+        .filter(|task| task.status.state == TaskState::Running && is_reachable(current, task));
+    let active = touched
+        .iter()
+        .flat_map(|node| before.tasks_on_node(*node))
+        .filter(|task| is_active(task) && is_reachable(before, task));
+    let affected: BTreeMap<TaskId, &Arc<Task>> = (running.chain(active).chain(serving))
+        .map(|task| (task.id, task))
         .collect();
-    let affected = touched.iter().flat_map(|node| before.tasks_on_node(*node));
-    slots.extend(affected.map(|task| (task.plan.service, task.plan.slot)));
     // A concurrent rollout also replaces tasks. Leave out replacements that the events did not cause.
     let caused_by_events = |outcome: &TaskOutcome| {
         outcome.result.is_loss()
             || displacement(after, outcome.task).is_some()
             || outcome.from.is_some_and(|node| touched.contains(&node))
     };
-    let mut outcomes: Vec<TaskOutcome> = slots
-        .into_iter()
-        .filter_map(|slot| slot_outcome(before, after, slot, touched))
+    let mut outcomes: Vec<TaskOutcome> = affected
+        .into_values()
+        .filter_map(|old| task_outcome(current, after, old))
         .filter(caused_by_events)
         .collect();
     outcomes.sort_by(|a, b| (&a.name, a.task).cmp(&(&b.name, b.task)));
     outcomes
 }
 
-/// Returns the outcome for a slot, or `None` if it had no serving task or still has the same one.
-fn slot_outcome(
-    before: &State,
-    after: &State,
-    (service, slot): (ServiceId, SlotKey),
-    touched: &BTreeSet<NodeId>,
-) -> Option<TaskOutcome> {
-    // An earlier drain may have left the task on its node.
-    let is_left = |task: &&Arc<Task>| {
-        task.plan.desired.wants_to_run()
-            && is_unfinished(task)
-            && is_reachable(before, task)
-            && task.plan.node.is_some_and(|node| touched.contains(&node))
+/// Returns the outcome for a task, or `None` if it still serves.
+fn task_outcome(current: &State, after: &State, old: &Task) -> Option<TaskOutcome> {
+    // A canary is no replacement for a stable task, nor the reverse, even if the release then ends.
+    let is_in_other_set = |task: &Task| {
+        let has_it_in_release = |state: &State| {
+            let service = state.service(old.plan.service);
+            service.is_some_and(|service| service.release.is_some()) && state.task(task.id).is_some()
+        };
+        task.plan.revision != old.plan.revision && (has_it_in_release(current) || has_it_in_release(after))
     };
-    let old =
-        serving_task(before, service, slot).or_else(|| before.tasks_of_slot(service, slot).find(is_left))?;
-    let result = match serving_task(after, service, slot) {
+    let heirs: Vec<&Arc<Task>> = after
+        .tasks_of_slot(old.plan.service, old.plan.slot)
+        .filter(|task| is_active(task) && !is_in_other_set(task))
+        .collect();
+    let result = match serving_task(after, heirs.iter().copied()) {
         Some(new) if new.id == old.id => return None,
         Some(new) => SlotResult::Moved(new.plan.node?),
-        None => match (unreplaced_result(after, old), displacement(after, old.id)) {
+        None => match (unreplaced_result(after, old, &heirs), displacement(after, old.id)) {
             (SlotResult::Pending(reason), Some(cause)) => SlotResult::Pending(format!("{cause}; {reason}")),
             (result, _) => result,
         },
@@ -70,25 +85,26 @@ fn slot_outcome(
     })
 }
 
+fn is_active(task: &Task) -> bool {
+    task.plan.desired.wants_to_run() && is_unfinished(task)
+}
+
 /// Returns a task's stop reason if it was displaced.
 pub(super) fn displacement(state: &State, task: TaskId) -> Option<&Reason> {
     state.task(task)?.plan.displaced_reason()
 }
 
-/// Returns the slot's active task on a node that is ready and not drained, preferring a running task.
-fn serving_task(state: &State, service: ServiceId, slot: SlotKey) -> Option<&Arc<Task>> {
+/// Returns an active task on a node that is ready and not drained, preferring a running task.
+fn serving_task<'s>(state: &State, tasks: impl Iterator<Item = &'s Arc<Task>>) -> Option<&'s Arc<Task>> {
     let may_stay = |node: &Node| {
         let drained = node.plan.availability == Availability::Drain;
         node.status.state == NodeState::Ready && !drained && node.plan.removing_since.is_none()
     };
     let is_serving = |task: &&Arc<Task>| {
         let node = task.plan.node.and_then(|node| state.node(node));
-        task.plan.desired.wants_to_run()
-            && is_unfinished(task)
-            && node.is_some_and(|node| may_stay(node))
-            && !waits_for_writer(task)
+        is_active(task) && node.is_some_and(|node| may_stay(node)) && !waits_for_writer(task)
     };
-    let serving = state.tasks_of_slot(service, slot).filter(is_serving);
+    let serving = tasks.filter(is_serving);
     serving.max_by_key(|task| (task.status.state == TaskState::Running, task.id))
 }
 
@@ -96,11 +112,8 @@ fn waits_for_writer(task: &Task) -> bool {
     task.plan.pending.as_deref().is_some_and(Reason::is_writer_wait)
 }
 
-/// Returns the result for a slot that has no serving task after the simulation. `old` is its previous task.
-fn unreplaced_result(state: &State, old: &Task) -> SlotResult {
-    let (service, slot) = (old.plan.service, old.plan.slot);
-    let is_active = |task: &&Arc<Task>| task.plan.desired.wants_to_run() && is_unfinished(task);
-    let active: Vec<&Arc<Task>> = state.tasks_of_slot(service, slot).filter(is_active).collect();
+/// Returns the result for `old` if none of the `active` tasks that could take its place serves.
+fn unreplaced_result(state: &State, old: &Task, active: &[&Arc<Task>]) -> SlotResult {
     let waiting = active
         .iter()
         .find(|task| task.plan.node.is_none() || waits_for_writer(task));
