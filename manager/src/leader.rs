@@ -243,6 +243,12 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, term: u64, runner: &mut 
     let machine = handle.0.machine.clone();
     let mut applied = machine.applied();
     while handle.is_term(term) {
+        // Agents cannot open a session without a commit, so their silence meanwhile means nothing.
+        if raft.is_blocked_by_disks() {
+            raft.wait_for_disk_space().await;
+            handle.with_seen(Seen::restart_deadlines);
+            runner.reset();
+        }
         // Mark before reading the state, so that any later entry triggers another step.
         applied.mark_unchanged();
         let state = machine.state();

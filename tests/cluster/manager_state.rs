@@ -166,6 +166,7 @@ shoal_tests::scenarios!(
     cluster_on_small_disks,
     [
         full_disk_blocks_only_writes,
+        two_full_disks_make_the_status_unknown_and_no_node_down,
         rejects_a_corrupt_log_and_prints_remedies,
         follower_with_an_older_copy_of_its_data_catches_up,
     ]
@@ -195,6 +196,34 @@ fn full_disk_blocks_only_writes(cluster: &Cluster) -> Result<()> {
         tasks,
         "a task was replaced"
     );
+    Ok(())
+}
+
+fn two_full_disks_make_the_status_unknown_and_no_node_down(cluster: &Cluster) -> Result<()> {
+    let before = cluster.wait_running("web", 3, TIMEOUT)?;
+    let leader = cluster.leader()?;
+    let [first, second, third] = [0, 1, 2].map(|offset| cluster.bed.host((leader - 1 + offset) % 3 + 1));
+    let since = third.sh("date +%s")?;
+    fill_disk(second)?;
+    fill_disk(first)?;
+    third.wait_sh(
+        "an unknown status",
+        TIMEOUT,
+        "shoal service ls | grep 'web .*unknown'",
+    )?;
+    third.sh("docker kill $(docker ps --quiet --filter name=web) && systemctl restart shoal-agent")?;
+    third.wait_sh(
+        "the state's age to exceed the deadline that a new leader gives to a node",
+        TIMEOUT,
+        "shoal service ls 2>&1 | grep -E 'up to ([45][0-9][.]|[0-9]+m)'",
+    )?;
+    for host in [first, second] {
+        host.sh("rm /var/lib/shoal/filler")?;
+    }
+    let after = cluster.wait_running("web", 3, TIMEOUT)?;
+    assert_eq!(after.iter().filter(|task| before.contains(task)).count(), 2);
+    let events = cluster.ok(&format!("events --since {since} --until 0s -f type=node"))?;
+    assert!(!events.contains("no heartbeat"), "{events}");
     Ok(())
 }
 

@@ -126,6 +126,11 @@ impl Seen {
         }
     }
 
+    /// Gives nodes and updates the deadlines that they would get from a leader elected at `now`.
+    pub fn restart_deadlines(&mut self, now: Timestamp) {
+        (self.leader_since, self.last_reconnect_at) = (now, now);
+    }
+
     /// Records the nodes with a manager that does not respond to Raft.
     pub fn set_unreachable_managers(&mut self, nodes: Vec<NodeId>) {
         self.unreachable_managers = nodes;

@@ -46,7 +46,16 @@ impl Api {
             return Ok(self.local_view());
         }
         self.store.raft.read_barrier_with(check).await?;
-        Ok(self.view_with_age(None))
+        // While no entry can be committed, the state misses what the agents report.
+        let is_blocked = self.store.raft.is_blocked_by_disks();
+        let age_ms = is_blocked.then(|| {
+            self.store
+                .leader
+                .now()
+                .ms_since(self.state().newest_time())
+                .max(1)
+        });
+        Ok(self.view_with_age(age_ms))
     }
 
     /// Returns a view that reflects every write that was acknowledged before the call.

@@ -120,6 +120,7 @@ fn next_batch(pending: &mut Vec<QueuedReport>) -> BTreeMap<TaskId, QueuedReport>
 /// Commits a batch, with retries. Drops the batch if this manager is no longer the leader.
 async fn write(batch: &BTreeMap<TaskId, QueuedReport>, raft: &RaftHandle, leader: &LeaderHandle) {
     for _ in 0..ATTEMPTS_MAX {
+        raft.wait_for_disk_space().await;
         if leader.watch_term().borrow().is_none() {
             // Sessions end when leadership is lost, and the next leader receives full reports.
             return;

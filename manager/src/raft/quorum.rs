@@ -14,6 +14,7 @@ const QUORUM_LOST_AFTER: Duration = Duration::from_secs(4);
 const STARTUP_GRACE: Duration = Duration::from_secs(10);
 /// Number of consecutive failed checks, one per second, after which an unreachable leader steps down.
 const UNREACHABLE_CHECKS: u32 = 3;
+const DISK_POLL: Duration = Duration::from_millis(250);
 
 /// Transfers the leadership when no other manager can connect to this one. Raft would keep such a leader,
 /// because its own requests succeed, but agents and forwarded requests cannot reach it.
@@ -87,6 +88,23 @@ impl RaftHandle {
             .links
             .peer_status(raft_id)
             .is_some_and(|status| status.disk_full)
+    }
+
+    /// Returns whether a quorum responds, but too few of its managers have the disk space to commit an entry.
+    pub(crate) fn is_blocked_by_disks(&self) -> bool {
+        let disks = self.map_voters(|voter| {
+            let responds = self.time_since_response(voter.raft_id) < QUORUM_LOST_AFTER;
+            responds.then(|| self.is_disk_full(voter.raft_id))
+        });
+        let with_space = disks.iter().filter(|is_full| **is_full == Some(false)).count();
+        disks.contains(&Some(true)) && with_space <= disks.len() / 2
+    }
+
+    /// Waits while [`Self::is_blocked_by_disks`] holds.
+    pub(crate) async fn wait_for_disk_space(&self) {
+        while self.is_blocked_by_disks() {
+            tokio::time::sleep(DISK_POLL).await;
+        }
     }
 
     /// Returns the time since a quorum of voters last responded. A request from the leader counts as a response,
