@@ -123,8 +123,7 @@ pub(super) fn resolve(api: &Api, state: &State, reference: &str) -> Result<Arc<N
 /// Changes a node's plan. A promotion or demotion also waits until the node has its new role.
 pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    let action = format!("node update {}", request.r#ref);
-    let context = WriteContext::new(&caller, &request.request_id, action)?;
+    let context = WriteContext::new(&caller, &request.request_id, update_action(&request))?;
     let availabilities = [Availability::Active, Availability::Pause, Availability::Drain];
     let availability = parse_choice("availability", &request.availability, &availabilities)?;
     let role = parse_choice("role", &request.role, &[NodeRole::Worker, NodeRole::Manager])?;
@@ -170,6 +169,35 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>)
         done.warnings = role::wait_for_role(api, node, role, promotion_token).await?;
     }
     Ok(Response::new(done))
+}
+
+/// Returns the command that makes this update, for the audit log and the node's last change.
+fn update_action(request: &wire::UpdateNodeRequest) -> String {
+    let text = |value: &String| Some(value.clone()).filter(|value| !value.is_empty());
+    let settings = [
+        ("availability", text(&request.availability)),
+        ("role", text(&request.role)),
+        (
+            "reserve-cpu",
+            request
+                .reserved_nano_cpus
+                .map(|nanos| (nanos as f64 / 1e9).to_string()),
+        ),
+        (
+            "reserve-memory",
+            request.reserved_memory_bytes.map(|bytes| bytes.to_string()),
+        ),
+    ];
+    let settings = settings
+        .into_iter()
+        .filter_map(|(flag, value)| Some(format!("--{flag} {} ", value?)));
+    let added = request
+        .labels_add
+        .iter()
+        .map(|(key, value)| format!("--label-add {key}={value} "));
+    let removed = request.labels_rm.iter().map(|key| format!("--label-rm {key} "));
+    let flags: String = settings.chain(added).chain(removed).collect();
+    format!("node update {flags}{}", request.r#ref)
 }
 
 /// Simulates an update, and warns of the services that it would interrupt.

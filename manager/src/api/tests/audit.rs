@@ -129,6 +129,24 @@ async fn records_a_deployers_change_and_its_denial_in_another_stack() {
 }
 
 #[tokio::test]
+async fn node_update_records_what_changed() {
+    let fixture = TestManager::init().await;
+    let mut admin = local_admin(&fixture).await;
+    let update = wire::UpdateNodeRequest {
+        request_id: new_request_id(),
+        r#ref: fixture.manager.store.node.to_string(),
+        availability: "drain".to_owned(),
+        labels_add: [("zone".to_owned(), "a".to_owned())].into(),
+        ..Default::default()
+    };
+    admin.update_node(update).await.unwrap();
+    let lines = audit_lines(&mut admin, "result=ok").await;
+    let action = "Ok | node update --availability drain --label-add zone=a ";
+    assert!(lines.iter().any(|line| line.starts_with(action)), "{lines:?}");
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
 async fn rename_is_found_by_the_old_name() {
     let fixture = TestManager::init().await;
     let mut admin = local_admin(&fixture).await;
