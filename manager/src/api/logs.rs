@@ -138,20 +138,19 @@ impl LogSelection {
         let service_tasks = self.services.iter().flat_map(|id| state.tasks_of_service(*id));
         let named = self.tasks.iter().filter_map(|id| state.task(*id));
         let all = service_tasks.chain(named);
-        // The containers of a removed node are out of reach for good.
-        let is_readable = |task: &&Arc<Task>| {
-            task.plan.node.is_some_and(|node| state.node(node).is_some()) && has_container(api, task)
-        };
-        let mut tasks: Vec<Arc<Task>> = all.filter(is_readable).cloned().collect();
+        let mut tasks: Vec<Arc<Task>> = all
+            .filter(|task| is_readable(api, state, task))
+            .cloned()
+            .collect();
         tasks.sort_by_key(|task| Reverse(task.id));
         tasks.dedup_by_key(|task| task.id);
         tasks
     }
 }
 
-/// Returns whether the task has or had a container. The `Starting` state is not replicated, so it comes from
-/// the leader's memory. The output of a task that is not healthy yet is the most useful.
-fn has_container(api: &Api, task: &Task) -> bool {
+/// Returns whether the task's container may have been started. The `Starting` state is not replicated, so it comes
+/// from the leader's memory. The output of a task that is not healthy yet is the most useful.
+fn is_readable(api: &Api, state: &State, task: &Task) -> bool {
     let is_starting = || {
         let progress = api
             .store
@@ -159,7 +158,14 @@ fn has_container(api: &Api, task: &Task) -> bool {
             .with_seen(|seen, _| seen.progress(task.id).map(|progress| progress.state));
         progress.flatten() == Some(TaskState::Starting)
     };
-    task.status.container.is_some() || is_starting()
+    // The containers of a removed node are out of reach for good.
+    task.plan.node.is_some_and(|node| state.node(node).is_some()) && (has_started(task) || is_starting())
+}
+
+/// Returns whether the stored status shows that the container no longer waits for its start. Until then, the Engine
+/// may end a followed log at once.
+fn has_started(task: &Task) -> bool {
+    task.status.container.is_some() && task.status.state > TaskState::Starting
 }
 
 /// The position at which to start reading a task's log.
@@ -186,6 +192,8 @@ struct NodeLogStream {
     start: ReadStart,
     /// The tasks, each with the timestamp of its newest line, or `None` before the first line.
     tasks: BTreeMap<TaskId, Option<u64>>,
+    /// The stream's only task is starting, and has sent nothing. If the stream ends, it was opened too early.
+    may_be_early: bool,
 }
 
 /// An item of a node's log stream, tagged with the stream's id.
@@ -250,8 +258,13 @@ impl ServiceLogReader {
             match item {
                 LogItem::Line(stream_id, line) => self.send_line(stream_id, line).await,
                 LogItem::End(stream_id, result) => {
+                    let is_early = self
+                        .streams
+                        .get(&stream_id)
+                        .is_some_and(|stream| stream.may_be_early);
                     self.on_stream_end(stream_id, result).await;
-                    if self.is_finished() {
+                    // The next poll reads an early task again, even if it has ended by then.
+                    if !is_early && self.is_finished() {
                         return Ok(());
                     }
                 }
@@ -267,6 +280,7 @@ impl ServiceLogReader {
         self.read_states.retain(|id, _| state.task(*id).is_some());
         let since_ns = self.options.since_ns;
         let mut pending: BTreeMap<(NodeId, ReadStart), Vec<TaskId>> = BTreeMap::new();
+        let mut starting = Vec::new();
         let (mut requested, mut skipped) = (0, 0);
         for task in self.selection.tasks(&self.api, &state) {
             let initial = ReadState::Pending(ReadStart { since_ns, tail });
@@ -276,14 +290,21 @@ impl ServiceLogReader {
             };
             if requested < TASKS_MAX {
                 requested += 1;
-                pending.entry((node, *start)).or_default().push(task.id);
+                if self.options.follow && !has_started(&task) {
+                    starting.push((node, *start, task.id));
+                } else {
+                    pending.entry((node, *start)).or_default().push(task.id);
+                }
             } else {
                 skipped += 1;
             }
             *read_state = ReadState::Requested;
         }
         for ((node, start), tasks) in pending {
-            self.open_stream(node, start, tasks);
+            self.open_stream(node, start, tasks, false);
+        }
+        for (node, start, task) in starting {
+            self.open_stream(node, start, vec![task], true);
         }
         if skipped > 0 {
             let text = format!(
@@ -294,7 +315,7 @@ impl ServiceLogReader {
         }
     }
 
-    fn open_stream(&mut self, node: NodeId, start: ReadStart, tasks: Vec<TaskId>) {
+    fn open_stream(&mut self, node: NodeId, start: ReadStart, tasks: Vec<TaskId>, may_be_early: bool) {
         let options = wire::LogOptions {
             since_ns: start.since_ns,
             tail: start.tail,
@@ -308,19 +329,25 @@ impl ServiceLogReader {
         self.merge
             .add(node_log_stream(self.api.clone(), node, logs, self.streams_opened));
         let tasks = tasks.into_iter().map(|task| (task, None)).collect();
-        let stream = NodeLogStream { node, start, tasks };
+        let stream = NodeLogStream {
+            node,
+            start,
+            tasks,
+            may_be_early,
+        };
         self.streams.insert(self.streams_opened, stream);
     }
 
     /// Sends a line to the client, and records its timestamp as the task's position for a retry.
     async fn send_line(&mut self, stream_id: u64, line: wire::LogLine) {
-        if let Some(stream) = self.streams.get_mut(&stream_id)
-            && line.missing.is_empty()
-        {
-            if let Some(read_to_ns) = line.task_id.parse().ok().and_then(|id| stream.tasks.get_mut(&id)) {
-                *read_to_ns = Some(line.time_ns).max(*read_to_ns);
+        if let Some(stream) = self.streams.get_mut(&stream_id) {
+            stream.may_be_early = false;
+            if line.missing.is_empty() {
+                if let Some(read_to_ns) = line.task_id.parse().ok().and_then(|id| stream.tasks.get_mut(&id)) {
+                    *read_to_ns = Some(line.time_ns).max(*read_to_ns);
+                }
+                self.lost_nodes.remove(&stream.node);
             }
-            self.lost_nodes.remove(&stream.node);
         }
         // `run` detects a disconnected client.
         self.out.send(Ok(line)).await.ok();
@@ -341,7 +368,14 @@ impl ServiceLogReader {
         let Some(stream) = self.streams.remove(&stream_id) else {
             return;
         };
-        let Err(status) = result else { return };
+        let Err(status) = result else {
+            if stream.may_be_early {
+                let retries = stream.tasks.into_keys();
+                self.read_states
+                    .extend(retries.map(|task| (task, ReadState::Pending(stream.start))));
+            }
+            return;
+        };
         let state = self.api.state();
         let tasks = match stream.tasks.keys().next() {
             Some(task) if stream.tasks.len() == 1 => format!("task {task}"),
