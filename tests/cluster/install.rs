@@ -120,7 +120,7 @@ fn one_command_on_each_host_forms_a_cluster() -> Result<()> {
     );
     worker.sh("test ! -e /usr/local/bin/shoal")?;
 
-    let printed = first.sh("shoal-package/install.sh --init --label zone=a")?;
+    let printed = first.sh("script -qec 'shoal-package/install.sh --init --label zone=a' /dev/null")?;
     let commands: Vec<_> = printed
         .lines()
         .filter(|line| line.starts_with("    echo SHOAL-"))
@@ -149,7 +149,7 @@ fn one_command_on_each_host_forms_a_cluster() -> Result<()> {
         "h1"
     );
 
-    let repeated = first.sh("shoal cluster init --quiet")?;
+    let repeated = first.sh("shoal cluster init")?;
     assert!(
         repeated.contains("already exists") && !repeated.contains("SHOAL-"),
         "{repeated}"

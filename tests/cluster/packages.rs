@@ -132,7 +132,7 @@ fn rpm_installs_upgrades_and_erases() -> Result<()> {
     // A closed pipe does not stop the command.
     host.sh("shoal cluster init 2>&1 | true; shoal node inspect h1")?;
     assert!(
-        host.sh("shoal cluster init")?
+        host.sh("script -qec 'shoal cluster init' /dev/null")?
             .contains("| shoal cluster join 10.99.0.11:4600")
     );
     let files = host.sh("rpm --query --list shoal")?;

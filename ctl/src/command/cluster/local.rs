@@ -111,7 +111,12 @@ pub(super) async fn init(args: InitArgs) -> anyhow::Result<Exit> {
     let manager = worker.managers.first().context("the cluster has no manager")?;
     args.node.join_own_agent(manager, &worker.token).await?;
     print_line(created.lines().next().unwrap_or_default());
-    if !args.quiet {
+    // Without a terminal, the output often ends in a log, such as cloud-init's.
+    if !args.quiet && !std::io::stdout().is_terminal() {
+        print_line(
+            "To add a host, get a token from `shoal cluster join-token manager` or `shoal cluster join-token worker`.",
+        );
+    } else if !args.quiet {
         let installer = args.node.installer.as_deref();
         let manager = join_command(installer, &local_token("manager").await?);
         write_stdout(&format!(
