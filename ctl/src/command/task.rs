@@ -281,7 +281,7 @@ fn to_json(row: &TaskRow) -> Value {
         "Image": row.image,
         "Node": row.node,
         "DesiredState": task.plan.desired.to_string(),
-        "CurrentState": row.current_state().to_string(),
+        "CurrentState": row.unknown_since.map_or_else(|| row.current_state().to_string(), |_| "unknown".to_owned()),
         "Progress": row.progress,
         "Since": inspect::time(task.status.since),
         "UnknownSince": row.unknown_since.map(inspect::time),

@@ -304,6 +304,21 @@ async fn task_listing_starts_with_the_active_task_in_its_reported_state() {
     );
 }
 
+#[tokio::test]
+async fn task_on_a_dead_node_is_unknown_in_templates() {
+    let mut listing = wire::ListTasksResponse::decode(&*tasks(TaskState::Running)).unwrap();
+    listing.tasks[0].unknown_since_ms = Some(1);
+    let output = run(
+        "service ps --format {{.CurrentState}} shop_api",
+        move |method| match method {
+            "ListServices" => Ok(Vec::new()),
+            _ => Ok(listing.encode_to_vec()),
+        },
+    )
+    .await;
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "unknown\n");
+}
+
 #[test]
 fn bridge_driver_gets_a_note_that_strict_accepts() {
     let file = tempfile::NamedTempFile::new().unwrap();
