@@ -31,6 +31,8 @@ shoal_tests::scenarios!(
         a_late_chown_reaches_the_volume_through_the_printed_command,
         templates_and_hostnames_work_on_every_node,
         container_output_is_escaped_and_not_truncated,
+        only_text_and_colours_reach_a_terminal,
+        followed_log_continues_with_the_next_task,
         compose_accepts_the_output_of_stack_config,
     ]
 );
@@ -65,8 +67,60 @@ fn first_deploy_of_a_server_that_exits_at_once_fails(cluster: &Cluster) -> Resul
     write(cluster, "daemon", file)?;
     let output = run(cluster, "daemon", "deploy --crash-timeout 1s")?;
     cluster.ok("stack rm daemon")?;
-    assert_exit(&output, ROLLOUT_FAILED, &["exit code 0"]);
+    assert_exit(&output, ROLLOUT_FAILED, &["tasks keep crashing"]);
     Ok(())
+}
+
+/// The new task's container exists, but is not started, while the old task ignores SIGTERM.
+fn followed_log_continues_with_the_next_task(cluster: &Cluster) -> Result<()> {
+    let file = "
+services:
+  app:
+    image: shoal/idle:1
+    command: [sh, -c, 'echo version $V; exec sleep 1d']
+    stop_grace_period: 3s
+    deploy: {QUICK}";
+    write(cluster, "follow", file)?;
+    let line = "V=1 deploy || exit; timeout 150 shoal service logs -f follow_app >log & V=2 deploy; \
+                timeout 20 sh -c 'until grep -q \"version 2\" log; do sleep 0.2; done'; kill $!; cut -d'|' -f2 log >lines";
+    run(cluster, "follow", line)?.ok()?;
+    cluster.ok("stack rm follow")?;
+    assert_eq!(
+        run(cluster, "follow", "xargs <lines")?.ok()?,
+        "version 1 version 2"
+    );
+    Ok(())
+}
+
+fn only_text_and_colours_reach_a_terminal(cluster: &Cluster) -> Result<()> {
+    let file = r#"
+services:
+  app:
+    image: shoal/idle:1
+    command: [sh, -c, 'printf "\033[31mred\033[2J\n"; exec sleep 1d']
+    stop_grace_period: 0s
+    deploy: {QUICK, labels: {"key\e[8m": "value\e[8m"}}"#;
+    write(cluster, "escapes", file)?;
+    let printed = |line: &str| run(cluster, "escapes", line)?.ok();
+    let on_terminal = |line: &str| printed(&format!("TERM=xterm script -qec \"shoal {line}\" /dev/null"));
+    let plan = on_terminal("stack deploy --dry-run --resolve-image never escapes")?;
+    assert!(plan.contains(r"key\x1b[8m"), "{plan:?}");
+    printed(
+        "deploy && timeout 20 sh -c 'until shoal service logs escapes_app | grep -q red; do sleep 0.2; done'",
+    )?;
+    let labels = on_terminal("service inspect -f '{{.Spec.Labels}}' escapes_app")?;
+    assert!(labels.contains(r"key\x1b[8m:value\x1b[8m"), "{labels:?}");
+    for flags in ["", "--raw"] {
+        let command = format!("service logs {flags} escapes_app");
+        let shown = on_terminal(&command)?;
+        assert!(shown.contains("\u{1b}[31mred\\x1b[2J"), "{shown:?}");
+        let piped = printed(&format!("shoal {command}"))?;
+        assert!(
+            piped.ends_with("\u{1b}[31mred\u{1b}[2J") && piped.matches('\u{1b}').count() == 2,
+            "{piped:?}"
+        );
+    }
+    cluster.ok("stack rm escapes").map(drop)
 }
 
 /// Each run of `seed` and `migrate` appends a line to the volume of `app`.

@@ -2,6 +2,7 @@
 //! secret values.
 
 use serde_json::{Value, json};
+use shoal_text::escape;
 use shoal_text::words::truncate;
 
 use crate::api::{DeployResult, StackChange};
@@ -24,7 +25,7 @@ pub fn text(changes: &[PlannedChange]) -> String {
             out.push_str(&format!("    {}\n", line(field, change.change_kind)));
         }
         for note in &change.notes {
-            out.push_str(&format!("    note: {note}\n"));
+            out.push_str(&format!("    note: {}\n", escape::line(note)));
         }
     }
     out.push_str(&summary(changes));
@@ -57,7 +58,7 @@ pub fn line(field: &FieldChange, change_kind: ChangeKind) -> String {
         "(taken out)" => "(unset)".to_owned(),
         value => truncate(&escape_unquoted(value), MAX_VALUE_CHARS),
     };
-    let name = &field.field;
+    let name = escape::line(&field.field);
     let text = match (&field.before, &field.after) {
         (Some(before), Some(after)) => format!("{name}: {} → {}", format_value(before), format_value(after)),
         (None, Some(after)) if change_kind == ChangeKind::Created => {
@@ -65,7 +66,7 @@ pub fn line(field: &FieldChange, change_kind: ChangeKind) -> String {
         }
         (None, Some(after)) => format!("{name}: added {}", format_value(after)),
         (Some(before), None) => format!("{name}: removed {}", format_value(before)),
-        (None, None) => name.clone(),
+        (None, None) => name,
     };
     match (change_kind, field.effect) {
         (ChangeKind::Rolled | ChangeKind::Released, TaskImpact::ReplacesAll) => {

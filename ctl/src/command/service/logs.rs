@@ -2,8 +2,11 @@
 //! name.
 
 use std::collections::BTreeMap;
+use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
+use anstream::AutoStream;
+use anstream::stream::{AsLockedWrite, RawStream};
 use anstyle::AnsiColor;
 use anyhow::Context as _;
 use clap::Args;
@@ -15,7 +18,8 @@ use shoal_client::exit::{self, Exit, usage_error};
 use shoal_client::session::Session;
 use shoal_proto::object::service::SlotKey;
 use shoal_proto::suggest::suggest_names;
-use shoal_terminal::render::output::{PipeState, write_raw, write_stdout};
+use shoal_terminal::render::output::{PipeState, write_raw};
+use shoal_text::escape;
 use shoal_text::time::TimeArg;
 
 use crate::command::log_filter::LogFilter;
@@ -197,6 +201,7 @@ struct LogPrinter<'a> {
     /// The task with an unterminated line on each output stream, by `stderr` flag.
     unterminated: BTreeMap<bool, String>,
     cursor: LogCursor,
+    colours_names: bool,
 }
 
 impl<'a> LogPrinter<'a> {
@@ -208,6 +213,7 @@ impl<'a> LogPrinter<'a> {
             split_line_matches: BTreeMap::new(),
             unterminated: BTreeMap::new(),
             cursor: LogCursor::default(),
+            colours_names: io::stdout().is_terminal() && io::stderr().is_terminal(),
         }
     }
 
@@ -258,7 +264,11 @@ impl<'a> LogPrinter<'a> {
                 self.names.entry(task.clone()).or_insert(task);
             }
             let formatted = self.format_line(&line);
-            if self.write(line.stderr, &formatted)? == PipeState::Closed {
+            let written = match line.stderr {
+                true => write_line(io::stderr(), &formatted),
+                false => write_line(io::stdout(), &formatted),
+            };
+            if written.context("cannot write the logs")? == PipeState::Closed {
                 break;
             }
         }
@@ -319,26 +329,23 @@ impl<'a> LogPrinter<'a> {
             return stamp;
         }
         let name = self.names.get(&line.task).unwrap_or(&line.task);
+        if !self.colours_names {
+            return format!("{name} | {stamp}");
+        }
         // Derive the colour from the task ID, so that it is the same in every run.
         let hash = line.task.bytes().map(usize::from).sum::<usize>();
         let style = COLOURS[hash % COLOURS.len()].on_default();
         format!("{style}{name}{style:#} | {stamp}")
     }
+}
 
-    /// Writes a line to the stream it came from. With `--raw` the bytes are unchanged; otherwise invalid
-    /// UTF-8 is replaced.
-    fn write(&self, stderr: bool, bytes: &[u8]) -> anyhow::Result<PipeState> {
-        let written = match (self.flags.raw, stderr) {
-            (true, true) => write_raw(std::io::stderr(), bytes),
-            (true, false) => write_raw(std::io::stdout(), bytes),
-            (false, true) => {
-                anstream::eprint!("{}", String::from_utf8_lossy(bytes));
-                Ok(PipeState::Open)
-            }
-            (false, false) => Ok(write_stdout(&String::from_utf8_lossy(bytes))),
-        };
-        written.context("cannot write the logs")
+/// Writes a formatted line. A terminal receives only its text and colours, and a pipe or a file its bytes.
+fn write_line(stream: impl RawStream + AsLockedWrite, line: &[u8]) -> io::Result<PipeState> {
+    if !stream.is_terminal() {
+        return write_raw(stream, line);
     }
+    let text = escape::coloured(&String::from_utf8_lossy(line));
+    write_raw(AutoStream::auto(stream), text.as_bytes())
 }
 
 /// Returns how many tasks of `services` have or had a container. Returns zero for a single task's name, and on error.
@@ -390,6 +397,7 @@ mod tests {
     fn printed(args: &str, lines: &[(&str, &str, bool)]) -> String {
         let flags = TestCli::parse_from(format!("logs {args}").split_whitespace()).flags;
         let mut printer = LogPrinter::new(&flags, None);
+        printer.colours_names = true;
         let mut all = Vec::new();
         for (task, text, is_partial) in lines {
             let line = LogLine {

@@ -1,12 +1,13 @@
 //! Prints listings as a table, JSON lines, a template or bare ids, and tracks write errors on standard
 //! output.
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal as _, Write};
 use std::sync::OnceLock;
 
 use clap::{Args, ValueEnum};
 use shoal_client::exit::Exit;
 use shoal_client::view::ListItem;
+use shoal_text::escape;
 
 use super::format::{ListFormat, ListFormatParser};
 use super::listing::ViewArgs;
@@ -112,7 +113,11 @@ static STDOUT_ERROR: OnceLock<String> = OnceLock::new();
 
 /// Writes to standard output and returns whether the caller should keep writing. A broken pipe is not an
 /// error. Other failures, such as a full disk, are recorded for [`stdout_error`].
+///
+/// A terminal receives no control sequence other than colours.
 pub fn write_stdout(text: &str) -> PipeState {
+    let escaped = io::stdout().is_terminal().then(|| escape::coloured(text));
+    let text = escaped.as_deref().unwrap_or(text);
     let mut out = anstream::stdout().lock();
     let written = out.write_all(text.as_bytes()).and_then(|()| out.flush());
     pipe_state(written).unwrap_or_else(|error| {

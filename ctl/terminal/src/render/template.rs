@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::io::IsTerminal as _;
 use std::sync::Arc;
 
 use anyhow::anyhow;
@@ -10,6 +11,7 @@ use gotmpl::{MissingKey, TemplateError, Value};
 use serde_json::Value as Json;
 
 use shoal_proto::suggest::did_you_mean;
+use shoal_text::escape;
 
 /// Maximum number of field names listed in an error message.
 const MAX_LISTED_FIELDS: usize = 20;
@@ -50,14 +52,18 @@ impl FormatTemplate {
     ///
     /// Fails if a field does not exist or a template function fails.
     pub fn render(&self, data: &Json) -> anyhow::Result<String> {
+        let show = match std::io::stdout().is_terminal() {
+            true => escape::text,
+            false => str::to_owned,
+        };
         let with_zero_values = |_| {
             let mut filled = data.clone();
             super::zero_values::fill("", &mut filled);
-            self.parsed.execute_to_string(&from_json(&filled))
+            self.parsed.execute_to_string(&from_json(&filled, show))
         };
         // Add zero values only on a second attempt, so that `{{json .}}` prints no empty fields.
         self.parsed
-            .execute_to_string(&from_json(data))
+            .execute_to_string(&from_json(data, show))
             .or_else(with_zero_values)
             .map_err(|error| match error {
                 TemplateError::MissingKey { key } => anyhow!("{}", missing_field_message(&key, data)),
@@ -197,7 +203,8 @@ fn title(input: &str) -> String {
     out
 }
 
-fn from_json(data: &Json) -> Value {
+/// Converts the data, and passes each key and string through `show`.
+fn from_json(data: &Json, show: fn(&str) -> String) -> Value {
     match data {
         Json::Null => Value::Nil,
         Json::Bool(flag) => Value::Bool(*flag),
@@ -206,12 +213,17 @@ fn from_json(data: &Json) -> Value {
             (None, Some(number)) => Value::Uint(number),
             (None, None) => Value::Float(number.as_f64().unwrap_or_default()),
         },
-        Json::String(text) => Value::from(text.as_str()),
-        Json::Array(values) => Value::from(values.iter().map(from_json).collect::<Vec<_>>()),
+        Json::String(text) => Value::from(show(text).as_str()),
+        Json::Array(values) => Value::from(
+            values
+                .iter()
+                .map(|value| from_json(value, show))
+                .collect::<Vec<_>>(),
+        ),
         Json::Object(fields) => {
             let fields = fields
                 .iter()
-                .map(|(name, value)| (name.clone(), from_json(value)));
+                .map(|(name, value)| (show(name), from_json(value, show)));
             Value::from(fields.collect::<BTreeMap<String, Value>>())
         }
     }
