@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use shoal_core::state::{Proposal, Transaction};
+use shoal_core::state::{Object, Proposal, Transaction, TransactionResult};
 use shoal_daemon::args::HostArgs;
 use shoal_daemon::command::{DaemonPhase, DaemonState, ExistingMembership, InitCommand, JoinCommand};
 use shoal_daemon::identity_store::IdentityStore;
@@ -33,6 +33,10 @@ use crate::clock::system_now;
 use crate::daemon::identity::NewCluster;
 use crate::daemon::manager::{Manager, ManagerConfig};
 use crate::raft::tests::bed::eventually;
+use crate::state_machine::ApplyReply;
+
+/// The number of conflicts after which an edit fails its test.
+const CONFLICTS_MAX: usize = 20;
 
 /// A running manager, with its data directory and identity.
 pub(crate) struct TestManager {
@@ -210,32 +214,51 @@ impl TestManager {
 
     /// Commits one transaction through Raft. It has no effect if it conflicts with another write.
     pub(crate) async fn write(&self, transaction: Transaction) {
+        self.try_write(transaction).await.unwrap();
+    }
+
+    async fn try_write(&self, transaction: Transaction) -> TransactionResult {
         let mut proposal = Proposal::new(system_now(), Cause::default(), vec![transaction]);
         proposal.level = self.cluster().level;
-        self.manager
-            .store
-            .raft
-            .propose(proposal.to_bytes().unwrap())
-            .await
-            .unwrap();
+        let entry = proposal.to_bytes().unwrap();
+        let (_, reply) = self.manager.store.raft.propose(entry).await.unwrap();
+        let mut reply: ApplyReply = rmp_serde::from_slice(&reply).unwrap();
+        reply.results.remove(0)
+    }
+
+    /// Stores the object that `edited` returns. Repeats that if the leader changes the object at the same time.
+    async fn put_edited(&self, edited: impl Fn() -> Object) {
+        let put = || {
+            let mut transaction = Transaction::new();
+            transaction.put(edited());
+            transaction
+        };
+        for _ in 0..CONFLICTS_MAX {
+            if self.try_write(put()).await.is_ok() {
+                return;
+            }
+        }
+        self.write(put()).await;
     }
 
     /// Edits the cluster object through Raft, bypassing the API.
-    pub(crate) async fn change_cluster(&self, change: impl FnOnce(&mut Cluster)) {
-        let mut cluster = self.cluster();
-        change(&mut cluster);
-        let mut transaction = Transaction::new();
-        transaction.put(cluster);
-        self.write(transaction).await;
+    pub(crate) async fn change_cluster(&self, change: impl FnOnce(&mut Cluster) + Clone) {
+        self.put_edited(|| {
+            let mut cluster = self.cluster();
+            change.clone()(&mut cluster);
+            cluster.into()
+        })
+        .await;
     }
 
     /// Edits a node object through Raft, bypassing the API.
-    pub(crate) async fn edit_node(&self, id: NodeId, change: impl FnOnce(&mut Node)) {
-        let mut node = Node::clone(self.manager.store.state().node(id).unwrap());
-        change(&mut node);
-        let mut transaction = Transaction::new();
-        transaction.put(node);
-        self.write(transaction).await;
+    pub(crate) async fn edit_node(&self, id: NodeId, change: impl FnOnce(&mut Node) + Clone) {
+        self.put_edited(|| {
+            let mut node = Node::clone(self.manager.store.state().node(id).unwrap());
+            change.clone()(&mut node);
+            node.into()
+        })
+        .await;
     }
 
     /// Requests a demotion as `node demote` does, and waits until the leader has completed it.
