@@ -73,8 +73,8 @@ export async function actionsShowTheirCommandAndAreAudited(workstation) {
     "service update shop_worker",
     "service scale shop_worker=2",
     "job run shop_report",
-    "node update h2",
-    "node update h2",
+    "node update --availability drain h2",
+    "node update --availability active h2",
   ]);
   await tab.visit(`/audit?operator=${operator}`);
   await tab.page.locator("main input[name=action]").fill("scale");

@@ -99,18 +99,19 @@ async fn damaged_log_fails_startup_and_is_not_modified() {
 async fn damaged_or_missing_snapshot_and_key_file_are_named_with_the_remedy() {
     let mut group = TestGroup::start(1, snapshot_every(10, 0)).await;
     let dir = group.hosts[0].config.dir.clone();
-    // Write until the log starts after an older snapshot, which is then no substitute for the newest.
-    let mut first_purged = None;
-    while group.hosts[0].raft().metrics().purged_index <= first_purged {
-        group.write("entry").await;
-        first_purged = first_purged.or(group.hosts[0].raft().metrics().purged_index);
+    // Take exactly two snapshots. The log then starts after the newer one, so the older is no substitute for it.
+    for _ in 0..2 {
+        let before = group.hosts[0].raft().metrics().purged_index;
+        for _ in 0..10 {
+            group.write("entry").await;
+        }
+        eventually("the log starts after a new snapshot", || {
+            let metrics = group.hosts[0].raft().metrics();
+            metrics.purged_index > before && metrics.purged_index == metrics.snapshot_index
+        })
+        .await;
     }
     let written = group.converged().await;
-    eventually("the log starts after the newest snapshot", || {
-        let metrics = group.hosts[0].raft().metrics();
-        metrics.purged_index == metrics.snapshot_index
-    })
-    .await;
     group.stop().await;
     let snapshots = files_below(&dir.join("snapshots")).into_iter();
     let snapshot = snapshots
