@@ -9,7 +9,7 @@ use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::DesiredState;
 use shoal_proto::object::volume::Volume;
 
-use super::context::ServiceContext;
+use super::context::{ServiceContext, TaskNodeState};
 use super::slot::{SlotMap, SlotTasks};
 use super::{DesiredSlots, SlotRemoval};
 use crate::draft::Draft;
@@ -23,11 +23,11 @@ enum RemovalPriority {
     /// The slot has the anonymous volume or the host path of the service's time with one replica.
     HasData,
     Running,
-    /// The task runs but is draining its connections.
-    Draining,
+    /// The task runs, but is draining its connections or must leave its node.
+    Leaving,
     /// The task has a node but is not running.
     Assigned,
-    /// The task's node is down, drained, unsuitable or removed.
+    /// The task's node is down or removed, or the task must leave it and is not running.
     Lost,
     Unassigned,
     /// The restart policy leaves the slot empty.
@@ -135,12 +135,11 @@ fn removal_priority(scope: &ServiceContext<'_>, slot_tasks: &SlotTasks<'_>) -> R
         }
         None => RemovalPriority::Exhausted,
         Some(main) if main.plan.node.is_none() => RemovalPriority::Unassigned,
-        Some(main) if !scope.task_node_state(main).is_valid() => RemovalPriority::Lost,
-        // Prefer to remove a task that is already draining its connections.
-        Some(main) if slot_tasks.is_running() && main.plan.connection_drain.is_some() => {
-            RemovalPriority::Draining
-        }
-        Some(_) if slot_tasks.is_running() => RemovalPriority::Running,
-        Some(_) => RemovalPriority::Assigned,
+        Some(main) => match (scope.task_node_state(main), slot_tasks.is_running()) {
+            (TaskNodeState::Valid, true) if main.plan.connection_drain.is_none() => RemovalPriority::Running,
+            (TaskNodeState::Valid | TaskNodeState::MustLeave(_), true) => RemovalPriority::Leaving,
+            (TaskNodeState::Valid, false) => RemovalPriority::Assigned,
+            _ => RemovalPriority::Lost,
+        },
     }
 }

@@ -549,6 +549,20 @@ fn converges_after_a_scale_down_during_an_update_step() {
     );
 }
 
+/// Regression test from the property below: two replicas must leave their nodes, and only one of them runs.
+#[test]
+fn scale_down_keeps_a_running_task_that_must_leave_its_node() {
+    let events = [
+        Event::Lose(1),
+        Event::Scale(0, 5),
+        Event::Settle,
+        Event::Scale(1, 2),
+        Event::Apart(1, 4, false),
+        Event::Settle,
+    ];
+    assert_contention_heals_after(0, &events);
+}
+
 fn assert_heals_after(seed: u64, events: &[Event]) {
     let mut world = play(cluster(seed, false), events);
     heal(&mut world);
