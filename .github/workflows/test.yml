@@ -22,6 +22,9 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/setup-node@v4
+        with:
+          node-version-file: tests/browser/package.json
       - run: rustup update stable
       - uses: Swatinem/rust-cache@v2
         with:

@@ -3,7 +3,7 @@
 //!
 //! The code relies on three properties of bollard:
 //!
-//! - It sends no API version, so the Engine responds in its newest version.
+//! - After `connect_with_host` it sends no API version, so the Engine responds in its newest version.
 //! - It keeps no idle connections, so each successful call proves that the Engine still accepts connections.
 //! - Its enums fail to parse unknown values, so important fields are read as strings where possible.
 
@@ -37,12 +37,12 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bollard::Docker;
 use bollard::errors::Error as ClientError;
 use bollard::models::{ContainerSummary, Network};
 use bollard::query_parameters::{
     EventsOptionsBuilder, ListContainersOptionsBuilder, ListNetworksOptionsBuilder,
 };
-use bollard::{API_DEFAULT_VERSION, Docker};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use shoal_proto::id::ClusterId;
@@ -64,7 +64,7 @@ use super::{
 pub(crate) use exec::whole_output;
 
 /// Timeout for calls other than stops, pulls and streams.
-const CALL_TIMEOUT_S: u64 = 60;
+const CALL_TIMEOUT: Duration = Duration::from_mins(1);
 /// The Engine's default network. The Engine recreates it at each start that keeps no container running.
 const DEFAULT_BRIDGE: &str = "bridge";
 
@@ -119,9 +119,8 @@ impl DockerEngine {
         if let Some(client) = self.client.get() {
             return Ok(client.clone());
         }
-        let path = self.socket.to_string_lossy();
-        let client = Docker::connect_with_unix(&path, CALL_TIMEOUT_S, API_DEFAULT_VERSION);
-        let client = self.check(client)?.with_request_modifier(auth::use_base64url);
+        let client = Docker::connect_with_host(&format!("unix://{}", self.socket.display()));
+        let client = self.check(client)?.with_timeout(CALL_TIMEOUT);
         Ok(self.client.get_or_init(|| client).clone())
     }
 
@@ -422,8 +421,8 @@ impl Engine for DockerEngine {
 
     async fn start(&self, container: &str) -> EngineResult<()> {
         drop(self.start_gate.lock().await);
-        // bollard treats 304 (already running) as success.
-        let start = async || self.check(self.client()?.start_container(container, None).await);
+        // A container that already runs counts as started.
+        let start = async || self.check(self.client()?.start_container(container, None).await.map(drop));
         match start().await {
             Err(error) if error.is(Refusal::RuntimeCrashed) => {
                 tracing::warn!(

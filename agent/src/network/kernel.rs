@@ -24,6 +24,7 @@ mod messages;
 mod nfnetlink;
 pub mod nft;
 mod nft_watch;
+mod route_socket;
 mod sysctl;
 pub mod userspace;
 mod watch;
@@ -56,7 +57,7 @@ pub enum KernelError {
     Open(#[source] std::io::Error),
     /// The described netlink request failed.
     #[error("netlink request failed: {0}")]
-    Netlink(String, #[source] rtnetlink::Error),
+    Netlink(String, #[source] std::io::Error),
     /// The kernel was built without this feature, or its module is missing.
     #[error("{0}")]
     MissingFeature(KernelFeature),

@@ -58,7 +58,7 @@ impl Shop {
             services: vec![row],
             index: 1,
         };
-        let task = Some(self.task).filter(|_| !self.service.is_stopped());
+        let task = (!self.service.is_stopped()).then_some(self.task);
         run(command, move |method| match method {
             "DeployStack" => Ok(deployed_service("unchanged")),
             "GetStack" => Ok(stack(std::slice::from_ref(&converged))),

@@ -119,9 +119,16 @@ fn is_usable(address: &HostAddress) -> bool {
 ///
 /// Fails if the netlink request fails or its response is malformed.
 pub async fn host_addresses() -> io::Result<Vec<HostAddress>> {
-    let (connection, handle, _notifications) = rtnetlink::new_connection()?;
-    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
-    let messages = handle.address().get().execute().try_collect::<Vec<_>>().await;
+    let messages = loop {
+        // Each attempt has its own socket, because an abandoned dump keeps its socket busy.
+        let (connection, handle, _notifications) = rtnetlink::new_connection()?;
+        let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+        match handle.address().dump().execute().try_collect::<Vec<_>>().await {
+            // An address changed during the dump.
+            Err(rtnetlink::Error::IncompleteDump) => {}
+            result => break result,
+        }
+    };
     // The kernel looks up interface names through a socket of any kind.
     let socket = UnixDatagram::unbound()?;
     let messages = messages.map_err(io::Error::other)?.into_iter();

@@ -78,7 +78,7 @@ impl LogFile {
         let health = FileHealth::default();
         Ok((
             LogFile {
-                inner: FileBackend::new(file)?,
+                inner: FileBackend::new(file),
                 health: health.clone(),
                 fault_injector,
             },
@@ -95,56 +95,64 @@ impl LogFile {
         }
     }
 
-    fn record_failure<T>(&self, result: io::Result<T>) -> io::Result<T> {
-        result.inspect_err(|e| {
-            self.health.record(if is_no_space(e) {
-                IoFailure::NoSpace
-            } else {
-                IoFailure::Write
+    fn record_failure<T>(&self, result: Result<T, BackendError>) -> Result<T, BackendError> {
+        result.inspect_err(|error| {
+            self.health.record(match error {
+                BackendError::Io(error) if is_no_space(error) => IoFailure::NoSpace,
+                _ => IoFailure::Write,
             })
         })
     }
 }
 
 impl StorageBackend for LogFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.inner.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.inner.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.check_writable()?;
         let injected = self
             .fault_injector
             .as_ref()
             .map_or(Ok(()), |injector| injector.before_set_len(len));
-        self.record_failure(injected.and_then(|()| self.inner.set_len(len)))
+        self.record_failure(
+            injected
+                .map_err(BackendError::from)
+                .and_then(|()| self.inner.set_len(len)),
+        )
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.check_writable()?;
         let injected = self
             .fault_injector
             .as_ref()
             .map_or(Ok(()), |injector| injector.before_sync());
         injected
+            .map_err(BackendError::from)
             .and_then(|()| self.inner.sync_data())
             .inspect_err(|_| self.health.record(IoFailure::Sync))
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.check_writable()?;
         let injected = self
             .fault_injector
             .as_ref()
             .map_or(Ok(()), |injector| injector.before_write(offset, data));
-        self.record_failure(injected.and_then(|()| self.inner.write(offset, data)))
+        self.record_failure(
+            injected
+                .map_err(BackendError::from)
+                .and_then(|()| self.inner.write(offset, data)),
+        )
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.inner.close()
     }
 

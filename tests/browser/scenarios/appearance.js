@@ -3,7 +3,6 @@
 /** @import { Workstation } from "../workstation.js" */
 /** @import { Tab } from "../dashboard.js" */
 import assert from "node:assert/strict";
-import { fileURLToPath } from "node:url";
 import { createCanaryService, deploy, requestShop, shoal, startCanary } from "../cluster.js";
 import { DESKTOP } from "../dashboard.js";
 import { axeSource, eventually } from "../tools.js";
@@ -71,7 +70,7 @@ export async function picture(workstation) {
   await tab.sees(".totals", /Tasks running\s*12/);
   await tab.seesCount("#problems .problem", 1);
   await tab.sees("#freshness[data-state=live]");
-  await screenshot(tab, fileURLToPath(new URL("../../../deploy/guide/dashboard.png", import.meta.url)));
+  await screenshot(tab, `${import.meta.dirname}/../../../deploy/guide/dashboard.png`);
 }
 
 /**

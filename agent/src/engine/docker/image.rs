@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bollard::models::{CreateImageInfo, ImageInspect};
 use bollard::query_parameters::{
-    CreateImageOptionsBuilder, ImportImageOptionsBuilder, ListContainersOptionsBuilder,
+    CreateImageOptionsBuilder, ExportImageOptions, ImportImageOptionsBuilder, InspectImageOptions,
+    ListContainersOptionsBuilder,
 };
 use futures::{StreamExt, TryStreamExt as _};
 use shoal_proto::digest::Digest;
@@ -47,7 +48,11 @@ pub(super) async fn find(
 }
 
 async fn inspect_name(engine: &DockerEngine, name: &str) -> EngineResult<Option<ImageInspect>> {
-    match engine.client()?.inspect_image(name).await {
+    match engine
+        .client()?
+        .inspect_image(name, None::<InspectImageOptions>)
+        .await
+    {
         // The containerd store omits fields that bollard requires if an image shares its layers with a loaded
         // one.
         Err(bollard::errors::Error::JsonDataError { .. }) => Ok(Some(ImageInspect::default())),
@@ -123,7 +128,9 @@ pub(super) async fn pull(
 pub(super) async fn save(engine: &DockerEngine, reference: &str) -> EngineResult<EngineStream<bytes::Bytes>> {
     let missing = || EngineError::NotFound(format!("image {reference} is not on this node"));
     let (name, _) = find(engine, reference).await?.ok_or_else(missing)?;
-    let archive = engine.client_with_timeout(ARCHIVE_TIMEOUT)?.export_image(&name);
+    let archive = engine
+        .client_with_timeout(ARCHIVE_TIMEOUT)?
+        .export_image(&name, None::<ExportImageOptions>);
     let failed = move |error| EngineError::Rejected(format!("cannot save image {name}: {error}"));
     Ok(archive.map_err(failed).boxed())
 }

@@ -7,16 +7,11 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 
 use async_trait::async_trait;
-use futures::StreamExt as _;
 use ipnet::IpNet;
-use rtnetlink::Handle;
-use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST,
-    NetlinkMessage, NetlinkPayload,
-};
+use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE};
 use rtnetlink::packet_route::RouteNetlinkMessage as Message;
 use rtnetlink::packet_route::link::LinkMessage;
-
+use rtnetlink::proto::NetlinkProtoError;
 use rustix::io::Errno;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
@@ -26,6 +21,7 @@ use super::inspect::{protected_addresses, underlay_mtu, uplinks};
 use super::links::{self, Links};
 use super::messages::{self, TunnelIndexes};
 use super::nft_watch::NftPids;
+use super::route_socket::{self, RouteHandle, send_request};
 use super::userspace::UserspaceProcess;
 use super::{
     DnatFlows, Kernel, KernelError, KernelEvent, StaleFlows, conntrack, nft, nft_watch, sysctl, watch,
@@ -48,8 +44,8 @@ const APPEND: u16 = NLM_F_CREATE | NLM_F_APPEND;
 /// The kernel, as seen from the agent's network namespace.
 #[derive(Debug)]
 pub struct LinuxKernel {
-    handle: Handle,
-    _connection: AbortOnDropHandle<()>,
+    handle: RouteHandle,
+    _connection: AbortOnDropHandle<Result<(), NetlinkProtoError>>,
     /// Cached indexes of the tunnel devices.
     devices: Mutex<TunnelIndexes>,
     /// Cached indexes of the managed bridges.
@@ -81,7 +77,7 @@ impl LinuxKernel {
     ///
     /// Fails if the netlink socket cannot be opened.
     pub fn open_with(userspace: UserspaceProcess) -> Result<Self, KernelError> {
-        let (connection, handle, _messages) = rtnetlink::new_connection().map_err(KernelError::Open)?;
+        let (connection, handle, _messages) = route_socket::open(&[])?;
         Ok(Self {
             handle,
             _connection: AbortOnDropHandle::new(tokio::spawn(connection)),
@@ -394,30 +390,6 @@ impl Kernel for LinuxKernel {
     }
 }
 
-/// Sends a request and collects the replies. `description` describes the request in errors.
-pub(super) async fn send_request(
-    handle: &Handle,
-    message: Message,
-    flags: u16,
-    description: &str,
-) -> Result<Vec<Message>, KernelError> {
-    let netlink_error = |error| KernelError::Netlink(description.to_owned(), error);
-    let mut request = NetlinkMessage::from(message);
-    request.header.flags = NLM_F_REQUEST | flags;
-    let mut responses = handle.clone().request(request).map_err(netlink_error)?;
-    let mut replies = Vec::new();
-    while let Some(response) = responses.next().await {
-        match response.payload {
-            NetlinkPayload::InnerMessage(message) => replies.push(message),
-            NetlinkPayload::Error(error) if error.code.is_some() => {
-                return Err(netlink_error(rtnetlink::Error::NetlinkError(error)));
-            }
-            _ => {}
-        }
-    }
-    Ok(replies)
-}
-
 /// Runs a conntrack operation on the blocking thread pool.
 async fn run_conntrack(
     operation: impl FnOnce() -> std::io::Result<usize> + Send + 'static,
@@ -451,9 +423,7 @@ fn ignore_missing_device(removal: Result<(), KernelError>) -> Result<(), KernelE
 
 fn errno(error: &KernelError) -> Option<Errno> {
     match error {
-        KernelError::Netlink(_, rtnetlink::Error::NetlinkError(error)) => {
-            Errno::from_io_error(&error.to_io())
-        }
+        KernelError::Netlink(_, error) => Errno::from_io_error(error),
         _ => None,
     }
 }

@@ -10,7 +10,8 @@ use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteProtocol, RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteNextHopAttribute, RouteProtocol, RouteScope,
+    RouteType,
 };
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
@@ -48,7 +49,7 @@ pub(super) fn address(device: u32, interface: IpNet) -> AddressMessage {
     if interface.addr().is_ipv6() {
         // Cluster addresses are unique, so skip duplicate address detection and make the address usable
         // immediately.
-        message.header.flags = AddressHeaderFlags::Nodad;
+        message.header.flags = AddressHeaderFlags::NoDad;
     }
     message.header.prefix_len = interface.prefix_len();
     message.header.index = device;
@@ -96,18 +97,11 @@ pub(super) fn neighbour(device: u32, address: IpAddr, mac: Option<Mac>) -> Neigh
     message.header.family = family(IpFamily::from_address(address));
     message.header.ifindex = device;
     message.header.state = NeighbourState::Permanent;
-    let address = NeighbourAttribute::Destination(to_neighbour_address(address));
+    let address = NeighbourAttribute::Destination(address.into());
     message.attributes.push(address);
     let mac = mac.map(|mac| NeighbourAttribute::LinkLayerAddress(mac.to_vec()));
     message.attributes.extend(mac);
     message
-}
-
-fn to_neighbour_address(address: IpAddr) -> NeighbourAddress {
-    match address {
-        IpAddr::V4(address) => NeighbourAddress::Inet(address),
-        IpAddr::V6(address) => NeighbourAddress::Inet6(address),
-    }
 }
 
 /// Builds a message for an NDP proxy entry on a bridge.
@@ -166,11 +160,6 @@ pub(super) fn neighbour_address(message: &NeighbourMessage) -> Option<IpAddr> {
     message.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => Some((*address).into()),
         NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => Some((*address).into()),
-        // The netlink crate returns the destination of an FDB entry as raw bytes.
-        NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
-            let bytes: [u8; 4] = bytes.as_slice().try_into().ok()?;
-            Some(Ipv4Addr::from(bytes).into())
-        }
         _ => None,
     })
 }
@@ -198,7 +187,7 @@ pub(super) fn route(device: u32, route: TunnelRoute) -> RouteMessage {
             message.header.scope = RouteScope::Universe;
             if route.tunnel_kind == TunnelKind::Encrypted {
                 // The gateway's subnet is on the WireGuard device, not on this one.
-                message.header.flags = RouteFlags::Onlink;
+                message.header.flags = RouteFlags::OnLink;
             }
             message.attributes.push(RouteAttribute::Gateway(inet(gateway)));
         }
@@ -220,19 +209,14 @@ pub(super) fn parse_route(devices: &TunnelIndexes, message: &RouteMessage) -> Op
     let family = parse_family(message.header.address_family)?;
     let unspecified = family.default_prefix().addr();
     let mut destination = unspecified;
-    let inet = |address: &RouteAddress| match address {
-        RouteAddress::Inet(address) => Some(IpAddr::V4(*address)),
-        RouteAddress::Inet6(address) => Some(IpAddr::V6(*address)),
-        _ => None,
-    };
     let (mut gateway, mut source, mut tunnel_kind) = (None, None, None);
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Table(number) => table = *number,
-            RouteAttribute::Destination(address) => destination = inet(address)?,
-            RouteAttribute::Gateway(address) => gateway = inet(address),
+            RouteAttribute::Destination(address) => destination = route_address(address)?,
+            RouteAttribute::Gateway(address) => gateway = route_address(address),
             RouteAttribute::Oif(index) => tunnel_kind = tunnel_at(devices, *index),
-            RouteAttribute::PrefSource(address) => source = inet(address),
+            RouteAttribute::PrefSource(address) => source = route_address(address),
             _ => {}
         }
     }
@@ -253,27 +237,36 @@ pub(super) fn parse_route(devices: &TunnelIndexes, message: &RouteMessage) -> Op
 
 /// Returns the device index and the address of each next hop of a route.
 pub(super) fn next_hops(message: &RouteMessage) -> Vec<(u32, IpAddr)> {
-    let gateway = |attributes: &[RouteAttribute]| {
-        attributes.iter().find_map(|attribute| match attribute {
-            RouteAttribute::Gateway(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
-            RouteAttribute::Gateway(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
-            _ => None,
-        })
+    let gateway = message.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Gateway(address) => route_address(address),
+        _ => None,
+    });
+    let path_gateway = |attribute: &RouteNextHopAttribute| match attribute {
+        RouteNextHopAttribute::Gateway(address) => route_address(address),
+        _ => None,
     };
     let mut hops = Vec::new();
     for attribute in &message.attributes {
         match attribute {
-            RouteAttribute::Oif(index) => hops.extend(gateway(&message.attributes).map(|ip| (*index, ip))),
-            RouteAttribute::MultiPath(paths) => {
-                let paths = paths.iter();
-                hops.extend(
-                    paths.filter_map(|path| Some((path.interface_index, gateway(&path.attributes)?))),
-                );
-            }
+            RouteAttribute::Oif(index) => hops.extend(gateway.map(|ip| (*index, ip))),
+            RouteAttribute::MultiPath(paths) => hops.extend(paths.iter().filter_map(|path| {
+                Some((
+                    path.interface_index,
+                    path.attributes.iter().find_map(path_gateway)?,
+                ))
+            })),
             _ => {}
         }
     }
     hops
+}
+
+fn route_address(address: &RouteAddress) -> Option<IpAddr> {
+    match address {
+        RouteAddress::Inet(address) => Some(IpAddr::V4(*address)),
+        RouteAddress::Inet6(address) => Some(IpAddr::V6(*address)),
+        _ => None,
+    }
 }
 
 /// Returns the device index of a route that was learned from a router advertisement.
@@ -303,7 +296,7 @@ pub(super) fn rule(rule: &RoutingRule) -> RuleMessage {
         ];
         message.attributes.extend(mark);
     }
-    let input_device = rule.input_device.clone().map(RuleAttribute::Iifname);
+    let input_device = rule.input_device.clone().map(RuleAttribute::IifName);
     message.attributes.extend(input_device);
     match rule.action {
         RoutingAction::Table(table) => {
@@ -327,7 +320,7 @@ pub(super) fn parse_rule(message: &RuleMessage) -> Option<RoutingRule> {
         match attribute {
             RuleAttribute::Priority(number) => preference = *number,
             RuleAttribute::Protocol(number) => protocol = u8::from(*number),
-            RuleAttribute::Iifname(name) => input_name = Some(name.clone()),
+            RuleAttribute::IifName(name) => input_name = Some(name.clone()),
             RuleAttribute::FwMark(bits) => mark = *bits,
             RuleAttribute::FwMask(bits) => mask = Some(*bits),
             RuleAttribute::Table(number) => table = *number,

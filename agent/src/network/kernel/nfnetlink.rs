@@ -11,7 +11,7 @@
 
 use std::io;
 
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
+use nix::libc::NETLINK_NETFILTER;
 use rtnetlink::sys::{Socket, SocketAddr};
 
 /// `AF_UNSPEC`, which selects all address families.
@@ -26,7 +26,7 @@ const TYPE_MASK: u16 = 0x3fff;
 
 /// Opens a blocking socket for requests.
 pub(super) fn open() -> io::Result<Socket> {
-    let mut socket = Socket::new(NETLINK_NETFILTER)?;
+    let socket = Socket::new(NETLINK_NETFILTER)?;
     socket.bind_auto()?;
     socket.connect(&SocketAddr::new(0, 0))?;
     Ok(socket)

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
+use nix::libc::NETLINK_NETFILTER;
 use rtnetlink::sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSocket};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::JoinHandle;
@@ -68,17 +68,16 @@ pub(super) fn start(
     agent_pids: NftPids,
     events: UnboundedSender<KernelEvent>,
 ) -> Result<JoinHandle<()>, KernelError> {
-    let mut socket = TokioSocket::new(NETLINK_NETFILTER).map_err(KernelError::Open)?;
-    let opened = socket.socket_mut().bind(&SocketAddr::new(0, 0));
-    let opened = opened.and_then(|()| socket.socket_mut().add_membership(GROUP));
+    let socket = TokioSocket::new(NETLINK_NETFILTER).map_err(KernelError::Open)?;
+    let opened = socket.socket_ref().bind(&SocketAddr::new(0, 0));
+    let opened = opened.and_then(|()| socket.socket_ref().add_membership(GROUP));
     opened.map_err(KernelError::Open)?;
     Ok(tokio::spawn(async move {
-        let mut buffer = Vec::with_capacity(BUFFER_BYTES);
+        let mut buffer = vec![0; BUFFER_BYTES];
         let mut table_changed = false;
         loop {
-            buffer.clear();
             let event = match socket.recv(&mut buffer).await {
-                Ok(_) => is_foreign_change(&buffer, &agent_pids, &mut table_changed)
+                Ok(length) => is_foreign_change(&buffer[..length], &agent_pids, &mut table_changed)
                     .then_some(KernelEvent::Ruleset),
                 // The socket buffer overflowed, so a change may have been missed.
                 Err(_) => Some(KernelEvent::Ruleset),

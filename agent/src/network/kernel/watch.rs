@@ -14,15 +14,15 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use futures::StreamExt as _;
+use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP, NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::link::LinkMessage;
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage as Message};
-use rtnetlink::{Handle, MulticastGroup};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::JoinHandle;
 
-use super::linux::send_request;
 use super::messages::TunnelIndexes;
+use super::route_socket::{self, RouteHandle, send_request};
 use super::{KernelError, KernelEvent, KernelObject, links, messages, sysctl};
 use crate::network::model::required_port_mode;
 
@@ -39,8 +39,7 @@ const GROUPS: [MulticastGroup; 8] = [
 
 /// Spawns a task that sends events until the receiver is dropped.
 pub(super) fn start(events: UnboundedSender<KernelEvent>) -> Result<JoinHandle<()>, KernelError> {
-    let (connection, handle, mut notifications) =
-        rtnetlink::new_multicast_connection(&GROUPS).map_err(KernelError::Open)?;
+    let (connection, handle, mut notifications) = route_socket::open(&GROUPS)?;
     Ok(tokio::spawn(async move {
         let connection = tokio::spawn(connection);
         let mut watch = LinkWatcher {
@@ -49,7 +48,7 @@ pub(super) fn start(events: UnboundedSender<KernelEvent>) -> Result<JoinHandle<(
             devices: TunnelIndexes::new(),
         };
         watch.init().await;
-        while let Some((message, _)) = notifications.next().await {
+        while let Some(Ok((message, _))) = notifications.next().await {
             for event in watch.handle_message(message).await {
                 if events.send(event).is_err() {
                     connection.abort();
@@ -63,7 +62,7 @@ pub(super) fn start(events: UnboundedSender<KernelEvent>) -> Result<JoinHandle<(
 /// Converts notifications into events. Tracks the indexes of the managed devices, because notifications
 /// identify a device by its index.
 struct LinkWatcher {
-    handle: Handle,
+    handle: RouteHandle,
     /// Indexes of the managed bridges.
     bridges: BTreeSet<u32>,
     devices: TunnelIndexes,

@@ -5,6 +5,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
+use netlink_packet_core::{
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkMessage, NetlinkPayload,
+    NetlinkSerializable,
+};
 use netlink_packet_generic::GenlMessage;
 use netlink_packet_generic::ctrl::nlas::GenlCtrlAttrs;
 use netlink_packet_generic::ctrl::{GenlCtrl, GenlCtrlCmd};
@@ -12,11 +16,7 @@ use netlink_packet_wireguard::{
     WireguardAddressFamily, WireguardAllowedIp, WireguardAllowedIpAttr, WireguardAttribute, WireguardCmd,
     WireguardMessage, WireguardPeer, WireguardPeerAttribute, WireguardPeerFlags,
 };
-use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkMessage, NetlinkPayload,
-    NetlinkSerializable,
-};
-use rtnetlink::sys::protocols::NETLINK_GENERIC;
+use nix::libc::NETLINK_GENERIC;
 use rtnetlink::sys::{Socket, SocketAddr as Address};
 use shoal_proto::net::wireguard_key::WireGuardKey;
 
@@ -38,7 +38,7 @@ impl WireguardNetlink {
     ///
     /// Fails if the kernel has no WireGuard or the request fails.
     pub(super) fn open() -> io::Result<Self> {
-        let mut socket = Socket::new(NETLINK_GENERIC)?;
+        let socket = Socket::new(NETLINK_GENERIC)?;
         socket.bind_auto()?;
         socket.connect(&Address::new(0, 0))?;
         let mut client = Self { socket, family: 0 };
@@ -207,8 +207,8 @@ fn allowed_ip(attributes: &[WireguardAllowedIpAttr]) -> Option<IpNet> {
 
 #[cfg(test)]
 mod tests {
+    use netlink_packet_core::Emitable as _;
     use netlink_packet_wireguard::{WireguardAttribute, WireguardPeerAttribute, WireguardPeerFlags};
-    use rtnetlink::packet_core::Emitable as _;
     use shoal_proto::net::wireguard_key::WireGuardKey;
 
     use super::{batches, parse_device};

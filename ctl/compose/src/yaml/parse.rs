@@ -219,10 +219,7 @@ impl TreeBuilder {
         let (first, last) = (yaml_span.start.line(), yaml_span.end.line());
         match style {
             ScalarStyle::Plain => {}
-            // The span of a block scalar starts at its content, on the line after the `|` or `>`.
-            ScalarStyle::Literal | ScalarStyle::Folded => {
-                self.multiline.push((first.saturating_sub(1), last))
-            }
+            ScalarStyle::Literal | ScalarStyle::Folded => self.multiline.push((first, last)),
             ScalarStyle::SingleQuoted | ScalarStyle::DoubleQuoted if last > first => {
                 self.multiline.push((first, last));
             }

@@ -120,7 +120,7 @@ pub fn idle_copies(state: &State, name: &str) -> BTreeMap<NodeId, Option<CopyMar
         };
         (
             volume.node,
-            Some(mark).filter(|_| volume.problem() != Some(CopyProblem::Replaced)),
+            (volume.problem() != Some(CopyProblem::Replaced)).then_some(mark),
         )
     });
     let others = state

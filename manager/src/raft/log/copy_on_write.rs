@@ -46,7 +46,7 @@ impl CopyOnWriteFile {
             blocks: BTreeMap::new(),
         });
         Ok(CopyOnWriteFile {
-            lock: FileBackend::new(file.try_clone()?)?,
+            lock: FileBackend::new(file.try_clone()?),
             file,
             state,
         })
@@ -82,14 +82,14 @@ fn block_ranges(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, us
 }
 
 impl StorageBackend for CopyOnWriteFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.state().len)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let state = self.state();
         if offset + out.len() as u64 > state.len {
-            return Err(io::ErrorKind::UnexpectedEof.into());
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         let mut copied = 0;
         for (number, block_offset, len) in block_ranges(offset, out.len()) {
@@ -100,7 +100,7 @@ impl StorageBackend for CopyOnWriteFile {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut state = self.state();
         state.len = len;
         state.file_len = state.file_len.min(len);
@@ -112,11 +112,11 @@ impl StorageBackend for CopyOnWriteFile {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut state = self.state();
         let mut copied = 0;
         for (number, block_offset, len) in block_ranges(offset, data.len()) {
@@ -129,7 +129,7 @@ impl StorageBackend for CopyOnWriteFile {
         Ok(())
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.lock.close()
     }
 

@@ -147,6 +147,8 @@ impl Bucket {
                     .complete_multipart_upload(Some(&self.credentials), &upload.key, &upload.id, etags);
             (action.sign(URL_LIFETIME), action.body())
         };
+        let body =
+            body.map_err(|error| BucketError::permanent(format!("cannot list the upload's parts: {error}")))?;
         let text = self
             .call(Method::POST, url.as_str(), body.into(), Backoff::NONE)
             .await?;

@@ -121,6 +121,7 @@ fn rejects_tabs_only_as_indentation() {
         "c.yml:2:1: tab used for indentation; YAML requires spaces"
     );
     assert!(only_error("a:\n  b: 1\n  \tc: 2\n").starts_with("c.yml:3:3: tab"));
+    assert!(only_error("a:\n\tb: |\n  x\n").starts_with("c.yml:2:1: tab"));
     let (tree, messages) = read("a: |\n  all:\n  \techo\nb: \"x\n \ty\"\n# c\n\t# d\nc: 1\n");
     assert!(messages.is_empty(), "{messages:?}");
     assert_eq!(
@@ -231,6 +232,8 @@ fn indentation_is_free_inside_brackets_and_quotes() {
             "{list}: {messages:?}"
         );
     }
+    let quoted = read("a:\n  - \"x\n  y\"\n").0.unwrap();
+    assert!(quoted.is_equivalent(&read("a: [\"x y\"]\n").0.unwrap()));
     // Columns refer to the original text, although the parser works on a reindented copy.
     let tree = read("a:\n  b: [\n x\n  ]\n").0.unwrap();
     assert_eq!(node_at(&tree, &["a", "b"]).as_list().unwrap()[0].span.column, 2);

@@ -108,7 +108,10 @@ impl CallSequence {
         file.services = vec![self.random_spec(0), self.random_spec(1)];
         let spec = file.services[self.random.random_range(0..2_usize)].clone();
         file.services.truncate(self.random.random_range(1..4));
-        file.on_failure = Some(StackFailureAction::Rollback).filter(|_| self.random.random_bool(0.7));
+        file.on_failure = self
+            .random
+            .random_bool(0.7)
+            .then_some(StackFailureAction::Rollback);
         let scope = [RollbackScope::Template, RollbackScope::TemplateAndSettings]
             [self.random.random_range(0..2_usize)];
         let (kind, to) = (self.random.random_range(0..12), self.random.random_range(0..6));
