@@ -159,6 +159,7 @@ fn error_chain(error: &dyn Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::collections::BTreeMap;
 
     use shoal_core::state::watch::{WatchFilter, WatchResult};
@@ -203,7 +204,7 @@ mod tests {
         assert!(machine.state().network_named("BACK").is_some());
         assert_eq!(*machine.applied().borrow(), 5);
         let result = machine.events().since(0, &WatchFilter::default());
-        assert!(matches!(result, WatchResult::Events { upto: 5, events } if events.len() == 1));
+        assert_matches!(result, WatchResult::Events { upto: 5, events } if events.len() == 1);
     }
 
     #[test]

@@ -378,6 +378,7 @@ fn identities(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::io::Write as _;
 
     use age::pq::Identity;
@@ -441,19 +442,13 @@ mod tests {
         let passphrase = Passphrase::new("right\n".to_owned()).unwrap();
         let backup = encrypt(Encryption::with_passphrase(passphrase), 1);
         assert_eq!(open(&backup, None, "right").unwrap(), manifest(1));
-        assert!(matches!(
-            open(&backup, None, "wrong"),
-            Err(BackupError::WrongPassphrase)
-        ));
-        assert!(matches!(
-            open(&backup, None, ""),
-            Err(BackupError::EmptyPassphrase)
-        ));
+        assert_matches!(open(&backup, None, "wrong"), Err(BackupError::WrongPassphrase));
+        assert_matches!(open(&backup, None, ""), Err(BackupError::EmptyPassphrase));
         let identity = Identity::generate();
-        assert!(matches!(
+        assert_matches!(
             open(&backup, Some(&identity), ""),
             Err(BackupError::NeedsPassphrase)
-        ));
+        );
     }
 
     #[test]
@@ -461,11 +456,8 @@ mod tests {
         let (identity, other) = (Identity::generate(), Identity::generate());
         let backup = encrypt_to(&identity, 1);
         assert_eq!(open(&backup, Some(&identity), "").unwrap(), manifest(1));
-        assert!(matches!(
-            open(&backup, Some(&other), ""),
-            Err(BackupError::WrongIdentity)
-        ));
-        assert!(matches!(open(&backup, None, ""), Err(BackupError::NeedsIdentity)));
+        assert_matches!(open(&backup, Some(&other), ""), Err(BackupError::WrongIdentity));
+        assert_matches!(open(&backup, None, ""), Err(BackupError::NeedsIdentity));
     }
 
     #[test]
@@ -479,15 +471,9 @@ mod tests {
         altered[30_000] ^= 1;
         let truncated = [1, last_chunk, 50_000].map(|missing| &backup[..backup.len() - missing]);
         for damaged in truncated.into_iter().chain([altered.as_slice()]) {
-            assert!(matches!(
-                open(damaged, Some(&identity), ""),
-                Err(BackupError::Damaged)
-            ));
+            assert_matches!(open(damaged, Some(&identity), ""), Err(BackupError::Damaged));
         }
-        assert!(matches!(
-            open(&[b'x'; 500], None, ""),
-            Err(BackupError::NotABackup)
-        ));
+        assert_matches!(open(&[b'x'; 500], None, ""), Err(BackupError::NotABackup));
     }
 
     #[test]
@@ -499,18 +485,15 @@ mod tests {
             no_prompt,
             &mut std::io::sink(),
         );
-        assert!(matches!(zeros, Err(BackupError::NotABackup)));
+        assert_matches!(zeros, Err(BackupError::NotABackup));
         let endless = format!("age-encryption.org/v1\n{}", "-> a\n\n".repeat(100_000));
-        assert!(matches!(
-            open(endless.as_bytes(), None, ""),
-            Err(BackupError::Damaged)
-        ));
+        assert_matches!(open(endless.as_bytes(), None, ""), Err(BackupError::Damaged));
         let (salt, key) = ("A".repeat(22), "A".repeat(43));
         let expensive = format!("age-encryption.org/v1\n-> scrypt {salt} 22\n{key}\n--- {key}\n{key}");
-        assert!(matches!(
+        assert_matches!(
             open(expensive.as_bytes(), None, "any"),
             Err(BackupError::ExcessiveWork(22))
-        ));
+        );
     }
 
     #[test]

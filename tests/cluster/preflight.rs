@@ -3,6 +3,7 @@
 //!
 //! Each test breaks one Debian test host in several ways, often by shadowing a program with a stub script.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use shoal_bed::{Bed, Engine, Host, Result, image, package};
@@ -32,8 +33,7 @@ fn assert_rejected(host: &Host, message: &str) -> Result<()> {
         .lines()
         .filter(|line| line.starts_with("shoal: error: "))
         .collect();
-    assert!(
-        matches!(refusals[..], [line] if line.contains(message)),
+    assert_matches!(refusals[..], [line] if line.contains(message),
         "{message}: {}",
         out.text()
     );

@@ -9,6 +9,7 @@
 //! of 5%, a manual step of 50%, and a check that fetches `$CHECK_PATH`. In `blue-green.yaml`, `web` calls
 //! `api`, and both switch together.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
@@ -216,8 +217,7 @@ fn blue_green_stack_previews_and_switches_as_one(cluster: &Cluster) -> Result<()
         .iter()
         .filter(|event| event["Action"] == "promoted" && event["Service"] != "echo");
     let indexes: Vec<&Value> = promotions.map(|event| &event["Index"]).collect();
-    assert!(
-        matches!(indexes[..], [first, second] if first == second),
+    assert_matches!(indexes[..], [first, second] if first == second,
         "{indexes:?}"
     );
 

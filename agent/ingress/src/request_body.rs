@@ -97,7 +97,6 @@ impl Body for RequestBody {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use http::{Request, Response};
     use http_body_util::{BodyExt, Empty};
@@ -123,7 +122,7 @@ mod tests {
             let (sender, mut bodies) = mpsc::unbounded_channel();
             let service = hyper::service::service_fn(move |request: Request<Incoming>| {
                 sender.send(request.into_body()).unwrap();
-                std::future::pending::<Result<Response<Empty<Bytes>>, Infallible>>()
+                std::future::pending::<Result<Response<Empty<Bytes>>, !>>()
             });
             tokio::spawn(
                 http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(server), service),

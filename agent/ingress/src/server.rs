@@ -1,6 +1,5 @@
 //! Accepts connections, and runs TLS and HTTP on them.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -189,7 +188,7 @@ impl Server {
         let service = service_fn(|request| {
             let (server, open) = (self.clone(), OpenRequest::new(connection.clone()));
             // Boxed, because hyper and tokio move the future several times.
-            Box::pin(async move { Ok::<_, Infallible>(server.handler.handle(request, open).await) })
+            Box::pin(async move { Ok::<_, !>(server.handler.handle(request, open).await) })
         });
         let observe = || Observation {
             is_busy: connection.is_busy(),

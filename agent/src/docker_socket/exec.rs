@@ -1,6 +1,5 @@
 //! Relays the streams of `docker exec`, so that a slow client receives the whole output or an error.
 
-use std::convert::Infallible;
 use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -48,7 +47,7 @@ impl ExecRelay {
     pub(super) fn body(self, body: Incoming) -> Body {
         let output = self.output(body.into_data_stream().boxed());
         Body::new(StreamBody::new(
-            output.map(|bytes| Ok::<_, Infallible>(Frame::data(bytes))),
+            output.map(|bytes| Ok::<_, !>(Frame::data(bytes))),
         ))
     }
 

@@ -115,7 +115,7 @@ async fn forward_input(
     id: &str,
     stdin: &mut Option<Pin<Box<dyn AsyncWrite + Send>>>,
     mut input: mpsc::Receiver<BulkInput>,
-) -> std::convert::Infallible {
+) -> ! {
     while let Some(item) = input.recv().await {
         match (item, &mut *stdin) {
             (BulkInput::Chunk(bytes), Some(writer)) => {

@@ -201,6 +201,7 @@ impl StateStore {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::os::unix::fs::PermissionsExt as _;
 
     use shoal_proto::object::data::{DataMount, Storage};
@@ -265,7 +266,7 @@ mod tests {
         .unwrap();
         std::fs::write(dir.path().join(FILE), newer).unwrap();
         let error = StateStore::new(dir.path()).load().unwrap_err();
-        assert!(matches!(error, StoreError::UnsupportedFormat { found: 9, .. }));
+        assert_matches!(error, StoreError::UnsupportedFormat { found: 9, .. });
         assert!(
             error.to_string().contains(&format!(
                 "format 9, but this agent only supports up to {}",

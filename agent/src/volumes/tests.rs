@@ -5,6 +5,7 @@
 //! volume and then swaps that with the target. As a hook, `exit N` prints `out` and `err` and exits with code
 //! N, and `sleep` never exits.
 
+use std::assert_matches;
 use std::io::Read as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -262,8 +263,7 @@ async fn volume_in_use_allows_only_a_live_backup() {
         restore_from(&engine, "db", ReplacePolicy::Allowed, &file).await,
     ] {
         let error = refused.unwrap_err();
-        assert!(
-            matches!(&error, VolumeError::InUse { volume, .. } if volume == "db"),
+        assert_matches!(&error, VolumeError::InUse { volume, .. } if volume == "db",
             "{error}"
         );
     }
@@ -384,7 +384,7 @@ async fn exact_restore_rejects_a_backup_without_attributes() {
     drop(sender);
     let target = ("copy", ReplacePolicy::Forbidden);
     let restored = restore(&engine, cluster(), target, Fidelity::Exact, receiver).await;
-    assert!(matches!(restored, Err(VolumeError::Inexact(_))), "{restored:?}");
+    assert_matches!(restored, Err(VolumeError::Inexact(_)));
     assert_eq!(volume_names(&engine).await, ["db"]);
 }
 

@@ -4,6 +4,7 @@
 //! own. Each task runs a script in a busybox image, after a closure has edited its settings `t`. A task ends
 //! as `Rejected` if its container cannot be created, and as `Failed` if the start or the process fails.
 
+use std::assert_matches;
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixListener;
 
@@ -253,10 +254,7 @@ fn rejects_an_outdated_engine_and_names_its_version() {
         block_on(engine.instance_id()).map(drop).expect_err("too old"),
     ];
     for error in errors {
-        assert!(
-            matches!(error, EngineError::UnsupportedVersion { .. }),
-            "{error:?}"
-        );
+        assert_matches!(error, EngineError::UnsupportedVersion { .. });
         assert_eq!(error.to_string(), expected);
     }
 }

@@ -4,6 +4,8 @@
 //! runs `script` in a busybox image, after `change` has edited its settings `t`, and `plan` converts a task
 //! into the Engine configuration of its container.
 
+use std::assert_matches;
+
 use shoal_proto::spec::container::HealthCheck;
 
 use shoal_agent::engine::{Engine as _, EngineError, Health};
@@ -155,5 +157,5 @@ fn failures_count_after_the_start_period_up_to_the_retry_limit() {
         Some(Health::Healthy)
     );
     let early = settled_health(image, slow_start, Some(check(0, 1)));
-    assert!(matches!(early, Some(Health::Unhealthy(_))), "{early:?}");
+    assert_matches!(early, Some(Health::Unhealthy(_)));
 }

@@ -4,6 +4,7 @@
 //! `shared()` is a private Docker Engine that all tests use, so each test has its own network numbers. `plan`
 //! converts a task into the Engine configuration of its container and its networks.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use shoal_agent::engine::{ContainerState, Engine as _, EngineError};
@@ -254,7 +255,7 @@ fn does_not_adopt_a_foreign_network() {
     let container_plan = plan(&assigned, &[cluster_network].into(), &test_node_info()).expect("plan");
     let error = block_on(bed.engine.ensure_network(&container_plan.networks[0]))
         .expect_err("the network does not belong to the cluster");
-    assert!(matches!(error, EngineError::Conflict(_)), "{error}");
+    assert_matches!(error, EngineError::Conflict(_), "{error}");
     bed.docker(&["network", "rm", "foreign"]);
 }
 

@@ -4,6 +4,8 @@
 //! A restore unpacks into a staging volume and swaps it with the target. The Engine reaches a volume's files
 //! through a temporary helper container, which has the label `io.shoal.carrier`.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use shoal_agent::engine::{ContainerOwner, Engine as _, EngineError};
 use shoal_agent::volumes::{
@@ -110,7 +112,7 @@ fn restore_is_exact_and_atomic() {
         let error = restore_from("vol-db", ReplacePolicy::Allowed, half)
             .await
             .unwrap_err();
-        assert!(matches!(error, VolumeError::Corrupt(_)), "{error}");
+        assert_matches!(error, VolumeError::Corrupt(_), "{error}");
         assert_eq!(
             run_in_volume("vol-db", "ls /v"),
             newer,
@@ -203,10 +205,7 @@ fn refuses_to_restore_a_bound_directory_in_use() {
             let container = bed.docker(&["run", "-d", "--network=none", &mount, IMAGE, "sleep", "1000"]);
             let result = restore_from("busy", ReplacePolicy::Allowed, &saved).await;
             bed.docker(&["rm", "-f", &container]);
-            assert!(
-                matches!(result, Err(VolumeError::InUse { .. })),
-                "{source}: {result:?}"
-            );
+            assert_matches!(result, Err(VolumeError::InUse { .. }), "{source}: {result:?}");
             assert_eq!(run_in_volume("busy", "ls -A /v"), "newer", "{source}");
         }
     });
@@ -240,14 +239,14 @@ fn volume_in_use_blocks_removal_and_non_live_backup() {
             .await
             .expect("a live backup is allowed");
         let error = remove(&*bed.engine, cluster, "in-use").await.unwrap_err();
-        assert!(matches!(error, VolumeError::InUse { .. }), "{error}");
+        assert_matches!(error, VolumeError::InUse { .. }, "{error}");
         // The swap that ends a restore fails too, and leaves both volumes as they were.
         run_in_volume("swap-source", "echo 1 > /v/file");
         let error = bed
             .engine
             .exchange_volumes(cluster, "in-use", "swap-source")
             .await;
-        assert!(matches!(error, Err(EngineError::Conflict(_))), "{error:?}");
+        assert_matches!(error, Err(EngineError::Conflict(_)));
         assert_eq!(
             run_in_volume("swap-source", "cat /v/file"),
             "1",

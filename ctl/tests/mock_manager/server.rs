@@ -1,7 +1,6 @@
 //! A gRPC server that stands in for a manager. It handles every method as raw bytes, so a test supplies only
 //! the responses that it needs.
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -32,10 +31,10 @@ impl NamedService for MockManager {
 
 impl tower::Service<http::Request<Body>> for MockManager {
     type Response = http::Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 
@@ -112,10 +111,10 @@ impl NamedService for MockDaemon {
 
 impl tower::Service<http::Request<Body>> for MockDaemon {
     type Response = http::Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.0.poll_ready(context)
     }
 

@@ -1,6 +1,5 @@
 //! The dashboard's HTTP server: accepts connections and routes their requests.
 
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -34,7 +33,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const HTML: &str = "text/html; charset=utf-8";
 const TEXT: &str = "text/plain; charset=utf-8";
 
-type HttpResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
+type HttpResponse = Response<UnsyncBoxBody<Bytes, !>>;
 
 /// Serves connections until the future is dropped.
 pub(super) async fn serve(listener: &TcpListener, auth: Rc<Authenticator>, sources: Rc<TabSources>) {
@@ -57,7 +56,7 @@ async fn serve_connection(socket: TcpStream, auth: Rc<Authenticator>, sources: R
     let (auth, sources) = (&auth, &sources);
     let service = service_fn(|request| async move {
         let response = route(request, auth, sources).await;
-        Ok::<_, Infallible>(response.unwrap_or_else(|error| respond(error.status, TEXT, error.message)))
+        Ok::<_, !>(response.unwrap_or_else(|error| respond(error.status, TEXT, error.message)))
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -131,7 +130,7 @@ fn respond(status: StatusCode, content_type: &'static str, content: impl Into<By
     response
 }
 
-fn with_headers(content_type: &'static str, body: UnsyncBoxBody<Bytes, Infallible>) -> HttpResponse {
+fn with_headers(content_type: &'static str, body: UnsyncBoxBody<Bytes, !>) -> HttpResponse {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));

@@ -4,7 +4,6 @@
 //! calls the layers below it with the request's own connection. Each of those calls is therefore authorized, forwarded
 //! to the leader and audited as if the caller had made it directly.
 
-use std::convert::Infallible;
 use std::task::{Context, Poll};
 
 use futures::FutureExt as _;
@@ -37,14 +36,14 @@ pub(crate) struct DockerApiService<S> {
 
 impl<S> Service<http::Request<Body>> for DockerApiService<S>
 where
-    S: Service<http::Request<Body>, Response = Response, Error = Infallible> + Clone + Send + Sync + 'static,
+    S: Service<http::Request<Body>, Response = Response, Error = !> + Clone + Send + Sync + 'static,
     S::Future: Send + 'static,
 {
     type Response = Response;
-    type Error = Infallible;
-    type Future = Either<S::Future, BoxFuture<'static, Result<Response, Infallible>>>;
+    type Error = !;
+    type Future = Either<S::Future, BoxFuture<'static, Result<Response, !>>>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.grpc.poll_ready(cx)
     }
 

@@ -157,6 +157,8 @@ fn host_address(message: AddressMessage, socket: &UnixDatagram) -> Option<HostAd
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::{AddressError, HostAddress, choose, host_addresses};
 
     fn address(interface: &str, ip: &str) -> HostAddress {
@@ -192,7 +194,7 @@ mod tests {
         addresses.push(address("eth1", "192.168.0.5"));
         let error = choose(None, "0.0.0.0:4600".parse().unwrap(), &addresses).unwrap_err();
         let text = error.to_string();
-        assert!(matches!(error, AddressError::Ambiguous(_)));
+        assert_matches!(error, AddressError::Ambiguous(_));
         assert!(
             text.contains("10.0.0.1 (eth0)") && text.contains("192.168.0.5 (eth1)"),
             "{text}"

@@ -3,6 +3,7 @@
 //! `TestDaemon` is the daemon under test. `TestManager` is a running manager of another cluster, which the
 //! daemon can join. `already` in a response means that the host was a member before the command.
 
+use std::assert_matches;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -448,10 +449,7 @@ async fn second_daemon_on_the_same_data_dir_fails() {
         ..args
     };
     let error = run(second, CancellationToken::new()).await.unwrap_err();
-    assert!(
-        matches!(error, DaemonError::DataDir(DataDirError::InUse { .. })),
-        "{error}"
-    );
+    assert_matches!(error, DaemonError::DataDir(DataDirError::InUse { .. }), "{error}");
     daemon.wait_for_state("waiting").await;
     daemon.stop().await;
 }

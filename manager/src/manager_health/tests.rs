@@ -1,6 +1,8 @@
 //! Tests of the leader's reports about followers that respond, but cannot count towards the quorum. The cluster's
 //! status, its metrics and its notifications all derive from these reports.
 
+use std::assert_matches;
+
 use shoal_core::status::Quorum;
 
 use super::*;
@@ -74,10 +76,7 @@ async fn follower_that_stores_no_entries_is_no_spare() {
     wait_until_down(&raft, name, &format!("`shoal node demote {name}`")).await;
     assert_eq!(tolerance(&raft), Some(0));
     let removal = raft.check_removal(group.hosts[other].raft().id()).await;
-    assert!(
-        matches!(removal, Err(MembershipError::WouldLoseQuorum(_))),
-        "{removal:?}"
-    );
+    assert_matches!(removal, Err(MembershipError::WouldLoseQuorum(_)));
 
     std::fs::create_dir(&snapshots).unwrap();
     assert_eq!(group.converged().await.len(), 100);

@@ -140,6 +140,8 @@ pub fn label_map(labels: &[(String, String)]) -> BTreeMap<String, String> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::{TokenArgs, TokenError, parse_label};
     use crate::kind::DaemonKind;
 
@@ -173,7 +175,7 @@ mod tests {
             token_file: Some("/nowhere/token".into()),
         };
         let error = args.read(DaemonKind::Agent).unwrap_err();
-        assert!(matches!(error, TokenError::File { .. }));
+        assert_matches!(error, TokenError::File { .. });
         assert_eq!(error.to_string(), "token file /nowhere/token");
     }
 

@@ -167,6 +167,8 @@ async fn metrics_text(State(shared): State<HandlerState>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use axum::http::StatusCode;
     use tokio::sync::watch;
     use tokio_util::sync::CancellationToken;
@@ -221,6 +223,6 @@ mod tests {
             CancellationToken::new(),
         )
         .await;
-        assert!(matches!(result, Err(HealthError::NotLoopback(_))));
+        assert_matches!(result, Err(HealthError::NotLoopback(_)));
     }
 }

@@ -307,6 +307,8 @@ impl DaemonClient {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::{DaemonCallError, DaemonClient, DaemonStatus};
     use crate::kind::DaemonKind;
 
@@ -333,7 +335,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let result = DaemonClient::connect(DaemonKind::Agent, &dir.path().join("none.sock")).await;
         let error = result.unwrap_err();
-        assert!(matches!(error, DaemonCallError::Unreachable { .. }));
+        assert_matches!(error, DaemonCallError::Unreachable { .. });
         assert!(
             error.to_string().contains("`systemctl start shoal-agent`"),
             "{error}"

@@ -1,7 +1,6 @@
 //! The gRPC client through which the routes of the Docker API reach the cluster. Its calls stay inside the
 //! manager process: they go to the manager's own `Control` service, with the rights of the original caller.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -21,7 +20,7 @@ use crate::response::{ApiResult, Response};
 const RETRY_TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-type GrpcFuture = BoxFuture<'static, Result<Response, Infallible>>;
+type GrpcFuture = BoxFuture<'static, Result<Response, !>>;
 
 /// The cluster, as one caller may use it.
 #[derive(Clone)]
@@ -102,10 +101,10 @@ pub(crate) struct Transport(Arc<dyn Fn(http::Request<Body>) -> GrpcFuture + Send
 
 impl tower::Service<http::Request<Body>> for Transport {
     type Response = Response;
-    type Error = Infallible;
+    type Error = !;
     type Future = GrpcFuture;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -2,7 +2,6 @@
 
 mod request_line;
 
-use std::convert::Infallible;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
@@ -65,7 +64,7 @@ pub async fn serve<F>(
         };
         let handler = handler.clone();
         let service = service_fn(move |request: http::Request<Incoming>| {
-            handler(request.map(Body::new)).map(Ok::<_, Infallible>)
+            handler(request.map(Body::new)).map(Ok::<_, !>)
         });
         let (from_client, to_client) = stream.into_split();
         let (from_pipe, to_pipe) = tokio::io::duplex(PIPE_BYTES);

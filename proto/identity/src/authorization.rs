@@ -8,7 +8,6 @@
 mod denial;
 mod revocation;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -94,18 +93,18 @@ pub struct AuthorizedService<S> {
     layer: AuthorizationLayer,
 }
 
-type Response = Result<http::Response<Body>, Infallible>;
+type Response = Result<http::Response<Body>, !>;
 
 impl<S> Service<http::Request<Body>> for AuthorizedService<S>
 where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = !>,
     S::Future: Send + 'static,
 {
     type Response = http::Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = Either<S::Future, BoxFuture<'static, Response>>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.inner.poll_ready(cx)
     }
 

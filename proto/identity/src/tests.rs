@@ -7,6 +7,7 @@
 //! The call table opens `get_root_ca` and `issue_certificate` to anyone, `renew_certificate` to any
 //! certificate holder, and `join_raft` to managers.
 
+use std::assert_matches;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -168,20 +169,14 @@ async fn client_rejects_an_unexpected_server() {
     let (address, _) = serve(&manager(&ca), MembershipState::Current).await;
     let live = LiveCredentials::new(ca.issue(Subject::Worker(node(2))));
     let to_other_node = dial(&address, ExpectedPeer::manager(ca.cluster).node(node(9)), &live).await;
-    assert!(matches!(
-        verify_error(to_other_node),
-        VerifyError::WrongNode { .. }
-    ));
+    assert_matches!(verify_error(to_other_node), VerifyError::WrongNode { .. });
     let to_worker = dial(&address, ExpectedPeer::role(ca.cluster, Role::Worker), &live).await;
-    assert!(matches!(verify_error(to_worker), VerifyError::WrongRole { .. }));
+    assert_matches!(verify_error(to_worker), VerifyError::WrongRole { .. });
     let to_other_cluster = dial(&address, ExpectedPeer::manager(other.cluster), &live).await;
-    assert!(matches!(
-        verify_error(to_other_cluster),
-        VerifyError::WrongCluster { .. }
-    ));
+    assert_matches!(verify_error(to_other_cluster), VerifyError::WrongCluster { .. });
     let foreign_client = LiveCredentials::new(other.issue(Subject::Worker(node(2))));
     let to_foreign = dial(&address, ExpectedPeer::manager(ca.cluster), &foreign_client).await;
-    assert!(matches!(verify_error(to_foreign), VerifyError::UntrustedCa(_)));
+    assert_matches!(verify_error(to_foreign), VerifyError::UntrustedCa(_));
 }
 
 #[tokio::test]
@@ -212,13 +207,13 @@ async fn token_is_not_sent_to_a_server_of_another_ca() {
     let error = join(&address, &token, Role::Worker, Applicant::default(), None)
         .await
         .unwrap_err();
-    assert!(matches!(
+    assert_matches!(
         error,
         JoinError::Dial(DialError::Untrusted {
             source: VerifyError::CaMismatch(_),
             ..
         })
-    ));
+    );
     assert!(echo.tokens.lock().unwrap().is_empty());
 }
 
@@ -231,7 +226,7 @@ async fn token_is_sent_only_to_managers() {
     let error = join(&address, &token, Role::Worker, Applicant::default(), None)
         .await
         .unwrap_err();
-    assert!(matches!(error, JoinError::Rejected(_)), "{error}");
+    assert_matches!(error, JoinError::Rejected(_), "{error}");
     assert_eq!(echo.tokens.lock().unwrap().len(), 1);
 
     // A server with a worker's certificate of the same CA does not receive it.
@@ -249,13 +244,13 @@ async fn rejects_a_token_for_another_role_before_connecting() {
     let error = join("127.0.0.1:1", &token, Role::Worker, Applicant::default(), None)
         .await
         .unwrap_err();
-    assert!(matches!(
+    assert_matches!(
         error,
         JoinError::WrongToken {
             found: Role::Manager,
             needed: Role::Worker
         }
-    ));
+    );
 }
 
 #[tokio::test]
@@ -311,15 +306,15 @@ async fn accepts_an_expired_server_only_with_a_known_key() {
     let (address, _) = serve(&LiveCredentials::new(expired), MembershipState::Current).await;
     let live = LiveCredentials::new(ca.issue(Subject::Manager(node(2))));
     let expect = ExpectedPeer::manager(ca.cluster).node(node(1));
-    assert!(matches!(
+    assert_matches!(
         verify_error(dial(&address, expect, &live).await),
         VerifyError::Expired { .. }
-    ));
+    );
     let wrong = expect.allow_expired_with_key(Digest::of(b"other"), None);
-    assert!(matches!(
+    assert_matches!(
         verify_error(dial(&address, wrong, &live).await),
         VerifyError::Expired { .. }
-    ));
+    );
     // The second key is the pending next key, which is accepted like the recorded one.
     dial(
         &address,

@@ -1,7 +1,5 @@
 //! TLS, HTTP/2, gRPC, WebSockets and streaming.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 use http::{HeaderMap, Request};
 use http_body_util::combinators::BoxBody;
@@ -16,7 +14,7 @@ use crate::rig::{Rig, exchange, read_until, request, send, soon};
 
 async fn http2_client(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-) -> http2::SendRequest<BoxBody<Bytes, Infallible>> {
+) -> http2::SendRequest<BoxBody<Bytes, !>> {
     let (sender, driver) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
         .await
         .unwrap();

@@ -360,6 +360,8 @@ fn strip_repeated_timestamps(mut line: &[u8], prefix: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use serde_json::json;
 
     use super::{Health, LABEL_TASK, health, observed_container};
@@ -384,6 +386,6 @@ mod tests {
         };
         assert_eq!(read(0, 0), Some(Health::Healthy));
         assert_eq!(read(2, 1), Some(Health::Starting));
-        assert!(matches!(read(3, 1), Some(Health::Unhealthy(_))));
+        assert_matches!(read(3, 1), Some(Health::Unhealthy(_)));
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of the Docker client against a mock Engine, for responses that need a plugin, a token server or
 //! another kind of host.
 
+use std::assert_matches;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -228,10 +229,7 @@ async fn watcher_does_not_spin_if_only_the_event_stream_fails() {
     // Each subscription lists the containers at most once.
     for _ in 0..2 {
         let observation = observations.recv().await.unwrap();
-        assert!(
-            matches!(observation, watcher::EngineObservation::List(..)),
-            "{observation:?}"
-        );
+        assert_matches!(observation, watcher::EngineObservation::List(..));
     }
     assert!(started.elapsed() >= Duration::from_millis(watcher::RETRY_MS));
 }

@@ -144,6 +144,8 @@ impl fmt::Display for AddressUse {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::{AddressUse, Conflicts, ProtectedAddresses};
     use crate::network::testing::{address, enable_ipv6, network, node, view};
 
@@ -189,7 +191,7 @@ mod tests {
     fn conflict_of_the_overlay_disables_the_tunnel_and_every_network() {
         let mut cluster = view(2, 2);
         let found = Conflicts::find(&cluster, &protected("10.255.0.2", AddressUse::Resolver));
-        assert!(matches!(&found.messages()[..], [message] if message.contains("--overlay-subnet")));
+        assert_matches!(&found.messages()[..], [message] if message.contains("--overlay-subnet"));
         found.remove_from(&mut cluster);
         assert!(cluster.networks.is_empty() && cluster.local_peer().is_none());
     }

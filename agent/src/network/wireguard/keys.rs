@@ -212,6 +212,7 @@ fn parse(text: &str) -> Option<Vec<(PrivateKey, Timestamp)>> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::os::unix::fs::PermissionsExt as _;
 
     use shoal_proto::time::Timestamp;
@@ -239,10 +240,7 @@ mod tests {
         assert_eq!(ring.newest(), key);
         assert!(!format!("{ring:?}").contains("[1"), "a debug output shows a key");
         std::fs::write(&path, "shoal tunnel keys 2\n").unwrap();
-        assert!(matches!(
-            Keyring::open(path, BEGIN),
-            Err(KeyError::Corrupt { .. })
-        ));
+        assert_matches!(Keyring::open(path, BEGIN), Err(KeyError::Corrupt { .. }));
     }
 
     #[test]

@@ -144,6 +144,8 @@ fn decode_key(hex: &str) -> Option<[u8; 32]> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::{UapiError, encode_set, parse_response};
     use crate::network::wireguard::change;
     use crate::network::wireguard::diff::tests::{config, key, observed};
@@ -185,7 +187,7 @@ mod tests {
 
     #[test]
     fn errors_do_not_leak_keys() {
-        assert!(matches!(parse_response("errno=22\n\n"), Err(UapiError::Rejected(number)) if number == "22"));
+        assert_matches!(parse_response("errno=22\n\n"), Err(UapiError::Rejected(number)) if number == "22");
         for text in [
             "",
             "listen_port=4787\n",

@@ -6,6 +6,7 @@
 //! `Up` is a response from the agent: `Open` confirms the start, each `Piece` is a chunk of output, and
 //! `CommandEnd` has the exit code. To hang up a command is to terminate it with SIGHUP.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -82,7 +83,7 @@ impl ExecFixture {
 #[tokio::test]
 async fn streams_a_megabyte_through_small_buffers() {
     let mut exec = start_exec(&["cat"], AttachMode::InputAndOutput);
-    assert!(matches!(exec.next().await, Some(Up::Open(_))));
+    assert_matches!(exec.next().await, Some(Up::Open(_)));
     let sent: Vec<u8> = (0..1_000_000_u32).map(|n| (n % 251) as u8).collect();
     let (input, payload) = (exec.input.clone(), sent.clone());
     tokio::spawn(async move {
@@ -104,21 +105,21 @@ async fn streams_a_megabyte_through_small_buffers() {
             other => break other,
         }
     };
-    assert!(matches!(end, Up::CommandEnd(end) if end.exit_code == 0));
+    assert_matches!(end, Up::CommandEnd(end) if end.exit_code == 0);
     assert!(received == sent, "received {} bytes", received.len());
 }
 
 #[tokio::test]
 async fn separates_stdout_and_stderr_and_sends_the_exit_code_last() {
     let mut exec = start_exec(&["exit", "42"], AttachMode::Output);
-    assert!(matches!(exec.next().await, Some(Up::Open(_))));
+    assert_matches!(exec.next().await, Some(Up::Open(_)));
     for (stderr, bytes) in [(false, b"out\n"), (true, b"err\n")] {
         let Some(Up::Piece(chunk)) = exec.next().await else {
             panic!("expected an output chunk");
         };
         assert_eq!((chunk.stderr, chunk.bytes.as_slice()), (stderr, bytes.as_slice()));
     }
-    assert!(matches!(exec.next().await, Some(Up::CommandEnd(end)) if end.exit_code == 42));
+    assert_matches!(exec.next().await, Some(Up::CommandEnd(end)) if end.exit_code == 42);
     exec.running
         .await
         .expect("no panic")
@@ -130,7 +131,7 @@ async fn separates_stdout_and_stderr_and_sends_the_exit_code_last() {
 #[tokio::test]
 async fn hangs_up_when_the_client_disconnects() {
     let mut exec = start_exec(&["sleep", "1000"], AttachMode::Output);
-    assert!(matches!(exec.next().await, Some(Up::Open(_))));
+    assert_matches!(exec.next().await, Some(Up::Open(_)));
     exec.running.abort();
     exec.wait_for_call("hang up x0").await;
 }
@@ -138,7 +139,7 @@ async fn hangs_up_when_the_client_disconnects() {
 #[tokio::test]
 async fn forwards_a_terminal_resize() {
     let mut exec = start_exec(&["sleep", "1000"], AttachMode::Output);
-    assert!(matches!(exec.next().await, Some(Up::Open(_))));
+    assert_matches!(exec.next().await, Some(Up::Open(_)));
     let size = wire::TerminalSize {
         columns: 100,
         rows: 40,
@@ -152,7 +153,7 @@ async fn forwards_a_terminal_resize() {
 #[tokio::test]
 async fn detached_command_keeps_running() {
     let mut exec = start_exec(&["sleep", "1000"], AttachMode::Detached);
-    assert!(matches!(exec.next().await, Some(Up::Open(_))));
+    assert_matches!(exec.next().await, Some(Up::Open(_)));
     exec.running
         .await
         .expect("no panic")

@@ -3,6 +3,7 @@
 //! The agent responds with `Up::Open` and then one `Up::Log` for each line. The first argument of `chunk` and
 //! `line` is `true` for stderr.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use shoal_proto::id::TaskId;
@@ -88,7 +89,7 @@ async fn read_logs(written: [Vec<LogChunk>; 2], options: wire::LogOptions) -> Ve
         .await
     });
     let first = responses.recv().await.and_then(|up| up.message);
-    assert!(matches!(first, Some(Up::Open(_))));
+    assert_matches!(first, Some(Up::Open(_)));
     let mut lines = Vec::new();
     while let Some(Up::Log(line)) = responses.recv().await.and_then(|up| up.message) {
         assert_eq!(line.request, 7);

@@ -1,5 +1,6 @@
 //! Tests of uploads from the fake Engine to a local HTTP server. The test plays the leader.
 
+use std::assert_matches;
 use std::io::Read as _;
 
 use age::secrecy::ExposeSecret as _;
@@ -150,16 +151,16 @@ async fn parts_have_the_requested_size_and_need_each_other_and_the_key() {
         let mut object = Vec::new();
         while let Some(part) = EncryptedPart::join(&mut parts, joined).await {
             if part.is_last {
-                assert!(matches!(fixture.decrypt(&object), Err(BackupError::Damaged)));
+                assert_matches!(fixture.decrypt(&object), Err(BackupError::Damaged));
             } else {
                 assert_eq!(part.bytes.len(), joined.max(part_bytes));
             }
             object.extend(part.bytes);
         }
         assert_eq!(fixture.decrypt(&object).unwrap(), vec![7; length]);
-        assert!(matches!(
+        assert_matches!(
             UploadFixture::new().decrypt(&object),
             Err(BackupError::WrongIdentity)
-        ));
+        );
     }
 }

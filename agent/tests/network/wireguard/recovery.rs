@@ -5,6 +5,7 @@
 //! 0, and the task at 10.128.16.102 is on node 1. `settle` configures a node, and starts its WireGuard
 //! process (`shoal-agent tunnel`) if none is running. That process creates the device `shlwg`.
 
+use std::assert_matches;
 use std::net::UdpSocket;
 use std::process::{Command, Stdio};
 
@@ -184,10 +185,7 @@ fn survives_a_closed_log_pipe() {
     settle(&bed, 0);
     settle(&bed, 1);
     assert_connectivity(&bed);
-    assert!(
-        matches!(program.try_wait(), Ok(None)),
-        "userspace WireGuard exited"
-    );
+    assert_matches!(program.try_wait(), Ok(None), "userspace WireGuard exited");
     program.kill().ok();
     program.wait().ok();
 }

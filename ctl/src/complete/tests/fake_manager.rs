@@ -1,6 +1,5 @@
 //! A fake manager for completion tests. It serves fixed responses to the list RPCs, or never responds.
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::task::{Context, Poll};
 
@@ -42,10 +41,10 @@ impl NamedService for FakeManager {
 
 impl tower::Service<http::Request<Body>> for FakeManager {
     type Response = http::Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -1,5 +1,7 @@
 //! Tests of when the CLI stops waiting for services to converge, and of how it reports the outcome.
 
+use std::assert_matches;
+
 use serde_json::json;
 
 use super::args::outcome_json;
@@ -117,7 +119,7 @@ fn crash_loop_ends_the_wait_only_after_other_services_settle() {
     waiting.snapshots[0].is_crashing = true;
     assert_eq!(waiting.crash_loop(), None);
     waiting.snapshots[1].state = ProgressState::Converged;
-    assert!(matches!(waiting.crash_loop(), Some(WaitOutcome::Crashing(_))));
+    assert_matches!(waiting.crash_loop(), Some(WaitOutcome::Crashing(_)));
     // It also continues until the crash timeout has passed.
     waiting.crash_timeout = Duration::from_secs(3_600);
     assert_eq!(waiting.crash_loop(), None);

@@ -1,6 +1,5 @@
 //! Tests of the mirror against a fake manager with one task, `web.1`, which runs on the only node.
 
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 
@@ -85,14 +84,14 @@ impl NamedService for WatchedManager {
     const NAME: &'static str = "shoal.v1.Control";
 }
 
-type PendingResponse = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
+type PendingResponse = BoxFuture<'static, Result<http::Response<Body>, !>>;
 
 impl tower::Service<http::Request<Body>> for WatchedManager {
     type Response = http::Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = PendingResponse;
 
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

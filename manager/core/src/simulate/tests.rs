@@ -3,6 +3,7 @@
 //! The fixture names its nodes `n1`, `n2` and so on. A *loss* is a task that needs a replacement and gets
 //! none.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use shoal_proto::id::NodeId;
@@ -239,8 +240,9 @@ fn a_task_that_an_earlier_drain_left_on_its_node_is_a_loss() {
     add_running_tasks(&mut fixture, web, &[node]);
     fixture.edit_node(node, |node| node.plan.availability = Availability::Drain);
     let drained = what_if(&fixture, &[SimulatedEvent::Drain(node)]);
-    assert!(
-        matches!(results(&drained)[..], [("web.1", SlotResult::Stuck(_))]),
+    assert_matches!(
+        results(&drained)[..],
+        [("web.1", SlotResult::Stuck(_))],
         "{drained:?}"
     );
     assert_eq!(what_if(&fixture, &[SimulatedEvent::Kill(node)]).losses(), 1);

@@ -7,6 +7,8 @@
 //! For each command, the manager requests a pipe from the agent: a dedicated gRPC stream. On it, `Down`
 //! messages go to the agent and `Up` messages to the manager.
 
+use std::assert_matches;
+
 use shoal_identity::Role;
 use shoal_proto::wire;
 use shoal_proto::wire::bulk_down::Message as Down;
@@ -179,10 +181,10 @@ async fn pipe_closes_when_either_side_disconnects() {
     let mut control = operator(&fixture).await;
     let (task, agent) = start_task(&fixture, ExecBehaviour::Echo).await;
     let (requests, mut responses) = exec_cat(&mut control, "web.1").await.unwrap();
-    assert!(matches!(
+    assert_matches!(
         next_response(&mut responses).await,
         Ok(Some(ExecResponse::Started(_)))
-    ));
+    );
     // The client disconnects, and the agent sees its pipe close.
     drop((requests, responses));
     let (agent, _) = tokio::time::timeout(TEST_TIMEOUT, agent).await.unwrap().unwrap();
@@ -190,10 +192,10 @@ async fn pipe_closes_when_either_side_disconnects() {
     // The agent disconnects, and the client gets an error.
     let disconnecting_agent = tokio::spawn(serve_command(agent, ExecBehaviour::Disconnect));
     let (requests, mut responses) = exec_cat(&mut control, &task).await.unwrap();
-    assert!(matches!(
+    assert_matches!(
         next_response(&mut responses).await,
         Ok(Some(ExecResponse::Started(_)))
-    ));
+    );
     let message = Some(ExecRequest::Input(b"input".to_vec()));
     requests.send(wire::ExecUp { message }).await.unwrap();
     let error = next_response(&mut responses).await.unwrap_err();

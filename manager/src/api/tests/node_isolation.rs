@@ -4,6 +4,8 @@
 //! that agents may call has no check here. The manager is real, and each `FakeAgent` is a worker node that
 //! the test drives.
 
+use std::assert_matches;
+
 use shoal_identity::{ACCESS_RULES, AllowedCallers};
 use shoal_proto::wire;
 use shoal_proto::wire::bulk_up;
@@ -125,8 +127,9 @@ impl TwoAgents {
             version_id: request_id(7),
         };
         let rejected: Status = self.other.client.fetch_content(request).await.unwrap_err();
-        assert!(
-            matches!(rejected.code(), Code::PermissionDenied | Code::InvalidArgument),
+        assert_matches!(
+            rejected.code(),
+            Code::PermissionDenied | Code::InvalidArgument,
             "{rejected}"
         );
     }

@@ -4,6 +4,7 @@
 //! "context", is an admin that joined with the shared operator token, as the client from `operator` does.
 //! `TestManager` is a real manager, and its `join` exchanges a token for a certificate.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use shoal_core::state::Transaction;
@@ -141,10 +142,7 @@ async fn operator_token_admits_one_key_and_its_replacement_revokes_that_key() {
     );
     // The token admits the first key, and no second one.
     let credentials = fixture.join(&token, Role::Operator).await.unwrap();
-    assert!(matches!(
-        credentials.identity().subject,
-        Subject::NamedOperator(_)
-    ));
+    assert_matches!(credentials.identity().subject, Subject::NamedOperator(_));
     let error = fixture
         .join(&token, Role::Operator)
         .await
@@ -287,10 +285,7 @@ async fn legacy_context_is_listed_on_first_use_and_can_be_named() {
     let renewed = renew(channel(&fixture, &credentials).await, &credentials)
         .await
         .unwrap();
-    assert!(matches!(
-        renewed.credentials.identity().subject,
-        Subject::NamedOperator(_)
-    ));
+    assert_matches!(renewed.credentials.identity().subject, Subject::NamedOperator(_));
     fixture.manager.stop().await;
 }
 

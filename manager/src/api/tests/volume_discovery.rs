@@ -4,6 +4,8 @@
 //! `TestManager` is a real manager, and `operator` returns an admin's client. `run_fake_agent` reports the
 //! volumes that its `disk` lists. An external volume is one that a stack expects to exist already.
 
+use std::assert_matches;
+
 use shoal_proto::wire;
 use tonic::Code;
 
@@ -141,8 +143,7 @@ async fn warns_of_a_container_that_writes_to_the_volume() {
         let mut warnings = created.unwrap().into_inner().warnings;
         warnings.retain(|warning| warning.starts_with("container "));
         let expected = "container old_db.1 on node host1 mounts volume db read-write";
-        assert!(
-            matches!(&warnings[..], [warning] if warning.starts_with(expected)),
+        assert_matches!(&warnings[..], [warning] if warning.starts_with(expected),
             "{warnings:?}"
         );
     }

@@ -5,6 +5,8 @@
 //! `admission_request(token, key)` builds a request from the hostname `host`, in which the string `key`
 //! stands for a public key.
 
+use std::assert_matches;
+
 use shoal_core::state::{Change, Transaction};
 use shoal_identity::{Role, Subject};
 use shoal_proto::digest::Digest;
@@ -215,7 +217,7 @@ fn rejects_a_clone_of_a_live_node_until_its_machine_id_changes() {
     let error = fixture
         .admit(&host("b", [10, 0, 0, 2], b"machine-1"), NOW)
         .unwrap_err();
-    assert!(matches!(error, AdmissionError::ClonedHost(_)), "{error}");
+    assert_matches!(error, AdmissionError::ClonedHost(_), "{error}");
     fixture
         .admit(&host("b", [10, 0, 0, 2], b"machine-2"), NOW)
         .unwrap();

@@ -7,6 +7,7 @@
 
 mod authorization;
 
+use std::assert_matches;
 use std::time::Duration;
 
 use shoal_daemon::identity_store::Member;
@@ -38,7 +39,7 @@ async fn join_records_the_node_and_its_key() {
     let node = state.node(worker.identity().node().unwrap()).unwrap();
     assert_eq!(node.plan.keys.agent, Some(worker.certificate().key()));
     assert_eq!(node.name(), "worker");
-    assert!(matches!(worker.identity().subject, Subject::Worker(_)));
+    assert_matches!(worker.identity().subject, Subject::Worker(_));
     fixture.manager.stop().await;
 }
 
@@ -77,13 +78,13 @@ async fn token_is_never_sent_to_another_cluster() {
     let (this_cluster, other_cluster) = (TestManager::init().await, TestManager::init().await);
     let token = other_cluster.token(Role::Worker);
     let error = this_cluster.join(&token, Role::Worker).await.unwrap_err();
-    assert!(matches!(
+    assert_matches!(
         error,
         JoinError::Dial(DialError::Untrusted {
             source: VerifyError::CaMismatch(_),
             ..
         })
-    ));
+    );
     this_cluster.manager.stop().await;
     other_cluster.manager.stop().await;
 }

@@ -1,6 +1,7 @@
 //! Tests of encryption at rest: sealing and opening records, and the key file. `seal(context, plain)`
 //! authenticates `context` without storing it, so a record opens only with the same context.
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -29,10 +30,10 @@ fn rejects_a_different_context() {
     let dir = tempfile::tempdir().unwrap();
     let sealer = open_sealer(dir.path());
     let sealed = sealer.seal(b"entry 7", b"the content");
-    assert!(matches!(
+    assert_matches!(
         sealer.open_record(b"entry 8", &sealed),
         Err(SealError::AuthenticationFailed)
-    ));
+    );
 }
 
 #[test]

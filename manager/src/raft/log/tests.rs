@@ -6,6 +6,8 @@ mod io_errors;
 mod openraft_suite;
 mod write_ahead;
 
+use std::assert_matches;
+
 use openraft::storage::RaftLogStorageExt;
 
 use super::*;
@@ -128,7 +130,7 @@ async fn rejects_opening_a_log_that_is_in_use() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path()).unwrap();
     let error = open(dir.path()).err().unwrap();
-    assert!(matches!(error, OpenError::InUse { .. }), "{error}");
+    assert_matches!(error, OpenError::InUse { .. }, "{error}");
     log.close().await;
 }
 

@@ -1,5 +1,7 @@
 //! Tests of snapshot files: round trips, retention, corruption and key rotation.
 
+use std::assert_matches;
+
 use super::*;
 use crate::raft::types::log_id;
 
@@ -79,7 +81,7 @@ fn falls_back_from_a_damaged_snapshot() {
         fs::write(&newest.path, &changed).unwrap();
         // A corrupt format version looks like a newer format and is rejected as one.
         if (8..12).contains(&offset) {
-            assert!(matches!(snapshots.newest(), Err(OpenError::NewerFormat { .. })));
+            assert_matches!(snapshots.newest(), Err(OpenError::NewerFormat { .. }));
         } else {
             assert_eq!(
                 snapshots.newest().unwrap().unwrap().meta,
@@ -96,7 +98,7 @@ fn fails_if_all_snapshots_are_damaged() {
     let snapshots = snapshots(dir.path());
     let snapshot = put(&snapshots, 1, b"state");
     fs::write(&snapshot.path, b"SHOALSNP").unwrap();
-    assert!(matches!(snapshots.newest(), Err(OpenError::Damaged { .. })));
+    assert_matches!(snapshots.newest(), Err(OpenError::Damaged { .. }));
 }
 
 #[test]

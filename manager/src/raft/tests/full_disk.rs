@@ -8,6 +8,7 @@
 //! running managers have the same list and returns it. `disk_reports` returns the disk-full flag that each
 //! other voter last reported.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -101,10 +102,7 @@ async fn leader_with_a_full_disk_steps_down() {
     .await;
     group.write("while it is full").await;
     let error = group.hosts[full].raft().propose(b"x".to_vec()).await.unwrap_err();
-    assert!(
-        matches!(error, RequestError::NotLeader { leader: Some(_) }),
-        "{error}"
-    );
+    assert_matches!(error, RequestError::NotLeader { leader: Some(_) }, "{error}");
     // The full manager accepts no entries, and catches up once it has space.
     assert_eq!(group.hosts[full].ledger().texts(), ["before"]);
     disks[full].store(AMPLE_BYTES, Ordering::SeqCst);
@@ -127,7 +125,7 @@ async fn rejects_writes_when_most_disks_are_full() {
     })
     .await;
     let error = raft.propose(b"rejected".to_vec()).await.unwrap_err();
-    assert!(matches!(error, RequestError::DisksFull { .. }), "{error}");
+    assert_matches!(error, RequestError::DisksFull { .. }, "{error}");
     for n in others {
         let name = group.hosts[n].manager().to_string();
         assert!(
@@ -169,9 +167,9 @@ async fn last_manager_with_disk_space_leads_and_serves_reads() {
         disk_reports(&raft) == [true, true]
     })
     .await;
-    assert!(matches!(
+    assert_matches!(
         raft.propose(b"rejected".to_vec()).await,
         Err(RequestError::DisksFull { .. })
-    ));
+    );
     group.stop().await;
 }

@@ -5,6 +5,7 @@
 //! running managers have the same list and returns it. `read_barrier` is the check before a linearizable
 //! read.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use openraft::network::{RPCOption, RaftNetworkV2 as _};
@@ -379,11 +380,9 @@ async fn unsupported_entry_stops_raft() {
     // The ledger fails on this entry with an error that mentions level 9, as if a newer version had written
     // it.
     let stopped = raft.propose(UNSUPPORTED_ENTRY.to_vec()).await.unwrap_err();
-    assert!(
-        matches!(
-            stopped,
-            RequestError::Stopped { .. } | RequestError::OutcomeUnknown { .. }
-        ),
+    assert_matches!(
+        stopped,
+        RequestError::Stopped { .. } | RequestError::OutcomeUnknown { .. },
         "{stopped}"
     );
     let reason = tokio::time::timeout(TEST_TIMEOUT, raft.wait_for_failure())

@@ -5,6 +5,7 @@
 //! running managers have the same list and returns it. `snapshot_every(entries, kept)` builds a snapshot
 //! every `entries` entries and leaves `kept` of them in the log.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use super::bed::{
@@ -56,8 +57,7 @@ async fn removes_a_learner_that_never_catches_up() {
         .add_manager(unreachable.clone(), Duration::from_millis(500))
         .await
         .unwrap_err();
-    assert!(
-        matches!(&error, MembershipError::Unreachable(manager) if *manager == unreachable),
+    assert_matches!(&error, MembershipError::Unreachable(manager) if *manager == unreachable,
         "{error}"
     );
     let members = group.hosts[0].raft().members();
@@ -118,7 +118,7 @@ async fn removes_a_manager_only_if_a_quorum_remains() {
     .await;
     // Without `live`, the voters would be the leader and the stopped manager.
     let error = raft.remove_manager(ids[live]).await.unwrap_err();
-    assert!(matches!(&error, MembershipError::WouldLoseQuorum(_)), "{error}");
+    assert_matches!(&error, MembershipError::WouldLoseQuorum(_), "{error}");
     assert!(
         error
             .to_string()
@@ -130,10 +130,10 @@ async fn removes_a_manager_only_if_a_quorum_remains() {
     raft.remove_manager(ids[dead]).await.unwrap();
     raft.remove_manager(ids[live]).await.unwrap();
     assert_eq!(raft.members().voters.len(), 1);
-    assert!(matches!(
+    assert_matches!(
         raft.remove_manager(ids[leader]).await,
         Err(MembershipError::WouldLoseQuorum(_))
-    ));
+    );
     assert_eq!(
         raft.remove_manager(ids[dead]).await,
         Err(MembershipError::Unknown(ids[dead]))

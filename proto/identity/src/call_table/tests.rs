@@ -5,6 +5,7 @@
 //! `Current`, `Unknown` (not in this manager's state), `Removed`, or `Superseded` (its role was revoked or
 //! its key replaced).
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -275,8 +276,9 @@ fn denies_a_removed_node() {
             let result = authorize(rule.method, &caller(kind, Validity::Valid), || {
                 MembershipState::Removed
             });
-            assert!(
-                matches!(result, Err(AccessDenied::Removed | AccessDenied::Role)),
+            assert_matches!(
+                result,
+                Err(AccessDenied::Removed | AccessDenied::Role),
                 "{} by {kind:?}",
                 rule.method
             );
@@ -311,8 +313,9 @@ fn denies_a_demoted_manager() {
         let result = authorize(rule.method, &caller(CallerKind::Manager, Validity::Valid), || {
             MembershipState::Superseded
         });
-        assert!(
-            matches!(result, Err(AccessDenied::Superseded | AccessDenied::Role)),
+        assert_matches!(
+            result,
+            Err(AccessDenied::Superseded | AccessDenied::Role),
             "{}",
             rule.method
         );

@@ -3,6 +3,7 @@
 //! `TestCa::issue` returns credentials with a new key each time. `write_identity` takes the credentials, the
 //! digest of the machine-id and the manager addresses. The files of the worker role are named `agent.*`.
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -44,7 +45,7 @@ fn rejects_an_identity_from_another_machine() {
     dir.write_identity(&credentials, Some(Digest::of(b"machine 1")), &[])
         .unwrap();
     let error = dir.membership(Some(Digest::of(b"machine 2"))).unwrap_err();
-    assert!(matches!(error, IdentityDirError::OtherMachine { .. }));
+    assert_matches!(error, IdentityDirError::OtherMachine { .. });
 }
 
 #[test]

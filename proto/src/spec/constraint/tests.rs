@@ -1,5 +1,7 @@
 //! Tests for parsing and matching constraints.
 
+use std::assert_matches;
+
 use crate::id::NodeId;
 use crate::object::Meta;
 use crate::object::node::{Node, NodeDescription, NodePlan, NodeRole, NodeStatus};
@@ -71,7 +73,7 @@ fn pattern_characters_are_literal() {
 #[test]
 fn unknown_key_error_suggests_valid_keys() {
     let error = parse("node.label.zone==a").unwrap_err();
-    assert!(matches!(error, ConstraintError::UnknownKey { .. }));
+    assert_matches!(error, ConstraintError::UnknownKey { .. });
     assert!(error.to_string().contains("did you mean node.labels?"));
     let error = parse("colour==red").unwrap_err();
     assert!(error.to_string().contains("node.labels.NAME"));

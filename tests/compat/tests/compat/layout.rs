@@ -7,6 +7,7 @@
 //! The stored encoding is positional, so any other change would make old data unreadable. A member is a field
 //! or a variant. Each release has a level, and each addition names the level that introduced it.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use shoal_compat::fixtures::StoredTypes;
@@ -101,8 +102,7 @@ fn every_addition_names_exactly_one_type_and_its_member() {
             .filter(|definition| definition.name == added.owner)
             .collect();
         let has_member = |owner: &Definition| owner.members.iter().any(|(name, _)| name == added.member);
-        assert!(
-            matches!(owners[..], [owner] if has_member(owner)),
+        assert_matches!(owners[..], [owner] if has_member(owner),
             "{added:?} matches {owners:#?}"
         );
     }

@@ -4,6 +4,7 @@
 //! A UDP response may have 512 bytes, or the client's EDNS size within 512 to 1,232 bytes. A TCP response may
 //! have 65,535 bytes.
 
+use std::assert_matches;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
@@ -250,22 +251,16 @@ fn ignores_responses_and_rejects_malformed_names() {
     // Set the QR bit, which marks a response.
     reply[2] |= 0x80;
     for bytes in [&reply[..], &[], &[0; 11]] {
-        assert!(matches!(parse(bytes, DnsTransport::Udp), ParsedMessage::Ignored));
+        assert_matches!(parse(bytes, DnsTransport::Udp), ParsedMessage::Ignored);
     }
     // Replace the name, which is in bytes 12 to 16, with a compression pointer into the header.
     let mut compressed = query("web.", RecordType::A).to_vec().unwrap();
     compressed.splice(12..17, [0xc0, 0x05]);
-    assert!(matches!(
-        parse(&compressed, DnsTransport::Udp),
-        ParsedMessage::Invalid(_)
-    ));
+    assert_matches!(parse(&compressed, DnsTransport::Udp), ParsedMessage::Invalid(_));
     // Cut the message off inside the name.
     let mut truncated = query("web.", RecordType::A).to_vec().unwrap();
     truncated.truncate(14);
-    assert!(matches!(
-        parse(&truncated, DnsTransport::Udp),
-        ParsedMessage::Invalid(_)
-    ));
+    assert_matches!(parse(&truncated, DnsTransport::Udp), ParsedMessage::Invalid(_));
 }
 
 #[test]

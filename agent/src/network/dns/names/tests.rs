@@ -10,6 +10,7 @@
 //!   the service's networks. `slot` is the replica number, or `None` in a global service. A task with a
 //!   higher number is newer.
 
+use std::assert_matches;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use shoal_proto::id::StackId;
@@ -357,7 +358,7 @@ fn resolves_ipv4_reverse_names() {
         let actual = resolve_type(&shop, address(1, 1), QueryType::Ptr, &name);
         assert_eq!(actual, answer, "{name}");
         let Answer::Pointer(name) = actual else { continue };
-        assert!(matches!(resolve(&shop, address(1, 1), &name), Answer::Addresses(found) if found.len() == 1));
+        assert_matches!(resolve(&shop, address(1, 1), &name), Answer::Addresses(found) if found.len() == 1);
     }
 }
 

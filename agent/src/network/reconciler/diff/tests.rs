@@ -5,6 +5,8 @@
 //! service and a network, `enable_ipv6` a network, and `put_task` takes `(task, service, network, node)`.
 //! `local(view, ports)` is a host with one bridge per network, each with that many ports.
 
+use std::assert_matches;
+
 use futures::executor::block_on;
 use proptest::prelude::{ProptestConfig, prop_assert, prop_assert_eq, proptest};
 
@@ -84,7 +86,7 @@ fn new_remote_task_adds_one_route_and_two_nftables_changes() {
     put_task(&mut cluster_view, (6, 1, 1, 3), EndpointState::Ready);
     let wanted = desired(&cluster_view, &kernel.state().local.clone());
     let ops = reconcile(&kernel, &wanted);
-    assert!(matches!(&ops[0], NetworkOp::AddRoute(_)), "{ops:?}");
+    assert_matches!(&ops[0], NetworkOp::AddRoute(_), "{ops:?}");
     let NetworkOp::Ruleset(_, changes) = &ops[1] else {
         panic!("{ops:?}");
     };

@@ -3,6 +3,7 @@
 //! A context is the operator's stored certificate and manager list. Connecting in `ConnectMode::Full` renews
 //! the certificate once it is past half its lifetime.
 
+use std::assert_matches;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -46,7 +47,7 @@ fn keeps_the_connected_address_in_the_manager_list() {
 fn falls_back_to_the_local_socket_without_a_home_directory() {
     let no_home = || Err(anyhow::anyhow!("no home directory is set"));
     match ConnectTarget::find_with_fallback(no_home(), None, None) {
-        Ok(target) => assert!(matches!(target, ConnectTarget::Socket(_))),
+        Ok(target) => assert_matches!(target, ConnectTarget::Socket(_)),
         Err(none) => assert!(none.to_string().starts_with("no cluster is configured"), "{none}"),
     }
     for (host, context) in [(Some("h1:4600"), None), (None, Some("prod"))] {

@@ -4,6 +4,8 @@
 //! task with id 2 in slot 1, of the desired revision, and `service(2, None)` is a service with two replicas
 //! and no rollout (update or rollback).
 
+use std::assert_matches;
+
 use shoal_client::api::{ServiceRow, TaskRow};
 use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
 use shoal_proto::object::Meta;
@@ -429,10 +431,7 @@ fn fails_when_restart_attempts_are_exhausted() {
         max_attempts: 3,
     }));
     let state = for_service(&service(1, None), &[failed]).state;
-    assert!(
-        matches!(&state, ProgressState::Failed(reason_text) if reason_text.contains("3 of 3")),
-        "{state:?}"
-    );
+    assert_matches!(&state, ProgressState::Failed(reason_text) if reason_text.contains("3 of 3"));
 }
 
 #[test]

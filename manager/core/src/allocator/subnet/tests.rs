@@ -4,6 +4,8 @@
 //! 10.255.0.0/16. `fixture.network(name, "")` adds a network with the next automatic subnet. The first node
 //! is named `n1`.
 
+use std::assert_matches;
+
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::network::NetworkSpec;
 
@@ -137,12 +139,9 @@ fn rejects_a_gateway_outside_the_subnet() {
     };
     assert!(allocate(&fixture.state, &spec_with("10.1.0.0/24", "10.1.0.1")).is_ok());
     let outside = allocate(&fixture.state, &spec_with("10.1.0.0/24", "10.1.1.1"));
-    assert!(matches!(outside, Err(SubnetError::GatewayOutsideSubnet { .. })));
+    assert_matches!(outside, Err(SubnetError::GatewayOutsideSubnet { .. }));
     let without_subnet = allocate(&fixture.state, &spec_with("", "10.1.1.1"));
-    assert!(matches!(
-        without_subnet,
-        Err(SubnetError::GatewayWithoutSubnet { .. })
-    ));
+    assert_matches!(without_subnet, Err(SubnetError::GatewayWithoutSubnet { .. }));
 }
 
 #[test]

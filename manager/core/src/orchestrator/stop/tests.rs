@@ -4,6 +4,7 @@
 //! A *node drain* moves all tasks off a node. A *connection drain* takes one task out of load balancing
 //! before it stops, and is skipped for the last task that accepts connections.
 
+use std::assert_matches;
 use std::net::Ipv4Addr;
 
 use shoal_proto::id::{NodeId, TaskId};
@@ -28,7 +29,7 @@ fn stop_conflicts_if_the_node_drain_was_cancelled() {
     let transactions = draft.into_transactions();
     // The operator cancels the drain before the stop commits.
     fixture.edit_node(node, |node| node.plan.availability = Availability::Active);
-    assert!(matches!(fixture.transactions(transactions).results[..], [Err(_)]));
+    assert_matches!(fixture.transactions(transactions).results[..], [Err(_)]);
 }
 
 #[test]

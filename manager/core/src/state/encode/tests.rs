@@ -4,6 +4,8 @@
 //! determines the fields that the content has (at most 2 in this build). The first argument of `encode` is
 //! the level.
 
+use std::assert_matches;
+
 use serde::{Deserialize, Serialize};
 use shoal_proto::id::TaskId;
 use shoal_proto::object::Cause;
@@ -76,10 +78,10 @@ fn unknown_field_error_names_format_and_level() {
 fn unknown_variant_is_an_error() {
     let newer = (1, NewKind::Second(3));
     let bytes = encode(1, &newer).unwrap();
-    assert!(matches!(
+    assert_matches!(
         decode::<Old>("snapshot", bytes.as_slice()),
         Err(DecodeError::Unknown { .. })
-    ));
+    );
 }
 
 #[test]
@@ -135,9 +137,7 @@ fn rejects_an_oversized_entry() {
         password: String::new(),
     });
     proposal.transactions.push(transaction);
-    assert!(
-        matches!(proposal.to_bytes(), Err(EncodeError::Limit(limit)) if limit.what == "entry size in bytes")
-    );
+    assert_matches!(proposal.to_bytes(), Err(EncodeError::Limit(limit)) if limit.what == "entry size in bytes");
 }
 
 #[test]

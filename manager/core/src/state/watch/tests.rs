@@ -1,5 +1,6 @@
 //! Tests for `EventRing`, the bounded buffer of recent state changes from which watchers resume by log index.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -64,10 +65,10 @@ fn index_outside_the_buffer_requires_a_resync() {
         ring.since(start_index, &WatchFilter::default()),
         WatchResult::Resync { newest }
     );
-    assert!(matches!(
+    assert_matches!(
         ring.since(start_index + 1, &WatchFilter::default()),
         WatchResult::Events { .. }
-    ));
+    );
     assert_eq!(
         ring.since(newest + 1, &WatchFilter::default()),
         WatchResult::Resync { newest }

@@ -5,7 +5,6 @@
 //! `shoal-manager` that runs but belongs to no cluster. A demotion is performed by the leader's housekeeping
 //! loop.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use shoal_core::ops::PlanContext;
@@ -161,7 +160,7 @@ fn send_token(api: &Api, node: NodeId, token: &str) -> Result<(), Status> {
 }
 
 /// Sends the token again for as long as it is unused. A manager that was demoted a moment ago may not accept it yet.
-async fn resend_token(api: &Api, node: NodeId, token: Option<&str>) -> Infallible {
+async fn resend_token(api: &Api, node: NodeId, token: Option<&str>) -> ! {
     loop {
         sleep(TOKEN_RESEND_INTERVAL).await;
         let is_unused = api

@@ -4,6 +4,7 @@
 //! it, and re-encrypts the log and the snapshots with a new record key. It rotates only if `lock` has a newer
 //! generation. `TestGroup` is an in-process Raft group, here with one manager.
 
+use std::assert_matches;
 use std::fs;
 
 use shoal_proto::object::cluster::Autolock;
@@ -64,7 +65,7 @@ async fn rotation_during_writes_and_snapshots_loses_no_data() {
     // Only the last unlock key opens the directory, and all entries are still there.
     for wrong_key in [None, autolock(11).key] {
         let error = restart(&mut group, wrong_key).await.unwrap_err();
-        assert!(matches!(error, OpenError::Seal(SealError::Locked)), "{error}");
+        assert_matches!(error, OpenError::Seal(SealError::Locked), "{error}");
     }
     assert_eq!(restart(&mut group, autolock(12).key).await.unwrap(), written);
     let keyring = Keyring::open(&group.hosts[0].config.dir, autolock(12).key).unwrap();

@@ -4,6 +4,8 @@
 //! builds an entry, `append` waits until its entries are synced, and `texts` reads all entries back.
 //! `copy_of` copies a log's directory.
 
+use std::assert_matches;
+
 use super::*;
 
 /// The used part of redb's file header.
@@ -117,8 +119,7 @@ async fn rejects_an_older_copy_of_the_log() {
     log.close().await;
     fs::write(log_path(dir.path()), older).unwrap();
     let error = open(dir.path()).err().unwrap();
-    assert!(
-        matches!(error, OpenError::Truncated { found: recovered, acknowledged, .. } if acknowledged > recovered),
+    assert_matches!(error, OpenError::Truncated { found: recovered, acknowledged, .. } if acknowledged > recovered,
         "{error}"
     );
 }

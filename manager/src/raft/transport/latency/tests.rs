@@ -3,6 +3,8 @@
 //! The supported limit, `MAX_ROUND_TRIP`, is 300 ms, and heartbeats time out at 380 ms.
 //! `TestGroup::start(n, …)` starts `n` managers, and `set_round_trip` delays all their connections.
 
+use std::assert_matches;
+
 use super::*;
 use crate::raft::tests::bed::{TEST_TIMEOUT, TestGroup, TestManager, eventually};
 use crate::raft::{MembershipError, RequestError};
@@ -71,7 +73,7 @@ async fn read_error_names_the_slow_peer_and_the_latency_limit() {
     })
     .await;
     let error = raft.read_barrier().await.unwrap_err();
-    assert!(matches!(error, RequestError::NoQuorum { .. }), "{error}");
+    assert_matches!(error, RequestError::NoQuorum { .. }, "{error}");
     let message = error.to_string();
     assert!(message.contains(&follower.address), "{message}");
     assert!(message.ends_with("above the limit of 300 ms"), "{message}");
@@ -88,7 +90,7 @@ async fn rejects_a_new_voter_above_the_latency_limit() {
         .add_manager(distant.manager(), TEST_TIMEOUT)
         .await
         .unwrap_err();
-    assert!(matches!(error, MembershipError::TooSlow(_)), "{error}");
+    assert_matches!(error, MembershipError::TooSlow(_), "{error}");
     assert!(error.to_string().contains("300 ms"), "{error}");
     assert_eq!(raft.members().of_node("distant"), None);
     raft.propose(b"still writable".to_vec()).await.unwrap();

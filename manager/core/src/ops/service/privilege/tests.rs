@@ -3,6 +3,8 @@
 //! A grant permits one kind of host access, and is written as `kind:name`. Access that cannot be limited to a
 //! known path or option needs `option:privileged`.
 
+use std::assert_matches;
+
 use shoal_proto::object::cluster::{Cluster, PrivilegedPolicy};
 use shoal_proto::object::service::{NetworkTarget, ServiceSpec, TaskNetwork, TaskTemplate};
 use shoal_proto::spec::container::{Device, LogDriver, Mount, MountKind};
@@ -223,7 +225,7 @@ fn deny_policy_does_not_affect_existing_templates() {
     };
     assert_eq!(updated(&spec), Ok(ServiceEffect::Settings));
     "nginx:2".clone_into(&mut spec.template.container.image);
-    assert!(matches!(updated(&spec), Err(ReviseError::Privileged { .. })));
+    assert_matches!(updated(&spec), Err(ReviseError::Privileged { .. }));
     spec.template.container.privileged = false;
     assert_eq!(updated(&spec), Ok(ServiceEffect::Rollout));
 }

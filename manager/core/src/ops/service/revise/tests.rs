@@ -4,6 +4,8 @@
 //! numbered revisions, and a rollback also creates a new one. No leader runs here, so a rollout never
 //! completes by itself.
 
+use std::assert_matches;
+
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{IngressPort, SchedulingMode, Service, ServiceSpec, TaskTemplate};
 use shoal_proto::object::update::{RolloutDirection, RolloutState};
@@ -321,8 +323,9 @@ fn rollback_rejects_a_port_that_another_service_has_taken() {
     let mut published = spec("app:1", 2);
     published.settings.ingress_ports = vec![IngressPort::tcp(8080, 80)];
     let error = roll_back_settings(published.clone(), published);
-    assert!(
-        matches!(error, ReviseError::Port(PortError::InUse { port: 8080, .. })),
+    assert_matches!(
+        error,
+        ReviseError::Port(PortError::InUse { port: 8080, .. }),
         "{error}"
     );
 }
@@ -340,8 +343,9 @@ fn rollback_rejects_a_dependency_cycle() {
         spec
     };
     let error = roll_back_settings(depending_on("db"), depending_on("web"));
-    assert!(
-        matches!(error, ReviseError::Dependency(DependencyError::Cycle(_))),
+    assert_matches!(
+        error,
+        ReviseError::Dependency(DependencyError::Cycle(_)),
         "{error}"
     );
 }

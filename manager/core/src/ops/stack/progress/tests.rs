@@ -3,6 +3,8 @@
 //! The default progress deadline is 10 minutes, so a problem that counts against a deployment leaves it in
 //! progress at minute 0 and has failed it by minute 60.
 
+use std::assert_matches;
+
 use shoal_proto::id::SessionId;
 use shoal_proto::ingress::{ClosedPort, IngressReport};
 use shoal_proto::object::reason::Reason;
@@ -158,10 +160,7 @@ fn refused_routes_fail_only_the_deployment_that_changed_the_service() {
     let deployed = deployment(&fixture, &[web]);
     assert_eq!(progress(&fixture, &deployed), DeployProgress::InProgress);
     fixture.now = fixture.now + 60 * MINUTE_MS;
-    assert!(matches!(
-        progress(&fixture, &deployed),
-        DeployProgress::Failed(..)
-    ));
+    assert_matches!(progress(&fixture, &deployed), DeployProgress::Failed(..));
     assert_eq!(
         progress(&fixture, &deployment(&fixture, &[web])),
         DeployProgress::Converged
