@@ -130,7 +130,7 @@ mod tests {
         let key = auth.redeem(token.as_bytes(), Timestamp::ZERO).unwrap();
         let mut request = Request::builder().method(method).uri(path);
         for (name, value) in headers {
-            request = request.header(*name, value.replace("KEY", &key));
+            request = request.header(*name, value.replace("KEY", &key).into_bytes());
         }
         check(&request.body(()).unwrap(), &auth).map_or_else(|error| error.status.as_u16(), |()| 200)
     }

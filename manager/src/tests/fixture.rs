@@ -285,7 +285,9 @@ impl TestManager {
             let mut transaction = Transaction::new();
             transaction.delete(node);
             transaction.put(cluster);
-            self.write(transaction).await;
+            if self.try_write(transaction).await.is_ok() {
+                return;
+            }
         }
     }
 

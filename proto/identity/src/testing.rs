@@ -38,7 +38,7 @@ impl TestCa {
     /// Creates a CA with a new key for `cluster(number)`. Two CAs with the same number claim the same
     /// cluster, but do not trust each other.
     pub(crate) fn new(number: u128) -> Self {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         // All test CAs share one name, so a foreign CA can be detected only by its key.

@@ -246,7 +246,7 @@ p: 0440
 
     #[test]
     fn quotes_a_leading_block_indicator() {
-        assert_eq!(to_yaml(&read("a: {b: |5}")), "a:\n  b: \"|5\"\n");
+        assert_eq!(to_yaml(&read("a:\n  b: ${X:-|5}")), "a:\n  b: \"|5\"\n");
     }
 
     #[test]

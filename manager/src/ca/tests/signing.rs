@@ -13,7 +13,7 @@ use crate::ca::{Authority, CSR_MAX_BYTES, CsrError, PublicKey};
 #[test]
 fn ignores_all_csr_fields_but_the_key() {
     let fixture = CaFixture::new();
-    let pair = KeyPair::generate().unwrap();
+    let pair = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     // The CSR claims wildcard names, another cluster, the manager role and CA rights.
     let mut hostile = CertificateParams::new(vec!["*".to_owned(), "manager.example".to_owned()]).unwrap();
     hostile.distinguished_name = DistinguishedName::new();

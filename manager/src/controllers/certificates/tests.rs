@@ -66,7 +66,10 @@ impl FakeCa {
             let mut request =
                 CertificateSigningRequestParams::from_der(&decode(&payload["csr"]).into()).unwrap();
             request.params.use_authority_key_identifier_extension = true;
-            let issuer = Issuer::new(CertificateParams::default(), KeyPair::generate().unwrap());
+            let issuer = Issuer::new(
+                CertificateParams::default(),
+                KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+            );
             (self.chain, self.order_status) = (request.signed_by(&issuer).unwrap().pem(), "processing");
         }
         let (url, status) = (|name| format!("{}/{name}", self.url), self.order_status);
