@@ -98,7 +98,7 @@ impl Certificates {
 
 fn self_signed() -> anyhow::Result<CertifiedKey> {
     let (key, mut params) = (
-        rcgen::KeyPair::generate()?,
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
         rcgen::CertificateParams::new(["shoal.invalid".to_owned()])?,
     );
     params

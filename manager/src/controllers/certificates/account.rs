@@ -139,7 +139,9 @@ impl CaSession {
 /// Returns a new ECDSA P-256 key in PEM format.
 pub(super) fn generate_key() -> Result<Sensitive, AcmeError> {
     Ok(Sensitive(
-        KeyPair::generate().map_err(from_key_error)?.serialize_pem(),
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .map_err(from_key_error)?
+            .serialize_pem(),
     ))
 }
 
