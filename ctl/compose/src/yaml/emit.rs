@@ -146,9 +146,8 @@ fn scalar_text(scalar: &Scalar) -> String {
         return "null".to_owned();
     }
     let text = scalar.text.replace('$', "$$");
-    // Keep single-line plain scalars unquoted. A leading `|` or `>` is allowed in flow style, but would start
-    // a block scalar here.
-    if scalar.style == QuoteStyle::Plain && !text.contains('\n') && !text.starts_with(['|', '>']) {
+    // Keep single-line plain scalars unquoted.
+    if scalar.style == QuoteStyle::Plain && !text.contains('\n') {
         text
     } else {
         quoted_if_needed(&text)
