@@ -284,7 +284,7 @@ fn redirect(is_https: bool, host: &str, port: Option<u16>, uri: &Uri) -> Result<
     };
     Response::builder()
         .status(StatusCode::PERMANENT_REDIRECT)
-        .header(LOCATION, location)
+        .header(LOCATION, location.into_bytes())
         .body(Content::Empty)
         .map_err(|_| Refusal::InvalidPath)
 }

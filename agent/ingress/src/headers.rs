@@ -50,8 +50,11 @@ impl HeaderEdits {
     /// The managers have validated the edits.
     pub(crate) fn new(edits: &[HeaderEdit]) -> Self {
         let parse = |edit: &HeaderEdit| {
-            let value = edit.value.as_deref().map(str::parse).transpose().ok()?;
-            Some((edit.name.parse().ok()?, value))
+            let value = edit
+                .value
+                .as_ref()
+                .map(|value| HeaderValue::from_bytes(value.as_bytes()));
+            Some((edit.name.parse().ok()?, value.transpose().ok()?))
         };
         Self(edits.iter().filter_map(parse).collect())
     }

@@ -89,6 +89,7 @@ async fn headers_are_set_and_removed_in_both_directions() {
     rig.service.routes[0].request_headers = vec![edit("X-Role", Some("guest")), edit("Cookie", None)];
     rig.service.routes[0].response_headers = vec![
         edit("X-Frame-Options", Some("DENY")),
+        edit("X-Team", Some("Zürich")),
         edit("Target", None),
         edit("Set-Cookie", Some("b=2")),
     ];
@@ -105,6 +106,7 @@ async fn headers_are_set_and_removed_in_both_directions() {
     ]
     .map(|name| head.header(name));
     assert_eq!(seen, ["guest", "", "", "", "DENY"]);
+    assert_eq!(head.header("x-team"), "Zürich");
     assert!(["session=1", "b=2"].iter().all(|cookie| head.0.contains(cookie)));
     rig.service.live.clear();
     rig.apply().await;
@@ -118,13 +120,13 @@ async fn a_redirect_keeps_the_path_and_takes_one_step() {
     rig.service.routes[0].redirect_from = vec!["www.plain.test".into()];
     rig.service.routes[1].redirect_from = vec!["www.tls.test".into()];
     rig.apply().await;
-    let secure = format!("https://tls.test:{}/a?b=1", rig.settings().https_port);
+    let secure = format!("https://tls.test:{}/ä?b=1", rig.settings().https_port);
     for (host, location) in [
-        ("WWW.plain.test:8080", "http://plain.test:8080/a?b=1"),
+        ("WWW.plain.test:8080", "http://plain.test:8080/ä?b=1"),
         ("www.tls.test", &secure),
     ] {
         let head = rig
-            .raw(&format!("GET /a?b=1 HTTP/1.1\r\nHost: {host}\r\n\r\n"))
+            .raw(&format!("GET /ä?b=1 HTTP/1.1\r\nHost: {host}\r\n\r\n"))
             .await;
         assert_eq!((head.status(), head.header("location")), (308, location));
     }

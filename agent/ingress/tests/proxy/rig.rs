@@ -251,14 +251,14 @@ pub(crate) async fn send(stream: &mut (impl AsyncWrite + Unpin), text: &str) {
 }
 
 pub(crate) async fn read_until(stream: &mut (impl AsyncRead + Unpin), end: &str) -> String {
-    let mut text = String::new();
-    while !text.ends_with(end) {
+    let mut bytes = Vec::new();
+    while !bytes.ends_with(end.as_bytes()) {
         let byte = soon(stream.read_u8())
             .await
-            .unwrap_or_else(|error| panic!("{error} after {text:?}"));
-        text.push(byte.into());
+            .unwrap_or_else(|error| panic!("{error} after {}", bytes.escape_ascii()));
+        bytes.push(byte);
     }
-    text
+    String::from_utf8(bytes).unwrap()
 }
 
 pub(crate) async fn read_to_end(stream: &mut (impl AsyncRead + Unpin)) -> String {
