@@ -1,7 +1,9 @@
-//! Computes the progress of a node drain: the tasks that are still on the node, each with the reason why it has not moved.
+//! Computes the progress of a node drain: the tasks that are still on the node, each with the reason why it has not moved,
+//! and the replacements that are still starting.
 
 use shoal_client::api::TaskRow;
 use shoal_proto::object::reason::{Obstacle, Reason};
+use shoal_proto::object::task::TaskState;
 
 use super::{Phase, Progress, ProgressState, changing, down_nodes, is_alive, is_status_known, slot_status};
 
@@ -29,17 +31,32 @@ pub fn for_drain(id: &str, node: &str, tasks: &[TaskRow]) -> Progress {
         }
         status
     });
+    // A service that stops first is short of a replica until the replacement runs.
+    let starting = tasks.iter().filter(|row| match row.task.plan.replaces() {
+        Some((old, Reason::NodeDrained(from))) if from.text() == *id => {
+            is_starting(row) && !is_on_node(row) && remaining.iter().all(|row| row.task.id != old)
+        }
+        _ => false,
+    });
+    let slots: Vec<_> = slots.chain(starting.map(slot_status)).collect();
     let progress = Progress {
         id: id.to_owned(),
         name: node.to_owned(),
-        total: remaining.len() as u64,
+        total: slots.len() as u64,
         phase: Phase::Moved,
-        slots: slots.collect(),
-        state: ProgressState::converged_if(remaining.is_empty()),
+        state: ProgressState::converged_if(slots.is_empty()),
+        slots,
         down_nodes: down_nodes(tasks.iter().filter(is_on_node)),
         ..Progress::default()
     };
     changing::with_rows(progress, tasks)
+}
+
+/// Returns whether the task is on its way to running, and needs neither a node nor the operator for that.
+fn is_starting(row: &TaskRow) -> bool {
+    let plan = &row.task.plan;
+    let is_held = plan.pending.is_some() || row.writer_wait.is_some() || !is_status_known(row);
+    plan.desired.wants_to_run() && row.task.status.state < TaskState::Running && !is_held
 }
 
 /// Returns the remedy for a task that cannot leave its node because of a local volume.

@@ -552,6 +552,23 @@ fn drain_that_waits_on_a_volume_names_the_command_that_moves_it() {
 }
 
 #[test]
+fn drain_waits_for_a_replacement_that_is_starting() {
+    let node = NodeId::new(Timestamp::ZERO, 1);
+    let drain = |state, pending: Option<Reason>| {
+        let old = task(1, 1, NEW, DesiredState::Shutdown, TaskState::Shutdown);
+        let mut new = task(2, 1, NEW, DesiredState::Running, state);
+        new.task.plan.node = pending.is_none().then(|| NodeId::new(Timestamp::ZERO, 2));
+        new.task.plan.replaces = Some(Box::new((old.task.id, Reason::NodeDrained(node))));
+        new.task.plan.pending = pending.map(Box::new);
+        super::for_drain(&node.to_string(), "h1", &[old, new]).state
+    };
+    assert_eq!(drain(TaskState::Starting, None), ProgressState::InProgress);
+    assert_eq!(drain(TaskState::Running, None), ProgressState::Converged);
+    let no_node = Reason::NoSuitableNode(vec![(Obstacle::Drained, 1)]);
+    assert_eq!(drain(TaskState::Pending, Some(no_node)), ProgressState::Converged);
+}
+
+#[test]
 fn does_not_wait_for_the_run_of_a_scheduled_job() {
     let mut row = service(1, None);
     row.service.job = Some(JobStatus::started(revision(1), Default::default()));
