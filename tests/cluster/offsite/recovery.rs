@@ -16,7 +16,7 @@ fn cluster_returns_from_the_bucket_and_runs_no_schedule_until_it_resumes() -> Re
     site.back_up("files")?;
     site.sh(
         "shoal service create --name tick --no-resolve-image --mode replicated-job --schedule '* * * * *' \
-         --mount type=bind,source=/root,target=/host shoal/idle:1 touch /host/ticked",
+         --mount type=bind,source=/root,target=/host --data /host=per-node shoal/idle:1 touch /host/ticked",
     )?;
     site.sh("shoal backup target update offsite --cluster-schedule '* * * * *' --cluster-keep 2")?;
     let (id, object) = site.back_up("--cluster")?;
