@@ -134,13 +134,13 @@ pub fn from_deployment(deployed: &DeployResult) -> Vec<PlannedChange> {
     deployed.changes.iter().map(change).collect()
 }
 
-/// Builds the plan that gives one service the spec `after`.
-pub fn for_service(
+/// Returns the dry run that gives one service the spec `after`.
+pub fn update_of(
     detail: &ServiceDetail,
     after: ServiceSpec,
     names: SpecNames,
     reverts_release: bool,
-) -> Vec<PlannedChange> {
+) -> DeployResult {
     let before = detail.spec();
     let replaces_tasks = after.template != before.template;
     let change = StackChange {
@@ -155,11 +155,11 @@ pub fn for_service(
         after: Some(after),
         ..StackChange::default()
     };
-    from_deployment(&DeployResult {
+    DeployResult {
         changes: vec![change],
         names,
         ..DeployResult::default()
-    })
+    }
 }
 
 /// Returns the Compose key and the value of each setting that differs from its default.

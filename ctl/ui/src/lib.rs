@@ -12,6 +12,7 @@ mod plot;
 mod server;
 mod stream;
 mod usage;
+mod values;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;

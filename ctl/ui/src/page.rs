@@ -30,13 +30,20 @@ use percent_encoding::percent_decode_str;
 use shoal_proto::suggest::near_names;
 
 use self::cell::Cell;
-use self::settings::Values;
 use super::logs::LogSource;
 use super::model::LiveCluster;
 use super::usage::UsageHistory;
+use super::values::Values;
 
 /// The parameters of a URL, without the empty ones.
 type PageQuery = BTreeMap<String, String>;
+
+fn requested_values(query: &PageQuery) -> Values {
+    match query.get("values").map(String::as_str) {
+        Some("shown") => Values::Shown,
+        _ => Values::Hidden,
+    }
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Page {
@@ -93,7 +100,7 @@ impl Page {
                 search: query.remove("q").unwrap_or_default(),
             },
             ["stacks", name] => Self::Stack(decode(name), query),
-            ["services", name] => Self::Service(decode(name), Values::from_query(&query)),
+            ["services", name] => Self::Service(decode(name), requested_values(&query)),
             ["tasks", id] => Self::Task(decode(id)),
             ["resources"] => Self::Resources,
             ["nodes", name] => Self::Node(decode(name)),

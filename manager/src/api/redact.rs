@@ -1,12 +1,13 @@
 //! Hides confidential values from operators with the viewer role, and from those with the deployer role
 //! outside their own stacks.
 //!
-//! The hidden values are those of environment variables and of the options of log and volume drivers, the commands of
-//! backups, the output of health checks, and the content of configs.
+//! The hidden values are the [`Confidential`] ones of specifications, the output of health checks, and the content of
+//! configs.
 //!
 //! Digests of content and of templates are masked too, because they would let a reader test guesses of a
 //! password offline. Equal digests stay equal.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -19,9 +20,9 @@ use shoal_proto::id::ServiceId;
 use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::object::content::Content;
 use shoal_proto::object::operator::Operator;
-use shoal_proto::object::service::{Revision, Service, TaskTemplate};
+use shoal_proto::object::service::{Revision, Service};
 use shoal_proto::object::stack::{FILLED_FROM_LABEL, Stack};
-use shoal_proto::spec::container::MountKind;
+use shoal_proto::spec::confidential::Confidential;
 use shoal_proto::wire;
 use tonic::{Request, Status};
 
@@ -48,17 +49,24 @@ impl Redactor {
         self.restricted.as_ref().is_some_and(is_foreign)
     }
 
-    /// Converts a template of the service or stack `owner`.
-    pub(crate) fn template(
+    /// Returns a part of the service or stack `owner` as the caller may see it. A fingerprint depends on the stack and
+    /// the name, so it cannot be matched with a known value elsewhere.
+    pub(crate) fn visible<'a, T: Confidential + Clone>(
         &self,
         state: &State,
         owner: &ObjectKey,
-        template: &TaskTemplate,
-    ) -> wire::TaskTemplate {
-        match self.hides(state, owner) {
-            true => (&without_values(state, owner, template)).into(),
-            false => template.into(),
+        part: &'a T,
+    ) -> Cow<'a, T> {
+        let mut part = Cow::Borrowed(part);
+        if self.hides(state, owner) {
+            let stack = state.object(owner).and_then(|object| object.stack());
+            let scope = stack.map_or_else(|| owner.clone(), ObjectKey::Stack);
+            part.to_mut().hide_values(&|name, value| {
+                let digest = mask(state, Digest::of(format!("{scope} {name}={value}").as_bytes()));
+                digest.to_string().replace("sha256:", "")
+            });
         }
+        part
     }
 
     pub(crate) fn revision(&self, state: &State, revision: &Arc<Revision>) -> wire::Revision {
@@ -73,42 +81,21 @@ impl Redactor {
         }
         Arc::new(Revision {
             digest: mask(state, revision.digest),
-            template: Arc::new(without_values(state, &owner, &revision.template)),
+            template: Arc::new(self.visible(state, &owner, &*revision.template).into_owned()),
             ..Revision::clone(revision)
         })
     }
 
     pub(crate) fn service(&self, state: &State, service: &Service) -> wire::Service {
-        let mut message = wire::Service::from(service);
-        let settings = message.settings.iter_mut().chain(&mut message.previous_settings);
-        self.settings(state, &ObjectKey::Service(service.id), settings);
-        message
+        self.visible(state, &ObjectKey::Service(service.id), service)
+            .as_ref()
+            .into()
     }
 
     pub(crate) fn stack(&self, state: &State, stack: &Stack) -> wire::Stack {
-        let mut message = wire::Stack::from(stack);
-        let settings = message
-            .revisions
-            .iter_mut()
-            .flat_map(|revision| revision.settings.values_mut());
-        self.settings(state, &ObjectKey::Stack(stack.id), settings);
-        message
-    }
-
-    /// Hides the commands of backups, which often contain a database's password.
-    pub(crate) fn settings<'a>(
-        &self,
-        state: &State,
-        owner: &ObjectKey,
-        settings: impl Iterator<Item = &'a mut wire::ServiceSettings>,
-    ) {
-        for backup in settings.flat_map(|settings| &mut settings.backups) {
-            if let Some(wire::volume_backup::Method::Command(command)) = &mut backup.method
-                && self.hides(state, owner)
-            {
-                command.values = vec![HIDDEN.to_owned()];
-            }
-        }
+        self.visible(state, &ObjectKey::Stack(stack.id), stack)
+            .as_ref()
+            .into()
     }
 
     pub(crate) fn health_log(
@@ -171,48 +158,6 @@ impl Redactor {
     }
 }
 
-/// Returns the template with a fingerprint in place of each confidential value, so that a comparison of two
-/// revisions still shows what changed. The fingerprint depends on the stack and the name, so it cannot be
-/// matched with a known value elsewhere.
-fn without_values(state: &State, owner: &ObjectKey, template: &TaskTemplate) -> TaskTemplate {
-    let stack = state.object(owner).and_then(|object| object.stack());
-    let scope = stack.map_or_else(|| owner.clone(), ObjectKey::Stack);
-    let hide = |name: &str, value: &str| {
-        let digest = mask(state, Digest::of(format!("{scope} {name}={value}").as_bytes()));
-        format!("<hidden {:.8}>", digest.to_string().trim_start_matches("sha256:"))
-    };
-    let hide_options = |options: &mut BTreeMap<String, String>| {
-        options
-            .iter_mut()
-            .for_each(|(name, value)| *value = hide(name, value));
-    };
-    let mut template = template.clone();
-    let container = &mut template.container;
-    let hooks = container
-        .hooks
-        .post_start
-        .iter_mut()
-        .chain(&mut container.hooks.pre_stop);
-    for variable in container
-        .env
-        .iter_mut()
-        .chain(hooks.flat_map(|hook| &mut hook.env))
-    {
-        if let Some((name, value)) = variable.split_once('=') {
-            *variable = format!("{name}={}", hide(name, value));
-        }
-    }
-    for mount in &mut container.mounts {
-        if let MountKind::Volume { driver_options, .. } = &mut mount.kind {
-            hide_options(driver_options);
-        }
-    }
-    if let Some(driver) = &mut template.log_driver {
-        hide_options(&mut driver.options);
-    }
-    template
-}
-
 fn hide_values(options: &mut BTreeMap<String, String>) {
     options.values_mut().for_each(|value| HIDDEN.clone_into(value));
 }
@@ -227,29 +172,40 @@ fn mask(state: &State, digest: Digest) -> Digest {
 mod tests {
     use shoal_core::ids::IdSource;
     use shoal_proto::object::operator::{OperatorRole, Rights};
+    use shoal_proto::object::service::ServiceSettings;
+    use shoal_proto::spec::backup::{BackupMethod, VolumeBackup};
+    use shoal_proto::spec::route::{HeaderEdit, Route};
     use shoal_proto::time::Timestamp;
 
     use super::*;
 
     #[test]
-    fn viewer_does_not_see_the_command_of_a_backup() {
+    fn viewer_sees_neither_the_command_of_a_backup_nor_the_header_of_a_route() {
         let mut ids = IdSource::from_seed(1);
         let viewer = Operator::new(
             ids.operator(Timestamp::ZERO),
             Rights::for_role(OperatorRole::Viewer),
         );
         let owner = ObjectKey::Service(ids.service(Timestamp::ZERO));
-        for (restricted, is_visible) in [(None, true), (Some(Arc::new(viewer)), false)] {
-            let command = wire::StringList {
-                values: vec!["hunter2".to_owned()],
-            };
-            let mut settings = [wire::ServiceSettings::default()];
-            settings[0].backups.push(wire::VolumeBackup {
-                method: Some(wire::volume_backup::Method::Command(command)),
-                ..Default::default()
-            });
-            Redactor { restricted }.settings(&State::default(), &owner, settings.iter_mut());
-            assert_eq!(format!("{settings:?}").contains("hunter2"), is_visible);
+        let mut settings = ServiceSettings::default();
+        settings.backups.push(VolumeBackup {
+            method: BackupMethod::Command(vec!["dump".to_owned(), "hunter2".to_owned()]),
+            volume: "db".to_owned(),
+            target: "offsite".to_owned(),
+            schedule: None,
+            keep: 1,
+            timeout_ms: 1,
+        });
+        settings.routes.push(Route {
+            request_headers: vec![HeaderEdit {
+                name: "authorization".to_owned(),
+                value: Some("hunter2".to_owned()),
+            }],
+            ..Route::new("shop.example", 80)
+        });
+        for (restricted, count) in [(None, 2), (Some(Arc::new(viewer)), 0)] {
+            let visible = Redactor { restricted }.visible(&State::default(), &owner, &settings);
+            assert_eq!(format!("{visible:?}").matches("hunter2").count(), count);
         }
     }
 }

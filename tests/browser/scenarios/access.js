@@ -108,7 +108,7 @@ export async function rolesLimitTheSettingsAndTheOutputOfATask(workstation) {
     const { tab } = await workstation.signIn(role, { operator: `vault-${role}` });
     const mayRead = role !== "viewer";
     await tab.visit("/services/vault");
-    await tab.sees("#settings", /limits.memory.*environment.PIN\s*hidden/s);
+    await tab.sees("#settings", /limits.memory.*environment.PIN\s*<hidden/s);
     assert(!(await tab.page.content()).includes(">4711<"), "the page has the value");
     await tab.page.click("#values a");
     await tab.sees("#values", "Hide");

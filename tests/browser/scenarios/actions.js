@@ -16,17 +16,22 @@ export async function stackShowsADiffAndRollsBack(workstation) {
   await tab.sees("#services", "shop_worker");
   await tab.sees("#routes", "shop.example.com");
   await tab.sees("#schedules", "shop_report");
+  await tab.sees("#diff del", "<hidden");
+  assert.doesNotMatch(await tab.page.content(), /refunds/);
+  await tab.page.click("#values a");
   await tab.sees("#diff del", "orders");
   await tab.sees("#diff ins", "refunds");
 
   await tab.page.locator("select[name=from]").selectOption("2");
   await tab.page.locator("select[name=to]").selectOption("1");
   await tab.button("Compare").click();
+  await tab.sees("#values", "Show");
+  await tab.page.click("#values a");
   await tab.sees("#diff del", "refunds");
   assert.match(tab.page.url(), /\/stacks\/shop\?from=2&to=1/);
 
   await tab.plan("Roll back to revision 1", "stack rollback --to 1 shop");
-  await tab.sees("#dialog ins", "orders");
+  await tab.sees("#dialog ins", "<hidden");
   await tab.confirm();
   await tab.sees("#revisions", operator);
   await eventually(async () => assert.match(await shoal("exec shop_worker env"), /QUEUE=orders/));

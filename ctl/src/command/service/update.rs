@@ -303,7 +303,7 @@ async fn dry_run(
         warn(interruption::for_change(detail, &spec, RolloutDirection::Update).as_slice());
     }
     print_plan(
-        &plan::for_service(detail, spec, cluster.spec_names().await?, false),
+        &plan::from_deployment(&plan::update_of(detail, spec, cluster.spec_names().await?, false)),
         format,
     );
     if format == Format::Table {

@@ -22,6 +22,7 @@ use shoal_text::words::{count_of, short_digests};
 use super::call::{ActionCall, rollback_to, with_jobs_to};
 use super::offer;
 use super::request::{ActionRequest, ActionTarget, Verb};
+use crate::values::Values;
 
 const SETTINGS_STAY: &str =
     "Container ports return with the revision. Replica counts and other settings stay as they are.";
@@ -213,8 +214,13 @@ impl ActionPlan {
 
     /// Adds the difference between a service's current spec and `after`.
     fn diff(&mut self, detail: &ServiceDetail, after: ServiceSpec, names: SpecNames, reverts_release: bool) {
-        self.changes
-            .extend(plan::for_service(detail, after, names, reverts_release));
+        self.add_changes(plan::update_of(detail, after, names, reverts_release));
+    }
+
+    fn add_changes(&mut self, mut dry_run: DeployResult) {
+        let changes = dry_run.changes.iter_mut();
+        Values::Hidden.apply(changes.flat_map(|change| change.before.iter_mut().chain(&mut change.after)));
+        self.changes.extend(from_deployment(&dry_run));
     }
 
     fn scale(&mut self, detail: &ServiceDetail, current: u64, count: u64) -> anyhow::Result<()> {
@@ -381,9 +387,9 @@ impl ActionPlan {
             ));
         }
         self.effects.push(SETTINGS_STAY.to_owned());
-        self.changes = from_deployment(&dry_run);
         self.warnings.extend(interruption::in_plan(&dry_run));
-        self.warnings.extend(dry_run.warnings);
+        self.warnings.extend_from_slice(&dry_run.warnings);
+        self.add_changes(dry_run);
     }
 
     /// Adds the promotion or the abort of the releases among `rows`.

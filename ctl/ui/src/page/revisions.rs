@@ -3,18 +3,19 @@
 use anyhow::Context as _;
 use askama::Template;
 use askama::filters::HtmlSafe;
-use shoal_client::api::{ServiceRow, StackRow};
+use shoal_client::api::{ServiceRow, StackRevisionDetail, StackRow};
 use shoal_client::plan::{self, PlannedChange};
 use shoal_client::view::stack::{action_label, running_revision, status_label};
 use shoal_proto::object::health::HealthState;
 use shoal_proto::object::stack::{DeployState, Stack, StackRevision};
 use shoal_text::words::text_or_empty;
 
-use super::PageQuery;
 use super::cell::{Cell, name_nodes, path_of};
 use super::table::{TableSection, read_failure};
+use super::{PageQuery, requested_values};
 use crate::action;
 use crate::model::{LiveCluster, Snapshot};
+use crate::values::Values;
 
 #[derive(Default, Template)]
 #[template(path = "compare.html")]
@@ -25,6 +26,8 @@ pub(super) struct DiffSection {
     /// The label, the parameter and the selected revision of both sides.
     sides: Vec<(&'static str, &'static str, u64)>,
     changes: Vec<PlannedChange>,
+    /// The link that shows or hides confidential values.
+    switch: Cell,
     error: Option<String>,
 }
 
@@ -58,21 +61,37 @@ impl DiffSection {
             })
             .await
         };
-        let (changes, error) = match futures::try_join!(read(from), read(to)) {
-            Ok((old, new)) => (plan::between_revisions(&old, &new), None),
-            Err(error) => (Vec::new(), Some(read_failure("the changes", &error))),
-        };
-        Self {
+        let revisions = futures::try_join!(read(from), read(to));
+        let (from, to) = (from.unwrap_or(previous), to.unwrap_or(latest));
+        let mut section = Self {
             path: path_of("stack", &stack.name),
             numbers,
-            sides: vec![
-                ("From", "from", from.unwrap_or(previous)),
-                ("To", "to", to.unwrap_or(latest)),
-            ],
-            changes,
-            error,
+            sides: vec![("From", "from", from), ("To", "to", to)],
+            ..Self::default()
+        };
+        match revisions {
+            Ok((old, new)) => {
+                let link = format!("{}?from={from}&to={to}", section.path);
+                let (shown, hidden) = (plan::between_revisions(&old, &new), hidden_changes(&old, &new));
+                (section.switch, section.changes) = match requested_values(query) {
+                    _ if shown == hidden => (Cell::default(), shown),
+                    Values::Hidden => (
+                        Cell::link("Show the hidden values", format!("{link}&values=shown#diff")),
+                        hidden,
+                    ),
+                    Values::Shown => (Cell::link("Hide the values", format!("{link}#diff")), shown),
+                };
+            }
+            Err(error) => section.error = Some(read_failure("the changes", &error)),
         }
+        section
     }
+}
+
+fn hidden_changes(old: &StackRevisionDetail, new: &StackRevisionDetail) -> Vec<PlannedChange> {
+    let (mut old, mut new) = (old.clone(), new.clone());
+    Values::Hidden.apply(old.services.iter_mut().chain(&mut new.services));
+    plan::between_revisions(&old, &new)
 }
 
 pub(super) fn revision_table(snapshot: &Snapshot, row: &StackRow, services: &[ServiceRow]) -> TableSection {

@@ -10,7 +10,7 @@ use super::header::PageHeader;
 use super::problem::ProblemCard;
 use super::render_missing;
 use super::rollout::RolloutSection;
-use super::settings::{SettingsSection, Values};
+use super::settings::SettingsSection;
 use super::stack::read_routes;
 use super::table::TableSection;
 use super::tasks::{TaskOwner, task_tables};
@@ -18,6 +18,7 @@ use crate::action;
 use crate::model::{LiveCluster, Snapshot};
 use crate::plot::{self, Plot};
 use crate::usage::UsageHistory;
+use crate::values::Values;
 
 #[derive(Template)]
 #[template(path = "service.html")]

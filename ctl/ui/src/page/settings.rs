@@ -2,28 +2,14 @@
 
 use askama::Template;
 use askama::filters::HtmlSafe;
+use shoal_client::api::SpecNames;
 use shoal_client::plan::settings_of;
+use shoal_proto::object::service::ServiceSpec;
 
-use super::PageQuery;
 use super::cell::{Cell, path_of};
 use super::table::TableSection;
 use crate::model::LiveCluster;
-
-/// Whether the page has the values of variables. They are often passwords, and screens get shared.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Values {
-    Hidden,
-    Shown,
-}
-
-impl Values {
-    pub(super) fn from_query(query: &PageQuery) -> Self {
-        match query.get("values").map(String::as_str) {
-            Some("shown") => Self::Shown,
-            _ => Self::Hidden,
-        }
-    }
-}
+use crate::values::Values;
 
 #[derive(Template)]
 #[template(path = "settings.html")]
@@ -39,10 +25,10 @@ impl SettingsSection {
         let (key, name) = (format!("settings {service}"), service.to_owned());
         let settings = live.cached(&key, async move |client| {
             let spec = client.service(&name).await?.spec();
-            Ok(settings_of(&spec, &client.spec_names().await?))
+            Ok((spec, client.spec_names().await?))
         });
         match settings.await {
-            Ok(settings) => Self::new(service, &settings, values),
+            Ok(settings) => Self::new(&settings.0, &settings.1, values),
             Err(error) => Self {
                 table: empty_table().with_error("the settings", &error),
                 switch: Cell::default(),
@@ -50,24 +36,22 @@ impl SettingsSection {
         }
     }
 
-    pub(super) fn new(service: &str, settings: &[(String, String)], values: Values) -> Self {
-        let is_variable = |key: &str| key.starts_with("environment.");
-        let rows = settings.iter().enumerate().map(|(index, (key, value))| {
-            let value = match values {
-                Values::Hidden if is_variable(key) => Cell::text("hidden"),
-                _ => Cell::code(value),
-            };
-            (index.to_string(), [Cell::text(key), value])
-        });
-        let path = path_of("service", service);
+    pub(super) fn new(spec: &ServiceSpec, names: &SpecNames, values: Values) -> Self {
+        let mut hidden = spec.clone();
+        Values::Hidden.apply([&mut hidden]);
+        let settings = settings_of(if values == Values::Shown { spec } else { &hidden }, names);
+        let rows = settings.iter().enumerate();
+        let rows =
+            rows.map(|(index, (key, value))| (index.to_string(), [Cell::text(key), Cell::code(value)]));
+        let (service, path) = (&spec.name, path_of("service", &spec.name));
         Self {
             table: empty_table()
                 .with_rows(["Setting", "Value"], rows)
                 .if_cut(format!("`shoal service inspect {service}` shows them all.")),
             switch: match values {
-                _ if !settings.iter().any(|(key, _)| is_variable(key)) => Cell::default(),
-                Values::Hidden => Cell::link("Show the values of variables", format!("{path}?values=shown")),
-                Values::Shown => Cell::link("Hide the values of variables", path),
+                _ if hidden == *spec => Cell::default(),
+                Values::Hidden => Cell::link("Show the hidden values", format!("{path}?values=shown")),
+                Values::Shown => Cell::link("Hide the values", path),
             },
         }
     }

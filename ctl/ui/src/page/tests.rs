@@ -8,14 +8,14 @@ use shoal_client::api::backup_target::BackupSeriesRow;
 use shoal_client::api::usage::HostUsage;
 use shoal_client::api::volume::VolumeRow;
 use shoal_client::api::why::{Explanation, Fix};
-use shoal_client::api::{ClusterStatus, NodeRow, ServiceRow, TaskRow};
+use shoal_client::api::{ClusterStatus, NodeRow, ServiceRow, SpecNames, TaskRow};
 use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId, VolumeId};
 use shoal_proto::object::Meta;
 use shoal_proto::object::backup::BackupSuccess;
 use shoal_proto::object::health::{Health, HealthState, Problem};
 use shoal_proto::object::node::{Node, NodeDescription};
 use shoal_proto::object::release::{Release, ReleasePhase, ReleasePolicy, ReleaseStep, Strategy};
-use shoal_proto::object::service::{ServiceSettings, SlotKey};
+use shoal_proto::object::service::{ServiceSettings, ServiceSpec, SlotKey, TaskTemplate};
 use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::object::update::Approval;
 use shoal_proto::spec::resources::Resources;
@@ -25,12 +25,13 @@ use super::cell::path_of;
 use super::overview::OverviewPage;
 use super::problem::ProblemCard;
 use super::rollout::RolloutSection;
-use super::settings::{SettingsSection, Values};
+use super::settings::SettingsSection;
 use super::table::TableSection;
 use super::tasks::{TaskOwner, task_tables};
 use super::{Page, audit, node, render_missing, services, volumes};
 use crate::logs::LogSource;
 use crate::model::Snapshot;
+use crate::values::Values;
 
 const EPOCH: Timestamp = Timestamp::ZERO;
 
@@ -379,10 +380,16 @@ fn the_overview_links_a_rollout_that_waits_for_an_operator() {
 }
 
 #[test]
-fn values_of_variables_reach_the_page_only_on_request() {
-    let settings = [("environment.KEY", "<hunter2>"), ("user", "nobody")]
-        .map(|(key, value)| (key.to_owned(), value.to_owned()));
-    let html = |values| SettingsSection::new("web", &settings, values).to_string();
+fn confidential_values_reach_the_page_only_on_request() {
+    let mut spec = ServiceSpec {
+        name: "web".to_owned(),
+        settings: ServiceSettings::default(),
+        template: TaskTemplate::default(),
+    };
+    spec.template.container.env = vec!["KEY=<hunter2>".to_owned()];
+    spec.template.container.command = Some(vec!["--password=hunter2".to_owned()]);
+    spec.template.container.user = Some("nobody".to_owned());
+    let html = |values| SettingsSection::new(&spec, &SpecNames::default(), values).to_string();
     assert_in_order(
         &html(Values::Hidden),
         &[

@@ -1,6 +1,7 @@
 //! Handlers for the ingress proxy's settings and its routes.
 
 use shoal_core::ops::ingress;
+use shoal_core::state::ObjectKey;
 use shoal_proto::object::ingress::{IngressSettings, ProxySettings};
 use shoal_proto::spec::route::Route;
 use shoal_proto::wire;
@@ -9,6 +10,7 @@ use tonic::{Request, Response, Status};
 use super::certificate;
 use super::service::port_conflicts;
 use crate::api::filters::Filters;
+use crate::api::redact::Redactor;
 use crate::api::write::{client_level, keep_newer_fields, split_request};
 use crate::api::{Api, refs};
 use crate::commit::WriteContext;
@@ -86,6 +88,7 @@ pub(super) async fn list_routes(
     api: &Api,
     request: Request<wire::ListRequest>,
 ) -> RpcResult<wire::ListRoutesResponse> {
+    let redactor = Redactor::for_request(&request)?;
     let request = request.into_inner();
     let filters = Filters::parse(&request.filters, &["host", "service", "stack"])?;
     let view = api.view(request.stale).await?;
@@ -104,7 +107,12 @@ pub(super) async fn list_routes(
             .filter(|(route, _)| route.hosts().any(|host| matches("host", host)));
         rows.extend(routes.map(|(route, health)| {
             let row = wire::RouteRow {
-                route: Some(route.into()),
+                route: Some(
+                    redactor
+                        .visible(state, &ObjectKey::Service(service.id), route)
+                        .as_ref()
+                        .into(),
+                ),
                 service: service.name.clone(),
                 stack: stack.clone(),
                 url: url(route, &state.ingress_settings().proxy),

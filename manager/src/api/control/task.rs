@@ -103,12 +103,13 @@ pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcRes
     let task =
         by_name(&view.state, &request.r#ref).map_or_else(|| refs::task(&view.state, &request.r#ref), Ok)?;
     let task_progress = progress(api, [task.id]);
+    let owner = ObjectKey::Service(task.plan.service);
     let detail = wire::TaskDetail {
         row: Some(row(&view.state, &task, &task_progress)),
         template: view
             .state
             .template_of(&task)
-            .map(|template| redactor.template(&view.state, &ObjectKey::Service(task.plan.service), template)),
+            .map(|template| redactor.visible(&view.state, &owner, &**template).as_ref().into()),
         index: view.index(),
     };
     Ok(view.respond(detail))

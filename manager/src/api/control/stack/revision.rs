@@ -34,24 +34,16 @@ pub(crate) async fn get(
     missing_services.sort();
     let names = names(&view.state, services.iter().map(|spec| &spec.template));
     let newest = stack.revisions.last().map_or(0, |newest| newest.number);
-    let to_wire = |spec: &ServiceSpec| wire::ServiceSpec {
-        template: Some(redactor.template(&view.state, &ObjectKey::Stack(stack.id), &spec.template)),
-        ..spec.into()
-    };
-    let mut detail = wire::StackRevisionDetail {
+    let owner = ObjectKey::Stack(stack.id);
+    let to_wire = |spec: &ServiceSpec| redactor.visible(&view.state, &owner, spec).as_ref().into();
+    let detail = wire::StackRevisionDetail {
         name: stack.name.clone(),
         id: stack.id.to_string(),
-        revision: Some(revision.into()),
+        revision: Some(redactor.visible(&view.state, &owner, revision).as_ref().into()),
         services: services.iter().map(to_wire).collect(),
         lost: missing_services,
         names: Some(response::names(names)),
         newest,
     };
-    let deployed = detail
-        .revision
-        .iter_mut()
-        .flat_map(|revision| revision.settings.values_mut());
-    let specs = detail.services.iter_mut().flat_map(|spec| &mut spec.settings);
-    redactor.settings(&view.state, &ObjectKey::Stack(stack.id), deployed.chain(specs));
     Ok(view.respond(detail))
 }
