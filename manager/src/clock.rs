@@ -32,6 +32,11 @@ pub fn system_now() -> Timestamp {
     Timestamp::from_ms(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 
+/// Returns how far another host's wall-clock time is ahead of this host's.
+pub(crate) fn offset_ms(other_ms: u64) -> i64 {
+    other_ms.wrapping_sub(system_now().as_ms()).cast_signed()
+}
+
 /// The source of cluster time during one leadership term. It starts at the later of the host's clock and the
 /// newest timestamp in the state. From then on it follows the monotonic clock, so jumps of the host's clock
 /// have no effect.

@@ -41,6 +41,7 @@ use std::sync::Arc;
 use shoal_core::dispatcher::liveness::HeartbeatPolicy;
 use shoal_core::seen::SeenError;
 use shoal_proto::id::{NodeId, SessionId};
+use shoal_proto::net::probe::{PATH_FAULTS_MAX, PathFault};
 use shoal_proto::object::node::NodeState;
 pub(crate) use shoal_proto::wire::bulk_down::Message as AgentRequest;
 pub(crate) use shoal_proto::wire::bulk_up::Message as AgentResponse;
@@ -57,6 +58,7 @@ pub(crate) use self::pipe::Pipe;
 use self::pipe::{LOG_PIPES_MAX, PIPES_MAX};
 use self::reports::ReportQueue;
 use self::sessions::Sessions;
+use crate::clock;
 use crate::commit::Store;
 use crate::rpc::ConcurrencyLimit;
 
@@ -113,8 +115,19 @@ impl Dispatcher {
 
     /// Records a heartbeat and returns the heartbeat period in milliseconds. Returns `None` if the session is
     /// not the node's current one on this manager.
-    fn record_heartbeat(&self, node: NodeId, session: SessionId, reported_index: u64) -> Option<u64> {
-        let applied = self.sessions.record_applied(node, session, reported_index)?;
+    fn record_heartbeat(
+        &self,
+        node: NodeId,
+        session: SessionId,
+        heartbeat: &wire::HeartbeatRequest,
+    ) -> Option<u64> {
+        let applied = self
+            .sessions
+            .record_applied(node, session, heartbeat.applied_index)?;
+        // A newer agent may know more kinds of faults. They must not fail its heartbeat.
+        let faults = heartbeat.path_faults.iter().take(PATH_FAULTS_MAX).cloned();
+        let faults = Vec::from_iter(faults.filter_map(|fault| PathFault::try_from(fault).ok()));
+        let clock_offset_ms = heartbeat.clock_ms.map_or(0, clock::offset_ms);
         let state = self.store.state();
         let period_ms = HeartbeatPolicy::of(&state).period_ms;
         // `seen` is the leader's in-memory record of sessions, from which it decides whether a node is down.
@@ -123,6 +136,7 @@ impl Dispatcher {
             let same_period = entry.is_some_and(|entry| entry.period_ms == Some(period_ms));
             seen.heartbeat(node, session, applied, now)?;
             seen.set_heartbeat_period(node, session, period_ms)?;
+            seen.set_faults(node, &faults, clock_offset_ms);
             Ok::<_, SeenError>(same_period)
         });
         // `recorded` is `None` on a follower, and an error for a session that has been replaced.

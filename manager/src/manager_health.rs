@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use shoal_core::state::State;
-use shoal_core::status::ManagerReport;
+use shoal_core::status::{ManagerReport, wrong_clock_reason};
 use shoal_proto::object::health::HealthState;
 use shoal_proto::object::node::Node;
 use shoal_proto::time::Timestamp;
@@ -47,6 +47,8 @@ pub(crate) fn reports(
             )
         } else if let Some(duration) = raft.stalled_for(id) {
             down(stalled_message(&name), duration)
+        } else if let Some(offset_ms) = raft.clock_error_ms(id) {
+            Some(HealthState::Degraded.with_reason(wrong_clock_reason(offset_ms), now))
         } else {
             supervisor.problem(now).filter(|_| id == raft.id())
         };

@@ -40,6 +40,7 @@
 //! - A manager with a full disk rejects new commands, but still votes and responds to heartbeats. If it is
 //!   the leader, it transfers the leadership to a voter with disk space.
 
+mod clocks;
 mod config;
 mod crypto;
 mod disk;

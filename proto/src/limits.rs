@@ -49,3 +49,6 @@ pub const SESSION_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub const CHUNK_BYTES_MAX: usize = 64 * 1024;
 /// Maximum size of a Raft log entry, in bytes.
 pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;
+
+/// The largest difference between two hosts' clocks that counts as none. It exceeds the delay of any heartbeat.
+pub const CLOCK_TOLERANCE_MS: u64 = 30_000;

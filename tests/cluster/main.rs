@@ -28,6 +28,7 @@ mod flags;
 mod guarantees;
 mod guide;
 mod history;
+mod host_faults;
 mod host_loss;
 mod https;
 mod image_copies;

@@ -11,8 +11,9 @@
 //! | Encrypted | Address inside WireGuard | WireGuard MTU | WireGuard |
 //!
 //! A round runs every second and covers up to 64 peers, so larger clusters are probed in turns. This module
-//! only collects loss and latency; `Reachability` interprets them.
+//! only collects loss and latency. `Reachability` interprets them, and `faults` decides what to act on.
 
+mod faults;
 mod history;
 mod packet;
 
@@ -22,7 +23,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use shoal_proto::id::NodeId;
-use shoal_proto::net::probe::{PROBE_PORT, ProbePath, Reachability};
+use shoal_proto::net::probe::{PROBE_PORT, PathFault, ProbePath, Reachability};
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 
@@ -31,6 +32,8 @@ use crate::network::model::mtu::encrypted_mtu;
 use crate::network::model::naming;
 use crate::network::model::view::{self, Peer, View};
 use crate::network::util::lock;
+pub use faults::BrokenPaths;
+use faults::{FaultTimers, broken_paths};
 use history::ProbeHistory;
 use packet::{IP_UDP_HEADERS_LEN, ProbePacket, SMALL_LEN};
 
@@ -72,6 +75,8 @@ pub struct Probes(Arc<ProbeState>);
 struct ProbeState {
     peers: watch::Sender<ProbeTargets>,
     history: Mutex<ProbeHistory>,
+    timers: Mutex<FaultTimers>,
+    broken: watch::Sender<BrokenPaths>,
     started: Instant,
     problem: Mutex<Option<String>>,
 }
@@ -81,6 +86,8 @@ impl Default for Probes {
         Self(Arc::new(ProbeState {
             peers: watch::Sender::default(),
             history: Mutex::default(),
+            timers: Mutex::default(),
+            broken: watch::Sender::default(),
             started: Instant::now(),
             problem: Mutex::default(),
         }))
@@ -144,6 +151,16 @@ impl Probes {
         let unhealthy = reachability.iter().filter(|reach| reach.problem().is_some());
         let hosts = unhealthy.filter_map(|reach| peers.nodes.get(&reach.node));
         hosts.map(|peer| peer.host).collect()
+    }
+
+    /// Subscribes to the paths that load balancing should avoid.
+    pub fn broken_paths(&self) -> watch::Receiver<BrokenPaths> {
+        self.0.broken.subscribe()
+    }
+
+    /// Returns the faults that the leader should know of.
+    pub fn lasting_faults(&self) -> Vec<PathFault> {
+        lock(&self.0.timers).lasting(self.now_us())
     }
 
     /// Returns the reason why probing is not running, if it is not.
@@ -222,12 +239,15 @@ impl Probes {
         }
     }
 
-    /// Drops the history of paths that no longer exist, then sends one round's probes.
+    /// Drops the history of paths that no longer exist, evaluates the rest, then sends one round's probes.
     async fn probe_round(&self, socket: &UdpSocket, port: u16, peers: &ProbeTargets, round: u64) {
         self.history().retain(|id, path| {
             let peer = peers.nodes.get(id);
             peer.is_some_and(|peer| path != ProbePath::Encrypted || peer.encrypted.is_some())
         });
+        let results = self.reachability();
+        lock(&self.0.timers).update(&results, self.now_us());
+        send_if_changed(&self.0.broken, broken_paths(&results));
         for (id, peer) in peers_for_round(peers, round) {
             for (path, address, len) in peer.probes(peers.tunnel_mtu, round) {
                 let number = self.history().record_sent(*id, path, self.now_us());

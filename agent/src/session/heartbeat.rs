@@ -1,6 +1,7 @@
 //! Sends heartbeats from a dedicated thread with its own runtime and connection, so that a busy agent cannot
 //! delay them. A heartbeat also carries the node's applied index, and is sent early when that index changes
-//! or the leader requests it. Its response renews the node's leases.
+//! or the leader requests it. It reports the host's time and its faulty paths to other nodes. Its response renews
+//! the node's leases.
 //!
 //! The applied index is the Raft index of the newest assignment set for which the node's network is
 //! configured.
@@ -17,6 +18,7 @@ use tonic::transport::Channel;
 use super::{SessionContext, status_error};
 use crate::clock;
 use crate::lease::LeaseRenewals;
+use crate::network::probe::Probes;
 
 /// Minimum interval between heartbeats, even if the applied index changes faster.
 const INTERVAL_MIN_MS: u64 = 20;
@@ -42,11 +44,12 @@ pub(super) struct HeartbeatHandle {
     pub(super) roll_call: Arc<Notify>,
 }
 
-/// The events that cause an early heartbeat.
+/// The contents of a heartbeat, and the events that cause an early one.
 #[derive(Clone)]
-struct HeartbeatTriggers {
+struct HeartbeatInputs {
     applied: watch::Receiver<u64>,
     leases: LeaseRenewals,
+    probes: Probes,
     roll_call: Arc<Notify>,
 }
 
@@ -57,9 +60,10 @@ pub(super) fn start(context: &SessionContext) -> HeartbeatHandle {
     let credentials = context.credentials.clone();
     let peer = ExpectedPeer::manager(context.node_info.cluster);
     let roll_call = Arc::new(Notify::new());
-    let triggers = HeartbeatTriggers {
+    let inputs = HeartbeatInputs {
         applied: context.agent.applied_index.clone(),
         leases: context.agent.leases.clone(),
+        probes: context.agent.probes.clone(),
         roll_call: roll_call.clone(),
     };
     let failures_tx = failures.clone();
@@ -67,7 +71,7 @@ pub(super) fn start(context: &SessionContext) -> HeartbeatHandle {
     let started = thread.spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         match runtime {
-            Ok(runtime) => runtime.block_on(run(credentials, peer, triggers, targets, failures_tx)),
+            Ok(runtime) => runtime.block_on(run(credentials, peer, inputs, targets, failures_tx)),
             Err(error) => tracing::error!(%error, "failed to start the heartbeat runtime"),
         }
     });
@@ -85,7 +89,7 @@ pub(super) fn start(context: &SessionContext) -> HeartbeatHandle {
 async fn run(
     credentials: LiveCredentials,
     expected_peer: ExpectedPeer,
-    triggers: HeartbeatTriggers,
+    inputs: HeartbeatInputs,
     mut targets: watch::Receiver<Option<HeartbeatTarget>>,
     failures: watch::Sender<String>,
 ) {
@@ -93,7 +97,7 @@ async fn run(
         let target = targets.borrow_and_update().clone();
         let heartbeats = async {
             if let Some(target) = &target {
-                let reason = send_heartbeats(&credentials, expected_peer, target, triggers.clone()).await;
+                let reason = send_heartbeats(&credentials, expected_peer, target, inputs.clone()).await;
                 failures.send_replace(reason);
             }
             std::future::pending().await
@@ -113,14 +117,14 @@ async fn send_heartbeats(
     credentials: &LiveCredentials,
     expected_peer: ExpectedPeer,
     target: &HeartbeatTarget,
-    mut triggers: HeartbeatTriggers,
+    mut inputs: HeartbeatInputs,
 ) -> String {
     let mut errors = 0;
     let mut period = target.period;
     let mut client: Option<DispatcherClient<Channel>> = None;
     loop {
-        let applied_index = *triggers.applied.borrow_and_update();
-        let renewal_interval = triggers.leases.interval();
+        let applied_index = *inputs.applied.borrow_and_update();
+        let renewal_interval = inputs.leases.interval();
         let sent_at_ms = renewal_interval.and_then(|_| clock::uptime_ms());
         // After a leader change, the agent must notice the failure and reconnect before the new leader marks
         // the node down. So one period plus this timeout must fit in the deadline of the core's
@@ -137,6 +141,8 @@ async fn send_heartbeats(
                 epoch: target.epoch,
                 applied_index,
                 renews_leases: sent_at_ms.is_some(),
+                path_faults: inputs.probes.lasting_faults().iter().map(Into::into).collect(),
+                clock_ms: Some(clock::wall().as_ms()),
             };
             let response = connected.heartbeat(request).await.map_err(status_error)?;
             client = Some(connected);
@@ -149,7 +155,7 @@ async fn send_heartbeats(
             Ok(Ok(response)) => {
                 errors = 0;
                 if let Some(sent_at_ms) = sent_at_ms {
-                    triggers.leases.record(sent_at_ms, &response.leases_ms);
+                    inputs.leases.record(sent_at_ms, &response.leases_ms);
                 }
                 // The period can change during a session. Older managers leave the field zero.
                 if response.heartbeat_period_ms > 0 {
@@ -165,19 +171,19 @@ async fn send_heartbeats(
             Err(_) => return format!("heartbeat to {}: no response within {timeout:?}", target.address),
         }
         let interval = renewal_interval.map_or(period, |interval| interval.min(period));
-        wait(interval, applied_index, &mut triggers).await;
+        wait(interval, applied_index, &mut inputs).await;
     }
 }
 
 /// Waits until the next heartbeat is due, the applied index or the leased tasks change, or the leader requests a
 /// heartbeat.
-async fn wait(period: Duration, applied_index: u64, triggers: &mut HeartbeatTriggers) {
+async fn wait(period: Duration, applied_index: u64, inputs: &mut HeartbeatInputs) {
     tokio::time::sleep(Duration::from_millis(INTERVAL_MIN_MS)).await;
     let remaining = period.saturating_sub(Duration::from_millis(INTERVAL_MIN_MS));
     tokio::select! {
-        Ok(_) = triggers.applied.wait_for(|index| *index != applied_index) => {}
-        () = triggers.roll_call.notified() => {}
-        () = triggers.leases.tasks_changed() => {}
+        Ok(_) = inputs.applied.wait_for(|index| *index != applied_index) => {}
+        () = inputs.roll_call.notified() => {}
+        () = inputs.leases.tasks_changed() => {}
         () = tokio::time::sleep(remaining) => {}
     }
 }

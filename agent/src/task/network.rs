@@ -1,6 +1,6 @@
 //! Interface between the agent's main loop and the network subsystem. It passes the manager's view of the
 //! networks, services and endpoints to each component, and collects their status. Its only decision is which
-//! local tasks accept connections.
+//! tasks get this node's connections.
 //!
 //! The view arrives as part of an *assignment set*, the manager's list of this node's tasks, which is
 //! versioned by a Raft index.
@@ -24,8 +24,8 @@ use crate::network::kernel::features::FeatureMonitor;
 use crate::network::model::conflicts::{Conflicts, ProtectedAddresses};
 use crate::network::model::repairs::Repair;
 use crate::network::model::routed::RoutedServices;
-use crate::network::model::view::{TrafficEncryption, View, with_local_readiness};
-use crate::network::probe::{ProbeTargets, Probes};
+use crate::network::model::view::{TrafficEncryption, View, avoid_unreachable, with_local_readiness};
+use crate::network::probe::{BrokenPaths, ProbeTargets, Probes};
 use crate::network::reconciler::{
     FirewallReconciler, NetworkReconciler, NetworkTarget, ReconcileStatus, ReconcileTiming,
     WireguardReconciler,
@@ -50,6 +50,7 @@ pub struct NodeNetwork {
     /// The networks that are disabled on this node.
     conflicts: Conflicts,
     probes: Probes,
+    broken_paths: watch::Receiver<BrokenPaths>,
     _probing: AbortOnDropHandle<()>,
     published: PublishedView,
 }
@@ -59,8 +60,7 @@ pub struct NodeNetwork {
 pub struct NetworkStatus {
     /// All current problems, such as unavailable ports, failed kernel operations and blocking firewall rules.
     pub problems: Vec<String>,
-    /// The problems that can cut off the node's tasks: a disabled network, or a change that the kernel or a
-    /// firewall rejected.
+    /// The problems that can cut off the node's tasks. An unavailable port is reported on its service instead.
     pub outages: Vec<String>,
     /// Missing host features that only some networks need.
     pub limitations: Vec<String>,
@@ -93,7 +93,7 @@ enum PublishedView {
         /// The Raft index of the assignment set.
         index: u64,
         inputs: NetworkInputs,
-        /// The view in which the local tasks that accept no connections are marked not ready.
+        /// The view in which the tasks that accept no connections or are unreachable are marked not ready.
         view: Arc<View>,
     },
     /// The node is leaving, and the components remove their state.
@@ -106,6 +106,7 @@ struct NetworkInputs {
     view: Arc<View>,
     /// The local endpoints that accept connections.
     accepting_tasks: BTreeSet<TaskId>,
+    broken_paths: BrokenPaths,
     tunnel_mtu: u32,
     proxy_ports: Option<[u16; 2]>,
     protected: Option<Arc<ProtectedAddresses>>,
@@ -138,6 +139,7 @@ impl NodeNetwork {
             ipv6_problem: None,
             conflicts: Conflicts::default(),
             dns: DnsServer::start(dns::DnsServerConfig::default()),
+            broken_paths: probes.broken_paths(),
             probes,
             _probing: AbortOnDropHandle::new(tokio::spawn(async move { probing.run().await })),
             published: PublishedView::Nothing,
@@ -171,6 +173,7 @@ impl NodeNetwork {
         let inputs = NetworkInputs {
             view: Arc::clone(view),
             accepting_tasks,
+            broken_paths: self.broken_paths.borrow().clone(),
             tunnel_mtu: self.reconcile_status.borrow().mtu,
             protected,
             proxy_ports,
@@ -202,11 +205,12 @@ impl NodeNetwork {
         };
     }
 
-    /// Marks the local tasks that accept no connections as not ready, and returns the resulting view. The probes,
-    /// DNS, firewall and WireGuard get that view without its disabled networks.
+    /// Marks the tasks that accept no connections or are unreachable as not ready, and returns the resulting view. The
+    /// probes, DNS, firewall and WireGuard get that view without its disabled networks.
     fn publish(&mut self, inputs: &NetworkInputs) -> Arc<View> {
         self.ipv6_problem = self.ipv6.problem(&inputs.view);
-        let view = with_local_readiness(&inputs.view, |task| inputs.accepting_tasks.contains(&task));
+        let mut view = with_local_readiness(&inputs.view, |task| inputs.accepting_tasks.contains(&task));
+        avoid_unreachable(&mut view, &inputs.broken_paths);
         let view = Arc::new(self.ipv6.restrict(view));
         let conflicts = Conflicts::find(&view, &inputs.protected.clone().unwrap_or_default());
         let mut enabled = Arc::clone(&view);
@@ -251,6 +255,7 @@ impl NodeNetwork {
             changed = self.reconcile_status.changed() => changed.is_err(),
             changed = self.firewall_status.changed() => changed.is_err(),
             changed = self.wireguard_status.changed() => changed.is_err(),
+            changed = self.broken_paths.changed() => changed.is_err(),
             changed = self.features.missing.changed() => changed.is_err(),
         };
         if closed {
@@ -288,21 +293,24 @@ impl NodeNetwork {
         let wireguard = self.wireguard_status.borrow().clone();
         let firewall = self.firewall_status.borrow().clone();
         let reconcile = self.reconcile_status.borrow().clone();
-        let mut problems = self.conflicts.messages();
-        problems.extend(self.features.problems());
+        let mut outages = self.conflicts.messages();
+        outages.extend(self.features.problems());
+        // The reconciler also reports missing kernel features.
+        let failures = reconcile.problems.into_iter();
+        outages.extend(Vec::from_iter(
+            failures.filter(|failure| !outages.contains(failure)),
+        ));
+        outages.extend(self.dns.problems().borrow().values().cloned());
+        outages.extend(firewall.problems.into_iter().chain(wireguard.problem));
+        let mut problems = outages.clone();
         problems.extend(reconcile.ports.into_values().map(|problem| problem.message));
-        problems.extend(reconcile.problems.iter().cloned().chain(reconcile.unsettled));
-        problems.extend(self.dns.problems().borrow().values().cloned());
-        problems.extend(firewall.problems.iter().cloned().chain(self.probes.problem()));
-        problems.extend(wireguard.problem.into_iter().chain(self.ipv6_problem.clone()));
-        // Remove duplicates, because the reconciler also reports missing kernel features.
-        let mut seen = BTreeSet::new();
-        problems.retain(|problem| seen.insert(problem.clone()));
+        problems.extend(reconcile.unsettled.into_iter().chain(self.probes.problem()));
+        problems.extend(self.ipv6_problem.clone());
         let mut limitations = self.features.limitations();
         limitations.extend(self.ipv6.limitation().into_iter().chain(firewall.warnings));
         NetworkStatus {
             problems,
-            outages: [self.conflicts.messages(), reconcile.problems, firewall.problems].concat(),
+            outages,
             limitations,
             repairs: [reconcile.repairs, wireguard.repairs].concat(),
             firewall_rules: firewall.installed,
@@ -506,6 +514,7 @@ mod tests {
             .expect("the network is cleared before the timeout");
         let status = network.status();
         assert_eq!(status.problems, [KernelFeature::ConntrackMarks.to_string()]);
+        assert_eq!(status.outages, status.problems);
         assert!(
             status.limitations[0] == KernelFeature::BridgeFiltering.to_string()
                 && status.limitations[1].starts_with("IPv6 is off"),

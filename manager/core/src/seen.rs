@@ -4,6 +4,7 @@
 //! Only six decisions may depend on it: node liveness, leases, witnesses, progress deadlines, a release's error rate,
 //! and whether all nodes have acknowledged an index. If an entry is missing, the leader must wait.
 
+mod hosts;
 mod responses;
 mod roll_call;
 
@@ -11,9 +12,11 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use shoal_proto::id::{NodeId, SessionId, TaskId};
 use shoal_proto::ingress::IngressReport;
+use shoal_proto::net::probe::PathFault;
 use shoal_proto::object::task::TaskState;
 use shoal_proto::time::Timestamp;
 
+pub(crate) use self::hosts::HostFaults;
 pub use self::responses::ReleaseResponses;
 pub(crate) use self::roll_call::{RollCallSubject, RollCalls, Witnesses};
 use crate::state::State;
@@ -31,6 +34,7 @@ pub struct Seen {
     /// The starts and ends that agents have reported, until they are committed.
     uncommitted: OrdMap<TaskId, TaskState>,
     unreachable_managers: Vec<NodeId>,
+    pub(crate) faults: HostFaults,
     pub responses: ReleaseResponses,
 }
 
@@ -122,6 +126,7 @@ impl Seen {
             tasks: OrdMap::new(),
             uncommitted: OrdMap::new(),
             unreachable_managers: Vec::new(),
+            faults: HostFaults::default(),
             responses: ReleaseResponses::default(),
         }
     }
@@ -222,6 +227,7 @@ impl Seen {
             leases_renewed_at: self.nodes.get(&node).and_then(|before| before.leases_renewed_at),
             proxy: None,
         };
+        self.faults.forget(node);
         // A new node's first session has epoch 1.
         if self.nodes.insert(node, seen).is_none() && epoch > 1 {
             self.last_reconnect_at = now;
@@ -233,6 +239,7 @@ impl Seen {
     pub fn session_closed(&mut self, node: NodeId, session: SessionId) {
         if let Ok(seen) = self.current_session_mut(node, session) {
             seen.connection = SessionState::Closed;
+            self.faults.forget(node);
         }
     }
 
@@ -252,6 +259,13 @@ impl Seen {
         seen.last_heartbeat_number = number;
         self.heartbeats = number;
         self.acknowledge(node, session, applied_index)
+    }
+
+    /// Records the faults in a heartbeat of the node's current session.
+    pub fn set_faults(&mut self, node: NodeId, paths: &[PathFault], clock_offset_ms: i64) {
+        if self.is_reporting(node) {
+            self.faults.record(node, paths, clock_offset_ms);
+        }
     }
 
     /// Records that a node's assignments are up to date at `applied_index`. This does not show that the node is alive.

@@ -19,6 +19,7 @@
 mod backup;
 mod cluster;
 mod crash;
+mod host;
 mod job;
 mod late_failure;
 mod notifier;
@@ -34,6 +35,7 @@ use shoal_proto::object::stack::Stack;
 use shoal_proto::time::Timestamp;
 
 pub use self::cluster::{ClusterHealth, ManagerReport, Quorum};
+pub use self::host::wrong_clock_reason;
 pub(crate) use self::route::{CERTIFICATE_REMEDY, NO_INGRESS_NODE};
 pub use self::service::ServiceStatus;
 use crate::seen::Seen;
@@ -141,9 +143,12 @@ impl<'a> StatusEvaluator<'a> {
             (_, _, Some(problem)) => {
                 Degraded.with_reason(format!("its tasks may be unreachable: {problem}"), since)
             }
-            _ => match (node.plan.removing_since, host_problem) {
+            _ => match (
+                node.plan.removing_since,
+                self.host_fault(node.id).or(host_problem.cloned()),
+            ) {
                 (Some(since), _) => Updating.with_reason("it is being removed", since),
-                (None, Some(problem)) => Degraded.with_reason(problem.clone(), since),
+                (None, Some(problem)) => Degraded.with_reason(problem, since),
                 (None, None) => Healthy.with_reason("", since),
             },
         })

@@ -210,7 +210,6 @@ pub(super) fn hello(hostname: &str, boot_id: &str, manager: StandbyManager) -> w
     wire::Hello {
         description: Some((&description).into()),
         boot_id: boot_id.to_owned(),
-        clock_ms: crate::clock::system_now().as_ms(),
         ..wire::Hello::default()
     }
 }

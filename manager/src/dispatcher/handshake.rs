@@ -13,7 +13,6 @@ use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::Actor;
 use shoal_proto::object::node::{Node, NodeDescription};
 use shoal_proto::object::task::TaskStatus;
-use shoal_proto::time::Timestamp;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Status, Streaming};
 
@@ -21,8 +20,6 @@ use super::Dispatcher;
 use crate::rpc::{first_message, parse_field, required};
 use crate::state_machine::new_cause;
 
-/// Clock skew above this limit produces a warning.
-const SKEW_WARN_MS: u64 = 5_000;
 /// Time limit for the agent's hello.
 const HELLO_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
@@ -36,8 +33,6 @@ pub(super) struct Hello {
     pub(super) applied_version: AppliedVersion,
     /// The status of every task on the node.
     pub(super) reports: Vec<(TaskId, TaskStatus)>,
-    /// The time on the agent's host, or zero if the agent sent none.
-    pub(super) clock: Timestamp,
     /// The address that the agent advertises, or else the source address of its connection.
     pub(super) address: Option<IpAddr>,
 }
@@ -73,7 +68,6 @@ fn parse_hello(caller: &Caller, hello: wire::Hello) -> Result<Hello, Status> {
             index: hello.index,
         },
         reports,
-        clock: Timestamp::from_ms(hello.clock_ms),
         address,
     })
 }
@@ -135,8 +129,8 @@ pub(super) async fn record_arrival(
     Ok(epoch)
 }
 
-/// Returns warnings about a connecting host: a duplicate hostname, a duplicate machine id, or clock skew.
-pub(super) fn warnings(state: &State, node: NodeId, hello: &Hello, now: Timestamp) -> Vec<String> {
+/// Returns warnings about a connecting host: a duplicate hostname or machine id.
+pub(super) fn warnings(state: &State, node: NodeId, hello: &Hello) -> Vec<String> {
     let hostname = &hello.description.hostname;
     let is_other = |other: &&Arc<Node>| other.id != node;
     let namesakes = state.nodes_with_hostname(hostname).filter(is_other).map(|other| {
@@ -153,63 +147,12 @@ pub(super) fn warnings(state: &State, node: NodeId, hello: &Hello, now: Timestam
             other.id
         )
     });
-    namesakes.chain(clones).chain(skew_warning(hello, now)).collect()
-}
-
-/// Returns a warning if the agent's clock differs from `now` by more than `SKEW_WARN_MS`.
-fn skew_warning(hello: &Hello, now: Timestamp) -> Option<String> {
-    let hostname = &hello.description.hostname;
-    let (skew_ms, direction) = match hello.clock.ms_since(now) {
-        0 => (now.ms_since(hello.clock), "behind"),
-        ahead => (ahead, "ahead of"),
-    };
-    if hello.clock == Timestamp::ZERO || skew_ms <= SKEW_WARN_MS {
-        return None;
-    }
-    let seconds = skew_ms / 1_000;
-    Some(format!(
-        "the clock of node {hostname} is {seconds} s {direction} this manager's: synchronize both \
-         with NTP"
-    ))
+    namesakes.chain(clones).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::dispatcher::unknown_containers::AppliedVersion;
-    use shoal_proto::object::node::NodeDescription;
-    use shoal_proto::time::Timestamp;
-
-    use super::{Hello, parse_ip, skew_warning};
-
-    fn hello(clock_ms: u64) -> Hello {
-        Hello {
-            description: NodeDescription {
-                hostname: "h1".to_owned(),
-                ..NodeDescription::default()
-            },
-            boot_id: String::new(),
-            applied_version: AppliedVersion::default(),
-            reports: Vec::new(),
-            clock: Timestamp::from_ms(clock_ms),
-            address: None,
-        }
-    }
-
-    #[test]
-    fn skew_warning_gives_size_and_direction() {
-        let now = Timestamp::from_ms(1_000_000);
-        assert!(
-            skew_warning(&hello(1_012_000), now)
-                .unwrap()
-                .contains("node h1 is 12 s ahead of")
-        );
-        assert!(
-            skew_warning(&hello(970_000), now)
-                .unwrap()
-                .contains("is 30 s behind")
-        );
-        assert_eq!(skew_warning(&hello(1_004_000), now), None);
-    }
+    use super::parse_ip;
 
     #[test]
     fn parses_an_advertised_address_with_or_without_a_port() {

@@ -51,7 +51,7 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         let node = Caller::from_request(&request)?.node()?;
         let message = request.into_inner();
         let session: SessionId = parse_field("session_id", &message.session_id)?;
-        let period_ms = self.0.record_heartbeat(node, session, message.applied_index);
+        let period_ms = self.0.record_heartbeat(node, session, &message);
         let leases_ms = match period_ms.filter(|_| message.renews_leases) {
             Some(period_ms) => self.0.renew_leases(node, period_ms).await,
             None => Default::default(),

@@ -65,12 +65,11 @@ pub(super) async fn open(
         return Ok(redirect_stream(dispatcher).await);
     }
     let hello = handshake::receive_hello(caller, &mut inbound).await?;
-    // The commit below can take seconds on a busy leader, which must not count as clock skew.
-    let received_at = dispatcher.store.leader.now();
 
     // Register the session. This fails if another agent has a live session for the node.
     let state = dispatcher.store.state();
-    let session = dispatcher.store.with_ids(|ids| ids.session(received_at));
+    let now = dispatcher.store.leader.now();
+    let session = dispatcher.store.with_ids(|ids| ids.session(now));
     let instance = AgentInstance {
         address: caller.address,
         machine: hello.description.machine,
@@ -97,7 +96,7 @@ pub(super) async fn open(
     }
     dispatcher.store.leader.wake();
     dispatcher.store.raft.record_new_session();
-    let warnings = handshake::warnings(&state, node, &hello, received_at);
+    let warnings = handshake::warnings(&state, node, &hello);
     for warning in &warnings {
         tracing::warn!("{warning}");
     }

@@ -296,13 +296,14 @@ impl RaftHandle {
         }
     }
 
-    /// Transfers the leadership to a reachable voter with disk space, trying the most up-to-date first.
-    /// Returns the new leader.
+    /// Transfers the leadership to a reachable voter with disk space and a right clock, trying the most up-to-date
+    /// first. Returns the new leader.
     pub(crate) async fn step_down(&self) -> Option<RaftMember> {
         let metrics = self.metrics();
         let mut others = self.members().voters;
         others.retain(|member| member.raft_id != self.inner.me);
         others.retain(|member| self.is_reachable(member.raft_id) && !self.is_disk_full(member.raft_id));
+        others.retain(|member| self.clock_error_ms(member.raft_id).is_none());
         others.sort_by_key(|member| std::cmp::Reverse(metrics.matched.get(&member.raft_id)));
         for next in others {
             match self.transfer_leader(next.raft_id).await {

@@ -41,8 +41,8 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of entries kept in the log after a snapshot that was triggered by the log's size.
 const KEPT_LARGE_ENTRIES: u64 = 64;
 
-/// Retry interval for transferring the leadership while the disk is full.
-const STEP_DOWN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval at which a manager checks whether it is fit to lead.
+const FITNESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Interval between `Greet` requests to each peer. `Greet` is a ping outside the Raft protocol.
 const GREET_INTERVAL: Duration = Duration::from_millis(500);
@@ -123,7 +123,7 @@ fn spawn_background_tasks(
     spawn(handle, watch_leadership(raft.clone(), handle.id(), leadership));
     spawn(handle, compact_by_size(raft.clone(), applied, snapshot_bytes));
     spawn(handle, poll_disk(handle.inner.disk.clone()));
-    spawn(handle, step_down_while_disk_full(handle.clone()));
+    spawn(handle, step_down_while_unfit(handle.clone()));
     spawn(handle, send_heartbeats(handle.clone()));
     spawn(handle, greet_peers(handle.clone()));
     spawn(handle, check_followers(handle.clone()));
@@ -302,28 +302,20 @@ async fn poll_disk(disk: Arc<DiskMonitor>) {
     }
 }
 
-// While the disk is full, transfers the leadership away and does not campaign, unless this manager is the
-// only voter.
-async fn step_down_while_disk_full(handle: RaftHandle) {
+// While the disk is full or the clock is wrong, transfers the leadership away and does not campaign, unless this manager
+// is the only voter.
+async fn step_down_while_unfit(handle: RaftHandle) {
     let mut full = handle.inner.disk.watch();
     loop {
-        if full.wait_for(Option::is_some).await.is_err() {
+        let is_full = full.borrow_and_update().is_some();
+        let (_, voters) = handle.voter_counts();
+        let is_unfit = voters > 1 && (is_full || handle.clock_error_ms(handle.id()).is_some());
+        handle.inner.raft.runtime_config().elect(!is_unfit);
+        if is_unfit && handle.current_leadership().is_leader() {
+            handle.step_down().await;
+        }
+        if let Ok(Err(_)) = tokio::time::timeout(FITNESS_INTERVAL, full.changed()).await {
             return;
         }
-        while full.borrow().is_some() {
-            let (_, voters) = handle.voter_counts();
-            let is_sole_voter = voters <= 1;
-            handle.inner.raft.runtime_config().elect(is_sole_voter);
-            if handle.current_leadership().is_leader() && !is_sole_voter {
-                handle.step_down().await;
-            }
-            // Wakes early when space is available again.
-            let changed =
-                tokio::time::timeout(STEP_DOWN_RETRY_INTERVAL, full.wait_for(Option::is_none)).await;
-            if matches!(changed, Ok(Err(_))) {
-                return;
-            }
-        }
-        handle.inner.raft.runtime_config().elect(true);
     }
 }

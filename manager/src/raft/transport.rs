@@ -210,6 +210,8 @@ impl Network {
                 );
                 self.links
                     .record_restart_due(self.target.raft_id, response.restart_due);
+                let offset_ms = response.clock_ms.map(crate::clock::offset_ms);
+                self.links.record_clock_offset(self.target.raft_id, offset_ms);
                 true
             }
             Err(error) => {

@@ -272,7 +272,13 @@ impl AuthorizationLayer {
         if membership_status == MembershipState::Unknown {
             return Err(Status::unavailable(AccessDenied::Unknown.to_string()));
         }
-        if membership_status != MembershipState::Current || direct.validity != Validity::Valid {
+        if direct.validity != Validity::Valid {
+            return Err(Status::unavailable(
+                "forwarded call refused: the forwarding manager's certificate is not valid by the leader's clock; \
+                 compare the clocks of both hosts",
+            ));
+        }
+        if membership_status != MembershipState::Current {
             // The forwarding manager was most likely just demoted. `Unavailable` lets the client retry with
             // another manager.
             return Err(Status::unavailable(

@@ -1,7 +1,10 @@
 //! Results of the connectivity probes between nodes, and the diagnosis derived from them. The agent sends the
 //! probes; this module holds only the data types.
 
+use std::fmt;
+
 use crate::id::NodeId;
+use crate::net::overlay::{OVERLAY_PORT, WIREGUARD_PORT};
 
 /// The UDP port on which agents respond to probes, on both the host address and the overlay address.
 pub const PROBE_PORT: u16 = 4_603;
@@ -62,6 +65,41 @@ pub enum ConnectivityProblem {
     Loss,
 }
 
+/// A problem on the way to a peer that has lasted long enough to be reported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PathFault {
+    /// The peer.
+    pub node: NodeId,
+    pub problem: ConnectivityProblem,
+}
+
+/// The maximum number of faults that one node reports.
+pub const PATH_FAULTS_MAX: usize = 64;
+
+/// States the cause and the remedy.
+impl fmt::Display for ConnectivityProblem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Host => write!(
+                f,
+                "no UDP packets pass: open ports {OVERLAY_PORT}, {WIREGUARD_PORT} and {PROBE_PORT} in both directions"
+            ),
+            Self::Tunnel => write!(
+                f,
+                "the overlay is cut: open UDP port {OVERLAY_PORT} in both directions"
+            ),
+            Self::Mtu => f.write_str("large packets are dropped: lower the MTU of the hosts' interfaces"),
+            Self::Encrypted => {
+                write!(
+                    f,
+                    "encrypted traffic is cut: open UDP port {WIREGUARD_PORT} in both directions"
+                )
+            }
+            Self::Loss => f.write_str("packets keep getting lost: check the hosts' links and load"),
+        }
+    }
+}
+
 /// The number of consecutive lost probes after which a path counts as down.
 const BROKEN_AFTER: u32 = 3;
 /// The minimum packet loss that is reported, in percent.
@@ -115,7 +153,8 @@ impl ProbeStats {
         (lost * 100).checked_div(self.sent.into()).unwrap_or(0) as u32
     }
 
-    fn is_broken(&self) -> bool {
+    /// Returns whether the latest probes were all lost.
+    pub fn is_broken(&self) -> bool {
         self.consecutive_losses >= BROKEN_AFTER
     }
 

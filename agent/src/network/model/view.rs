@@ -5,7 +5,7 @@
 //! An endpoint's `mesh` is the network on which published ports and routes reach the task. It is the one with the
 //! task's default route.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, StackId, TaskId};
@@ -169,9 +169,68 @@ pub fn with_local_readiness(view: &View, accepts_connections: impl Fn(TaskId) ->
 
     for (task, endpoint) in &mut view.endpoints {
         if endpoint.node == view.node && !accepts_connections(*task) {
-            endpoint.state = EndpointState::NotReady;
-            endpoint.standby = endpoint.standby.and(Some(EndpointState::NotReady));
+            withdraw(endpoint);
         }
     }
     view
+}
+
+/// Marks the tasks behind a broken path as not ready, if their replica set has a ready task that this node can reach.
+/// Otherwise they stay, because a peer whose agent is stopped responds to no probe, but still serves.
+pub fn avoid_unreachable(view: &mut View, broken: &BTreeSet<(NodeId, TunnelKind)>) {
+    if broken.is_empty() {
+        return;
+    }
+    let ready = view.endpoints.iter().filter(|(_, endpoint)| is_ready(endpoint));
+    let (unreachable, reachable): (Vec<_>, Vec<_>) = ready.partition(|(_, endpoint)| {
+        let mut networks = endpoint.addresses.keys();
+        networks.any(|network| broken.contains(&(endpoint.node, tunnel_for(view, *network))))
+    });
+    let replica_set = |endpoint: &Endpoint| (endpoint.service, role(endpoint));
+    let served: BTreeSet<_> = reachable
+        .iter()
+        .map(|(_, endpoint)| replica_set(endpoint))
+        .collect();
+    let avoided = unreachable
+        .iter()
+        .filter(|(_, endpoint)| served.contains(&replica_set(endpoint)));
+    let avoided: BTreeSet<TaskId> = avoided.map(|(task, _)| **task).collect();
+    for (_, endpoint) in view
+        .endpoints
+        .iter_mut()
+        .filter(|(task, _)| avoided.contains(task))
+    {
+        withdraw(endpoint);
+    }
+}
+
+fn withdraw(endpoint: &mut Endpoint) {
+    endpoint.state = EndpointState::NotReady;
+    endpoint.standby = endpoint.standby.and(Some(EndpointState::NotReady));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{EndpointState, TunnelKind, avoid_unreachable, is_ready};
+    use crate::network::testing::{node, put_task, view};
+
+    #[test]
+    fn unreachable_tasks_are_avoided_while_their_service_has_others() {
+        let ready_slots = |broken: &[(u8, TunnelKind)]| {
+            let mut cluster = view(3, 1);
+            for (task, service, node) in [(1, 1, 2), (2, 1, 3), (3, 2, 3)] {
+                put_task(&mut cluster, (task, service, 1, node), EndpointState::Ready);
+            }
+            let broken = broken.iter().map(|(number, tunnel)| (node(*number), *tunnel));
+            avoid_unreachable(&mut cluster, &broken.collect());
+            let ready = cluster.endpoints.into_values().filter(is_ready);
+            ready.filter_map(|endpoint| endpoint.slot).collect::<Vec<_>>()
+        };
+        assert_eq!(ready_slots(&[(3, TunnelKind::Plain)]), [1, 3]);
+        assert_eq!(ready_slots(&[(3, TunnelKind::Encrypted)]), [1, 2, 3]);
+        assert_eq!(
+            ready_slots(&[(2, TunnelKind::Plain), (3, TunnelKind::Plain)]),
+            [1, 2, 3]
+        );
+    }
 }

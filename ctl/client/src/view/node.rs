@@ -37,6 +37,7 @@ pub fn list_item(row: &NodeRow) -> ListItem {
         Some(description) if description.full_disk.is_some() => " (disk full)",
         _ if !problems.is_empty() => " (network problem)",
         Some(description) if !description.host_problems.is_empty() => " (host problem)",
+        Some(_) if row.health.state == HealthState::Degraded => " (degraded)",
         // The node has not connected to a new leader yet, or the read is stale. 0.1.0 reports no health.
         Some(_) if row.health.state == HealthState::Unknown && !row.health.reason.is_empty() => {
             " (unconfirmed)"

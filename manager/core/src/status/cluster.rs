@@ -13,7 +13,7 @@ use crate::text;
 pub struct ManagerReport {
     /// The name of the manager's node.
     pub name: String,
-    /// `down` if the manager cannot store log entries, and `degraded` if its background work fails.
+    /// `down` if the manager cannot store log entries, and `degraded` if its clock is wrong or its background work fails.
     pub failure: Option<Health>,
 }
 

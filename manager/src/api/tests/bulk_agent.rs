@@ -46,8 +46,7 @@ pub(super) async fn send_heartbeats(mut client: DispatcherClient<Channel>, welco
     let request = wire::HeartbeatRequest {
         session_id: welcome.session_id,
         epoch: welcome.epoch,
-        applied_index: 0,
-        renews_leases: false,
+        ..Default::default()
     };
     while client
         .heartbeat(request.clone())

@@ -110,8 +110,7 @@ impl TwoAgents {
         let request = wire::HeartbeatRequest {
             session_id: self.owner.welcome.session_id.clone(),
             epoch: self.owner.welcome.epoch,
-            applied_index: 0,
-            renews_leases: false,
+            ..Default::default()
         };
         let response = self.other.client.heartbeat(request).await.unwrap().into_inner();
         assert!(

@@ -416,8 +416,7 @@ async fn node_is_down_after_missed_heartbeats_and_ready_after_the_next() {
     let heartbeat = wire::HeartbeatRequest {
         session_id: agent.welcome.session_id.clone(),
         epoch: 1,
-        applied_index: 0,
-        renews_leases: false,
+        ..Default::default()
     };
     while node_state(&mut control, "host1").await != ready {
         assert!(

@@ -4,8 +4,6 @@
 //! `FakeAgent::session` opens a session with a hostname and a boot id. The manager's welcome message contains
 //! the session's id and its epoch, which counts the node's sessions.
 
-use std::time::Duration;
-
 use shoal_identity::Role;
 use shoal_proto::object::task::{TaskState, TaskStatus};
 use shoal_proto::wire::session_up::Message as Up;
@@ -53,8 +51,7 @@ async fn accepts_heartbeats_only_for_the_open_session() {
     let heartbeat = |session_id: &str| wire::HeartbeatRequest {
         session_id: session_id.to_owned(),
         epoch: 1,
-        applied_index: 0,
-        renews_leases: false,
+        ..Default::default()
     };
     let session = agent.welcome.session_id.clone();
     assert!(
@@ -166,29 +163,6 @@ async fn warns_about_duplicate_hostname_and_machine_id() {
         "{:?}",
         status.warnings
     );
-    fixture.manager.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn slow_commit_is_not_reported_as_clock_skew() {
-    let fixture = TestManager::init().await;
-    let worker = fixture
-        .join(&fixture.token(Role::Worker), Role::Worker)
-        .await
-        .unwrap();
-    let machine = fixture.manager.store.machine.clone();
-    let (locked, is_locked) = tokio::sync::oneshot::channel();
-    // The lock stalls commits for longer than the tolerated skew.
-    std::thread::spawn(move || {
-        let _events = machine.events();
-        locked.send(()).unwrap();
-        std::thread::sleep(Duration::from_secs(6));
-    });
-    is_locked.await.unwrap();
-    let agent = FakeAgent::session(&fixture, &worker, "host1", "boot")
-        .await
-        .unwrap();
-    assert_eq!(agent.welcome.warnings, Vec::<String>::new());
     fixture.manager.stop().await;
 }
 

@@ -115,6 +115,8 @@ struct LinksState {
     greeted_by: HashMap<u64, Instant>,
     // Peers whose program was replaced while they run.
     restart_due: HashSet<u64>,
+    // How far each peer's wall clock was ahead of this manager's at its last response.
+    clock_offsets_ms: HashMap<u64, Option<i64>>,
     // When an agent last opened a session. This also shows that inbound connections work.
     new_session_at: Option<Instant>,
     // Peers that lost their heartbeat connection and have not responded on a new one yet.
@@ -253,6 +255,14 @@ impl Links {
 
     pub(crate) fn is_restart_due(&self, peer: u64) -> bool {
         self.lock().restart_due.contains(&peer)
+    }
+
+    pub(crate) fn record_clock_offset(&self, peer: u64, offset_ms: Option<i64>) {
+        self.lock().clock_offsets_ms.insert(peer, offset_ms);
+    }
+
+    pub(crate) fn clock_offset_ms(&self, peer: u64) -> Option<i64> {
+        *self.lock().clock_offsets_ms.get(&peer)?
     }
 
     pub(crate) fn record_greeting(&self, from: u64) {

@@ -267,6 +267,7 @@ impl RaftService for RaftRpcService {
             disk_full,
             version: shoal_proto::level::VERSION.to_owned(),
             restart_due: shoal_daemon::program::is_restart_due(),
+            clock_ms: Some(crate::clock::system_now().as_ms()),
         }))
     }
 

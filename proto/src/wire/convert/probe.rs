@@ -9,10 +9,15 @@
 use super::InvalidField;
 use super::checks::Checked;
 use super::field::Convert;
-use crate::net::probe::{ProbeStats, Reachability};
+use crate::net::probe::{ConnectivityProblem, PathFault, ProbeStats, Reachability};
 use crate::wire;
 
+enums! {
+    ConnectivityProblem = ConnectivityProblem { Host, Tunnel, Mtu, Encrypted, Loss }
+}
+
 messages! {
+    PathFault = PathFault { node as node_id, problem };
     Reachability = Reach { node as node_id, host, overlay, overlay_full, encrypted as sealed };
     ProbeStats = ProbeAnswers where consistent_counts {
         sent as asked,

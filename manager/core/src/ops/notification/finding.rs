@@ -161,12 +161,16 @@ impl Survey<'_> {
             full_reason: health.reason,
             node: None,
         };
-        let mut namesakes = self.state.nodes().filter(|node| node.name() == name);
+        let namesakes = || self.state.nodes().filter(|node| node.name() == name);
         match kind.as_str() {
             NODE if health.state == Down => {}
-            NODE if namesakes.all(|node| node.full_disk().is_some()) => {}
-            NODE => finding.reason = "its agent reports a problem with the host or its network".to_owned(),
-            MANAGER => finding.node = namesakes.find_map(|node| self.dead(node.id)),
+            NODE if namesakes().all(|node| node.full_disk().is_some()) => {}
+            NODE => {
+                let fault = namesakes().find_map(|node| self.status().host_fault(node.id));
+                finding.reason = fault
+                    .unwrap_or_else(|| "its agent reports a problem with the host or its network".to_owned());
+            }
+            MANAGER => finding.node = namesakes().find_map(|node| self.dead(node.id)),
             ROUTE if finding.reason == NO_INGRESS_NODE => {
                 finding.node = self.state.ingress_nodes().find_map(|node| self.dead(node.id));
             }

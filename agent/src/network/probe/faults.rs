@@ -1,0 +1,132 @@
+//! Decides which results of the probes count as faults. The caller supplies the time.
+//!
+//! Load balancing avoids a broken path at once, because that costs little. The leader learns only of a fault that lasts,
+//! so that a reboot or a firewall's reload raises no alarm.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_proto::id::NodeId;
+use shoal_proto::net::probe::{ConnectivityProblem, PATH_FAULTS_MAX, PathFault, Reachability};
+
+use crate::network::model::TunnelKind;
+
+/// How long a path must be broken before it is reported.
+const BREAK_DELAY_US: u64 = 10_000_000;
+/// The same for a path that loses packets. A single gap stays in the statistics for 20 s.
+const LOSS_DELAY_US: u64 = 60_000_000;
+
+/// The peers and tunnels that deliver no packets, or no large ones.
+pub type BrokenPaths = BTreeSet<(NodeId, TunnelKind)>;
+
+pub(super) fn broken_paths(results: &[Reachability]) -> BrokenPaths {
+    let paths = results.iter().flat_map(|reach| {
+        [
+            (reach.node, TunnelKind::Plain, reach.overlay),
+            (reach.node, TunnelKind::Plain, reach.overlay_full),
+            (reach.node, TunnelKind::Encrypted, reach.encrypted),
+        ]
+    });
+    let broken = paths.filter(|(.., stats)| stats.is_broken());
+    broken.map(|(node, tunnel, _)| (node, tunnel)).collect()
+}
+
+/// The current problem of each peer, and its age.
+#[derive(Debug, Default)]
+pub(super) struct FaultTimers(BTreeMap<NodeId, Trouble>);
+
+#[derive(Debug, Clone, Copy)]
+struct Trouble {
+    problem: ConnectivityProblem,
+    /// When this problem began.
+    since_us: u64,
+    /// When an unbroken series of short problems began. Heavy loss looks like one.
+    series_since_us: u64,
+}
+
+impl Trouble {
+    fn is_lasting_break(&self, now_us: u64) -> bool {
+        self.problem != ConnectivityProblem::Loss && now_us - self.since_us >= BREAK_DELAY_US
+    }
+}
+
+impl FaultTimers {
+    /// Records the results of a round.
+    pub(super) fn update(&mut self, results: &[Reachability], now_us: u64) {
+        let troubles = results.iter().filter_map(|reach| {
+            let new = Trouble {
+                problem: reach.problem()?,
+                since_us: now_us,
+                series_since_us: now_us,
+            };
+            let trouble = match self.0.get(&reach.node) {
+                Some(last) if last.problem == new.problem => *last,
+                Some(last) if !last.is_lasting_break(now_us) => Trouble {
+                    series_since_us: last.series_since_us,
+                    ..new
+                },
+                _ => new,
+            };
+            Some((reach.node, trouble))
+        });
+        self.0 = troubles.collect();
+    }
+
+    /// Returns the faults to report.
+    pub(super) fn lasting(&self, now_us: u64) -> Vec<PathFault> {
+        let faults = self.0.iter().filter_map(|(node, trouble)| {
+            let problem = if trouble.is_lasting_break(now_us) {
+                trouble.problem
+            } else if now_us - trouble.series_since_us >= LOSS_DELAY_US {
+                ConnectivityProblem::Loss
+            } else {
+                return None;
+            };
+            Some(PathFault { node: *node, problem })
+        });
+        faults.take(PATH_FAULTS_MAX).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::net::probe::ConnectivityProblem::{self, Loss, Tunnel};
+    use shoal_proto::net::probe::ProbePath;
+
+    use super::FaultTimers;
+    use crate::network::probe::history::ProbeHistory;
+    use crate::network::testing::node;
+
+    /// Probes a peer for three minutes. Returns each second in which the reported problem changes.
+    fn reports(is_lost: impl Fn(u64) -> bool) -> Vec<(u64, Option<ConnectivityProblem>)> {
+        let (mut history, mut timers) = (ProbeHistory::default(), FaultTimers::default());
+        let mut reports = vec![(0, None)];
+        for second in 0..180 {
+            let now_us = second * 1_000_001;
+            timers.update(&history.reachability(now_us), now_us);
+            reports.push((second, timers.lasting(now_us).first().map(|fault| fault.problem)));
+            let number = history.record_sent(node(2), ProbePath::Overlay, now_us);
+            if !is_lost(second) {
+                history.record_reply(number, now_us);
+            }
+        }
+        reports.dedup_by_key(|(_, problem)| *problem);
+        reports.split_off(1)
+    }
+
+    #[test]
+    fn passing_break_is_not_reported() {
+        assert_eq!(reports(|second| (20..30).contains(&second)), []);
+    }
+
+    #[test]
+    fn lasting_break_is_reported_until_the_first_reply() {
+        let is_lost = |second| (20..100).contains(&second);
+        assert_eq!(reports(is_lost), [(33, Some(Tunnel)), (101, None)]);
+    }
+
+    #[test]
+    fn loss_is_reported_after_a_minute_even_if_it_comes_in_bursts() {
+        assert_eq!(reports(|second| second % 4 == 0), [(63, Some(Loss))]);
+        assert_eq!(reports(|second| second % 8 < 4), [(63, Some(Loss))]);
+    }
+}

@@ -1,0 +1,151 @@
+//! Faults that show only between hosts: a path that does not work, and clocks that disagree. Each is laid to the node
+//! that differs from the others, so that one blocked host is one problem.
+
+use shoal_proto::id::NodeId;
+use shoal_proto::limits::CLOCK_TOLERANCE_MS;
+use shoal_proto::net::probe::ConnectivityProblem;
+use shoal_proto::object::node::NodeState;
+
+use super::StatusEvaluator;
+use crate::seen::HostFaults;
+use crate::text;
+
+/// The number of peers that a reason names.
+const NAMED_MAX: usize = 3;
+
+impl StatusEvaluator<'_> {
+    /// Describes the fault of a node's paths or clock. The text holds only names and numbers.
+    pub(crate) fn host_fault(&self, node: NodeId) -> Option<String> {
+        let faults = &self.seen?.faults;
+        self.path_fault(faults, node)
+            .or_else(|| self.clock_fault(faults, node))
+    }
+
+    fn path_fault(&self, faults: &HostFaults, node: NodeId) -> Option<String> {
+        let mut paths = self.faulty_paths(faults, node);
+        let count = paths.len();
+        paths.retain(|(peer, _)| self.faulty_paths(faults, *peer).len() <= count);
+        let problem = paths.iter().map(|(_, problem)| *problem).min()?;
+        let mut peers = Vec::from_iter(paths.iter().map(|(peer, _)| text::node_name(self.state, *peer)));
+        peers.sort();
+        if peers.len() > NAMED_MAX {
+            peers.truncate(NAMED_MAX);
+            peers.push("others".to_owned());
+        }
+        Some(format!("between it and {}, {problem}", text::list(&peers)))
+    }
+
+    /// Returns a node's faulty paths to ready peers. Silence or loss counts only if the peer reports a fault too: a
+    /// probe needs both directions, so otherwise the peer's agent is stopped or has just restarted.
+    fn faulty_paths(&self, faults: &HostFaults, node: NodeId) -> Vec<(NodeId, ConnectivityProblem)> {
+        let paths = faults.paths.get(&node).into_iter().flatten();
+        let confirmed = paths.filter(|(peer, problem)| {
+            let is_mutual = faults
+                .paths
+                .get(*peer)
+                .is_some_and(|back| back.contains_key(&node));
+            let is_ready = self
+                .state
+                .node(**peer)
+                .is_some_and(|peer| peer.status.state == NodeState::Ready);
+            is_ready
+                && (is_mutual || !matches!(problem, ConnectivityProblem::Host | ConnectivityProblem::Loss))
+        });
+        confirmed.map(|(peer, problem)| (*peer, *problem)).collect()
+    }
+
+    /// Compares a node's clock with the leader's, or with the others' if most of them differ from the leader's.
+    fn clock_fault(&self, faults: &HostFaults, node: NodeId) -> Option<String> {
+        let offsets = &faults.clock_offsets_ms;
+        let mut offset_ms = offsets.get(&node).copied().unwrap_or(0);
+        if offsets.len() * 2 > self.state.node_count() {
+            let mut sorted = Vec::from_iter(offsets.values().copied());
+            sorted.resize(self.state.node_count().max(sorted.len()), 0);
+            sorted.sort_unstable();
+            offset_ms = offset_ms.saturating_sub(sorted[sorted.len() / 2]);
+        }
+        (offset_ms.unsigned_abs() > CLOCK_TOLERANCE_MS).then(|| wrong_clock_reason(offset_ms))
+    }
+}
+
+/// Describes a clock that is `offset_ms` ahead of most others.
+pub fn wrong_clock_reason(offset_ms: i64) -> String {
+    let direction = if offset_ms > 0 { "ahead of" } else { "behind" };
+    let amount = text::duration(offset_ms.unsigned_abs());
+    format!("its clock is {amount} {direction} the other nodes': synchronize the hosts with NTP")
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::id::{NodeId, SessionId};
+    use shoal_proto::net::probe::ConnectivityProblem::{self, Host, Mtu, Tunnel};
+    use shoal_proto::net::probe::PathFault;
+
+    use crate::fixture::Fixture;
+    use crate::seen::Seen;
+    use crate::status::StatusEvaluator;
+
+    /// Returns the problems of a cluster of three nodes. Each node reports faulty paths, by the peer's number, and
+    /// the offset of its clock in seconds.
+    fn problems(reports: [(&[(usize, ConnectivityProblem)], i64); 3]) -> Vec<String> {
+        let mut fixture = Fixture::new();
+        let nodes: [NodeId; 3] = std::array::from_fn(|_| fixture.node());
+        let mut seen = Seen::new(fixture.now);
+        for (node, (paths, offset_s)) in nodes.into_iter().zip(reports) {
+            let session = SessionId::new(fixture.now, 1);
+            seen.session_opened(node, session, 1, fixture.now);
+            seen.heartbeat(node, session, 0, fixture.now).unwrap();
+            let paths = paths.iter().map(|&(peer, problem)| PathFault {
+                node: nodes[peer - 1],
+                problem,
+            });
+            seen.set_faults(node, &Vec::from_iter(paths), offset_s * 1_000);
+        }
+        let status = StatusEvaluator::new(&fixture.state, fixture.now).with_sessions(Some(&seen));
+        let problems = status.cluster(&[]).problems.into_iter();
+        problems
+            .map(|problem| format!("{}: {}", problem.name, problem.health.reason))
+            .collect()
+    }
+
+    #[test]
+    fn blocked_host_is_one_problem() {
+        let to_third = (&[(3, Tunnel)][..], 0);
+        assert_eq!(
+            problems([to_third, to_third, (&[(1, Tunnel), (2, Tunnel)], 0)]),
+            ["n3: between it and n1 and n2, the overlay is cut: open UDP port 4788 in both directions"]
+        );
+    }
+
+    #[test]
+    fn cut_between_two_hosts_names_both() {
+        let found = problems([(&[(2, Host)], 0), (&[(1, Host)], 0), (&[], 0)]);
+        assert!(
+            found.len() == 2 && found[1].starts_with("n2: between it and n1, no UDP"),
+            "{found:?}"
+        );
+    }
+
+    #[test]
+    fn silent_peer_is_no_fault_but_one_that_drops_large_packets_is() {
+        assert_eq!(
+            problems([(&[(3, Host)], 0), (&[(3, Host)], 0), (&[], 0)]),
+            [""; 0]
+        );
+        assert_eq!(problems([(&[(3, Mtu)], 0), (&[], 0), (&[], 0)]).len(), 1);
+    }
+
+    #[test]
+    fn clock_that_differs_from_most_is_named_even_on_the_leader() {
+        let with_offsets = |offsets: [i64; 3]| problems(offsets.map(|offset| (&[][..], offset)));
+        assert_eq!(with_offsets([0, 20, -20]), [""; 0]);
+        assert_eq!(
+            with_offsets([0, 0, 600]),
+            ["n3: its clock is 10 min ahead of the other nodes': synchronize the hosts with NTP"]
+        );
+        assert_eq!(
+            with_offsets([0, 7_200, 7_201]),
+            ["n1: its clock is 2 h behind the other nodes': synchronize the hosts with NTP"]
+        );
+    }
+}

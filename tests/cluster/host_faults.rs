@@ -1,0 +1,199 @@
+//! Faults between hosts that leave every agent connected: blocked UDP and a wrong clock. The status, the metrics and a
+//! notification must name them, and clients must not notice a task that their node cannot reach.
+
+use std::time::Duration;
+
+use shoal_bed::{Host, Output, Result, image, wait_for};
+use shoal_tests::cluster::{Cluster, wait_for_responses};
+
+use crate::notifications::receiver::Receiver;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const FAKETIME: &str = "/usr/local/lib/libfaketimeMT.so.1";
+
+shoal_tests::scenarios!(
+    three_managers,
+    cluster,
+    [
+        blocked_host_is_named_and_avoided,
+        one_way_cut_names_both_ends,
+        stopped_agent_is_no_path_fault,
+        wrong_clock_is_named,
+    ]
+);
+
+/// Creates three managers whose daemons add the offset in `/etc/faketimerc` to their wall clock.
+fn cluster() -> Result<Cluster> {
+    let cluster = Cluster::new(3, 3)?;
+    let library = format!(
+        "/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1",
+        std::env::consts::ARCH
+    );
+    let library = std::fs::read(library).expect("the package faketime is installed");
+    for host in cluster.bed.hosts() {
+        host.put(FAKETIME, &library)?;
+        set_clock(host, "+0")?;
+        host.sh(&format!(
+            "mkdir -p /etc/shoal && printf '%s\\n' LD_PRELOAD={FAKETIME} DONT_FAKE_MONOTONIC=1 FAKETIME_CACHE_DURATION=1 \
+             FAKETIME_DISABLE_SHM=1 NO_FAKE_STAT=1 | tee -a /etc/shoal/manager.env >>/etc/shoal/agent.env && \
+             systemctl restart shoal-manager shoal-agent"
+        ))?;
+    }
+    cluster.wait_ready(3)?;
+    cluster.ok("service create --name web --mode global -p 9000:9000 --no-resolve-image shoal/traffic:1")?;
+    Ok(cluster)
+}
+
+fn set_clock(host: &Host, offset: &str) -> Result<String> {
+    host.sh(&format!(
+        "echo {offset} >/etc/faketimerc.new && mv /etc/faketimerc.new /etc/faketimerc"
+    ))
+}
+
+/// Drops the UDP packets on the switch that match one of the conditions.
+fn block(cluster: &Cluster, conditions: &[String]) -> Result<String> {
+    let rules = conditions
+        .iter()
+        .map(|condition| format!("; add rule bridge cut pass {condition} ip protocol udp drop"));
+    let rules = String::from_iter(rules);
+    let chain = "add chain bridge cut pass { type filter hook forward priority 0; }";
+    cluster
+        .bed
+        .at_switch(&format!("nft 'add table bridge cut; {chain}{rules}'"))?
+        .ok()
+}
+
+fn unblock(cluster: &Cluster) -> Result<()> {
+    cluster.bed.at_switch("nft delete table bridge cut")?.ok()?;
+    wait_healthy(cluster)
+}
+
+fn wait_healthy(cluster: &Cluster) -> Result<()> {
+    cluster
+        .bed
+        .host(1)
+        .wait_sh("a healthy cluster", TIMEOUT, "shoal cluster status --check")?;
+    wait_tasks(cluster, 1, 3)
+}
+
+/// Waits until a client of this host's port reaches exactly so many tasks, and loses no request.
+fn wait_tasks(cluster: &Cluster, host: usize, tasks: usize) -> Result<()> {
+    let (traffic, address) = (image::traffic()?, cluster.bed.host(host).address());
+    let command = format!(
+        "{} ask --tcp {address}:9000 --count 30 --fresh yes --wait 500",
+        traffic.display()
+    );
+    let request = || cluster.bed.at_switch(&command).and_then(Output::ok);
+    wait_for_responses(address, tasks, TIMEOUT, request).map(drop)
+}
+
+/// Waits until `cluster status --check`, run on `host`, fails with all of these texts. Returns its output.
+fn wait_problem(host: &Host, texts: &[&str]) -> Result<String> {
+    wait_for(&format!("a status with {texts:?}"), TIMEOUT, || {
+        let output = host
+            .exec("shoal cluster status --check")
+            .map_err(|error| error.to_string())?;
+        let text = output.text();
+        let is_named = !output.success() && texts.iter().all(|wanted| text.contains(wanted));
+        if is_named { Ok(text) } else { Err(text) }
+    })
+}
+
+fn blocked_host_is_named_and_avoided(cluster: &Cluster) -> Result<()> {
+    let tasks = cluster.wait_running("web", 3, TIMEOUT)?;
+    let receiver = Receiver::start(&cluster.bed)?;
+    cluster.ok(&format!("notify add ops {}", receiver.url("ops")))?;
+    let blocked = cluster.bed.host(3).address();
+    block(
+        cluster,
+        &[format!("ip saddr {blocked}"), format!("ip daddr {blocked}")],
+    )?;
+
+    wait_tasks(cluster, 1, 2)?;
+    wait_tasks(cluster, 3, 1)?;
+    let reason = "between it and h1 and h2, no UDP packets pass";
+    wait_problem(cluster.bed.host(1), &["1 problem", reason])?;
+    let metrics = cluster
+        .bed
+        .host(cluster.leader()?)
+        .sh("curl -fsS 127.0.0.1:4601/metrics")?;
+    let degraded = metrics
+        .lines()
+        .filter(|line| line.starts_with("shoal_node_health") && line.ends_with("\"degraded\"} 1"));
+    assert!(
+        degraded.map(|line| line.contains("\"h3\"")).eq([true]),
+        "{metrics}"
+    );
+    let message = receiver.wait_message("ops", "node.degraded")?.to_string();
+    assert!(
+        message.contains("node h3") && message.contains(reason),
+        "{message}"
+    );
+
+    cluster.ok("notify rm ops")?;
+    unblock(cluster)?;
+    assert_eq!(
+        cluster.wait_running("web", 3, TIMEOUT)?,
+        tasks,
+        "a task was replaced"
+    );
+    Ok(())
+}
+
+fn one_way_cut_names_both_ends(cluster: &Cluster) -> Result<()> {
+    let (from, to) = (cluster.bed.host(1), cluster.bed.host(2));
+    block(
+        cluster,
+        &[format!(
+            "ip saddr {} ip daddr {} udp dport 4788",
+            from.address(),
+            to.address()
+        )],
+    )?;
+    wait_problem(
+        from,
+        &[
+            "between it and h1, the overlay is cut",
+            "between it and h2, the overlay is cut",
+        ],
+    )?;
+    for (host, tasks) in [(1, 2), (2, 2), (3, 3)] {
+        wait_tasks(cluster, host, tasks)?;
+    }
+    unblock(cluster)
+}
+
+/// The peers' probes get no reply, but the node's tasks are reachable.
+fn stopped_agent_is_no_path_fault(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(3);
+    host.sh("systemctl stop shoal-agent")?;
+    for _ in 0..20 {
+        let status = cluster.ok("cluster status")?;
+        assert!(!status.contains("between it and"), "{status}");
+        std::thread::sleep(Duration::from_secs(1));
+    }
+    host.sh("systemctl start shoal-agent")?;
+    wait_healthy(cluster)
+}
+
+fn wrong_clock_is_named(cluster: &Cluster) -> Result<()> {
+    for (offset, amount) in [
+        ("+630", "10 min ahead"),
+        ("-7300", "2 h behind"),
+        ("+8761h", "365 d ahead"),
+    ] {
+        let leader = cluster.leader()?;
+        let (wrong, right) = (cluster.bed.host(leader), cluster.bed.host(leader % 3 + 1));
+        let containers = right.sh("docker ps --quiet")?;
+        set_clock(wrong, offset)?;
+        cluster.leader_excluding(leader)?;
+        let text = format!("its clock is {amount}");
+        let status = wait_problem(right, &[&text])?;
+        let mut named = status.lines().filter(|line| line.contains(&text));
+        assert!(named.all(|line| line.contains(wrong.name())), "{status}");
+        set_clock(wrong, "+0")?;
+        wait_healthy(cluster)?;
+        assert_eq!(right.sh("docker ps --quiet")?, containers);
+    }
+    Ok(())
+}
