@@ -123,9 +123,9 @@ check_wireguard() {
   if ip link add shoal-check type wireguard 2>/dev/null; then
     ip link del shoal-check
   elif [ -e /dev/net/tun ] || modprobe -q tun 2>/dev/null; then
-    info "this kernel has no WireGuard, so encrypted networks will use userspace WireGuard, which is slower; try modprobe wireguard"
+    info "this kernel has no WireGuard, so encrypted traffic will use userspace WireGuard, which is slower; try modprobe wireguard"
   else
-    warn "this kernel has neither WireGuard nor TUN, so this host cannot use encrypted networks; try modprobe wireguard"
+    warn "this kernel has neither WireGuard nor TUN, so this host cannot encrypt its traffic to other nodes; try modprobe wireguard"
   fi
 }
 

@@ -26,7 +26,7 @@ remove_chains() {
 # Removes the agent's firewalld zone and policies, its iptables chains, and the nftables rules tagged `shoal`.
 remove_firewall_rules() {
   if [ -e /etc/firewalld/zones/shoal.xml ]; then
-    rm -f /etc/firewalld/policies/shoal-*.xml /etc/firewalld/zones/shoal.xml
+    rm -f /etc/firewalld/policies/shoal-*.xml /etc/firewalld/zones/shoal.xml /etc/firewalld/zones/shoal-tunnel.xml
     if firewall-cmd --quiet --state 2>/dev/null; then
       firewall-cmd --quiet --reload || warn "firewalld still has the zone shoal; run firewall-cmd --reload"
     fi
@@ -55,6 +55,7 @@ networks=$(docker network ls --quiet --filter label=io.shoal.cluster 2>/dev/null
 # Remove the agent's kernel state: nftables tables, routing rules and routes (all with protocol 171), and tunnels.
 for family in ip ip6 bridge; do
   nft delete table "$family" shoal 2>/dev/null || true
+  nft delete table "$family" shoal-gate 2>/dev/null || true
 done
 if command -v ip >/dev/null 2>&1; then
   for family in -4 -6; do

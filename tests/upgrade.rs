@@ -94,6 +94,12 @@ services:
   web: {image: shoal/idle:1, command: [/bin/web], environment: {VERSION: '${V}'}, ports: ['8090:8000']}
 ";
 
+/// Closes the port of [`PLAIN`] in a host's input hook.
+const BLOCK_PLAIN: &str =
+    "nft 'table inet wall { chain in { type filter hook input priority 0; tcp dport 8090 drop; }; }'";
+const CREATE_WATCHER: &str = "service create --name watcher --no-resolve-image --update-monitor 0s \
+    --mount type=bind,src=/var/run/docker.sock,dst=/var/run/docker.sock,readonly shoal/idle:1";
+
 /// Services that may run anywhere, and keep `/data` in an anonymous volume and in a host path.
 const KEPT: &str = "\
 services:
@@ -151,6 +157,8 @@ fn upgrades_from_0_4_0_without_downtime() -> Result<()> {
         deploy_plain(cluster, 1)?;
         let before = cluster.wait_running("plain_web", 1, TIMEOUT)?;
         write_kept_data(cluster)?;
+        cluster.bed.host(2).sh(BLOCK_PLAIN)?;
+        cluster.ok(CREATE_WATCHER)?;
         upgrade(cluster, release)?;
         deploy_plain(cluster, 1)?;
         assert_eq!(cluster.running("plain_web"), before);
@@ -160,6 +168,7 @@ fn upgrades_from_0_4_0_without_downtime() -> Result<()> {
     old_programs_work_at_the_new_level(&cluster, FOURTH_RELEASE)?;
     plain_service_is_updated_without_a_failed_request(&cluster)?;
     data_of_running_tasks_is_adopted(&cluster)?;
+    nothing_is_closed_without_consent(&cluster)?;
     old_managers_are_refused(&cluster, FOURTH_RELEASE)
 }
 
@@ -464,6 +473,29 @@ fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
     assert_eq!(cluster.list("cluster status")?[0]["Level"], LEVEL);
     first.sh("SHOAL_CREDENTIAL=$(shoal operator add ann --role viewer --credential) shoal operator whoami | grep viewer")?;
     Ok(())
+}
+
+/// The port of [`PLAIN`] has served past the firewall of h2 so far, and `watcher` could write through its socket.
+fn nothing_is_closed_without_consent(cluster: &Cluster) -> Result<()> {
+    let first = cluster.bed.host(1);
+    let request = format!(
+        "curl -fsS --noproxy '*' -m 2 http://{}:8090/",
+        cluster.bed.host(2).address()
+    );
+    first.sh(&request)?;
+    first.sh("shoal network doctor | grep 'port 8090/tcp is open to everyone, past the firewall of h2'")?;
+    cluster.ok("cluster update --bypass-firewall-rm 8090")?;
+    first.wait_sh("the port to close", TIMEOUT, &format!("! {request}"))?;
+
+    cluster.ok("service update --env-add A=1 watcher")?;
+    assert!(!cluster.ok("service inspect watcher")?.contains("limited"));
+
+    assert_refused(
+        first,
+        "shoal cluster update --encryption all",
+        "upgrade the agent on h4",
+    )?;
+    cluster.ok("cluster update --encryption auto").map(drop)
 }
 
 /// Deploys a version of [`PLAIN`] with the CLI that h1 has at the time.

@@ -149,6 +149,7 @@ impl Agent {
             ingress: ingress.handle(),
             leases: renewals,
             probes: network.probes(),
+            firewall: network.firewall(),
             wireguard: network.wireguard_status(),
         };
         let local = LocalState {
@@ -378,6 +379,9 @@ impl Agent {
         };
         let is_synced = env.instance.is_some();
         self.network.warn(&mut self.local);
+        if let Some(sockets) = &self.deps.docker_sockets {
+            sockets.warn(&mut self.local);
+        }
         if is_synced && self.mount_guard.apply(&mut self.local, now) {
             self.executor.list_foreign(self.deps.node_info.cluster);
         }

@@ -6,6 +6,7 @@
 //! | `docker.sock`, next to the agent's own socket | root on the host | a manager, as admin | the Engine |
 //! | one per task | a task on a manager that mounts the Engine's socket | a manager, as admin | the Engine |
 //! | one per task | such a task on a worker, with `docker_api: node-info` | refused | the Engine |
+//! | one per task | a task whose mount is limited | reads, on a manager | reads, to the Engine |
 //! | one per task | a task with `docker_api: read-only` | a manager, as viewer | refused |
 //!
 //! The agent only tells the manager which socket received a request. The manager derives the rights from the cluster
@@ -16,6 +17,7 @@ mod bridges;
 mod engine;
 pub(crate) mod engine_socket;
 mod exec;
+mod limit;
 mod managers;
 mod merge;
 mod remount;
@@ -38,6 +40,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::bridges::Bridges;
 pub(crate) use self::bridges::standalone_networks;
+use self::limit::ReadLimit;
 pub use self::managers::Managers;
 use self::router::{EngineAccess, Router};
 use crate::engine::Engine;
@@ -62,6 +65,8 @@ struct Shared {
     bridges: Arc<Bridges>,
     /// The tasks that have a directory, each with its server. `None` if an earlier agent process created the socket.
     tasks: Mutex<BTreeMap<TaskId, Option<AbortOnDropHandle<()>>>>,
+    /// The guards of those sockets that may only read.
+    limits: Mutex<BTreeMap<TaskId, Arc<ReadLimit>>>,
     _host_server: AbortOnDropHandle<()>,
 }
 
@@ -79,6 +84,7 @@ impl DockerSockets {
             socket: engine_socket.clone(),
             bridges: Arc::clone(&bridges),
             describes_worker: false,
+            limit: None,
         };
         let router = Router::new(HOST_SOCKET_ID, managers.clone(), Some(engine));
         let task_root = run_dir.join("docker");
@@ -86,6 +92,7 @@ impl DockerSockets {
         let inherited = entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, None)));
         Ok(Self(Arc::new(Shared {
             tasks: Mutex::new(inherited.collect()),
+            limits: Mutex::default(),
             task_root,
             engine_socket,
             managers,
@@ -107,6 +114,7 @@ impl DockerSockets {
     /// Deletes the sockets of tasks that are not in `live`, and reopens those of the previous agent process.
     pub(crate) fn reconcile(&self, live: &BTreeSet<TaskId>, local: &LocalState) {
         self.0.bridges.set_view(local.assignments.view.clone());
+        self.limits().retain(|task, _| live.contains(task));
         let mut inherited = Vec::new();
         self.tasks().retain(|task, server| {
             if !live.contains(task) {
@@ -132,6 +140,19 @@ impl DockerSockets {
                 .and_then(|container| container.pid);
             if let Err(error) = self.reopen(task, template, pid) {
                 tracing::error!(%task, %error, "failed to restore the task's Docker socket; restart the task");
+            }
+        }
+    }
+
+    /// Shows the last request that a task's socket refused in the task's status, unless that has a warning.
+    pub(crate) fn warn(&self, local: &mut LocalState) {
+        for (task, limit) in self.limits().iter() {
+            if let Some(record) = local
+                .records
+                .get_mut(task)
+                .filter(|record| record.warning.is_empty())
+            {
+                record.warning = limit.warning().unwrap_or_default();
             }
         }
     }
@@ -164,10 +185,12 @@ impl DockerSockets {
             let original = fs::metadata(&self.0.engine_socket)?;
             let listener = socket::bind(&path, original.mode() & 0o777)?;
             chown(&path, Some(original.uid()), Some(original.gid()))?;
+            let is_limited = template.docker_api == Some(DockerApi::Limited);
             let engine = EngineAccess {
                 socket: self.0.engine_socket.clone(),
                 bridges: Arc::clone(&self.0.bridges),
                 describes_worker: template.docker_api == Some(DockerApi::NodeInfo),
+                limit: is_limited.then(|| Arc::clone(self.limits().entry(task).or_default())),
             };
             (listener, Some(engine))
         };
@@ -185,6 +208,10 @@ impl DockerSockets {
         self.0.task_root.join(task.to_string())
     }
 
+    fn limits(&self) -> MutexGuard<'_, BTreeMap<TaskId, Arc<ReadLimit>>> {
+        self.0.limits.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn tasks(&self) -> MutexGuard<'_, BTreeMap<TaskId, Option<AbortOnDropHandle<()>>>> {
         self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -192,14 +219,12 @@ impl DockerSockets {
 
 impl TaskSockets for DockerSockets {
     fn attach(&self, task: TaskId, template: &TaskTemplate, mounts: &mut Vec<Mount>) -> io::Result<()> {
+        let is_replaceable = || mounts.iter().any(is_engine_socket) && self.uses_default_engine();
         let gets_socket = match template.docker_api {
             Some(DockerApi::ReadOnly) => true,
             Some(DockerApi::Off) => false,
-            None | Some(DockerApi::NodeInfo) => {
-                mounts.iter().any(is_engine_socket)
-                    && self.uses_default_engine()
-                    && (template.docker_api.is_some() || self.0.managers.is_local())
-            }
+            Some(DockerApi::NodeInfo | DockerApi::Limited) => is_replaceable(),
+            None | Some(DockerApi::Unlimited) => is_replaceable() && self.0.managers.is_local(),
         };
         if !gets_socket {
             return Ok(());

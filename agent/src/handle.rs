@@ -14,6 +14,7 @@ use crate::engine::ContainerState;
 use crate::ingress::IngressHandle;
 use crate::lease::LeaseRenewals;
 use crate::network::probe::Probes;
+use crate::network::reconciler::FirewallReader;
 use crate::network::wireguard;
 use crate::reporter::Reporter;
 use crate::task::ShutdownPhase;
@@ -143,6 +144,8 @@ pub struct AgentHandle {
     pub applied_index: watch::Receiver<u64>,
     /// Results of the reachability probes to other nodes.
     pub probes: Probes,
+    /// The host firewall's verdicts on published ports.
+    pub firewall: FirewallReader,
     /// The status of WireGuard encryption.
     pub wireguard: watch::Receiver<wireguard::WireguardStatus>,
 }

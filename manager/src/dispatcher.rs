@@ -41,7 +41,7 @@ use std::sync::Arc;
 use shoal_core::dispatcher::liveness::HeartbeatPolicy;
 use shoal_core::seen::SeenError;
 use shoal_proto::id::{NodeId, SessionId};
-use shoal_proto::net::probe::{PATH_FAULTS_MAX, PathFault};
+use shoal_proto::net::probe::{EncryptionProof, PATH_FAULTS_MAX, PathFault};
 use shoal_proto::object::node::NodeState;
 pub(crate) use shoal_proto::wire::bulk_down::Message as AgentRequest;
 pub(crate) use shoal_proto::wire::bulk_up::Message as AgentResponse;
@@ -50,6 +50,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::assignments::credential;
 use self::bulk::BulkConnections;
+pub(crate) use self::handshake::duplicate_warnings;
 pub(crate) use self::image_archive::with_only_tag;
 pub(crate) use self::image_query::ImageQuery;
 use self::images::ImageCopies;
@@ -127,6 +128,10 @@ impl Dispatcher {
         // A newer agent may know more kinds of faults. They must not fail its heartbeat.
         let faults = heartbeat.path_faults.iter().take(PATH_FAULTS_MAX).cloned();
         let faults = Vec::from_iter(faults.filter_map(|fault| PathFault::try_from(fault).ok()));
+        let proof = heartbeat
+            .encryption_proof
+            .clone()
+            .and_then(|proof| EncryptionProof::try_from(proof).ok());
         let clock_offset_ms = heartbeat.clock_ms.map_or(0, clock::offset_ms);
         let state = self.store.state();
         let period_ms = HeartbeatPolicy::of(&state).period_ms;
@@ -136,7 +141,10 @@ impl Dispatcher {
             let same_period = entry.is_some_and(|entry| entry.period_ms == Some(period_ms));
             seen.heartbeat(node, session, applied, now)?;
             seen.set_heartbeat_period(node, session, period_ms)?;
-            seen.set_faults(node, &faults, clock_offset_ms);
+            seen.set_faults(node, &faults, clock_offset_ms, now);
+            if let Some(proof) = proof {
+                seen.set_encryption_proof(node, proof);
+            }
             Ok::<_, SeenError>(same_period)
         });
         // `recorded` is `None` on a follower, and an error for a session that has been replaced.

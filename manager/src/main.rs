@@ -217,16 +217,15 @@ async fn restore(args: RestoreArgs) -> anyhow::Result<ExitCode> {
 2. Review where the nodes differ from the backup:
      shoal cluster status
 3. Start scheduling:
-     shoal cluster resume"
+     shoal cluster resume
+4. Let in each operator who should still have access. All are locked out, and no earlier token works.
+     shoal operator ls
+     shoal operator update NAME --confirm"
     ))?;
     print_error_line(
         "
-warning: every change after the backup is lost, including node removals and revoked tokens and certificates. When all nodes
-have reconnected, remove such nodes again and rotate the credentials:
-     shoal cluster join-token --rotate worker
-     shoal cluster join-token --rotate manager
-     shoal cluster join-token --rotate operator
-     shoal cluster ca --rotate"
+warning: every change after the backup is lost, including the removal of nodes. Remove such nodes again. If one was a manager,
+or the backup may have leaked, also run `shoal cluster ca --rotate` once all nodes have reconnected."
     );
     Ok(ExitCode::SUCCESS)
 }

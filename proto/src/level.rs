@@ -66,6 +66,8 @@ const PRIORITY: &str = "a priority";
 const INGRESS: &str = "the ingress proxy";
 const DEFAULTS: &str = "the defaults of an update";
 const KEPT_DATA: &str = "keeping anonymous volumes and host paths";
+const ENCRYPTION: &str = "encryption between nodes";
+const FIREWALL: &str = "a firewall's control of published ports";
 const LISTENING: &str = "the ports on which a task listens";
 
 /// Every addition to a stored type. The names are the serialized ones, which differ from the Rust names where
@@ -249,6 +251,21 @@ pub const ADDITIONS: &[Addition] = &[
     added(5, "Service", "earlier_images", "a task's image ID"),
     added(5, "TaskStatus", "stopped_as_faulty", "the cause of a stop"),
     added(5, "Reason", "UnconfirmedWriter", "one writer on shared storage"),
+    added(5, "DockerApi", "Limited", "`docker_api: limited`"),
+    added(5, "DockerApi", "Unlimited", "a migrated service's Docker socket"),
+    added(
+        5,
+        "Cluster",
+        "operator_review",
+        "the review of operators after a restore",
+    ),
+    added(5, "Cluster", "encryption", ENCRYPTION),
+    added(5, "ClusterSpec", "force_encryption", "`--encryption`"),
+    added(5, "ClusterSpec", "firewall_bypass", "`--bypass-firewall-add`"),
+    added(5, "Overlay", "encryption", ENCRYPTION),
+    added(5, "Overlay", "pending_encryption", ENCRYPTION),
+    added(5, "Overlay", "obeys_firewall", FIREWALL),
+    added(5, "Overlay", "firewall_bypass", FIREWALL),
 ];
 
 /// Returns a peer's level from the value that it `announced`, which is zero if it announced none.

@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 
 pub mod backup;
+pub mod confidential;
 pub mod digest;
 pub mod id;
 pub mod ingress;

@@ -7,9 +7,10 @@
 //! | --- | --- |
 //! | a node's view and its incremental changes | `view` |
 //! | addressing | `subnet` (IPv4), `ipv6_prefix` |
-//! | tunnels between nodes | `overlay`, `wireguard_key` |
+//! | tunnels between nodes | `overlay`, `encryption`, `wireguard_key` |
 //! | connectivity probes and their diagnosis | `probe` |
 
+pub mod encryption;
 pub mod ipv6_prefix;
 pub mod overlay;
 pub mod probe;

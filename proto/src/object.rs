@@ -33,6 +33,7 @@ pub mod node;
 pub mod notification;
 pub mod operator;
 pub mod overlap;
+pub mod port_set;
 pub mod reason;
 pub mod registry;
 pub mod release;

@@ -9,12 +9,10 @@
 //! | hostnames and paths of the ingress proxy | `route` |
 //! | placeholders such as `{{.Node.Hostname}}` | `placeholder` |
 //! | templates that differ without effect | `spelling` |
-//! | values that may be passwords | `confidential` |
 //! | validation when a spec is written | `validate`, `release` (canary and blue-green policies) |
 
 pub mod backup;
 pub mod command;
-pub mod confidential;
 pub mod constraint;
 pub mod container;
 pub mod data;

@@ -24,9 +24,10 @@ use shoal_tests::cluster::Cluster;
 
 use self::sockets::{
     demotion_revokes_swarm_api_access, docker_cli_registry_credentials_reach_other_nodes,
-    host_socket_serves_the_engine_and_swarm_apis, read_only_socket_works_on_a_worker,
-    sockets_survive_agent_restart_and_leader_failover, stalled_log_clients_do_not_block_other_clients,
-    task_on_a_manager_can_use_the_swarm_api, workstation_socket_has_the_rights_of_its_context,
+    host_socket_serves_the_engine_and_swarm_apis, read_only_mount_only_reads,
+    read_only_socket_works_on_a_worker, sockets_survive_agent_restart_and_leader_failover,
+    stalled_log_clients_do_not_block_other_clients, task_on_a_manager_can_use_the_swarm_api,
+    workstation_socket_has_the_rights_of_its_context,
 };
 use self::traefik::{
     traefik_2_finds_services_and_containers, traefik_3_follows_releases, traefik_3_runs_the_example,
@@ -45,6 +46,7 @@ shoal_tests::scenarios!(
         stalled_log_clients_do_not_block_other_clients,
         task_on_a_manager_can_use_the_swarm_api,
         read_only_socket_works_on_a_worker,
+        read_only_mount_only_reads,
         workstation_socket_has_the_rights_of_its_context,
         docker_cli_registry_credentials_reach_other_nodes,
         traefik_2_finds_services_and_containers,

@@ -315,7 +315,7 @@ fn reports_a_wireguard_port_conflict(cluster: &Cluster) -> Result<()> {
     host.sh(&serve)?;
     host.wait_sh("the port to be in use", TIMEOUT, port_is_in_use)?;
     host.sh("systemctl start shoal-agent")?;
-    let reason = "encrypted networks: WireGuard's UDP port 4787 is in use by";
+    let reason = "encryption: WireGuard's UDP port 4787 is in use by";
     wait_for_output(cluster, "service ps --no-trunc web", reason)?;
     wait_for_output(cluster, "network doctor", reason)?;
     cluster.ok("service create --detach --name late --mode global --network sealed --no-resolve-image shoal/traffic:1")?;

@@ -1,4 +1,4 @@
-//! Nodes with real host firewalls: Debian's default firewalld, and a ruleset that the nftables service
+//! Nodes with real host firewalls: ufw, Debian's default firewalld, and a ruleset that the nftables service
 //! flushes.
 //!
 //! Every host of a test is a node, and h1 is the only manager.
@@ -36,6 +36,113 @@ fn wait_for_traffic(cluster: &Cluster) -> Result<()> {
         )?;
     }
     Ok(())
+}
+
+/// Returns whether a client at the switch gets a response from a published port.
+fn reaches(cluster: &Cluster, address: &str, port: u16) -> Result<bool> {
+    let target = match address.contains(':') {
+        true => format!("[{address}]:{port} --ipv6 yes"),
+        false => format!("{address}:{port}"),
+    };
+    let request = format!("{} ask --tcp {target} --wait 1500", image::traffic()?.display());
+    Ok(cluster.bed.at_switch(&request)?.success())
+}
+
+fn wait_reach(cluster: &Cluster, address: &str, port: u16, expected: bool) -> Result<()> {
+    shoal_bed::wait_for(
+        &format!("port {port} of {address} to be open: {expected}"),
+        TIMEOUT,
+        || {
+            let is_reached = reaches(cluster, address, port).map_err(|error| error.to_string())?;
+            (is_reached == expected).then_some(()).ok_or_else(String::new)
+        },
+    )
+}
+
+/// Returns the command in the line of `output` that has `text`.
+#[track_caller]
+fn suggested_command<'a>(output: &'a str, text: &str) -> &'a str {
+    let line = output.lines().find(|line| line.contains(text));
+    line.and_then(|line| line.split('`').nth(1))
+        .unwrap_or_else(|| panic!("no {text:?} in:\n{output}"))
+}
+
+/// h1 has ufw, h2 has a ruleset of the nftables service, and h3 has no firewall.
+#[test]
+fn ufw_and_nftables_decide_who_reaches_a_published_port() -> Result<()> {
+    const STACK: &str = "\
+services:
+  db:
+    image: shoal/traffic:1
+    ports: ['5432:9000', {published: 5433, target: 9000, mode: host}]
+    deploy: {placement: {constraints: [node.hostname == h1]}, update_config: {monitor: 0s}}
+networks: {default: {enable_ipv6: true}}
+";
+    const RULESET: &str = "table inet filter { chain input { type filter hook input priority filter; policy drop; \
+        ct state established,related accept; iif lo accept; meta l4proto ipv6-icmp accept; tcp dport 22 accept; }; }";
+    let bed = Bed::with_engines(&[Engine::V26, Engine::V28, Engine::V20])?;
+    image::load(bed.hosts())?;
+    bed.host(1).apt_install("ufw")?;
+    bed.host(1)
+        .sh("ufw logging off && ufw allow 4600/tcp && ufw --force enable")?;
+    bed.host(2).sh(&format!("nft '{RULESET}'"))?;
+    let cluster = Cluster::form(bed, 1)?;
+    let [ufw, nftables, open] = [1, 2, 3].map(|number| cluster.bed.host(number));
+    ufw.put("/root/compose.yaml", STACK)?;
+    let deploy = || ufw.sh("shoal stack deploy --resolve-image never -c compose.yaml shop 2>&1");
+    let output = deploy()?;
+    assert!(
+        output.contains("port 5432-5433/tcp is open to everyone on h3:"),
+        "{output}"
+    );
+    for address in [open.address(), open.ipv6_address()] {
+        wait_reach(&cluster, address, 5432, true)?;
+    }
+    for host in [ufw, nftables] {
+        assert!(!reaches(&cluster, host.address(), 5432)? && !reaches(&cluster, host.ipv6_address(), 5432)?);
+        host.sh("timeout 5 bash -c ': </dev/tcp/127.0.0.1/5432'")?;
+    }
+    assert!(
+        !reaches(&cluster, ufw.address(), 5433)?,
+        "the port in host mode is open"
+    );
+
+    // A port that bypasses the firewalls is open, and each deploy says so.
+    cluster.ok("cluster update --bypass-firewall-add 5432")?;
+    wait_reach(&cluster, ufw.address(), 5432, true)?;
+    assert!(deploy()?.contains("port 5432/tcp is open to everyone, past the firewall of h1"));
+    cluster.ok("cluster update --bypass-firewall-rm 5432")?;
+    wait_reach(&cluster, ufw.address(), 5432, false)?;
+
+    // A rule for other clients is the operator's choice, and gets no warning.
+    ufw.sh("ufw allow from 192.0.2.0/24 to any port 5432:5433 proto tcp")?;
+    assert!(!deploy()?.contains("of h1 blocks") && !reaches(&cluster, ufw.address(), 5432)?);
+
+    for host in [ufw, nftables] {
+        host.sh(suggested_command(
+            &output,
+            &format!("the firewall of {} blocks port 5432-5433/tcp:", host.name()),
+        ))?;
+    }
+    assert!(!deploy()?.contains("firewall"));
+    for address in [
+        ufw.address(),
+        ufw.ipv6_address(),
+        nftables.address(),
+        nftables.ipv6_address(),
+    ] {
+        wait_reach(&cluster, address, 5432, true)?;
+    }
+    wait_reach(&cluster, ufw.address(), 5433, true)?;
+
+    // A ban applies, also while the agent is stopped.
+    ufw.sh(&format!("ufw prepend deny from {}", cluster.bed.switch_address()))?;
+    wait_reach(&cluster, ufw.address(), 5432, false)?;
+    ufw.sh("systemctl stop shoal-agent && ufw reload")?;
+    assert!(!reaches(&cluster, ufw.address(), 5432)?);
+    nftables
+        .sh(&format!("{PURGE} && ! nft list ruleset | grep -i shoal"))
+        .map(drop)
 }
 
 fn wait_for_clean_firewalld(host: &Host) -> Result<()> {
@@ -85,8 +192,17 @@ fn firewalld_passes_cluster_traffic_and_is_left_clean() -> Result<()> {
     }
     let cluster = Cluster::form(bed, 1)?;
     let (manager, worker) = (cluster.bed.host(1), cluster.bed.host(2));
+    let is_configured = "[ $(shoal network doctor | grep -c 'firewalld: zone shoal') = 2 ]";
+    manager.wait_sh("the agents to reload firewalld", TIMEOUT, is_configured)?;
     cluster.ok("network create front")?;
-    cluster.ok("service create --name web --mode global --network front -p 9000:9000 --no-resolve-image shoal/traffic:1")?;
+    let output = cluster.shoal("service create --name web --mode global --network front -p 9000:9000 --no-resolve-image shoal/traffic:1")?;
+    assert!(!reaches(&cluster, worker.address(), 9000)?);
+    for host in cluster.bed.hosts() {
+        host.sh(suggested_command(
+            &output.text(),
+            "the firewall of h1 and h2 blocks port 9000/tcp:",
+        ))?;
+    }
     wait_for_traffic(&cluster)?;
 
     // Shoal's zone and the traffic survive a reload.
@@ -99,6 +215,17 @@ fn firewalld_passes_cluster_traffic_and_is_left_clean() -> Result<()> {
         report.contains("h2 maintains firewall rule: firewalld: zone shoal"),
         "{report}"
     );
+
+    // A zone for the client's address opens the port, and does not keep the client from this node's task.
+    let client = cluster.bed.switch_address();
+    worker.sh(&format!(
+        "firewall-cmd --permanent --new-zone=office && firewall-cmd --permanent --zone=office --add-source={client} && \
+         firewall-cmd --permanent --zone=office --add-port=9000/tcp && \
+         firewall-cmd --permanent --remove-port=9000/tcp && firewall-cmd --reload"
+    ))?;
+    assert!(!cluster.ok("network doctor")?.contains("blocks port"));
+    wait_for_traffic(&cluster)?;
+    worker.sh("firewall-cmd --permanent --delete-zone=office && firewall-cmd --reload")?;
 
     bans_apply_to_routes(&cluster)?;
 

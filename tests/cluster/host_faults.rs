@@ -3,13 +3,12 @@
 
 use std::time::Duration;
 
-use shoal_bed::{Host, Output, Result, image, wait_for};
+use shoal_bed::{Host, Output, Result, image, run_checked, wait_for};
 use shoal_tests::cluster::{Cluster, wait_for_responses};
 
 use crate::notifications::receiver::Receiver;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-const FAKETIME: &str = "/usr/local/lib/libfaketimeMT.so.1";
 
 shoal_tests::scenarios!(
     three_managers,
@@ -22,20 +21,17 @@ shoal_tests::scenarios!(
     ]
 );
 
-/// Creates three managers whose daemons add the offset in `/etc/faketimerc` to their wall clock.
+/// Creates three managers whose daemons add the offset in `/etc/clock-offset` to their wall clock.
 fn cluster() -> Result<Cluster> {
     let cluster = Cluster::new(3, 3)?;
-    let library = format!(
-        "/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1",
-        std::env::consts::ARCH
-    );
-    let library = std::fs::read(library).expect("the package faketime is installed");
+    // The hosts see the bed's directory.
+    let library = cluster.bed.dir().join("clock.so").display().to_string();
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster/host_faults/clock.c");
+    run_checked("cc", &["-shared", "-fPIC", "-o", &library, source])?;
     for host in cluster.bed.hosts() {
-        host.put(FAKETIME, &library)?;
         set_clock(host, "+0")?;
         host.sh(&format!(
-            "mkdir -p /etc/shoal && printf '%s\\n' LD_PRELOAD={FAKETIME} DONT_FAKE_MONOTONIC=1 FAKETIME_CACHE_DURATION=1 \
-             FAKETIME_DISABLE_SHM=1 NO_FAKE_STAT=1 | tee -a /etc/shoal/manager.env >>/etc/shoal/agent.env && \
+            "mkdir -p /etc/shoal && echo LD_PRELOAD={library} | tee -a /etc/shoal/manager.env >>/etc/shoal/agent.env && \
              systemctl restart shoal-manager shoal-agent"
         ))?;
     }
@@ -46,12 +42,12 @@ fn cluster() -> Result<Cluster> {
 
 fn set_clock(host: &Host, offset: &str) -> Result<String> {
     host.sh(&format!(
-        "echo {offset} >/etc/faketimerc.new && mv /etc/faketimerc.new /etc/faketimerc"
+        "echo {offset} >/etc/clock-offset.new && mv /etc/clock-offset.new /etc/clock-offset"
     ))
 }
 
 /// Drops the UDP packets on the switch that match one of the conditions.
-fn block(cluster: &Cluster, conditions: &[String]) -> Result<String> {
+pub(crate) fn block(cluster: &Cluster, conditions: &[String]) -> Result<String> {
     let rules = conditions
         .iter()
         .map(|condition| format!("; add rule bridge cut pass {condition} ip protocol udp drop"));
@@ -88,7 +84,7 @@ fn wait_tasks(cluster: &Cluster, host: usize, tasks: usize) -> Result<()> {
 }
 
 /// Waits until `cluster status --check`, run on `host`, fails with all of these texts. Returns its output.
-fn wait_problem(host: &Host, texts: &[&str]) -> Result<String> {
+pub(crate) fn wait_problem(host: &Host, texts: &[&str]) -> Result<String> {
     wait_for(&format!("a status with {texts:?}"), TIMEOUT, || {
         let output = host
             .exec("shoal cluster status --check")
@@ -113,6 +109,7 @@ fn blocked_host_is_named_and_avoided(cluster: &Cluster) -> Result<()> {
     wait_tasks(cluster, 3, 1)?;
     let reason = "between it and h1 and h2, no UDP packets pass";
     wait_problem(cluster.bed.host(1), &["1 problem", reason])?;
+    assert!(cluster.ok("why h3")?.contains(reason));
     let metrics = cluster
         .bed
         .host(cluster.leader()?)
@@ -167,11 +164,17 @@ fn one_way_cut_names_both_ends(cluster: &Cluster) -> Result<()> {
 fn stopped_agent_is_no_path_fault(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(3);
     host.sh("systemctl stop shoal-agent")?;
-    for _ in 0..20 {
-        let status = cluster.ok("cluster status")?;
+    // The peers report a fault after 13 s, and the doctor shows the 20 s of probes that they remember.
+    let is_silent = "shoal network doctor --format json | grep -qE '\"Overlay\":[^}]*\"Received\":0'";
+    wait_for("the peers to forget the agent's last reply", TIMEOUT, || {
+        let status = cluster.ok("cluster status").map_err(|error| error.to_string())?;
         assert!(!status.contains("between it and"), "{status}");
-        std::thread::sleep(Duration::from_secs(1));
-    }
+        cluster
+            .bed
+            .host(1)
+            .sh(is_silent)
+            .map_err(|error| error.to_string())
+    })?;
     host.sh("systemctl start shoal-agent")?;
     wait_healthy(cluster)
 }
@@ -180,7 +183,7 @@ fn wrong_clock_is_named(cluster: &Cluster) -> Result<()> {
     for (offset, amount) in [
         ("+630", "10 min ahead"),
         ("-7300", "2 h behind"),
-        ("+8761h", "365 d ahead"),
+        ("+31539600", "365 d ahead"),
     ] {
         let leader = cluster.leader()?;
         let (wrong, right) = (cluster.bed.host(leader), cluster.bed.host(leader % 3 + 1));

@@ -54,6 +54,7 @@ mod packages;
 mod pipeline;
 mod plain_file;
 mod preflight;
+mod public_hosts;
 mod readiness;
 mod restore;
 mod schedules;

@@ -28,6 +28,7 @@ shoal_tests::scenarios!(
     [
         failed_restore_leaves_the_host_unchanged,
         restore_keeps_containers_and_lists_differences_from_the_backup,
+        old_tokens_and_operators_are_locked_out,
         agents_accept_a_second_restore_of_the_same_backup,
         returning_old_manager_does_not_disrupt_the_restored_cluster,
         resumed_tasks_wait_for_held_and_missing_volumes,
@@ -60,10 +61,16 @@ fn lost_cluster() -> Result<LostCluster> {
         "shoal exec files sh -c 'echo kept >/data/file' && shoal volume backup --live -o files.tar.gz files",
     )?;
     manager.sh(
+        "for name in ann bob; do shoal operator add $name --role admin --credential --quiet >$name; done && \
+         shoal operator add eve --role admin --quiet >eve && shoal cluster join-token operator --quiet >shared && \
+         shoal cluster join-token worker --one-use --quiet >once && shoal cluster join-token worker --quiet >worker",
+    )?;
+    manager.sh(
         "echo 'a passphrase' >passphrase && shoal cluster backup --passphrase-file passphrase -o cluster.age",
     )?;
 
     // Change the cluster after the backup.
+    manager.sh("shoal operator revoke bob && shoal cluster join-token --rotate worker --quiet >rotated")?;
     let token = cluster.ok("cluster join-token worker --quiet")?;
     cluster
         .bed
@@ -81,7 +88,18 @@ fn lost_cluster() -> Result<LostCluster> {
     cluster.ok("cluster ca --rotate --force")?;
 
     // Copy the backups to h4, and lose the manager.
-    for file in ["passphrase", "cluster.age", "files.tar.gz"] {
+    for file in [
+        "passphrase",
+        "cluster.age",
+        "files.tar.gz",
+        "ann",
+        "bob",
+        "eve",
+        "shared",
+        "once",
+        "worker",
+        "rotated",
+    ] {
         manager.copy_to(spare, file)?;
     }
     manager.power_off()?;
@@ -211,6 +229,44 @@ fn restore_keeps_containers_and_lists_differences_from_the_backup(lost: &LostClu
     );
     lost.assert_containers_kept();
     Ok(())
+}
+
+fn old_tokens_and_operators_are_locked_out(lost: &LostCluster) -> Result<()> {
+    let spare = lost.cluster.bed.host(4);
+    lost.restore()?;
+    let address = spare.address();
+    let join = |token| format!("shoal-agent join {address} --token-file {token}");
+    let context = |token| format!("shoal context create old --manager {address} --token $(cat {token})");
+    for command in [
+        join("worker"),
+        join("rotated"),
+        join("once"),
+        context("shared"),
+        context("eve"),
+    ] {
+        let refusal = spare.expect_failure(&command)?;
+        assert!(
+            refusal.contains("invalid join token") || refusal.contains("has expired"),
+            "{command}: {refusal}"
+        );
+    }
+    let list_as = |name| format!("SHOAL_CREDENTIAL=$(cat {name}) shoal --host {address} node ls");
+    let refusal = spare.expect_failure(&list_as("ann"))?;
+    assert!(
+        refusal.contains("shoal operator update ann --confirm"),
+        "{refusal}"
+    );
+    lost.wait_output("shoal cluster status", "the restore has locked out ann and bob")?;
+    spare.sh(&format!(
+        "shoal operator update ann --confirm && {}",
+        list_as("ann")
+    ))?;
+    spare.expect_failure(&list_as("bob"))?;
+    spare.sh(&format!(
+        "shoal operator token bob --credential --quiet >new && {}",
+        list_as("new")
+    ))?;
+    spare.expect_failure(&list_as("bob")).map(drop)
 }
 
 fn agents_accept_a_second_restore_of_the_same_backup(lost: &LostCluster) -> Result<()> {

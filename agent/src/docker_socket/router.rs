@@ -12,6 +12,7 @@ use tonic::body::Body;
 
 use super::bridges::Bridges;
 use super::engine::pass_through;
+use super::limit::ReadLimit;
 use super::managers::Managers;
 use super::merge::Merger;
 
@@ -32,6 +33,8 @@ pub(super) struct EngineAccess {
     pub(super) bridges: Arc<Bridges>,
     /// Whether the socket also describes a worker and its networks as part of the cluster.
     pub(super) describes_worker: bool,
+    /// Set if the socket may only read.
+    pub(super) limit: Option<Arc<ReadLimit>>,
 }
 
 impl Router {
@@ -50,6 +53,11 @@ impl Router {
     pub(super) async fn handle(self: Arc<Self>, request: Request<Body>) -> Response {
         let path = split_version(request.uri().path()).1.to_owned();
         let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
+        if let Some(limit) = self.engine.as_ref().and_then(|engine| engine.limit.as_ref())
+            && let Err(error) = limit.check(request.method().as_str(), &segments)
+        {
+            return error.into_response();
+        }
         if let ("POST", ["swarm", action]) = (request.method().as_str(), segments.as_slice())
             && let Some(error) = refuse_membership_change(action)
         {

@@ -12,7 +12,8 @@
 //! | firewalld that owns its table | a permanent zone and its policies |
 //!
 //! The rules for the cluster's own traffic come first, so no ban separates nodes or tasks. Those for public clients, at the
-//! proxy's ports and at published ports, follow the operator's explicit rules: see `default_deny`.
+//! proxy's ports and at published ports, follow the operator's explicit rules: see `default_deny`. The host's
+//! input rules then decide who reaches a published port: see `gate`.
 //!
 //! Each rule's comment holds the tag `shoal` and a hash of its matches, so the agent recognises its rules
 //! without stored state. The operator's rules in `DOCKER-USER` run before Shoal's. A foreign rule that blocks
@@ -25,14 +26,19 @@ mod default_deny;
 mod docker_user;
 mod exec;
 mod firewalld;
+mod gate;
 mod iptables;
 mod isolation;
 mod nftables;
 mod repair;
+mod rules;
+
+use std::sync::Arc;
 
 pub use allow_rules::AllowRules;
 pub(crate) use cache::{PassCache, PassInputs};
 pub use firewalld::Firewalld;
+pub use gate::{Gate, InputPolicies};
 pub use repair::{find_blocking_rules, repair};
 
 /// The status of the host firewall integration.
@@ -44,16 +50,10 @@ pub struct FirewallStatus {
     pub problems: Vec<String>,
     /// Firewall settings that break only some traffic, each with its remedy.
     pub warnings: Vec<String>,
+    /// The rules that decide who reaches a published port. `None` if they could not be read.
+    pub policies: Option<Arc<InputPolicies>>,
+    /// Whether the firewalls have been checked for a view.
+    pub is_checked: bool,
     /// Whether a requested cleanup has removed all of Shoal's rules.
     pub cleared: bool,
-}
-
-/// The result of running a sample packet through a chain of foreign rules.
-enum ChainResult<Rule> {
-    /// This rule drops the packet.
-    Dropped(Rule),
-    /// The packet continues in the calling chain.
-    Returned,
-    /// The packet is accepted, or possibly accepted.
-    Passed,
 }

@@ -15,6 +15,7 @@
 mod balance;
 mod chains;
 pub(super) mod diff;
+mod encrypted_peers;
 mod proxy;
 pub mod ruleset;
 mod zones;

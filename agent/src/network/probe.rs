@@ -23,7 +23,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use shoal_proto::id::NodeId;
-use shoal_proto::net::probe::{PROBE_PORT, PathFault, ProbePath, Reachability};
+use shoal_proto::net::encryption::EncryptedPairs;
+use shoal_proto::net::probe::{EncryptionProof, PROBE_PORT, PathFault, ProbePath, Reachability};
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 
@@ -55,6 +56,8 @@ pub struct ProbeTargets {
     pub nodes: BTreeMap<NodeId, PeerAddresses>,
     /// MTU of the plain tunnel, or 0 if it does not exist yet.
     pub tunnel_mtu: u32,
+    /// The encryption that waits for the proof of its paths.
+    pub pending_encryption: Option<EncryptedPairs>,
 }
 
 /// The addresses at which a peer is probed.
@@ -65,6 +68,10 @@ pub struct PeerAddresses {
     pub overlay: Ipv4Addr,
     /// Address inside WireGuard. `None` unless both nodes have a key.
     pub encrypted: Option<Ipv4Addr>,
+    /// Whether the overlay address is reached through WireGuard.
+    pub is_encrypted: bool,
+    /// Whether it will be, once the cluster has proven its paths.
+    pub needs_proof: bool,
 }
 
 /// Handle to the prober and its results. Cheap to clone.
@@ -108,12 +115,15 @@ impl ProbeTargets {
                 host: peer.host,
                 overlay,
                 encrypted,
+                is_encrypted: view::encrypts_to(view, peer),
+                needs_proof: view::is_paired(view, view.overlay.pending_encryption, peer),
             };
             (id, addresses)
         };
         Self {
             nodes: view::overlay_peers(view).map(addresses).collect(),
             tunnel_mtu,
+            pending_encryption: view.overlay.pending_encryption,
         }
     }
 }
@@ -141,7 +151,29 @@ impl PeerAddresses {
 impl Probes {
     /// Returns the current reachability of every peer.
     pub fn reachability(&self) -> Vec<Reachability> {
-        self.history().reachability(self.now_us())
+        let mut results = self.history().reachability(self.now_us());
+        let peers = self.0.peers.borrow();
+        for reach in &mut results {
+            reach.is_encrypted = peers.nodes.get(&reach.node).is_some_and(|peer| peer.is_encrypted);
+        }
+        results
+    }
+
+    /// Returns this node's progress in proving the paths of a pending encryption, if there is one.
+    pub fn encryption_proof(&self) -> Option<EncryptionProof> {
+        let pairs = self.0.peers.borrow().pending_encryption?;
+        let proven = self
+            .reachability()
+            .into_iter()
+            .filter(|reach| reach.encrypted.is_proven());
+        let proven = BTreeSet::from_iter(proven.map(|reach| reach.node));
+        let peers = self.0.peers.borrow();
+        let unproven = peers
+            .nodes
+            .iter()
+            .filter(|(id, peer)| peer.needs_proof && !proven.contains(id));
+        let unproven = unproven.map(|(id, _)| *id).collect();
+        Some(EncryptionProof { pairs, unproven })
     }
 
     /// Returns the host addresses of the peers with a connectivity problem.

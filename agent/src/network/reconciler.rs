@@ -48,7 +48,7 @@ use tokio::time::Instant;
 use self::batching::batch_delay;
 use self::desired::desired;
 use self::diff::diff;
-pub use self::firewall::FirewallReconciler;
+pub use self::firewall::{FirewallReader, FirewallReconciler};
 use self::flows::{routable_tasks, stale_flows};
 pub use self::handle::NetworkReconciler;
 use self::leftovers::{guard_bridges, stale_bridges, subnets_with_legacy_marks};

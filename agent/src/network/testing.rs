@@ -73,12 +73,7 @@ pub(super) fn view(nodes: u8, networks: u8) -> View {
         prefix: None,
     };
     View {
-        overlay: Overlay {
-            subnet: "10.255.0.0/16".parse().expect("a block"),
-            vni: 4_097,
-            port: 4_788,
-            prefix: None,
-        },
+        overlay: Overlay::new("10.255.0.0/16".parse().expect("a block")),
         node: node(1),
         peers: (1..=nodes).map(|k| (node(k), peer(k))).collect(),
         networks: (1..=networks).map(|n| (network(n), view_network(n))).collect(),

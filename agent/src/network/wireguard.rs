@@ -1,7 +1,8 @@
-//! WireGuard encryption of the traffic that encrypted networks send between nodes.
+//! WireGuard encryption of the traffic between nodes.
 //!
 //! ```text
-//! bridge --> shlvxe (VXLAN) --> shlwg (WireGuard) --> underlay
+//! bridge --+-- shlvxe (VXLAN of encrypted networks) ---+--> shlwg (WireGuard) --> underlay
+//!          +-- shlvx (VXLAN), to an encrypted peer ----+
 //! ```
 //!
 //! Encrypted networks have their own VXLAN device, which runs over the WireGuard device. Kernel WireGuard is
@@ -9,10 +10,10 @@
 //! keeps running while the agent restarts.
 //!
 //! Each node generates its own key and reports the public key to the manager, which distributes it in the
-//! views. Every other node with a key becomes a peer that may send only from its own tunnel address. Keys are
+//! views. Every other node with a key becomes a peer that may send only from its own addresses. Keys are
 //! rotated every seven days.
 //!
-//! The view determines which networks are encrypted. If WireGuard fails, their traffic is dropped and never
+//! The view determines which networks and peers are encrypted. If WireGuard fails, their traffic is dropped and never
 //! sent in the clear.
 //!
 //! - **In a rotation,** the node keeps using its old key until its own view shows the new one, which is
@@ -65,8 +66,18 @@ pub struct WireguardConfig {
 pub struct PeerConfig {
     /// The peer's host address and WireGuard port.
     pub endpoint: SocketAddrV4,
-    /// The peer's address inside the tunnel, which is its only allowed IP.
+    /// The peer's address inside the tunnel.
     pub address: Ipv4Addr,
+    /// Its host address, if its shared VXLAN device sends through WireGuard. That device keeps its source address,
+    /// because NAT corrupts the checksum of a tunnel's packets.
+    pub host: Option<Ipv4Addr>,
+}
+
+impl PeerConfig {
+    /// Returns the addresses from which the peer may send.
+    pub fn allowed_ips(&self) -> impl Iterator<Item = Ipv4Addr> + use<> {
+        [self.address].into_iter().chain(self.host)
+    }
 }
 
 /// The WireGuard implementation in use.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use futures::{Stream, StreamExt as _};
 use shoal_proto::id::TaskId;
-use shoal_proto::object::service::IngressPort;
+use shoal_proto::object::service::{HostPort, IngressPort};
 use shoal_proto::wire::dispatcher_client::DispatcherClient;
 use shoal_proto::wire::{self, bulk_down::Message as Down, bulk_up::Message as Up};
 use tokio::sync::{Semaphore, mpsc};
@@ -233,7 +233,7 @@ async fn route(
         Down::LoadImage(params) => image::load(&**engine, out, params, input).await,
         Down::SaveImage(reference) => image::save(&**engine, out, &reference).await,
         Down::LookForPaths(params) => host_paths::look(&**engine, out, params).await,
-        Down::LookForPorts(params) => check_ports(out, params).await,
+        Down::LookForPorts(params) => check_ports(context, out, params).await,
         Down::ListForeignNetworks(_) => {
             let (request, names) = (out.request, engine.foreign_networks(cluster).await?);
             out.send(Up::ForeignNetworks(wire::ForeignNetworks { request, names }))
@@ -264,13 +264,26 @@ async fn report_health_log(context: &SessionContext, out: &Responder, task: Task
 
 /// Reports which of the requested ports are already in use. Identifying the owner can be slow, so this runs
 /// on a blocking thread.
-async fn check_ports(out: &Responder, params: wire::LookForPorts) -> Result<()> {
+async fn check_ports(context: &SessionContext, out: &Responder, params: wire::LookForPorts) -> Result<()> {
     let ports = params.ports.into_iter().map(IngressPort::try_from);
     let ports = ports.collect::<Result<Vec<_>, _>>()?;
     let scan = tokio::task::spawn_blocking(move || ports.iter().filter_map(port_conflict).collect());
     let request = out.request;
     let taken = scan.await?;
-    out.send(Up::Ports(wire::PortsSeen { request, taken })).await
+    let screened = params.screened.into_iter().map(HostPort::try_from);
+    let screened = screened.collect::<Result<Vec<_>, _>>()?;
+    let policies = match screened.is_empty() {
+        true => None,
+        false => context.agent.firewall.policies().await,
+    };
+    let closed = policies.map(|policies| policies.closed(&screened));
+    let report = wire::PortsSeen {
+        request,
+        taken,
+        is_screened: closed.is_some(),
+        closed: closed.iter().flatten().map(Into::into).collect(),
+    };
+    out.send(Up::Ports(report)).await
 }
 
 /// Reports this node's network diagnostics: probe results, problems, repairs and MTUs. The wire field

@@ -142,6 +142,7 @@ async fn send_heartbeats(
                 applied_index,
                 renews_leases: sent_at_ms.is_some(),
                 path_faults: inputs.probes.lasting_faults().iter().map(Into::into).collect(),
+                encryption_proof: inputs.probes.encryption_proof().as_ref().map(Into::into),
                 clock_ms: Some(clock::wall().as_ms()),
             };
             let response = connected.heartbeat(request).await.map_err(status_error)?;

@@ -27,7 +27,7 @@ use crate::network::model::routed::RoutedServices;
 use crate::network::model::view::{TrafficEncryption, View, avoid_unreachable, with_local_readiness};
 use crate::network::probe::{BrokenPaths, ProbeTargets, Probes};
 use crate::network::reconciler::{
-    FirewallReconciler, NetworkReconciler, NetworkTarget, ReconcileStatus, ReconcileTiming,
+    FirewallReader, FirewallReconciler, NetworkReconciler, NetworkTarget, ReconcileStatus, ReconcileTiming,
     WireguardReconciler,
 };
 use crate::network::wireguard::{WireguardBackend, WireguardStatus};
@@ -77,7 +77,7 @@ impl NetworkStatus {
     pub fn note(&self) -> &'static str {
         match self.wireguard_backend {
             Some(WireguardBackend::Userspace) => {
-                "encrypted networks use userspace WireGuard: this kernel has no wireguard module"
+                "encrypted paths use userspace WireGuard: this kernel has no wireguard module"
             }
             Some(WireguardBackend::Kernel) | None => "",
         }
@@ -107,6 +107,8 @@ struct NetworkInputs {
     /// The local endpoints that accept connections.
     accepting_tasks: BTreeSet<TaskId>,
     broken_paths: BrokenPaths,
+    /// Whether the published ports must wait, because the host's firewall does not apply to them yet.
+    awaits_firewall: bool,
     tunnel_mtu: u32,
     proxy_ports: Option<[u16; 2]>,
     protected: Option<Arc<ProtectedAddresses>>,
@@ -156,6 +158,10 @@ impl NodeNetwork {
         self.probes.clone()
     }
 
+    pub fn firewall(&self) -> FirewallReader {
+        self.firewall.reader()
+    }
+
     /// Subscribes to the WireGuard status, which includes the public key to advertise.
     pub fn wireguard_status(&self) -> watch::Receiver<WireguardStatus> {
         self.wireguard_status.clone()
@@ -174,6 +180,7 @@ impl NodeNetwork {
             view: Arc::clone(view),
             accepting_tasks,
             broken_paths: self.broken_paths.borrow().clone(),
+            awaits_firewall: view.overlay.obeys_firewall && !self.firewall_status.borrow().is_checked,
             tunnel_mtu: self.reconcile_status.borrow().mtu,
             protected,
             proxy_ports,
@@ -194,10 +201,12 @@ impl NodeNetwork {
             _ => self.publish(&inputs),
         };
         self.dns.set_custom_resolvers(custom_resolvers(local));
-        self.reconciler.set_target(NetworkTarget::Apply {
-            view: Arc::clone(&local_view),
-            index,
-        });
+        if !inputs.awaits_firewall {
+            self.reconciler.set_target(NetworkTarget::Apply {
+                view: Arc::clone(&local_view),
+                index,
+            });
+        }
         self.published = PublishedView::Set {
             index,
             inputs,

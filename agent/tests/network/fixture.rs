@@ -65,12 +65,7 @@ pub(crate) fn view() -> View {
         prefix: None,
     };
     View {
-        overlay: Overlay {
-            subnet: subnet([10, 255, 0, 0], 16),
-            vni: 4_097,
-            port: 4_788,
-            prefix: None,
-        },
+        overlay: Overlay::new(subnet([10, 255, 0, 0], 16)),
         node: node(1),
         peers: (1..=3).map(|n| (node(n), peer(n))).collect(),
         networks: BTreeMap::from([(network(), front)]),

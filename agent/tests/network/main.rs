@@ -12,6 +12,7 @@ mod engine_rules;
 mod features;
 mod firewall;
 mod fixture;
+mod gate;
 mod hosts;
 mod ingress;
 mod netns;

@@ -63,6 +63,7 @@ pub(crate) fn wireguard_config(node_index: usize) -> WireguardConfig {
     // Node ids count from 1, so the other node has the id 2 for index 0, and 1 for index 1.
     let remote = &view.peers[&node(u8::try_from(2 - node_index).expect("small"))];
     let peer = PeerConfig {
+        host: None,
         endpoint: SocketAddrV4::new(remote.host, WIREGUARD_PORT),
         address: tunnel_address(remote),
     };

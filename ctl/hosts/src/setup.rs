@@ -36,7 +36,7 @@ use tokio::time::{Instant, sleep};
 
 pub use self::address::AddressRule;
 pub(crate) use self::bundle::INSTALL_ENGINE;
-pub use self::firewall::open_ports;
+pub use self::firewall::{blocked_managers, open_ports};
 pub use self::host::{Host, HostArgument};
 pub use self::logins::Logins;
 pub use self::package::{Package, Packages};

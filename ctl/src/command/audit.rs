@@ -36,7 +36,7 @@ pub struct AuditArgs {
     /// Only calls with this result
     #[arg(long, value_parser = ["ok", "denied", "failed"])]
     result: Vec<String>,
-    /// Only calls from this IP address; socket:HOST for a manager's socket
+    /// Only calls from this IP address; socket:HOST for a manager's socket, tunnel:HOST for SSH
     #[arg(long, value_name = "ADDR")]
     source: Vec<String>,
     /// Only calls since a relative time (2h, 7d) or a timestamp (2026-12-01T03:00)

@@ -2,6 +2,7 @@
 
 mod backup;
 mod create;
+pub(super) mod encryption;
 mod keys;
 mod local;
 mod spare;

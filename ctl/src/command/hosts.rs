@@ -31,7 +31,7 @@ pub(crate) struct HostsArgs {
     /// Interface or subnet of the cluster address, for hosts with several addresses
     #[arg(long, value_name = "IFACE|SUBNET")]
     advertise: Option<AddressRule>,
-    /// Open port 4600/tcp in the managers' ufw or firewalld without asking, if it is blocked
+    /// Open port 4600/tcp to the cluster's hosts in the managers' ufw or firewalld without asking, if it is blocked
     #[arg(long)]
     open_firewall: bool,
     /// Check the hosts and show the plan, but change nothing
@@ -58,7 +58,7 @@ impl HostsArgs {
         let command = |planned: &PlannedHost<'_>| {
             Some(format!(
                 "`{}` on {}",
-                planned.plan.opens?.open_command(),
+                planned.plan.opens.as_ref()?.command(),
                 planned.host.label
             ))
         };

@@ -121,6 +121,9 @@ pub struct UpdateArgs {
     /// End the access after this long from now, such as 90d, or never
     #[arg(long, group = "change", value_name = "DURATION", value_parser = parse_expiry)]
     expires: Option<u64>,
+    /// Let the operators in again after a restore of the cluster
+    #[arg(long, group = "change")]
+    confirm: bool,
 }
 
 /// Selects the form in which a new token is printed.
@@ -205,6 +208,7 @@ async fn update(session: &Session, args: UpdateArgs) -> anyhow::Result<Exit> {
         grants_add: to_strings(&args.allow),
         grants_rm: to_strings(&args.disallow),
         expires_in_ms: args.expires,
+        confirm: args.confirm,
         ..OperatorUpdate::default()
     };
     let update_one = async |cluster: &mut ClusterClient, name: &str| {

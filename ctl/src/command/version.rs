@@ -58,7 +58,7 @@ fn cluster_versions(status: &ClusterStatus) -> String {
 pub(super) async fn print_upgrade(session: &Session, finish: bool) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     if finish {
-        cluster.finish_upgrade().await?;
+        warn(&cluster.finish_upgrade().await?);
     }
     let status = cluster.status().await?;
     write_stdout(&cluster_versions(&status));
@@ -75,6 +75,9 @@ pub(super) async fn print_upgrade(session: &Session, finish: bool) -> anyhow::Re
     } else {
         "\nThe upgrade is not finished. When every manager runs the new version, run `shoal cluster upgrade --finish`.\n"
     });
+    if finish && let Err(error) = super::cluster::encryption::wait(&mut cluster).await {
+        warn(&[format!("{error:#}")]);
+    }
     for row in cluster.nodes(Vec::new()).await? {
         let version = agent_version(&row);
         if !["", level::VERSION].contains(&version) {

@@ -107,7 +107,7 @@ pub(super) static ENVIRONMENT_FLAGS: &[Flag] = &[
     Flag::new(
         "docker-api",
         ("ACCESS", "read-only"),
-        "Access to Shoal's Docker API: read-only (on any node), node-info (on workers), off, or auto (by a socket mount)",
+        "Access to Shoal's Docker API: read-only (on any node), limited (a mount that only reads), node-info (on workers), off, or auto (by a socket mount)",
         Set(|s, v| match v {
             "auto" => set(&mut s.template.docker_api, anyhow::Ok(None)),
             access => set(&mut s.template.docker_api, access.parse::<DockerApi>()),

@@ -3,8 +3,8 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::LazyLock;
 
+use shoal_proto::confidential::Confidential as _;
 use shoal_proto::object::service::ServiceSpec;
-use shoal_proto::spec::confidential::Confidential as _;
 
 /// The key of the fingerprints. It stays in this process, so a screenshot confirms no guess of a value.
 static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);

@@ -8,7 +8,7 @@ services:
       - data:/prometheus
     configs:
       - {source: targets, target: /etc/prometheus/targets.yml}
-    # Prometheus has no login. Keep this port behind your firewall.
+    # Prometheus has no login. Open this port only to your own addresses in each host's firewall.
     ports: ["9090:9090"]
     deploy:
       placement:

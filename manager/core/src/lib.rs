@@ -21,6 +21,8 @@ pub mod state;
 pub mod status;
 pub mod step;
 mod text;
+
+pub use text::short_list;
 mod vec_map;
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ pub mod access;
 pub mod backup;
 pub mod certificate;
 pub mod content;
+pub mod encryption;
 pub mod host_path;
 pub mod housekeeping;
 pub mod image_copy;

@@ -12,7 +12,7 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use shoal_proto::id::{NodeId, SessionId, TaskId};
 use shoal_proto::ingress::IngressReport;
-use shoal_proto::net::probe::PathFault;
+use shoal_proto::net::probe::{EncryptionProof, PathFault};
 use shoal_proto::object::task::TaskState;
 use shoal_proto::time::Timestamp;
 
@@ -262,9 +262,16 @@ impl Seen {
     }
 
     /// Records the faults in a heartbeat of the node's current session.
-    pub fn set_faults(&mut self, node: NodeId, paths: &[PathFault], clock_offset_ms: i64) {
+    pub fn set_faults(&mut self, node: NodeId, paths: &[PathFault], clock_offset_ms: i64, now: Timestamp) {
         if self.is_reporting(node) {
-            self.faults.record(node, paths, clock_offset_ms);
+            self.faults.record(node, paths, clock_offset_ms, now);
+        }
+    }
+
+    /// Records the proof in a heartbeat of the node's current session, after its faults.
+    pub fn set_encryption_proof(&mut self, node: NodeId, proof: EncryptionProof) {
+        if self.is_reporting(node) {
+            self.faults.proofs.insert(node, proof);
         }
     }
 

@@ -143,13 +143,11 @@ impl<'a> StatusEvaluator<'a> {
             (_, _, Some(problem)) => {
                 Degraded.with_reason(format!("its tasks may be unreachable: {problem}"), since)
             }
-            _ => match (
-                node.plan.removing_since,
-                self.host_fault(node.id).or(host_problem.cloned()),
-            ) {
-                (Some(since), _) => Updating.with_reason("it is being removed", since),
-                (None, Some(problem)) => Degraded.with_reason(problem, since),
-                (None, None) => Healthy.with_reason("", since),
+            _ => match (node.plan.removing_since, self.host_fault(node.id), host_problem) {
+                (Some(since), ..) => Updating.with_reason("it is being removed", since),
+                (None, Some(fault), _) => Degraded.with_reason(fault, self.host_fault_since(node.id)),
+                (None, None, Some(problem)) => Degraded.with_reason(problem.clone(), since),
+                (None, None, None) => Healthy.with_reason("", since),
             },
         })
     }

@@ -122,6 +122,16 @@ pub(crate) fn list(items: &[String]) -> String {
     }
 }
 
+/// Sorts and joins names, and ends with `others` after the first `max`.
+pub fn short_list(mut names: Vec<String>, max: usize) -> String {
+    names.sort();
+    if names.len() > max {
+        names.truncate(max);
+        names.push("others".to_owned());
+    }
+    list(&names)
+}
+
 /// Formats `volume a` or `volumes a and b`.
 pub(crate) fn volumes(names: &[String]) -> String {
     let noun = if names.len() == 1 { "volume" } else { "volumes" };

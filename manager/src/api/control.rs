@@ -21,6 +21,7 @@ mod cluster;
 mod config;
 mod content;
 mod docker;
+mod firewall;
 mod handler;
 mod image;
 mod ingress;

@@ -15,6 +15,7 @@ use shoal_core::ops::access::Permissions;
 use shoal_core::ops::content::ContentId;
 use shoal_core::state::{ObjectKey, State};
 use shoal_identity::Caller;
+use shoal_proto::confidential::Confidential;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::ServiceId;
 use shoal_proto::object::cluster::ClusterSpec;
@@ -22,7 +23,6 @@ use shoal_proto::object::content::Content;
 use shoal_proto::object::operator::Operator;
 use shoal_proto::object::service::{Revision, Service};
 use shoal_proto::object::stack::{FILLED_FROM_LABEL, Stack};
-use shoal_proto::spec::confidential::Confidential;
 use shoal_proto::wire;
 use tonic::{Request, Status};
 

@@ -20,6 +20,8 @@ use shoal_proto::time::Timestamp;
 
 use crate::names::{node_name, task_name, with_names};
 
+const READ_LOGS: &str = "/shoal.v1.Control/ReadServiceLogs";
+
 /// Returns the membership state of `identity`, which authenticated with the key that has the digest `key`.
 pub fn membership_state(state: &State, identity: &Identity, key: &Digest) -> MembershipState {
     let Some(cluster) = state.cluster() else {
@@ -74,10 +76,12 @@ fn named_operator_state(
     Some(
         if operator.is_revoked(cluster) || operator.is_revoked_by_rotation(cluster) {
             MembershipState::Removed
-        } else if operator.key == Some(*key) {
-            MembershipState::Current
-        } else {
+        } else if operator.key != Some(*key) {
             MembershipState::Superseded
+        } else if cluster.awaits_confirmation(id) {
+            MembershipState::Unconfirmed
+        } else {
+            MembershipState::Current
         },
     )
 }
@@ -94,7 +98,11 @@ fn unnamed_operator_state(state: &State, cluster: &Cluster, id: OperatorId, key:
     {
         return MembershipState::Removed;
     }
-    MembershipState::Current
+    match (cluster.awaits_confirmation(id), state.operator(id)) {
+        (false, _) => MembershipState::Current,
+        (true, Some(_)) => MembershipState::Unconfirmed,
+        (true, None) => MembershipState::Superseded,
+    }
 }
 
 /// Like `membership_state`, for a state that may lag behind the leader's. An unrecorded key is `Unknown`
@@ -137,19 +145,19 @@ impl<F: Fn() -> Arc<State> + Send + Sync + 'static> MembershipLookup for StateMe
         with_names(&(self.0)(), text)
     }
 
-    fn docker_socket(&self, node: NodeId, socket: &str) -> Option<Arc<Operator>> {
-        socket_operator(&(self.0)(), node, socket)
+    fn docker_socket(&self, node: NodeId, socket: &str, method: &str) -> Option<Arc<Operator>> {
+        socket_operator(&(self.0)(), node, socket, method)
     }
 }
 
 /// Returns the operator that an agent's Docker API socket acts as, or `None` if the socket has no rights. The record
 /// is never stored. Its name identifies the socket in history and in the audit log.
-fn socket_operator(state: &State, node: NodeId, socket: &str) -> Option<Arc<Operator>> {
+fn socket_operator(state: &State, node: NodeId, socket: &str, method: &str) -> Option<Arc<Operator>> {
     let task = match socket {
         HOST_SOCKET_ID => None,
         id => Some(state.task(id.parse().ok()?)?),
     };
-    let role = docker_socket_role(state, node, task.map(|task| task.id))?;
+    let role = docker_socket_role(state, node, task.map(|task| task.id), method == READ_LOGS)?;
     let name = match task {
         Some(task) => format!("task {} ({})", task_name(state, task), task.id),
         None => format!("docker:{}", node_name(state, node)),

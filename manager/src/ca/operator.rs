@@ -52,7 +52,7 @@ pub(super) fn admit_named(
             });
         }
         OperatorStatus::Active if operator.key == Some(request.key) => {}
-        OperatorStatus::Active => return Err(rejected("was already used")),
+        OperatorStatus::Active | OperatorStatus::Unconfirmed => return Err(rejected("was already used")),
         OperatorStatus::NeedsToken | OperatorStatus::Expired => return Err(rejected("has expired")),
         OperatorStatus::Revoked => return Err(rejected("was revoked")),
     }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use shoal_core::ops::encryption;
 use shoal_core::ops::housekeeping::{
     DepartureStep, collect_garbage, demoted, departure_step, has_given_notice, is_ready_for_deletion,
 };
@@ -26,7 +27,7 @@ use crate::state_machine::new_cause;
 
 /// Interval between passes while the state does not change. Blobs and tokens expire with time alone.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
-/// The same during a deploy or the removal of a node, which also depend on time and on the reports of proxies.
+/// The same during a deploy, the removal of a node or a pending encryption, which also depend on time and on reports.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between passes. A pass visits every node and stack, so a burst of writes is handled in
 /// one.
@@ -85,6 +86,9 @@ fn depends_on_time(state: &State) -> bool {
         .filter_map(|stack| stack.revisions.last()?.outcome.as_ref());
     outcomes.any(|outcome| outcome.state == DeployState::InProgress)
         || state.nodes().any(|node| node.plan.removing_since.is_some())
+        || state
+            .cluster()
+            .is_some_and(|cluster| cluster.pending_encryption().is_some())
 }
 
 /// Runs one pass. A failed job, such as a demotion that would lose quorum, does not block the others.
@@ -116,6 +120,11 @@ async fn run_pass(store: &Store, state: &State) -> Result<(), String> {
         let mut transaction = Transaction::new();
         transaction.put(cluster);
         results.push(propose(store, transaction, "cluster ca --rotate").await);
+    }
+    if let Some(Some(cluster)) = store.leader.with_seen(|seen, _| encryption::advance(state, seen)) {
+        let mut transaction = Transaction::new();
+        transaction.put(cluster);
+        results.push(propose(store, transaction, "start of encryption between nodes").await);
     }
     let garbage = collect_garbage(state, now, system_now());
     if !garbage.is_empty() {

@@ -100,6 +100,7 @@ impl NewCluster {
         let public_key = PublicKey::from_csr(&key.signing_request()?)?;
         let mut cluster = Cluster::new(cluster_id, LEVEL, authority.to_state());
         cluster.spec = command.spec.clone();
+        cluster.encryption = cluster.spec.possible_encryption();
         let lifetime_ms = cluster.spec.certificate_lifetime_ms;
         let certificate = authority.sign(&public_key, &identity, now, lifetime_ms)?;
         let mut node = first_node(identity_store, node_id);

@@ -340,7 +340,7 @@ async fn watch_for_eviction(daemon: &Daemon, manager: &Manager) -> Eviction {
             MembershipState::Removed => return Eviction::Removed,
             MembershipState::Superseded if caught_up => return Eviction::Demoted,
             MembershipState::Current => caught_up = true,
-            MembershipState::Superseded | MembershipState::Unknown => {}
+            MembershipState::Superseded | MembershipState::Unknown | MembershipState::Unconfirmed => {}
         }
 
         // Keep the stored addresses and the daemon's status up to date.

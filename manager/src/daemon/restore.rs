@@ -1,7 +1,8 @@
 //! Starts a cluster from a backup, with this host as its only manager.
 //!
 //! The restored state is the backup plus one entry. That entry adds this manager, demotes the old ones, marks
-//! all nodes as down until they reconnect, and pauses scheduling. The state is written as a Raft snapshot.
+//! all nodes as down until they reconnect, and pauses scheduling. It also ends every token, and locks the operators
+//! out until they are confirmed, because the backup knows of no later revocation. The state is written as a Raft snapshot.
 //! The identity is written last, so an interrupted restore leaves a host that belongs to no cluster.
 
 use std::path::Path;
@@ -10,13 +11,17 @@ use anyhow::{Context as _, anyhow, bail};
 use shoal_core::ids::IdSource;
 use shoal_core::ops::backup::run::forget_runs;
 use shoal_core::ops::housekeeping::demoted;
+use shoal_core::ops::network::published_ports;
 use shoal_core::state::{Change, LEVEL, Proposal, State, Transaction};
 use shoal_daemon::command::{RestoreCommand, RestoreOutcome};
 use shoal_daemon::data_dir::wipe_dir;
 use shoal_daemon::identity_store::{IdentityStore, Member};
 use shoal_identity::{Credentials, Identity, PrivateKey, Role, Subject, TrustedRoots};
+use shoal_proto::level;
 use shoal_proto::object::Actor;
-use shoal_proto::object::cluster::{Cluster, ClusterSpec, Recovery, Restore};
+use shoal_proto::object::cluster::{
+    Cluster, ClusterSpec, OperatorReview, Recovery, Restore, TokenGenerations,
+};
 use shoal_proto::object::node::{ManagerMembership, Node, NodeRole, NodeState, NodeStatus};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::time::Timestamp;
@@ -131,7 +136,8 @@ fn prepare(
     // Apply the restore entry.
     let mut transaction = replace_managers(&state, node, now);
     forget_runs(&state, &mut transaction);
-    transaction.put(restored_cluster(&state, &backup, backup_at, now));
+    let restored = restored_cluster(&state, &backup, backup_at, now);
+    transaction.put(restored.clone());
     let cause = new_cause(Actor::Leader, "restore");
     let applied = state.apply(state.index() + 1, &Proposal::new(now, cause, vec![transaction]));
     applied
@@ -155,8 +161,8 @@ fn prepare(
         credentials: Credentials::new(roots, certificate, key)?,
         outcome: RestoreOutcome {
             address,
-            token: reusable_token(&authority, &backup, Role::Worker),
-            warnings: warnings(&backup),
+            token: reusable_token(&authority, &restored, Role::Worker),
+            warnings: warnings(&backup, &restored),
         },
     })
 }
@@ -216,7 +222,28 @@ fn restored_cluster(state: &State, backup: &Cluster, backup_at: Timestamp, now: 
         Some(Recovery::Gap { since, .. }) => since,
         Some(Recovery::Purged) | None => state.newest_time(),
     };
+    // The hosts' firewalls do not apply to published ports below this level, and no port that served may close.
+    let mut firewall_bypass = backup.spec.firewall_bypass.clone();
+    if backup.level < level::FIFTH {
+        firewall_bypass.0.extend(
+            published_ports(state)
+                .iter()
+                .map(|port| (port.protocol, port.published_port)),
+        );
+    }
+    // A timestamp exceeds every generation that the lost cluster has reached since the backup.
+    let generation = now.as_ms();
     Cluster {
+        tokens: TokenGenerations {
+            worker: generation,
+            manager: generation,
+            operator: generation,
+        },
+        one_use_tokens: Vec::new(),
+        operator_review: Some(OperatorReview {
+            since: now,
+            confirmed: Default::default(),
+        }),
         // The incarnation orders the histories of a cluster, and agents follow the highest. A timestamp is
         // higher than that of any recovery or earlier restore of this backup.
         incarnation: now.as_ms().max(backup.incarnation + 1),
@@ -234,13 +261,14 @@ fn restored_cluster(state: &State, backup: &Cluster, backup_at: Timestamp, now: 
         spec: ClusterSpec {
             // The nodes may run images that the backup does not reference.
             prune_images: false,
+            firewall_bypass,
             ..backup.spec.clone()
         },
         ..backup.clone()
     }
 }
 
-fn warnings(backup: &Cluster) -> Vec<String> {
+fn warnings(backup: &Cluster, restored: &Cluster) -> Vec<String> {
     let level = (backup.level < LEVEL).then(|| {
         format!(
             "the restore raises the cluster from level {} to {LEVEL}, so older managers cannot join it",
@@ -250,5 +278,9 @@ fn warnings(backup: &Cluster) -> Vec<String> {
     let autolock = backup.autolock.key.as_ref().map(|_| {
         "autolock is on, with the unlock key from the time of the backup: `shoal cluster unlock-key` prints it".to_owned()
     });
-    level.into_iter().chain(autolock).collect()
+    let bypass = &restored.spec.firewall_bypass;
+    let ports = (*bypass != backup.spec.firewall_bypass).then(|| {
+        format!("these ports stay open past the hosts' firewalls: {bypass}; `shoal network doctor` shows how to end that")
+    });
+    level.into_iter().chain(autolock).chain(ports).collect()
 }

@@ -130,16 +130,21 @@ pub(super) async fn record_arrival(
 }
 
 /// Returns warnings about a connecting host: a duplicate hostname or machine id.
-pub(super) fn warnings(state: &State, node: NodeId, hello: &Hello) -> Vec<String> {
-    let hostname = &hello.description.hostname;
-    let is_other = |other: &&Arc<Node>| other.id != node;
+pub(super) fn warnings(
+    state: &State,
+    node: NodeId,
+    description: &NodeDescription,
+    is_counted: impl Fn(NodeId) -> bool,
+) -> Vec<String> {
+    let hostname = &description.hostname;
+    let is_other = |other: &&Arc<Node>| is_counted(other.id);
     let namesakes = state.nodes_with_hostname(hostname).filter(is_other).map(|other| {
         format!(
             "nodes {node} and {} both have the hostname {hostname}: rename one",
             other.id
         )
     });
-    let clones = state.nodes_with_machine(hello.description.machine).filter(is_other).map(|other| {
+    let clones = state.nodes_with_machine(description.machine).filter(is_other).map(|other| {
         format!(
             "nodes {hostname} ({node}) and {} ({}) have the same machine-id: one host is a clone of the other; \
              generate a new machine-id on the clone",
@@ -148,6 +153,14 @@ pub(super) fn warnings(state: &State, node: NodeId, hello: &Hello) -> Vec<String
         )
     });
     namesakes.chain(clones).collect()
+}
+
+/// Returns those warnings for `cluster status`, once for each pair of nodes.
+pub(crate) fn duplicate_warnings(state: &State) -> impl Iterator<Item = String> {
+    let described = state
+        .nodes()
+        .filter_map(|node| Some((node.id, node.status.description.as_ref()?)));
+    described.flat_map(|(node, description)| warnings(state, node, description, |other| other < node))
 }
 
 #[cfg(test)]

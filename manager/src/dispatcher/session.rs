@@ -96,11 +96,10 @@ pub(super) async fn open(
     }
     dispatcher.store.leader.wake();
     dispatcher.store.raft.record_new_session();
-    let warnings = handshake::warnings(&state, node, &hello);
+    let warnings = handshake::warnings(&state, node, &hello.description, |other| other != node);
     for warning in &warnings {
         tracing::warn!("{warning}");
     }
-    dispatcher.sessions.set_warnings(node, session, warnings.clone());
 
     // Serve the session in its own task.
     let (out, down) = SessionSender::new(SEND_BUFFER, SEND_BUFFER_BYTES, |message| message.encoded_len());

@@ -39,7 +39,6 @@ struct SessionEntry {
     /// When the session was registered, or the agent last reported its applied index.
     last_seen_at: Instant,
     commands: mpsc::Sender<Box<wire::session_down::Message>>,
-    warnings: Vec<String>,
     /// Container names by task, for the tasks that were lost from the state in a recovery.
     strays: BTreeMap<TaskId, String>,
     /// Index of the latest assignment set sent.
@@ -86,7 +85,6 @@ impl Sessions {
             instance,
             last_seen_at: Instant::now(),
             commands,
-            warnings: Vec::new(),
             strays: BTreeMap::new(),
             sent_index: 0,
             unchanged_until: 0,
@@ -103,11 +101,6 @@ impl Sessions {
         if sessions.get(&node).is_some_and(|entry| entry.session == session) {
             sessions.remove(&node);
         }
-    }
-
-    /// Stores the session's warnings for `cluster status`.
-    pub(super) fn set_warnings(&self, node: NodeId, session: SessionId, warnings: Vec<String>) {
-        self.update(node, session, |entry| entry.warnings = warnings);
     }
 
     pub(super) fn set_strays(&self, node: NodeId, session: SessionId, strays: BTreeMap<TaskId, String>) {
@@ -186,14 +179,6 @@ impl Sessions {
             .iter()
             .filter_map(|(node, entry)| Some((*node, entry.behind_since?.elapsed())));
         behind.filter(|(_, lag)| *lag > limit).collect()
-    }
-
-    /// Returns the warnings of all sessions.
-    pub(crate) fn warnings(&self) -> Vec<String> {
-        self.lock()
-            .values()
-            .flat_map(|entry| entry.warnings.clone())
-            .collect()
     }
 
     /// Returns the number of open sessions.

@@ -246,6 +246,10 @@ impl TestManager {
         self.put_edited(|| {
             let mut cluster = self.cluster();
             change.clone()(&mut cluster);
+            // A test that lowers the level stands for an older cluster, which cannot store this.
+            if cluster.level < shoal_proto::level::FIFTH {
+                cluster.encryption = None;
+            }
             cluster.into()
         })
         .await;

@@ -49,8 +49,8 @@ pub trait MembershipLookup: Send + Sync + 'static {
         text.to_owned()
     }
 
-    /// Returns the name and the rights of a Docker API socket on `node`, if it currently has any.
-    fn docker_socket(&self, _node: NodeId, _socket: &str) -> Option<Arc<Operator>> {
+    /// Returns the name and the rights of a Docker API socket on `node` for a call of `method`, if it currently has any.
+    fn docker_socket(&self, _node: NodeId, _socket: &str, _method: &str) -> Option<Arc<Operator>> {
         None
     }
 }
@@ -176,7 +176,7 @@ impl AuthorizationLayer {
             .forwarded_caller(&direct, forwarded_for)
             .inspect_err(|status| {
                 if status.code() == tonic::Code::PermissionDenied {
-                    self.look_up_operator(&mut direct);
+                    self.look_up_operator("", &mut direct);
                     self.report(&DeniedCall::new(&direct, request.uri().path(), status.message()));
                 }
             })?;
@@ -186,15 +186,15 @@ impl AuthorizationLayer {
 
     /// Checks the caller against the call table, and attaches its current operator record.
     fn authorize(&self, method: &str, caller: &mut Caller) -> Result<(), AccessDenied> {
-        self.look_up_operator(caller);
+        self.look_up_operator(method, caller);
         authorize(method, caller, || self.membership_status(caller))
     }
 
     /// Sets `caller.operator` from the current state: the rights of its Docker API socket, or its own record.
-    fn look_up_operator(&self, caller: &mut Caller) {
+    fn look_up_operator(&self, method: &str, caller: &mut Caller) {
         let subject = caller.identity().map(|identity| identity.subject);
         caller.operator = match (subject, &caller.docker_socket) {
-            (Some(Subject::Worker(node)), Some(socket)) => self.members.docker_socket(node, socket),
+            (Some(Subject::Worker(node)), Some(socket)) => self.members.docker_socket(node, socket, method),
             _ => subject.and_then(|subject| self.members.operator(subject.operator()?)),
         };
     }

@@ -284,6 +284,12 @@ pub enum AccessDenied {
     NeedsRole(OperatorRole),
     #[error("its access has expired; an admin can extend it with `shoal operator update NAME --expires 90d`")]
     AccessExpired,
+    /// The cluster was restored, and the operator may have been revoked after the backup.
+    #[error(
+        "the cluster was restored from a backup; an admin, or root on a manager, must first run `shoal operator update \
+         NAME --confirm`"
+    )]
+    Unconfirmed,
     /// The operator lost some of its rights while the call was running.
     #[error("its rights were reduced while the call was running; run the command again")]
     RightsReduced,
@@ -306,6 +312,8 @@ pub enum MembershipState {
     Removed,
     /// The holder is a member, but lacks this role or has a different key.
     Superseded,
+    /// The holder is an operator from before a restore, whom no admin has confirmed.
+    Unconfirmed,
 }
 
 /// Returns the rule for a method path.
@@ -393,6 +401,7 @@ fn authorize_member(
         (MembershipState::Current, _) => Ok(()),
         (MembershipState::Removed, _) => Err(AccessDenied::Removed),
         _ if allow.contains(AllowedCallers::ANYONE) => Ok(()),
+        (MembershipState::Unconfirmed, _) => Err(AccessDenied::Unconfirmed),
         (MembershipState::Superseded, _) => Err(AccessDenied::Superseded),
         (MembershipState::Unknown, Validity::Valid) if allow.contains(AllowedCallers::ACCEPT_UNKNOWN) => {
             Ok(())

@@ -4,6 +4,7 @@
 use std::fmt;
 
 use crate::id::NodeId;
+use crate::net::encryption::EncryptedPairs;
 use crate::net::overlay::{OVERLAY_PORT, WIREGUARD_PORT};
 
 /// The UDP port on which agents respond to probes, on both the host address and the overlay address.
@@ -46,8 +47,10 @@ pub struct Reachability {
     pub overlay: ProbeStats,
     /// Full-size probes over the overlay.
     pub overlay_full: ProbeStats,
-    /// Full-size probes over WireGuard. Sent only if both nodes use encrypted networks.
+    /// Full-size probes over WireGuard. Sent only if both nodes use it.
     pub encrypted: ProbeStats,
+    /// Whether the overlay between the two nodes runs through WireGuard.
+    pub is_encrypted: bool,
 }
 
 /// A connectivity problem between two nodes.
@@ -59,7 +62,7 @@ pub enum ConnectivityProblem {
     Tunnel,
     /// Small packets arrive, but full-size packets do not.
     Mtu,
-    /// Only the WireGuard path for encrypted networks is down.
+    /// The host address responds, but the WireGuard path is down.
     Encrypted,
     /// Some packets are lost.
     Loss,
@@ -71,6 +74,15 @@ pub struct PathFault {
     /// The peer.
     pub node: NodeId,
     pub problem: ConnectivityProblem,
+}
+
+/// A node's progress in proving the WireGuard paths that a pending encryption needs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EncryptionProof {
+    /// The pending encryption in the node's view.
+    pub pairs: EncryptedPairs,
+    /// The peers that do not respond through WireGuard yet.
+    pub unproven: Vec<NodeId>,
 }
 
 /// The maximum number of faults that one node reports.
@@ -92,7 +104,7 @@ impl fmt::Display for ConnectivityProblem {
             Self::Encrypted => {
                 write!(
                     f,
-                    "encrypted traffic is cut: open UDP port {WIREGUARD_PORT} in both directions"
+                    "WireGuard is cut: open UDP port {WIREGUARD_PORT} in both directions"
                 )
             }
             Self::Loss => f.write_str("packets keep getting lost: check the hosts' links and load"),
@@ -114,6 +126,7 @@ impl Reachability {
             overlay: ProbeStats::default(),
             overlay_full: ProbeStats::default(),
             encrypted: ProbeStats::default(),
+            is_encrypted: false,
         }
     }
 
@@ -130,10 +143,10 @@ impl Reachability {
     /// Returns the most severe problem, or `None` if there is none or there are too few probes to decide.
     pub fn problem(&self) -> Option<ConnectivityProblem> {
         if self.overlay.is_broken() {
-            return Some(if self.host.is_broken() {
-                ConnectivityProblem::Host
-            } else {
-                ConnectivityProblem::Tunnel
+            return Some(match (self.host.is_broken(), self.is_encrypted) {
+                (true, _) => ConnectivityProblem::Host,
+                (false, true) => ConnectivityProblem::Encrypted,
+                (false, false) => ConnectivityProblem::Tunnel,
             });
         }
         if self.overlay_full.is_broken() {
@@ -151,6 +164,11 @@ impl ProbeStats {
     pub fn loss_percent(&self) -> u32 {
         let lost = u64::from(self.sent.saturating_sub(self.received));
         (lost * 100).checked_div(self.sent.into()).unwrap_or(0) as u32
+    }
+
+    /// Returns whether the path has carried several probes, including the latest.
+    pub fn is_proven(&self) -> bool {
+        self.received >= BROKEN_AFTER && self.consecutive_losses == 0
     }
 
     /// Returns whether the latest probes were all lost.
@@ -188,6 +206,7 @@ mod tests {
             overlay: stats(20, overlay),
             overlay_full: stats(20, overlay_full),
             encrypted: ProbeStats::default(),
+            is_encrypted: false,
         };
         assert_eq!(with_losses(0, 0, 0).problem(), None);
         assert_eq!(
@@ -199,6 +218,11 @@ mod tests {
         assert_eq!(with_losses(0, 9, 9).problem(), Some(ConnectivityProblem::Tunnel));
         assert_eq!(with_losses(0, 0, 9).problem(), Some(ConnectivityProblem::Mtu));
         assert_eq!(with_losses(0, 2, 0).problem(), Some(ConnectivityProblem::Loss));
+        let encrypted_pair = Reachability {
+            is_encrypted: true,
+            ..with_losses(0, 9, 9)
+        };
+        assert_eq!(encrypted_pair.problem(), Some(ConnectivityProblem::Encrypted));
         let wireguard_down = Reachability {
             encrypted: stats(20, 9),
             ..with_losses(0, 2, 0)

@@ -15,10 +15,12 @@ use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{NetworkId, NodeId, ServiceId, StackId, TaskId};
+use crate::net::encryption::EncryptedPairs;
 use crate::net::ipv6_prefix::Ipv6Prefix;
-use crate::net::overlay::OverlayNumber;
+use crate::net::overlay::{OVERLAY_PORT, OVERLAY_VNI, OverlayNumber};
 use crate::net::subnet::Subnet;
 use crate::net::wireguard_key::WireGuardKey;
+use crate::object::port_set::PortSet;
 use crate::object::service::{EndpointMode, IngressPort};
 use crate::object::target::TargetPorts;
 use crate::spec::route::Route;
@@ -39,8 +41,8 @@ pub struct View {
     pub endpoints: BTreeMap<TaskId, Endpoint>,
 }
 
-/// The overlay settings shared by all nodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// The network settings shared by all nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overlay {
     /// The subnet of the nodes' overlay addresses. A node's address is the network address plus its overlay
     /// number.
@@ -54,6 +56,34 @@ pub struct Overlay {
     /// prefix.
     #[serde(default)]
     pub prefix: Option<Ipv6Prefix>,
+    /// The pairs of nodes that send all their overlay traffic through WireGuard.
+    #[serde(default)]
+    pub encryption: Option<EncryptedPairs>,
+    /// The pairs that will do so, once the nodes have proven those paths.
+    #[serde(default)]
+    pub pending_encryption: Option<EncryptedPairs>,
+    /// Whether a host's input rules also apply to its published ports. They do not until an upgrade is finished.
+    #[serde(default)]
+    pub obeys_firewall: bool,
+    /// The published ports to which those rules do not apply.
+    #[serde(default)]
+    pub firewall_bypass: PortSet,
+}
+
+impl Overlay {
+    /// Creates the settings of a cluster without IPv6 or encryption, whose published ports are all open.
+    pub fn new(subnet: Subnet) -> Self {
+        Self {
+            subnet,
+            vni: OVERLAY_VNI,
+            port: OVERLAY_PORT,
+            prefix: None,
+            encryption: None,
+            pending_encryption: None,
+            obeys_firewall: false,
+            firewall_bypass: PortSet::default(),
+        }
+    }
 }
 
 /// A node in a network view.
@@ -65,7 +95,7 @@ pub struct Peer {
     pub host: Ipv4Addr,
     /// The node's display name.
     pub name: String,
-    /// The node's WireGuard public key. `None` while the node uses no encrypted network.
+    /// The node's WireGuard public key. `None` while the node does not use WireGuard.
     #[serde(default)]
     pub key: Option<WireGuardKey>,
     /// The host's IPv6 addresses, which its processes use as source addresses. `None` if the host has no
@@ -287,7 +317,7 @@ impl View {
     pub fn diff(&self, later: &Self) -> ViewChange {
         ViewChange {
             node: later.node,
-            overlay: (self.overlay != later.overlay).then_some(later.overlay),
+            overlay: (self.overlay != later.overlay).then(|| later.overlay.clone()),
             peers: self.diff_peers(&later.peers),
             networks: MapDiff::between(&self.networks, &later.networks),
             services: MapDiff::between(&self.services, &later.services),
@@ -310,7 +340,9 @@ impl View {
     }
 
     pub fn apply(&mut self, change: ViewChange) {
-        self.overlay = change.overlay.unwrap_or(self.overlay);
+        if let Some(overlay) = change.overlay {
+            self.overlay = overlay;
+        }
         for id in &change.peers.removed {
             self.peers.remove(id);
         }
@@ -337,7 +369,7 @@ impl ViewChange {
     pub fn full(view: &View) -> Self {
         Self {
             node: view.node,
-            overlay: Some(view.overlay),
+            overlay: Some(view.overlay.clone()),
             peers: MapDiff {
                 changed: view.peers.clone().into_iter().collect(),
                 removed: Vec::new(),
@@ -350,8 +382,8 @@ impl ViewChange {
 
     /// Builds a view by applying the change to an empty one. Returns `None` if the change lacks the overlay
     /// settings.
-    pub fn into_view(self) -> Option<View> {
-        let mut view = View::new(self.node, self.overlay?);
+    pub fn into_view(mut self) -> Option<View> {
+        let mut view = View::new(self.node, self.overlay.take()?);
         view.apply(self);
         Some(view)
     }

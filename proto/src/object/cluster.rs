@@ -7,10 +7,13 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
-use crate::id::{ClusterId, NodeId};
+use crate::id::{ClusterId, NodeId, OperatorId};
+use crate::net::encryption::EncryptedPairs;
+use crate::net::overlay::ENCRYPTED_PREFIX_MAX;
 use crate::net::subnet::Subnet;
 use crate::object::Meta;
 use crate::object::grant::Grant;
+use crate::object::port_set::PortSet;
 use crate::spec::container::LogDriver;
 use crate::time::Timestamp;
 use crate::unlock_key::UnlockKey;
@@ -66,6 +69,13 @@ pub struct Cluster {
     /// Whether the shared operator token is revoked, along with every unnamed operator that joined with it.
     #[serde(default)]
     pub shared_access_revoked: bool,
+    /// The pairs of nodes that encrypt their traffic now. It rises to [`ClusterSpec::wanted_encryption`] once the
+    /// nodes have proven those paths.
+    #[serde(default)]
+    pub encryption: Option<EncryptedPairs>,
+    /// Keeps the operators from before the last restore out until each is confirmed.
+    #[serde(default)]
+    pub operator_review: Option<OperatorReview>,
 }
 
 impl Cluster {
@@ -90,7 +100,29 @@ impl Cluster {
             restore: None,
             last_backup_at: None,
             shared_access_revoked: false,
+            encryption: None,
+            operator_review: None,
         }
+    }
+
+    /// Returns whether an operator is from before the last restore, and no admin has confirmed it since.
+    pub fn awaits_confirmation(&self, operator: OperatorId) -> bool {
+        let review = self.operator_review.as_ref();
+        review.is_some_and(|review| {
+            operator.created_at() < review.since && !review.confirmed.contains(&operator)
+        })
+    }
+
+    /// Replaces the settings. Less encryption applies at once, and more waits for its proof.
+    pub fn set_spec(&mut self, spec: ClusterSpec) {
+        self.encryption = self.encryption.min(spec.possible_encryption());
+        self.spec = spec;
+    }
+
+    /// Returns the encryption whose paths the nodes must prove, if it is not in force yet.
+    pub fn pending_encryption(&self) -> Option<EncryptedPairs> {
+        let possible = self.spec.possible_encryption();
+        possible.filter(|_| possible > self.encryption && self.level >= crate::level::FIFTH)
     }
 
     /// Returns whether a CA rotation revoked an operator that was admitted at `admitted_at` and holds `key`.
@@ -134,6 +166,14 @@ pub struct OperatorRevocation {
     /// SHA-256 of the one exempt public key, which belongs to the operator who started the rotation.
     #[serde(rename = "but")]
     pub except: Option<Digest>,
+}
+
+/// The review of the operators after a restore, which has undone any revocation that followed the backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OperatorReview {
+    /// The time of the restore. Operators' tokens from before it do not work.
+    pub since: Timestamp,
+    pub confirmed: BTreeSet<OperatorId>,
 }
 
 /// The autolock setting, which makes managers require a key to start.
@@ -231,6 +271,12 @@ pub struct ClusterSpec {
     /// Whether the pulled image of a service that can move is kept on a second node.
     #[serde(default)]
     pub spare_images: bool,
+    /// Whether all traffic between nodes is encrypted, or none. By default the nodes' addresses decide.
+    #[serde(default)]
+    pub force_encryption: Option<bool>,
+    /// The published ports that stay open whatever the hosts' input rules are.
+    #[serde(default)]
+    pub firewall_bypass: PortSet,
 }
 
 /// Policy for privileged containers, host namespaces and sensitive host mounts. It does not affect running
@@ -294,11 +340,37 @@ impl Default for ClusterSpec {
             allowed_host_access: BTreeSet::new(),
             rebalance_after_ms: 0,
             spare_images: false,
+            force_encryption: None,
+            firewall_bypass: PortSet::default(),
         }
     }
 }
 
 impl ClusterSpec {
+    /// Returns the pairs of nodes whose traffic the operator wants encrypted.
+    pub const fn wanted_encryption(&self) -> Option<EncryptedPairs> {
+        match self.force_encryption {
+            None => Some(EncryptedPairs::Public),
+            Some(true) => Some(EncryptedPairs::All),
+            Some(false) => None,
+        }
+    }
+
+    /// Returns the wanted encryption, unless the overlay subnet has no room for the nodes' WireGuard addresses.
+    pub fn possible_encryption(&self) -> Option<EncryptedPairs> {
+        let has_room = self.overlay_subnet.prefix() <= ENCRYPTED_PREFIX_MAX;
+        self.wanted_encryption().filter(|_| has_room)
+    }
+
+    /// Returns the value of `--encryption`.
+    pub const fn encryption_name(&self) -> &'static str {
+        match self.force_encryption {
+            None => "auto",
+            Some(true) => "all",
+            Some(false) => "none",
+        }
+    }
+
     /// Returns the settings of a new cluster. Unlike the default, they enable the features that an upgrade leaves off.
     pub fn for_new_cluster() -> Self {
         Self {

@@ -185,7 +185,7 @@ pub struct NodeDescription {
     /// [`ROUTES_MAX`].
     #[serde(default)]
     pub routes: Vec<Subnet>,
-    /// The node's WireGuard public key. `None` while the node uses no encrypted network.
+    /// The node's WireGuard public key. `None` while the node does not use WireGuard.
     #[serde(default)]
     #[serde(rename = "tunnel_key")]
     pub wireguard_key: Option<WireGuardKey>,

@@ -102,8 +102,10 @@ pub enum OperatorStatus {
     Active,
     /// The operator's token has not been used yet.
     Pending,
-    /// The token expired unused, or a CA rotation revoked the token or the certificate.
+    /// The token expired unused or is from before a restore, or a CA rotation revoked the token or the certificate.
     NeedsToken,
+    /// The operator is from before a restore, and waits for an admin's confirmation.
+    Unconfirmed,
     /// The operator's access has expired.
     Expired,
     Revoked,
@@ -143,13 +145,18 @@ impl Operator {
 
     /// Returns the operator's status in `cluster` at the time `now`.
     pub fn status(&self, cluster: &Cluster, now: Timestamp) -> OperatorStatus {
-        let is_token_expired = self.key.is_none() && now.ms_since(self.admitted_at()) > TOKEN_LIFETIME_MS;
+        let review = cluster.operator_review.as_ref();
+        let is_restored = review.is_some_and(|review| self.admitted_at() < review.since);
+        let is_token_expired =
+            self.key.is_none() && (is_restored || now.ms_since(self.admitted_at()) > TOKEN_LIFETIME_MS);
         if self.is_revoked(cluster) {
             OperatorStatus::Revoked
         } else if self.expires_at.is_some_and(|at| at <= now) {
             OperatorStatus::Expired
         } else if is_token_expired || self.is_revoked_by_rotation(cluster) {
             OperatorStatus::NeedsToken
+        } else if cluster.awaits_confirmation(self.id) {
+            OperatorStatus::Unconfirmed
         } else if self.key.is_none() {
             OperatorStatus::Pending
         } else {
@@ -228,6 +235,7 @@ impl fmt::Display for OperatorStatus {
             Self::Active => "active",
             Self::Pending => "pending",
             Self::NeedsToken => "needs token",
+            Self::Unconfirmed => "unconfirmed",
             Self::Expired => "expired",
             Self::Revoked => "revoked",
         })

@@ -1,7 +1,7 @@
 //! The stored types of the Docker API: a task's access to it, and the record of a service's last write through it.
 //!
 //! By default, a task that mounts the Engine's socket on a manager gets Shoal's Docker API there, as it would get
-//! Swarm's. On a worker it gets the plain Engine.
+//! Swarm's. On a worker it gets the plain Engine. A read-only mount is limited to reading on either.
 
 use std::fmt;
 use std::path::Path;
@@ -30,6 +30,11 @@ pub enum DockerApi {
     ReadOnly,
     /// Like the default, but on a worker the mount also shows the node and its networks as the cluster's.
     NodeInfo,
+    /// A mount of the Engine's socket can list, inspect and read logs, and nothing else. The managers set this for a
+    /// read-only mount, except in a service that had such a mount with all rights.
+    Limited,
+    /// In a request, asks the managers to leave a read-only mount its rights. It is stored as the default.
+    Unlimited,
 }
 
 /// A write of a service through the Docker API. It holds the facts that Swarm reports and Shoal does not need.
@@ -63,6 +68,12 @@ pub fn is_engine_socket(mount: &Mount) -> bool {
         .is_some_and(|source| ENGINE_SOCKETS.map(Path::new).contains(&Path::new(source)))
 }
 
+/// Returns whether `mounts` has the Engine's socket, and only read-only.
+pub fn has_read_only_socket(mounts: &[Mount]) -> bool {
+    let mut sockets = mounts.iter().filter(|mount| is_engine_socket(mount)).peekable();
+    sockets.peek().is_some() && sockets.all(|mount| mount.read_only)
+}
+
 /// Like [`is_engine_socket`], for the spellings that the agents of every release recognise.
 pub fn is_literal_engine_socket(mount: &Mount) -> bool {
     mount
@@ -76,6 +87,8 @@ impl fmt::Display for DockerApi {
             Self::Off => "off",
             Self::ReadOnly => "read-only",
             Self::NodeInfo => "node-info",
+            Self::Limited => "limited",
+            Self::Unlimited => "unlimited",
         })
     }
 }
@@ -88,8 +101,9 @@ impl FromStr for DockerApi {
             "off" => Ok(Self::Off),
             "read-only" => Ok(Self::ReadOnly),
             "node-info" => Ok(Self::NodeInfo),
+            "limited" => Ok(Self::Limited),
             _ => Err(format!(
-                "invalid Docker API access {text:?}; expected read-only, node-info or off"
+                "invalid Docker API access {text:?}; expected read-only, limited, node-info or off"
             )),
         }
     }

@@ -204,6 +204,67 @@ pub(super) fn task_on_a_manager_can_use_the_swarm_api(cluster: &Cluster) -> Resu
     cluster.ok("service rm admin made plain on-worker").map(drop)
 }
 
+pub(super) fn read_only_mount_only_reads(cluster: &Cluster) -> Result<()> {
+    let flags = format!("{MOUNT_SOCKET},readonly");
+    let (on_manager, on_worker) = (
+        ClientTask::start(cluster, "proxy", 2, &flags)?,
+        ClientTask::start(cluster, "logs", WORKER, &flags)?,
+    );
+    assert_contains(&on_manager.succeeds("service ls")?, "proxy");
+    on_manager.succeeds("service logs logs")?;
+    assert_eq!(
+        on_manager.succeeds("swarm join-token -q manager")?.trim(),
+        "<hidden>"
+    );
+    on_manager.assert_refused("service rm logs", "read-only")?;
+    on_worker.assert_refused("service ls", "not a swarm manager")?;
+    for task in [&on_manager, &on_worker] {
+        let own = &task.container;
+        for command in [
+            "ps".to_owned(),
+            format!("inspect {own}"),
+            format!("logs {own}"),
+            "network ls".to_owned(),
+        ] {
+            task.succeeds(&command)?;
+        }
+        for command in [
+            format!("exec {own} true"),
+            format!("export {own}"),
+            "run shoal/idle:1".to_owned(),
+            format!("kill {own}"),
+        ] {
+            task.assert_refused(&command, "read-only")?;
+        }
+        task.host
+            .expect_failure(&task.docker(&format!("cp {own}:/etc/hosts -")))?;
+    }
+    let why = "shoal why proxy | grep 'Docker socket refused .* remove `:ro`'";
+    cluster
+        .bed
+        .host(1)
+        .wait_sh("the refusal and its remedy", TIMEOUT, why)?;
+
+    // The remedy works, and an update that leaves the mount alone keeps the limit.
+    cluster.ok(&format!(
+        "service update --mount-rm /var/run/docker.sock {} logs",
+        MOUNT_SOCKET.replace("--mount", "--mount-add")
+    ))?;
+    cluster
+        .bed
+        .host(1)
+        .sh(&through_shoal("docker service update --env-add A=b proxy"))?;
+    for (name, task, may_write) in [("logs", on_worker, true), ("proxy", on_manager, false)] {
+        let container = cluster.wait_running(name, 1, TIMEOUT)?.remove(0).container;
+        let task = ClientTask { container, ..task };
+        let output = task
+            .host
+            .exec(&task.docker(&format!("exec {} busybox true", task.container)))?;
+        assert_eq!(output.success(), may_write, "{}", output.text());
+    }
+    cluster.ok("service rm proxy logs").map(drop)
+}
+
 pub(super) fn read_only_socket_works_on_a_worker(cluster: &Cluster) -> Result<()> {
     let flags = format!("--docker-api read-only --user 1000 --read-only -e PASSWORD=hunter2 {MOUNT_SOCKET}");
     let task = ClientTask::start(cluster, "viewer", WORKER, &flags)?;

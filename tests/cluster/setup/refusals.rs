@@ -181,7 +181,10 @@ fn password_login_and_ufw_are_handled_with_prompts(bed: &Bed) -> Result<()> {
         bed,
         "h1 h3 </dev/null",
         2,
-        &["ufw allow 4600/tcp", "--open-firewall"],
+        &[
+            "ufw allow from 10.99.0.13 to any port 4600 proto tcp",
+            "--open-firewall",
+        ],
     )?;
     let typed = "rm -f screen; answer() { timeout 200 sh -c \"until grep -qs '$1' screen; do sleep 0.2; done; sleep 1\"; echo \"$2\"; }; \
         (answer password 'open sesame'; answer 'a firewall blocks' y; \
@@ -191,7 +194,8 @@ fn password_login_and_ufw_are_handled_with_prompts(bed: &Bed) -> Result<()> {
     assert_output(&output, 0, &["2 nodes with 1 manager", "HOSTNAME"]);
     // One login is for the setup, and the later commands share another.
     assert_eq!(output.text().matches("password:").count(), 2, "{}", output.text());
-    Ok(())
+    let stranger = format!("timeout 2 bash -c ': </dev/tcp/{}/4600'", first.address());
+    bed.host(2).expect_failure(&stranger).map(drop)
 }
 
 fn passphrase_is_asked_once_for_a_jump_host_and_once_for_its_target(bed: &Bed) -> Result<()> {

@@ -21,12 +21,7 @@ pub(super) fn address(n: u8, host: u8) -> Ipv4Addr {
 
 /// Returns node 1's view of an empty cluster.
 pub(super) fn view() -> View {
-    let overlay = Overlay {
-        subnet: block(Ipv4Addr::new(10, 255, 0, 0), 16),
-        vni: 1,
-        port: 1,
-        prefix: None,
-    };
+    let overlay = Overlay::new(block(Ipv4Addr::new(10, 255, 0, 0), 16));
     View::new(node(1), overlay)
 }
 

@@ -4,13 +4,16 @@
 //! `shl+` in `iptables` syntax and `shl*` in `nft` syntax match all of Shoal's devices.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use shoal_proto::net::overlay::{ENCRYPTED_PORT, WIREGUARD_PORT};
 use shoal_proto::net::probe::PROBE_PORT;
+use shoal_proto::object::port_set::PortSet;
 
-use super::blocking_rules::NodePacket;
+use shoal_proto::object::service::Protocol;
+
+use super::rules::Packet;
 use crate::network::model::addressing::{FamilyAddressing, IpFamily};
 use crate::network::model::naming::{self, DNS_PORT, WIREGUARD_DEVICE, fnv};
 use crate::network::model::view::{self, View};
@@ -44,7 +47,7 @@ pub struct AllowRules {
     /// The host addresses of the other nodes.
     peers: BTreeSet<Ipv4Addr>,
     pub(super) tunnel_port: u16,
-    /// Whether this node is part of an encrypted network.
+    /// Whether this node uses WireGuard.
     uses_encryption: bool,
     /// Whether any network in the node's view has IPv6.
     pub(super) has_ipv6: bool,
@@ -54,6 +57,12 @@ pub struct AllowRules {
     pub(super) proxy_ports: Option<[u16; 2]>,
     /// The ports that the operator's own rules open for some clients only.
     restricted_ports: BTreeSet<u16>,
+    /// The published ports that the host's input rules leave open, or `None` if those rules apply to no published port.
+    pub(super) bypass: Option<PortSet>,
+    /// The addresses of this node's standalone containers, whose ports the Engine publishes.
+    pub(super) standalone: Vec<IpNet>,
+    /// An IPv6 address of this host, if it has one.
+    host_ipv6: Option<Ipv6Addr>,
     /// The networks that are present on this node, by subnet. A dual-stack network has two entries.
     pub(super) networks: BTreeMap<IpNet, LocalNetwork>,
 }
@@ -126,16 +135,36 @@ impl AllowRules {
             FamilyAddressing::all(network.prefix)
                 .map(move |family| (family.block(network.subnet), local.clone()))
         });
+        let attachable = view::local_networks(view).filter(|(_, network)| network.attachable);
+        let standalone = attachable.flat_map(|(_, network)| {
+            FamilyAddressing::all(network.prefix).map(|family| family.block(network.blocks[&view.node]))
+        });
         Self {
             host: view.local_peer().map(|peer| peer.host),
             peers: view.remote_peers().map(|peer| peer.host).collect(),
             tunnel_port: view.overlay.port,
-            uses_encryption: view::has_encrypted_network(view),
+            uses_encryption: view::uses_wireguard(view),
             has_ipv6: view.networks.values().any(|network| network.prefix.is_some()),
             networks: networks.collect(),
             has_proxy: view.services.values().any(|service| !service.routes.is_empty()),
             proxy_ports: None,
             restricted_ports: BTreeSet::new(),
+            bypass: view
+                .overlay
+                .obeys_firewall
+                .then(|| view.overlay.firewall_bypass.clone()),
+            standalone: standalone.collect(),
+            host_ipv6: view
+                .local_peer()
+                .and_then(|peer| peer.ipv6.as_ref()?.first().copied()),
+        }
+    }
+
+    /// Returns an address at which clients reach this host.
+    pub(super) fn host_address(&self, family: IpFamily) -> Option<IpAddr> {
+        match family {
+            IpFamily::V4 => self.host.map(IpAddr::V4),
+            IpFamily::V6 => self.host_ipv6.map(IpAddr::V6),
         }
     }
 
@@ -174,7 +203,7 @@ impl AllowRules {
     }
 
     /// Returns samples of the packets between this host and `peer` that traverse the named hook.
-    pub(super) fn sample_packets(&self, hook: &str, peer: Ipv4Addr) -> Vec<NodePacket> {
+    pub(super) fn sample_packets(&self, hook: &str, peer: Ipv4Addr) -> Vec<Packet<'static>> {
         let Some(host) = self.host else {
             return Vec::new();
         };
@@ -182,9 +211,12 @@ impl AllowRules {
             "output" | "postrouting" => (host, peer),
             _ => (peer, host),
         };
-        let packet = |port, state| NodePacket {
-            from,
-            to,
+        let packet = |port, state| Packet {
+            input: None,
+            output: None,
+            from: from.into(),
+            to: to.into(),
+            protocol: Protocol::Udp,
             port,
             state,
         };
@@ -249,7 +281,7 @@ impl AllowRules {
                 for peer in &self.peers {
                     rules.push(rule(NODES, &format!("-s {peer}/32 {udp} {ports}")));
                 }
-                let over_wireguard = format!("-i {WIREGUARD_DEVICE} {udp} {ENCRYPTED_PORT},{PROBE_PORT}");
+                let over_wireguard = format!("-i {WIREGUARD_DEVICE} {udp} {}", self.wireguard_ports(","));
                 rules.extend(self.uses_encryption.then(|| rule(NODES, &over_wireguard)));
                 rules
             }
@@ -309,11 +341,16 @@ impl AllowRules {
             rules.push(rule(NODES, &matches));
         }
         if self.uses_encryption {
-            let ports = format!("{ENCRYPTED_PORT}, {PROBE_PORT}");
+            let ports = self.wireguard_ports(", ");
             let matches = format!("iifname \"{WIREGUARD_DEVICE}\" udp dport {{ {ports} }}");
             rules.push(rule(NODES, &matches));
         }
         rules
+    }
+
+    /// Joins the UDP ports at which this node receives packets inside WireGuard.
+    fn wireguard_ports(&self, separator: &str) -> String {
+        join([ENCRYPTED_PORT, self.tunnel_port, PROBE_PORT], separator)
     }
 
     /// Joins the UDP ports at which this node receives packets from other nodes.

@@ -82,6 +82,11 @@ pub(super) async fn save(program: &str, table: &str) -> Result<String, FirewallC
     run(&format!("{program}-save"), &["-t", table], "").await
 }
 
+/// Returns the members of all ipsets.
+pub(super) async fn save_ipsets() -> Result<String, FirewallCommandError> {
+    run("ipset", &["save"], "").await
+}
+
 /// Applies a script atomically with `iptables-restore --noflush`.
 pub(super) async fn restore(program: &str, script: &str) -> Result<(), FirewallCommandError> {
     let program = format!("{program}-restore");

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | zone `shoal` | holds the `shl*` devices; lets tasks reach the agent's DNS server |
 //! | policy `shoal-forward` | forwards packets that come from that zone |
+//! | zone `shoal-tunnel`, policy `shoal-from-tunnel` | the same for the tunnels, ahead of any zone that holds a client's address |
 //! | policy `shoal-nodes` | opens the UDP ports that nodes use between each other |
 //! | policy `shoal-ingress` | opens the ports of the ingress proxy, after the rules of the zones |
 //! | policy `shoal-denied` | comes before that, and drops the sources that the operator binds to the zone `drop` or `block` |
@@ -26,18 +27,22 @@ use super::FirewallStatus;
 use super::allow_rules::AllowRules;
 use super::exec::{self, FirewallCommandError};
 use crate::atomic_file;
-use crate::network::model::naming::DNS_PORT;
+use crate::network::model::naming::{DNS_PORT, VXLAN_DEVICE};
 
 /// The name of firewalld's nftables table.
 pub(super) const TABLE: &str = "firewalld";
 const CONFIG_DIR: &str = "/etc/firewalld";
-const FILES: [&str; 5] = [
+const FILES: [&str; 7] = [
     "zones/shoal.xml",
+    TUNNEL_ZONE_FILE,
+    TUNNEL_POLICY_FILE,
     "policies/shoal-forward.xml",
     "policies/shoal-nodes.xml",
     INGRESS_FILE,
     DENIED_FILE,
 ];
+const TUNNEL_ZONE_FILE: &str = "zones/shoal-tunnel.xml";
+const TUNNEL_POLICY_FILE: &str = "policies/shoal-from-tunnel.xml";
 const INGRESS_FILE: &str = "policies/shoal-ingress.xml";
 const DENIED_FILE: &str = "policies/shoal-denied.xml";
 /// Minimum time between reloads while firewalld does not load the zone.
@@ -105,9 +110,9 @@ impl Firewalld {
             exec::set_firewalld_ports("shoal-ingress", ports.as_ref().map_or(&[], |ports| ports)).await?;
         }
         write_files(dir, &outdated)?;
-        let changed = outdated
-            .iter()
-            .any(|(file, _)| ![INGRESS_FILE, DENIED_FILE].contains(file));
+        // A change of these files is not worth the operator's runtime settings.
+        let can_wait = [INGRESS_FILE, DENIED_FILE, TUNNEL_ZONE_FILE, TUNNEL_POLICY_FILE];
+        let changed = outdated.iter().any(|(file, _)| !can_wait.contains(file));
         let mut last_reload = self.last_reload.lock().await;
         let may_retry = last_reload.is_none_or(|last| last.elapsed() >= RELOAD_RETRY);
         if !changed && (is_loaded(listing) || !may_retry) {
@@ -128,7 +133,7 @@ pub(super) async fn remove(is_running: bool) -> Result<(), FirewalldError> {
 }
 
 /// Returns the contents of [`FILES`].
-fn documents(tunnel_port: u16, proxy_ports: Option<[u16; 2]>, listing: &str) -> [String; 5] {
+fn documents(tunnel_port: u16, proxy_ports: Option<[u16; 2]>, listing: &str) -> [String; 7] {
     let port = |protocol: &str, port: u16| format!("  <port port=\"{port}\" protocol=\"{protocol}\"/>\n");
     let zones =
         |from: &str, to: &str| format!("  <ingress-zone name=\"{from}\"/>\n  <egress-zone name=\"{to}\"/>\n");
@@ -169,6 +174,12 @@ fn documents(tunnel_port: u16, proxy_ports: Option<[u16; 2]>, listing: &str) -> 
     ];
     [
         document("zone", "", &zone),
+        document(
+            "zone",
+            " ingress-priority=\"-1000\"",
+            &[format!("  <interface name=\"{VXLAN_DEVICE}+\"/>\n")],
+        ),
+        document("policy", " target=\"ACCEPT\"", &[zones("shoal-tunnel", "ANY")]),
         document("policy", " target=\"ACCEPT\"", &[zones("shoal", "ANY")]),
         document("policy", " target=\"CONTINUE\"", &nodes),
         // A positive priority follows the zone's rules, and precedes its target.
@@ -178,7 +189,7 @@ fn documents(tunnel_port: u16, proxy_ports: Option<[u16; 2]>, listing: &str) -> 
 }
 
 /// Returns the files that differ from their document.
-fn outdated_files(dir: &Path, documents: [String; 5]) -> Vec<(&'static str, String)> {
+fn outdated_files(dir: &Path, documents: [String; 7]) -> Vec<(&'static str, String)> {
     let is_current = |file: &str, document: &String| {
         fs::read_to_string(dir.join(file)).is_ok_and(|text| text == *document)
     };

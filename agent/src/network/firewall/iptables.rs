@@ -98,7 +98,7 @@ impl IptablesTable {
         self.rules.get(chain).map_or(&[], Vec::as_slice)
     }
 
-    fn has_drop_policy(&self, chain: &str) -> bool {
+    pub(super) fn has_drop_policy(&self, chain: &str) -> bool {
         self.policies.get(chain).is_some_and(|policy| policy != "ACCEPT")
     }
 
@@ -110,7 +110,7 @@ impl IptablesTable {
     }
 
     /// Returns the rules of a chain other than the jumps to Shoal's chains.
-    fn foreign_rules(&self, chain: &str) -> Vec<&String> {
+    pub(super) fn foreign_rules(&self, chain: &str) -> Vec<&String> {
         self.rules(chain)
             .iter()
             .filter(|rule| !is_managed(rule))

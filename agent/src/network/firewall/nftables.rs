@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::allow_rules::{AcceptRule, AllowRules, FirewallHook, RULE_TAG, are_installed, describe};
 use super::default_deny::ForeignChains;
 use crate::network::model::addressing::IpFamily;
-use crate::network::model::naming::TABLE;
+use crate::network::model::naming::{GATE_TABLE, TABLE};
 
 /// Tables that get no rules: `kube-proxy` drops only traffic for its own services, and firewalld's drop table
 /// exists only during a reload or in panic mode.
@@ -39,7 +39,7 @@ pub(super) fn base_chains(listing: &Value) -> Vec<ForeignBaseChain> {
     let base_chains = chains.filter_map(|chain| {
         let text = |name: &str| chain[name].as_str().map(str::to_owned);
         let (family, table) = (text("family")?, text("table")?);
-        let is_foreign = table != TABLE && !IGNORED_TABLES.contains(&table.as_str());
+        let is_foreign = table != TABLE && table != GATE_TABLE && !IGNORED_TABLES.contains(&table.as_str());
         let is_ip_filter = ["ip", "ip6", "inet"].contains(&family.as_str()) && chain["type"] == "filter";
         if !is_foreign || !is_ip_filter {
             return None;
@@ -157,7 +157,7 @@ impl<'a> TableRules<'a> {
     }
 
     /// Returns the rules of a chain in order.
-    pub(super) fn rules(&self, chain: &str) -> &[&'a Value] {
+    fn rules(&self, chain: &str) -> &[&'a Value] {
         self.0.get(chain).map_or(&[], Vec::as_slice)
     }
 
@@ -246,7 +246,7 @@ fn comment(rule: &Value) -> &str {
     rule["comment"].as_str().unwrap_or_default()
 }
 
-fn is_managed(rule: &Value) -> bool {
+pub(super) fn is_managed(rule: &Value) -> bool {
     comment(rule).split(' ').next() == Some(RULE_TAG)
 }
 

@@ -9,16 +9,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use serde_json::Value;
 
 use super::allow_rules::AllowRules;
-use super::blocking_rules::message;
+use super::blocking_rules::{blocking_rule, message};
 use super::exec::{self, FirewallCommandError, IptablesBackend};
 use super::firewalld::{self, Firewalld};
+use super::gate::Gate;
 use super::iptables::IptablesTable;
 use super::nftables::{ForeignBaseChain, NftTableName, TableRules, base_chains};
-use super::{FirewallStatus, docker_user, isolation};
+use super::{FirewallStatus, docker_user, isolation, rules};
 use crate::network::host::command::CommandError;
 use crate::network::model::Bridging;
 use crate::network::model::addressing::IpFamily;
@@ -29,8 +31,16 @@ pub async fn repair(
     allow_rules: Option<&AllowRules>,
     bridging: Bridging,
     firewalld: &Firewalld,
+    gate: &Gate,
 ) -> FirewallStatus {
     let mut status = FirewallStatus::default();
+    // The gate comes first, because the rules below admit every client of a published port.
+    match gate.sync(allow_rules).await {
+        Ok(policies) => status.policies = policies.map(Arc::new),
+        Err(error) => status.problems.push(format!(
+            "cannot apply the host's firewall to the published ports: {error}"
+        )),
+    }
     let mut bases = match exec::list_chains().await {
         Ok(listing) => {
             repair_isolation(&listing, allow_rules, bridging).await;
@@ -97,12 +107,12 @@ pub async fn find_blocking_rules(allow_rules: &AllowRules, hosts: &BTreeSet<Ipv4
         |base: &ForeignBaseChain| base.managed_hook().is_none() && base.family() != Some(IpFamily::V6);
     for base in base_chains(&listing).into_iter().filter(is_unmanaged_hook) {
         let table = exec::list_table(&base.table).await.unwrap_or_default();
-        let rules = TableRules::parse(&table);
+        let chains = rules::nftables::chains(&table, IpFamily::V4);
         let packets = hosts
             .iter()
             .flat_map(|host| allow_rules.sample_packets(&base.hook, *host));
         for packet in packets {
-            if let Some(rule) = rules.blocking_rule(&base, &packet) {
+            if let Some(rule) = blocking_rule(&chains, &base, &packet) {
                 blocking.entry(rule).or_insert(packet);
             }
         }

@@ -131,6 +131,7 @@ impl Kernel for FakeKernel {
 
     async fn sync_firewall(&self, allow_rules: Option<&AllowRules>) -> FirewallStatus {
         FirewallStatus {
+            policies: Some(Default::default()),
             cleared: allow_rules.is_none(),
             ..FirewallStatus::default()
         }

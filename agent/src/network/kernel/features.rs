@@ -83,7 +83,7 @@ impl KernelFeature {
                  this node; everything else works"
             }
             Self::Wireguard => {
-                "encrypted networks cannot carry traffic between this node and other nodes; all others work"
+                "this node cannot exchange encrypted traffic with other nodes; unencrypted traffic works"
             }
         }
     }
@@ -186,7 +186,7 @@ mod tests {
         assert!(problems[1].contains("nft_ct"), "{problems:?}");
         let limitations = monitor.limitations();
         assert!(
-            limitations.len() == 1 && limitations[0].ends_with("all others work"),
+            limitations.len() == 1 && limitations[0].ends_with("unencrypted traffic works"),
             "{limitations:?}"
         );
         kernel.set_missing_features(&[]);

@@ -27,8 +27,9 @@ use super::{
     DnatFlows, Kernel, KernelError, KernelEvent, StaleFlows, conntrack, nft, nft_watch, sysctl, watch,
 };
 use crate::network::dns::{RESOLV_CONF, engine_resolver};
-use crate::network::firewall::{self, AllowRules, FirewallStatus, Firewalld, PassCache, PassInputs};
+use crate::network::firewall::{self, AllowRules, FirewallStatus, Firewalld, Gate, PassCache, PassInputs};
 use crate::network::host::proxy_user::ProxyUser;
+use crate::network::model::nft::NftChange;
 use crate::network::model::sysctls::{sysctls, sysctls6};
 use crate::network::model::{
     ConntrackTimeout, ConntrackZones, HostNetwork, NetworkOp, ObservedNetworkState, TunnelKind,
@@ -56,6 +57,7 @@ pub struct LinuxKernel {
     /// The host's resolver configuration.
     resolv_conf: PathBuf,
     firewalld: Firewalld,
+    gate: Gate,
     firewall_cache: PassCache,
     /// Support for conntrack timeout policies, probed once.
     conntrack_timeout: tokio::sync::OnceCell<ConntrackTimeout>,
@@ -87,6 +89,7 @@ impl LinuxKernel {
             userspace,
             resolv_conf: RESOLV_CONF.into(),
             firewalld: Firewalld::default(),
+            gate: Gate::default(),
             firewall_cache: PassCache::default(),
             conntrack_timeout: tokio::sync::OnceCell::new(),
             conntrack_zones: tokio::sync::OnceCell::new(),
@@ -302,7 +305,7 @@ impl Kernel for LinuxKernel {
     async fn sync_firewall(&self, allow_rules: Option<&AllowRules>) -> FirewallStatus {
         let bridging = sysctl::bridging().unwrap_or_default();
         let inputs = PassInputs::new(allow_rules, bridging, nft_watch::generation());
-        let pass = firewall::repair(allow_rules, bridging, &self.firewalld);
+        let pass = firewall::repair(allow_rules, bridging, &self.firewalld, &self.gate);
         self.firewall_cache.get_or_run(inputs, pass).await
     }
 
@@ -341,6 +344,10 @@ impl Kernel for LinuxKernel {
     }
 
     async fn apply_rulesets(&self, ops: &[NetworkOp]) -> Result<(), KernelError> {
+        let adds_table = |op: &NetworkOp| matches!(op, NetworkOp::Ruleset(_, changes) if changes.contains(&NftChange::AddTable));
+        if ops.iter().any(adds_table) {
+            self.gate.restore().await;
+        }
         nft::apply(ops, &self.nft_pids).await
     }
 

@@ -45,9 +45,7 @@ enum WireguardError {
         owner: String,
     },
     /// Neither kernel nor userspace WireGuard is available.
-    #[error(
-        "this kernel has neither wireguard nor {TUN} (tun): traffic on encrypted networks cannot leave this node"
-    )]
+    #[error("this kernel has neither wireguard nor {TUN} (tun): encrypted traffic cannot leave this node")]
     Unsupported,
 }
 
@@ -79,7 +77,7 @@ impl LinuxKernel {
         let drift = drift.filter(|_| config == before);
         let problem = result.as_ref().err();
         WireguardOutcome {
-            problem: problem.map(|error| format!("encrypted networks: {}", error_chain(error))),
+            problem: problem.map(|error| format!("encryption: {}", error_chain(error))),
             backend: result.ok().flatten(),
             repaired: drift.map(|part| format!("{part} {WIREGUARD_DEVICE}")),
         }

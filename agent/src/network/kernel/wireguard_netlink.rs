@@ -145,17 +145,20 @@ fn batches(change: &WireguardChange) -> Vec<Vec<WireguardAttribute>> {
         .collect()
 }
 
-/// Encodes a peer to add or update. Its only allowed IP is its own address.
+/// Encodes a peer to add or update.
 fn encode_peer(key: WireGuardKey, peer: &PeerConfig) -> WireguardPeer {
+    let allowed = peer.allowed_ips().map(|address| {
+        WireguardAllowedIp(vec![
+            WireguardAllowedIpAttr::Family(WireguardAddressFamily::Ipv4),
+            WireguardAllowedIpAttr::IpAddr(IpAddr::V4(address)),
+            WireguardAllowedIpAttr::Cidr(32),
+        ])
+    });
     WireguardPeer(vec![
         WireguardPeerAttribute::PublicKey(*key.as_bytes()),
         WireguardPeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps),
         WireguardPeerAttribute::Endpoint(SocketAddr::V4(peer.endpoint)),
-        WireguardPeerAttribute::AllowedIps(vec![WireguardAllowedIp(vec![
-            WireguardAllowedIpAttr::Family(WireguardAddressFamily::Ipv4),
-            WireguardAllowedIpAttr::IpAddr(IpAddr::V4(peer.address)),
-            WireguardAllowedIpAttr::Cidr(32),
-        ])]),
+        WireguardPeerAttribute::AllowedIps(allowed.collect()),
     ])
 }
 

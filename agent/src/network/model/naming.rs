@@ -19,6 +19,8 @@ pub const ENCRYPTED_DEVICE: &str = "shlvxe";
 pub const WIREGUARD_DEVICE: &str = "shlwg";
 /// Name of the nftables table, in both the `ip` and `ip6` families.
 pub const TABLE: &str = "shoal";
+/// Name of the table that applies the host's input rules to published ports.
+pub const GATE_TABLE: &str = "shoal-gate";
 /// Name of the `ct timeout` object that expires closed connections to tasks quickly.
 pub const CT_TIMEOUT_NAME: &str = "brief";
 /// Port of the DNS server on each gateway. It is outside the kernel's ephemeral port range.

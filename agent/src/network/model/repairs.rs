@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::NetworkOp;
-use super::naming::TABLE;
+use super::naming::{TABLE, WIREGUARD_DEVICE};
 use super::nft::NftChange;
 
 /// Age after which a repair is pruned. Pruning happens when the next repair is recorded.
@@ -129,6 +129,8 @@ fn restored_object(op: &NetworkOp) -> Option<(&'static str, String)> {
         NetworkOp::AddForwarding(_, _, host) => ("FDB entry for", host.to_string()),
         NetworkOp::AddRoute(route) => ("route", route.destination.to_string()),
         NetworkOp::AddRule(rule) => ("routing rule", rule.preference.to_string()),
+        // The agent replaces the userspace WireGuard device itself, and then sets this again.
+        NetworkOp::SetSysctl(path, _) if path.contains(WIREGUARD_DEVICE) => return None,
         NetworkOp::SetSysctl(path, _) => ("sysctl", path.clone()),
         NetworkOp::SetPort(port, _) => ("mode of bridge port", port.clone()),
         NetworkOp::AddProxy(proxy) => ("NDP proxy", proxy.address.to_string()),

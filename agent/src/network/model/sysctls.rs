@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::naming::WIREGUARD_DEVICE;
 use super::{Bridging, HostNetwork, TunnelKind};
 
 /// The sysctl that enables IPv4 forwarding on the host.
@@ -26,6 +27,10 @@ pub fn sysctls(local: &HostNetwork, tunnel_kinds: &[TunnelKind]) -> BTreeMap<Str
         // another device.
         wanted.push((format!("net/ipv4/conf/{device}/rp_filter"), "2"));
         wanted.push((format!("net/ipv4/conf/{device}/route_localnet"), "1"));
+    }
+    if local.wireguard.is_some() {
+        // The shared tunnel's packets arrive there from the peers' host addresses.
+        wanted.push((format!("net/ipv4/conf/{WIREGUARD_DEVICE}/rp_filter"), "2"));
     }
     for bridge in local.bridges.keys() {
         // The node answers ARP for remote tasks, and for isolated ports on the same bridge.

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, StackId, TaskId};
+use shoal_proto::net::encryption::EncryptedPairs;
 pub use shoal_proto::net::view::{
     Endpoint, EndpointState, ExternalAccess, Isolation, Overlay, Peer, Preview, TrafficEncryption, View,
     ViewNetwork, ViewService,
@@ -45,6 +46,31 @@ pub fn balanced_addresses(view: &View, endpoint: &Endpoint) -> impl Iterator<Ite
 pub fn has_encrypted_network(view: &View) -> bool {
     let mut networks = view.networks.values();
     networks.any(|network| network.encryption == TrafficEncryption::Encrypted)
+}
+
+/// Returns whether this node sends all its overlay traffic for `peer` through WireGuard.
+pub fn encrypts_to(view: &View, peer: &Peer) -> bool {
+    is_paired(view, view.overlay.encryption, peer)
+}
+
+/// Returns whether it does so, or is about to.
+pub fn may_encrypt_to(view: &View, peer: &Peer) -> bool {
+    is_paired(
+        view,
+        view.overlay.encryption.max(view.overlay.pending_encryption),
+        peer,
+    )
+}
+
+/// Returns whether this node and `peer` are one of `pairs`.
+pub fn is_paired(view: &View, pairs: Option<EncryptedPairs>, peer: &Peer) -> bool {
+    let local = pairs.zip(view.local_peer());
+    local.is_some_and(|(pairs, local)| pairs.include(local.host, peer.host))
+}
+
+/// Returns whether this node needs WireGuard: for a network, for a peer, or to prove the path to one.
+pub fn uses_wireguard(view: &View) -> bool {
+    has_encrypted_network(view) || view.remote_peers().any(|peer| may_encrypt_to(view, peer))
 }
 
 /// Returns the tunnel for a network's packets. An unknown network uses the encrypted tunnel, so that its

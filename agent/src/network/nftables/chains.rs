@@ -10,7 +10,7 @@
 //! | output | `answer` | drops ICMP redirects, and resets connections to lost tasks |
 //! | forward | `pass` | clamps the TCP MSS, and resets connections to lost tasks |
 //! | postrouting (NAT) | `leave` | masquerading |
-//! | postrouting | `seal` | drops cleartext traffic of encrypted networks |
+//! | postrouting | `seal` | drops cleartext traffic of encrypted networks, and cluster traffic that has lost its route |
 //!
 //! In chain and set names, `sealed` means encrypted. `shl*` matches all of Shoal's devices.
 //!
@@ -95,6 +95,7 @@ pub(super) fn static_chains(view: &View, addressing: FamilyAddressing) -> BTreeM
         ("seal", postrouting, encryption_guard(view, addressing)),
         ("from-sealed", None, from_encrypted()),
         ("to-sealed", None, to_encrypted()),
+        ("stray", None, drop_strays(family)),
     ];
     BTreeMap::from(chains.map(|(name, hook, rules)| (name.to_owned(), NftChain::new(hook, rules))))
 }
@@ -324,6 +325,17 @@ fn encryption_guard(view: &View, addressing: FamilyAddressing) -> Vec<String> {
             "udp dport {ENCRYPTED_PORT} {ip} daddr {} oifname != \"{WIREGUARD_DEVICE}\" drop",
             addressing.block(view.overlay.subnet)
         ),
+        "oifname != \"shl*\" oifname != \"lo\" goto stray".to_owned(),
+    ]
+}
+
+/// Rules for packets that leave the host. Those of an open connection to a task would follow the default route, in clear
+/// text, once the task's own route is gone. All other traffic from the cluster's subnets is masqueraded by now.
+fn drop_strays(family: IpFamily) -> Vec<String> {
+    let ip = family.nft_keyword();
+    vec![
+        format!("{ip} saddr @subnets drop"),
+        format!("{ip} daddr @subnets ct status dnat drop"),
     ]
 }
 

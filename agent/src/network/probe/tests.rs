@@ -20,6 +20,8 @@ fn peer(n: u8) -> PeerAddresses {
         host: Ipv4Addr::new(127, 0, n, 1),
         overlay: Ipv4Addr::new(127, 0, n, 2),
         encrypted: None,
+        is_encrypted: false,
+        needs_proof: false,
     }
 }
 
@@ -62,6 +64,7 @@ async fn detects_a_broken_tunnel() {
     let peers = ProbeTargets {
         nodes: [(id(9), peer(9))].into(),
         tunnel_mtu: 1_450,
+        pending_encryption: None,
     };
     let probes = Probes::default();
     probes.set_peers(peers);
@@ -111,6 +114,7 @@ async fn replies_only_to_peers() {
     probes.set_peers(ProbeTargets {
         nodes: [(id(7), peer(7))].into(),
         tunnel_mtu: 0,
+        pending_encryption: None,
     });
     let mut replied = false;
     for _ in 0..50 {
@@ -144,6 +148,7 @@ fn probes_each_peer_once_across_rounds() {
     let peers = ProbeTargets {
         nodes: (1..=peer_count).map(|n| (id(n), peer(1))).collect(),
         tunnel_mtu: 0,
+        pending_encryption: None,
     };
     let mut probed: Vec<NodeId> = (0..3)
         .flat_map(|round| {

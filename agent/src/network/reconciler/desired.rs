@@ -74,6 +74,7 @@ pub fn desired(view: &View, local: &HostNetwork) -> DesiredNetworkState {
     let ruleset = ruleset
         .with_resolver(local.resolver)
         .with_proxy(view, local.proxy_uid)
+        .with_encrypted_peers(view, local)
         .with_zones(local.conntrack_zones)
         .with_conntrack_timeout(local.conntrack_timeout);
     let mut desired = DesiredNetworkState {
@@ -149,6 +150,7 @@ impl DesiredNetworkState {
         self.proxies = proxies(view, addressing, local);
         let ruleset = ruleset::build(view, addressing)
             .with_proxy(view, local.proxy_uid)
+            .with_encrypted_peers(view, local)
             .with_zones(local.conntrack_zones)
             .with_conntrack_timeout(local.conntrack_timeout);
         self.rulesets.insert(addressing.family(), ruleset);
@@ -191,7 +193,8 @@ fn proxies(view: &View, addressing: FamilyAddressing, local: &HostNetwork) -> BT
     proxies.collect()
 }
 
-/// Returns the unencrypted VXLAN tunnel, with a static neighbour and FDB entry for each peer.
+/// Returns the shared VXLAN tunnel, with a static neighbour and FDB entry for each peer. If the two nodes encrypt their
+/// traffic, the FDB entry leads into WireGuard, whether or not that is up.
 fn plain_tunnel(
     view: &View,
     this_node: &Peer,
@@ -199,6 +202,10 @@ fn plain_tunnel(
     local: &HostNetwork,
 ) -> TunnelState<VxlanDevice> {
     let peers = || view::overlay_peers(view);
+    let remote = |peer: &Peer| match view::encrypts_to(view, peer) {
+        true => peer.number.wireguard_address_in(view.overlay.subnet),
+        false => Some(peer.host),
+    };
     let length = view.overlay.subnet.prefix();
     TunnelState {
         device: Some(VxlanDevice {
@@ -220,7 +227,7 @@ fn plain_tunnel(
             .map(|(_, peer, ip)| (ip.into(), peer.number.mac()))
             .collect(),
         forwarding: peers()
-            .map(|(_, peer, _)| (peer.number.mac(), peer.host))
+            .filter_map(|(_, peer, _)| Some((peer.number.mac(), remote(peer)?)))
             .collect(),
     }
 }

@@ -4,17 +4,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::channel::send_if_changed;
-use crate::network::firewall::{AllowRules, FirewallStatus};
+use crate::network::firewall::{AllowRules, FirewallStatus, InputPolicies};
 use crate::network::kernel::Kernel;
 use crate::network::model::view::View;
 use crate::network::probe::Probes;
 
 /// Interval between two checks of the firewalls.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of requests that one check serves.
+const REQUESTS_MAX: usize = 16;
 
 /// The desired state of the host firewalls.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -34,7 +36,23 @@ enum DesiredFirewall {
 pub struct FirewallReconciler {
     desired_tx: watch::Sender<DesiredFirewall>,
     status: watch::Receiver<FirewallStatus>,
+    reader: FirewallReader,
     _task: AbortOnDropHandle<()>,
+}
+
+type PolicyRequest = oneshot::Sender<Option<Arc<InputPolicies>>>;
+
+/// Requests the host's input rules from the background task. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct FirewallReader(mpsc::Sender<PolicyRequest>);
+
+impl FirewallReader {
+    /// Returns the rules as they are now, once they apply to the published ports. `None` if they cannot be read.
+    pub async fn policies(&self) -> Option<Arc<InputPolicies>> {
+        let (request, response) = oneshot::channel();
+        self.0.send(request).await.ok()?;
+        response.await.ok()?
+    }
 }
 
 impl FirewallReconciler {
@@ -43,10 +61,12 @@ impl FirewallReconciler {
     pub fn start(kernel: Arc<dyn Kernel>, probes: Probes) -> Self {
         let (desired_tx, desired_rx) = watch::channel(DesiredFirewall::default());
         let (status_tx, status) = watch::channel(FirewallStatus::default());
-        let task = tokio::spawn(run(kernel, probes, desired_rx, status_tx));
+        let (reader, requests) = mpsc::channel(REQUESTS_MAX);
+        let task = tokio::spawn(run(kernel, probes, desired_rx, status_tx, requests));
         Self {
             desired_tx,
             status,
+            reader: FirewallReader(reader),
             _task: AbortOnDropHandle::new(task),
         }
     }
@@ -62,6 +82,10 @@ impl FirewallReconciler {
         send_if_changed(&self.desired_tx, DesiredFirewall::Clear);
     }
 
+    pub fn reader(&self) -> FirewallReader {
+        self.reader.clone()
+    }
+
     pub fn status(&self) -> watch::Receiver<FirewallStatus> {
         self.status.clone()
     }
@@ -73,7 +97,9 @@ async fn run(
     probes: Probes,
     mut desired_rx: watch::Receiver<DesiredFirewall>,
     status_tx: watch::Sender<FirewallStatus>,
+    mut requests: mpsc::Receiver<PolicyRequest>,
 ) {
+    let mut waiting = Vec::<PolicyRequest>::new();
     loop {
         let desired = desired_rx.borrow_and_update().clone();
         if desired != DesiredFirewall::Unknown {
@@ -91,12 +117,19 @@ async fn run(
                 let blocking = kernel.blocking_rules(allow_rules, &failing_hosts).await;
                 status.problems.extend(blocking);
             }
+            status.is_checked = allow_rules.is_some();
             publish(&status_tx, status);
         }
+        for request in waiting.drain(..) {
+            // The requester may have given up.
+            request.send(status_tx.borrow().policies.clone()).ok();
+        }
 
-        // The inner error means that the handle was dropped.
-        if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, desired_rx.changed()).await {
-            return;
+        tokio::select! {
+            // An error means that the handle was dropped.
+            changed = desired_rx.changed() => if changed.is_err() { return },
+            1.. = requests.recv_many(&mut waiting, REQUESTS_MAX) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }

@@ -1,10 +1,11 @@
-//! WireGuard reconciler. While the view (the cluster's network state, as the managers send it) contains an encrypted
-//! network, it generates and rotates the node's key and keeps the device and its peers configured. It polls every
+//! WireGuard reconciler. While the view (the cluster's network state, as the managers send it) calls for
+//! encryption, it generates and rotates the node's key and keeps the device and its peers configured. It polls every
 //! second, because WireGuard sends no change notifications.
 //!
 //! A new key is first reported to the managers. The device switches to it only when it comes back in the view, which
 //! is also when the peers learn it.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddrV4;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -122,7 +123,7 @@ impl WireguardLoop {
     async fn reconcile(&mut self, target: &WireguardTarget) -> Option<WireguardStatus> {
         let config = match target {
             WireguardTarget::Nothing => return None,
-            WireguardTarget::View(view) if view::has_encrypted_network(view) => self.config(view),
+            WireguardTarget::View(view) if view::uses_wireguard(view) => self.config(view),
             WireguardTarget::View(_) | WireguardTarget::Clear => return Some(self.tear_down().await),
         };
         let outcome = match config {
@@ -172,17 +173,27 @@ impl WireguardLoop {
     fn config(&mut self, view: &View) -> Result<WireguardConfig, String> {
         let local = view
             .local_peer()
-            .ok_or("encrypted networks: this node has not been assigned a node number yet")?;
+            .ok_or("encryption: this node has not been assigned a node number yet")?;
         let subnet = view.overlay.subnet;
         let address = local.number.wireguard_address_in(subnet).ok_or_else(|| {
-            format!("encrypted networks: overlay subnet {subnet} is too small, it must be a /{ENCRYPTED_PREFIX_MAX} or larger")
+            format!("encryption: overlay subnet {subnet} is too small, it must be a /{ENCRYPTED_PREFIX_MAX} or larger")
         })?;
         let key_in_view = local.key;
         let keys = self.keys(key_in_view);
-        let keys = keys.map_err(|error| format!("encrypted networks: {}", error_chain(&error)))?;
-        let peers = view::encrypted_peers(view).filter_map(|(_, peer, address)| {
+        let keys = keys.map_err(|error| format!("encryption: {}", error_chain(&error)))?;
+        // An address belongs to one peer. A host that has joined again shares it with its former node, whose id is lower.
+        let owners = BTreeMap::from_iter(view::encrypted_peers(view).map(|(id, peer, _)| (peer.host, id)));
+        let peers = view::encrypted_peers(view).filter_map(|(id, peer, address)| {
             let endpoint = SocketAddrV4::new(peer.host, WIREGUARD_PORT);
-            Some((peer.key?, PeerConfig { endpoint, address }))
+            let host = Some(peer.host).filter(|host| view::may_encrypt_to(view, peer) && owners[host] == id);
+            Some((
+                peer.key?,
+                PeerConfig {
+                    endpoint,
+                    address,
+                    host,
+                },
+            ))
         });
         Ok(WireguardConfig {
             key: keys.active(key_in_view),
@@ -217,12 +228,12 @@ impl WireguardLoop {
             tracing::warn!("{problem}");
         }
         if status.key.is_some() && status.key != previous.key {
-            tracing::info!("encrypted networks: using a new WireGuard key");
+            tracing::info!("encryption: using a new WireGuard key");
         }
         if status.backend != previous.backend
             && let Some(backend) = status.backend
         {
-            tracing::info!(?backend, "encrypted networks: WireGuard backend selected");
+            tracing::info!(?backend, "encryption: WireGuard backend selected");
         }
     }
 }

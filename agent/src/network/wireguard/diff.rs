@@ -1,7 +1,7 @@
 //! Computes the difference between the desired and the observed WireGuard configuration. Correct peers are
 //! left alone, because reconfiguring a peer ends its session.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
@@ -56,7 +56,8 @@ pub fn change(
         let endpoint = SocketAddr::V4(peer.endpoint);
         let endpoint_matches = previous.is_some_and(|previous| previous.endpoint == peer.endpoint)
             || observed_peer.endpoint == Some(endpoint);
-        endpoint_matches && observed_peer.allowed == [IpNet::from(IpAddr::V4(peer.address))]
+        let allowed = BTreeSet::from_iter(peer.allowed_ips().map(|address| IpNet::from(IpAddr::V4(address))));
+        endpoint_matches && allowed == observed_peer.allowed.iter().copied().collect()
     };
     let put = config.peers.iter().filter(|(key, peer)| !is_current(key, peer));
     let removed = observed
@@ -91,6 +92,7 @@ pub(in crate::network) mod tests {
         let peer = |n: u8| PeerConfig {
             endpoint: SocketAddrV4::new([192, 0, 2, n].into(), 4_787),
             address: [10, 255, 128, n].into(),
+            host: None,
         };
         WireguardConfig {
             key: PrivateKey::from_bytes([9; 32]),

@@ -83,7 +83,10 @@ fn encode_set(change: &WireguardChange) -> Zeroizing<String> {
         lines.push(format!("public_key={}", HEXLOWER.encode(key.as_bytes())));
         lines.push(format!("endpoint={}", peer.endpoint));
         lines.push("replace_allowed_ips=true".to_owned());
-        lines.push(format!("allowed_ip={}/32", peer.address));
+        lines.extend(
+            peer.allowed_ips()
+                .map(|address| format!("allowed_ip={address}/32")),
+        );
     }
     let rest: String = lines.iter().flat_map(|line| [line.as_str(), "\n"]).collect();
     let Some(key) = &change.key else {

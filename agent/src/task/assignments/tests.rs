@@ -5,7 +5,7 @@
 //! any index.
 
 use shoal_proto::id::{ClusterId, NodeId};
-use shoal_proto::net::overlay::{OVERLAY_PORT, OVERLAY_VNI, OverlayNumber};
+use shoal_proto::net::overlay::OverlayNumber;
 use shoal_proto::net::view::{Overlay, Peer, View, ViewChange};
 use shoal_proto::object::task::DesiredState;
 
@@ -93,12 +93,7 @@ fn applies_complete_and_incremental_network_view_updates() {
         host: [192, 0, 2, 1].into(),
         name: format!("n{number}"),
     };
-    let overlay = Overlay {
-        subnet: "10.255.0.0/16".parse().unwrap(),
-        vni: OVERLAY_VNI,
-        port: OVERLAY_PORT,
-        prefix: None,
-    };
+    let overlay = Overlay::new("10.255.0.0/16".parse().unwrap());
     // A complete update sets the view, the node's picture of the cluster network, with the peers 1 and 2.
     let mut view = View::new(node(1), overlay);
     view.peers

@@ -153,7 +153,7 @@ fn reports_a_port_conflict_and_recovers() {
     });
     let problem = problem.expect("the port conflict is reported");
     assert!(
-        problem.starts_with("encrypted networks: WireGuard's UDP port 4787 is in use by"),
+        problem.starts_with("encryption: WireGuard's UDP port 4787 is in use by"),
         "{problem}"
     );
     drop(conflicting_socket);

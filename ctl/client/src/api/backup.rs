@@ -10,12 +10,14 @@ impl ClusterClient {
     /// Raises the cluster to the newest compatibility level.
     ///
     /// Fails if a manager runs an older version or is unreachable.
-    pub async fn finish_upgrade(&mut self) -> anyhow::Result<()> {
+    pub async fn finish_upgrade(&mut self) -> anyhow::Result<Vec<String>> {
         let request = wire::FinishUpgradeRequest {
             request_id: request_id(),
         };
-        self.call(request, async |c, r| c.finish_upgrade(r).await).await?;
-        Ok(())
+        Ok(self
+            .call(request, async |c, r| c.finish_upgrade(r).await)
+            .await?
+            .warnings)
     }
 
     /// Streams an unencrypted backup. Each item is a chunk and the backup's total size in bytes.

@@ -15,6 +15,8 @@ pub struct NetworkDiagnosis {
     pub nodes: Vec<NodeNetworkStatus>,
     /// Descriptions of the problems found.
     pub findings: Vec<String>,
+    /// The published ports that a firewall blocks, or that are open past one.
+    pub notes: Vec<String>,
     /// The latest Raft index of the cluster state.
     pub index: u64,
 }
@@ -71,6 +73,7 @@ impl ClusterClient {
         Ok(NetworkDiagnosis {
             nodes: nodes.collect::<anyhow::Result<_>>()?,
             findings: response.findings,
+            notes: response.notes,
             index: response.index,
         })
     }

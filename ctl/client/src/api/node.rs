@@ -99,6 +99,7 @@ impl ClusterClient {
             warnings: response.warnings,
             spare: response.spare.map(super::simulate::spare),
             autolock: response.autolock,
+            encryption_wait: Some(response.encryption_wait).filter(|cause| !cause.is_empty()),
             ca: super::keys::ca_status(response.ca),
             level: response.level,
             paused: response.paused,
@@ -131,9 +132,26 @@ impl ClusterClient {
             ingress_subnet: ingress_subnet
                 .map(|subnet| subnet.to_string())
                 .unwrap_or_default(),
+            keep_open: String::new(),
         };
         self.call(request, async |c, r| c.update_cluster(r).await).await?;
         Ok(())
+    }
+
+    /// Exempts those of `ports` from the hosts' firewalls that these would close. Returns a warning for each.
+    pub async fn keep_ports_open(&mut self, ports: String) -> anyhow::Result<Vec<String>> {
+        let status = self.status().await?;
+        let request = wire::UpdateClusterRequest {
+            request_id: request_id(),
+            spec: Some((&status.spec).into()),
+            version: status.version,
+            ingress_subnet: String::new(),
+            keep_open: ports,
+        };
+        Ok(self
+            .call(request, async |c, r| c.update_cluster(r).await)
+            .await?
+            .warnings)
     }
 
     /// Makes the nodes remove the containers of tasks that were lost from the cluster state in a recovery.

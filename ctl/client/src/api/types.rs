@@ -45,6 +45,8 @@ pub struct ClusterStatus {
     pub spare: Option<super::simulate::SpareCapacity>,
     /// Whether managers need the unlock key to start.
     pub autolock: bool,
+    /// Why some traffic between nodes is still in clear text, against the setting.
+    pub encryption_wait: Option<String>,
     /// The root CA and its rotation status.
     pub ca: super::CaStatus,
     /// The cluster's compatibility level.

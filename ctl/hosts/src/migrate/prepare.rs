@@ -8,6 +8,7 @@ use shoal_docker_api::stack_of;
 use shoal_proto::level;
 use shoal_proto::object::registry::registry_of;
 use shoal_proto::object::stack::ContentSpec;
+use shoal_proto::spec::docker_api::{DockerApi, has_read_only_socket};
 
 use super::group::{SharedObjects, Workload, WorkloadKind};
 use super::images::Credentials;
@@ -97,7 +98,8 @@ pub(super) async fn rehearse(
     for network in &mut workload.spec.networks {
         (network.subnet, network.gateway) = Default::default();
     }
-    submit(cluster, &workload, credentials, true).await
+    // The warnings of a dry run are about the origin's ports, networks and volumes.
+    submit(cluster, &workload, credentials, true).await.map(drop)
 }
 
 /// Creates a workload's services, unless an interrupted run has done that.
@@ -115,15 +117,38 @@ pub(super) async fn deploy(
     {
         return Ok(());
     }
-    submit(cluster, workload, credentials, false).await
+    // The Engine's ports were open past the host's firewall.
+    let ports = Vec::from_iter(workload.spec.services.iter().flat_map(super::group::ports));
+    let (mut warnings, mut workload) = (Vec::new(), workload.clone());
+    if cluster.level().await? >= level::FIFTH {
+        if !ports.is_empty() {
+            warnings = cluster.keep_ports_open(ports.join(",")).await?;
+        }
+        // The Engine let them write through a read-only mount of its socket.
+        let templates = workload
+            .spec
+            .services
+            .iter_mut()
+            .map(|service| &mut service.template);
+        for template in templates.filter(|template| has_read_only_socket(&template.container.mounts)) {
+            template.docker_api.get_or_insert(DockerApi::Unlimited);
+        }
+    }
+    let more = submit(cluster, &workload, credentials, false).await?;
+    warnings.extend(Vec::from_iter(
+        more.into_iter().filter(|warning| !warnings.contains(warning)),
+    ));
+    warnings.iter().for_each(|warning| super::warn(warning));
+    Ok(())
 }
 
+/// Returns the managers' warnings.
 async fn submit(
     cluster: &mut ClusterClient,
     workload: &Workload,
     credentials: &Credentials,
     dry_run: bool,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Vec<String>> {
     let registries: BTreeSet<_> = workload
         .spec
         .services
@@ -144,7 +169,7 @@ async fn submit(
         return cluster
             .create_pinned_service(service, credentials.pop(), volume_pins.pop(), dry_run)
             .await
-            .map(drop);
+            .map(|_| Vec::new());
     }
     let deployed = cluster
         .deploy_stack(
@@ -157,12 +182,6 @@ async fn submit(
             },
         )
         .await?;
-    // The warnings of a dry run are about the origin's ports, networks and volumes.
-    deployed
-        .warnings
-        .iter()
-        .filter(|_| !dry_run)
-        .for_each(|warning| super::warn(warning));
     for change in deployed.changes {
         ensure!(
             change.pending_reasons.is_empty(),
@@ -171,5 +190,5 @@ async fn submit(
             change.pending_reasons.join("; ")
         );
     }
-    Ok(())
+    Ok(deployed.warnings)
 }

@@ -60,6 +60,10 @@ pub struct HostMembership {
 }
 
 impl HostFacts {
+    pub(super) fn has_address(&self, address: std::net::IpAddr) -> bool {
+        self.addresses.iter().any(|own| own.network.addr() == address)
+    }
+
     /// Ignores other lines, such as those of login scripts.
     pub(super) fn parse(output: &str) -> Self {
         let all = |key: &'static str| {

@@ -1,18 +1,19 @@
-//! Checks that the hosts can reach the managers' port, and opens it where ufw or firewalld blocks it. The agents open the
+//! Checks that the hosts can reach the managers' port, and opens it to them where ufw or firewalld blocks it. The agents open the
 //! other ports themselves.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use anyhow::anyhow;
 use shoal_identity::DEFAULT_PORT;
 use shoal_proto::object::node::NodeRole;
 
-use super::plan::PlannedHost;
+use super::host::Host;
+use super::plan::{PlanOptions, PlannedHost};
 use super::survey::{Problems, for_all};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Firewall {
+pub(super) enum Firewall {
     Ufw,
     Firewalld,
 }
@@ -24,24 +25,72 @@ impl Firewall {
             Self::Firewalld => "firewalld",
         }
     }
+}
 
-    pub fn open_command(self) -> String {
-        match self {
-            Self::Ufw => format!("ufw allow {DEFAULT_PORT}/tcp"),
+/// The rules that open the managers' port in one host's firewall.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Opening {
+    pub(super) firewall: Firewall,
+    /// The hosts that may connect, or `None` for everyone.
+    sources: Option<BTreeSet<IpAddr>>,
+}
+
+impl Opening {
+    /// Returns the shell command that adds the rules, also for later boots.
+    pub fn command(&self) -> String {
+        let rule = |source: Option<&IpAddr>| match (self.firewall, source) {
+            (Firewall::Ufw, None) => format!("ufw allow {DEFAULT_PORT}/tcp"),
+            (Firewall::Ufw, Some(source)) => {
+                format!("ufw allow from {source} to any port {DEFAULT_PORT} proto tcp")
+            }
+            (Firewall::Firewalld, None) => format!("--add-port={DEFAULT_PORT}/tcp"),
+            (Firewall::Firewalld, Some(source)) => format!(
+                "--add-rich-rule='rule family=ipv{} source address={source} port port={DEFAULT_PORT} protocol=tcp accept'",
+                if source.is_ipv4() { 4 } else { 6 }
+            ),
+        };
+        let rules = match &self.sources {
+            Some(sources) => sources.iter().map(Some).map(rule).collect(),
+            None => vec![rule(None)],
+        };
+        match self.firewall {
+            Firewall::Ufw => rules.join(" && "),
             // Without a reload, which would discard the settings of other programs.
-            Self::Firewalld => format!(
-                "firewall-cmd --add-port={DEFAULT_PORT}/tcp && firewall-cmd --permanent --add-port={DEFAULT_PORT}/tcp"
+            Firewall::Firewalld => format!(
+                "firewall-cmd {0} && firewall-cmd --permanent {0}",
+                rules.join(" ")
             ),
         }
     }
 }
 
+/// Returns those of `managers` that one of `hosts` cannot reach, and that are none of these hosts.
+pub async fn blocked_managers(hosts: &[Host<'_>], managers: &[IpAddr]) -> BTreeSet<IpAddr> {
+    let mut others = managers.to_vec();
+    others.retain(|address| !hosts.iter().any(|host| host.facts.has_address(*address)));
+    // The plan repeats the check, and reports its errors.
+    let results = for_all(hosts, async |host| {
+        host.blocked_managers(&others).await.unwrap_or_default()
+    })
+    .await;
+    results.into_iter().flatten().collect()
+}
+
 /// Plans to open the port on each named manager that has a firewall and is blocked. Any other blocked one is a problem.
-pub(super) async fn plan(hosts: &mut [PlannedHost<'_>], managers: &[IpAddr], problems: &mut Problems) {
+pub(super) async fn plan(hosts: &mut [PlannedHost<'_>], options: &PlanOptions<'_>, problems: &mut Problems) {
+    let managers = &options.manager_addresses;
+    let named = hosts.iter().filter_map(|planned| match planned.plan.join {
+        Some(join) => Some(join.ip),
+        None => planned.host.cluster_address(options.address_rule).ok(),
+    });
+    let mut cluster = BTreeSet::from_iter(named);
+    cluster.extend(options.node_addresses.iter().chain(managers));
     for (address, source) in find_blocked(hosts, managers, problems).await {
         match hosts.iter_mut().find(|planned| planned.has_address(address)) {
-            Some(PlannedHost { host, plan }) if host.facts.firewall.is_some() => {
-                plan.opens = host.facts.firewall
+            Some(PlannedHost { host, plan }) if let Some(firewall) = host.facts.firewall => {
+                let sources = cluster.iter().copied().filter(|source| *source != address);
+                let sources = (!options.has_direct_clients).then(|| sources.collect());
+                plan.opens = Some(Opening { firewall, sources });
             }
             Some(_) => report(
                 problems,
@@ -65,13 +114,13 @@ pub async fn open_ports(hosts: &[PlannedHost<'_>], managers: &[IpAddr]) -> anyho
     let opening = Vec::from_iter(
         hosts
             .iter()
-            .filter_map(|planned| Some((&planned.host, planned.plan.opens?))),
+            .filter_map(|planned| Some((&planned.host, planned.plan.opens.as_ref()?))),
     );
     if opening.is_empty() {
         return Ok(());
     }
-    for (host, firewall) in opening {
-        problems.keep(&host.label, host.open_port(firewall).await);
+    for (host, rules) in opening {
+        problems.keep(&host.label, host.open_port(rules).await);
     }
     for (address, source) in find_blocked(hosts, managers, &mut problems).await {
         report(

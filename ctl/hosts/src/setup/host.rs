@@ -12,7 +12,7 @@ use shoal_text::values::format_bytes;
 use super::address::{self, AddressRule, ClusterAddress};
 use super::bundle::{CHECK_HOST, INSTALL_ENGINE};
 use super::facts::{self, HostFacts, HostMembership};
-use super::firewall::Firewall;
+use super::firewall::Opening;
 use super::package::{Package, PackageFormat};
 use super::progress::HostProgress;
 use crate::remote_shell::RemoteShell;
@@ -130,9 +130,12 @@ impl<'p> Host<'p> {
     }
 
     /// Opens the managers' port in the host's firewall, also for later boots.
-    pub(super) async fn open_port(&self, firewall: Firewall) -> anyhow::Result<()> {
-        self.step(&format!("opening {DEFAULT_PORT}/tcp in {}", firewall.name()));
-        self.report(self.shell.run_script(&firewall.open_command(), &[]).await)
+    pub(super) async fn open_port(&self, opening: &Opening) -> anyhow::Result<()> {
+        self.step(&format!(
+            "opening {DEFAULT_PORT}/tcp in {}",
+            opening.firewall.name()
+        ));
+        self.report(self.shell.run_script(&opening.command(), &[]).await)
     }
 
     /// Uploads and installs a package, and starts or restarts the daemons.

@@ -9,7 +9,7 @@ use shoal_terminal::render::table;
 
 use super::address::{self, AddressRule, ClusterAddress};
 use super::facts::HostFacts;
-use super::firewall::{self, Firewall};
+use super::firewall::{self, Opening};
 use super::host::Host;
 use super::package::{Package, PackageFormat, Packages};
 use super::survey::{Problems, for_all};
@@ -33,6 +33,10 @@ pub struct PlanOptions<'a> {
     pub address_rule: Option<&'a AddressRule>,
     /// The addresses of the cluster's current managers.
     pub manager_addresses: Vec<IpAddr>,
+    /// The addresses of its current nodes.
+    pub node_addresses: Vec<IpAddr>,
+    /// Whether workstations connect to the managers' port without SSH, from addresses that are not known.
+    pub has_direct_clients: bool,
 }
 
 /// What one host needs.
@@ -43,8 +47,8 @@ pub struct JoinPlan<'a> {
     pub package: Option<&'a Package>,
     /// The address to join with, or `None` if the host is a complete and running node.
     pub join: Option<ClusterAddress>,
-    /// The firewall in which to open the managers' port.
-    pub opens: Option<Firewall>,
+    /// The rules that open the managers' port in the host's firewall.
+    pub opens: Option<Opening>,
 }
 
 pub struct PlannedHost<'a> {
@@ -54,8 +58,7 @@ pub struct PlannedHost<'a> {
 
 impl PlannedHost<'_> {
     pub(super) fn has_address(&self, address: IpAddr) -> bool {
-        let mut own = self.host.facts.addresses.iter();
-        self.plan.join.is_some_and(|join| join.ip == address) || own.any(|own| own.network.addr() == address)
+        self.plan.join.is_some_and(|join| join.ip == address) || self.host.facts.has_address(address)
     }
 }
 
@@ -83,7 +86,7 @@ pub async fn plan_joins<'a>(
     {
         problems.keep(label, result);
     }
-    firewall::plan(&mut planned, &options.manager_addresses, problems).await;
+    firewall::plan(&mut planned, options, problems).await;
     planned
 }
 
@@ -171,7 +174,8 @@ pub fn render_plan(hosts: &[PlannedHost<'_>], creates: bool) -> String {
         .map(|(index, PlannedHost { host, plan })| {
             let mut steps = Vec::from_iter(
                 plan.opens
-                    .map(|firewall| format!("open {DEFAULT_PORT}/tcp in {}", firewall.name())),
+                    .as_ref()
+                    .map(|opening| format!("open {DEFAULT_PORT}/tcp in {}", opening.firewall.name())),
             );
             if plan.join.is_some() {
                 steps.extend(
@@ -248,6 +252,8 @@ mod tests {
             managers: ManagerChoice::None,
             address_rule: None,
             manager_addresses: Vec::new(),
+            node_addresses: Vec::new(),
+            has_direct_clients: false,
         };
         let plan = |facts: &str| {
             let facts = HostFacts::parse(&format!(

@@ -91,6 +91,8 @@ pub(super) async fn run(session: &Session, args: CreateArgs) -> anyhow::Result<E
         managers: ManagerChoice::UpTo(managers),
         address_rule,
         manager_addresses,
+        node_addresses: Vec::new(),
+        has_direct_clients: args.direct,
     };
     let planned = setup::plan_joins(surveyed, &options, &mut problems).await;
     problems.end_checks()?;

@@ -13,6 +13,7 @@ use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::cluster::{ClusterSpec, HEARTBEAT_PERIOD_DEFAULT_MS, PrivilegedPolicy};
 use shoal_proto::object::grant::Grant;
 use shoal_proto::object::network::INGRESS_NAME;
+use shoal_proto::object::port_set::PortSet;
 use shoal_terminal::render::output::print_line;
 use shoal_text::escape;
 use shoal_text::values::{format_duration, parse_duration_ms};
@@ -71,6 +72,15 @@ pub struct ClusterUpdateArgs {
     /// Subnet for the nodes' own overlay addresses (default 10.255.0.0/16)
     #[arg(long, value_name = "SUBNET")]
     overlay_subnet: Option<Subnet>,
+    /// Encrypt the traffic between nodes (default auto)
+    #[arg(long, value_enum, value_name = "WHICH")]
+    encryption: Option<EncryptionArg>,
+    /// Keep published ports open past the hosts' firewalls, such as 5432 or 53/udp,8000-8010 (repeatable)
+    #[arg(long, value_name = "PORTS")]
+    bypass_firewall_add: Vec<PortSet>,
+    /// Let the hosts' firewalls decide on these ports again (repeatable)
+    #[arg(long, value_name = "PORTS")]
+    bypass_firewall_rm: Vec<PortSet>,
     /// Move the ingress network to this subnet; restarts the tasks of all services without another network
     #[arg(long, value_name = "SUBNET")]
     ingress_subnet: Option<Subnet>,
@@ -117,6 +127,16 @@ enum PrivilegedArg {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum EncryptionArg {
+    /// Unless both nodes have private addresses
+    Auto,
+    /// Between all nodes
+    All,
+    /// Only on networks that are marked as encrypted
+    None,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ResolveImages {
     /// On every deploy
     Always,
@@ -133,6 +153,7 @@ pub(super) async fn run(session: &Session, args: ClusterUpdateArgs) -> anyhow::R
         false => AutolockChange::Off,
     });
     let ingress_subnet = args.ingress_subnet;
+    let sets_encryption = args.encryption.is_some();
     let has_settings = apply(&mut spec, args)?;
     let vacated = match ingress_subnet {
         Some(_) => cluster.network(INGRESS_NAME).await?.network.subnet,
@@ -145,6 +166,9 @@ pub(super) async fn run(session: &Session, args: ClusterUpdateArgs) -> anyhow::R
     }
     if has_settings {
         print_line(format_settings(&spec).trim_end());
+    }
+    if sets_encryption {
+        super::encryption::wait(&mut cluster).await?;
     }
     if let Some(change) = autolock {
         super::keys::set_autolock(&mut cluster, change).await?;
@@ -226,7 +250,17 @@ fn apply(spec: &mut ClusterSpec, args: ClusterUpdateArgs) -> anyhow::Result<bool
         );
     }
     spec.allowed_host_access.extend(args.allow.iter().cloned());
+    let has_bypass = edit_bypass(
+        &mut spec.firewall_bypass,
+        &args.bypass_firewall_add,
+        &args.bypass_firewall_rm,
+    )?;
+    let force_encryption = args
+        .encryption
+        .map(|which| (which != EncryptionArg::Auto).then_some(which == EncryptionArg::All));
     let given = [
+        has_bypass,
+        set(&mut spec.force_encryption, force_encryption),
         !args.allow.is_empty() || !args.disallow.is_empty(),
         set(&mut spec.heartbeat_period_ms, args.dispatcher_heartbeat),
         set(&mut spec.heartbeat_misses, args.heartbeat_misses),
@@ -248,6 +282,19 @@ fn apply(spec: &mut ClusterSpec, args: ClusterUpdateArgs) -> anyhow::Result<bool
         set(&mut spec.rebalance_after_ms, args.rebalance_after),
     ];
     Ok(given.contains(&true))
+}
+
+/// Returns whether any ports were given.
+fn edit_bypass(bypass: &mut PortSet, added: &[PortSet], removed: &[PortSet]) -> anyhow::Result<bool> {
+    for ports in removed {
+        ensure!(
+            !ports.0.is_disjoint(&bypass.0),
+            "port {ports} does not bypass the firewalls: see `shoal cluster inspect`"
+        );
+        bypass.0.retain(|port| !ports.0.contains(port));
+    }
+    bypass.0.extend(added.iter().flat_map(|ports| &ports.0));
+    Ok(!added.is_empty() || !removed.is_empty())
 }
 
 /// Formats the settings as human-readable text.
@@ -313,9 +360,21 @@ pub(super) fn format_settings(spec: &ClusterSpec) -> String {
     let pools = pools.join(", ");
     line("Addresses:", &format!("one /{prefix} from {pools} per network"));
     line("Overlay:", &spec.overlay_subnet.to_string());
+    line("Encryption:", format_encryption(spec));
+    if !spec.firewall_bypass.0.is_empty() {
+        line("Past firewalls:", &spec.firewall_bypass.to_string());
+    }
     line("Logs:", &log);
     line("Images:", &format_images(spec));
     out
+}
+
+const fn format_encryption(spec: &ClusterSpec) -> &'static str {
+    match spec.force_encryption {
+        None => "between nodes, unless both have private addresses",
+        Some(true) => "between all nodes",
+        Some(false) => "only on encrypted networks",
+    }
 }
 
 fn format_images(spec: &ClusterSpec) -> String {
@@ -361,6 +420,8 @@ pub(super) fn to_json(spec: &ClusterSpec) -> Value {
         "SpareImages": spec.spare_images,
         "SubnetSize": spec.address_pool_prefix,
         "OverlaySubnet": spec.overlay_subnet.to_string(),
+        "Encryption": spec.encryption_name(),
+        "BypassFirewall": Vec::from_iter(spec.firewall_bypass.ranges().iter().map(ToString::to_string)),
         "CAConfig": { "NodeCertExpiry": spec.certificate_lifetime_ms * NANOS_PER_MS },
         "TaskDefaults": { "LogDriver": { "Name": spec.log_driver.name, "Options": spec.log_driver.options } },
     })
@@ -390,7 +451,12 @@ mod tests {
         let before = ClusterSpec::default();
         assert_eq!(apply_flags("update").unwrap(), (before.clone(), false));
         type Change = fn(&mut ClusterSpec);
-        let cases: [(&str, Change); 18] = [
+        let cases: [(&str, Change); 21] = [
+            ("--encryption all", |s| s.force_encryption = Some(true)),
+            ("--encryption none", |s| s.force_encryption = Some(false)),
+            ("--bypass-firewall-add 80 --bypass-firewall-add 53/udp", |s| {
+                s.firewall_bypass = "80,53/udp".parse().unwrap();
+            }),
             ("--spare-images", |s| s.spare_images = true),
             ("--rebalance-after 1m", |s| s.rebalance_after_ms = 60_000),
             ("--resolve-images always", |s| s.always_resolve_images = true),

@@ -86,14 +86,42 @@ fn render_text(diagnosis: &NetworkDiagnosis) -> String {
             applied_cell(node, diagnosis.index),
         ]
     });
-    let nodes = table::render(&["NODE", "TUNNEL MTU", "ENCRYPTION", "APPLIED"], nodes);
-    let notes: String = diagnosis.nodes.iter().flat_map(node_notes).collect();
+    let nodes = table::render(&["NODE", "TUNNEL MTU", "WIREGUARD", "APPLIED"], nodes);
+    let ports = diagnosis.notes.iter().map(|note| format!("{note}\n"));
+    let notes: String = diagnosis.nodes.iter().flat_map(node_notes).chain(ports).collect();
     let problem = |message: &String| format!("PROBLEM: {message}\n");
     let findings: String = match diagnosis.findings.as_slice() {
         [] => "No problems found.\n".to_owned(),
         list => list.iter().map(problem).collect(),
     };
-    format!("{matrix}\n{nodes}{notes}\n{findings}")
+    format!(
+        "{matrix}\n{nodes}{}{notes}\n{findings}",
+        encryption_summary(diagnosis)
+    )
+}
+
+/// States between which nodes all traffic is encrypted. A single node has no such line.
+fn encryption_summary(diagnosis: &NetworkDiagnosis) -> String {
+    let paths = Vec::from_iter(diagnosis.nodes.iter().flat_map(|node| &node.peers));
+    let is_clear = |node: &&NodeNetworkStatus| node.peers.iter().any(|reach| !reach.is_encrypted);
+    let clear = Vec::from_iter(
+        diagnosis
+            .nodes
+            .iter()
+            .filter(is_clear)
+            .map(|node| node.name.as_str()),
+    );
+    match (paths.iter().any(|reach| reach.is_encrypted), clear.is_empty()) {
+        (false, true) => String::new(),
+        (false, false) => {
+            "Traffic between the nodes is not encrypted, except on encrypted networks.\n".to_owned()
+        }
+        (true, true) => "All traffic between the nodes is encrypted.\n".to_owned(),
+        (true, false) => format!(
+            "Traffic between the nodes is encrypted, except among {}.\n",
+            clear.join(", ")
+        ),
+    }
 }
 
 /// Returns informational lines for a node: its firewall rules, missing features and recent repairs.
@@ -167,7 +195,7 @@ fn to_json(diagnosis: &NetworkDiagnosis) -> Value {
         let object = json!({
             "NodeID": reach.node.to_string(), "Hostname": names.get(&reach.node).unwrap_or(&""),
             "Host": stats(&reach.host), "Overlay": stats(&reach.overlay), "OverlayFull": stats(&reach.overlay_full),
-            "Encrypted": stats(&reach.encrypted),
+            "Encrypted": stats(&reach.encrypted), "IsEncrypted": reach.is_encrypted,
         });
         with_old_keys(Output::Doctor, object)
     };
@@ -188,7 +216,7 @@ fn to_json(diagnosis: &NetworkDiagnosis) -> Value {
         with_old_keys(Output::Doctor, object)
     };
     let nodes: Vec<Value> = diagnosis.nodes.iter().map(node).collect();
-    json!({"Index": diagnosis.index, "Nodes": nodes, "Findings": diagnosis.findings})
+    json!({"Index": diagnosis.index, "Nodes": nodes, "Findings": diagnosis.findings, "Notes": diagnosis.notes})
 }
 
 #[cfg(test)]
@@ -237,6 +265,7 @@ mod tests {
         let mut diagnosis = NetworkDiagnosis {
             nodes: vec![node(1, 2), node(2, 20)],
             findings: Vec::new(),
+            notes: Vec::new(),
             index: 9,
         };
         let output = render_text(&diagnosis);

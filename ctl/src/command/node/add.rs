@@ -1,11 +1,12 @@
 //! `shoal node add`: installs Shoal on hosts over SSH, and joins them to the cluster.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use clap::Args;
 use shoal_client::exit::Exit;
 use shoal_client::session::Session;
-use shoal_hosts::setup::{self, HostProgress, ManagerChoice, Packages, PlanOptions, Problems};
+use shoal_hosts::setup::{self, HostProgress, Logins, ManagerChoice, Packages, PlanOptions, Problems};
 use shoal_terminal::render::output::{print_line, write_stdout};
 use shoal_text::words::count_of;
 use tokio::time::Instant;
@@ -34,11 +35,11 @@ pub(super) async fn run(session: &Session, args: NodeAddArgs) -> anyhow::Result<
     cluster.require_admin("adding a node").await?;
     let status = cluster.status().await?;
     // A manager that is down must not keep its replacement from joining.
-    let managers = status
-        .managers
-        .iter()
-        .filter(|manager| manager.reachable)
-        .filter_map(|manager| manager.addr.parse::<SocketAddr>().ok());
+    let managers = status.managers.iter().filter(|manager| manager.reachable);
+    let managers =
+        managers.filter_map(|manager| Some((manager.addr.parse::<SocketAddr>().ok()?.ip(), &manager.node)));
+    let managers = BTreeMap::from_iter(managers);
+    let nodes = cluster.nodes(Vec::new()).await?;
     let options = PlanOptions {
         packages: &packages,
         cluster: Some(&status.id),
@@ -48,10 +49,19 @@ pub(super) async fn run(session: &Session, args: NodeAddArgs) -> anyhow::Result<
             ManagerChoice::None
         },
         address_rule,
-        manager_addresses: managers.map(|address| address.ip()).collect(),
+        manager_addresses: managers.keys().copied().collect(),
+        node_addresses: nodes.iter().filter_map(|row| row.node.status.addr).collect(),
+        has_direct_clients: false,
     };
     let (progress, mut problems) = (HostProgress::default(), Problems::default());
-    let surveyed = setup::survey(&args.hosts.hosts, &progress, &mut problems).await;
+    let mut surveyed = setup::survey(&args.hosts.hosts, &progress, &mut problems).await;
+    // A manager's firewall admits only the cluster's hosts, so that manager takes part too.
+    let logins = Logins::load(cluster.context_folder())?;
+    let blocked = setup::blocked_managers(&surveyed, &options.manager_addresses).await;
+    let blocked = blocked
+        .iter()
+        .filter_map(|address| logins.get(managers.get(address)?));
+    surveyed.extend(setup::survey(&Vec::from_iter(blocked.map(Into::into)), &progress, &mut problems).await);
     let planned = setup::plan_joins(surveyed, &options, &mut problems).await;
     problems.end_checks()?;
     write_stdout(&setup::render_plan(&planned, false));

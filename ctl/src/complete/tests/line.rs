@@ -26,6 +26,8 @@ const FREE_FORM_ARGS: &[&str] = &[
     "allow",
     "before",
     "bucket",
+    "bypass_firewall_add",
+    "bypass_firewall_rm",
     "cert_expiry",
     "cluster_id",
     "cluster_keep",

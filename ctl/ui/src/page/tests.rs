@@ -55,6 +55,7 @@ fn cluster(nodes: u128, services: u128) -> Snapshot {
         warnings: Vec::new(),
         spare: None,
         autolock: false,
+        encryption_wait: None,
         ca: Default::default(),
         level: 3,
         paused: None,

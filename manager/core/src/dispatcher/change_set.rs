@@ -65,6 +65,7 @@ fn changes_cluster_settings(event: &StateEvent) -> bool {
     match (event.before(), event.after()) {
         (Some(Object::Cluster(before)), Some(Object::Cluster(after))) => {
             before.spec != after.spec
+                || before.encryption != after.encryption
                 || before.level != after.level
                 || before.incarnation != after.incarnation
                 || before.restore != after.restore

@@ -20,7 +20,6 @@ use std::sync::Arc;
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_proto::level;
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
-use shoal_proto::net::overlay::{OVERLAY_PORT, OVERLAY_VNI};
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::net::view::{
     self, Endpoint, EndpointState, ExternalAccess, Isolation, Overlay, Preview, TrafficEncryption, View,
@@ -93,11 +92,14 @@ fn is_routable(endpoint: &Endpoint) -> bool {
 }
 
 fn overlay(state: &State) -> Overlay {
+    let spec = state.cluster_spec();
     Overlay {
-        subnet: state.cluster_spec().overlay_subnet,
-        vni: OVERLAY_VNI,
-        port: OVERLAY_PORT,
         prefix: state.prefix(),
+        encryption: state.cluster().and_then(|cluster| cluster.encryption),
+        pending_encryption: state.cluster().and_then(|cluster| cluster.pending_encryption()),
+        obeys_firewall: state.level() >= level::FIFTH,
+        firewall_bypass: spec.firewall_bypass.clone(),
+        ..Overlay::new(spec.overlay_subnet)
     }
 }
 

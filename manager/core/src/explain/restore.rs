@@ -65,7 +65,7 @@ fn service_line(state: &State, service: &Arc<Service>) -> Option<String> {
 fn undone_lines(state: &State) -> Vec<String> {
     let mut lines = vec![
         "services, secrets, configs, networks and settings return to their state in the backup".to_owned(),
-        "the backup's join tokens and root CA are valid, even if they were rotated".to_owned(),
+        "the backup's root CA is valid, even if it was rotated; no join token is".to_owned(),
     ];
     let mut add = |description: &str, names: Vec<String>| {
         lines.extend((!names.is_empty()).then(|| format!("{description}: {}", text::list(&names))));
@@ -82,7 +82,7 @@ fn undone_lines(state: &State) -> Vec<String> {
             .is_some_and(|cluster| !operator.is_revoked(cluster))
     });
     add(
-        "these operators have their rights from the backup, even if they were revoked",
+        "these operators are locked out until you confirm them, and then have their rights from the backup",
         operators.map(|operator| operator.display_name()).collect(),
     );
     lines

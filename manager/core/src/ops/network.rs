@@ -2,11 +2,14 @@
 
 use std::sync::Arc;
 
+use std::collections::BTreeSet;
+
 use shoal_proto::id::{NetworkId, StackId};
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::network::{
     INGRESS_ENGINE_NAME, INGRESS_NAME, Network, NetworkSpec, ingress_network,
 };
+use shoal_proto::object::service::HostPort;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::update::RolloutState;
 use shoal_proto::spec::docker_api::ENGINE_NETWORKS;
@@ -99,4 +102,25 @@ pub(crate) fn differences(old: &NetworkSpec, new: &NetworkSpec) -> Vec<&'static 
     ];
     let different = fields.into_iter().filter(|(_, different)| *different);
     different.map(|(name, _)| name).collect()
+}
+
+/// Returns the ports that other hosts can reach, of all services and of their older tasks.
+pub fn published_ports(state: &State) -> BTreeSet<HostPort> {
+    let ingress = state
+        .services()
+        .flat_map(|service| &service.settings.ingress_ports);
+    let unfinished = state.tasks().filter(|task| !task.status.state.is_terminal());
+    let revisions = state
+        .services()
+        .map(|service| service.revision)
+        .chain(unfinished.map(|task| task.plan.revision));
+    let revisions = BTreeSet::from_iter(revisions)
+        .into_iter()
+        .filter_map(|id| state.revision(id));
+    let host_mode = revisions.flat_map(|revision| revision.template.host_ports.iter().cloned());
+    ingress
+        .map(HostPort::from)
+        .chain(host_mode)
+        .filter(HostPort::is_external)
+        .collect()
 }

@@ -23,9 +23,11 @@ use crate::state::{Change, Guard, Object, ObjectKey, State, Transaction, fold_na
 
 /// An operator's last use is written at most this often.
 const LAST_USE_INTERVAL_MS: u64 = 60_000;
+/// The number of operators that a warning names.
+const NAMED_MAX: usize = 10;
 
 /// The changes of `operator update`. `None` and empty sets change nothing.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OperatorUpdate {
     /// The new name.
     pub name: Option<String>,
@@ -36,6 +38,8 @@ pub struct OperatorUpdate {
     pub grants_rm: BTreeSet<Grant>,
     /// The time until access ends, or zero for never.
     pub expires_in_ms: Option<u64>,
+    /// Whether to let the operator in again after a restore.
+    pub confirms: bool,
 }
 
 /// Plans a new operator, whose one-use token has the digest `secret`.
@@ -70,6 +74,18 @@ pub fn update(
 ) -> Result<Transaction, PlanError> {
     require_unrevoked(plan, stored)?;
     let mut transaction = Transaction::new();
+    if changes.confirms {
+        confirm(plan.state, stored, &mut transaction);
+    }
+    // A context without a name can be confirmed, and takes no other change.
+    if *changes
+        == (OperatorUpdate {
+            confirms: true,
+            ..OperatorUpdate::default()
+        })
+    {
+        return Ok(transaction);
+    }
     let operator = updated_operator(plan, stored, changes, &mut transaction)?;
     if operator != *stored {
         transaction.put(operator);
@@ -77,7 +93,7 @@ pub fn update(
     Ok(transaction)
 }
 
-/// Plans a new one-use token, which ends the operator's current certificate.
+/// Plans a new one-use token, which ends the operator's current certificate. After a restore, that confirms the operator.
 ///
 /// Fails if the operator is revoked, has expired or has no name.
 pub fn replace_token(
@@ -93,8 +109,38 @@ pub fn replace_token(
         )));
     }
     let mut transaction = Transaction::new();
+    confirm(plan.state, stored, &mut transaction);
     transaction.put(with_token(stored.clone(), secret, plan));
     Ok(transaction)
+}
+
+fn confirm(state: &State, operator: &Operator, transaction: &mut Transaction) {
+    if let Some(cluster) = state
+        .cluster()
+        .filter(|cluster| cluster.awaits_confirmation(operator.id))
+    {
+        let mut cluster = Cluster::clone(cluster);
+        if let Some(review) = &mut cluster.operator_review {
+            review.confirmed.insert(operator.id);
+        }
+        transaction.put(cluster);
+    }
+}
+
+/// Returns a warning that names the operators who cannot connect until they are confirmed.
+pub fn review_reminder(state: &State, now: Timestamp) -> Option<String> {
+    let cluster = state.cluster()?;
+    let waiting = state
+        .operators()
+        .filter(|operator| operator.status(cluster, now) == OperatorStatus::Unconfirmed);
+    let names = Vec::from_iter(waiting.map(|operator| operator.display_name()));
+    (!names.is_empty()).then(|| {
+        format!(
+            "the restore has locked out {}: run `shoal operator update NAME --confirm` for each operator who should still \
+             have access, and `shoal operator revoke NAME` for the others",
+            crate::text::short_list(names, NAMED_MAX)
+        )
+    })
 }
 
 /// Plans a revocation. The transaction is empty if the operator is already revoked.

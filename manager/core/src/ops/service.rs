@@ -25,6 +25,7 @@ pub mod revise;
 pub mod rollout_action;
 pub mod scheduled;
 mod separation;
+pub(crate) mod socket_limit;
 pub mod stop;
 mod warnings;
 

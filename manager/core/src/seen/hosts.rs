@@ -1,12 +1,13 @@
 //! The faults that heartbeats report: paths between nodes that do not work, and clocks that differ from the leader's.
-//! Only nodes with a fault have an entry.
+//! Only nodes with something to report have an entry.
 
 use std::collections::BTreeMap;
 
 use imbl::OrdMap;
 use shoal_proto::id::NodeId;
 use shoal_proto::limits::CLOCK_TOLERANCE_MS;
-use shoal_proto::net::probe::{ConnectivityProblem, PathFault};
+use shoal_proto::net::probe::{ConnectivityProblem, EncryptionProof, PathFault};
+use shoal_proto::time::Timestamp;
 
 /// The faults in the last heartbeat of each open session.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -15,10 +16,15 @@ pub(crate) struct HostFaults {
     pub(crate) paths: OrdMap<NodeId, BTreeMap<NodeId, ConnectivityProblem>>,
     /// How far a node's wall clock is ahead of the leader's.
     pub(crate) clock_offsets_ms: OrdMap<NodeId, i64>,
+    /// When a node began to report either.
+    pub(crate) since: OrdMap<NodeId, Timestamp>,
+    /// The paths that a node has yet to prove, while the cluster waits to encrypt them.
+    pub(crate) proofs: OrdMap<NodeId, EncryptionProof>,
 }
 
 impl HostFaults {
-    pub(super) fn record(&mut self, node: NodeId, paths: &[PathFault], clock_offset_ms: i64) {
+    pub(super) fn record(&mut self, node: NodeId, paths: &[PathFault], clock_offset_ms: i64, now: Timestamp) {
+        let since = self.since.get(&node).copied().unwrap_or(now);
         self.forget(node);
         if !paths.is_empty() {
             let problems = paths.iter().map(|fault| (fault.node, fault.problem));
@@ -27,10 +33,15 @@ impl HostFaults {
         if clock_offset_ms.unsigned_abs() > CLOCK_TOLERANCE_MS {
             self.clock_offsets_ms.insert(node, clock_offset_ms);
         }
+        if self.paths.contains_key(&node) || self.clock_offsets_ms.contains_key(&node) {
+            self.since.insert(node, since);
+        }
     }
 
     pub(super) fn forget(&mut self, node: NodeId) {
         self.paths.remove(&node);
+        self.since.remove(&node);
+        self.proofs.remove(&node);
         self.clock_offsets_ms.remove(&node);
     }
 }

@@ -5,6 +5,7 @@ use shoal_proto::id::NodeId;
 use shoal_proto::limits::CLOCK_TOLERANCE_MS;
 use shoal_proto::net::probe::ConnectivityProblem;
 use shoal_proto::object::node::NodeState;
+use shoal_proto::time::Timestamp;
 
 use super::StatusEvaluator;
 use crate::seen::HostFaults;
@@ -15,10 +16,18 @@ const NAMED_MAX: usize = 3;
 
 impl StatusEvaluator<'_> {
     /// Describes the fault of a node's paths or clock. The text holds only names and numbers.
-    pub(crate) fn host_fault(&self, node: NodeId) -> Option<String> {
+    pub fn host_fault(&self, node: NodeId) -> Option<String> {
         let faults = &self.seen?.faults;
         self.path_fault(faults, node)
             .or_else(|| self.clock_fault(faults, node))
+    }
+
+    /// Returns when a node's fault was first reported. A leader's wrong clock shows only in the other nodes' reports.
+    pub(super) fn host_fault_since(&self, node: NodeId) -> Timestamp {
+        let since = self
+            .seen
+            .and_then(|seen| seen.faults.since.get(&node).or(seen.faults.since.values().min()));
+        since.copied().unwrap_or(self.now)
     }
 
     fn path_fault(&self, faults: &HostFaults, node: NodeId) -> Option<String> {
@@ -26,13 +35,11 @@ impl StatusEvaluator<'_> {
         let count = paths.len();
         paths.retain(|(peer, _)| self.faulty_paths(faults, *peer).len() <= count);
         let problem = paths.iter().map(|(_, problem)| *problem).min()?;
-        let mut peers = Vec::from_iter(paths.iter().map(|(peer, _)| text::node_name(self.state, *peer)));
-        peers.sort();
-        if peers.len() > NAMED_MAX {
-            peers.truncate(NAMED_MAX);
-            peers.push("others".to_owned());
-        }
-        Some(format!("between it and {}, {problem}", text::list(&peers)))
+        let peers = Vec::from_iter(paths.iter().map(|(peer, _)| text::node_name(self.state, *peer)));
+        Some(format!(
+            "between it and {}, {problem}",
+            text::short_list(peers, NAMED_MAX)
+        ))
     }
 
     /// Returns a node's faulty paths to ready peers. Silence or loss counts only if the peer reports a fault too: a
@@ -99,11 +106,12 @@ mod tests {
                 node: nodes[peer - 1],
                 problem,
             });
-            seen.set_faults(node, &Vec::from_iter(paths), offset_s * 1_000);
+            seen.set_faults(node, &Vec::from_iter(paths), offset_s * 1_000, fixture.now);
         }
         let status = StatusEvaluator::new(&fixture.state, fixture.now).with_sessions(Some(&seen));
         let problems = status.cluster(&[]).problems.into_iter();
         problems
+            .inspect(|problem| assert_eq!(problem.health.since, fixture.now))
             .map(|problem| format!("{}: {}", problem.name, problem.health.reason))
             .collect()
     }

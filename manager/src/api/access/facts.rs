@@ -90,6 +90,7 @@ impl Api {
         };
         let query = AgentRequest::LookForPorts(wire::LookForPorts {
             ports: ports.iter().map(to_wire).collect(),
+            screened: Vec::new(),
         });
         let nodes = nodes.map(|node| node.id).collect();
         let responses = self.query_nodes(nodes, &query).await;

@@ -11,19 +11,23 @@ use std::time::Duration;
 
 use shoal_core::allocator::{overlay, warn};
 use shoal_core::dispatcher::liveness::HeartbeatPolicy;
-use shoal_core::ops::network;
+use shoal_core::ops::{encryption, network, operator};
 use shoal_core::state::predicates::is_running;
 use shoal_core::state::{State, Transaction};
 use shoal_core::status::{ClusterHealth, Quorum};
 use shoal_identity::{Caller, JoinToken, Role};
 use shoal_proto::level;
 use shoal_proto::limits::ONE_USE_TOKEN_MS;
+use shoal_proto::net::overlay::ENCRYPTED_PREFIX_MAX;
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::cluster::{Cluster, ClusterSpec, Recovery};
 use shoal_proto::object::node::NodeState;
+use shoal_proto::object::port_set::PortSet;
+use shoal_proto::object::service::HostPort;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
+use super::firewall::Screening;
 use crate::api::read::{ReadView, authority, require_cluster};
 use crate::api::redact::Redactor;
 use crate::api::write::{check_version, client_level, keep_newer_fields, split_request};
@@ -34,6 +38,7 @@ use crate::ca::{
 };
 use crate::clock::system_now;
 use crate::commit::{WriteContext, WriteOutcome};
+use crate::dispatcher::duplicate_warnings;
 use crate::names::node_name;
 use crate::rpc::error::from_rejection;
 use crate::rpc::{RpcResult, parse_field};
@@ -98,6 +103,7 @@ pub(super) async fn status(
         version: cluster.meta.version,
         spare,
         paused: resume::status(api, &view.state, !request.brief && !request.stale).await,
+        encryption_wait: encryption_wait(api, state).unwrap_or_default(),
         autolock: cluster.autolock.key.is_some(),
         ca: Some(wire::CaStatus {
             roots: cluster.roots_pem(),
@@ -176,14 +182,20 @@ fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec
             .filter_map(|series| series.protection_notice()),
     );
     warnings.extend(lag_warnings(api, view));
-    warnings.extend(api.dispatcher.sessions.warnings());
+    warnings.extend(duplicate_warnings(&view.state));
     warnings.extend(network_warnings(&view.state));
+    warnings.extend(encryption_wait(api, &view.state));
+    warnings.extend(operator::review_reminder(&view.state, api.store.leader.now()));
     warnings.extend(upgrade::restart_reminder(api, &view.state));
     warnings.extend(upgrade::reminder(&view.state, managers));
     if !view.state.is_paused() {
         warnings.extend(stray_task_warnings(api, &view.state));
     }
     warnings
+}
+
+fn encryption_wait(api: &Api, state: &State) -> Option<String> {
+    encryption::warning(state, api.store.leader.with_seen(|seen, _| seen.clone()).as_ref())
 }
 
 fn even_managers_warning(voters: usize) -> Option<String> {
@@ -268,7 +280,14 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateClusterReques
         .spec
         .ok_or_else(|| InvalidField::new("spec", "is missing"))?;
     let spec = keep_newer_fields(&api.state().cluster_spec().into(), spec, client_level)?;
-    let spec = ClusterSpec::try_from(spec).map_err(|error| error.within("spec"))?;
+    let mut spec = ClusterSpec::try_from(spec).map_err(|error| error.within("spec"))?;
+    let serving: PortSet = parse_field("keep_open", &request.keep_open)?;
+    let serving = serving.0.into_iter().map(|(protocol, port)| HostPort {
+        protocol,
+        ..HostPort::tcp(port, port)
+    });
+    let screening = Screening::query(api, &api.state(), serving.collect()).await;
+    screening.keep_open(&mut spec.firewall_bypass);
     let ingress = Some(&request.ingress_subnet).filter(|subnet| !subnet.is_empty());
     let ingress: Option<Subnet> = ingress
         .map(|subnet| parse_field("ingress_subnet", subnet))
@@ -285,20 +304,27 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateClusterReques
         if cluster.spec.overlay_subnet != spec.overlay_subnet {
             overlay::validate_subnet(plan.state, spec.overlay_subnet)
                 .map_err(|error| Status::failed_precondition(error.to_string()))?;
+            if spec.possible_encryption().is_none() && encryption::has_pairs(plan.state, spec.wanted_encryption()) {
+                return Err(Status::failed_precondition(format!(
+                    "overlay subnet {} is too small for encryption between the nodes: choose a /{ENCRYPTED_PREFIX_MAX} or larger",
+                    spec.overlay_subnet
+                )));
+            }
         }
         let mut transaction = match ingress {
             Some(subnet) => move_ingress(plan.state, subnet, spec.overlay_subnet)?,
             None => Transaction::new(),
         };
         if cluster.spec != spec {
-            transaction.put(Cluster {
-                spec: spec.clone(),
-                ..cluster.clone()
-            });
+            let mut cluster = cluster.clone();
+            cluster.set_spec(spec.clone());
+            transaction.put(cluster);
         }
         Ok(transaction)
     });
-    Ok(Response::new(outcome.await?.to_done()))
+    let mut done = outcome.await?.to_done();
+    done.warnings.extend(screening.kept_open(&spec.firewall_bypass));
+    Ok(Response::new(done))
 }
 
 /// Plans the move of the ingress network to `subnet`. `overlay` is the overlay subnet after the same request.
@@ -340,6 +366,8 @@ fn changed_settings(before: &ClusterSpec, after: &ClusterSpec) -> String {
             format!(" {key}={}", pools.collect::<Vec<_>>().join(","))
         }
         "overlay_subnet" => format!(" {key}={}", after.overlay_subnet),
+        "force_encryption" => format!(" encryption={}", after.encryption_name()),
+        "firewall_bypass" => format!(" {key}={}", after.firewall_bypass),
         // Its options may include a token.
         "log_driver" => format!(" {key}={}", after.log_driver.name),
         _ => format!(" {key}={}", value.to_string().replace('"', "").to_lowercase()),

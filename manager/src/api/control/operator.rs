@@ -109,6 +109,7 @@ fn to_wire(cluster: &Cluster, operator: &Operator) -> wire::Operator {
 pub(super) async fn add(api: &Api, request: Request<wire::AddOperatorRequest>) -> RpcResult<wire::JoinToken> {
     let (caller, request) = split_request(request)?;
     let settings = OperatorUpdate {
+        confirms: false,
         name: Some(parse_name(&request.name)?),
         role: Some(parse_field("role", &request.role)?),
         stacks: Some(parse_patterns(&request.stacks)?).filter(|stacks| !stacks.is_empty()),
@@ -157,6 +158,7 @@ pub(super) async fn update(
         grants_add: parse_grants("grants_add", &request.grants_add)?,
         grants_rm: parse_grants("grants_rm", &request.grants_rm)?,
         expires_in_ms: check_expiry(request.expires_in_ms)?,
+        confirms: request.confirm,
     };
     let action = format!("operator update{} {}", to_flags(&changes), request.r#ref);
     let context = WriteContext::new(&caller, &request.request_id, action)?;
@@ -316,6 +318,7 @@ fn to_flags(changes: &OperatorUpdate) -> String {
         ms if ms % DAY_MS == 0 => format!(" --expires {}d", ms / DAY_MS),
         ms => format!(" --expires {}s", ms.div_ceil(1_000)),
     }));
+    flags.extend(changes.confirms.then(|| " --confirm".to_owned()));
     flags.concat()
 }
 

@@ -211,6 +211,8 @@ pub(super) async fn create(
     }
     let mut response = to_response(&outcome, None)?;
     response.get_mut().warnings.extend(port_warnings);
+    let closed = super::firewall::warnings(api, &outcome.state, std::slice::from_ref(&spec)).await;
+    response.get_mut().warnings.extend(closed);
     response.get_mut().warnings.extend(volumes.warnings);
     Ok(response)
 }
@@ -266,6 +268,8 @@ pub(super) async fn update(
     );
     let mut response = changed.await?;
     response.get_mut().warnings.extend(port_warnings);
+    let closed = super::firewall::warnings(api, &api.state(), std::slice::from_ref(&spec)).await;
+    response.get_mut().warnings.extend(closed);
     response.get_mut().warnings.extend(side_writes.volumes.warnings);
     Ok(response)
 }

@@ -131,12 +131,15 @@ pub(super) async fn deploy(
     .map_err(|status| explain_deploy_race(api, &state, &spec.name, status))?;
     // Add warnings and, for a dry run, the predicted placement.
     let state = api.state();
-    let path_warnings = host_paths::missing_path_warnings(api, &state, &spec, &volumes).await;
+    let (path_warnings, closed) = tokio::join!(
+        host_paths::missing_path_warnings(api, &state, &spec, &volumes),
+        super::firewall::warnings(api, &state, &spec.services),
+    );
     let spec_warnings = spec
         .services
         .iter()
         .flat_map(|service| service_warnings(&state, service));
-    let warnings = spec_warnings.chain(path_warnings).chain(conflicts);
+    let warnings = spec_warnings.chain(path_warnings).chain(conflicts).chain(closed);
     response
         .get_mut()
         .warnings

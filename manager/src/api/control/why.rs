@@ -37,13 +37,20 @@ pub(super) async fn explain(
     let view = api.view(request.stale).await?;
     let target = ExplainTarget::resolve(api, &view.state, &request)?;
     let (state, now) = (Arc::clone(&view.state), api.store.leader.now());
+    let fault = match target {
+        ExplainTarget::Node(id) => view.status().host_fault(id),
+        ExplainTarget::Task(_) | ExplainTarget::Service(_) => None,
+    };
     // The explanation scans all nodes and tasks, which is too slow for an async worker thread.
     let explanation = tokio::task::spawn_blocking(move || {
         let context = ExplainContext::new(&state, now);
         match target {
             ExplainTarget::Task(id) => context.explain_task(id),
             ExplainTarget::Service(id) => context.explain_service(id),
-            ExplainTarget::Node(id) => context.explain_node(id),
+            ExplainTarget::Node(id) => context.explain_node(id).map(|mut explanation| {
+                explanation.facts.splice(..0, fault);
+                explanation
+            }),
         }
     });
     let explanation = explanation.await.map_err(error::internal)?;

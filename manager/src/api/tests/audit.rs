@@ -75,6 +75,7 @@ async fn changes_disclosures_and_rejections_are_recorded_once() {
         spec: Some(spec),
         version: 0,
         ingress_subnet: String::new(),
+        keep_open: String::new(),
     })
     .await
     .unwrap();
@@ -190,7 +191,7 @@ async fn remote_record_has_its_source_address_and_is_selected_by_time() {
         .unwrap();
     let records = records_between(&mut ann, 0, 0).await;
     assert_eq!(records.len(), 1, "{records:?}");
-    assert_eq!(records[0].source, "127.0.0.1");
+    assert_eq!(records[0].source, "tunnel:first");
     let at_ms = records[0].at_ms;
     assert!((start_ms..=system_now().as_ms()).contains(&at_ms), "{records:?}");
 

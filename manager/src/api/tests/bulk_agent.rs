@@ -119,7 +119,12 @@ async fn serve_bulk(mut client: DispatcherClient<Channel>, bulk_id: u64, disk: F
             }
             Some(Down::LookForPorts(args)) => {
                 let taken = port_conflicts(&disk, &args);
-                send(Up::Ports(wire::PortsSeen { request, taken })).await;
+                send(Up::Ports(wire::PortsSeen {
+                    request,
+                    taken,
+                    ..Default::default()
+                }))
+                .await;
             }
             Some(Down::LoadImage(args)) => {
                 send(Up::Open(wire::PipeOpen { request })).await;

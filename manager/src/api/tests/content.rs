@@ -356,6 +356,7 @@ async fn keep_two_versions(control: &mut ControlClient<Channel>) {
         spec: Some(spec),
         version: status.version,
         ingress_subnet: String::new(),
+        keep_open: String::new(),
     };
     control.update_cluster(change).await.unwrap();
 }

@@ -396,6 +396,7 @@ async fn node_is_down_after_missed_heartbeats_and_ready_after_the_next() {
         spec: Some(spec),
         version: 0,
         ingress_subnet: String::new(),
+        keep_open: String::new(),
     };
     control.update_cluster(update).await.unwrap();
     let mut agent = FakeAgent::join(&fixture, "host1").await;

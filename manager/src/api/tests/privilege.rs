@@ -22,6 +22,7 @@ async fn edit_policy(control: &mut Control, edit: impl FnOnce(&mut wire::Cluster
         spec: Some(spec),
         version: status.version,
         ingress_subnet: String::new(),
+        keep_open: String::new(),
     };
     control.update_cluster(change).await.unwrap();
 }

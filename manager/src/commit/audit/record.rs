@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use shoal_core::ops::access::describe;
 use shoal_core::state::{Change, Object, Proposal, State, Transaction};
-use shoal_identity::Caller;
+use shoal_identity::{Caller, Role};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::ObjectKind;
 use shoal_proto::object::audit::{AuditRecord, AuditResult};
@@ -47,14 +47,14 @@ pub(crate) fn attach_record(
     record
 }
 
-/// Returns the caller's IP address, or `socket:HOST` for the Unix socket of a manager.
+/// Returns the caller's IP address, `socket:HOST` for the Unix socket of a manager, or `tunnel:HOST` for an operator on
+/// its loopback address. That is how SSH connects, and only the host's SSH log knows from where.
 pub(super) fn source(state: &State, local: NodeId, caller: &Caller) -> String {
-    match caller.address {
-        Some(address) => address.ip().to_canonical().to_string(),
-        None => format!(
-            "socket:{}",
-            node_name(state, caller.forwarded_by.unwrap_or(local))
-        ),
+    let host = || node_name(state, caller.forwarded_by.unwrap_or(local));
+    match caller.address.map(|address| address.ip().to_canonical()) {
+        Some(ip) if ip.is_loopback() && caller.role() == Some(Role::Operator) => format!("tunnel:{}", host()),
+        Some(ip) => ip.to_string(),
+        None => format!("socket:{}", host()),
     }
 }
 

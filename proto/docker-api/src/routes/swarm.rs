@@ -138,7 +138,7 @@ pub(super) async fn update(cluster: &Cluster, request: &ApiRequest) -> ApiResult
         request_id: request_id(),
         spec: Some((&updated_spec(from_wire(status.spec)?, &requested)?).into()),
         version: status.version,
-        ingress_subnet: String::new(),
+        ..Default::default()
     };
     rpc!(cluster, update_cluster, update)?;
 

@@ -57,6 +57,9 @@ impl DeniedCall {
                 "its certificate is not on record, because it was replaced or is newer than a restored backup; ask an \
                  admin for a new token"
             }
+            (_, AccessDenied::Unconfirmed) if let Some(operator) = &caller.operator => {
+                &denied.to_string().replace("NAME", &operator.display_name())
+            }
             _ => &denied.to_string(),
         };
         Self::new(caller, method, reason)
@@ -86,6 +89,7 @@ impl DeniedCall {
             | AccessDenied::DockerSocket => (Code::PermissionDenied, "role"),
             AccessDenied::Expired => (Code::Unauthenticated, "expired"),
             AccessDenied::AccessExpired => (Code::PermissionDenied, "access-expired"),
+            AccessDenied::Unconfirmed => (Code::PermissionDenied, "unconfirmed"),
             AccessDenied::Unknown => (Code::Unavailable, "unknown"),
             AccessDenied::Removed => (Code::PermissionDenied, "removed"),
             AccessDenied::Superseded => (Code::PermissionDenied, "superseded"),

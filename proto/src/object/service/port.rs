@@ -59,6 +59,10 @@ pub enum Protocol {
     Sctp,
 }
 
+impl Protocol {
+    pub const ALL: [Self; 3] = [Self::Tcp, Self::Udp, Self::Sctp];
+}
+
 impl fmt::Display for Protocol {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
@@ -82,7 +86,24 @@ pub struct HostPort {
     pub host_ip: Option<IpAddr>,
 }
 
+/// The node's end of a published port.
+impl From<&IngressPort> for HostPort {
+    fn from(port: &IngressPort) -> Self {
+        Self {
+            protocol: port.protocol,
+            container_port: port.container_port,
+            published_port: port.published_port,
+            host_ip: port.host_ip,
+        }
+    }
+}
+
 impl HostPort {
+    /// Returns whether the port has a number, and an address that other hosts can reach.
+    pub fn is_external(&self) -> bool {
+        self.published_port != 0 && self.host_ip.is_none_or(|address| !address.is_loopback())
+    }
+
     /// Creates a TCP port on all addresses.
     pub const fn tcp(published_port: u16, container_port: u16) -> Self {
         Self {

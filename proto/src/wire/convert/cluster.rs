@@ -36,7 +36,7 @@ messages! {
         log_driver, evictions_per_minute,
         content_history_limit or(default_content_history_limit()) where in_range(1..=1_000),
         privileged, always_resolve_images, prune_images,
-        rebalance_after_ms where duration, spare_images,
+        rebalance_after_ms where duration, spare_images, force_encryption, firewall_bypass,
         allowed_host_access where max_entries::<String>(GRANTS_MAX),
     };
 }

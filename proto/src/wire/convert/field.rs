@@ -14,12 +14,14 @@ use crate::id::{
     ConfigId, NetworkId, NodeId, RevisionId, SecretId, ServiceId, StackId, TaskId, VersionId, VolumeId,
 };
 use crate::limits::{KEY_BYTES_MAX, LIST_ENTRIES_MAX, MAP_ENTRIES_MAX, TEXT_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::net::encryption::EncryptedPairs;
 use crate::net::ipv6_prefix::Ipv6Prefix;
 use crate::net::subnet::Subnet;
 use crate::net::view::{EndpointState, ExternalAccess, Isolation, TrafficEncryption};
 use crate::net::wireguard_key::WireGuardKey;
 use crate::object::content::ContentForm;
 use crate::object::node::ADDRESSES_MAX;
+use crate::object::port_set::{PortRange, PortSet};
 use crate::object::service::RoutingPreference;
 use crate::object::volume::CopyMark;
 use crate::time::Timestamp;
@@ -74,7 +76,7 @@ macro_rules! parsed {
 
 parsed! {
     ConfigId, NetworkId, NodeId, RevisionId, SecretId, ServiceId, StackId, TaskId, VersionId, VolumeId,
-    CopyMark, Digest, Subnet, Ipv6Prefix, WireGuardKey,
+    CopyMark, Digest, EncryptedPairs, PortRange, PortSet, Subnet, Ipv6Prefix, WireGuardKey,
     IpAddr: expecting "an IP address, such as 192.0.2.1 or 2001:db8::1",
     Ipv4Addr: expecting "an IPv4 address, such as 192.0.2.1",
     Ipv6Addr: expecting "an IPv6 address",

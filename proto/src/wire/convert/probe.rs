@@ -1,4 +1,4 @@
-//! Wire conversions for the results of connectivity probes.
+//! Wire conversions for the results of connectivity probes, and of the checks of a firewall.
 //!
 //! Each macro entry, `Domain = Wire { … }`, generates the conversions in both directions between a domain
 //! type and its protobuf type. `macros.rs` has the full syntax.
@@ -9,7 +9,8 @@
 use super::InvalidField;
 use super::checks::Checked;
 use super::field::Convert;
-use crate::net::probe::{ConnectivityProblem, PathFault, ProbeStats, Reachability};
+use crate::net::probe::{ConnectivityProblem, EncryptionProof, PathFault, ProbeStats, Reachability};
+use crate::object::port_set::ClosedPorts;
 use crate::wire;
 
 enums! {
@@ -18,7 +19,9 @@ enums! {
 
 messages! {
     PathFault = PathFault { node as node_id, problem };
-    Reachability = Reach { node as node_id, host, overlay, overlay_full, encrypted as sealed };
+    ClosedPorts = ClosedPorts { range, command, is_limited, only_ipv6 };
+    EncryptionProof = EncryptionProof { pairs, unproven };
+    Reachability = Reach { node as node_id, host, overlay, overlay_full, encrypted as sealed, is_encrypted };
     ProbeStats = ProbeAnswers where consistent_counts {
         sent as asked,
         received as answered,

@@ -63,7 +63,7 @@ messages! {
     };
     TaskTemplate = TaskTemplate {
         container, resources, placement, networks, host_ports, log_driver, force_update, generic,
-        docker_api as docker_api & docker_node_info,
+        docker_api as docker_api & docker_node_info & is_docker_socket_limited,
     };
     Placement = Placement {
         constraints, spread, max_replicas_per_node, platforms, max_skew,
@@ -177,20 +177,32 @@ impl TryFrom<wire::Dependency> for Dependency {
     }
 }
 
-/// Sent as the fields `docker_api` and `docker_node_info`, so that an older peer reads `NodeInfo` as the default.
-impl Convert<(Option<i32>, bool)> for Option<DockerApi> {
-    fn to_wire(&self) -> (Option<i32>, bool) {
+/// Sent as three fields, so that an older peer reads the values that it lacks as the default.
+impl Convert<(Option<i32>, bool, Option<bool>)> for Option<DockerApi> {
+    fn to_wire(&self) -> (Option<i32>, bool, Option<bool>) {
         match self {
-            None => (None, false),
-            Some(DockerApi::Off) => (Some(wire::DockerApi::Off.into()), false),
-            Some(DockerApi::ReadOnly) => (Some(wire::DockerApi::ReadOnly.into()), false),
-            Some(DockerApi::NodeInfo) => (None, true),
+            None => (None, false, None),
+            Some(DockerApi::Off) => (Some(wire::DockerApi::Off.into()), false, None),
+            Some(DockerApi::ReadOnly) => (Some(wire::DockerApi::ReadOnly.into()), false, None),
+            Some(DockerApi::NodeInfo) => (None, true, None),
+            Some(DockerApi::Limited) => (None, false, Some(true)),
+            Some(DockerApi::Unlimited) => (None, false, Some(false)),
         }
     }
 
-    fn from_wire((access, node_info): (Option<i32>, bool), field: &str) -> Result<Self, InvalidField> {
+    fn from_wire(
+        (access, node_info, is_limited): (Option<i32>, bool, Option<bool>),
+        field: &str,
+    ) -> Result<Self, InvalidField> {
         let Some(access) = access else {
-            return Ok(node_info.then_some(DockerApi::NodeInfo));
+            let limit = is_limited.map(|is_limited| {
+                if is_limited {
+                    DockerApi::Limited
+                } else {
+                    DockerApi::Unlimited
+                }
+            });
+            return Ok(node_info.then_some(DockerApi::NodeInfo).or(limit));
         };
         Ok(Some(match enumeration::<wire::DockerApi>(access, field)? {
             wire::DockerApi::Off => DockerApi::Off,

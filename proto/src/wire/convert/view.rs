@@ -28,7 +28,10 @@ messages! {
         services as services & removed_services,
         endpoints as endpoints & removed_endpoints,
     };
-    Overlay = Overlay { subnet, vni as identifier, port where nonzero_port, prefix };
+    Overlay = Overlay {
+        subnet, vni as identifier, port where nonzero_port, prefix, encryption, pending_encryption,
+        obeys_firewall, firewall_bypass,
+    };
     TargetPorts = TargetPorts { overrides };
     TargetOverride = TargetOverride { frontend, port };
 }

@@ -26,11 +26,11 @@ const MAX_PRINTED_FAILURES: usize = 20;
 
 const USAGE: &str = "usage: traffic serve [--udp PORT]... [--tcp PORT]... [--delay MS]\n       traffic ask (--udp ADDR | \
      --tcp ADDR) [--ipv6 yes] [--count N] [--pause MS] [--wait MS] [--until FILE] [--fresh \
-     yes]\n                   [--from PORT]\n       traffic load --tcp ADDR [--ipv6 yes] --until FILE \
+     yes]\n                   [--from PORT] [--size BYTES]\n       traffic load --tcp ADDR [--ipv6 yes] --until FILE \
      [--clients N] [--rate PER_SECOND] [--keep MS] [--wait MS]\n\
      serve: responds with `NAME version VERSION from CLIENT REQUEST` after the delay\n\
      ask:   sends requests in sequence from one socket, or each from a new one; prints each response or \
-     `lost N: ERROR`;\n       --from sets the UDP source port\n\
+     `lost N: ERROR`;\n       --from sets the UDP source port, and --size pads each request with spaces\n\
      load:  half of the clients connect for each request, half reuse a connection for --keep; requests are \
      not retried;\n       prints `asked N failed M`\n\
      With `--http yes`, the requests over TCP are HTTP requests, and a response is its body";
@@ -63,7 +63,7 @@ fn parse_options(args: &[String]) -> Result<Options, String> {
         };
         let known = [
             "udp", "tcp", "ipv6", "count", "pause", "wait", "until", "fresh", "delay", "clients", "rate",
-            "keep", "from", "http",
+            "keep", "from", "http", "size",
         ];
         let name = name.strip_prefix("--").filter(|name| known.contains(name));
         let name = name.ok_or_else(|| USAGE.to_owned())?;
@@ -169,6 +169,7 @@ fn run_client(flags: &Options) -> Result<ExitCode, String> {
     let family = Family::from_flags(flags);
     let from = number(flags, "from", 0)?;
     let from = u16::try_from(from).map_err(|_| format!("--from {from}: not a port"))?;
+    let size = usize::try_from(number(flags, "size", 0)?).map_err(|error| error.to_string())?;
     let open = || match (values(flags, "udp"), values(flags, "tcp")) {
         ([address], []) => Client::udp(family.resolve(address)?, from, wait),
         ([], [address]) => Client::tcp(family.resolve(address)?, wait, flags.contains_key("http")),
@@ -184,8 +185,8 @@ fn run_client(flags: &Options) -> Result<ExitCode, String> {
             break;
         }
         let response = match &mut persistent {
-            Some(client) => client.request(sequence),
-            None => open().and_then(|mut client| client.request(sequence)),
+            Some(client) => client.request(sequence, size),
+            None => open().and_then(|mut client| client.request(sequence, size)),
         };
         match response {
             Ok(response) => println!("{response}"),
@@ -230,10 +231,10 @@ impl Client {
         })
     }
 
-    fn request(&mut self, sequence: u64) -> io::Result<String> {
+    fn request(&mut self, sequence: u64, size: usize) -> io::Result<String> {
         match self {
             Self::Udp(socket) => {
-                socket.send(sequence.to_string().as_bytes())?;
+                socket.send(format!("{}{sequence}", " ".repeat(size)).as_bytes())?;
                 let mut buffer = vec![0; DATAGRAM_MAX];
                 loop {
                     let length = socket.recv(&mut buffer)?;
@@ -245,7 +246,9 @@ impl Client {
                 }
             }
             Self::Tcp(stream) => {
-                stream.get_mut().write_all(format!("{sequence}\n").as_bytes())?;
+                stream
+                    .get_mut()
+                    .write_all(format!("{}{sequence}\n", " ".repeat(size)).as_bytes())?;
                 let mut response = String::new();
                 stream.read_line(&mut response)?;
                 if !response.ends_with(&format!(" {sequence}\n")) {
@@ -419,7 +422,7 @@ impl Load {
                 self.is_http,
             )?),
         };
-        connection.last_response = connection.client.request(sequence)?;
+        connection.last_response = connection.client.request(sequence, 0)?;
         connection.responses += 1;
         Ok(())
     }

@@ -10,8 +10,14 @@ use shoal_proto::spec::docker_api::DockerApi;
 
 use crate::state::State;
 
-/// Returns the role of the socket of `task` on `node`, or of the host's own socket if `task` is `None`.
-pub fn docker_socket_role(state: &State, node: NodeId, task: Option<TaskId>) -> Option<OperatorRole> {
+/// Returns the role of the socket of `task` on `node`, or of the host's own socket if `task` is `None`. A limited socket
+/// is a viewer, but has the role that logs need for a call that `reads_logs`.
+pub fn docker_socket_role(
+    state: &State,
+    node: NodeId,
+    task: Option<TaskId>,
+    reads_logs: bool,
+) -> Option<OperatorRole> {
     let plan = &state.node(node)?.plan;
     // A demotion takes effect when it is requested.
     let is_manager = plan.role == NodeRole::Manager && plan.desired_role == NodeRole::Manager;
@@ -21,7 +27,9 @@ pub fn docker_socket_role(state: &State, node: NodeId, task: Option<TaskId>) -> 
     };
     let task = state.task(task).filter(|task| task.plan.node == Some(node))?;
     match state.template_of(task)?.docker_api {
-        None | Some(DockerApi::NodeInfo) => admin_if_manager,
+        None | Some(DockerApi::NodeInfo | DockerApi::Unlimited) => admin_if_manager,
+        Some(DockerApi::Limited) if reads_logs => is_manager.then_some(OperatorRole::Deployer),
+        Some(DockerApi::Limited) => is_manager.then_some(OperatorRole::Viewer),
         Some(DockerApi::ReadOnly) => {
             let is_live = task.plan.desired.wants_to_run() && !task.status.state.is_terminal();
             is_live.then_some(OperatorRole::Viewer)
@@ -56,8 +64,9 @@ mod tests {
         });
         // The sockets of the host, and of a default, a read-only and an opted-out task.
         let sockets = [None, Some(tasks[0]), Some(tasks[1]), Some(tasks[2])];
-        let roles =
-            |fixture: &Fixture, node| sockets.map(|task| docker_socket_role(&fixture.state, node, task));
+        let roles = |fixture: &Fixture, node| {
+            sockets.map(|task| docker_socket_role(&fixture.state, node, task, false))
+        };
         assert_eq!(roles(&fixture, node), [None, None, Some(Viewer), None]);
         assert_eq!(roles(&fixture, other_node), [None; 4]);
 

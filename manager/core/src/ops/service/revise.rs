@@ -26,7 +26,7 @@ use super::job;
 use super::resolve::{guard_references, resolve};
 use super::retry::retry_failing_slots;
 use super::rollout_action::resumed_without_failures;
-use super::{ServiceEffect, ServicePlan, image_label, privilege, release, separation};
+use super::{ServiceEffect, ServicePlan, image_label, privilege, release, separation, socket_limit};
 use crate::allocator::address::update_ingress_attachment;
 use crate::allocator::port::PortError;
 use crate::allocator::{address, port};
@@ -81,6 +81,7 @@ pub fn create(
         separation::check_names(request.state, None, &spec)?;
     }
     resolve(request.state, &mut spec.template, &spec.settings)?;
+    socket_limit::apply(request.state, None, &mut spec.template);
     // Allocate the ports, and build the first revision and the service.
     let id = request.ids.service(request.now);
     let mut settings = spec.settings;
@@ -147,6 +148,7 @@ pub fn update(
     validate_change(before, &spec)?;
     depends::validate(request.state, Some(before), &spec)?;
     resolve(request.state, &mut spec.template, &spec.settings)?;
+    socket_limit::apply(request.state, Some(before), &mut spec.template);
     let mut service = with_settings(request, before, spec.settings, &spec.template)?;
     separation::check_partners(request.state, Some(before), &service, &spec.template)?;
     service.addresses = address::virtual_ips(request.state, &service, &spec.template, request.now)?;

@@ -7,6 +7,7 @@ use shoal_proto::spec::container::MountKind;
 use shoal_proto::spec::spelling::normalized;
 
 use crate::ops::service::resolve::resolve;
+use crate::ops::service::socket_limit;
 use crate::state::State;
 
 /// Gives `spec` the stored template if it only spells that template differently.
@@ -23,6 +24,7 @@ pub(super) fn keep_spelling(state: &State, stored: &Service, spec: &mut ServiceS
         }
     }
     let is_relaxed = resolved != spec.template;
+    socket_limit::apply(state, Some(stored), &mut resolved);
     if resolve(state, &mut resolved, &spec.settings).is_ok()
         && (is_relaxed || resolved != *current.template)
         && normalized(&resolved) == normalized(&current.template)

@@ -1,12 +1,14 @@
 //! Handles `FinishUpgrade`: raises the cluster's compatibility level, which determines the fields that
 //! managers may store, once every manager supports the newest one.
 
+use shoal_core::ops::network::published_ports;
 use shoal_core::state::State;
 use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::{level, wire};
 use tonic::{Request, Response, Status};
 
 use super::modify_cluster;
+use crate::api::control::firewall::Screening;
 use crate::api::write::split_request;
 use crate::api::{Api, managers};
 use crate::commit::WriteContext;
@@ -24,6 +26,12 @@ pub(crate) async fn finish(api: &Api, request: Request<wire::FinishUpgradeReques
         true => api.store.raft.unresponsive_nodes().await,
         false => Vec::new(),
     };
+    // From this level on the hosts' firewalls decide who reaches a published port. No port that serves may close.
+    let state = api.state();
+    let screening = match state.level() < level::FIFTH {
+        true => Screening::query(api, &state, published_ports(&state)).await,
+        false => Screening::default(),
+    };
     let outcome = modify_cluster(api, &context, |cluster| {
         if cluster.level < level::CURRENT {
             let mut managers = managers::rows(api, &api.state());
@@ -38,10 +46,15 @@ pub(crate) async fn finish(api: &Api, request: Request<wire::FinishUpgradeReques
                 )));
             }
             cluster.level = level::CURRENT;
+            screening.keep_open(&mut cluster.spec.firewall_bypass);
         }
         Ok(())
     });
-    Ok(Response::new(outcome.await?.to_done()))
+    let outcome = outcome.await?;
+    let mut done = outcome.to_done();
+    done.warnings
+        .extend(screening.kept_open(&outcome.state.cluster_spec().firewall_bypass));
+    Ok(Response::new(done))
 }
 
 /// Returns a message for each manager that blocks the upgrade. An unreachable manager blocks it too, because

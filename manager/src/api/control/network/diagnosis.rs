@@ -6,15 +6,17 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
+use shoal_core::ops::network::published_ports;
 use shoal_core::state::State;
 use shoal_proto::id::NodeId;
 use shoal_proto::net::probe::Reachability;
 use shoal_proto::object::node::{Node, NodeState};
-use shoal_proto::wire;
+use shoal_proto::{level, wire};
 use tonic::{Request, Response, Status};
 
 use super::findings::{NodeNetworkReport, findings};
 use crate::api::Api;
+use crate::api::control::firewall::Screening;
 use crate::dispatcher::{AgentRequest, AgentResponse};
 use crate::rpc::RpcResult;
 
@@ -32,7 +34,15 @@ pub(crate) async fn diagnose(
     let mut nodes: Vec<&Node> = state.nodes().map(AsRef::as_ref).collect();
     nodes.sort_by_key(|node| (node.name(), node.id));
     let queries = nodes.iter().map(|node| query_network(api, node));
-    let (responses, late) = tokio::join!(join_all(queries), lagging_nodes(api, state));
+    let (responses, late, screening) = tokio::join!(
+        join_all(queries),
+        lagging_nodes(api, state),
+        Screening::query(api, state, published_ports(state)),
+    );
+    let notes = match state.level() >= level::FIFTH {
+        true => screening.messages(&state.cluster_spec().firewall_bypass),
+        false => Vec::new(),
+    };
     let reports: Vec<NodeNetworkReport> = nodes
         .iter()
         .zip(&responses)
@@ -59,6 +69,7 @@ pub(crate) async fn diagnose(
         nodes,
         findings: findings(&reports),
         index: state.index(),
+        notes,
     }))
 }
 

@@ -123,7 +123,7 @@ fn describe_problem(problem: ConnectivityProblem, from: &NodeNetworkReport, loss
     match problem {
         ConnectivityProblem::Host => format!(
             "unreachable both directly and through the overlay: check that the host is up and that UDP \
-             ports {PROBE_PORT} (probes) and {OVERLAY_PORT} (tunnel) are open between the nodes"
+             ports {PROBE_PORT} (probes), {OVERLAY_PORT} (tunnel) and {WIREGUARD_PORT} (WireGuard) are open between the nodes"
         ),
         ConnectivityProblem::Tunnel => format!(
             "the host is reachable, but the overlay is not: UDP port {OVERLAY_PORT} (tunnel) is blocked \
@@ -135,7 +135,7 @@ fn describe_problem(problem: ConnectivityProblem, from: &NodeNetworkReport, loss
             from.tunnel_mtu
         ),
         ConnectivityProblem::Encrypted => format!(
-            "the overlay is reachable, but encrypted networks are not: UDP port {WIREGUARD_PORT} is \
+            "the host is reachable, but WireGuard is not: UDP port {WIREGUARD_PORT} is \
              blocked between the nodes, full-size packets are dropped, or one of the nodes has a problem \
              listed above"
         ),
@@ -174,6 +174,7 @@ mod tests {
             overlay: lost(overlay),
             overlay_full: lost(overlay_full),
             encrypted: ProbeStats::default(),
+            is_encrypted: false,
         }
     }
 
@@ -233,9 +234,7 @@ mod tests {
         };
         let lines = findings(&[node(1, vec![no_wireguard]), node(2, vec![reach(1, OK, OK, OK)])]);
         assert!(
-            lines[0].starts_with(
-                "h1 -> h2: the overlay is reachable, but encrypted networks are not: UDP port 4787"
-            ),
+            lines[0].starts_with("h1 -> h2: the host is reachable, but WireGuard is not: UDP port 4787"),
             "{lines:?}"
         );
     }

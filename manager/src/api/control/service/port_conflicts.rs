@@ -80,7 +80,10 @@ async fn find<'s>(
     let nodes = nodes.filter(|node| !ports.is_empty() && api.dispatcher.sessions.is_open(node.id));
     let nodes: Vec<_> = nodes.map(|node| (node.id, node.name().into_owned())).collect();
     let queries = nodes.into_iter().map(async |(node, name)| {
-        let query = AgentRequest::LookForPorts(wire::LookForPorts { ports: ports.clone() });
+        let query = AgentRequest::LookForPorts(wire::LookForPorts {
+            ports: ports.clone(),
+            screened: Vec::new(),
+        });
         let conflicts = match api.dispatcher.query_agent(node, query).await {
             Ok(AgentResponse::Ports(report)) => report.taken,
             _ => Vec::new(),

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use super::backup::BackupMethod;
-use super::container::MountKind;
-use super::route::Route;
 use crate::object::service::{Service, ServiceSettings, ServiceSpec, TaskTemplate};
 use crate::object::stack::{Stack, StackRevision};
+use crate::spec::backup::BackupMethod;
+use crate::spec::container::MountKind;
+use crate::spec::route::Route;
 
 /// Computes a number from a name and a value, with a key that the reader does not know. It takes the place of the
 /// value, so that a comparison of two revisions still shows what changed.

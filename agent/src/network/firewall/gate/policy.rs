@@ -1,0 +1,215 @@
+//! A host's input rules, reduced to those that decide on a new connection from outside. Does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use shoal_proto::object::port_set::{ClosedPorts, PortRange, PortSet};
+use shoal_proto::object::service::{HostPort, Protocol};
+
+use crate::network::firewall::rules::{Chains, Condition, Match, Outcome, Packet, Rule, Verdict};
+use crate::network::model::addressing::IpFamily;
+
+/// The sources of the sample packets, which stand for any client on the internet. Nothing is sent to or from them.
+const STRANGER_V4: Ipv4Addr = Ipv4Addr::new(11, 22, 33, 44);
+const STRANGER_V6: Ipv6Addr = Ipv6Addr::new(0x2600, 0xffff, 0, 0, 0, 0, 0, 1);
+
+/// The firewalls of a host that can drop a new connection.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct InputPolicies {
+    pub(super) firewalls: Vec<InputPolicy>,
+    /// The interface on which public clients arrive.
+    pub(super) uplink: String,
+    /// One of the host's addresses in each family that it has.
+    pub(super) addresses: Vec<IpAddr>,
+}
+
+/// One base chain, for one IP family. Its rules test only interfaces, addresses, protocols and ports.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct InputPolicy {
+    tool: Tool,
+    pub(super) family: IpFamily,
+    pub(super) chains: Chains,
+    pub(super) base: String,
+    /// Whether a packet that passes all rules is dropped.
+    pub(super) drops: bool,
+}
+
+/// The program with which the operator changes a firewall.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Tool {
+    Ufw,
+    Firewalld,
+    /// The name of the program.
+    Iptables(String),
+    /// `FAMILY TABLE CHAIN`.
+    Nftables(String),
+}
+
+impl Tool {
+    fn open_command(&self, range: PortRange) -> String {
+        let (protocol, numbers) = (range.protocol, range.numbers(':'));
+        match self {
+            Self::Ufw => format!("ufw allow {numbers}/{protocol}"),
+            Self::Firewalld => {
+                format!("firewall-cmd --add-port={range} && firewall-cmd --permanent --add-port={range}")
+            }
+            Self::Iptables(program) => {
+                format!("{program} -I INPUT -p {protocol} --dport {numbers} -j ACCEPT")
+            }
+            Self::Nftables(chain) => format!(
+                "nft insert rule {chain} {protocol} dport {} accept",
+                range.numbers('-')
+            ),
+        }
+    }
+}
+
+impl InputPolicies {
+    /// Returns those of `ports` that a client on the internet cannot reach.
+    pub fn closed(&self, ports: &[HostPort]) -> Vec<ClosedPorts> {
+        // ufw and firewalld open both families with one command.
+        let mut closed = BTreeMap::<(String, PortRange, bool), BTreeSet<IpFamily>>::new();
+        for firewall in &self.firewalls {
+            let mut by_limit = BTreeMap::<bool, PortSet>::new();
+            let packets = ports.iter().filter_map(|port| self.sample(port, firewall.family));
+            for packet in packets.filter(|packet| firewall.drops(packet)) {
+                let ports = by_limit.entry(firewall.admits_some(&packet)).or_default();
+                ports.0.insert((packet.protocol, packet.port));
+            }
+            for (is_limited, ports) in by_limit {
+                for range in ports.ranges() {
+                    let key = (firewall.tool.open_command(range), range, is_limited);
+                    closed.entry(key).or_default().insert(firewall.family);
+                }
+            }
+        }
+        // `ufw allow from ADDRESS` is a decision on the port, although it names one family.
+        let limited = Vec::from_iter(
+            closed
+                .keys()
+                .filter(|(.., is_limited)| *is_limited)
+                .map(|(_, range, _)| *range),
+        );
+        closed.retain(|(_, range, is_limited), _| *is_limited || !limited.contains(range));
+        let message = |((command, range, is_limited), families): ((String, PortRange, bool), BTreeSet<_>)| {
+            ClosedPorts {
+                range,
+                command,
+                is_limited,
+                only_ipv6: !families.contains(&IpFamily::V4),
+            }
+        };
+        closed.into_iter().map(message).collect()
+    }
+
+    /// Returns a stranger's first packet, or `None` if the port has no address in the family.
+    fn sample(&self, port: &HostPort, family: IpFamily) -> Option<Packet<'_>> {
+        let is_in_family = |address: &IpAddr| IpFamily::from_address(*address) == family;
+        let any = self.addresses.iter().copied().find(is_in_family)?;
+        let to = Some(port.host_ip.unwrap_or(any)).filter(is_in_family)?;
+        Some(Packet {
+            input: Some(&self.uplink),
+            output: None,
+            from: if to.is_ipv4() {
+                STRANGER_V4.into()
+            } else {
+                STRANGER_V6.into()
+            },
+            to: if to.is_unspecified() { any } else { to },
+            protocol: port.protocol,
+            port: port.published_port,
+            state: None,
+        })
+    }
+}
+
+impl InputPolicy {
+    /// Returns `None` if the chain `base` drops no new connection.
+    pub(super) fn new(
+        (tool, family): (Tool, IpFamily),
+        all: &Chains,
+        (base, drops): (&str, bool),
+    ) -> Option<Self> {
+        let reduce = |chain: &str| {
+            (
+                chain.to_owned(),
+                all.rules(chain)
+                    .iter()
+                    .filter_map(|rule| reduced(rule, family))
+                    .collect(),
+            )
+        };
+        let mut chains = Chains(all.reachable(base).into_iter().map(reduce).collect());
+        let reachable = BTreeSet::from_iter(chains.reachable(base).into_iter().map(str::to_owned));
+        chains.0.retain(|name, _| reachable.contains(name));
+        let can_drop = drops || chains.rules_below(base).any(|rule| rule.verdict == Verdict::Drop);
+        can_drop.then(|| Self {
+            tool,
+            family,
+            chains,
+            base: base.to_owned(),
+            drops,
+        })
+    }
+
+    fn drops(&self, packet: &Packet<'_>) -> bool {
+        match self.chains.run(&self.base, packet) {
+            Outcome::Dropped(_) => true,
+            Outcome::Returned => self.drops,
+            Outcome::Passed => false,
+        }
+    }
+
+    /// Returns whether a rule for the packet's port accepts other clients.
+    fn admits_some(&self, packet: &Packet<'_>) -> bool {
+        let accepts = |rule: &Rule| rule.verdict == Verdict::Accept;
+        self.chains.rules_below(&self.base).any(|rule| {
+            let of_port = || {
+                rule.conditions
+                    .iter()
+                    .filter(|condition| matches!(condition.test, Match::Protocol(_) | Match::Port(_)))
+            };
+            of_port().any(|condition| matches!(condition.test, Match::Port(_)))
+                && of_port().all(|condition| condition.is_met(packet) == Some(true))
+                && (accepts(rule)
+                    || rule
+                        .target()
+                        .is_some_and(|chain| self.chains.rules_below(chain).any(accepts)))
+        })
+    }
+}
+
+/// Returns a rule without the conditions that every new connection meets, or `None` if none is known to meet them all.
+/// The result's first condition lists its protocols.
+fn reduced(rule: &Rule, family: IpFamily) -> Option<Rule> {
+    let (mut protocols, mut kept) = (Protocol::ALL.to_vec(), Vec::new());
+    for Condition { test, is_negated } in &rule.conditions {
+        let mut test = test.clone();
+        let result = match &mut test {
+            Match::Protocol(listed) => {
+                protocols.retain(|protocol| listed.contains(protocol) != *is_negated);
+                continue;
+            }
+            Match::Source(ranges) | Match::Destination(ranges) => {
+                ranges.retain(|range| IpFamily::from_address(*range.start()) == family);
+                ranges.is_empty().then_some(false)
+            }
+            Match::Port(ranges) => ranges.is_empty().then_some(false),
+            Match::Input(name) if name == "*" || name == "lo" => Some(name == "*"),
+            Match::Input(name) if !name.contains(['"', '\\']) => None,
+            Match::State(states) => Some(states.iter().any(|state| state == "new")),
+            Match::Always(result) | Match::Usually(result) => Some(*result),
+            Match::Input(_) | Match::Output(_) | Match::Unknown => return None,
+        };
+        match result {
+            None => kept.push(test.negated_if(*is_negated)),
+            Some(result) if result == *is_negated => return None,
+            Some(_) => {}
+        }
+    }
+    (!protocols.is_empty()).then(|| Rule {
+        conditions: [vec![Match::Protocol(protocols).holds()], kept].concat(),
+        verdict: rule.verdict.clone(),
+        origin: String::new(),
+    })
+}

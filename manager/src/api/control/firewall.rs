@@ -1,0 +1,184 @@
+//! Queries the nodes for the published ports that their firewalls close, and words the result.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::future::{OptionFuture, join_all};
+use shoal_core::short_list;
+use shoal_core::state::State;
+use shoal_proto::object::port_set::{ClosedPorts, PortSet};
+use shoal_proto::object::service::{HostPort, ServiceSpec};
+use shoal_proto::{level, wire};
+
+use crate::api::Api;
+use crate::dispatcher::{AgentRequest, AgentResponse};
+
+/// The number of nodes that a message names.
+const NAMED_MAX: usize = 5;
+
+/// The verdicts of the nodes' firewalls on some ports.
+#[derive(Default)]
+pub(super) struct Screening {
+    /// The names of the nodes that have each closure.
+    closed: BTreeMap<ClosedPorts, Vec<String>>,
+    /// The names of the nodes that have given a verdict.
+    screened: Vec<String>,
+    /// The ports, if some node has given no verdict.
+    unknown: PortSet,
+    /// The connected nodes that did not respond in time.
+    slow: Vec<String>,
+}
+
+/// Returns the warnings of a write. `state` must be from after it, so that it has the ports that the leader has chosen.
+pub(super) async fn warnings(api: &Api, state: &State, specs: &[ServiceSpec]) -> Vec<String> {
+    if state.level() < level::FIFTH {
+        return Vec::new();
+    }
+    let written = specs.iter().flat_map(|spec| {
+        let ingress = spec.settings.ingress_ports.iter();
+        let stored = state
+            .service_named(&spec.name)
+            .filter(|_| ingress.clone().any(|port| port.published_port == 0));
+        let allocated = stored
+            .into_iter()
+            .flat_map(|service| &service.settings.ingress_ports);
+        ingress
+            .chain(allocated)
+            .map(HostPort::from)
+            .chain(spec.template.host_ports.iter().cloned())
+    });
+    let screening = Screening::query(api, state, written.collect()).await;
+    let mut warnings = screening.messages(&state.cluster_spec().firewall_bypass);
+    warnings.extend((!screening.slow.is_empty()).then(|| {
+        let nodes = short_list(screening.slow, NAMED_MAX);
+        format!("no response from {nodes} on whether a firewall blocks the published ports: see `shoal network doctor`")
+    }));
+    warnings
+}
+
+impl Screening {
+    pub(super) async fn query(api: &Api, state: &State, mut ports: BTreeSet<HostPort>) -> Self {
+        ports.retain(HostPort::is_external);
+        let request = wire::LookForPorts {
+            ports: Vec::new(),
+            screened: ports.iter().map(Into::into).collect(),
+        };
+        let nodes = state
+            .nodes()
+            .filter(|node| !ports.is_empty() && node.status.description.is_some());
+        let queries = nodes.map(|node| (node.id, node.name().into_owned()));
+        let queries = Vec::from_iter(queries).into_iter().map(async |(node, name)| {
+            let query = api
+                .dispatcher
+                .query_agent(node, AgentRequest::LookForPorts(request.clone()));
+            (
+                name,
+                OptionFuture::from(api.dispatcher.sessions.is_open(node).then_some(query)).await,
+            )
+        });
+        let mut screening = Self::default();
+        for (name, response) in join_all(queries).await {
+            match response {
+                Some(Ok(AgentResponse::Ports(report))) if report.is_screened => {
+                    for closure in report.closed.into_iter().flat_map(ClosedPorts::try_from) {
+                        screening.closed.entry(closure).or_default().push(name.clone());
+                    }
+                    screening.screened.push(name);
+                }
+                _ => {
+                    screening.unknown = PortSet(
+                        ports
+                            .iter()
+                            .map(|port| (port.protocol, port.published_port))
+                            .collect(),
+                    );
+                    screening
+                        .slow
+                        .extend(matches!(response, Some(Err(_))).then_some(name));
+                }
+            }
+        }
+        screening
+    }
+
+    /// Adds each port that would lose clients, or might, to `bypass`.
+    pub(super) fn keep_open(&self, bypass: &mut PortSet) {
+        bypass
+            .0
+            .extend(PortSet::from_iter(self.closed.keys().map(|closure| closure.range)).0);
+        bypass.0.extend(&self.unknown.0);
+    }
+
+    /// Returns the warnings that follow [`Self::keep_open`].
+    pub(super) fn kept_open(&self, bypass: &PortSet) -> Vec<String> {
+        let unknown = (!self.unknown.0.is_empty()).then(|| {
+            format!(
+                "some nodes did not report their firewalls, so these ports stay open past them: {0}; allow their clients \
+                 on each host, then run `shoal cluster update --bypass-firewall-rm {0}`",
+                self.unknown
+            )
+        });
+        self.messages(bypass).into_iter().chain(unknown).collect()
+    }
+
+    /// Describes the ports that no client reaches, and those that are open against a firewall's rules.
+    pub(super) fn messages(&self, bypass: &PortSet) -> Vec<String> {
+        let mut messages = Vec::new();
+        for (
+            ClosedPorts {
+                range,
+                command,
+                is_limited,
+                only_ipv6,
+            },
+            nodes,
+        ) in &self.closed
+        {
+            let nodes = short_list(nodes.clone(), NAMED_MAX);
+            let family = if *only_ipv6 { " over IPv6" } else { "" };
+            let (open, closed) = PortSet::from_iter([*range])
+                .0
+                .into_iter()
+                .partition(|port| bypass.0.contains(port));
+            let (open, closed) = (PortSet(open), PortSet(closed));
+            if !open.0.is_empty() {
+                messages.push(format!(
+                    "port {open} is open to everyone{family}, past the firewall of {nodes}: allow its clients there, as \
+                     with `{command}`, then run `shoal cluster update --bypass-firewall-rm {open}`"
+                ));
+            }
+            if !closed.0.is_empty() && !is_limited {
+                messages.push(format!(
+                    "the firewall of {nodes} blocks port {closed}{family}: to open it to everyone, run `{command}` there"
+                ));
+            }
+        }
+        messages.extend(self.gaps(bypass));
+        messages
+    }
+
+    /// Describes the ports that some firewalls restrict and others do not. Every node leads to the same tasks.
+    fn gaps(&self, bypass: &PortSet) -> Vec<String> {
+        let closed_on = |is_wanted: &dyn Fn(&[String]) -> bool| {
+            let closures = self
+                .closed
+                .iter()
+                .filter(|(closure, nodes)| !closure.only_ipv6 && is_wanted(nodes));
+            PortSet::from_iter(closures.map(|(closure, _)| closure.range)).0
+        };
+        let restricted = &closed_on(&|_| true) - &bypass.0;
+        let mut open = BTreeMap::<_, Vec<_>>::new();
+        for node in &self.screened {
+            let ports = PortSet(&restricted - &closed_on(&|nodes| nodes.contains(node)));
+            for range in ports.ranges() {
+                open.entry(range).or_default().push(node.clone());
+            }
+        }
+        let message = |(range, nodes)| {
+            let nodes = short_list(nodes, NAMED_MAX);
+            format!(
+                "port {range} is open to everyone on {nodes}: if it should be private, restrict it in a firewall there too"
+            )
+        };
+        open.into_iter().map(message).collect()
+    }
+}
