@@ -37,6 +37,7 @@ const LAYERINGS: &[Layering] = &[
             &["cluster_backup", "net", "retention", "spec"],
             &["calendar", "object"],
             &[
+                "confidential",
                 "ingress",
                 "net::view",
                 "spec::constraint",
@@ -117,8 +118,8 @@ const LAYERINGS: &[Layering] = &[
         directory: "manager/src",
         module: "crate",
         layers: &[
-            &["supervisor"],
-            &["clock", "names", "raft", "x509"],
+            &["clock", "supervisor"],
+            &["names", "raft", "x509"],
             &["ca", "manager_health", "state_machine"],
             &["leader", "peers", "rpc"],
             &["commit"],
@@ -173,7 +174,7 @@ const LAYERINGS: &[Layering] = &[
         directory: "ctl/ui/src",
         module: "crate",
         layers: &[
-            &["access", "model"],
+            &["access", "model", "values"],
             &["usage"],
             &["plot"],
             &["action", "logs"],
