@@ -142,9 +142,7 @@ impl Dispatcher {
             seen.heartbeat(node, session, applied, now)?;
             seen.set_heartbeat_period(node, session, period_ms)?;
             seen.set_faults(node, &faults, clock_offset_ms, now);
-            if let Some(proof) = proof {
-                seen.set_encryption_proof(node, proof);
-            }
+            seen.set_encryption_proof(node, proof);
             Ok::<_, SeenError>(same_period)
         });
         // `recorded` is `None` on a follower, and an error for a session that has been replaced.

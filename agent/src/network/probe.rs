@@ -214,6 +214,10 @@ impl Probes {
     }
 
     pub fn set_peers(&self, peers: ProbeTargets) {
+        // Replies from before WireGuard was last removed prove nothing.
+        if peers.pending_encryption > self.0.peers.borrow().pending_encryption {
+            self.history().retain(|_, path| path != ProbePath::Encrypted);
+        }
         send_if_changed(&self.0.peers, peers);
     }
 

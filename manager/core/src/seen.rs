@@ -269,10 +269,11 @@ impl Seen {
     }
 
     /// Records the proof in a heartbeat of the node's current session, after its faults.
-    pub fn set_encryption_proof(&mut self, node: NodeId, proof: EncryptionProof) {
-        if self.is_reporting(node) {
-            self.faults.proofs.insert(node, proof);
-        }
+    pub fn set_encryption_proof(&mut self, node: NodeId, proof: Option<EncryptionProof>) {
+        match proof.filter(|_| self.is_reporting(node)) {
+            Some(proof) => self.faults.proofs.insert(node, proof),
+            None => self.faults.proofs.remove(&node),
+        };
     }
 
     /// Records that a node's assignments are up to date at `applied_index`. This does not show that the node is alive.

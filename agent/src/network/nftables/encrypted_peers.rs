@@ -5,6 +5,7 @@
 //! WireGuard, and new TCP connections get a smaller MSS to avoid that.
 
 use shoal_proto::net::overlay::WIREGUARD_PORT;
+use shoal_proto::net::probe::PROBE_PORT;
 
 use crate::network::model::HostNetwork;
 use crate::network::model::addressing::IpFamily;
@@ -20,16 +21,16 @@ impl Ruleset {
     /// Lets the tunnel pass through WireGuard, and drops its packets outside WireGuard in both directions.
     #[must_use]
     pub fn with_encrypted_peers(mut self, view: &View, local: &HostNetwork) -> Self {
-        // WireGuard would send from the route's preferred address, and peers accept only the node's own.
+        // WireGuard and the prober would send from the route's preferred address, and peers accept only the node's own.
         if let Some(own) = view
             .local_peer()
             .filter(|_| self.family == IpFamily::V4 && !local.behind_nat && view::uses_wireguard(view))
         {
-            let (port, host) = (WIREGUARD_PORT, own.host);
+            let (ports, host) = (format!("{{ {PROBE_PORT}, {WIREGUARD_PORT} }}"), own.host);
             self.prepend(
                 "leave",
                 format!(
-                    "udp sport {port} ip daddr @peers ip saddr != {host} fib saddr type local snat to {host}"
+                    "udp sport {ports} ip daddr @peers ip saddr != {host} fib saddr type local snat to {host}"
                 ),
             );
         }

@@ -4,7 +4,8 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket as StdSocket};
 use std::time::Duration;
 
 use shoal_proto::id::NodeId;
-use shoal_proto::net::probe::{ConnectivityProblem, Reachability};
+use shoal_proto::net::encryption::EncryptedPairs;
+use shoal_proto::net::probe::{ConnectivityProblem, ProbePath, Reachability};
 use shoal_proto::time::Timestamp;
 
 use super::packet::{ProbePacket, SMALL_LEN};
@@ -37,6 +38,30 @@ async fn wait_for(
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     panic!("timed out waiting for {description}: {:?}", probes.reachability());
+}
+
+#[test]
+fn only_probes_since_the_request_prove_a_path() {
+    let probes = Probes::default();
+    let answer_three = || {
+        for _ in 0..3 {
+            let number = probes.history().record_sent(id(9), ProbePath::Encrypted, 0);
+            probes.history().record_reply(number, 1);
+        }
+    };
+    answer_three();
+    let peer = PeerAddresses {
+        needs_proof: true,
+        ..peer(9)
+    };
+    probes.set_peers(ProbeTargets {
+        nodes: [(id(9), peer)].into(),
+        tunnel_mtu: 1_450,
+        pending_encryption: Some(EncryptedPairs::All),
+    });
+    assert_eq!(probes.encryption_proof().unwrap().unproven, [id(9)]);
+    answer_three();
+    assert_eq!(probes.encryption_proof().unwrap().unproven, []);
 }
 
 #[tokio::test]

@@ -39,10 +39,10 @@ fn reported(fixture: &Fixture, pairs: EncryptedPairs, proofs: &[(NodeId, &[NodeI
         seen.heartbeat(*node, session, 0, fixture.now).unwrap();
         seen.set_encryption_proof(
             *node,
-            EncryptionProof {
+            Some(EncryptionProof {
                 pairs,
                 unproven: unproven.to_vec(),
-            },
+            }),
         );
     }
     seen
