@@ -74,6 +74,13 @@ fn types_of(file: &str, text: &str) -> Types {
     types
 }
 
+/// Returns whether the path has a key or metric that the changelog lists as renamed.
+fn is_withdrawn(path: &str) -> bool {
+    let changelog = include_str!("../../deploy/guide/CHANGELOG.md");
+    path.split(['.', '['])
+        .any(|name| changelog.contains(&format!("`{name}` → ")))
+}
+
 #[test]
 fn keeps_released_json_keys_metrics_and_backups() -> Result<()> {
     let compat = Path::new(env!("CARGO_MANIFEST_DIR")).join("compat");
@@ -110,7 +117,9 @@ fn keeps_released_json_keys_metrics_and_backups() -> Result<()> {
                     current_kind == kind || current_kind.is_empty() || kind.is_empty()
                 })
             };
-            let missing = released.iter().filter(|(path, kind)| !remains(path, kind));
+            let missing = released
+                .iter()
+                .filter(|(path, kind)| !remains(path, kind) && !is_withdrawn(path));
             broken.extend(missing.map(|(path, kind)| format!("{file}: {path} ({kind})")));
         }
     }

@@ -90,9 +90,10 @@ fn summary_lists_every_page_of_the_guide() {
 }
 
 #[test]
-fn pages_that_the_code_names_exist() {
+fn pages_that_code_and_docs_name_exist() {
     let mut violations = Vec::new();
-    for source in sources(&[".rs", ".proto", ".yaml", ".py", ".js", ".sh", "quickstart"]) {
+    let code = sources(&[".rs", ".proto", ".yaml", ".py", ".js", ".sh", "quickstart"]);
+    for source in code.into_iter().chain(pages()) {
         for rest in source.text.split("guide/").skip(1) {
             let path = rest
                 .split(|c: char| !c.is_alphanumeric() && !"-/.".contains(c))
@@ -103,5 +104,5 @@ fn pages_that_the_code_names_exist() {
             }
         }
     }
-    assert_no_violations("the code names a page that the guide lacks", &violations);
+    assert_no_violations("a file names a page that the guide lacks", &violations);
 }

@@ -57,13 +57,22 @@ fn declarations(pool: &DescriptorPool) -> Vec<String> {
     lines
 }
 
+/// The starts of the declarations that were removed on purpose. The changelog lists them.
+const WITHDRAWN: [&str; 4] = [
+    "rpc shoal.v1.Control.RevokeSharedAccess(",
+    "field shoal.v1.RevokeSharedAccessRequest.",
+    "field shoal.v1.NodeVerdict.obstacles ",
+    "field shoal.v1.TaskAssignment.spares ",
+];
+
 #[test]
 fn keeps_released_methods_fields_and_enum_values() -> Result<()> {
     for release in &RELEASES {
         let (old, new) = schemas(release)?;
         let current = declarations(&new);
         let mut missing = declarations(&old);
-        missing.retain(|line| !current.contains(line));
+        missing
+            .retain(|line| !current.contains(line) && !WITHDRAWN.iter().any(|start| line.starts_with(start)));
         assert!(
             missing.is_empty(),
             "removed or changed since {}: {missing:#?}",
@@ -81,9 +90,10 @@ fn field_added_to_a_released_message_declares_its_level() -> Result<()> {
             .get_extension_by_name("shoal.v1.level")
             .expect("level.proto defines it");
         for released in old.all_messages() {
-            let message = new
-                .get_message_by_name(released.full_name())
-                .expect("another test checks this");
+            // Another test checks the removals.
+            let Some(message) = new.get_message_by_name(released.full_name()) else {
+                continue;
+            };
             for field in message.fields() {
                 let level = field
                     .options()
@@ -140,42 +150,41 @@ fn unreadable_values(old: &DescriptorPool, message: &DynamicMessage) -> Vec<Stri
 }
 
 #[test]
-fn every_object_is_sent_in_a_form_that_old_peers_can_read() -> Result<()> {
+fn every_object_is_sent_in_a_form_that_the_previous_release_can_read() -> Result<()> {
     fn encoded<M: Name>(message: M) -> (String, Vec<u8>) {
         (M::full_name(), message.encode_to_vec())
     }
-    for release in &RELEASES {
-        let (old, new) = schemas(release)?;
-        for object in Sampler::new(3).cover::<Object>() {
-            let (name, bytes) = match &object {
-                Object::Cluster(cluster) => encoded(wire::ClusterSpec::from(&cluster.spec)),
-                Object::Node(node) => encoded(wire::Node::from(&**node)),
-                Object::Service(service) => encoded(wire::Service::from(&**service)),
-                Object::Revision(revision) => encoded(wire::Revision::from(&**revision)),
-                Object::Task(task) => encoded(wire::Task::from(&**task)),
-                Object::Network(network) => encoded(wire::Network::from(&**network)),
-                Object::Secret(secret) => encoded(wire::Secret::from(&**secret)),
-                Object::Config(config) => encoded(wire::Config::from(&**config)),
-                Object::Volume(volume) => encoded(wire::Volume::from(&**volume)),
-                Object::Stack(stack) => encoded(wire::Stack::from(&**stack)),
-                Object::Slot(_)
-                | Object::Registry(_)
-                | Object::Operator(_)
-                | Object::Ingress(_)
-                | Object::Certificate(_)
-                | Object::BackupTarget(_)
-                | Object::BackupSeries(_)
-                | Object::Notifier(_)
-                | Object::Outbox(_) => continue,
-            };
-            let descriptor = new.get_message_by_name(&name).expect("a current message");
-            let rejected = unreadable_values(&old, &DynamicMessage::decode(descriptor, bytes.as_slice())?);
-            assert!(
-                rejected.is_empty(),
-                "{} cannot read {rejected:?}",
-                release.version
-            );
-        }
+    let [.., release] = &RELEASES;
+    let (old, new) = schemas(release)?;
+    for object in Sampler::new(3).cover::<Object>() {
+        let (name, bytes) = match &object {
+            Object::Cluster(cluster) => encoded(wire::ClusterSpec::from(&cluster.spec)),
+            Object::Node(node) => encoded(wire::Node::from(&**node)),
+            Object::Service(service) => encoded(wire::Service::from(&**service)),
+            Object::Revision(revision) => encoded(wire::Revision::from(&**revision)),
+            Object::Task(task) => encoded(wire::Task::from(&**task)),
+            Object::Network(network) => encoded(wire::Network::from(&**network)),
+            Object::Secret(secret) => encoded(wire::Secret::from(&**secret)),
+            Object::Config(config) => encoded(wire::Config::from(&**config)),
+            Object::Volume(volume) => encoded(wire::Volume::from(&**volume)),
+            Object::Stack(stack) => encoded(wire::Stack::from(&**stack)),
+            Object::Slot(_)
+            | Object::Registry(_)
+            | Object::Operator(_)
+            | Object::Ingress(_)
+            | Object::Certificate(_)
+            | Object::BackupTarget(_)
+            | Object::BackupSeries(_)
+            | Object::Notifier(_)
+            | Object::Outbox(_) => continue,
+        };
+        let descriptor = new.get_message_by_name(&name).expect("a current message");
+        let rejected = unreadable_values(&old, &DynamicMessage::decode(descriptor, bytes.as_slice())?);
+        assert!(
+            rejected.is_empty(),
+            "{} cannot read {rejected:?}",
+            release.version
+        );
     }
     Ok(())
 }

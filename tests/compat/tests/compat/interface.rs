@@ -7,7 +7,10 @@
 use crate::RELEASES;
 
 /// The starts of the lines that a release has broken on purpose. Each has an upgrade step in the changelog.
-const WITHDRAWN: [&str; 4] = [
+const WITHDRAWN: [&str; 7] = [
+    "command shoal operator revoke: 0 required",
+    "argument shoal cluster join-token #1: accepts operator",
+    "argument shoal operator revoke --shared:",
     "argument shoal migrate move --discard-anonymous-volumes:",
     "argument shoal migrate report --discard-anonymous-volumes:",
     "argument shoal stack restart --discard-anonymous-volumes:",
