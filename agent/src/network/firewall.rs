@@ -52,6 +52,10 @@ pub struct FirewallStatus {
     pub warnings: Vec<String>,
     /// The rules that decide who reaches a published port. `None` if they could not be read.
     pub policies: Option<Arc<InputPolicies>>,
+    /// Whether the Engine has its rules in iptables.
+    pub has_engine_rules: bool,
+    /// Whether iptables drops forwarded packets by default.
+    pub denies_forwarding: bool,
     /// Whether the firewalls have been checked for a view.
     pub is_checked: bool,
     /// Whether a requested cleanup has removed all of Shoal's rules.

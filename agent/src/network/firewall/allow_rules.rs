@@ -31,6 +31,8 @@ pub(super) enum FirewallHook {
     Prerouting,
     /// Packets addressed to the host.
     Input,
+    /// Packets from the host, if iptables denies them by default.
+    Output,
     /// Packets routed through the host.
     Forward,
     /// Clients of the ingress proxy, late in the input hook.
@@ -256,6 +258,17 @@ impl AllowRules {
                 ),
             ],
             (FirewallHook::Published, _) => vec![rule(PUBLISHED, "-o shl+ -m conntrack --ctstate DNAT")],
+            (FirewallHook::Output, _) => {
+                let ports = self.node_ports(",");
+                let to_peer = |peer| {
+                    rule(
+                        NODES,
+                        &format!("-d {peer}/32 -p udp -m multiport --dports {ports}"),
+                    )
+                };
+                let to_peers = self.peers.iter().filter(|_| family == IpFamily::V4).map(to_peer);
+                to_peers.chain([rule(CONTAINERS, "-o shl+")]).collect()
+            }
             (FirewallHook::Ingress, _) => {
                 let to_host = |ports| {
                     rule(
@@ -315,6 +328,7 @@ impl AllowRules {
                 Vec::from_iter(ports.map(|ports| rule(PROXY, &format!("tcp dport {{ {ports} }}"))))
             }
             FirewallHook::Input => self.input_for_nft(family),
+            FirewallHook::Output => Vec::new(),
         }
     }
 

@@ -5,6 +5,7 @@
 //! raw     PREROUTING    -> SHOAL-PREROUTING   before the Engine's per-container drop rules
 //! filter  INPUT         -> SHOAL-INPUT        first
 //!         INPUT         -> SHOAL-INGRESS      before the default denial
+//!         OUTPUT        -> SHOAL-OUTPUT       first, if its policy is to drop
 //!         DOCKER-USER   -> SHOAL-FORWARD      after the operator's rules
 //!         FORWARD       -> SHOAL-FORWARD      right after DOCKER-USER, or first without an Engine
 //!         FORWARD       -> SHOAL-PUBLISHED    before the default denial, without an Engine
@@ -55,6 +56,7 @@ fn managed_chain(hook: FirewallHook) -> &'static str {
     match hook {
         FirewallHook::Prerouting => "SHOAL-PREROUTING",
         FirewallHook::Input => "SHOAL-INPUT",
+        FirewallHook::Output => "SHOAL-OUTPUT",
         FirewallHook::Forward => "SHOAL-FORWARD",
         FirewallHook::Ingress => "SHOAL-INGRESS",
         FirewallHook::Published => "SHOAL-PUBLISHED",
@@ -65,6 +67,7 @@ fn builtin_chain(hook: FirewallHook) -> &'static str {
     match hook {
         FirewallHook::Prerouting => "PREROUTING",
         FirewallHook::Input | FirewallHook::Ingress => "INPUT",
+        FirewallHook::Output => "OUTPUT",
         FirewallHook::Forward | FirewallHook::Published => "FORWARD",
     }
 }
@@ -106,7 +109,7 @@ impl IptablesTable {
     /// other than `ACCEPT`.
     fn restricts(&self, hook: FirewallHook) -> bool {
         let chain = builtin_chain(hook);
-        self.has_drop_policy(chain) || !self.foreign_rules(chain).is_empty()
+        self.has_drop_policy(chain) || (hook != FirewallHook::Output && !self.foreign_rules(chain).is_empty())
     }
 
     /// Returns the rules of a chain other than the jumps to Shoal's chains.
@@ -167,7 +170,9 @@ impl IptablesTable {
                 position_before(DOCKER_USER, &|rule| rule == "-j RETURN"),
                 (builtin_chain(hook), index + 1),
             ],
-            (FirewallHook::Input | FirewallHook::Forward, _) => vec![(builtin_chain(hook), 0)],
+            (FirewallHook::Input | FirewallHook::Output | FirewallHook::Forward, _) => {
+                vec![(builtin_chain(hook), 0)]
+            }
             (FirewallHook::Published, Some(_)) => Vec::new(),
             (FirewallHook::Ingress | FirewallHook::Published, _) => self.openings(hook),
         }
@@ -209,6 +214,7 @@ impl IptablesTable {
             FirewallHook::Forward,
             FirewallHook::Ingress,
             FirewallHook::Published,
+            FirewallHook::Output,
         ]
         .map(|hook| (hook, allow_rules.filter(|_| self.restricts(hook))));
         let mut plan = self.plan("filter", &hooks, variant);

@@ -147,6 +147,8 @@ impl FirewallStatus {
                 self.installed.extend(other.installed);
                 self.problems.extend(other.problems);
                 self.warnings.extend(other.warnings);
+                self.has_engine_rules |= other.has_engine_rules;
+                self.denies_forwarding |= other.denies_forwarding;
             }
             Err(error) => self
                 .problems
@@ -207,7 +209,11 @@ async fn repair_iptables(
         let raw = exec::save(program, "raw").await.unwrap_or_default();
         plans.push(IptablesTable::parse(&raw).plan_raw(rules_if_engine, variant));
     }
-    let mut status = FirewallStatus::default();
+    let mut status = FirewallStatus {
+        has_engine_rules: filter.has_engine(),
+        denies_forwarding: filter.has_drop_policy("FORWARD"),
+        ..FirewallStatus::default()
+    };
     for plan in plans {
         if let Some(script) = &plan.script {
             exec::restore(program, script).await?;

@@ -100,6 +100,7 @@ async fn run(
     mut requests: mpsc::Receiver<PolicyRequest>,
 ) {
     let mut waiting = Vec::<PolicyRequest>::new();
+    let mut had_engine_rules = false;
     loop {
         let desired = desired_rx.borrow_and_update().clone();
         if desired != DesiredFirewall::Unknown {
@@ -109,6 +110,12 @@ async fn run(
                 DesiredFirewall::Unknown | DesiredFirewall::Clear => None,
             };
             let mut status = kernel.sync_firewall(allow_rules).await;
+            had_engine_rules |= status.has_engine_rules;
+            if had_engine_rules && !status.has_engine_rules && status.denies_forwarding {
+                let problem = "the Docker Engine's firewall rules were flushed, so tasks reach nothing outside the cluster; run \
+                               `systemctl restart docker`";
+                status.problems.push(problem.to_owned());
+            }
             let failing_hosts = probes.unhealthy_hosts();
             // Listing whole tables can be slow, so do it only while probes fail.
             if !failing_hosts.is_empty()

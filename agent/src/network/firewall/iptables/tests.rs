@@ -29,8 +29,17 @@ fn script(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn skips_a_table_that_accepts_input_and_forward() {
-    let open = ":INPUT ACCEPT [0:0]\n:FORWARD ACCEPT [0:0]\n:OUTPUT DROP [0:0]\n";
+fn opens_the_output_hook_if_it_denies_by_default() {
+    let lines = script(":INPUT ACCEPT [0:0]\n:FORWARD ACCEPT [0:0]\n:OUTPUT DROP [0:0]\n");
+    assert!(
+        lines.iter().any(|line| line.starts_with("-A SHOAL-OUTPUT -d ")),
+        "{lines:?}"
+    );
+}
+
+#[test]
+fn skips_a_table_that_accepts_by_default() {
+    let open = ":INPUT ACCEPT [0:0]\n:FORWARD ACCEPT [0:0]\n:OUTPUT ACCEPT [0:0]\n-A OUTPUT -p udp -j DROP\n";
     let plan = IptablesTable::parse(open).plan_filter(Some(&allow_rules()), IPTABLES);
     assert!(plan.script.is_none() && plan.installed.is_empty());
 }
