@@ -1,10 +1,7 @@
-//! Upgrades a cluster of each release, built from git history, to this build under load.
+//! Upgrades a cluster of the previous release, built from git history, to this build under load. A cluster of the release
+//! before that gets there in two steps.
 //!
-//! h1 to h3 are managers. h4 keeps the release's agent and CLI to the end. All hosts run Engine 20.10, because 0.1.0 does
-//! not work with the nftables of newer hosts.
-//!
-//! The cluster's level decides which features it may use. It starts at the release's level, and
-//! `shoal cluster upgrade --finish` raises it to that of this build.
+//! h1 to h3 are managers. h4 keeps the previous release's agent and CLI to the end.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,51 +11,17 @@ use shoal_bed::{Bed, Engine, Host, Options, Result, image, package, run_checked,
 use shoal_tests::certificate;
 use shoal_tests::cluster::{Cluster, RunningContainer};
 use shoal_tests::guide::run_section;
-use shoal_tests::s3::S3Server;
 
-/// A release to upgrade from.
-#[derive(Clone, Copy)]
-struct Release {
-    version: &'static str,
-    commit: &'static str,
-    level: u32,
-}
-
-impl Release {
-    fn has_routes(self) -> bool {
-        self.level >= 3
-    }
-}
-
-const SECOND_RELEASE: Release = Release {
-    version: "0.2.0",
-    commit: "93bb6d9a",
-    level: 2,
-};
-const THIRD_RELEASE: Release = Release {
-    version: "0.3.0",
-    commit: "a1624fb2",
-    level: 3,
-};
-const FOURTH_RELEASE: Release = Release {
-    version: "0.4.0",
-    commit: "0760419d",
-    level: 4,
-};
+const PREVIOUS: &str = "0.4.0";
+const PREVIOUS_COMMIT: &str = "0760419d";
+/// The commit of release 0.3.0.
+const EARLIER_COMMIT: &str = "a1624fb2";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The level of this build.
 const LEVEL: u32 = 5;
-/// Commands that need a level above the first.
-const NEEDS_LEVEL: [(u32, &str); 4] = [
-    (2, DEPLOY_NEWER),
-    (2, "shoal volume move --to h4 shop_data"),
-    (2, "shoal operator add ann --role viewer"),
-    (3, MOVE_INGRESS),
-];
-const MOVE_INGRESS: &str = "shoal cluster update --ingress-subnet 172.25.0.0/16";
+const FINISH: &str = "shoal cluster upgrade --finish";
 const TIMEOUT: Duration = Duration::from_secs(180);
 const DEPLOY: &str = "shoal stack deploy --resolve-image never -c shop.yaml shop";
-const DEPLOY_NEWER: &str = "shoal stack deploy --detach --resolve-image never -c newer.yaml newer";
 const DEPLOY_PLAIN: &str = "shoal stack deploy --resolve-image never -c plain.yaml plain";
 const CURL: &str =
     "curl -sS --noproxy '*' --http1.1 --fail --fail-early --max-time 10 --rate 20/s -H 'Connection: close'";
@@ -68,7 +31,7 @@ services:
   web:
     image: shoal/web:1
     ports: ['8080:8000']
-    # ROUTE
+    x-shoal: {routes: ['shop.test:8000']}
     secrets: [key]
     deploy: {replicas: 4, update_config: {monitor: 0s}}
   db:
@@ -84,9 +47,6 @@ services:
 volumes: {data: {}}
 secrets: {key: {file: /etc/os-release}}
 ";
-
-/// Replaces the comment in [`SHOP`] if the release has routes.
-const ROUTE: &str = "x-shoal: {routes: ['shop.test:8000']}";
 
 /// A service with no health check and no update settings.
 const PLAIN: &str = "\
@@ -108,80 +68,99 @@ services:
 ";
 const KEPT_SERVICES: [&str; 2] = ["kept_anonymous", "kept_path"];
 
-/// `domainname` without `hostname` needs level 2.
-const NEWER: &str = "\
-services:
-  anywhere:
-    image: shoal/idle:1
-    domainname: shop.example
-    deploy: {replicas: 4, update_config: {monitor: 0s, parallelism: 0}}
-  pinned:
-    image: shoal/idle:1
-    domainname: shop.example
-    deploy: {placement: {constraints: [node.hostname == h4]}}
-";
-
 #[test]
-fn upgrades_from_0_1_0_without_downtime() -> Result<()> {
-    let release = Release {
-        version: "0.1.0",
-        commit: "8c84eed",
-        level: 1,
+fn reaches_this_release_from_0_3_0_in_two_steps_without_downtime() -> Result<()> {
+    let in_two_steps = |cluster: &Cluster| {
+        let (first, worker) = (cluster.bed.host(1), cluster.bed.host(4));
+        worker.sh("cp old/bin/shoal earlier-cli")?;
+        package::unpack(first)?;
+        let skipping = "shoal-package/bin/shoal cluster upgrade --package shoal.tar.gz h1";
+        assert_refused(
+            first,
+            skipping,
+            "upgrades only from level 4: first upgrade all hosts",
+        )?;
+        early_manager_hands_over_its_leadership(cluster)?;
+
+        let previous = build(PREVIOUS_COMMIT)?;
+        for host in cluster.bed.hosts() {
+            host.put("/root/old.tar.gz", &previous)?;
+            install(host, "old")?;
+            wait_healthy(cluster)?;
+            if host.number() == 3 {
+                first.wait_sh("level 4", TIMEOUT, FINISH)?;
+                assert_refused(first, skipping, "the agent on h4 is older than 0.4.0")?;
+            }
+        }
+        for section in [
+            "Upgrade the first manager",
+            "Upgrade the other hosts",
+            "Finish the upgrade",
+        ] {
+            run_section(&cluster.bed, "operate/upgrade.md", section)?;
+        }
+        Ok(())
     };
-    let cluster = upgrade_under_load(release, upgrade)?;
-    mounted_socket_changes_only_with_its_task(&cluster)?;
-    newer_tasks_avoid_the_first_agent(&cluster)?;
-    old_programs_work_at_the_new_level(&cluster, release)?;
-    assert_eq!(cluster.wait_running("newer_pinned", 1, TIMEOUT)?[0].host, 4);
-    old_managers_are_refused(&cluster, release)
+    let cluster = upgrade_under_load(EARLIER_COMMIT, in_two_steps)?;
+    assert_eq!(cluster.list("cluster status")?[0]["Level"], LEVEL);
+    assert_refused(
+        cluster.bed.host(4),
+        "./earlier-cli node ls",
+        &format!("install Shoal {VERSION}"),
+    )
 }
 
-#[test]
-fn upgrades_from_0_2_0_without_downtime() -> Result<()> {
-    let cluster = upgrade_under_load(SECOND_RELEASE, upgrade)?;
-    old_programs_work_at_the_new_level(&cluster, SECOND_RELEASE)?;
-    old_managers_are_refused(&cluster, SECOND_RELEASE)
-}
-
-#[test]
-fn upgrades_from_0_3_0_without_downtime() -> Result<()> {
-    let cluster = upgrade_under_load(THIRD_RELEASE, upgrade)?;
-    old_programs_back_up_and_restore(&cluster)?;
-    old_programs_work_at_the_new_level(&cluster, THIRD_RELEASE)?;
-    old_managers_are_refused(&cluster, THIRD_RELEASE)
+/// This build, installed by hand beside managers of 0.3.0, must not raise the level.
+fn early_manager_hands_over_its_leadership(cluster: &Cluster) -> Result<()> {
+    let first = cluster.bed.host(1);
+    install(first, "shoal")?;
+    wait_healthy(cluster)?;
+    let leader = cluster.leader()?;
+    let third = cluster.bed.host(5 - leader);
+    third.sh("systemctl stop shoal-manager")?;
+    cluster.bed.host(leader).sh("systemctl restart shoal-manager")?;
+    third.sh("systemctl start shoal-manager")?;
+    first.wait_sh(
+        "the error",
+        TIMEOUT,
+        "journalctl -u shoal-manager | grep 'cannot lead a cluster of level 3'",
+    )?;
+    wait_healthy(cluster)?;
+    assert_eq!(cluster.list("cluster status")?[0]["Level"], 3);
+    Ok(())
 }
 
 #[test]
 fn upgrades_from_0_4_0_without_downtime() -> Result<()> {
-    let with_plain_service = |cluster: &Cluster, release| {
+    let with_plain_service = |cluster: &Cluster| {
         deploy_plain(cluster, 1)?;
         let before = cluster.wait_running("plain_web", 1, TIMEOUT)?;
         write_kept_data(cluster)?;
         cluster.bed.host(2).sh(BLOCK_PLAIN)?;
         cluster.ok(CREATE_WATCHER)?;
-        upgrade(cluster, release)?;
+        upgrade(cluster)?;
         deploy_plain(cluster, 1)?;
         assert_eq!(cluster.running("plain_web"), before);
         Ok(())
     };
-    let cluster = upgrade_under_load(FOURTH_RELEASE, with_plain_service)?;
-    old_programs_work_at_the_new_level(&cluster, FOURTH_RELEASE)?;
+    let cluster = upgrade_under_load(PREVIOUS_COMMIT, with_plain_service)?;
+    old_programs_work_at_the_new_level(&cluster)?;
     plain_service_is_updated_without_a_failed_request(&cluster)?;
     data_of_running_tasks_is_adopted(&cluster)?;
     nothing_is_closed_without_consent(&cluster)?;
-    old_managers_are_refused(&cluster, FOURTH_RELEASE)
+    old_managers_are_refused(&cluster)
 }
 
 #[test]
-fn one_command_upgrades_0_2_0_over_ssh_without_downtime() -> Result<()> {
-    let over_ssh = |cluster: &Cluster, _| {
+fn one_command_upgrades_0_4_0_over_ssh_without_downtime() -> Result<()> {
+    let over_ssh = |cluster: &Cluster| {
         let workstation = ssh::set_up(&cluster.bed)?;
         package::unpack(workstation)?;
         let upgrade = "shoal-package/bin/shoal cluster upgrade";
         let output = workstation
             .exec_with_timeout(3 * TIMEOUT, &format!("{upgrade} --package shoal.tar.gz h1 h2 h3"))?;
         for expected in [
-            &format!("replace 0.2.0 with {VERSION}"),
+            &format!("replace {PREVIOUS} with {VERSION}"),
             "upgraded 3 hosts",
             "left out: h4",
             "upgrade --finish",
@@ -195,49 +174,48 @@ fn one_command_upgrades_0_2_0_over_ssh_without_downtime() -> Result<()> {
         assert!(workstation.sh(upgrade)?.contains("not finished"));
         workstation.sh(&format!("{upgrade} --finish")).map(drop)
     };
-    upgrade_under_load(SECOND_RELEASE, over_ssh).map(drop)
+    upgrade_under_load(PREVIOUS_COMMIT, over_ssh).map(drop)
 }
 
-/// Upgrades the managers of a cluster of `release`, and checks that no request, write or container suffers.
-fn upgrade_under_load(release: Release, upgrade: fn(&Cluster, Release) -> Result<()>) -> Result<Cluster> {
-    let cluster = old_cluster(release)?;
+/// Upgrades the managers of a cluster of the release at `commit`, and checks that no request, write or container suffers.
+fn upgrade_under_load(commit: &str, upgrade: fn(&Cluster) -> Result<()>) -> Result<Cluster> {
+    let cluster = old_cluster(commit)?;
     let before = containers(&cluster);
-    let with_writes = || repeat_during(|number| write(&cluster, number), || upgrade(&cluster, release));
-    let (requests, (writes, ())) = repeat_during(|_| send_requests(&cluster, release), with_writes)?;
+    let with_writes = || repeat_during(|number| write(&cluster, number), || upgrade(&cluster));
+    let (requests, (writes, ())) = repeat_during(|_| send_requests(&cluster), with_writes)?;
     println!("{requests} batches of requests and {writes} writes, none failed");
     assert!(requests > 10 && writes > 10);
     assert_eq!(cluster.list("config ls")?.len(), writes);
+
+    // The workstation's context is from the shared token.
+    cluster.bed.host(4).sh("shoal operator whoami | grep context-")?;
 
     // Redeploying with the new and the old CLI replaces no container.
     for host in [1, 4] {
         cluster.bed.host(host).sh(DEPLOY)?;
     }
     assert_eq!(containers(&cluster), before);
-    send_requests(&cluster, release)?;
+    send_requests(&cluster)?;
     Ok(cluster)
 }
 
-/// Forms a cluster of `release` that serves the stack [`SHOP`]. h4 also acts as the workstation.
-fn old_cluster(release: Release) -> Result<Cluster> {
-    let old = run_checked(
-        concat!(env!("CARGO_MANIFEST_DIR"), "/compat/build-release"),
-        &[release.commit],
-    )?;
-    let read = |path: &std::path::Path| std::fs::read(path).expect("the package was built");
-    let (old, new) = (read(old.trim().as_ref()), read(&package::tarball()?));
+/// Forms a cluster of the release at `commit` that serves the stack [`SHOP`]. h4 also acts as the workstation.
+fn old_cluster(commit: &str) -> Result<Cluster> {
+    let (old, new) = (
+        build(commit)?,
+        std::fs::read(package::tarball()?).expect("the package was built"),
+    );
     let options = Options {
         engines: vec![Engine::V20],
         ..Options::under_load()
     };
     let bed = Bed::with(4, &options)?;
     image::load(bed.hosts())?;
-    let shop = SHOP.replace("# ROUTE", if release.has_routes() { ROUTE } else { "" });
     bed.on_all(|host| {
         host.put("/root/old.tar.gz", &old)?;
         host.put("/root/shoal.tar.gz", &new)?;
-        host.put("/root/newer.yaml", NEWER)?;
         host.put("/root/plain.yaml", PLAIN)?;
-        host.put("/root/shop.yaml", &shop)?;
+        host.put("/root/shop.yaml", SHOP)?;
         install(host, "old")
     })?;
     let cluster = Cluster::from_installed(bed, 3, 4)?;
@@ -247,18 +225,25 @@ fn old_cluster(release: Release) -> Result<Cluster> {
         "shoal context create prod --manager {} --token {token}",
         cluster.bed.host(1).address()
     ))?;
-    if release.has_routes() {
-        certificate::issue(cluster.bed.dir(), "shop", "DNS:shop.test")?;
-        let directory = cluster.bed.dir().display();
-        cluster.ok(&format!(
-            "cert add --cert {directory}/shop.pem --key {directory}/shop.key"
-        ))?;
-    }
+    certificate::issue(cluster.bed.dir(), "shop", "DNS:shop.test")?;
+    let directory = cluster.bed.dir().display();
+    cluster.ok(&format!(
+        "cert add --cert {directory}/shop.pem --key {directory}/shop.key"
+    ))?;
     workstation.exec_with_timeout(TIMEOUT, DEPLOY)?.ok()?;
     wait_for("every node to serve requests", TIMEOUT, || {
-        send_requests(&cluster, release).map_err(|error| error.to_string())
+        send_requests(&cluster).map_err(|error| error.to_string())
     })?;
     Ok(cluster)
+}
+
+/// Returns the package of the release at `commit`.
+fn build(commit: &str) -> Result<Vec<u8>> {
+    let path = run_checked(
+        concat!(env!("CARGO_MANIFEST_DIR"), "/compat/build-release"),
+        &[commit],
+    )?;
+    Ok(std::fs::read(path.trim()).expect("the package was built"))
 }
 
 /// Installs `/root/PACKAGE.tar.gz`: `old` is the release, and `shoal` is this build.
@@ -308,14 +293,12 @@ fn requests_to_port(cluster: &Cluster, port: u16) -> String {
 
 /// Sends five requests to the published port of each node, and five to its route, each on a new connection. The latter
 /// are POST requests, which the proxy cannot repeat.
-fn send_requests(cluster: &Cluster, release: Release) -> Result<()> {
+fn send_requests(cluster: &Cluster) -> Result<()> {
     let mut commands = vec![requests_to_port(cluster, 8080)];
-    if release.has_routes() {
-        let directory = cluster.bed.dir().display();
-        commands.extend(cluster.bed.hosts().iter().map(Host::address).map(|address| {
+    let directory = cluster.bed.dir().display();
+    commands.extend(cluster.bed.hosts().iter().map(Host::address).map(|address| {
             format!("{CURL} -d '' --cacert {directory}/ca.pem --connect-to ::{address}: 'https://shop.test/cgi-bin/index.cgi?[1-5]'")
         }));
-    }
     cluster.bed.at_switch(&commands.join(" && "))?.ok().map(drop)
 }
 
@@ -389,14 +372,8 @@ fn assert_refused(host: &Host, command: &str, message: &str) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the cluster refuses every feature above the level of `release`.
-fn assert_newer_features_refused(host: &Host, release: Release) -> Result<()> {
-    let mut newer = NEEDS_LEVEL.iter().filter(|(level, _)| *level > release.level);
-    newer.try_for_each(|(_, command)| assert_refused(host, command, "shoal cluster upgrade --finish"))
-}
-
 /// Upgrades h1 to h3 as the guide describes, checking the mixed versions on the way, and raises the level.
-fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
+fn upgrade(cluster: &Cluster) -> Result<()> {
     let [first, second, third] = [1, 2, 3].map(|number| cluster.bed.host(number));
     run_section(&cluster.bed, "operate/upgrade.md", "Upgrade the first manager")?;
     install(second, "shoal")?;
@@ -404,15 +381,9 @@ fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
 
     // While h3 is old, the new level is rejected under a new leader and under an old one.
     make_leader(cluster, 1)?;
-    let old = release.version;
-    assert_refused(
-        first,
-        "shoal cluster upgrade --finish",
-        &format!("manager h3 runs {old}"),
-    )?;
-    assert_newer_features_refused(first, release)?;
+    assert_refused(first, FINISH, &format!("manager h3 runs {PREVIOUS}"))?;
     first.sh(&format!(
-        "shoal node ls | grep ' h3 .* {old}' && shoal version | tee /dev/stderr | grep 'h2 .*{VERSION}'"
+        "shoal node ls | grep ' h3 .* {PREVIOUS}' && shoal version | tee /dev/stderr | grep 'h2 .*{VERSION}'"
     ))?;
     // The old follower must apply the entries that a new leader writes for every kind of task change.
     first.sh(
@@ -420,15 +391,8 @@ fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
          shoal service update --env-add A=1 --label-add a=1 --update-parallelism 0 mixed && shoal service rm mixed",
     )?;
     hand_over(cluster, 1, 3)?;
-    let refusal = if release.level == 1 {
-        "a manager is too old".to_owned()
-    } else {
-        format!("is too old for level {LEVEL}")
-    };
-    assert_refused(first, "shoal cluster upgrade --finish", &refusal)?;
-    if release.level < 3 {
-        assert_refused(first, MOVE_INGRESS, "shoal cluster upgrade --finish")?;
-    }
+    let refusal = format!("is too old for level {LEVEL}");
+    assert_refused(first, FINISH, &refusal)?;
     hand_over(cluster, 3, 2)?;
 
     // The downgraded manager reads a log that the new build has written to.
@@ -440,12 +404,10 @@ fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
     run_section(&cluster.bed, "operate/upgrade.md", "Upgrade the other hosts")?;
 
     // A deploy of the unchanged file needs nothing of the new level.
-    if release.level >= FOURTH_RELEASE.level {
-        first.sh(DEPLOY)?;
-        // The restart would lose the anonymous volume. Its node's agent may still be reconnecting.
-        let restart = "shoal stack restart kept 2>&1 | grep 'anonymous volume.*upgrade --finish'";
-        first.wait_sh("the restart to be refused", TIMEOUT, restart)?;
-    }
+    first.sh(DEPLOY)?;
+    // The restart would lose the anonymous volume. Its node's agent may still be reconnecting.
+    let restart = "shoal stack restart kept 2>&1 | grep 'anonymous volume.*upgrade --finish'";
+    first.wait_sh("the restart to be refused", TIMEOUT, restart)?;
 
     // Finishing the upgrade needs every manager to be reachable.
     third.sh("systemctl stop shoal-manager")?;
@@ -454,22 +416,14 @@ fn upgrade(cluster: &Cluster, release: Release) -> Result<()> {
         TIMEOUT,
         "shoal version | grep 'h3 .*unreachable'",
     )?;
-    assert_refused(
-        first,
-        "shoal cluster upgrade --finish",
-        "manager h3 is unreachable",
-    )?;
+    assert_refused(first, FINISH, "manager h3 is unreachable")?;
     third.sh("systemctl start shoal-manager")?;
     first.wait_sh(
         "cluster status to suggest finishing the upgrade",
         TIMEOUT,
         "shoal cluster status 2>&1 | grep 'run `shoal cluster upgrade --finish`'",
     )?;
-    // Release 0.1.0 does not read the write-ahead log, so it must not exist while a downgrade is possible.
-    let has_wal = "test -e /var/lib/shoal/manager/log.wal";
-    assert_eq!(first.exec(has_wal)?.success(), release.level >= 2);
     run_section(&cluster.bed, "operate/upgrade.md", "Finish the upgrade")?;
-    first.wait_sh("the write-ahead log to start", TIMEOUT, has_wal)?;
     assert_eq!(cluster.list("cluster status")?[0]["Level"], LEVEL);
     first.sh("SHOAL_CREDENTIAL=$(shoal operator add ann --role viewer --credential) shoal operator whoami | grep viewer")?;
     Ok(())
@@ -555,80 +509,11 @@ fn plain_service_is_updated_without_a_failed_request(cluster: &Cluster) -> Resul
     Ok(())
 }
 
-/// A task from before the upgrade still reaches the plain Engine. Its replacement gets the Swarm API.
-fn mounted_socket_changes_only_with_its_task(cluster: &Cluster) -> Result<()> {
-    let get_services = || {
-        let container = cluster
-            .wait_running("shop_proxy", 1, TIMEOUT)?
-            .remove(0)
-            .container;
-        let root = format!("/proc/$(docker inspect --format '{{{{.State.Pid}}}}' {container})/root");
-        let curl = format!("curl -sS --unix-socket {root}/var/run/docker.sock http://api/services");
-        cluster.bed.host(2).sh(&curl)
-    };
-    let from_engine = get_services()?;
-    assert!(from_engine.contains("not a swarm manager"), "{from_engine}");
-    cluster.ok("service update --force shop_proxy")?;
-    let from_shoal = get_services()?;
-    assert!(from_shoal.contains("shop_web"), "{from_shoal}");
-    Ok(())
-}
-
-/// A task that needs level 2 avoids the agent of 0.1.0 on h4, and the CLI there keeps that task's settings.
-fn newer_tasks_avoid_the_first_agent(cluster: &Cluster) -> Result<()> {
-    let (new, old) = (cluster.bed.host(1), cluster.bed.host(4));
-    new.sh(DEPLOY_NEWER)?;
-    let placed = cluster.wait_running("newer_anywhere", 4, TIMEOUT)?;
-    assert!(placed.iter().all(|running| running.host != 4), "{placed:?}");
-    for host in [new, old] {
-        host.wait_sh(
-            "`shoal why` to report the required feature level",
-            TIMEOUT,
-            "shoal why newer_pinned.1 | grep 'requires feature level 2, which agent 0.1.0'",
-        )?;
-        host.sh("shoal service ps --no-trunc newer_pinned | grep 'agent older than level 2'")?;
-    }
-    old.sh("shoal service update --env-add FROM=old newer_anywhere")?;
-    let settings =
-        old.sh("shoal exec newer_anywhere.1 sh -c 'echo $FROM $(cat /proc/sys/kernel/domainname)'")?;
-    assert_eq!(settings, "old shop.example");
-    old.sh("shoal stack ps newer").map(drop)
-}
-
-/// The agent of 0.3.0 on h4 backs a volume up and restores it, and the CLI there keeps a target's minimum age.
-fn old_programs_back_up_and_restore(cluster: &Cluster) -> Result<()> {
-    let (new, old) = (cluster.bed.host(1), cluster.bed.host(4));
-    let s3 = S3Server::start(&cluster.bed)?;
-    s3.add_target(new, "offsite", "--cluster-schedule none --min-age 30d")?;
-    old.sh("shoal backup target update offsite --cluster-keep 3")?;
-    new.sh("shoal backup target update offsite --min-age 1d 2>&1 | grep 'minimum age falls'")?;
-
-    old.sh(
-        "shoal service create --name notes --no-resolve-image --update-monitor 0s --constraint node.hostname==h4 \
-           --mount source=notes,target=/data --backup volume=notes,to=offsite,live=true shoal/idle:1 &&
-         shoal exec notes sh -c 'echo first >/data/file'",
-    )?;
-    let output = new.sh("shoal backup run notes 2>&1")?;
-    assert!(output.contains("agent sends no checksums"), "{output}");
-    old.sh("shoal exec notes rm /data/file && shoal service scale notes=0")?;
-    let restore = s3.script("shoal backup restore notes --node h4 --replace --identity backup.key");
-    old.wait_sh("the restore", TIMEOUT, &restore)?;
-    old.sh("shoal service scale notes=1")?;
-    assert_eq!(old.sh("shoal exec notes cat /data/file")?, "first");
-    let remove = "shoal service rm notes; shoal backup target rm offsite";
-    new.wait_sh("the target's removal", TIMEOUT, remove).map(drop)
-}
-
 /// The old CLI and agent on h4 keep working. Upgrades that host at the end.
-fn old_programs_work_at_the_new_level(cluster: &Cluster, release: Release) -> Result<()> {
+fn old_programs_work_at_the_new_level(cluster: &Cluster) -> Result<()> {
     let (new, old) = (cluster.bed.host(1), cluster.bed.host(4));
-    assert_eq!(old.sh("shoal --version")?, format!("shoal {}", release.version));
-    // The old agent is first the destination and then the source of a volume move, in which it loses extended
-    // attributes below level 3. It then runs a task created by the old CLI.
-    if release.level < 3 {
-        let lossy_move = "shoal volume move --remove-source --to h4 shop_data";
-        assert_refused(new, lossy_move, "move it without --remove-source")?;
-    }
+    assert_eq!(old.sh("shoal --version")?, format!("shoal {PREVIOUS}"));
+    // The old agent is first the destination and then the source of a volume move. It then runs a task created by the old CLI.
     new.sh(
         "set -e; shoal volume move --to h4 shop_data; shoal volume rm --force --node h1 shop_data
          shoal volume move --to h1 shop_data; shoal volume rm --force --node h4 shop_data",
@@ -646,13 +531,10 @@ fn old_programs_work_at_the_new_level(cluster: &Cluster, release: Release) -> Re
 }
 
 /// At the new level, an old manager can neither start on a member's data nor join.
-fn old_managers_are_refused(cluster: &Cluster, release: Release) -> Result<()> {
+fn old_managers_are_refused(cluster: &Cluster) -> Result<()> {
     let (member, outsider) = (cluster.bed.host(3), cluster.bed.host(4));
     let run_old = "systemctl stop shoal-manager; timeout 60 old/bin/shoal-manager run";
-    let refusal = match release.level {
-        1 => format!("has level {LEVEL}, this build understands up to 1"),
-        level => format!("has level {LEVEL}, but this build supports up to {level}"),
-    };
+    let refusal = format!("has level {LEVEL}, but this build supports up to {}", LEVEL - 1);
     assert_refused(member, run_old, &refusal)?;
     member.sh("systemctl start shoal-manager")?;
     wait_healthy(cluster)?;

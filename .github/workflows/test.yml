@@ -12,7 +12,29 @@ permissions:
   contents: read
 
 jobs:
-  test:
+  quick:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        command: [cargo test --workspace, deploy/test format scripts lints docs book]
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/setup-node@v4
+        with:
+          node-version-file: tests/browser/package.json
+      - run: rustup update stable
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ strategy.job-index }}
+      - run: ${{ matrix.command }}
+
+  hosts:
+    needs: quick
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     steps:
@@ -29,11 +51,11 @@ jobs:
       - uses: Swatinem/rust-cache@v2
         with:
           cache-on-failure: true
-      - name: Run the tests, with --full unless a change started the run
+      - name: Run the tests on real hosts; run everything with --full unless a change started the run
         env:
           CARGO_TARGET_DIR: ${{ github.workspace }}/target
-          MODE: ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '--full' || '' }}
-        run: sudo --preserve-env env "PATH=$PATH" .ci/run ${MODE:+"$MODE"}
+          STAGES: ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '--full' || 'simulation guarantees engine network cluster' }}
+        run: sudo --preserve-env env "PATH=$PATH" .ci/run $STAGES
       - name: Let the cache read what root has built
         if: always()
         run: sudo chown -R "$USER" target ~/.cargo

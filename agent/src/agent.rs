@@ -446,9 +446,7 @@ impl Agent {
             .filter(|record| accepts_connections(record))
             .count();
         metrics::gauge!("shoal_agent_tasks_running").set(running as f64);
-        for name in ["shoal_agent_engine_up", "shoal_agent_engine_answers"] {
-            metrics::gauge!(name).set(if engine_reachable { 1.0 } else { 0.0 });
-        }
+        metrics::gauge!("shoal_agent_engine_up").set(if engine_reachable { 1.0 } else { 0.0 });
         let version = self.local.assignments.index;
         // An assignment set counts as applied once the kernel has its networks and the proxy its tasks. Pulls and
         // stops do not delay the acknowledgement. The index is read first, so that the services are no older.

@@ -7,6 +7,8 @@ pub mod clock;
 pub mod daemon;
 pub mod docker_socket;
 pub mod engine;
+#[cfg(feature = "fake")]
+pub mod fake_host;
 pub mod handle;
 mod ingress;
 mod inherited_fds;

@@ -7,7 +7,6 @@
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use shoal_core::state::{EncodeError, Proposal, State};
-use shoal_proto::level;
 use shoal_proto::time::Timestamp;
 
 /// The largest difference between cluster time and the wall clock that counts as none.
@@ -17,7 +16,7 @@ const TOLERANCE_MS: u64 = 5_000;
 pub(crate) fn encode_entry(state: &State, proposal: &mut Proposal) -> Result<Vec<u8>, EncodeError> {
     let (cluster_time, wall_time) = (proposal.now.max(state.newest_time()), system_now());
     let differs = cluster_time.as_ms().abs_diff(wall_time.as_ms()) > TOLERANCE_MS;
-    proposal.wall_time = (differs && state.level() >= level::THIRD).then_some(wall_time);
+    proposal.wall_time = differs.then_some(wall_time);
     state.encode_entry(proposal)
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A controller is an async function that starts with each term of leadership, and is dropped when the term ends. It
 //! must therefore be safe to cancel at every `await`, and derive its work from the state, so that the next leader
-//! continues it. A pure function in `shoal_core::ops` decides what is due. The controller performs that, and commits
+//! continues it. A pure function in `shoal_core::controllers` decides what is due. The controller performs that, and commits
 //! the result. A controller that panics starts again as it would in a new term.
 
 pub(crate) mod backups;

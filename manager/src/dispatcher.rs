@@ -43,9 +43,9 @@ use shoal_core::seen::SeenError;
 use shoal_proto::id::{NodeId, SessionId};
 use shoal_proto::net::probe::{EncryptionProof, PATH_FAULTS_MAX, PathFault};
 use shoal_proto::object::node::NodeState;
+use shoal_proto::wire;
 pub(crate) use shoal_proto::wire::bulk_down::Message as AgentRequest;
 pub(crate) use shoal_proto::wire::bulk_up::Message as AgentResponse;
-use shoal_proto::{level, wire};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::assignments::credential;
@@ -96,16 +96,10 @@ impl Dispatcher {
         dispatcher
     }
 
-    /// Passes the leader's requests for a heartbeat to the agents that support them.
+    /// Passes the leader's requests for a heartbeat to the agents.
     async fn send_roll_calls(self: Arc<Self>) {
         loop {
-            let nodes = self.store.leader.heartbeat_requests().await;
-            let state = self.store.state();
-            let level_of = |id| Some(state.node(id)?.status.description.as_ref()?.level);
-            for node in nodes
-                .into_iter()
-                .filter(|node| level_of(*node) >= Some(level::FOURTH))
-            {
+            for node in self.store.leader.heartbeat_requests().await {
                 // If the request is lost, the next periodic heartbeat takes its place.
                 let _lost = self
                     .sessions

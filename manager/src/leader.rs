@@ -24,6 +24,7 @@
 //! If a step panics or cannot be committed, the reconciler's caches are dropped and the next step does a full
 //! resync.
 
+mod migration;
 pub mod watchdog;
 
 use std::collections::BTreeSet;
@@ -218,7 +219,11 @@ pub async fn run(handle: LeaderHandle, raft: RaftHandle, mut runner: StepRunner,
         };
         let Ok(term) = waited else { break };
         tracing::info!(term, "became leader");
-        handle.begin_term(term);
+        let led = async {
+            migration::run(&handle, &raft).await;
+            handle.begin_term(term);
+            lead(&handle, &raft, term, &mut runner).await;
+        };
         let term_ended = async {
             // A new term starts with new leader state, even if this manager is re-elected.
             let result = leadership
@@ -227,7 +232,7 @@ pub async fn run(handle: LeaderHandle, raft: RaftHandle, mut runner: StepRunner,
             drop(result);
         };
         tokio::select! {
-            () = lead(&handle, &raft, term, &mut runner) => {}
+            () = led => {}
             () = term_ended => {}
             () = stop.cancelled() => {}
         }

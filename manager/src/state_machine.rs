@@ -134,13 +134,6 @@ impl Machine for StateMachine {
         Ok(())
     }
 
-    fn requires_level(&self, level: u32, index: u64) -> bool {
-        let state = self.state.load();
-        state
-            .cluster()
-            .is_some_and(|cluster| cluster.level >= level && cluster.meta.changed_at <= index)
-    }
-
     fn level(&self) -> u32 {
         LEVEL
     }

@@ -15,11 +15,8 @@ use serde::Serialize;
 
 pub use filter::{EncodeError, encode, encode_named};
 
-/// The level of release 0.1.0, and of any peer that announces none.
+/// The level of release 0.1.0, and of a gRPC client that announces none.
 pub const FIRST: u32 = 1;
-
-/// The level of release 0.3.0.
-pub const THIRD: u32 = 3;
 
 /// The level of release 0.4.0.
 pub const FOURTH: u32 = 4;
@@ -30,8 +27,11 @@ pub const FIFTH: u32 = 5;
 /// The newest level that this build supports.
 pub const CURRENT: u32 = FIFTH;
 
-/// The version of a peer that announces none.
-pub const FIRST_VERSION: &str = "0.1.0";
+/// The level of the previous release, which is the oldest one that works together with this build.
+pub const PREVIOUS: u32 = FOURTH;
+
+/// The version of the previous release.
+pub const PREVIOUS_VERSION: &str = "0.4.0";
 
 /// The version of this build.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -268,11 +268,6 @@ pub const ADDITIONS: &[Addition] = &[
     added(5, "Overlay", "firewall_bypass", FIREWALL),
 ];
 
-/// Returns a peer's level from the value that it `announced`, which is zero if it announced none.
-pub fn of_peer(announced: u32) -> u32 {
-    announced.max(FIRST)
-}
-
 /// Returns an addition that `value` uses and that `level` lacks, if there is one.
 pub fn missing_at(level: u32, value: &impl Serialize) -> Option<&'static Addition> {
     if level >= CURRENT {
@@ -284,13 +279,6 @@ pub fn missing_at(level: u32, value: &impl Serialize) -> Option<&'static Additio
     }
 }
 
-/// Returns the lowest level that can represent `value`.
-pub fn required(value: &impl Serialize) -> u32 {
-    (FIRST..CURRENT)
-        .find(|level| missing_at(*level, value).is_none())
-        .unwrap_or(CURRENT)
-}
-
 /// Returns the error message for a `feature` that needs a higher level than the cluster has.
 pub fn upgrade_needed(feature: &str, level: u32) -> String {
     format!(
@@ -300,7 +288,7 @@ pub fn upgrade_needed(feature: &str, level: u32) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{CURRENT, EncodeError, FIRST, encode, missing_at, required};
+    use super::{CURRENT, EncodeError, FIRST, encode, missing_at};
     use crate::object::reason::{Obstacle, Reason};
     use crate::object::service::TaskTemplate;
 
@@ -318,7 +306,7 @@ mod tests {
         );
         assert!(old.len() < new.len());
         assert_eq!(rmp_serde::from_slice::<TaskTemplate>(&old).unwrap(), template);
-        assert_eq!(required(&template), FIRST);
+        assert_eq!(missing_at(FIRST, &template), None);
     }
 
     #[test]
@@ -331,7 +319,7 @@ mod tests {
             error.contains("`domainname`") && error.contains("upgrade --finish"),
             "{error}"
         );
-        assert_eq!(required(&template), 2);
+        assert_eq!(missing_at(2, &template), None);
     }
 
     #[test]

@@ -29,8 +29,8 @@ fn workstation(cluster: &Cluster) -> &Host {
     cluster.bed.hosts().last().expect("a bed has hosts")
 }
 
-fn operator_token(cluster: &Cluster) -> Result<String> {
-    cluster.ok("cluster join-token operator --quiet")
+fn operator_token(cluster: &Cluster, name: &str) -> Result<String> {
+    cluster.ok(&format!("operator add {name} --role admin --quiet"))
 }
 
 fn known_manager_count(host: &Host) -> Result<usize> {
@@ -48,7 +48,7 @@ fn assert_rejected(out: &Output, code: i32, message: &str) {
 fn context_survives_the_loss_of_its_first_manager() -> Result<()> {
     let cluster = cluster_and_workstation(3, 1)?;
     let (first, client) = (cluster.bed.host(1), workstation(&cluster));
-    let token = operator_token(&cluster)?;
+    let token = operator_token(&cluster, "ann")?;
     // Omit the port, and pass the token on stdin.
     client.sh(&format!(
         "echo {token} | shoal context create prod --manager {} --token -",
@@ -126,7 +126,7 @@ fn context_errors_name_their_cause() -> Result<()> {
         FAILURE,
         "not a join token",
     );
-    let old_token = operator_token(&cluster)?;
+    let old_token = operator_token(&cluster, "ann")?;
     assert_rejected(
         &create("10.99.0.99", &old_token)?,
         NO_MANAGER,
@@ -137,11 +137,11 @@ fn context_errors_name_their_cause() -> Result<()> {
         NO_MANAGER,
         "Connection refused",
     );
-    let new_token = cluster.ok("cluster join-token operator --rotate --quiet")?;
+    let new_token = cluster.ok("operator token ann --quiet")?;
     assert_rejected(
         &create(&manager, &old_token)?,
         FAILURE,
-        "invalid join token: it was rotated",
+        "the token belongs to no operator",
     );
     client.sh("! shoal context show && test -z \"$(shoal context ls -q)\"")?;
     create(&manager, &new_token)?.ok()?;
@@ -149,7 +149,8 @@ fn context_errors_name_their_cause() -> Result<()> {
     assert_rejected(&duplicate, FAILURE, "context prod already exists");
     // Create a second context and switch between the two.
     client.sh(&format!(
-        "shoal context create test --manager {manager} --token {new_token}"
+        "shoal context create test --manager {manager} --token {}",
+        operator_token(&cluster, "bob")?
     ))?;
     assert_eq!(client.sh("shoal context show")?, "prod");
     assert_eq!(client.sh("shoal context use test && shoal context show")?, "test");
@@ -160,15 +161,15 @@ fn context_errors_name_their_cause() -> Result<()> {
         "context nope not found",
     );
     client.sh("shoal context rm test && ! shoal context show")?;
-    // A one-use token creates only one context.
-    let one_use_token = cluster.ok("cluster join-token operator --one-use --valid 10m --quiet")?;
+    // A token creates only one context.
+    let one_use_token = operator_token(&cluster, "eve")?;
     let create_test = format!("shoal context create test --manager {manager} --token {one_use_token}");
     client.sh(&format!(
         "{create_test} && shoal --context test node ls && shoal context rm test"
     ))?;
-    let message = "create another with `shoal cluster join-token operator --one-use`";
+    let message = "was already used";
     assert_rejected(&client.exec(&create_test)?, FAILURE, message);
-    // A certificate stays valid after the token that obtained it is rotated.
+
     client.sh("shoal context use prod && shoal node ls")?;
     // Only the owner may read the private key.
     let modes = "find /root/.config/shoal/contexts -type f -name '*key*' -printf '%m\\n' | sort -u";

@@ -135,14 +135,47 @@ networks: {default: {enable_ipv6: true}}
     }
     wait_reach(&cluster, ufw.address(), 5433, true)?;
 
+    steady_udp_sender_reaches_a_new_port(&cluster, open)?;
+    node_works_with_outgoing_traffic_denied(&cluster, ufw, open)?;
+
     // A ban applies, also while the agent is stopped.
     ufw.sh(&format!("ufw prepend deny from {}", cluster.bed.switch_address()))?;
     wait_reach(&cluster, ufw.address(), 5432, false)?;
+    flush_of_the_engines_rules_is_reported(ufw)?;
     ufw.sh("systemctl stop shoal-agent && ufw reload")?;
     assert!(!reaches(&cluster, ufw.address(), 5432)?);
     nftables
         .sh(&format!("{PURGE} && ! nft list ruleset | grep -i shoal"))
         .map(drop)
+}
+
+/// The sender starts before the port is published, and keeps its source port.
+fn steady_udp_sender_reaches_a_new_port(cluster: &Cluster, host: &Host) -> Result<()> {
+    let (client, responses) = (image::traffic()?, cluster.bed.dir().join("responses"));
+    let (client, responses, address) = (client.display(), responses.display(), host.address());
+    let _sender = cluster.bed.spawn_at_switch(&format!(
+        "while :; do {client} ask --udp {address}:9600 --from 40021 --wait 200 >>{responses}; sleep 0.2; done"
+    ))?;
+    cluster.ok("service create --name syslog -p 9600:9000/udp --no-resolve-image --update-monitor 0s shoal/traffic:1")?;
+    shoal_bed::wait_for("a response", TIMEOUT, || {
+        let found = cluster.bed.at_switch(&format!("grep version {responses}"));
+        found
+            .and_then(shoal_bed::Output::ok)
+            .map_err(|error| error.to_string())
+    })
+    .map(drop)
+}
+
+fn node_works_with_outgoing_traffic_denied(cluster: &Cluster, ufw: &Host, other: &Host) -> Result<()> {
+    ufw.sh("ufw default deny outgoing")?;
+    ufw.wait_sh("the agent's rules", TIMEOUT, "iptables -S SHOAL-OUTPUT")?;
+    wait_reach(cluster, other.address(), 5432, true)
+}
+
+fn flush_of_the_engines_rules_is_reported(ufw: &Host) -> Result<()> {
+    ufw.sh("nft flush ruleset && ufw --force enable")?;
+    let report = "shoal cluster status 2>&1 | grep 'systemctl restart docker'";
+    ufw.wait_sh("the report", TIMEOUT, report).map(drop)
 }
 
 fn wait_for_clean_firewalld(host: &Host) -> Result<()> {

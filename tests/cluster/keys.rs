@@ -78,10 +78,11 @@ fn ca_rotation_waits_for_an_offline_host_and_restarts_no_task() -> Result<()> {
         "{CREATE} --name idle --constraint node.hostname==h2 shoal/idle:1"
     ))?;
     let tasks = ids(&cluster.running("idle"));
-    let token = cluster.ok("cluster join-token operator --quiet")?;
+
     // Two operators, each with its own home directory. `mine` rotates the CA, and `stolen` must lose access.
     let as_operator = |home: &str, arguments: &str| format!("HOME=/tmp/{home} shoal {arguments}");
     for home in ["mine", "stolen"] {
+        let token = cluster.ok(&format!("operator add {home} --role admin --quiet"))?;
         first.sh(&as_operator(
             home,
             &format!(

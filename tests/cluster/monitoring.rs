@@ -15,8 +15,8 @@ use crate::strategies::put_example;
 
 const TIMEOUT: Duration = Duration::from_secs(240);
 
-/// Prefixes of metrics released in 0.1.0. They keep their names, although `promtool` warns about some.
-const RELEASED: &str = "shoal_connections_turned_away|shoal_agent_";
+/// The prefix of the metrics that keep their released names, although `promtool` warns about some.
+const RELEASED: &str = "shoal_agent_";
 
 #[test]
 fn service_down_alert_fires_and_resolves() -> Result<()> {
@@ -107,11 +107,8 @@ fn renamed_metrics_have_both_names(manager: &Host) -> Result<()> {
     ))?;
     for (port, name) in [
         (9601, "shoal_raft_is_leader"),
-        (9601, "shoal_raft_leads"),
         (9601, "shoal_connections_rejected_total"),
-        (9601, "shoal_connections_turned_away"),
         (9602, "shoal_agent_engine_up"),
-        (9602, "shoal_agent_engine_answers"),
     ] {
         let scrape = format!("curl -sf http://{address}:{port}/metrics | grep '^{name} [1-9]'");
         manager.wait_sh(name, TIMEOUT, &scrape)?;

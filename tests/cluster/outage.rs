@@ -256,7 +256,7 @@ fn suggested_command_repairs_a_manager_after_an_address_change(cluster: &Cluster
 fn node_with_a_volume_is_removed_with_the_suggested_command_and_rejoins(cluster: &Cluster) -> Result<()> {
     let (manager, retired) = (cluster.bed.host(1), cluster.bed.host(3));
     // A client may demote the manager that it is connected to.
-    let token = cluster.ok("cluster join-token operator --quiet")?;
+    let token = cluster.ok("operator add ann --role admin --quiet")?;
     let context = format!(
         "shoal context create c --manager {} --token {token}",
         retired.address()

@@ -48,7 +48,7 @@ fn healthy_cluster_has_no_warnings_or_spurious_events(cluster: &Cluster) -> Resu
 
     // Neither remote clients nor a restart of the daemons make the manager log a warning.
     host.sh(&format!(
-        "export HOME=/root/operator; shoal context create c --manager {} --token $(shoal cluster join-token operator -q) && \
+        "export HOME=/root/operator; shoal context create c --manager {} --token $(shoal operator add auditee --role admin -q) && \
          for i in 1 2 3; do shoal --context c node ls; done",
         host.address()
     ))?;

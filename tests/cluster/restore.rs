@@ -62,7 +62,7 @@ fn lost_cluster() -> Result<LostCluster> {
     )?;
     manager.sh(
         "for name in ann bob; do shoal operator add $name --role admin --credential --quiet >$name; done && \
-         shoal operator add eve --role admin --quiet >eve && shoal cluster join-token operator --quiet >shared && \
+         shoal operator add eve --role admin --quiet >eve && \
          shoal cluster join-token worker --one-use --quiet >once && shoal cluster join-token worker --quiet >worker",
     )?;
     manager.sh(
@@ -95,7 +95,6 @@ fn lost_cluster() -> Result<LostCluster> {
         "ann",
         "bob",
         "eve",
-        "shared",
         "once",
         "worker",
         "rotated",
@@ -237,13 +236,7 @@ fn old_tokens_and_operators_are_locked_out(lost: &LostCluster) -> Result<()> {
     let address = spare.address();
     let join = |token| format!("shoal-agent join {address} --token-file {token}");
     let context = |token| format!("shoal context create old --manager {address} --token $(cat {token})");
-    for command in [
-        join("worker"),
-        join("rotated"),
-        join("once"),
-        context("shared"),
-        context("eve"),
-    ] {
+    for command in [join("worker"), join("rotated"), join("once"), context("eve")] {
         let refusal = spare.expect_failure(&command)?;
         assert!(
             refusal.contains("invalid join token") || refusal.contains("has expired"),

@@ -77,6 +77,18 @@ fn replay(text: &str) -> bool {
     result.is_ok()
 }
 
+/// Runs the named cases and the named data stories, and prints their failures. Returns whether all have passed.
+pub fn run_all_named() -> bool {
+    let options = Options {
+        case: Vec::new(),
+        cases: 0,
+        sample: 0,
+        all_up_to: 0,
+        shrink: 0,
+    };
+    run_named() & data::check(&options, &[])
+}
+
 fn run_named() -> bool {
     let results = report::in_parallel(named::CASES.len(), |index| {
         let (name, words) = named::CASES[index];

@@ -84,7 +84,7 @@ pub(crate) static MUTANTS: [Mutant; 26] = [
     },
     Mutant {
         name: "a failed stack rolls back to its previous revision even if that failed",
-        file: "manager/core/src/ops/stack/outcome.rs",
+        file: "manager/core/src/ops/stack/history.rs",
         from: "revision.outcome.as_ref().is_none_or(is_converged)",
         to: "true",
     },
@@ -226,7 +226,7 @@ pub(crate) static GUARANTEE_MUTANTS: [Mutant; 11] = [
     },
     Mutant {
         name: "G7: a backup does not record its copy",
-        file: "manager/core/src/ops/backup/run.rs",
+        file: "manager/core/src/controllers/backup/run.rs",
         from: "volume.identity().data",
         to: "volume.id",
     },

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use shoal_core::ops::rebalance;
+use shoal_core::controllers::rebalance;
 use shoal_core::ops::service::ServicePlan;
 use shoal_core::ops::service::revise::{self, ReviseRequest, RollbackScope};
 use shoal_core::ops::service::rollout_action::apply_rollout_action;

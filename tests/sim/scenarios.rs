@@ -141,3 +141,8 @@ fn restoring_an_older_backup_keeps_newer_containers_running() {
         assert_eq!(world.all_running(), running, "seed {seed}");
     }
 }
+
+#[test]
+fn named_cases_keep_the_guarantees() {
+    assert!(shoal_sim::guarantees::run_all_named());
+}

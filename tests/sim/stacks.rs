@@ -8,9 +8,9 @@
 
 use std::collections::BTreeMap;
 
+use shoal_core::controllers::stack_outcome::reconcile_stack;
 use shoal_core::ops::service::revise::RollbackScope;
 use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
-use shoal_core::ops::stack::outcome::reconcile_stack;
 use shoal_core::ops::stack::remove::remove;
 use shoal_core::ops::stack::rollback::{RollbackCause, StackRollbackRequest, rollback};
 use shoal_core::ops::stack::{RequestMode, StackCaller};

@@ -108,8 +108,9 @@ const LAYERINGS: &[Layering] = &[
             &["images", "scheduler"],
             &["orchestrator"],
             &["dispatcher"],
-            &["leader", "status"],
+            &["leader", "migration", "status"],
             &["ops"],
+            &["controllers"],
             &["explain"],
             &["simulate", "invariants"],
         ],
@@ -153,7 +154,7 @@ const LAYERINGS: &[Layering] = &[
         directory: "ctl/client/src",
         module: "crate",
         layers: &[
-            &["clock", "context", "exit", "legacy", "notice", "ssh"],
+            &["clock", "context", "exit", "notice", "restart", "ssh"],
             &["api"],
             &["inspect", "registry_auth", "session"],
             &["view"],
@@ -168,7 +169,22 @@ const LAYERINGS: &[Layering] = &[
     Layering {
         directory: "ctl/hosts/src",
         module: "crate",
-        layers: &[&["remote_shell"], &["setup"], &["migrate"]],
+        layers: &[&["remote_shell"], &["setup"]],
+    },
+    Layering {
+        directory: "ctl/migrate/src",
+        module: "crate",
+        layers: &[
+            &["hosts", "view"],
+            &["engine"],
+            &["group record"],
+            &["check", "images", "way_back"],
+            &["prepare", "project", "swarm"],
+            &["loose_ends", "secrets"],
+            &["observe plan survey"],
+            &["cutover", "export", "report"],
+            &["finish", "undo"],
+        ],
     },
     Layering {
         directory: "ctl/ui/src",
@@ -203,7 +219,7 @@ const LAYERINGS: &[Layering] = &[
             &["session"],
             &["docker_socket"],
             &["agent"],
-            &["daemon"],
+            &["daemon", "fake_host"],
         ],
     },
     Layering {

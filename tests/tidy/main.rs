@@ -29,7 +29,7 @@ const TOP_LEVEL: [&str; 10] = [
 ];
 
 /// Each crate's directory, and the workspace crates that it may depend on outside its tests.
-const DEPENDENCIES: [(&str, &[&str]); 18] = [
+const DEPENDENCIES: [(&str, &[&str]); 19] = [
     ("proto", &[]),
     ("proto/identity", &["shoal-proto"]),
     ("proto/daemon", &["shoal-proto", "shoal-identity"]),
@@ -73,6 +73,17 @@ const DEPENDENCIES: [(&str, &[&str]); 18] = [
         &[
             "shoal-proto",
             "shoal-identity",
+            "shoal-text",
+            "shoal-client",
+            "shoal-terminal",
+        ],
+    ),
+    (
+        "ctl/migrate",
+        &[
+            "shoal-hosts",
+            "shoal-proto",
+            "shoal-identity",
             "shoal-docker-api",
             "shoal-text",
             "shoal-compose",
@@ -96,6 +107,7 @@ const DEPENDENCIES: [(&str, &[&str]); 18] = [
             "shoal-client",
             "shoal-terminal",
             "shoal-hosts",
+            "shoal-migrate",
             "shoal-ui",
         ],
     ),

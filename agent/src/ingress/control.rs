@@ -26,7 +26,7 @@ pub(super) const SOCKET: &str = "/run/shoal-ingress/control.sock";
 pub(super) const LINE_BYTES_MAX: u64 = 4 << 20;
 /// One worker serves, and each recent restart has left one that drains.
 const WORKERS_MAX: usize = 32;
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 
 /// Creates the socket, which only root and the proxy's group can reach.
 pub(super) fn bind() -> Result<UnixListener> {
@@ -54,7 +54,10 @@ pub(super) async fn serve(listener: UnixListener, state: SharedIngress) {
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < WORKERS_MAX => match accepted {
                 Ok((stream, _)) => _ = connections.spawn(WorkerConnection::new(&state).serve(stream)),
-                Err(_) => tokio::time::sleep(ACCEPT_RETRY).await,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept a connection of the ingress proxy");
+                    tokio::time::sleep(ACCEPT_RETRY).await;
+                }
             },
         }
     }
@@ -120,17 +123,11 @@ impl WorkerConnection {
     /// Reads events until the stream ends, a line exceeds the limit or the worker hangs.
     async fn receive_events(&self, reader: ReadHalf<'_>) -> io::Result<()> {
         let process = reader.as_ref().peer_cred()?;
-        let mut reader = BufReader::new(reader);
-        // A worker of 0.3.0 starts with another event, and is silent while it is idle.
-        let mut sends_heartbeats = None;
+        let (mut reader, mut has_warned) = (BufReader::new(reader), false);
         loop {
             let (mut line, mut limited) = (Vec::new(), (&mut reader).take(LINE_BYTES_MAX));
             let read = limited.read_until(b'\n', &mut line);
-            let result = match sends_heartbeats {
-                Some(false) => Some(read.await),
-                _ => liveness::unless_silent(read).await,
-            };
-            if result.transpose()?.is_none() {
+            if liveness::unless_silent(read).await.transpose()?.is_none() {
                 self.state.send_modify(|state| {
                     state.workers.remove(&self.id);
                     state.hung_workers.push(process);
@@ -139,9 +136,13 @@ impl WorkerConnection {
             if !line.ends_with(b"\n") {
                 return Ok(());
             }
-            if let Ok(event) = serde_json::from_slice::<ProxyEvent>(&line) {
-                sends_heartbeats.get_or_insert(event == ProxyEvent::Heartbeat);
-                self.state.send_modify(|state| state.record(self.id, event));
+            match serde_json::from_slice::<ProxyEvent>(&line) {
+                Ok(event) => self.state.send_modify(|state| state.record(self.id, event)),
+                // A worker must not be able to flood the journal.
+                Err(error) if !std::mem::replace(&mut has_warned, true) => {
+                    tracing::warn!(%error, "ignoring unreadable events of the ingress proxy")
+                }
+                Err(_) => {}
             }
             // A flood of buffered lines must not occupy the thread.
             tokio::task::yield_now().await;

@@ -276,18 +276,13 @@ async fn stopped_proxy_is_reported_as_serving_until_its_worker_has_drained() {
 }
 
 #[tokio::test]
-async fn silent_worker_is_killed_and_reported_unless_its_release_has_no_heartbeats() {
+async fn silent_worker_is_killed_and_reported() {
     let host = FakeLauncher::new();
-    let (agent, _older) = host.serving_agent().await;
-    let mut worker = host.connect().await;
-    worker.send(&ProxyEvent::Heartbeat).await;
-    worker.apply().await;
-    eventually(|| agent.state.borrow().workers.values().all(|applied| *applied > 0)).await;
+    let (agent, _silent) = host.serving_agent().await;
     tokio::time::pause();
     host.expect(&["start", "kill"]).await;
     assert!(agent.handle().problem().unwrap().contains("did not respond"));
-    eventually(|| agent.handle().problem().is_none()).await;
-    assert!(agent.state.borrow().is_serving());
+    assert!(!agent.state.borrow().is_serving());
 }
 
 #[tokio::test]

@@ -44,6 +44,7 @@ use self::features::KernelFeature;
 use crate::network::firewall::{AllowRules, FirewallStatus};
 use crate::network::host::command::CommandError;
 use crate::network::model::{Mac, NetworkOp, ObservedNetworkState, RoutingRule, TunnelKind, TunnelRoute};
+use crate::network::probe::Probes;
 use crate::network::wireguard::{WireguardConfig, WireguardOutcome};
 
 /// Maximum number of operations in flight at once.
@@ -137,7 +138,7 @@ impl KernelObject {
     }
 }
 
-/// Task addresses with conntrack entries that must be deleted.
+/// Selects the conntrack entries that must be deleted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StaleFlows {
     /// Tasks that accept no new connections. Only their UDP entries are deleted, so that those flows move to
@@ -145,6 +146,9 @@ pub struct StaleFlows {
     pub draining: BTreeSet<IpAddr>,
     /// Tasks that are lost or no longer exist. Entries of all protocols are deleted.
     pub removed: BTreeSet<IpAddr>,
+    /// Published UDP ports that have begun to serve. An entry from before has no DNAT, and a steady sender would keep it
+    /// alive for ever.
+    pub opened_udp_ports: BTreeSet<u16>,
 }
 
 /// Filter for the connections that reach tasks through published ports or routes.
@@ -221,11 +225,8 @@ pub trait Kernel: Send + Sync {
     /// Fails if the connections cannot be listed.
     async fn delete_connections(&self, stale: &StaleFlows) -> Result<usize, KernelError>;
 
-    /// Converts the marks that release 0.1.0 left on connections to these subnets. Returns how many there
-    /// were.
-    ///
-    /// Fails if the connections cannot be listed.
-    async fn upgrade_marks(&self, subnets: &BTreeSet<IpNet>) -> Result<usize, KernelError>;
+    /// Sends and answers the probes between nodes until the future is dropped.
+    async fn run_prober(&self, probes: Probes);
 
     /// Counts the TCP connections that reach tasks through published ports.
     ///

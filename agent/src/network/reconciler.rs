@@ -49,9 +49,9 @@ use self::batching::batch_delay;
 use self::desired::desired;
 use self::diff::diff;
 pub use self::firewall::{FirewallReader, FirewallReconciler};
-use self::flows::{routable_tasks, stale_flows};
+use self::flows::{routable_tasks, served_udp_ports, stale_flows};
 pub use self::handle::NetworkReconciler;
-use self::leftovers::{guard_bridges, stale_bridges, subnets_with_legacy_marks};
+use self::leftovers::{guard_bridges, stale_bridges};
 use self::ports::{PortProblem, PortReservations};
 pub use self::wireguard::WireguardReconciler;
 use crate::channel::send_if_changed;
@@ -380,10 +380,6 @@ impl ReconcileLoop {
         let ops = diff(&wanted, observed);
         let started = Instant::now();
         let failed = apply_all(self.kernel.as_ref(), &ops).await;
-        if let Some(subnets) = view.and_then(|view| subnets_with_legacy_marks(view, &ops)) {
-            let count = self.kernel.upgrade_marks(&subnets).await?;
-            tracing::info!(count, "converted the connection marks of the previous release");
-        }
         tracing::debug!(ops = ops.len(), failed = failed.len(), took = ?started.elapsed(), "applied network operations");
         if !failed.is_empty() {
             self.observed = None;
@@ -396,18 +392,22 @@ impl ReconcileLoop {
             self.ineffective = IneffectiveRepairs::default();
         }
         // Operations are repairs if the desired state has not changed.
-        if !ops.is_empty()
+        let is_repair = !ops.is_empty()
             && self
                 .applied_state
                 .as_ref()
-                .is_some_and(|(_, state)| *state == wanted)
-        {
+                .is_some_and(|(_, state)| *state == wanted);
+        if is_repair {
             self.verify_repair(host, &wanted, &ops).await?;
         }
         self.applied_state = Some((local, wanted));
 
-        // Delete the conntrack entries of tasks that were removed or stopped being ready.
-        let stale = stale_flows(self.applied_view.as_ref(), view);
+        // Delete the conntrack entries of tasks that were removed or stopped being ready, and those that bypass new rules.
+        let served_before = served_udp_ports(self.applied_view.as_ref().filter(|_| !is_repair));
+        let stale = StaleFlows {
+            opened_udp_ports: &served_udp_ports(view) - &served_before,
+            ..stale_flows(self.applied_view.as_ref(), view)
+        };
         if stale != StaleFlows::default() {
             match self.kernel.delete_connections(&stale).await {
                 Ok(count) => tracing::debug!(count, ?stale, "deleted stale conntrack entries"),

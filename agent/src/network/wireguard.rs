@@ -94,7 +94,7 @@ impl WireguardBackend {
     pub const fn name(self) -> &'static str {
         match self {
             Self::Kernel => "kernel",
-            Self::Userspace => "program",
+            Self::Userspace => "userspace",
         }
     }
 }

@@ -9,8 +9,8 @@ use shoal_proto::object::config::CONFIG_BYTES_MAX;
 use shoal_proto::wire::dispatcher_client::DispatcherClient;
 use shoal_proto::wire::{CopyImageRequest, FetchContentRequest};
 use tokio::sync::watch;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 use crate::task::executor::{ContentSource, ImageCopyError};
 
@@ -71,7 +71,6 @@ impl ContentSource for ContentFetcher {
         match response.map(|response| response.into_inner().error) {
             Ok(error) if error.is_empty() => Ok(()),
             Ok(error) => Err(ImageCopyError::Failed(error)),
-            Err(status) if status.code() == Code::Unimplemented => Err(ImageCopyError::Unsupported),
             Err(status) => Err(ImageCopyError::Interrupted(status.message().to_owned())),
         }
     }

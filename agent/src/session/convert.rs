@@ -195,7 +195,6 @@ pub(super) fn encode_report(report: Report, epoch: u64) -> Message {
             answering: true,
             ..Default::default()
         }),
-        // A 0.1.0 manager interprets this as an unresponsive Engine.
         Report::Engine(EngineStatus::HostShutdown) => Message::Engine(wire::EngineReport {
             answering: false,
             message: HOST_SHUTDOWN.to_owned(),

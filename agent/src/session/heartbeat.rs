@@ -158,10 +158,8 @@ async fn send_heartbeats(
                 if let Some(sent_at_ms) = sent_at_ms {
                     inputs.leases.record(sent_at_ms, &response.leases_ms);
                 }
-                // The period can change during a session. Older managers leave the field zero.
-                if response.heartbeat_period_ms > 0 {
-                    period = Duration::from_millis(response.heartbeat_period_ms);
-                }
+                // The period can change during a session.
+                period = Duration::from_millis(response.heartbeat_period_ms);
             }
             Ok(Err(message)) => {
                 errors += 1;

@@ -96,7 +96,7 @@ pub trait ContentSource: Send + Sync + 'static {
 /// The reason why an image was not copied from another node.
 #[derive(Debug)]
 pub enum ImageCopyError {
-    /// The managers are too old.
+    /// This source has no other nodes.
     Unsupported,
     /// No node provided the image.
     Failed(String),

@@ -127,7 +127,7 @@ impl NodeNetwork {
             NetworkReconciler::start(Arc::clone(&kernel), ReconcileTiming::default());
         let wireguard = WireguardReconciler::start(Arc::clone(&kernel), keys);
         let probes = Probes::default();
-        let firewall = FirewallReconciler::start(kernel, probes.clone());
+        let firewall = FirewallReconciler::start(Arc::clone(&kernel), probes.clone());
         let probing = probes.clone();
         Self {
             firewall_status: firewall.status(),
@@ -143,7 +143,7 @@ impl NodeNetwork {
             dns: DnsServer::start(dns::DnsServerConfig::default()),
             broken_paths: probes.broken_paths(),
             probes,
-            _probing: AbortOnDropHandle::new(tokio::spawn(async move { probing.run().await })),
+            _probing: AbortOnDropHandle::new(tokio::spawn(async move { kernel.run_prober(probing).await })),
             published: PublishedView::Nothing,
         }
     }

@@ -235,8 +235,8 @@ impl ClusterClient {
         Q: Clone + prost::Name,
         F: AsyncFn(&mut Control, Q) -> Result<tonic::Response<A>, Status>,
     {
-        // Fetch the cluster's level only if the request sets a field that the first level lacks.
-        if wire::schema::newer_field(&request, level::FIRST).is_some() {
+        // Fetch the cluster's level only if the request sets a field that the previous release lacks.
+        if wire::schema::newer_field(&request, level::PREVIOUS).is_some() {
             let cluster_level = self.level().await?;
             if let Some(field) = wire::schema::newer_field(&request, cluster_level) {
                 let feature = format!("the setting {}", field.path);
@@ -339,7 +339,7 @@ fn is_retryable(status: &Status) -> bool {
 const NOT_SERVING_MESSAGE: &str = "the manager does not serve this request: it is locked, it is not in a cluster yet, or its \
      version differs from this client's. Run `shoal-manager status` on its host to see which";
 
-/// The message with which managers from 0.1.0 on reject an unknown method.
+/// The message with which managers reject an unknown method.
 const UNKNOWN_METHOD: &str = "the call is not in the call table";
 
 /// The error for an object that the managers do not know.

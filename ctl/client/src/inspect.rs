@@ -24,7 +24,6 @@ use shoal_proto::spec::separation::Separation;
 use shoal_text::content_template::TEMPLATE_DRIVER;
 
 use crate::api::{ContentRow, NetworkRow, NodeRow, ServiceDetail, StackRevisionDetail};
-use crate::legacy::{Output, with_old_keys};
 
 /// Nanoseconds per millisecond. Docker reports durations in nanoseconds.
 pub const NANOS_PER_MS: u64 = 1_000_000;
@@ -146,15 +145,14 @@ pub fn stack(detail: &StackRevisionDetail) -> Value {
     let spec = |service: &ServiceSpec| service_spec(&service.name, &service.template, &service.settings);
     let revision = &detail.revision;
     let outcome = revision.outcome.as_ref().map(|outcome| {
-        let object = json!({
+        json!({
             "Status": outcome.state.to_string(),
             "Since": time(outcome.since),
             "Service": outcome.failure.as_ref().map(|(service, _)| service),
             "Reason": outcome.failure.as_ref().map(|(_, reason)| reason.to_string()),
-        });
-        with_old_keys(Output::StackDetail, object)
+        })
     });
-    let object = json!({
+    json!({
         "ID": detail.id,
         "Name": detail.name,
         "Revision": revision.number,
@@ -171,8 +169,7 @@ pub fn stack(detail: &StackRevisionDetail) -> Value {
         "PrunedServices": detail.pruned_services,
         "Networks": detail.names.networks,
         "ContentVersions": detail.names.versions,
-    });
-    with_old_keys(Output::StackDetail, object)
+    })
 }
 
 fn service_spec(name: &str, task: &TaskTemplate, settings: &ServiceSettings) -> Value {

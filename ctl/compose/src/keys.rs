@@ -335,9 +335,7 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.dns_search", Supported),
     (
         "services.*.domainname",
-        DependsOnValue(
-            "appended to hostname:; without one it sets the container's domain name, which needs level 2",
-        ),
+        DependsOnValue("appended to hostname:; without one it sets the container's domain name"),
     ),
     ("services.*.entrypoint", Supported),
     ("services.*.env_file", Supported),

@@ -1,5 +1,4 @@
 #![doc = include_str!("../README.md")]
 
-pub mod migrate;
 pub mod remote_shell;
 pub mod setup;

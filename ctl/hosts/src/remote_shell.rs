@@ -39,7 +39,7 @@ enum Elevation {
 }
 
 /// A logged-in connection to a host. Dropping it disconnects.
-pub(crate) struct RemoteShell {
+pub struct RemoteShell {
     destination: Destination,
     /// Holds the control socket.
     control: TempDir,
@@ -51,7 +51,7 @@ pub(crate) struct RemoteShell {
 
 impl RemoteShell {
     /// Logs in, and checks that the user is root or may use `sudo`.
-    pub(crate) async fn open(destination: &Destination, prompts: Prompts) -> anyhow::Result<Self> {
+    pub async fn open(destination: &Destination, prompts: Prompts) -> anyhow::Result<Self> {
         let (mut shell, is_root) = Self::log_in(destination, prompts).await?;
         if !is_root {
             shell.elevate(prompts).await?;
@@ -60,11 +60,7 @@ impl RemoteShell {
     }
 
     /// Like [`Self::open`], but needs `sudo` only if the user cannot write to `path`. For [`Self::stream`].
-    pub(crate) async fn open_for(
-        destination: &Destination,
-        path: &str,
-        prompts: Prompts,
-    ) -> anyhow::Result<Self> {
+    pub async fn open_for(destination: &Destination, path: &str, prompts: Prompts) -> anyhow::Result<Self> {
         let (mut shell, is_root) = Self::log_in(destination, prompts).await?;
         if !is_root && shell.execute(&["test", "-w", path], b"").await.is_err() {
             shell.elevate(prompts).await?;
@@ -141,7 +137,7 @@ impl RemoteShell {
 
     /// Runs a command as root with `input` on its standard input, and returns its standard output and error together.
     /// If the command fails, they are the error's message.
-    pub(crate) async fn run(&self, words: &[&str], input: &str) -> anyhow::Result<String> {
+    pub async fn run(&self, words: &[&str], input: &str) -> anyhow::Result<String> {
         let (sudo, password) = self.sudo();
         let words = [
             sudo,
@@ -153,7 +149,7 @@ impl RemoteShell {
     }
 
     /// Like [`Self::run`], for the text of a shell script.
-    pub(crate) async fn run_script(&self, script: &str, arguments: &[&str]) -> anyhow::Result<String> {
+    pub async fn run_script(&self, script: &str, arguments: &[&str]) -> anyhow::Result<String> {
         let words = [
             &["sh", "-c", r#"sh -c "$(cat)" shoal "$@" </dev/null"#, "sh"],
             arguments,
@@ -163,7 +159,7 @@ impl RemoteShell {
     }
 
     /// Sends `content` to a command of the login user, which runs in the staging directory.
-    pub(crate) async fn upload(&self, content: &[u8], words: &[&str]) -> anyhow::Result<()> {
+    pub async fn upload(&self, content: &[u8], words: &[&str]) -> anyhow::Result<()> {
         let words = [
             &[
                 "sh",
@@ -179,7 +175,7 @@ impl RemoteShell {
     }
 
     /// Starts a command, and returns a stream to its standard input and output. It ends when the stream is closed.
-    pub(crate) async fn stream(&self, words: &[&str]) -> anyhow::Result<UnixStream> {
+    pub async fn stream(&self, words: &[&str]) -> anyhow::Result<UnixStream> {
         let (sudo, password) = self.sudo();
         let mut command = self.command();
         let mut stream = attach_stream(command.arg(shell_words::join([sudo, words].concat())))?;

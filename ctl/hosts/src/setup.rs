@@ -35,7 +35,7 @@ use anyhow::Context as _;
 use tokio::time::{Instant, sleep};
 
 pub use self::address::AddressRule;
-pub(crate) use self::bundle::INSTALL_ENGINE;
+pub use self::bundle::INSTALL_ENGINE;
 pub use self::firewall::{blocked_managers, open_ports};
 pub use self::host::{Host, HostArgument};
 pub use self::logins::Logins;

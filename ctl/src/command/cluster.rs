@@ -113,8 +113,6 @@ pub enum TokenRole {
     Worker,
     /// A node that also stores the cluster state
     Manager,
-    /// A workstation with the admin role and no name; prefer `shoal operator add`
-    Operator,
 }
 
 impl ClusterCommand {
@@ -174,7 +172,6 @@ async fn join_token(session: &Session, args: JoinTokenArgs) -> anyhow::Result<Ex
     let role = match args.role {
         TokenRole::Worker => "worker",
         TokenRole::Manager => "manager",
-        TokenRole::Operator => "operator",
     };
     let kind = args.kind()?;
     let token = session.cluster().await?.join_token(role, kind).await?;
@@ -183,17 +180,15 @@ async fn join_token(session: &Session, args: JoinTokenArgs) -> anyhow::Result<Ex
         return Ok(Exit::Success);
     }
     let manager = token.managers.first().map_or("ADDR", String::as_str);
-    let (machine, command) = match args.role {
-        TokenRole::Worker => ("host", "shoal-agent join"),
-        TokenRole::Manager => ("host", "shoal-manager join"),
-        TokenRole::Operator => ("workstation", "shoal context create NAME --manager"),
+    let command = match args.role {
+        TokenRole::Worker => "shoal-agent join",
+        TokenRole::Manager => "shoal-manager join",
     };
     let join_command = format!("{command} {manager} --token {}", token.token);
-    let join_command = match args.role {
-        TokenRole::Operator => join_command,
-        _ if std::io::stdout().is_terminal() => local::join_command(None, &token),
+    let join_command = match std::io::stdout().is_terminal() {
+        true => local::join_command(None, &token),
         // Scripts extract the released command from a pipe.
-        _ => {
+        false => {
             anstream::eprintln!(
                 "note: to start a host's manager and agent together, pipe the token to `shoal cluster join {manager}`"
             );
@@ -212,7 +207,7 @@ async fn join_token(session: &Session, args: JoinTokenArgs) -> anyhow::Result<Ex
         TokenKind::Current | TokenKind::Rotated => String::new(),
     };
     write_stdout(&format!(
-        "To add a {machine}, run this command on it{validity}:\n\n    {join_command}\n"
+        "To add a host, run this command on it{validity}:\n\n    {join_command}\n"
     ));
     Ok(Exit::Success)
 }

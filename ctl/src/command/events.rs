@@ -11,7 +11,6 @@ use serde_json::json;
 use shoal_client::api::{ClusterClient, WatchItem, WatchStart, WatchedObject};
 use shoal_client::clock;
 use shoal_client::exit::{self, Exit, ExitError, usage_error};
-use shoal_client::legacy::{Output, old_value, with_old_keys};
 use shoal_client::session::Session;
 use shoal_client::view::event::{EventDescriber, EventRow};
 use shoal_proto::suggest::did_you_mean;
@@ -237,7 +236,7 @@ impl EventPrinter {
         ]);
         if matches!(self.format, ListFormat::Json) {
             let object = json!({"Index": index, "Type": "missed", "Action": "missed"});
-            print_line(with_old_keys(Output::Event, object));
+            print_line(object);
         }
     }
 
@@ -252,18 +251,15 @@ impl EventPrinter {
 
     fn matches_filters(&self, row: &EventRow) -> bool {
         self.filters.iter().all(|(key, values)| {
-            // `old` is the spelling that earlier releases printed, so that existing filters still match.
-            let (value, old) = match key.as_str() {
-                "type" => (row.kind, row.kind),
-                "name" => (&*row.name, old_value("Name", &row.name)),
-                "service" => (&*row.service, &*row.service),
-                "node" => (&*row.node, &*row.node),
-                _ => (&*row.event, old_value("Event", &row.event)),
+            let value = match key.as_str() {
+                "type" => row.kind,
+                "name" => &row.name,
+                "service" => &row.service,
+                "node" => &row.node,
+                _ => &row.event,
             };
             // Match by prefix, as the list commands do.
-            values
-                .iter()
-                .any(|prefix| value.starts_with(prefix) || old.starts_with(prefix))
+            values.iter().any(|prefix| value.starts_with(prefix))
         })
     }
 }
@@ -336,10 +332,9 @@ mod tests {
 
     #[test]
     fn filters_match_any_value_of_a_key_and_all_keys() {
-        // `waits` is the spelling of `pending` in earlier releases.
         let filters = [
             "event=failed",
-            "event=waits",
+            "event=pending",
             "event=update started",
             "service=shop_",
         ]
@@ -363,16 +358,10 @@ mod tests {
             message: String::new(),
         };
         assert!(printer.matches_filters(&row("shop_web", "failed")));
-        assert!(
-            printer.matches_filters(&row("shop_web", "pending")),
-            "the old spelling matches"
-        );
+        assert!(printer.matches_filters(&row("shop_web", "pending")));
         assert!(printer.matches_filters(&row("shop_web", "update started")));
         let json = row("shop_web", "update started").to_json(1);
-        assert_eq!(
-            [&json["Action"], &json["Event"]],
-            ["update started", "update began"]
-        );
+        assert_eq!(json["Action"], "update started");
         assert!(!printer.matches_filters(&row("shop_web", "running")));
         assert!(!printer.matches_filters(&row("other_web", "failed")));
         let error = parse_filters(&["evnet=x".to_owned()]).unwrap_err().to_string();

@@ -1,4 +1,4 @@
-//! `shoal migrate`: the arguments and help of the commands in `shoal_hosts::migrate`.
+//! `shoal migrate`: the arguments and help of the commands in `shoal_migrate`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,8 +8,8 @@ use shoal_client::api::{ClusterClient, ConnectTarget};
 use shoal_client::exit::{Exit, ExitError, usage_error};
 use shoal_client::session::Session;
 use shoal_client::ssh::Destination;
-use shoal_hosts::migrate::{
-    self, DataChoices, Engine, EngineAddress, Migration, MoveOptions, SecretArgs, Selection,
+use shoal_migrate::{
+    self as migrate, DataChoices, Engine, EngineAddress, Migration, MoveOptions, SecretArgs, Selection,
 };
 use shoal_terminal::confirm::ConfirmArgs;
 use shoal_terminal::render::output::print_line;

@@ -16,7 +16,7 @@ use shoal_terminal::render::output::{FormatArgs, ListArgs, print_line, write_std
 use shoal_text::time::format_age;
 use shoal_text::values::parse_days_or_duration_ms;
 
-use super::{warn, write_each};
+use super::write_each;
 
 /// The grants that `--allow` accepts, for the help text.
 macro_rules! grants_help {
@@ -46,7 +46,7 @@ pub enum OperatorCommand {
     Ls(ListArgs),
     /// Change the name, role, stacks, grants or expiry of operators
     #[command(after_help = concat!(grants_help!(), "Examples:\n  shoal operator update bob ci --allow network:proxy\n  shoal \
-        operator update 0my3capn10000j3p34hx62g1h --name ann   # name an existing context"))]
+        operator update bob --name robert"))]
     Update(UpdateArgs),
     /// Print a new token or credential for an operator; its current certificate stops working
     #[command(after_help = "Example:\n  shoal operator token ci --credential")]
@@ -58,14 +58,11 @@ pub enum OperatorCommand {
         output: TokenArgs,
     },
     /// Revoke operators; their open streams end too
-    #[command(after_help = "Examples:\n  shoal operator revoke bob\n  shoal operator revoke --shared")]
+    #[command(after_help = "Example:\n  shoal operator revoke bob")]
     Revoke {
         /// Names or IDs
-        #[arg(required_unless_present = "shared")]
+        #[arg(required = true)]
         operators: Vec<String>,
-        /// Permanently revoke the shared operator token, and every context that has no name
-        #[arg(long, conflicts_with = "operators")]
-        shared: bool,
     },
     /// Show your own name, role and rights
     Whoami(FormatArgs),
@@ -166,12 +163,7 @@ impl OperatorCommand {
                 let token = cluster.replace_operator_token(&operator).await?;
                 print_token(&cluster, &operator, &token, &output).await
             }
-            Self::Revoke { shared: true, .. } => {
-                warn(&session.cluster().await?.revoke_shared_access().await?.warnings);
-                print_line("The shared operator token and all unnamed contexts are revoked.");
-                Ok(Exit::Success)
-            }
-            Self::Revoke { operators, .. } => {
+            Self::Revoke { operators } => {
                 write_each(session, &operators, async |cluster, name| {
                     cluster.revoke_operator(name).await
                 })
@@ -291,7 +283,6 @@ mod tests {
             ("add ann --role deployer --allow proxy", "KIND:NAME"),
             ("update ann", "--role"),
             ("revoke", "OPERATORS"),
-            ("revoke ann --shared", "cannot be used with"),
         ] {
             let words = ["shoal", "operator"].into_iter().chain(line.split(' '));
             let error = Cli::try_parse_from(words).unwrap_err().to_string();

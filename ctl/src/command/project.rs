@@ -3,14 +3,13 @@
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Arg, Args};
-use shoal_client::api::{ClusterClient, NotFound, ServiceRow};
+use shoal_client::api::{ClusterClient, NotFound};
 use shoal_client::exit::{Exit, usage_error};
 use shoal_client::session::Session;
 use shoal_terminal::render::output::ListArgs;
 use shoal_terminal::wait::WaitArgs;
 
 use super::service::logs::{LogFlags, print_logs, stack_services};
-use super::service::restart::{ensure_has_tasks, ensure_not_stopped, ensure_only_restarts};
 use super::stack::files::ProjectFileArgs;
 use super::stack::restart::{self, StackSelection};
 use super::stack::rm::{self, RemovalFlags, StackRmArgs};
@@ -141,19 +140,7 @@ pub(crate) async fn restart(session: &Session, args: ProjectArgs<WaitArgs>) -> a
         stack,
         services: args.services,
     };
-    let check = |rows: &[ServiceRow]| check_restart(&selection, rows);
-    restart::run(session, &selection, None, check).await
-}
-
-/// Refuses where Compose's restart has another result. For example, it starts a stopped service.
-fn check_restart(selection: &StackSelection, rows: &[ServiceRow]) -> anyhow::Result<()> {
-    for service in selection.select(rows) {
-        ensure_not_stopped(&selection.stack, service)?;
-        if !selection.services.is_empty() {
-            ensure_has_tasks(service)?;
-        }
-    }
-    ensure_only_restarts(&selection.restarted(rows))
+    restart::restart(session, selection).await
 }
 
 pub(crate) async fn ps(session: &Session, args: ProjectArgs<ProjectPsFlags>) -> anyhow::Result<Exit> {

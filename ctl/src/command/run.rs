@@ -122,12 +122,9 @@ async fn run_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
 async fn default_name(cluster: &mut ClusterClient, service: Option<&str>) -> anyhow::Result<String> {
     // The name ends with the random suffix of a request ID.
     let name = format!("run-{}", &request_id()[15..]);
-    // Managers of release 0.1.0 have no roles, and reject the call.
+
     if let Some(service) = service
-        && cluster
-            .who_am_i()
-            .await
-            .is_ok_and(|operator| operator.role == "deployer")
+        && cluster.who_am_i().await?.role == "deployer"
     {
         let stack = cluster.service(service).await?.row.stack;
         return Ok(if stack.is_empty() {

@@ -5,7 +5,6 @@ use clap::Args;
 use serde_json::{Value, json};
 use shoal_client::api::simulate::{Simulation, TaskOutcome};
 use shoal_client::exit::{Exit, usage_error};
-use shoal_client::legacy::{Output, with_old_keys};
 use shoal_client::session::Session;
 use shoal_client::view::simulation::{destination, summary};
 use shoal_terminal::render::output::{Format, FormatArgs, print_line, write_stdout};
@@ -76,25 +75,23 @@ pub(super) fn table(outcomes: &[TaskOutcome]) -> String {
 /// Converts the task outcomes to JSON.
 pub(super) fn outcomes_json(outcomes: &[TaskOutcome]) -> Vec<Value> {
     let outcome = |outcome: &TaskOutcome| {
-        let object = json!({
+        json!({
             "Name": outcome.name, "TaskID": outcome.task, "Node": outcome.from, "Result": outcome.result, "To": outcome.to,
             "Reason": outcome.reason,
-        });
-        with_old_keys(Output::Simulation, object)
+        })
     };
     outcomes.iter().map(outcome).collect()
 }
 
 fn to_json(simulation: &Simulation) -> Value {
-    let object = json!({
+    json!({
         "Type": "simulation",
         "Tasks": outcomes_json(&simulation.tasks),
         "Unschedulable": simulation.unschedulable,
         "DurationMs": simulation.duration_ms,
         "Warnings": simulation.warnings,
         "Index": simulation.index,
-    });
-    with_old_keys(Output::Simulation, object)
+    })
 }
 
 #[cfg(test)]
@@ -133,8 +130,7 @@ mod tests {
              UNSCHEDULABLE.\n";
         assert_eq!(render_text(&simulation), expected);
         let task = &to_json(&simulation)["Tasks"][1];
-        // `End` is the key of earlier releases, with their spelling.
-        assert_eq!([&task["Result"], &task["End"]], ["pending", "waits"]);
+        assert_eq!(task["Result"], "pending");
         simulation.tasks.pop();
         (simulation.unschedulable, simulation.duration_ms) = (0, 0);
         assert!(

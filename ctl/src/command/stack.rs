@@ -26,7 +26,6 @@ use serde_json::json;
 use shoal_client::api::{ClusterClient, ReleaseTarget, StackRow};
 use shoal_client::exit::Exit;
 use shoal_client::inspect;
-use shoal_client::legacy::{Output, with_old_keys};
 use shoal_client::session::Session;
 use shoal_client::view::stack::status_label;
 use shoal_client::view::{ListItem, health_label};
@@ -110,9 +109,7 @@ pub enum StackCommand {
     #[command(after_help = "Example:\n  shoal stack logs -f --tail 20 shop web api")]
     Logs(logs::StackLogsArgs),
     /// Replace the tasks of a stack with a rolling update
-    #[command(
-        after_help = "The new tasks have the current spec, so a restart also finishes a paused update.\n\nExample:\n  shoal stack restart shop web"
-    )]
+    #[command(after_help = "Example:\n  shoal stack restart shop web")]
     Restart(restart::StackSelection),
     /// Stop the services of a stack; keeps its settings, networks, volumes and replica counts
     #[command(after_help = "Examples:\n  shoal stack stop shop\n  shoal stack stop shop worker")]
@@ -202,7 +199,7 @@ async fn list(cluster: &mut ClusterClient, args: &ListArgs) -> anyhow::Result<Li
                 health_label(&row.health),
                 row.drifted_services.join(", "),
             ],
-            data: with_old_keys(Output::Stack, data),
+            data,
         }
     };
     let header = ["NAME", "SERVICES", "STATUS", "HEALTH", "CHANGED BY HAND"];

@@ -10,7 +10,6 @@ use serde_json::{Value, json};
 use shoal_client::api::{ClusterClient, TaskRow};
 use shoal_client::exit::Exit;
 use shoal_client::inspect;
-use shoal_client::legacy::{Output, with_old_keys};
 use shoal_client::session::Session;
 use shoal_client::view::task::error_text;
 use shoal_client::view::{ListItem, ports, time_ago};
@@ -274,7 +273,7 @@ fn cells(row: &TaskRow, no_trunc: bool) -> Vec<String> {
 
 fn to_json(row: &TaskRow) -> Value {
     let task = &row.task;
-    let object = json!({
+    json!({
         "ID": task.id.to_string(),
         "Name": row.name(),
         "Service": row.service,
@@ -294,8 +293,7 @@ fn to_json(row: &TaskRow) -> Value {
         "ContainerID": task.status.container,
         "Ports": ports::host(&row.host_ports, &task.status.host_ports),
         "AssignedGenericResources": inspect::generic_resources(&task.plan.generic_resources),
-    });
-    with_old_keys(Output::Task, object)
+    })
 }
 
 #[cfg(test)]

@@ -13,7 +13,6 @@ use shoal_client::api::ClusterClient;
 use shoal_client::api::volume::{VolumeList, VolumeRow, VolumeSizes};
 use shoal_client::exit::{Exit, usage_error};
 use shoal_client::inspect;
-use shoal_client::legacy::{Output, with_old_keys};
 use shoal_client::session::Session;
 use shoal_client::view::ListItem;
 use shoal_proto::object::volume::{CopyProblem, RelocationState, Volume};
@@ -218,7 +217,7 @@ fn status(row: &VolumeRow) -> &'static str {
 fn to_json(row: &VolumeRow) -> Value {
     let observed = row.observed.clone().unwrap_or_default();
     let record = row.record.as_ref();
-    let object = json!({
+    json!({
         "Name": row.name, "Node": row.node, "NodeID": row.node_id, "Driver": observed.driver,
         "Service": row.service, "Stack": row.stack, "Labels": observed.labels, "Options": observed.options,
         "Mountpoint": observed.mountpoint,
@@ -230,8 +229,7 @@ fn to_json(row: &VolumeRow) -> Value {
             "Service": origin.service, "Path": origin.path,
         })),
         "MoveError": record.and_then(move_error),
-    });
-    with_old_keys(Output::Volume, object)
+    })
 }
 
 fn move_error(volume: &Volume) -> Option<&str> {
@@ -355,8 +353,7 @@ mod tests {
             ..VolumeRow::default()
         };
         assert_eq!(status(&unmanaged), "not managed by the cluster");
-        // `Note` is the key of earlier releases, with their wording.
-        assert_eq!(to_json(&unmanaged)["Note"], "not placed by the cluster");
+        assert_eq!(to_json(&unmanaged)["Status"], "not managed by the cluster");
         let moved = VolumeRow {
             is_stale: true,
             ..unmanaged.clone()

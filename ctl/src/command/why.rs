@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use shoal_client::api::why::{CausalLink, Explanation, Fix, Issue, NodeFilterResult, Shortfall};
 use shoal_client::exit::Exit;
 use shoal_client::inspect;
-use shoal_client::legacy::{Output, with_old_keys};
 use shoal_client::session::Session;
 use shoal_client::view::why::{fixes_heading, issue_rows};
 use shoal_terminal::render::output::{Format, FormatArgs, print_line, write_stdout};
@@ -108,12 +107,11 @@ fn render_fixes(fixes: &[Fix]) -> String {
 }
 
 fn to_json(explanation: &Explanation) -> Value {
-    let object = |object| with_old_keys(Output::Why, object);
     let shortfall = |shortfall: &Shortfall| {
-        object(json!({
+        json!({
             "Resource": shortfall.resource, "Required": shortfall.required, "Free": shortfall.free,
             "Capacity": shortfall.capacity, "Missing": shortfall.missing,
-        }))
+        })
     };
     let node = |result: &NodeFilterResult| {
         let shortfalls: Vec<Value> = result.shortfalls.iter().map(shortfall).collect();
@@ -122,16 +120,15 @@ fn to_json(explanation: &Explanation) -> Value {
             "Shortfalls": shortfalls,
         })
     };
-    let fix = |fix: &Fix| object(json!({"Description": fix.description, "Commands": fix.commands}));
+    let fix = |fix: &Fix| json!({"Description": fix.description, "Commands": fix.commands});
     let issue = |issue: &Issue| {
-        object(json!({
+        json!({
             "Name": issue.name, "TaskID": issue.task, "Node": issue.node, "Status": issue.status,
             "Reason": issue.reason,
-        }))
+        })
     };
-    let cause =
-        |link: &CausalLink| object(json!({"At": inspect::time(link.at), "Description": link.description}));
-    object(json!({
+    let cause = |link: &CausalLink| json!({"At": inspect::time(link.at), "Description": link.description});
+    json!({
         "Kind": explanation.kind,
         "ID": explanation.id,
         "Name": explanation.name,
@@ -143,7 +140,7 @@ fn to_json(explanation: &Explanation) -> Value {
         "Issues": explanation.issues.iter().map(issue).collect::<Vec<_>>(),
         "Causes": explanation.causes.iter().map(cause).collect::<Vec<_>>(),
         "Index": explanation.index,
-    }))
+    })
 }
 
 #[cfg(test)]
@@ -195,9 +192,7 @@ mod tests {
         assert_eq!(shown, expected);
         let json = to_json(&explanation());
         assert_eq!(json["Nodes"][0]["Obstacles"][0], "paused");
-        // `Verdicts` and `What` are keys of earlier releases, which the output keeps.
-        assert_eq!(json["Verdicts"], json["Nodes"]);
-        assert_eq!(json["Fixes"][0]["What"], "make node h1 active");
+        assert_eq!(json["Fixes"][0]["Description"], "make node h1 active");
         assert_eq!(to_json(&explanation())["Causes"][0]["At"], "1970-01-01T00:00:01Z");
     }
 

@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 
 pub mod allocator;
+pub mod controllers;
 pub mod dispatcher;
 pub mod draft;
 pub mod explain;
@@ -9,6 +10,7 @@ mod images;
 #[cfg(feature = "invariants")]
 pub mod invariants;
 pub mod leader;
+pub mod migration;
 pub mod ops;
 pub mod orchestrator;
 pub mod ports;

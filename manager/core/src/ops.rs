@@ -1,4 +1,4 @@
-//! Shared types for planning operator requests.
+//! Plans operators' requests. The leader's own work is in [`crate::controllers`].
 //!
 //! Planning validates a request against the current state and produces a transaction to
 //! propose through Raft. It never modifies the state. A rejected request yields a message for the operator
@@ -6,18 +6,12 @@
 
 pub mod access;
 pub mod backup;
-pub mod certificate;
 pub mod content;
-pub mod encryption;
 pub mod host_path;
-pub mod housekeeping;
-pub mod image_copy;
-pub mod image_prune;
 pub mod ingress;
 pub mod network;
-pub mod notification;
+pub mod notifier;
 pub mod operator;
-pub mod rebalance;
 pub mod registry;
 pub mod required_grant;
 pub mod route;

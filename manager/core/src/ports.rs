@@ -14,10 +14,6 @@
 //!
 //! Every change of a service's revision or frontends passes through [`record`]. The network views read the result
 //! through [`earlier`], and a rollback applies it with [`PortRollback`].
-//!
-//! A view below level 4 has only one target for each port and route. The leader chooses the targets that most of the
-//! ready live tasks serve, and takes the other tasks out of that node's routing mesh. A cluster below level 4 stores no
-//! record, and infers the previous version's ports from the settings that it saved for a rollback.
 
 mod rebase;
 mod rollback;
@@ -25,7 +21,6 @@ mod rollback;
 use std::borrow::Cow;
 
 use shoal_proto::id::RevisionId;
-use shoal_proto::level;
 use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::service::{NetworkTarget, Placement, Service, ServiceSettings, TaskTemplate};
 use shoal_proto::object::target::{EarlierPorts, Frontend};
@@ -98,7 +93,7 @@ pub fn record(state: &State, before: &Service, after: &mut Service, template: &T
         all.extend((!ports.revisions.is_empty()).then_some(ports));
     }
     rollback::prepare_automatic(state, after, &all, template);
-    all.retain(|ports| state.level() >= level::FOURTH && has_differences(ports));
+    all.retain(has_differences);
     after.earlier_ports = all;
 }
 
@@ -146,11 +141,11 @@ fn inferred(state: &State, service: &Service) -> Option<EarlierPorts> {
     let (saved, rollout) = (saved_settings(service)?, service.rollout.as_ref()?);
     let (from, current) = (state.revision(rollout.from)?, state.revision(service.revision)?);
     let is_update = rollout.direction == RolloutDirection::Update;
-    if is_same_version(&from.template, &current.template) || (!is_update && state.level() >= level::FOURTH) {
+    if is_same_version(&from.template, &current.template) || !is_update {
         return None;
     }
     let revisions = state.revisions_of(service.id).filter(|revision| {
-        let is_older = is_update && revision.number < from.number;
+        let is_older = revision.number < from.number;
         is_same_version(&revision.template, &from.template)
             || (is_older && !is_same_version(&revision.template, &current.template))
     });

@@ -28,6 +28,7 @@ mod service;
 mod slot;
 mod writer;
 
+use shoal_proto::level::{PREVIOUS_VERSION, VERSION};
 use shoal_proto::object::health::Health;
 use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Stopped, Unknown, Updating};
 use shoal_proto::object::node::{Node, NodeState};
@@ -147,6 +148,10 @@ impl<'a> StatusEvaluator<'a> {
                 (Some(since), ..) => Updating.with_reason("it is being removed", since),
                 (None, Some(fault), _) => Degraded.with_reason(fault, self.host_fault_since(node.id)),
                 (None, None, Some(problem)) => Degraded.with_reason(problem.clone(), since),
+                (None, None, None) if node.has_unsupported_agent() => Degraded.with_reason(
+                    format!("its agent is older than Shoal {PREVIOUS_VERSION}: install {VERSION} on it"),
+                    since,
+                ),
                 (None, None, None) => Healthy.with_reason("", since),
             },
         })

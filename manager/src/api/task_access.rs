@@ -6,7 +6,6 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use shoal_core::state::State;
 use shoal_identity::Caller;
-use shoal_proto::level;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::task::{Task, TaskState};
@@ -106,22 +105,6 @@ pub(super) fn connected_node(api: &Api, state: &State, task: &Task) -> Result<Ar
         "node {}, which has task {}, is unreachable: run `shoal why {}` for details",
         node.name(),
         task.id,
-        node.name()
-    )))
-}
-
-/// Fails if the node's agent is from a release that lacks a request of level 4. It would not respond.
-pub(super) fn require_current_agent(node: &Node) -> Result<(), Status> {
-    if node
-        .status
-        .description
-        .as_ref()
-        .is_some_and(|agent| agent.level >= level::FOURTH)
-    {
-        return Ok(());
-    }
-    Err(Status::failed_precondition(format!(
-        "the agent of node {} is too old for this: upgrade it with `shoal cluster upgrade`",
         node.name()
     )))
 }

@@ -11,9 +11,7 @@ use shoal_proto::wire::{self, InvalidField, bulk_down, bulk_up};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Api;
-use super::task_access::{
-    self, START_TIMEOUT, connected_node, require_current_agent, resolve_task, until_end_marker,
-};
+use super::task_access::{self, START_TIMEOUT, connected_node, resolve_task, until_end_marker};
 use super::write::split_request;
 use crate::dispatcher::Pipe;
 use crate::names::{actor_name, task_name};
@@ -56,7 +54,6 @@ pub(super) async fn open(
     let action = describe(&name, start.target.as_ref())?;
     task_access::authorize(api, &caller, &action, &task, false).await?;
     let node = connected_node(api, &view.state, &task)?;
-    require_current_agent(&node)?;
     let started = down(Down::Started(wire::TaskStreamStarted {
         task_name: name.clone(),
         node_name: node.name().into_owned(),

@@ -56,12 +56,9 @@ pub(super) fn request_id(number: u128) -> String {
     shoal_proto::id::RequestId::new(shoal_proto::time::Timestamp::from_ms(1), number).to_string()
 }
 
-/// Joins as an admin with the shared operator token, and returns its client.
+/// Joins as an admin, and returns its client.
 pub(super) async fn operator(fixture: &TestManager) -> ControlClient<Channel> {
-    let credentials = fixture
-        .join(&fixture.token(Role::Operator), Role::Operator)
-        .await
-        .unwrap();
+    let credentials = fixture.join_admin().await.unwrap();
     ControlClient::new(channel(fixture, &credentials).await)
 }
 

@@ -18,11 +18,21 @@ use crate::commit::{WriteContext, WriteOutcome};
 /// Returns the newest level that the client supports.
 pub(crate) fn client_level<T>(request: &Request<T>) -> u32 {
     let announced = request.metadata().get(wire::LEVEL_METADATA);
-    level::of_peer(
-        announced
-            .and_then(|value| value.to_str().ok()?.parse().ok())
-            .unwrap_or_default(),
-    )
+    announced
+        .and_then(|value| value.to_str().ok()?.parse().ok())
+        .unwrap_or(level::FIRST)
+}
+
+/// Refuses a CLI or an agent's Docker API from before the previous release. Users' own programs may announce no level.
+pub(crate) fn check_client<T>(request: &Request<T>) -> Result<(), Status> {
+    match request.metadata().contains_key(wire::LEVEL_METADATA) && client_level(request) < level::PREVIOUS {
+        true => Err(Status::failed_precondition(format!(
+            "this client is older than Shoal {}, which the managers require: install Shoal {} on the client's machine",
+            level::PREVIOUS_VERSION,
+            level::VERSION
+        ))),
+        false => Ok(()),
+    }
 }
 
 /// Copies into `requested` the fields of `stored` that a client at `level` does not know and has therefore

@@ -115,10 +115,11 @@ pub enum AdmissionError {
     /// A named operator tried to renew its certificate for another key.
     #[error("a named operator cannot change its key by a renewal: ask an admin for a new token")]
     OperatorKey,
+    /// The token is for an operator, but for none on record.
     #[error(
-        "this cluster admits only named operators: an admin can create a token with `shoal operator add`"
+        "the token belongs to no operator of this cluster: ask an admin for a new one (`shoal operator add` or `shoal operator token`)"
     )]
-    SharedAccessRevoked,
+    UnknownOperator,
     /// The token is bound to a different node.
     #[error("the join token is for node {0} only")]
     OtherNode(NodeId),
@@ -217,11 +218,7 @@ pub fn admit(
     // An id's time is compared with those of rotations and restores, which are cluster time.
     let cluster_time = now.max(state.newest_time());
     let subject = match grant.role {
-        Role::Operator => {
-            let id = ids.operator(cluster_time);
-            operator::record_unnamed(&mut transaction, state, id, request, now);
-            Subject::Operator(id)
-        }
+        Role::Operator => return Err(AdmissionError::UnknownOperator),
         Role::Worker | Role::Manager => {
             check_address(state, request)?;
             let node = resolve_node(state, request, &grant, ids, cluster_time)?;
@@ -315,8 +312,8 @@ fn authenticate(
     now: Timestamp,
 ) -> Result<TokenGrant, AdmissionError> {
     if let Some(token) = &request.token {
-        if token.role() == Role::Operator && cluster.shared_access_revoked {
-            return Err(AdmissionError::SharedAccessRevoked);
+        if token.role() == Role::Operator {
+            return Err(AdmissionError::UnknownOperator);
         }
         return Ok(validate_token(authority, cluster, token, request.key, now)?);
     }

@@ -74,7 +74,7 @@ fn named_operator_state(
 ) -> Option<MembershipState> {
     let operator = state.operator(id).filter(|operator| operator.name.is_some())?;
     Some(
-        if operator.is_revoked(cluster) || operator.is_revoked_by_rotation(cluster) {
+        if operator.revoked_at.is_some() || operator.is_revoked_by_rotation(cluster) {
             MembershipState::Removed
         } else if operator.key != Some(*key) {
             MembershipState::Superseded
@@ -86,7 +86,7 @@ fn named_operator_state(
     )
 }
 
-/// Returns the state of an operator that joined with the shared token. It is trusted even without a record. A
+/// Returns the state of an operator from an earlier release's shared token, until it has a name. A
 /// root rotation revokes the operators that were created before it, except for one exempt key.
 fn unnamed_operator_state(state: &State, cluster: &Cluster, id: OperatorId, key: &Digest) -> MembershipState {
     let is_revoked = state

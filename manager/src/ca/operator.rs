@@ -1,15 +1,12 @@
-//! Admission of operators, the users of the API. A named operator was added by an admin, and presents its own
-//! one-use token. An unnamed one presents the cluster's shared operator token. The functions here plan the
-//! changes to commit before the operator's certificate is signed.
+//! Admission of operators, the users of the API. An operator was added by an admin, and presents its own
+//! one-use token. The functions here plan the changes to commit before the operator's certificate is signed.
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
-use shoal_core::ops::operator::record_use;
 use shoal_core::state::{State, Transaction};
 use shoal_identity::{Identity, JoinToken, Role, Subject};
 use shoal_proto::digest::Digest;
-use shoal_proto::id::OperatorId;
 use shoal_proto::object::cluster::Cluster;
-use shoal_proto::object::operator::{LEVEL_MIN, LastUse, Operator, OperatorStatus};
+use shoal_proto::object::operator::{LastUse, Operator, OperatorStatus};
 use shoal_proto::time::Timestamp;
 
 use super::admit::{Admission, AdmissionError, AdmissionRequest};
@@ -64,22 +61,6 @@ pub(super) fn admit_named(
         transaction,
         warnings: Vec::new(),
     })
-}
-
-/// Adds the record of an operator that joins with the shared token, and so has no name. Does nothing if the
-/// cluster's feature level is too low for operator records.
-pub(super) fn record_unnamed(
-    transaction: &mut Transaction,
-    state: &State,
-    id: OperatorId,
-    request: &AdmissionRequest,
-    now: Timestamp,
-) {
-    if state.level() >= LEVEL_MIN {
-        let record = record_use(state, id, request.key, last_use(request, now));
-        transaction.guards.extend(record.guards);
-        transaction.changes.extend(record.changes);
-    }
 }
 
 /// Returns the subject for a renewed certificate. It is unchanged, except that an operator that has been

@@ -20,7 +20,7 @@ use shoal_core::state::{Proposal, Transaction};
 use shoal_identity::{AccessObserver, Caller, DeniedCall, Subject};
 use shoal_proto::object::Actor;
 use shoal_proto::object::audit::{AuditRecord, AuditResult};
-use shoal_proto::object::operator::{LEVEL_MIN, LastUse};
+use shoal_proto::object::operator::LastUse;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 use shoal_proto::wire::audit_client::AuditClient;
@@ -173,13 +173,9 @@ impl Auditor {
         self.0.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn is_replicated(&self) -> bool {
-        self.0.store.state().level() >= LEVEL_MIN
-    }
-
     /// Sends records to the leader, and queues them if that fails. A lost use is noted again at the next call.
     async fn replicate(&self, records: Vec<AuditRecord>, uses: Vec<wire::OperatorUse>) {
-        if !self.is_replicated() || (records.is_empty() && uses.is_empty()) {
+        if records.is_empty() && uses.is_empty() {
             return;
         }
         let report = wire::AuditReport {

@@ -12,7 +12,7 @@ mod upload;
 
 use std::time::Duration;
 
-use shoal_core::ops::backup::agenda::{self, AgendaClock, BackupBatch};
+use shoal_core::controllers::backup::agenda::{self, AgendaClock, BackupBatch};
 use shoal_core::state::{State, Transaction};
 use shoal_proto::calendar::SystemCalendar;
 use shoal_proto::time::Timestamp;

@@ -1,6 +1,6 @@
 //! The controller that orders and renews certificates with ACME.
 //!
-//! `shoal_core::ops::certificate` decides which hosts are due. Each of them gets a job, which ends by storing a
+//! `shoal_core::controllers::certificate` decides which hosts are due. Each of them gets a job, which ends by storing a
 //! certificate, a failure or the time of the next check. A job that the state no longer calls for is cancelled.
 
 mod account;
@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::ops::certificate::{AcmeJob, active_ca, agenda, is_acme_unused};
+use shoal_core::controllers::certificate::{AcmeJob, agenda, is_acme_unused};
+use shoal_core::ops::ingress::active_ca;
 use shoal_core::state::State;
 use shoal_proto::object::ingress::AcmeSettings;
 use shoal_proto::time::Timestamp;

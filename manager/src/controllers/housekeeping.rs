@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_core::ops::encryption;
-use shoal_core::ops::housekeeping::{
+use shoal_core::controllers::encryption;
+use shoal_core::controllers::housekeeping::{
     DepartureStep, collect_garbage, demoted, departure_step, has_given_notice, is_ready_for_deletion,
 };
-use shoal_core::ops::stack::outcome::reconcile_stack_with_proxies;
+use shoal_core::controllers::stack_outcome::reconcile_stack_with_proxies;
 use shoal_core::seen::Seen;
 use shoal_core::state::predicates::is_lost;
 use shoal_core::state::{Proposal, State, Transaction};

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::ops::image_copy;
+use shoal_core::controllers::image_copy;
 use shoal_proto::id::NodeId;
 use shoal_proto::object::service::Revision;
 use tokio::sync::Semaphore;
@@ -53,11 +53,6 @@ async fn fetch(context: ControllerContext, permits: Arc<Semaphore>, revision: Ar
 
 /// Returns whether the node has the image afterwards.
 async fn pull_or_copy(context: &ControllerContext, revision: &Revision, node: NodeId) -> bool {
-    let can_copy = context
-        .store
-        .state()
-        .node(node)
-        .is_some_and(|node| image_copy::supports_copies(node));
     context.dispatcher.pull_image(revision, node).await
-        || (can_copy && context.dispatcher.copy_image(revision, node).await.is_ok())
+        || context.dispatcher.copy_image(revision, node).await.is_ok()
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use shoal_core::ops::image_prune::{PruneSchedule, supports_image_requests};
+use shoal_core::controllers::image_prune::PruneSchedule;
 use shoal_proto::object::node::NodeState;
 use shoal_proto::wire::{self, session_down};
 
@@ -22,7 +22,7 @@ pub(super) async fn run(ControllerContext { store, dispatcher }: ControllerConte
         let keep = keep.iter().cloned().collect();
         let request = session_down::Message::PruneImages(wire::PruneImages { keep });
         for node in state.nodes() {
-            if node.status.state == NodeState::Ready && supports_image_requests(node) {
+            if node.status.state == NodeState::Ready {
                 // A disconnected node receives the list in a later round.
                 dispatcher.sessions.send_command(node.id, request.clone()).ok();
             }

@@ -1,6 +1,6 @@
 //! The controller that queues and delivers notifications.
 //!
-//! One loop evaluates the cluster's health and commits the messages that `shoal_core::ops::notification` composes.
+//! One loop evaluates the cluster's health and commits the messages that `shoal_core::controllers::notification` composes.
 //! Each notifier has its own task, so a slow receiver delays no other.
 
 mod format;
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::ops::notification::{
+use shoal_core::controllers::notification::{
     DeliveryResult, IncidentTracker, Survey, is_active, queued, record_delivery,
 };
 use shoal_core::state::{State, Transaction};

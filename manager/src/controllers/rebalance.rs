@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use shoal_core::ops::rebalance::automatic::AutoRebalancer;
-use shoal_core::ops::rebalance::request_moves;
+use shoal_core::controllers::rebalance::automatic::AutoRebalancer;
+use shoal_core::controllers::rebalance::request_moves;
 
 use super::{ControllerContext, commit};
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_core::ops::image_copy;
+use shoal_core::controllers::image_copy;
 use shoal_proto::id::{NodeId, RevisionId};
 use shoal_proto::object::service::Revision;
 use tokio::time::Instant;

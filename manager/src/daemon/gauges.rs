@@ -80,10 +80,11 @@ fn observe_raft(raft: &RaftHandle) {
         set_gauge(name, help, index.unwrap_or(0));
     }
     let is_leader = u64::from(raft.leadership().borrow().is_ready_leader());
-    // The second name is kept for compatibility with 0.1.0.
-    for name in ["shoal_raft_is_leader", "shoal_raft_leads"] {
-        set_gauge(name, "Whether this manager is the leader.", is_leader);
-    }
+    set_gauge(
+        "shoal_raft_is_leader",
+        "Whether this manager is the leader.",
+        is_leader,
+    );
     set_gauge(
         "shoal_raft_voters",
         "Managers that vote.",

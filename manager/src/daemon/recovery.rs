@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use shoal_core::ops::housekeeping::demoted;
+use shoal_core::controllers::housekeeping::demoted;
 use shoal_core::state::{State, Transaction};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::NodeId;

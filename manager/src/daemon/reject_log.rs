@@ -81,14 +81,9 @@ impl LogWindow {
 pub(crate) fn reject_logger() -> RejectCallback {
     let window = Mutex::new(LogWindow::new(Instant::now()));
     Arc::new(move |rejected: RejectedConnection| {
-        // The second name is kept for compatibility with 0.1.0.
-        for name in [
-            "shoal_connections_rejected_total",
-            "shoal_connections_turned_away",
-        ] {
-            metrics::describe_counter!(name, "Rejected connections, such as failed TLS handshakes.");
-            metrics::counter!(name).increment(1);
-        }
+        let name = "shoal_connections_rejected_total";
+        metrics::describe_counter!(name, "Rejected connections, such as failed TLS handshakes.");
+        metrics::counter!(name).increment(1);
         let peer = rejected.peer().map(|peer| peer.ip());
         let mut window = window.lock().unwrap_or_else(PoisonError::into_inner);
         let decision = window.record(peer, Instant::now());

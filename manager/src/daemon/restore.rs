@@ -8,9 +8,9 @@
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail};
+use shoal_core::controllers::backup::run::forget_runs;
+use shoal_core::controllers::housekeeping::demoted;
 use shoal_core::ids::IdSource;
-use shoal_core::ops::backup::run::forget_runs;
-use shoal_core::ops::housekeeping::demoted;
 use shoal_core::ops::network::published_ports;
 use shoal_core::state::{Change, LEVEL, Proposal, State, Transaction};
 use shoal_daemon::command::{RestoreCommand, RestoreOutcome};

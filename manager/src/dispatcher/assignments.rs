@@ -88,7 +88,6 @@ fn task_to_wire(assignment: &Assignment) -> wire::TaskAssignment {
         fallback_credential: credentials.next(),
         further_credentials: credentials.collect(),
         default_log_driver: Some((&config.default_log_driver).into()),
-        spares: Vec::new(),
         required_volumes: config.required_volumes.clone(),
         expected_copies: config
             .expected_copies

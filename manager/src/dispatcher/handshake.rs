@@ -112,7 +112,7 @@ pub(super) async fn record_arrival(
         .node(node)
         .ok_or_else(|| Status::permission_denied(format!("node {node} is not a member")))?;
     let arrival = liveness::SessionStart {
-        description: hello.description.clone().for_level(state.level()),
+        description: hello.description.clone(),
         boot_id: hello.boot_id.clone(),
         addr: hello.address.or(stored.status.addr),
     };

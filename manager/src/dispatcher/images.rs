@@ -1,4 +1,4 @@
-//! Copies an image from one node to another, through a pipe to each. [`shoal_core::ops::image_copy`] decides which nodes
+//! Copies an image from one node to another, through a pipe to each. [`shoal_core::controllers::image_copy`] decides which nodes
 //! may be the source.
 //!
 //! ```text
@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
+use shoal_core::controllers::image_copy;
 use shoal_core::dispatcher::assignment::credentials_for;
-use shoal_core::ops::image_copy;
 use shoal_core::state::State;
 use shoal_core::state::predicates::is_lost;
 use shoal_proto::id::{NodeId, RevisionId};

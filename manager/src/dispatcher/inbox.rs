@@ -264,7 +264,7 @@ impl Inbox {
     /// it.
     pub(super) async fn store_description(&self) -> Result<(), Status> {
         let state = self.dispatcher.store.state();
-        let description = Some(self.description.clone().for_level(state.level()));
+        let description = Some(self.description.clone());
         let is_outdated =
             |node: &&Arc<Node>| node.status.epoch == self.epoch && node.status.description != description;
         let Some(node) = state.node(self.node).filter(is_outdated) else {

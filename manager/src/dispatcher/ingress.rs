@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use shoal_core::controllers::housekeeping::{has_given_notice, is_ready_for_deletion};
 use shoal_core::dispatcher::ingress::{changes_access, configuration, lost_restrictions};
-use shoal_core::ops::housekeeping::{has_given_notice, is_ready_for_deletion};
 use shoal_core::state::State;
 use shoal_proto::id::{NodeId, SessionId};
 use shoal_proto::ingress::{IngressReport, IngressUpdate};

@@ -21,7 +21,6 @@ use shoal_identity::{Caller, Role};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, SessionId};
 use shoal_proto::ingress::IngressUpdate;
-use shoal_proto::level;
 use shoal_proto::wire::{self, session_down::Message};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
@@ -508,7 +507,7 @@ impl AgentSession {
             .sent_ingress
             .as_ref()
             .is_some_and(|sent| Arc::ptr_eq(sent, &current) || (sent.is_leaving && *sent == current));
-        if is_sent || self.agent_level() < level::THIRD {
+        if is_sent {
             return Ok(false);
         }
         let previous = self.sent_ingress.replace(current.clone()).unwrap_or_default();
@@ -545,7 +544,7 @@ impl AgentSession {
 
     /// Returns the newest feature level that the agent supports.
     fn agent_level(&self) -> u32 {
-        level::of_peer(self.inbox.description.level)
+        self.inbox.description.level
     }
 
     fn store(&self) -> &Store {

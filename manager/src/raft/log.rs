@@ -69,9 +69,6 @@ const RESEAL_ENTRIES: u64 = 32;
 /// can have reached in the meantime.
 const TERMS_SKIPPED: u64 = 1_000_000;
 
-/// Returns whether the write-ahead log may be used once the database holds the given commit index.
-pub(crate) type WalCondition = Box<dyn Fn(u64) -> bool + Send>;
-
 /// The settings for opening a log.
 pub(crate) struct LogConfig {
     /// The directory of the log files, which must exist.
@@ -80,7 +77,8 @@ pub(crate) struct LogConfig {
     pub(crate) new_raft_id: u64,
     /// The last entry in the newest snapshot on disk.
     pub(crate) snapshot: Option<LogId>,
-    pub(crate) allows_wal: WalCondition,
+    /// Whether to write through the write-ahead log. A few writes are not worth creating it.
+    pub(crate) uses_wal: bool,
     /// Test hooks for file I/O. `None` in production.
     pub(crate) fault_injector: Option<Arc<dyn FaultInjector>>,
 }
@@ -176,7 +174,7 @@ impl Log {
             mark_file,
             summary.writes,
             &wal_batches,
-            config.allows_wal,
+            config.uses_wal,
         )
         .and_then(WriteQueue::start)
         .map_err(OpenError::io(&path))?;

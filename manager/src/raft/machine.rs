@@ -28,10 +28,6 @@ pub trait Machine: Send + Sync + 'static {
 
     /// Returns the highest feature level that this version supports. It is advertised to the other managers.
     fn level(&self) -> u32;
-
-    /// Returns whether the entries up to `index` are known to have raised the cluster to `level`. Any thread may call
-    /// this.
-    fn requires_level(&self, level: u32, index: u64) -> bool;
 }
 
 /// A fatal state machine error. The manager stops and reports it rather than skip data that it cannot

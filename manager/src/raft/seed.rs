@@ -54,7 +54,7 @@ pub(crate) async fn seed(
             return Err(io::Error::new(io::ErrorKind::StorageFull, message));
         }
         let log_config = LogConfig {
-            allows_wal: Box::new(|_| false),
+            uses_wal: false,
             dir: config.dir,
             new_raft_id: raft_id,
             snapshot: Some(last),

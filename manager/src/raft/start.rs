@@ -139,9 +139,6 @@ struct OpenedStorage {
     snapshots: Arc<SnapshotStore>,
 }
 
-/// The first level whose managers read the write-ahead log. Below it, a downgraded manager would lose entries.
-const WAL_LEVEL: u32 = 2;
-
 /// Opens the keyring, the snapshots and the log. Blocks on file I/O.
 fn open(config: &RaftConfig, machine: Arc<dyn Machine>) -> Result<OpenedStorage, OpenError> {
     create_data_dir(&config.dir)?;
@@ -159,9 +156,8 @@ fn open(config: &RaftConfig, machine: Arc<dyn Machine>) -> Result<OpenedStorage,
     )?);
     let newest = snapshots.newest()?;
     let snapshot = newest.as_ref().and_then(|s| s.meta.last_log_id);
-    let applied = machine.clone();
     let log_config = LogConfig {
-        allows_wal: Box::new(move |committed| applied.requires_level(WAL_LEVEL, committed)),
+        uses_wal: true,
         dir: config.dir.clone(),
         new_raft_id: new_raft_id(),
         snapshot,

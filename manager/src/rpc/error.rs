@@ -131,7 +131,7 @@ impl From<AdmissionError> for Status {
             | AdmissionError::OtherNode(_)
             | AdmissionError::OperatorToken { .. }
             | AdmissionError::OperatorKey
-            | AdmissionError::SharedAccessRevoked => Code::PermissionDenied,
+            | AdmissionError::UnknownOperator => Code::PermissionDenied,
             AdmissionError::NodeRemoved(_)
             | AdmissionError::StaleKey(_)
             | AdmissionError::AddressInCluster { .. }

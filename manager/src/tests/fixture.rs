@@ -17,10 +17,12 @@ use shoal_daemon::socket::LocalSocket;
 use shoal_identity::{
     Applicant, Credentials, ExpectedPeer, JoinError, JoinToken, LiveCredentials, PrivateKey, Role, dial, join,
 };
-use shoal_proto::id::NodeId;
+use shoal_proto::digest::Digest;
+use shoal_proto::id::{NodeId, OperatorId, RequestId};
 use shoal_proto::object::Cause;
 use shoal_proto::object::cluster::{Cluster, ClusterSpec};
 use shoal_proto::object::node::Node;
+use shoal_proto::object::operator::{Operator, OperatorRole, OperatorToken, Rights};
 use shoal_proto::unlock_key::UnlockKey;
 use shoal_proto::wire;
 use shoal_proto::wire::ca_client::CaClient;
@@ -293,6 +295,28 @@ impl TestManager {
                 return;
             }
         }
+    }
+
+    /// Adds an admin, and exchanges its token for a certificate.
+    pub(crate) async fn join_admin(&self) -> Result<Credentials, JoinError> {
+        let (created_at, random) = (system_now(), rand::random::<u64>().into());
+        let token = crate::ca::token_for_request(
+            &self.authority(),
+            Role::Operator,
+            RequestId::new(created_at, random),
+        );
+        let id = OperatorId::new(created_at, random);
+        let mut transaction = Transaction::new();
+        transaction.put(Operator {
+            name: Some(format!("admin-{id}")),
+            token: Some(OperatorToken {
+                secret: Digest::of(token.secret()),
+                created_at,
+            }),
+            ..Operator::new(id, Rights::for_role(OperatorRole::Admin))
+        });
+        self.write(transaction).await;
+        self.join(&token, Role::Operator).await
     }
 
     /// Exchanges a token for a certificate. Starts no daemon.

@@ -41,11 +41,6 @@ impl Cluster {
         Self { client, node }
     }
 
-    /// Returns whether every manager supports the request fields of level 3. An older leader would reject them.
-    pub(crate) async fn has_level_3(&self) -> ApiResult<bool> {
-        Ok(self.local_status().await?.level >= u64::from(level::THIRD))
-    }
-
     /// Returns the cluster's status as this manager knows it, which needs no quorum.
     pub(crate) async fn local_status(&self) -> ApiResult<wire::ClusterStatus> {
         let request = wire::GetClusterStatusRequest {

@@ -203,11 +203,6 @@ pub const ACCESS_RULES: &[AccessRule] = &[
     operators("/shoal.v1.Control/RestoreVolume", Deployer, "volume restore"),
     operators("/shoal.v1.Control/ResumeScheduling", Admin, "cluster resume"),
     operators("/shoal.v1.Control/RevokeOperator", Admin, "operator revoke"),
-    operators(
-        "/shoal.v1.Control/RevokeSharedAccess",
-        Admin,
-        "operator revoke --shared",
-    ),
     operators("/shoal.v1.Control/RollbackService", Deployer, "service rollback"),
     operators("/shoal.v1.Control/RollbackStack", Deployer, "stack rollback"),
     operators("/shoal.v1.Control/RotateCa", Admin, "cluster ca --rotate"),

@@ -18,8 +18,7 @@ use shoal_proto::id::ClusterId;
 
 /// The name of the header.
 pub const FORWARDED_FOR: &str = "shoal-forwarded-for";
-/// The header with the user name of a caller on the follower's Unix socket. It is separate, because managers
-/// of release 0.1.0 reject a seventh field.
+/// The header with the user name of a caller on the follower's Unix socket.
 pub const FORWARDED_USER: &str = "shoal-forwarded-user";
 
 impl Caller {

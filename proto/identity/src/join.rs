@@ -16,13 +16,20 @@ use shoal_proto::digest::Digest;
 use shoal_proto::id::ClusterId;
 use shoal_proto::{level, wire};
 
+fn token_command(role: Role) -> String {
+    match role {
+        Role::Operator => "operator add".to_owned(),
+        Role::Worker | Role::Manager => format!("cluster join-token {role}"),
+    }
+}
+
 /// An error from requesting or renewing a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The token is for a different role.
     #[error(
-        "this is the {found} token, but the {needed} token is required: print it with `shoal cluster \
-         join-token {needed}`"
+        "this is the {found} token, but the {needed} token is required: print it with `shoal {}`",
+        token_command(*.needed)
     )]
     WrongToken {
         /// The token's role.

@@ -62,14 +62,13 @@ pub enum Subject {
     /// The agent of a node.
     Worker(NodeId),
     Manager(NodeId),
-    /// An operator that joined with the shared token. It is an admin unless the state records otherwise.
+    /// An operator that joined with an earlier release's shared token. It is an admin unless the state records otherwise.
     Operator(OperatorId),
     /// An operator that has only the rights that the state records for it.
     NamedOperator(OperatorId),
 }
 
-/// The role in a named operator's certificate. Managers of release 0.1.0, which treat every operator as an
-/// admin, reject it as unknown.
+/// The role in a named operator's certificate.
 const NAMED_OPERATOR: &str = "named-operator";
 
 impl Subject {

@@ -66,7 +66,7 @@ pub struct Cluster {
     /// When a backup of the cluster was last sent to an operator.
     #[serde(default)]
     pub last_backup_at: Option<Timestamp>,
-    /// Whether the shared operator token is revoked, along with every unnamed operator that joined with it.
+    /// Whether an earlier release revoked its shared operator token, and with it the contexts without a name.
     #[serde(default)]
     pub shared_access_revoked: bool,
     /// The pairs of nodes that encrypt their traffic now. It rises to [`ClusterSpec::wanted_encryption`] once the
@@ -399,7 +399,7 @@ pub struct TokenGenerations {
     pub worker: u64,
     /// Generation of the manager token.
     pub manager: u64,
-    /// Generation of the operator token.
+    /// Generation of the shared operator token of earlier releases. It admits nobody.
     pub operator: u64,
 }
 

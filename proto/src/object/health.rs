@@ -107,13 +107,6 @@ pub struct ServiceHealth {
     pub traits: TaskTraits,
 }
 
-impl ServiceHealth {
-    /// Returns the number of updated slots, or `None` if the manager reports no health, as 0.1.0 does.
-    pub fn reported_updated(&self) -> Option<u64> {
-        (self.health != Health::default()).then_some(self.updated)
-    }
-}
-
 /// An object that needs attention.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {

@@ -197,8 +197,7 @@ pub struct NodeDescription {
     /// then remain, and no new ones are made.
     #[serde(default)]
     pub generic: Option<GenericResources>,
-    /// The newest compatibility level that the agent supports. It is zero for a 0.1.0 agent, and while the
-    /// cluster is at level 1.
+    /// The newest compatibility level that the agent supports.
     #[serde(default)]
     pub level: u32,
     /// Network problems that the agent cannot repair. The node's tasks may be unreachable.
@@ -219,27 +218,15 @@ pub struct NodeDescription {
     pub ipv4: Vec<Ipv4Addr>,
 }
 
-impl NodeDescription {
-    /// Removes the fields that a cluster at `level` cannot store.
-    #[must_use]
-    pub fn for_level(mut self, level: u32) -> Self {
-        if level < 2 {
-            self.level = 0;
-            self.network_problems.clear();
-            self.full_disk = None;
-        }
-        if level < 3 {
-            self.host_problems.clear();
-            self.restart_due = false;
-        }
-        if level < 4 {
-            self.ipv4.clear();
-        }
-        self
-    }
-}
-
 impl Node {
+    /// Returns whether the node's agent is from before the previous release.
+    pub fn has_unsupported_agent(&self) -> bool {
+        self.status
+            .description
+            .as_ref()
+            .is_some_and(|agent| agent.level < crate::level::PREVIOUS)
+    }
+
     /// Returns the directory that the agent reports as being on a full file system, if any.
     pub fn full_disk(&self) -> Option<&str> {
         self.status.description.as_ref()?.full_disk.as_deref()

@@ -1,7 +1,6 @@
 //! Operators: the people and pipelines that manage the cluster, with their roles and rights.
 //!
-//! A named operator joins with a one-use token of its own. An unnamed context is a CLI configuration that
-//! joined with the cluster's shared operator token.
+//! An operator joins with a one-use token of its own.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,8 +17,6 @@ use crate::time::Timestamp;
 
 /// Maximum number of operators on record, including revoked ones.
 pub const OPERATORS_MAX: usize = 2_000;
-/// The compatibility level from which operators and the audit log are stored.
-pub const LEVEL_MIN: u32 = 2;
 /// Maximum number of stack patterns of one operator.
 pub const PATTERNS_MAX: usize = 100;
 /// How long an operator's token can be exchanged for a certificate: seven days.
@@ -36,10 +33,10 @@ pub struct Operator {
     pub id: OperatorId,
     /// The version and the cause of the last change.
     pub meta: Meta,
-    /// The name, unique among operators that are not revoked. `None` for a context that was created with the
-    /// shared token and has not been named. Such a context is always an admin.
+    /// The name, unique among operators that are not revoked. `None` only in the state of an earlier release, until
+    /// the leader has migrated it.
     pub name: Option<String>,
-    /// Whether the operator got a certificate with the shared token. Without this record, that certificate
+    /// Whether the operator got a certificate with an earlier release's shared token. Without this record, that certificate
     /// would be an admin's.
     pub used_shared_token: bool,
     /// The role and its limits.
@@ -133,11 +130,6 @@ impl Operator {
         self.name.clone().unwrap_or_else(|| self.id.to_string())
     }
 
-    /// Returns whether an admin revoked this operator, alone or with all unnamed contexts.
-    pub fn is_revoked(&self, cluster: &Cluster) -> bool {
-        self.revoked_at.is_some() || (self.name.is_none() && cluster.shared_access_revoked)
-    }
-
     /// Returns whether a CA rotation revoked the operator's token or certificate.
     pub fn is_revoked_by_rotation(&self, cluster: &Cluster) -> bool {
         cluster.is_revoked_by_rotation(self.admitted_at(), self.key)
@@ -149,7 +141,7 @@ impl Operator {
         let is_restored = review.is_some_and(|review| self.admitted_at() < review.since);
         let is_token_expired =
             self.key.is_none() && (is_restored || now.ms_since(self.admitted_at()) > TOKEN_LIFETIME_MS);
-        if self.is_revoked(cluster) {
+        if self.revoked_at.is_some() {
             OperatorStatus::Revoked
         } else if self.expires_at.is_some_and(|at| at <= now) {
             OperatorStatus::Expired

@@ -18,9 +18,6 @@ use crate::object::task::TaskPlan;
 use crate::object::update::Approval;
 use crate::time::Timestamp;
 
-/// The first level whose agents apply traffic weights.
-pub const WEIGHTS_LEVEL: u32 = 2;
-
 /// The slot of a release's check tasks. Replicas are numbered from 1.
 pub const CHECK_SLOT: SlotKey = SlotKey::Number(0);
 

@@ -2,8 +2,7 @@
 //!
 //! Both clusters run the writes of the `writes` benchmark over mTLS, in short alternating rounds, so that changes in the
 //! machine's speed affect both alike. Two clusters of the same build differ by a few percent, so the benchmark forms
-//! several pairs, and swaps which one goes first. The clients of this build are a named admin, and those of the baseline
-//! use the shared token.
+//! several pairs, and swaps which one goes first.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -69,25 +68,16 @@ struct Contender {
 }
 
 impl Contender {
-    async fn baseline(tarball: &Path) -> Result<Self> {
+    async fn form(tarball: &Path) -> Result<Self> {
         let managers = Managers::form_from(tarball, "").await?;
-        let token = managers.token("operator").await?;
-        Self::new(managers, &token).await
-    }
-
-    async fn current() -> Result<Self> {
-        let managers = Managers::form("").await?;
         let admin = NewOperator {
             name: "load".to_owned(),
             role: "admin".to_owned(),
             ..NewOperator::default()
         };
         let token = managers.client(0).await?.add_operator(admin).await?.token;
-        Self::new(managers, &token).await
-    }
 
-    async fn new(managers: Managers, token: &str) -> Result<Self> {
-        let mut credential = managers.client(0).await?.redeem(token).await?;
+        let mut credential = managers.client(0).await?.redeem(&token).await?;
         credential.managers = vec![managers.hosts[0].address.to_string()];
         Ok(Self { managers, credential })
     }
@@ -125,13 +115,13 @@ pub(crate) async fn measure(arguments: &AccessArguments) -> Result<()> {
         let is_swapped = pair % 2 == 1;
         let contenders = if is_swapped {
             [
-                Contender::current().await?,
-                Contender::baseline(&arguments.baseline).await?,
+                Contender::form(&shoal_bed::package::tarball()?).await?,
+                Contender::form(&arguments.baseline).await?,
             ]
         } else {
             [
-                Contender::baseline(&arguments.baseline).await?,
-                Contender::current().await?,
+                Contender::form(&arguments.baseline).await?,
+                Contender::form(&shoal_bed::package::tarball()?).await?,
             ]
         };
         for (clients, row) in arguments.clients.iter().zip(&mut rows) {

@@ -2,27 +2,16 @@
 //! and a fake kernel.
 
 use std::net::Ipv4Addr;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _};
-use shoal_agent::agent::{Agent, AgentDeps};
 use shoal_agent::engine::fake::{FakeCore, FakeEngine};
-use shoal_agent::network::ipv6::Ipv6State;
-use shoal_agent::network::kernel::fake::FakeKernel;
-use shoal_agent::secrets::SecretFiles;
-use shoal_agent::session::{self, ContentFetcher, SessionContext, SessionStatus};
-use shoal_agent::task::generic_resources::ResourceSources;
-use shoal_agent::task::plan::NodeInfo;
-use shoal_agent::task::store::{PersistedState, StateStore};
+use shoal_agent::fake_host::join;
+use shoal_agent::session::{self};
 use shoal_daemon::command::{ExistingMembership, JoinCommand};
-use shoal_daemon::identity_store::IdentityStore;
-use shoal_daemon::kind::DaemonKind;
-use shoal_identity::{IdentityDir, LiveCredentials};
-use shoal_proto::digest::Digest;
 use tokio::sync::watch;
 
 use crate::managers::IMAGE;
@@ -67,6 +56,7 @@ pub(crate) async fn run(arguments: &AgentsArguments) -> Result<()> {
             format!("node-{number}"),
             &join_request,
             advertise,
+            FakeEngine::new(FakeCore::new(&[IMAGE])),
         )
         .await
     });
@@ -84,61 +74,4 @@ pub(crate) async fn run(arguments: &AgentsArguments) -> Result<()> {
         tokio::time::sleep(START_INTERVAL).await;
     }
     std::future::pending().await
-}
-
-/// Joins the cluster and returns the agent's main loop and the context for its session.
-async fn join(
-    root: &Path,
-    hostname: String,
-    join_request: &JoinCommand,
-    advertise: String,
-) -> Result<(Agent, SessionContext)> {
-    let directory = root.join(&hostname);
-    std::fs::create_dir_all(&directory)?;
-    let identity_store = IdentityStore {
-        kind: DaemonKind::Agent,
-        dir: IdentityDir::new(directory.join("identity")),
-        machine: Some(Digest::of(hostname.as_bytes())),
-        hostname: hostname.clone(),
-        sibling_socket: None,
-    };
-    let (member, _) = identity_store.join(join_request, advertise.clone()).await?;
-    let node_info = NodeInfo {
-        cluster: member.membership.cluster,
-        node: member.membership.node.context("the certificate has no node id")?,
-        epoch: 0,
-        boot: hostname.clone(),
-        hostname,
-        os: "linux".to_owned(),
-        arch: std::env::consts::ARCH.to_owned(),
-        ipv6: Ipv6State::Enabled,
-        resource_sources: ResourceSources::with_file(directory.join("resources")),
-    };
-    let engine = Arc::new(FakeEngine::new(FakeCore::new(&[IMAGE])));
-    let contents = ContentFetcher::default();
-    let deps = AgentDeps {
-        docker_sockets: None,
-        engine: engine.clone(),
-        kernel: Arc::new(FakeKernel::default()),
-        content: Arc::new(contents.clone()),
-        files: SecretFiles::new(directory.join("secrets"), directory.join("configs")),
-        store: StateStore::in_memory(&directory),
-        node_info: node_info.clone(),
-    };
-    let (agent, handle) = Agent::new(deps, PersistedState::default());
-    let context = SessionContext {
-        credentials: LiveCredentials::new(member.credentials),
-        identity_dir: identity_store.dir,
-        machine: identity_store.machine,
-        node_info,
-        engine,
-        agent: handle,
-        advertise,
-        managers: Arc::new(Mutex::new(member.membership.managers)),
-        contents,
-        manager_socket: directory.join("manager.sock"),
-        renew: Arc::default(),
-        session_status: watch::Sender::new(SessionStatus::default()),
-    };
-    Ok((agent, context))
 }

@@ -130,19 +130,19 @@ fn bad_tokens_and_manager_addresses_are_rejected(cluster: &Cluster) -> Result<()
         cluster,
         &with_worker_token,
         FAILURE,
-        &["print it with `shoal cluster join-token operator`"],
+        &["print it with `shoal operator add`"],
     )?;
     let with_rotated_token = format!(
-        "old=$(shoal cluster join-token operator -q); shoal cluster join-token operator --rotate -q; {}",
+        "old=$(shoal operator add tina --role viewer -q); shoal operator token tina -q; {}",
         create("$old", &manager_address)
     );
     expect_output(
         cluster,
         &with_rotated_token,
         FAILURE,
-        &["invalid join token: it was rotated"],
+        &["the token belongs to no operator"],
     )?;
-    let closed_port = create("$(shoal cluster join-token operator -q)", &format!("{address}:1"));
+    let closed_port = create("$(shoal operator token tina -q)", &format!("{address}:1"));
     expect_output(
         cluster,
         &closed_port,

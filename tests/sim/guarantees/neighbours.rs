@@ -1,6 +1,6 @@
 //! The checks of `apart_from`, `priority` and automatic rebalancing.
 
-use shoal_core::ops::rebalance::request_moves;
+use shoal_core::controllers::rebalance::request_moves;
 use shoal_core::state::{State, Transaction};
 use shoal_proto::object::cluster::Cluster;
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use shoal_core::controllers::stack_outcome::reconcile_stack;
 use shoal_core::explain::{ExplainContext, Explanation};
-use shoal_core::ops::stack::outcome::reconcile_stack;
 use shoal_core::state::Proposal;
 use shoal_core::status::StatusEvaluator;
 use shoal_proto::id::ServiceId;

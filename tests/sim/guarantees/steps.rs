@@ -1,13 +1,14 @@
 //! Performs the steps of a case: the operator's commands and the faults.
 
 use shoal_agent::engine::ResolvedImage;
+use shoal_core::controllers::rebalance;
+use shoal_core::ops::PlanContext;
 use shoal_core::ops::service::ServicePlan;
 use shoal_core::ops::service::revise::{self, ReviseError, ReviseRequest, RollbackScope};
 use shoal_core::ops::service::rollout_action::apply_rollout_action;
 use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
 use shoal_core::ops::stack::rollback::{RollbackCause, StackRollbackRequest, rollback};
 use shoal_core::ops::stack::{RequestMode, StackCaller};
-use shoal_core::ops::{PlanContext, rebalance};
 use shoal_core::state::{Proposal, State, Transaction};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::node::{Availability, Node};

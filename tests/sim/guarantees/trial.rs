@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use shoal_agent::task::TaskAction;
-use shoal_core::ops::rebalance::automatic::AutoRebalancer;
+use shoal_core::controllers::rebalance::automatic::AutoRebalancer;
 use shoal_proto::id::{RevisionId, TaskId};
 use shoal_proto::object::service::SlotKey;
 

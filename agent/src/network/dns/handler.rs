@@ -134,7 +134,7 @@ impl DnsHandler {
 
     /// Records a TCP connection that was rejected because of the connection limit.
     pub(super) fn record_rejected_connection(&self) {
-        count_error("connection_limit", "connections");
+        count_error("connection_limit");
         if let Some(suppressed) = self.log_limiter.allow(Instant::now()) {
             tracing::warn!(suppressed, "DNS connection limit reached; rejected a connection");
         }
@@ -149,33 +149,29 @@ impl DnsHandler {
     }
 }
 
-/// Counts a query by its answer, which is `None` for an invalid query. Also updates the metric of 0.1.0.
+/// Counts a query by its answer, which is `None` for an invalid query.
 fn count_query(answer: Option<&Answer>) {
-    let (kind, legacy) = match answer {
-        Some(Answer::Addresses(_) | Answer::Weighted(_) | Answer::Pointer(_) | Answer::NxDomain) => {
-            ("cluster", "cluster")
-        }
-        Some(Answer::External) => ("external", "outside"),
-        Some(Answer::Refused) => ("refused", "refused"),
-        None => ("invalid", "wrong"),
+    let kind = match answer {
+        Some(Answer::Addresses(_) | Answer::Weighted(_) | Answer::Pointer(_) | Answer::NxDomain) => "cluster",
+        Some(Answer::External) => "external",
+        Some(Answer::Refused) => "refused",
+        None => "invalid",
     };
     metrics::counter!("shoal_agent_dns_requests_total", "kind" => kind).increment(1);
-    metrics::counter!("shoal_agent_dns_queries", "about" => legacy).increment(1);
 }
 
 fn count_forward_error(error: &ForwardError) {
     match error {
-        ForwardError::Busy => count_error("query_limit", "busy"),
-        ForwardError::ResolvConf(_) => count_error("resolv_conf", "list"),
-        ForwardError::NoResolver => count_error("no_resolver", "nobody"),
-        ForwardError::NoResponse(_) => count_error("no_response", "silent"),
+        ForwardError::Busy => count_error("query_limit"),
+        ForwardError::ResolvConf(_) => count_error("resolv_conf"),
+        ForwardError::NoResolver => count_error("no_resolver"),
+        ForwardError::NoResponse(_) => count_error("no_response"),
     }
 }
 
-/// Counts a failed query or a rejected connection. `legacy` is the reason's name in the metric of 0.1.0.
-fn count_error(reason: &'static str, legacy: &'static str) {
+/// Counts a failed query or a rejected connection.
+fn count_error(reason: &'static str) {
     metrics::counter!("shoal_agent_dns_errors_total", "reason" => reason).increment(1);
-    metrics::counter!("shoal_agent_dns_failures", "why" => legacy).increment(1);
 }
 
 #[cfg(test)]
@@ -185,7 +181,7 @@ mod tests {
     use super::{Answer, ForwardError, count_forward_error, count_query};
 
     #[test]
-    fn counts_under_current_and_legacy_names() {
+    fn counts_queries_and_errors_by_kind() {
         let recorder = PrometheusBuilder::new().build_recorder();
         metrics::with_local_recorder(&recorder, || {
             count_query(Some(&Answer::External));
@@ -197,9 +193,6 @@ mod tests {
             r#"shoal_agent_dns_requests_total{kind="external"} 1"#,
             r#"shoal_agent_dns_requests_total{kind="invalid"} 1"#,
             r#"shoal_agent_dns_errors_total{reason="no_resolver"} 1"#,
-            r#"shoal_agent_dns_queries{about="outside"} 1"#,
-            r#"shoal_agent_dns_queries{about="wrong"} 1"#,
-            r#"shoal_agent_dns_failures{why="nobody"} 1"#,
         ] {
             assert!(page.contains(expected), "{expected} is missing from {page}");
         }

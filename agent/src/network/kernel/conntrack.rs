@@ -1,4 +1,4 @@
-//! Minimal conntrack client. Deletes, counts and re-marks the connections to given task addresses.
+//! Minimal conntrack client. Deletes and counts the connections to given task addresses.
 //!
 //! It encodes the netlink messages itself, because it needs little of the protocol: dump the table, compare
 //! addresses, and send a tuple back.
@@ -9,21 +9,16 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
-use ipnet::IpNet;
 use rtnetlink::sys::Socket;
 
 use super::nfnetlink::{ANY_FAMILY, RawMessage, attribute, messages, open, request, write_attribute};
 use super::{DnatFlows, ProxyFlows, StaleFlows, sysctl};
 use crate::network::model::addressing::IpFamily;
-use crate::network::model::naming::upgraded_mark;
 
 /// `NFNL_SUBSYS_CTNETLINK`, the upper byte of the message type.
 const SUBSYSTEM: u16 = 1;
-/// `IPCTNL_MSG_CT_NEW`, `_GET` and `_DELETE`. Without `NLM_F_CREATE`, the first updates an existing
-/// connection.
-const UPDATE: u16 = SUBSYSTEM << 8;
 const GET: u16 = SUBSYSTEM << 8 | 1;
 const DELETE: u16 = SUBSYSTEM << 8 | 2;
 /// `NLMSG_DONE` and `NLMSG_ERROR`.
@@ -36,8 +31,6 @@ const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
 const ID: u16 = 12;
 const ZONE: u16 = 18;
-/// `CTA_MARK`, in network byte order.
-const MARK: u16 = 8;
 /// Tuple attributes (`CTA_TUPLE_IP`, `CTA_TUPLE_PROTO`), followed by the attributes nested in them.
 const ADDRESSES: u16 = 1;
 const PROTOCOL: u16 = 2;
@@ -74,15 +67,20 @@ pub(super) fn delete(stale: &StaleFlows) -> io::Result<usize> {
     let socket = open()?;
     let mut count = 0;
     let addresses = stale.removed.union(&stale.draining).copied().collect();
-    for_each_entry(&addresses, |entry| {
-        if entry.is_stale(stale) {
+    let visit = |entry: &ConntrackEntry| {
+        if entry.is_stale(stale) || entry.is_untranslated(&stale.opened_udp_ports) {
             count += 1;
             // No ack is requested, so an entry that has expired in the meantime causes no error.
             let family = family(entry.reply_source);
             socket.send(&request(DELETE, family, 0, &identity(entry.attributes)), 0)?;
         }
         Ok(())
-    })?;
+    };
+    if stale.opened_udp_ports.is_empty() {
+        for_each_entry(&addresses, visit)?;
+    } else {
+        dump_all(&open()?, visit)?;
+    }
     Ok(count)
 }
 
@@ -92,27 +90,6 @@ pub(super) fn count(flows: &DnatFlows) -> io::Result<usize> {
     let mut count = 0;
     for_each_entry(&flows.tasks, |entry| {
         count += usize::from(entry.is_external(flows));
-        Ok(())
-    })?;
-    Ok(count)
-}
-
-/// Rewrites the marks of release 0.1.0 on connections to these subnets, so that they survive an upgrade.
-/// Returns how many there were. Blocks.
-pub(super) fn upgrade_marks(subnets: &BTreeSet<IpNet>) -> io::Result<usize> {
-    let (dump_socket, update_socket) = (open()?, open()?);
-    let mut count = 0;
-    dump_socket.send(&request(GET, ANY_FAMILY, DUMP, &[]), 0)?;
-    read_dump(&dump_socket, |entry| {
-        let is_to_task = || subnets.iter().any(|subnet| subnet.contains(&entry.reply_source));
-        if let Some(mark) = entry.mark().and_then(upgraded_mark)
-            && is_to_task()
-        {
-            count += 1;
-            let mut attributes = identity(entry.attributes);
-            write_attribute(&mut attributes, MARK, &mark.to_be_bytes());
-            update_socket.send(&request(UPDATE, family(entry.reply_source), 0, &attributes), 0)?;
-        }
         Ok(())
     })?;
     Ok(count)
@@ -128,8 +105,7 @@ fn for_each_entry(
 ) -> io::Result<()> {
     let socket = open()?;
     if addresses.len() > FILTERED_DUMPS_MAX || (addresses.len() > 1 && is_table_small()) {
-        socket.send(&request(GET, ANY_FAMILY, DUMP, &[]), 0)?;
-        return read_dump(&socket, visit);
+        return dump_all(&socket, visit);
     }
     for address in addresses {
         let dump_request = request(GET, family(*address), DUMP, &reply_source_filter(*address));
@@ -143,6 +119,11 @@ fn for_each_entry(
         read_dump(&socket, &mut visit)?;
     }
     Ok(())
+}
+
+fn dump_all(socket: &Socket, visit: impl FnMut(&ConntrackEntry) -> io::Result<()>) -> io::Result<()> {
+    socket.send(&request(GET, ANY_FAMILY, DUMP, &[]), 0)?;
+    read_dump(socket, visit)
 }
 
 fn is_table_small() -> bool {
@@ -230,6 +211,15 @@ impl<'a> ConntrackEntry<'a> {
         matches && self.state() != Some(TIME_WAIT)
     }
 
+    /// Returns whether this UDP flow ends at one of `ports` on the host itself.
+    fn is_untranslated(&self, ports: &BTreeSet<u16>) -> bool {
+        let is_local = || UdpSocket::bind((self.destination, 0)).is_ok();
+        self.protocol == UDP
+            && self.destination == self.reply_source
+            && self.destination_port().is_some_and(|port| ports.contains(&port))
+            && is_local()
+    }
+
     /// Returns whether this is a live TCP connection to one of the tasks, with its source or original
     /// destination outside the cluster's subnets, or from a proxy if the filter selects those.
     fn is_external(&self, flows: &DnatFlows) -> bool {
@@ -255,13 +245,6 @@ impl<'a> ConntrackEntry<'a> {
         let protocol = attribute(attribute(self.attributes, ORIGINAL)?, PROTOCOL)?;
         let bytes = attribute(protocol, DESTINATION_PORT)?.try_into().ok()?;
         Some(u16::from_be_bytes(bytes))
-    }
-
-    fn mark(&self) -> Option<u32> {
-        attribute(self.attributes, MARK)?
-            .try_into()
-            .ok()
-            .map(u32::from_be_bytes)
     }
 
     /// Returns the TCP state, or `None` for other protocols.

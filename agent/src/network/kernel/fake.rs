@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use async_trait::async_trait;
-use ipnet::IpNet;
 use tokio::sync::mpsc;
 
 use super::features::KernelFeature;
@@ -16,6 +15,7 @@ use crate::network::model::addressing::IpFamily;
 use crate::network::model::nft::{NftChange, ObservedRuleset};
 use crate::network::model::sysctls::{sysctls, sysctls6};
 use crate::network::model::{HostNetwork, NetworkOp, ObservedNetworkState, TunnelKind};
+use crate::network::probe::Probes;
 use crate::network::util::lock;
 use crate::network::wireguard::{WireguardBackend, WireguardConfig, WireguardOutcome};
 
@@ -75,6 +75,9 @@ impl FakeKernel {
 
 #[async_trait]
 impl Kernel for FakeKernel {
+    /// The overlay does not exist, so a probe would leave this machine.
+    async fn run_prober(&self, _: Probes) {}
+
     async fn inspect(&self, _host: Option<Ipv4Addr>) -> Result<ObservedNetworkState, KernelError> {
         self.full_reads.fetch_add(1, Ordering::Relaxed);
         let mut state = self.state().clone();
@@ -111,10 +114,6 @@ impl Kernel for FakeKernel {
 
     async fn delete_connections(&self, stale: &StaleFlows) -> Result<usize, KernelError> {
         Ok(stale.draining.len() + stale.removed.len())
-    }
-
-    async fn upgrade_marks(&self, _subnets: &BTreeSet<IpNet>) -> Result<usize, KernelError> {
-        Ok(0)
     }
 
     async fn count_connections(&self, _flows: &DnatFlows) -> Result<usize, KernelError> {

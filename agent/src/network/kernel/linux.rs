@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 
 use async_trait::async_trait;
-use ipnet::IpNet;
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE};
 use rtnetlink::packet_route::RouteNetlinkMessage as Message;
 use rtnetlink::packet_route::link::LinkMessage;
@@ -34,6 +33,7 @@ use crate::network::model::sysctls::{sysctls, sysctls6};
 use crate::network::model::{
     ConntrackTimeout, ConntrackZones, HostNetwork, NetworkOp, ObservedNetworkState, TunnelKind,
 };
+use crate::network::probe::Probes;
 use crate::network::util::lock;
 use crate::network::wireguard::{WireguardConfig, WireguardOutcome};
 
@@ -222,6 +222,10 @@ impl LinuxKernel {
 
 #[async_trait]
 impl Kernel for LinuxKernel {
+    async fn run_prober(&self, probes: Probes) {
+        probes.run().await;
+    }
+
     async fn inspect(&self, host: Option<Ipv4Addr>) -> Result<ObservedNetworkState, KernelError> {
         let mut observed = ObservedNetworkState::default();
         self.inspect_links(host, &mut observed).await?;
@@ -324,11 +328,6 @@ impl Kernel for LinuxKernel {
     async fn delete_connections(&self, stale: &StaleFlows) -> Result<usize, KernelError> {
         let stale = stale.clone();
         run_conntrack(move || conntrack::delete(&stale)).await
-    }
-
-    async fn upgrade_marks(&self, subnets: &BTreeSet<IpNet>) -> Result<usize, KernelError> {
-        let subnets = subnets.clone();
-        run_conntrack(move || conntrack::upgrade_marks(&subnets)).await
     }
 
     async fn count_connections(&self, flows: &DnatFlows) -> Result<usize, KernelError> {

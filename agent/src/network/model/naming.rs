@@ -63,8 +63,6 @@ pub const MARK_FLAG: u32 = 0x8000_0000;
 const MARK_NUMBER_BITS: [u32; 15] = [24, 25, 26, 27, 28, 29, 30, 0, 1, 4, 7, 12, 8, 10, 13];
 /// All bits of a mark that Shoal uses. Marks never leave the node.
 pub const MARK_MASK: u32 = 0xff00_3593;
-/// The bits in which release 0.1.0 stored the node number.
-pub const LEGACY_MARK_MASK: u32 = 0x7fff_0000;
 /// Overhead of VXLAN over IPv4, in bytes: the Ethernet, IP, UDP and VXLAN headers.
 pub const VXLAN_OVERHEAD: u32 = 50;
 /// Overhead of WireGuard over IPv4, in bytes: the IP, UDP and WireGuard headers and the authentication tag.
@@ -77,14 +75,6 @@ pub fn mark(number: OverlayNumber) -> u32 {
     bits.fold(MARK_FLAG, |mark, (from, to)| {
         mark | (((number >> from) & 1) << to)
     })
-}
-
-/// Converts a mark written by release 0.1.0. Returns `None` for any other mark.
-pub fn upgraded_mark(legacy: u32) -> Option<u32> {
-    let number = u16::try_from(legacy >> 16)
-        .ok()
-        .filter(|_| legacy & !LEGACY_MARK_MASK == 0)?;
-    OverlayNumber::new(number).ok().map(mark)
 }
 
 /// Returns the id of the routing table that leads to a peer through the given tunnel.

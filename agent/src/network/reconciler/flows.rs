@@ -117,6 +117,18 @@ pub(super) fn stale_flows(before: Option<&View>, after: Option<&View>) -> StaleF
     stale_flows
 }
 
+/// Returns the published UDP ports that lead to a ready task.
+pub(super) fn served_udp_ports(view: Option<&View>) -> BTreeSet<u16> {
+    let ready = view.into_iter().flat_map(|view| {
+        let endpoints = view
+            .endpoints
+            .values()
+            .filter(|endpoint| view::is_ready(endpoint));
+        endpoints.flat_map(move |endpoint| udp_targets(view, endpoint))
+    });
+    ready.map(|(published, _)| published).collect()
+}
+
 /// Returns each published UDP port that leads to the task, with the task's port.
 fn udp_targets(view: &View, endpoint: &Endpoint) -> BTreeSet<(u16, u16)> {
     let Some(service) = view.services.get(&endpoint.service) else {

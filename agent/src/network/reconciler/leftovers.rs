@@ -1,17 +1,12 @@
-//! Finds state that the desired state does not cover: bridges that would cut the host off, bridges that the Engine
-//! left behind, and the connection marks of release 0.1.0.
-//!
-//! A connection's mark records the node through which it entered the cluster. Release 0.1.0 used other bits
-//! for it, so the marks of open connections must be converted when the agent is upgraded.
+//! Finds bridges that the desired state does not cover: those that would cut the host off, and those that the Engine
+//! left behind.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use crate::network::model::addressing::FamilyAddressing;
 use crate::network::model::conflicts::{Conflicts, covered_address};
-use crate::network::model::naming::{self, LEGACY_MARK_MASK};
+use crate::network::model::naming;
 use crate::network::model::view::{View, local_networks};
 use crate::network::model::{HostNetwork, NetworkOp};
 
@@ -75,17 +70,4 @@ fn shadows_another_bridge(bridge: &str, view: &View, local: &HostNetwork) -> boo
         let network_bridge = naming::bridge(*id);
         network_bridge != bridge && local.bridges.contains_key(&network_bridge)
     })
-}
-
-/// Returns the subnets with connections that need new marks, if these operations replace the routing rules of
-/// release 0.1.0.
-pub(super) fn subnets_with_legacy_marks(view: &View, ops: &[NetworkOp]) -> Option<BTreeSet<IpNet>> {
-    let is_upgrade = ops.iter().any(
-        |op| matches!(op, NetworkOp::RemoveRule(rule) if rule.mark.is_some_and(|mark| mark.mask == LEGACY_MARK_MASK)),
-    );
-    // Each network's IPv4 subnet, and its IPv6 subnet if it has one.
-    let subnets = view.networks.values().flat_map(|network| {
-        FamilyAddressing::all(network.prefix).map(|addressing| addressing.block(network.subnet))
-    });
-    is_upgrade.then(|| subnets.collect())
 }

@@ -384,7 +384,7 @@ fn check_not_expired(name: &str, credentials: &Credentials, now: Timestamp) -> a
         ago_ms => Err(anyhow!(
             "the certificate of context {name} expired {} ago (the context was unused for too long, or the \
              local clock is wrong): run `shoal context rm {name}`, then create it again with a token from \
-             `shoal cluster join-token operator` on a manager",
+             `shoal operator token NAME`",
             format_age(ago_ms)
         )),
     }

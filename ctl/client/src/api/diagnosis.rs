@@ -6,7 +6,6 @@ use shoal_proto::wire;
 
 use super::ClusterClient;
 use super::types::decode_all;
-use crate::legacy;
 
 /// A connectivity report for the whole cluster.
 #[derive(Debug, Clone)]
@@ -79,7 +78,7 @@ impl ClusterClient {
     }
 }
 
-/// Converts a node's report. `current_value` translates the wire spelling of a value that has been renamed.
+/// Converts a node's report.
 fn node_status(node: wire::NodeNetwork) -> anyhow::Result<NodeNetworkStatus> {
     let report = node.seen.unwrap_or_default();
     Ok(NodeNetworkStatus {
@@ -87,7 +86,7 @@ fn node_status(node: wire::NodeNetwork) -> anyhow::Result<NodeNetworkStatus> {
         name: node.hostname,
         unresponsive_reason: node.silent,
         tunnel_mtu: report.tunnel_mtu,
-        encryption: legacy::current_value("SealedBy", &report.sealed_by),
+        encryption: report.sealed_by,
         applied_index: report.applied_index,
         is_lagging: node.late,
         problems: report.problems,

@@ -67,17 +67,8 @@ impl ClusterClient {
             brief: detail == StatusDetail::Brief,
             without_spare: detail == StatusDetail::Health,
         };
-        // Skips the compatibility check, which needs a leader. A manager of 0.2.0 rejects `without_spare`.
-        self.call_with_retries(request, wire::schema::is_write, async |c, mut r| {
-            match c.get_cluster_status(r).await {
-                Err(status) if r.without_spare && status.code() == tonic::Code::InvalidArgument => {
-                    r.without_spare = false;
-                    c.get_cluster_status(r).await
-                }
-                response => response,
-            }
-        })
-        .await
+        self.call(request, async |c, r| c.get_cluster_status(r).await)
+            .await
     }
 
     async fn read_status(&mut self, detail: StatusDetail) -> anyhow::Result<ClusterStatus> {
@@ -85,8 +76,7 @@ impl ClusterClient {
         let spec: ClusterSpec = decode_required(response.spec, "cluster spec")?;
         Ok(ClusterStatus {
             id: response.cluster_id,
-            // An older manager reports zero, and uses the setting.
-            heartbeat_period_ms: response.heartbeat_period_ms.max(spec.heartbeat_period_ms),
+            heartbeat_period_ms: response.heartbeat_period_ms,
             spec,
             version: response.version,
             managers: response.managers.into_iter().map(manager_row).collect(),

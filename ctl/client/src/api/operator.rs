@@ -4,7 +4,7 @@ use std::path::Path;
 
 use shoal_identity::{Applicant, JoinToken, LiveCredentials, PortableCredential, Role, join_over_channel};
 use shoal_proto::object::audit::AuditRecord;
-use shoal_proto::{level, wire};
+use shoal_proto::wire;
 
 use super::route::{is_ssh, redeem_token};
 use super::types::decode;
@@ -54,10 +54,6 @@ impl ClusterClient {
 
     /// Fails unless the caller is an admin. For commands that change hosts before they make the call that needs the role.
     pub async fn require_admin(&mut self, action: &str) -> anyhow::Result<()> {
-        // Every operator of a cluster at the first level is an admin.
-        if self.brief_status().await?.level <= level::FIRST.into() {
-            return Ok(());
-        }
         match self.who_am_i().await?.role.as_str() {
             "admin" => Ok(()),
             role => Err(ExitError::with(
@@ -107,17 +103,6 @@ impl ClusterClient {
     pub async fn revoke_operator(&mut self, name_or_id: &str) -> anyhow::Result<Done> {
         let request = super::remove_request(name_or_id);
         self.call(request, async |c, r| c.revoke_operator(r).await).await
-    }
-
-    /// Revokes the shared operator token and all unnamed contexts.
-    ///
-    /// Fails if no named admin would remain.
-    pub async fn revoke_shared_access(&mut self) -> anyhow::Result<Done> {
-        let request = wire::RevokeSharedAccessRequest {
-            request_id: request_id(),
-        };
-        self.call(request, async |c, r| c.revoke_shared_access(r).await)
-            .await
     }
 
     /// Exchanges an operator's token for a new key and certificate, which are not stored.

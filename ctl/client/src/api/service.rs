@@ -8,7 +8,7 @@ use shoal_proto::object::release::ReleaseAction;
 use shoal_proto::object::service::{Platform, Revision, ServiceSpec};
 use shoal_proto::object::update::RolloutAction;
 use shoal_proto::wire;
-use tonic::{Code, Response};
+use tonic::Response;
 
 use super::Control;
 use super::types::{
@@ -354,14 +354,7 @@ impl ClusterClient {
         };
         let convert = |row| task_row(row).map(&map);
         let list = async |control: &mut Control, request: wire::ListTasksRequest| {
-            let (metadata, mut pages, extensions) = match control.list_task_pages(request.clone()).await {
-                // A manager running 0.1.0 lacks the paginated RPC.
-                Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
-                    let unpaged = control.list_tasks(request).await?;
-                    return Ok(unpaged.map(|unpaged| unpaged.tasks.into_iter().map(convert).collect()));
-                }
-                response => response?.into_parts(),
-            };
+            let (metadata, mut pages, extensions) = control.list_task_pages(request).await?.into_parts();
             let mut mapped = Vec::new();
             while let Some(page) = pages.message().await? {
                 mapped.extend(page.tasks.into_iter().map(convert));

@@ -4,7 +4,6 @@ use shoal_proto::wire;
 
 use super::ClusterClient;
 use crate::clock::request_id;
-use crate::legacy;
 
 /// The result of a simulation.
 #[derive(Debug, Clone, Default)]
@@ -122,15 +121,15 @@ impl ClusterClient {
     }
 }
 
-/// Converts a task's outcome. `current_value` translates the wire spelling of the result, such as `waits` for
-/// `pending`.
+/// Converts a task's outcome.
 fn task_outcome(message: wire::TaskFate) -> TaskOutcome {
     TaskOutcome {
         name: message.name,
         task: message.task_id,
         service: message.service_id,
         from: message.node_name,
-        result: legacy::current_value("End", &message.end),
+        // A manager of 0.4.0 sends `waits`.
+        result: message.end.replace("waits", "pending"),
         to: message.to_node_name,
         reason: message.reason,
     }

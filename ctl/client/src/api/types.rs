@@ -333,12 +333,9 @@ pub(super) fn manager_row(row: wire::ManagerStatus) -> ManagerRow {
         reachable: row.reachable,
         voter: row.voter,
         disk_full: row.disk_full,
-        // A leader running 0.1.0 reports no versions, not even its own.
-        version: match row.version {
-            version if !version.is_empty() => version,
-            _ if row.leader => shoal_proto::level::FIRST_VERSION.to_owned(),
-            _ => "unknown".to_owned(),
-        },
+        version: Some(row.version)
+            .filter(|version| !version.is_empty())
+            .unwrap_or_else(|| "unknown".to_owned()),
     }
 }
 

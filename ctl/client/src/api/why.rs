@@ -4,7 +4,6 @@ use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 
 use super::ClusterClient;
-use crate::legacy;
 
 /// An explanation of the state of a task, service or node.
 #[derive(Debug, Clone, Default)]
@@ -150,7 +149,7 @@ fn issue(issue: wire::Matter) -> Issue {
         name: issue.name,
         task: issue.task_id,
         node: issue.node_name,
-        status: legacy::current_value("State", &issue.stands),
+        status: issue.stands,
         reason: issue.reason,
     }
 }

@@ -43,7 +43,7 @@ pub fn for_started(before: &ServiceRow, after: &ServiceDetail) -> Option<String>
     let keeps_tasks = (service.revision == before.service.revision
         && started_at(before) == started_at(&after.row))
         || service.release.is_some()
-        || after.row.status.reported_updated() != Some(0);
+        || after.row.status.updated > 0;
     if keeps_tasks || before.running == 0 {
         return None;
     }

@@ -6,7 +6,6 @@ use shoal_text::escape;
 use shoal_text::words::truncate;
 
 use crate::api::{DeployResult, StackChange};
-use crate::legacy::{Output, with_old_keys};
 use crate::plan::{ChangeKind, FieldChange, PlannedChange, TaskImpact};
 
 /// Maximum length of a value in text output. JSON output is not truncated.
@@ -54,7 +53,7 @@ fn escape_unquoted(value: &str) -> String {
 /// Formats a field change. For a rolling update, marks the fields that cause tasks to be replaced.
 pub fn line(field: &FieldChange, change_kind: ChangeKind) -> String {
     let format_value = |value: &String| match value.as_str() {
-        // The marker for a variable without a value. JSON keeps it, as in 0.1.0.
+        // The marker for a variable without a value. JSON keeps it.
         "(taken out)" => "(unset)".to_owned(),
         value => truncate(&escape_unquoted(value), MAX_VALUE_CHARS),
     };
@@ -110,24 +109,22 @@ pub fn summary(changes: &[PlannedChange]) -> String {
 /// Converts a plan to JSON, one object per change.
 pub fn json(changes: &[PlannedChange]) -> Vec<Value> {
     let field = |field: &FieldChange| {
-        let object = json!({
+        json!({
             "Key": field.field,
             "Before": field.before,
             "After": field.after,
             "ReplacesTasks": field.effect != TaskImpact::InPlace,
-        });
-        with_old_keys(Output::Plan, object)
+        })
     };
     let change = |change: &PlannedChange| {
-        let object = json!({
+        json!({
             "Type": "change",
             "Kind": change.kind,
             "Name": change.name,
             "Action": change.change_kind.as_str(),
             "Fields": change.fields.iter().map(field).collect::<Vec<_>>(),
             "Notes": change.notes,
-        });
-        with_old_keys(Output::Plan, object)
+        })
     };
     changes.iter().map(change).collect()
 }
@@ -136,7 +133,7 @@ pub fn json(changes: &[PlannedChange]) -> Vec<Value> {
 /// object with the stack's revision.
 pub fn deployment_json(stack: &str, deployed: &DeployResult, changes: &[PlannedChange]) -> Vec<Value> {
     let line = |(applied, change): (&StackChange, &PlannedChange)| {
-        let object = json!({
+        json!({
             "Type": "change",
             "Kind": applied.kind,
             "Name": applied.name,
@@ -144,8 +141,7 @@ pub fn deployment_json(stack: &str, deployed: &DeployResult, changes: &[PlannedC
             "Action": applied.action,
             "Notes": change.notes,
             "Message": applied.summary(),
-        });
-        with_old_keys(Output::Plan, object)
+        })
     };
     let accepted = json!({
         "Type": "accepted",

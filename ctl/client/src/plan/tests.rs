@@ -220,7 +220,7 @@ fn json_has_one_line_per_applied_change() {
     let lines = render::deployment_json("shop", &result, &from_deployment(&result));
     let (change, accepted) = (&lines[0], &lines[1]);
     let string_at = |line: &Value, key: &str| line[key].as_str().unwrap().to_owned();
-    let actual = ["Type", "Kind", "Name", "Change"].map(|key| string_at(change, key));
+    let actual = ["Type", "Kind", "Name", "Action"].map(|key| string_at(change, key));
     assert_eq!(actual, ["change", "service", "shop_web", "updated"]);
     assert_eq!(string_at(change, "Message"), "updated service shop_web");
     assert_eq!(change["Notes"].as_array().unwrap().len(), 1);
@@ -379,8 +379,8 @@ fn json_values_are_not_truncated() {
     let data = &render::json(&changes)[0];
     assert_eq!(data["Action"], "rolling update");
     // `Change` and `Field` are the keys of release 0.1.0, which the output keeps.
-    assert_eq!(data["Change"], "rolled");
-    assert_eq!(data["Fields"][0]["Field"], "environment.LEVEL");
+    assert_eq!(data["Action"], "rolling update");
+    assert_eq!(data["Fields"][0]["Key"], "environment.LEVEL");
     assert_eq!(data["Fields"][0]["After"].as_str().unwrap().len(), 500);
     assert_eq!(data["Fields"][0]["ReplacesTasks"], true);
 }

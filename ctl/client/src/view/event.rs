@@ -18,7 +18,6 @@ use shoal_text::words::text_or_empty;
 
 use crate::api::{ContentRow, Notice, TaskRow, WatchedObject};
 use crate::inspect;
-use crate::legacy::{Output, with_old_keys};
 use crate::view::task::note;
 
 /// The name of an event and its message.
@@ -86,7 +85,7 @@ impl EventRow {
 
     /// Converts the event to JSON. `index` is the Raft index of the change.
     pub fn to_json(&self, index: u64) -> Value {
-        let object = json!({
+        json!({
             "Index": index,
             "Time": self.at.map(inspect::time),
             "Type": self.kind,
@@ -95,8 +94,7 @@ impl EventRow {
             "Node": self.node,
             "Action": self.event,
             "Message": self.message,
-        });
-        with_old_keys(Output::Event, object)
+        })
     }
 }
 

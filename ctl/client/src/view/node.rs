@@ -10,7 +10,6 @@ use shoal_text::words::text_or_empty;
 use super::{ListItem, time_ago};
 use crate::api::{ManagerRow, NodeRow};
 use crate::inspect;
-use crate::legacy::{Output, with_old_keys};
 
 /// Returns a node's table cells and JSON object. The last cell is the optional RESOURCES column. `node.plan`
 /// is what the managers decided for the node, and `node.status` is its observed state.
@@ -38,10 +37,8 @@ pub fn list_item(row: &NodeRow) -> ListItem {
         _ if !problems.is_empty() => " (network problem)",
         Some(description) if !description.host_problems.is_empty() => " (host problem)",
         Some(_) if row.health.state == HealthState::Degraded => " (degraded)",
-        // The node has not connected to a new leader yet, or the read is stale. 0.1.0 reports no health.
-        Some(_) if row.health.state == HealthState::Unknown && !row.health.reason.is_empty() => {
-            " (unconfirmed)"
-        }
+        // The node has not connected to a new leader yet, or the read is stale.
+        Some(_) if row.health.state == HealthState::Unknown => " (unconfirmed)",
         _ => "",
     };
     let address = text_or_empty(node.status.addr);
@@ -85,7 +82,7 @@ pub fn list_item(row: &NodeRow) -> ListItem {
             last_seen(row),
             generic_resources(row),
         ],
-        data: with_old_keys(Output::Node, data),
+        data,
     }
 }
 

@@ -18,7 +18,7 @@ use super::package::is_older;
 use super::programs_dir;
 
 pub(super) const CHECK_HOST: &str = include_str!("../../../../deploy/check-host.sh");
-pub(crate) const INSTALL_ENGINE: &str = include_str!("../../../../deploy/install-engine.sh");
+pub const INSTALL_ENGINE: &str = include_str!("../../../../deploy/install-engine.sh");
 
 /// Pairs each name with the content of the file of that name in `deploy`.
 macro_rules! from_deploy {

@@ -14,7 +14,7 @@ use super::facts::{HostFacts, Installation};
 use super::{bundle, package_header};
 
 /// The first release whose hosts have `shoal cluster join`.
-const VERSION_MIN: &str = "0.3.0";
+const VERSION_MIN: &str = shoal_proto::level::PREVIOUS_VERSION;
 /// A tarball's metadata precedes its programs. This much of it is searched.
 const METADATA_BYTES_MAX: u64 = 16 << 20;
 
@@ -303,9 +303,9 @@ mod tests {
     #[test]
     fn selects_by_architecture_and_package_manager() {
         let packages = open(&[
-            "deb shoal 0.3.0 1 amd64",
-            "deb shoal 0.3.0 2 arm64",
-            "rpm shoal 0.3.0 3 x86_64",
+            "deb shoal 0.4.0 1 amd64",
+            "deb shoal 0.4.0 2 arm64",
+            "rpm shoal 0.4.0 3 x86_64",
         ])
         .unwrap();
         let select = |facts| {
@@ -314,12 +314,12 @@ mod tests {
                 .map(|package| package.build.clone())
                 .map_err(|error| error.to_string())
         };
-        assert_eq!(select("arch=x86_64\nnative=deb").unwrap(), "0.3.0-1");
+        assert_eq!(select("arch=x86_64\nnative=deb").unwrap(), "0.4.0-1");
         assert_eq!(
             select("arch=aarch64\nnative=deb\nformat=tarball").unwrap(),
-            "0.3.0-2"
+            "0.4.0-2"
         );
-        assert_eq!(select("arch=x86_64\nnative=rpm").unwrap(), "0.3.0-3");
+        assert_eq!(select("arch=x86_64\nnative=rpm").unwrap(), "0.4.0-3");
         assert!(
             select("arch=riscv64\nnative=deb")
                 .unwrap_err()
@@ -337,9 +337,9 @@ mod tests {
         for (names, expected) in [
             (&["notes.tar.gz"][..], "is not a Shoal package"),
             (&["deb nginx 1.0 1 amd64"], "is not a Shoal package"),
-            (&["deb shoal 0.2.0 1 amd64"], "needs 0.3.0 or newer"),
+            (&["deb shoal 0.3.0 1 amd64"], "needs 0.4.0 or newer"),
             (
-                &["deb shoal 0.3.0 1 amd64", "deb shoal 0.4.0 1 arm64"],
+                &["deb shoal 0.4.0 1 amd64", "deb shoal 0.5.0 1 arm64"],
                 "pass only one version",
             ),
         ] {
@@ -349,6 +349,6 @@ mod tests {
 
     #[test]
     fn compares_versions_by_number() {
-        assert!(is_older("0.9.0", "0.10.0") && is_older("2.3.4", "2.28") && !is_older("0.3.0", "0.3.0"));
+        assert!(is_older("0.9.0", "0.10.0") && is_older("2.3.4", "2.28") && !is_older("0.4.0", "0.4.0"));
     }
 }

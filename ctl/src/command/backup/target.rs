@@ -10,7 +10,6 @@ use shoal_client::session::Session;
 use shoal_client::view::ListItem;
 use shoal_proto::calendar;
 use shoal_proto::cluster_backup::Encryption;
-use shoal_proto::level;
 use shoal_proto::spec::backup::{BackupTargetSpec, DEFAULT_KEEP, KEEP_MAX};
 use shoal_proto::spec::schedule::Schedule;
 use shoal_proto::suggest::suggest_names;
@@ -116,7 +115,7 @@ impl TargetCommand {
                 flags.apply(Some(&bucket), &mut spec)?;
                 write_each(session, &[name], async |cluster, name| {
                     let mut spec = spec.clone();
-                    if flags.min_age.is_none() && cluster.level().await? >= level::FOURTH {
+                    if flags.min_age.is_none() {
                         spec.min_age_ms = DEFAULT_MIN_AGE_MS;
                     }
                     cluster.put_backup_target(name, &spec, None).await

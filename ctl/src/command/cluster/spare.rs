@@ -2,7 +2,6 @@
 
 use serde_json::{Value, json};
 use shoal_client::api::simulate::SpareCapacity;
-use shoal_client::legacy::{Output, with_old_keys};
 use shoal_terminal::render::table;
 
 /// Formats the text of the `Spare:` line. The manager may have checked only the fullest nodes.
@@ -47,15 +46,13 @@ pub(super) fn format_note(spare: &SpareCapacity) -> String {
     format!("\nNote: these services would go down with one node.\n{table}")
 }
 
-/// Returns the `Spare` object of the JSON output. `with_old_keys` also adds the former names of renamed JSON
-/// keys, so that existing scripts keep working.
+/// Returns the `Spare` object of the JSON output.
 pub(super) fn to_json(spare: &SpareCapacity) -> Value {
     let loss = spare.loss.as_ref().map(|loss| {
-        let object = json!({
+        json!({
             "NodeID": loss.node, "Hostname": loss.node_name, "Task": loss.task, "Service": loss.service,
             "Reason": loss.reason, "Pinned": loss.is_pinned,
-        });
-        with_old_keys(Output::Cluster, object)
+        })
     });
     let fragile = spare.fragile.iter();
     let fragile: Vec<Value> = fragile

@@ -5,7 +5,6 @@ use serde_json::json;
 use shoal_client::api::{ClusterStatus, ManagerRow, PausedRestore};
 use shoal_client::exit::Exit;
 use shoal_client::inspect;
-use shoal_client::legacy::{Output, with_old_keys};
 use shoal_client::session::Session;
 use shoal_client::view::time_ago;
 use shoal_proto::object::health::Problem;
@@ -149,12 +148,11 @@ fn pause_json(paused: &PausedRestore) -> serde_json::Value {
     })
 }
 
-/// Returns the JSON output. `with_old_keys` also adds the former names of renamed JSON keys, so that existing
-/// scripts keep working.
+/// Returns the JSON output.
 fn to_json(status: &ClusterStatus) -> serde_json::Value {
     let manager = |m: &ManagerRow| json!({"NodeID": m.node, "Hostname": m.hostname, "Addr": m.addr, "Leader": m.leader, "Reachable": m.reachable, "Voter": m.voter, "DiskFull": m.disk_full, "Version": m.version});
     let problem = |entry: &Problem| json!({"Kind": entry.kind, "Name": entry.name, "Health": inspect::health(&entry.health)});
-    let object = json!({
+    json!({
         "ID": status.id,
         "Health": status.health.as_ref().map(inspect::health),
         "Problems": status.problems.iter().map(problem).collect::<Vec<_>>(),
@@ -174,6 +172,5 @@ fn to_json(status: &ClusterStatus) -> serde_json::Value {
         "RootRotation": status.ca.rotation,
         "Warnings": status.warnings,
         "Spare": status.spare.as_ref().map(spare::to_json),
-    });
-    with_old_keys(Output::Cluster, object)
+    })
 }

@@ -13,6 +13,7 @@ use shoal_client::exit::{Exit, ExitError};
 use shoal_client::session::Session;
 use shoal_client::ssh::Destination;
 use shoal_hosts::setup::{self, Host, HostArgument, HostProgress, Logins, Package, Packages, Problems};
+use shoal_proto::level::{PREVIOUS, PREVIOUS_VERSION, VERSION};
 use shoal_terminal::render::output::{print_line, write_stdout};
 use shoal_terminal::render::table;
 use shoal_text::values::parse_duration_ms;
@@ -61,16 +62,37 @@ struct HostUpgrade<'a> {
 
 pub(super) async fn run(session: &Session, args: UpgradeArgs) -> anyhow::Result<Exit> {
     if args.package.is_empty() {
+        check_supported(&mut session.cluster().await?).await?;
         return version::print_upgrade(session, args.finish).await;
     }
     hosts::interruptible(upgrade_hosts(session, args)).await
 }
 
+/// Fails unless the cluster and all its agents have reached the previous release. Returns the nodes.
+async fn check_supported(cluster: &mut ClusterClient) -> anyhow::Result<Vec<NodeRow>> {
+    let (cluster_level, nodes) = (cluster.level().await?, cluster.nodes(Vec::new()).await?);
+    ensure!(
+        cluster_level >= PREVIOUS,
+        "the cluster has level {cluster_level}, and Shoal {VERSION} upgrades only from level {PREVIOUS}: first upgrade all hosts \
+         with the CLI and the package of {PREVIOUS_VERSION}, and finish that upgrade"
+    );
+    let older = nodes.iter().filter(|row| row.node.has_unsupported_agent());
+    let older = Vec::from_iter(older.map(|row| row.node.name()));
+    ensure!(
+        older.is_empty(),
+        "the agent on {} is older than {PREVIOUS_VERSION}: first upgrade it with the CLI and the package of {PREVIOUS_VERSION}, or \
+         remove a lost node with `shoal node rm`",
+        older.join(", ")
+    );
+    Ok(nodes)
+}
+
 async fn upgrade_hosts(session: &Session, args: UpgradeArgs) -> anyhow::Result<Exit> {
     let (start, packages) = (Instant::now(), Packages::open(&args.package)?);
     let mut cluster = session.cluster().await?;
+    let nodes = check_supported(&mut cluster).await?;
     cluster.require_admin("an upgrade").await?;
-    let (before, nodes) = (cluster.status().await?, cluster.nodes(Vec::new()).await?);
+    let before = cluster.status().await?;
     let mut logins = Logins::load(cluster.context_folder())?;
 
     let (progress, mut problems) = (HostProgress::default(), Problems::default());

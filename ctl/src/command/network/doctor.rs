@@ -10,7 +10,6 @@ use clap::Args;
 use serde_json::{Value, json};
 use shoal_client::api::diagnosis::{NetworkDiagnosis, NodeNetworkStatus, Repair};
 use shoal_client::exit::Exit;
-use shoal_client::legacy::{Output, with_old_keys};
 use shoal_client::session::Session;
 use shoal_proto::id::NodeId;
 use shoal_proto::net::probe::{ProbeStats, Reachability};
@@ -179,32 +178,27 @@ fn format_probe_stats(stats: &ProbeStats) -> String {
     }
 }
 
-/// Returns the JSON output. `with_old_keys` also adds the former names of renamed JSON keys, so that existing
-/// scripts keep working.
+/// Returns the JSON output.
 fn to_json(diagnosis: &NetworkDiagnosis) -> Value {
     let stats = |stats: &ProbeStats| {
-        let object = json!({
+        json!({
             "Sent": stats.sent, "Received": stats.received, "ConsecutiveLosses": stats.consecutive_losses,
             "MedianUs": stats.median_us,
-        });
-        with_old_keys(Output::Doctor, object)
+        })
     };
     let names = diagnosis.nodes.iter().map(|node| (node.id, node.name.as_str()));
     let names: BTreeMap<NodeId, &str> = names.collect();
     let reach = |reach: &Reachability| {
-        let object = json!({
+        json!({
             "NodeID": reach.node.to_string(), "Hostname": names.get(&reach.node).unwrap_or(&""),
             "Host": stats(&reach.host), "Overlay": stats(&reach.overlay), "OverlayFull": stats(&reach.overlay_full),
             "Encrypted": stats(&reach.encrypted), "IsEncrypted": reach.is_encrypted,
-        });
-        with_old_keys(Output::Doctor, object)
+        })
     };
-    let repair = |entry: &Repair| {
-        let object = json!({"Object": entry.object, "Count": entry.count, "AgoMs": entry.ago_ms});
-        with_old_keys(Output::Doctor, object)
-    };
+    let repair =
+        |entry: &Repair| json!({"Object": entry.object, "Count": entry.count, "AgoMs": entry.ago_ms});
     let node = |node: &NodeNetworkStatus| {
-        let object = json!({
+        json!({
             "NodeID": node.id.to_string(), "Hostname": node.name,
             "UnresponsiveReason": node.unresponsive_reason, "TunnelMTU": node.tunnel_mtu,
             "Encryption": node.encryption, "AppliedIndex": node.applied_index, "Lagging": node.is_lagging,
@@ -212,8 +206,7 @@ fn to_json(diagnosis: &NetworkDiagnosis) -> Value {
             "FirewallRules": node.firewall_rules, "MissingFeatures": node.missing_features,
             "Repairs": node.repairs.iter().map(repair).collect::<Vec<_>>(),
             "Peers": node.peers.iter().map(reach).collect::<Vec<_>>(),
-        });
-        with_old_keys(Output::Doctor, object)
+        })
     };
     let nodes: Vec<Value> = diagnosis.nodes.iter().map(node).collect();
     json!({"Index": diagnosis.index, "Nodes": nodes, "Findings": diagnosis.findings, "Notes": diagnosis.notes})
@@ -300,14 +293,11 @@ mod tests {
         assert!(output.contains(notes), "{output}");
         let nodes = &to_json(&diagnosis)["Nodes"];
         assert_eq!(nodes[1]["Repairs"][1]["Count"], 4);
-        // `PutBack`, `SealedBy` and `Reaches` are keys of earlier releases, which the output keeps.
-        assert_eq!(nodes[1]["PutBack"][1]["Times"], 4);
         assert_eq!(nodes[0]["Encryption"], "userspace");
-        assert_eq!(nodes[0]["SealedBy"], "program");
         assert!(
             output.ends_with("\nPROBLEM: h1 <-> h2: packet loss\n"),
             "{output}"
         );
-        assert_eq!(to_json(&diagnosis)["Nodes"][1]["Reaches"][0]["Hostname"], "h1");
+        assert_eq!(to_json(&diagnosis)["Nodes"][1]["Peers"][0]["Hostname"], "h1");
     }
 }

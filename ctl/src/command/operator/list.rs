@@ -67,11 +67,7 @@ pub(super) async fn who_am_i(session: &Session, args: FormatArgs) -> anyhow::Res
 }
 
 fn cells(row: &OperatorRow) -> [String; 8] {
-    let name = if row.name.is_empty() {
-        "(shared token)"
-    } else {
-        &row.name
-    };
+    let name = &row.name;
     let stacks = match row.role.as_str() {
         "deployer" if row.stacks.is_empty() => "all".to_owned(),
         _ => row.stacks.join(", "),

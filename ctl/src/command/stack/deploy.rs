@@ -154,7 +154,7 @@ pub(super) async fn prepare(
     let declared = backups::held_by(specs.map(|spec| (&spec.name, &spec.settings.backups)));
     options.select.apply(&mut converted)?;
     let mut cluster = session.cluster().await?;
-    shoal_hosts::migrate::replace_swarm_node_ids(&mut cluster, &mut converted.spec.services).await?;
+    shoal_migrate::replace_swarm_node_ids(&mut cluster, &mut converted.spec.services).await?;
     let credentials = if options.with_registry_auth {
         let images = converted.spec.services.iter();
         load_credentials(images.map(|service| service.template.container.image.as_str()))

@@ -7,7 +7,6 @@ use clap::Args;
 use serde_json::json;
 use shoal_client::api::{ClusterClient, DeployResult, RollbackOptions};
 use shoal_client::exit::Exit;
-use shoal_client::legacy::{Output, with_old_keys};
 use shoal_client::session::Session;
 use shoal_client::view::stack::{action_label, running_revision, status_label};
 use shoal_client::view::{ListItem, time_ago};
@@ -113,7 +112,7 @@ async fn read_history(cluster: &mut ClusterClient, name: &str) -> anyhow::Result
                 },
                 failure,
             ],
-            data: with_old_keys(Output::Stack, data),
+            data,
         });
     }
     let headers = [

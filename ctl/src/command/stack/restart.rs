@@ -5,6 +5,7 @@ use anyhow::{bail, ensure};
 use clap::Args;
 use shoal_client::api::{ServiceRow, StackRunState};
 use shoal_client::exit::Exit;
+use shoal_client::restart::{IdleService, check_has_tasks, check_not_paused};
 use shoal_client::session::Session;
 use shoal_proto::object::service::Service;
 use shoal_terminal::wait::{self, Goal, WaitArgs};
@@ -12,7 +13,7 @@ use shoal_terminal::wait::{self, Goal, WaitArgs};
 use super::deploy::print_result;
 use super::history::goals;
 use super::replicas;
-use crate::command::service::restart::{ensure_has_tasks, ensure_not_stopped};
+
 use crate::command::warn;
 
 /// The services that `stack restart`, `stack stop` or `stack start` changes, and how the command waits.
@@ -28,7 +29,7 @@ pub struct StackSelection {
 
 impl StackSelection {
     /// Returns the selected services among the stack's `rows`.
-    pub(crate) fn select<'r>(&self, rows: &'r [ServiceRow]) -> Vec<&'r Service> {
+    fn select<'r>(&self, rows: &'r [ServiceRow]) -> Vec<&'r Service> {
         let is_named = |row: &ServiceRow| {
             let spellings = |name: &String| [name.clone(), format!("{}_{name}", row.stack)];
             let mut names = self.services.iter().flat_map(spellings);
@@ -45,10 +46,11 @@ impl StackSelection {
     fn count_idle(
         &self,
         rows: &[ServiceRow],
-        ensure_runs: impl Fn(&Service) -> anyhow::Result<()>,
+        skips_schedules: bool,
+        ensure_runs: impl Fn(&Service) -> Result<(), IdleService>,
     ) -> anyhow::Result<usize> {
         let mut selected = self.select(rows);
-        selected.retain(|service| service.settings.schedule.is_none());
+        selected.retain(|service| service.settings.schedule.is_none() || !skips_schedules);
         let errors = selected
             .into_iter()
             .filter_map(|service| ensure_runs(service).err());
@@ -61,7 +63,7 @@ impl StackSelection {
     }
 
     /// Returns the selected services, and those that `depends_on` restarts with them.
-    pub(crate) fn restarted<'r>(&self, rows: &'r [ServiceRow]) -> Vec<&'r Service> {
+    fn restarted<'r>(&self, rows: &'r [ServiceRow]) -> Vec<&'r Service> {
         let mut restarted = self.select(rows);
         loop {
             let is_restarted = |name: &str| {
@@ -82,17 +84,20 @@ impl StackSelection {
     }
 }
 
-pub(super) async fn restart(session: &Session, selection: StackSelection) -> anyhow::Result<Exit> {
+pub(crate) async fn restart(session: &Session, selection: StackSelection) -> anyhow::Result<Exit> {
     let check = |rows: &[ServiceRow]| {
         let stack = &selection.stack;
-        let ensure_runs =
-            |service: &Service| ensure_not_stopped(stack, service).and(ensure_has_tasks(service));
-        let idle = selection.count_idle(rows, ensure_runs)?;
+        let idle = selection.count_idle(rows, selection.services.is_empty(), |service| {
+            check_has_tasks(stack, service)
+        })?;
         ensure!(
             idle < rows.len().max(1),
             "stack {stack} has no tasks to restart: start it with `shoal stack start {stack}`"
         );
-        Ok(())
+        Ok(selection
+            .restarted(rows)
+            .into_iter()
+            .try_for_each(check_not_paused)?)
     };
     run(session, &selection, None, check).await
 }
@@ -113,14 +118,14 @@ pub(super) async fn start(session: &Session, selection: StackSelection) -> anyho
     // Only a stop saves the count that a start restores.
     let ensure_runs = |service: &Service| match service.stopped_replicas {
         Some(_) => Ok(()),
-        None => ensure_has_tasks(service),
+        None => check_has_tasks(&selection.stack, service),
     };
-    let check = |rows: &[ServiceRow]| selection.count_idle(rows, ensure_runs).map(drop);
+    let check = |rows: &[ServiceRow]| selection.count_idle(rows, true, ensure_runs).map(drop);
     run(session, &selection, Some(StackRunState::Started), check).await
 }
 
 /// Stops or starts the services, or restarts them if `state` is `None`. `check` receives the stack's services first.
-pub(crate) async fn run(
+async fn run(
     session: &Session,
     StackSelection {
         wait,

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Context as _;
 use futures::Stream;
 use shoal_client::api::ClusterClient;
-use shoal_proto::level;
 use shoal_proto::limits::CHUNK_BYTES_MAX;
 use shoal_proto::object::node::{Availability, Node, NodeState};
 use shoal_proto::object::service::{Placement, ServiceSpec};
@@ -35,7 +34,6 @@ pub(super) async fn ship(
         return Ok(());
     }
     let rows = cluster.nodes(Vec::new()).await?;
-    let has_copies = cluster.level().await? >= level::FOURTH;
     // Services can share an image, so each pair of node and image is handled only once.
     let mut handled = BTreeSet::new();
     for (service, built) in uploads {
@@ -45,15 +43,8 @@ pub(super) async fn ship(
         if !nodes.iter().any(|node| is_ready(node)) {
             anyhow::bail!(no_eligible_node_message(image, placement));
         }
-        let holders = match has_copies {
-            true => cluster.inspect_image(image).await?.node_ids,
-            false => Vec::new(),
-        };
-        let recipients = Recipients {
-            nodes,
-            holders,
-            has_copies,
-        };
+        let holders = cluster.inspect_image(image).await?.node_ids;
+        let recipients = Recipients { nodes, holders };
         for node in recipients
             .list(mode)
             .filter(|node| handled.insert((node.id, image)))
@@ -83,8 +74,6 @@ struct Recipients<'a> {
     nodes: Vec<&'a Node>,
     /// The IDs of the nodes that have it.
     holders: Vec<String>,
-    /// Whether the cluster's level allows copies between nodes.
-    has_copies: bool,
 }
 
 impl Recipients<'_> {
@@ -99,16 +88,12 @@ impl Recipients<'_> {
 
     /// Returns the node from which `node` can copy the image.
     fn source_for(&self, node: &Node) -> Option<&Node> {
-        let can_copy = |node: &Node| {
-            let description = node.status.description.as_ref();
-            self.has_copies && description.is_some_and(|agent| agent.level >= level::FOURTH)
-        };
         let peers = self
             .nodes
             .iter()
             .copied()
             .filter(|peer| platform(peer) == platform(node));
-        let sources = peers.filter(|peer| can_copy(node) && can_copy(peer) && is_ready(peer));
+        let sources = peers.filter(|peer| is_ready(peer));
         sources.min_by_key(|source| (!self.has_image(source), source.full_disk().is_some()))
     }
 
@@ -197,7 +182,7 @@ mod tests {
     use shoal_proto::object::service::{Placement, Platform};
     use shoal_proto::time::Timestamp;
 
-    use super::{BuildMode, Recipients, is_eligible, level};
+    use super::{BuildMode, Recipients, is_eligible};
 
     #[test]
     fn one_node_of_each_platform_gets_the_upload() {
@@ -217,7 +202,6 @@ mod tests {
                 state,
                 description: Some(NodeDescription {
                     arch: arch.to_owned(),
-                    level: level::CURRENT,
                     ..NodeDescription::default()
                 }),
                 ..NodeStatus::default()
@@ -228,7 +212,6 @@ mod tests {
             let recipients = Recipients {
                 nodes: nodes.iter().collect(),
                 holders: holders.iter().map(|index| nodes[*index].id.to_string()).collect(),
-                has_copies: true,
             };
             let index = |chosen: &Node| nodes.iter().position(|node| node.id == chosen.id).unwrap();
             Vec::from_iter(recipients.list(mode).map(index))

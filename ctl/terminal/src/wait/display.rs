@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
-use shoal_client::legacy::{Output, with_old_keys};
 use shoal_client::{clock, inspect};
 use shoal_text::time::local_time;
 use tokio::time::{Instant, timeout};
@@ -223,13 +222,12 @@ impl ProgressDisplay {
 /// Converts a progress snapshot to JSON.
 fn to_json(progress: &Progress) -> Value {
     let slot = |slot: &SlotStatus| {
-        let object = json!({
+        json!({
             "Name": slot.slot, "TaskID": slot.task, "State": slot.state.to_string(), "Stopping": slot.is_stopping,
             "NodeDown": slot.is_stranded, "Message": slot.note,
-        });
-        with_old_keys(Output::Progress, object)
+        })
     };
-    let object = json!({
+    json!({
         "Type": "progress",
         "ID": progress.id,
         "Name": progress.title(),
@@ -239,8 +237,7 @@ fn to_json(progress: &Progress) -> Value {
         "MonitorMs": progress.monitor_ms,
         "Release": progress.release.as_ref().map(|release| inspect::release::status(&release.state, release.left_ms)),
         "Slots": progress.slots.iter().map(slot).collect::<Vec<_>>(),
-    });
-    with_old_keys(Output::Progress, object)
+    })
 }
 
 #[cfg(test)]
@@ -327,8 +324,7 @@ mod tests {
         assert_eq!(to_json(&monitored)["MonitorMs"], serde_json::Value::Null);
         monitored.monitor_ms = Some(1_000);
         let json = to_json(&monitored);
-        // `WatchedMs` is the key of release 0.1.0, which the output keeps.
-        assert_eq!([&json["MonitorMs"], &json["WatchedMs"]], [1_000, 1_000]);
+        assert_eq!(json["MonitorMs"], 1_000);
     }
 
     #[test]

@@ -205,10 +205,8 @@ fn for_replicas(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
     let newest = newest_per_slot(tasks);
     let is_ready = |t: &&TaskRow| t.up_to_date && (is_settled(t) || is_between_runs(t, tasks));
     let ready: Vec<&TaskRow> = newest.values().copied().filter(is_ready).collect();
-    // The managers decide which slots are healthy. The tasks are a separate read, so both must agree. A 0.1.0
-    // manager reports no count, and then only the tasks decide.
-    let reported = row.status.reported_updated().unwrap_or(u64::MAX);
-    let done = reported.min(ready.len() as u64);
+    // The managers decide which slots are healthy. The tasks are a separate read, so both must agree.
+    let done = row.status.updated.min(ready.len() as u64);
     let monitor_ms = monitor_ms(row, &ready);
     let state = state(row, tasks, &newest, done, monitor_ms.is_some());
     // Show the newest task of each slot, or its stopping task if the slot or a replica set is being removed.
@@ -224,7 +222,7 @@ fn for_replicas(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
         id: row.service.id.to_string(),
         name: row.service.name.clone(),
         done: if rollout.is_none() {
-            done.max(running.min(reported).min(row.desired))
+            done.max(running.min(row.status.updated).min(row.desired))
         } else {
             done
         },

@@ -101,7 +101,8 @@ impl ActionCall {
         let name = format!("{separator}{}", shell_words::quote(name));
         let arguments = match self {
             Self::Scale(count) => format!("service scale {name}={count}"),
-            Self::Restart | Self::RerunJob => format!("service update --force {name}"),
+            Self::Restart => format!("service restart {name}"),
+            Self::RerunJob => format!("service update --force {name}"),
             Self::RollBack(to) => format!("service rollback --to {to} {name}"),
             Self::Promote => format!("service promote {name}"),
             Self::AbortRelease => format!("service abort {name}"),

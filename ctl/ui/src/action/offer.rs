@@ -2,6 +2,7 @@
 
 use askama::Template;
 use shoal_client::api::{NodeRow, OperatorRow, ServiceRow, StackRow};
+use shoal_client::restart::{check_has_tasks, check_not_paused};
 use shoal_proto::object::node::{Availability, Node};
 use shoal_proto::object::release::ReleasePhase;
 use shoal_proto::object::service::Service;
@@ -82,7 +83,7 @@ pub(crate) fn for_node(snapshot: &Snapshot, row: &NodeRow) -> ActionButtons {
 pub(super) fn service_calls(service: &Service) -> Vec<ActionCall> {
     let settings = &service.settings;
     let (is_job, scale) = (settings.mode.is_job(), settings.mode.scale());
-    let can_restart = !is_job && scale != Some(0) && service.unpromoted_release().is_none();
+    let can_restart = !is_job && check_has_tasks("", service).is_ok() && !blocks_restart(service);
     let calls = [
         (can_promote(service), ActionCall::Promote),
         (is_releasing(service), ActionCall::AbortRelease),
@@ -102,6 +103,10 @@ pub(super) fn service_calls(service: &Service) -> Vec<ActionCall> {
     applicable(service.removed_at.is_none(), &calls)
 }
 
+fn blocks_restart(service: &Service) -> bool {
+    service.unpromoted_release().is_some() || check_not_paused(service).is_err()
+}
+
 /// `services` may include those of other stacks.
 pub(super) fn stack_calls(stack: &Stack, services: &[ServiceRow]) -> Vec<ActionCall> {
     let any = |test: fn(&Service) -> bool| {
@@ -110,7 +115,7 @@ pub(super) fn stack_calls(stack: &Stack, services: &[ServiceRow]) -> Vec<ActionC
     };
     let can_restart = !stack.revisions.is_empty()
         && any(|service| service_calls(service).contains(&ActionCall::Restart))
-        && !any(|service| service.unpromoted_release().is_some());
+        && !any(blocks_restart);
     let restored = stack.revisions.last().and_then(|newest| newest.restores);
     let can_roll_back = stack
         .default_rollback_target()

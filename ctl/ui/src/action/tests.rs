@@ -214,7 +214,7 @@ async fn refuses_a_plan_whose_object_changed() {
         (IDLE, "rollback&stack=shop&to=1", |state| {
             state.stack_revisions += 1
         }),
-        (IDLE, "drain&node=h1", |state| state.drain_result = "waits"),
+        (IDLE, "drain&node=h1", |state| state.drain_result = "pending"),
         (IDLE, "drain&node=h1", DRAINED),
     ];
     for (state, action, change) in cases {

@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use shoal_client::api::{
-    ClusterClient, ClusterStatus, EventStream, Freshness, NotFound, OperatorRow, ServiceRow, WatchItem,
-    WatchStart, WatchedObject,
+    ClusterClient, EventStream, Freshness, NotFound, OperatorRow, ServiceRow, WatchItem, WatchStart,
+    WatchedObject,
 };
 use shoal_client::clock;
 use shoal_client::view::event::{EventDescriber, EventRow};
-use shoal_proto::level;
 use shoal_proto::time::Timestamp;
 use tokio::time::{Instant, timeout_at};
 
@@ -58,8 +57,7 @@ impl ClusterMirror {
     /// Reads the cluster from the leader, and starts to watch it.
     pub(super) async fn open(client: &ClusterClient) -> Result<Self> {
         let mut client = client.single_attempt(Freshness::Linearizable);
-        let status = within(PROBE_TIMEOUT, client.status_without_health()).await?;
-        let operator = within(PROBE_TIMEOUT, read_operator(&mut client, &status)).await?;
+        let operator = within(PROBE_TIMEOUT, client.who_am_i()).await?;
         within(READ_TIMEOUT, Box::pin(Self::load(client, operator))).await
     }
 
@@ -211,22 +209,11 @@ impl ClusterMirror {
         if outdated.status {
             let status = self.client.status_without_spare().await?;
             outdated.mark_status(&self.snapshot, &status);
-            self.snapshot.operator = read_operator(&mut self.client, &status).await?;
+            self.snapshot.operator = self.client.who_am_i().await?;
             (self.snapshot.status, self.status_read_at) = (status, Instant::now());
         }
         read_rows(&mut self.client, &mut self.snapshot, outdated).await
     }
-}
-
-async fn read_operator(client: &mut ClusterClient, status: &ClusterStatus) -> Result<OperatorRow> {
-    // Every operator of a cluster at the first level is an admin, and its managers may lack the call.
-    if status.level <= u64::from(level::FIRST) {
-        return Ok(OperatorRow {
-            role: "admin".to_owned(),
-            ..OperatorRow::default()
-        });
-    }
-    client.who_am_i().await
 }
 
 /// Replaces the outdated rows. Tasks are removed only by events.

@@ -1,7 +1,5 @@
 //! Finds conflicts over hostnames, routes and the ingress proxy's ports.
 
-use shoal_proto::level;
-use shoal_proto::object::node::Node;
 use shoal_proto::object::service::{Protocol, Service, ServiceSettings, TaskTemplate};
 use shoal_proto::spec::constraint;
 use shoal_proto::spec::route::{Route, parse_passwords};
@@ -27,8 +25,6 @@ pub enum RouteConflict {
         publisher: String,
         routed: String,
     },
-    #[error("the proxy of node {node} is too old for {feature}: upgrade that node")]
-    ProxyTooOld { feature: &'static str, node: String },
     #[error("secret {secret} cannot be the password file of route {route}: {problem}")]
     PasswordFile {
         secret: String,
@@ -70,23 +66,6 @@ fn check_host(state: &State, service: &Service, route: &Route, host: &str) -> Re
         }
     }
     Ok(())
-}
-
-/// Checks that the node's proxy knows the settings and all keys of the routes. An older one would ignore them.
-pub fn check_proxy_level(state: &State, node: &Node) -> Result<(), RouteConflict> {
-    let agent = node.status.description.as_ref().map_or(0, |agent| agent.level);
-    // An agent below the third level runs no proxy.
-    if !(level::THIRD..level::FOURTH).contains(&agent) {
-        return Ok(());
-    }
-    let routes = Vec::from_iter(state.routes().map(|(_, route)| route));
-    match level::missing_at(agent, &(&state.ingress_settings().proxy, routes)) {
-        Some(missing) => Err(RouteConflict::ProxyTooOld {
-            feature: missing.feature,
-            node: node.name().into_owned(),
-        }),
-        None => Ok(()),
-    }
 }
 
 pub fn check_password_file(state: &State, route: &Route) -> Result<(), RouteConflict> {

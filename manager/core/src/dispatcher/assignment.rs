@@ -212,7 +212,7 @@ pub fn credentials_for(state: &State, service: &Service, image: &str) -> Vec<Arc
 }
 
 fn expected_copies(state: &State, task: &Task, template: &TaskTemplate) -> BTreeMap<String, ExpectedCopy> {
-    let Some(node) = task.plan.node.filter(|_| state.level() >= level::FOURTH) else {
+    let Some(node) = task.plan.node else {
         return BTreeMap::new();
     };
     // The record has left this node. The task must not start before the orchestrator has stopped it.

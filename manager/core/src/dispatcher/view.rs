@@ -37,9 +37,6 @@ use crate::state::{AgentInput, Object, ObjectKey, State, StateEvent};
 
 /// The length of a container's default hostname.
 const SHORT_ID_CHARS: usize = 12;
-/// The first level at which views have lost endpoints, standby endpoints and stacks. An agent stores its view, and
-/// must be able to return to an older release until the cluster has this level.
-const DETAILS_LEVEL: u32 = level::THIRD;
 
 /// Computes the complete network view of `node`.
 pub fn view_for(state: &State, node: NodeId) -> View {
@@ -154,7 +151,7 @@ fn reshapes_view(event: &StateEvent) -> bool {
         (event.before(), event.after()),
         (Some(Object::Node(before)), Some(Object::Node(after)))
             if before.plan.standalone_networks != after.plan.standalone_networks
-                || targets::has_older_agent(before) != targets::has_older_agent(after)
+
     )
 }
 
@@ -289,7 +286,7 @@ impl<'a> ViewBuilder<'a> {
                 .unwrap_or_default(),
             ports,
             preview: preview_of(service),
-            stack: service.stack.filter(|_| self.state.level() >= DETAILS_LEVEL),
+            stack: service.stack,
             routes: service
                 .settings
                 .routes
@@ -347,8 +344,7 @@ impl<'a> ViewBuilder<'a> {
                 EndpointState::NotReady
             }
         };
-        let has_details = self.state.level() >= DETAILS_LEVEL;
-        let stands_by = has_details && role == TaskRole::Standby && standby_set(stored).is_some();
+        let stands_by = role == TaskRole::Standby && standby_set(stored).is_some();
         let endpoint = Endpoint {
             service: task.plan.service,
             is_preview: matches!(role, TaskRole::Preview | TaskRole::Check),
@@ -368,7 +364,7 @@ impl<'a> ViewBuilder<'a> {
             mesh: mesh.filter(|network| addresses.contains_key(network)),
             addresses,
             state: readiness(matches!(role, TaskRole::Live | TaskRole::Preview)),
-            is_lost: has_details && !is_local && !node_is_up && !task.plan.desired.wants_to_run(),
+            is_lost: !is_local && !node_is_up && !task.plan.desired.wants_to_run(),
             standby: stands_by.then(|| readiness(true)),
             earlier_ports: None,
         };

@@ -76,11 +76,12 @@ fn undone_lines(state: &State) -> Vec<String> {
         nodes.collect(),
     );
     let operators = state.operators();
-    let operators = operators.filter(|operator| {
-        state
-            .cluster()
-            .is_some_and(|cluster| !operator.is_revoked(cluster))
-    });
+    // The backup's state is not migrated yet.
+    let has_contexts = state
+        .cluster()
+        .is_some_and(|cluster| !cluster.shared_access_revoked);
+    let operators = operators
+        .filter(|operator| operator.revoked_at.is_none() && (operator.name.is_some() || has_contexts));
     add(
         "these operators are locked out until you confirm them, and then have their rights from the backup",
         operators.map(|operator| operator.display_name()).collect(),

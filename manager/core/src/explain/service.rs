@@ -244,7 +244,7 @@ fn issues(ctx: &ExplainContext<'_>, service_ctx: &ServiceContext<'_>) -> Vec<Iss
                 task: None,
                 node: None,
                 // Clients depend on this value. The CLI prints it as `not created`.
-                status: "not made".to_owned(),
+                status: "not created".to_owned(),
                 reason: format!("the leader has yet to create {missing}"),
             });
         }

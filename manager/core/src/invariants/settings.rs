@@ -5,7 +5,6 @@
 //! The service's `rollback_settings` carry the promise from the update to the rollback, so each of the three steps
 //! is checked on its own.
 
-use shoal_proto::level;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Service, ServiceSettings};
 use shoal_proto::object::update::{RolloutDirection, RolloutState};
@@ -62,7 +61,7 @@ fn check_update(transition: &Transition<'_>, before: &Service, after: &Service) 
     {
         replaced.mode = mode;
     }
-    (state.level() >= level::THIRD && is_finished && is_good && *promised(after) != replaced)
+    (is_finished && is_good && *promised(after) != replaced)
         .then_some("the update did not save the settings that it replaces")
 }
 

@@ -46,7 +46,7 @@ use shoal_proto::spec::image::{comparison_key, has_upload_tag};
 pub use self::docker_socket::docker_socket_role;
 use self::facts::NodeFacts;
 pub use self::grants::name_pattern;
-pub(super) use self::rollback::check_leaders_rollback;
+pub(crate) use self::rollback::check_leaders_rollback;
 use super::required_grant::RequiredGrant;
 use super::service::privilege::path_access;
 use crate::state::{Change, Object, ObjectKey, State, Transaction, used_by};

@@ -1,20 +1,8 @@
-//! Decides on backups to a bucket. The manager's `controllers/backups.rs` performs them.
-//!
-//! ```text
-//! idle ─► queued ─► begun ─► upload open ─► held ─► released ─► idle, with a result
-//!           ▲         └───────────┴──────────┴─────────┘
-//!           └───────────────── a new leader
-//! ```
-//!
-//! Each step is stored in the subject's series. Only a backup with `stop` has a hold: the orchestrator then stops
-//! the tasks that mount the volume, and the scheduler keeps their replacements pending.
+//! Plans requests on backup targets, and the commands that restore a lost volume.
 
-pub mod agenda;
 mod load;
 pub mod request;
 pub mod restore;
-pub mod run;
-pub mod source;
 
 #[cfg(test)]
 pub(super) mod tests;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use shoal_proto::object::certificate::{
     AcmeFailureCause, Certificate, IssuedCertificate, outgoing_name, wildcard_of,
 };
+use shoal_proto::object::ingress::AcmeSettings;
 use shoal_proto::object::ingress::{Ingress, IngressSettings};
 use shoal_proto::suggest::suggest_names;
 use shoal_proto::time::Timestamp;
 
-use super::certificate::{active_ca, hand_over};
 use super::{ErrorKind, PlanError};
 use crate::state::{State, Transaction};
 use crate::status::NO_INGRESS_NODE;
@@ -222,4 +222,27 @@ fn find_certificate<'s>(state: &'s State, name: &str) -> Result<&'s Arc<Certific
         ))
     };
     state.certificate(name).ok_or_else(missing)
+}
+
+/// Returns the CA that the leader may contact.
+pub fn active_ca(state: &State) -> Option<&AcmeSettings> {
+    state
+        .ingress_settings()
+        .acme
+        .as_ref()
+        .filter(|_| !state.is_paused())
+}
+
+/// Makes a supplied certificate outgoing.
+pub(crate) fn hand_over(transaction: &mut Transaction, state: &State, supplied: &Arc<Certificate>) {
+    let name = outgoing_name(&supplied.name);
+    transaction.delete(supplied.clone());
+    transaction.put(Certificate {
+        meta: state
+            .certificate(&name)
+            .map(|earlier| earlier.meta.clone())
+            .unwrap_or_default(),
+        name,
+        ..Certificate::clone(supplied)
+    });
 }

@@ -1,8 +1,7 @@
 //! Plans changes to operators: add, update, revoke, and the record of their use.
 //!
-//! An operator is a person or program with a client certificate. A *named* operator is added by an admin and
-//! gets a one-use token. An *unnamed* one is a CLI context that was created with the cluster's shared token,
-//! and is an admin until that shared access is revoked.
+//! An operator is a person or program with a client certificate. It is added by an admin, and gets a
+//! one-use token.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,6 +17,7 @@ use shoal_proto::object::operator::{
 use shoal_proto::time::Timestamp;
 
 use super::{ErrorKind, PlanContext, PlanError};
+use crate::migration;
 use crate::state::limit::check_limit;
 use crate::state::{Change, Guard, Object, ObjectKey, State, Transaction, fold_name};
 
@@ -72,19 +72,10 @@ pub fn update(
     stored: &Operator,
     changes: &OperatorUpdate,
 ) -> Result<Transaction, PlanError> {
-    require_unrevoked(plan, stored)?;
+    require_unrevoked(stored)?;
     let mut transaction = Transaction::new();
     if changes.confirms {
         confirm(plan.state, stored, &mut transaction);
-    }
-    // A context without a name can be confirmed, and takes no other change.
-    if *changes
-        == (OperatorUpdate {
-            confirms: true,
-            ..OperatorUpdate::default()
-        })
-    {
-        return Ok(transaction);
     }
     let operator = updated_operator(plan, stored, changes, &mut transaction)?;
     if operator != *stored {
@@ -95,14 +86,14 @@ pub fn update(
 
 /// Plans a new one-use token, which ends the operator's current certificate. After a restore, that confirms the operator.
 ///
-/// Fails if the operator is revoked, has expired or has no name.
+/// Fails if the operator is revoked or has expired.
 pub fn replace_token(
     plan: &PlanContext<'_>,
     stored: &Operator,
     secret: Digest,
 ) -> Result<Transaction, PlanError> {
-    require_unrevoked(plan, stored)?;
-    let name = require_name(stored)?;
+    require_unrevoked(stored)?;
+    let name = stored.display_name();
     if stored.expires_at.is_some_and(|at| at <= plan.now) {
         return Err(ErrorKind::FailedPrecondition.error(format!(
             "operator {name} has expired: extend its access first, with `shoal operator update {name} --expires 90d`"
@@ -158,7 +149,7 @@ pub fn revoke(plan: &PlanContext<'_>, stored: &Operator) -> Transaction {
 /// Makes `transaction` depend on an admin who can still connect afterwards, so that two admins cannot remove each other
 /// at the same time.
 ///
-/// Fails if the transaction changes an operator or the shared access, and no such admin would remain.
+/// Fails if the transaction changes an operator, and no such admin would remain.
 pub fn keep_an_admin(plan: &PlanContext<'_>, transaction: &mut Transaction) -> Result<(), PlanError> {
     // Looks up the version of an object that the transaction writes.
     let written = |key: ObjectKey| {
@@ -193,7 +184,7 @@ pub fn keep_an_admin(plan: &PlanContext<'_>, transaction: &mut Transaction) -> R
         .state
         .operators()
         .any(|before| is_admin(before, stored) && !remains_admin(&before));
-    if !loses_an_admin && cluster.shared_access_revoked == stored.shared_access_revoked {
+    if !loses_an_admin {
         return Ok(());
     }
     // Guard the transaction by the versions of one remaining admin and of the cluster.
@@ -214,21 +205,21 @@ pub fn is_use_due(operator: &Operator, now: Timestamp) -> bool {
     last.is_none_or(|last| now.ms_since(last.at) >= LAST_USE_INTERVAL_MS)
 }
 
-/// Plans the record of a call by the holder of `key`. An unknown operator is a context that was created with the
-/// shared token, and is added to the list. The transaction is empty if there is nothing to write.
+/// Plans the record of a call by the holder of `key`. An unknown operator is a context of release 0.1.0, which
+/// kept no records, and becomes a named admin. The transaction is empty if there is nothing to write.
 pub fn record_use(state: &State, id: OperatorId, key: Digest, last_use: LastUse) -> Transaction {
     let (mut transaction, mut operator) = match (state.operator(id), insertion_transaction(state)) {
         (Some(stored), _) if is_use_due(stored, last_use.at) => (Transaction::new(), Operator::clone(stored)),
         (None, Some(transaction)) => (
             transaction,
-            Operator::new(id, Rights::for_role(OperatorRole::Admin)),
+            migration::named(Operator {
+                key: Some(key),
+                ..Operator::new(id, Rights::for_role(OperatorRole::Admin))
+            }),
         ),
         _ => return Transaction::new(),
     };
-    if operator.name.is_none() {
-        operator.key = Some(key);
-        operator.used_shared_token = true;
-    }
+
     operator.last_use = Some(last_use);
     transaction.put(operator);
     transaction
@@ -240,10 +231,9 @@ fn insertion_transaction(state: &State) -> Option<Transaction> {
     let mut transaction = Transaction::new();
     if state.operators().count() >= OPERATORS_MAX {
         let is_shared_revoked = state.cluster()?.shared_access_revoked;
-        // Without a record, a named operator is denied, and an unnamed one is an admin until shared access ends.
-        let is_redundant = |operator: &&Arc<Operator>| match operator.revoked_at {
-            Some(_) => !operator.used_shared_token || is_shared_revoked,
-            None => operator.name.is_none(),
+        // Without its record an operator is denied, but a context of the shared token may be an admin.
+        let is_redundant = |operator: &&Arc<Operator>| {
+            operator.revoked_at.is_some() && (!operator.used_shared_token || is_shared_revoked)
         };
         let redundant = state.operators().filter(is_redundant);
         transaction.delete(Arc::clone(
@@ -286,7 +276,6 @@ fn updated_operator(
         }
         operator.name = Some(name.clone());
     }
-    require_name(&operator)?;
     if let Some(ms) = changes.expires_in_ms {
         operator.expires_at = (ms > 0).then(|| plan.now + ms);
     }
@@ -323,21 +312,8 @@ fn updated_rights(stored: &Rights, changes: &OperatorUpdate) -> Result<Rights, P
     Ok(rights)
 }
 
-fn require_name(operator: &Operator) -> Result<&str, PlanError> {
-    operator.name.as_deref().ok_or_else(|| {
-        ErrorKind::FailedPrecondition.error(format!(
-            "this context has no name: give it one first, with `shoal operator update {} --name NAME`",
-            operator.id
-        ))
-    })
-}
-
-fn require_unrevoked(plan: &PlanContext<'_>, operator: &Operator) -> Result<(), PlanError> {
-    if plan
-        .state
-        .cluster()
-        .is_some_and(|cluster| operator.is_revoked(cluster))
-    {
+fn require_unrevoked(operator: &Operator) -> Result<(), PlanError> {
+    if operator.revoked_at.is_some() {
         return Err(ErrorKind::FailedPrecondition.error(format!(
             "operator {} is revoked: add it again with `shoal operator add`",
             operator.display_name()

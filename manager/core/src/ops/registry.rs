@@ -9,7 +9,6 @@
 
 use std::sync::Arc;
 
-use shoal_proto::level;
 use shoal_proto::object::registry::{Registry, ServiceCredential, registry_of};
 use shoal_proto::object::service::{Service, ServiceSpec};
 
@@ -37,10 +36,8 @@ pub fn store_for_deploy(
     credential: &Registry,
     is_granted: bool,
 ) {
-    // Below this level, the cluster's credential is the only place.
-    let has_own_credentials = state.level() >= level::THIRD;
     let stored = state.registry(&credential.host);
-    let is_kept = has_own_credentials && (!is_granted || stored.is_some_and(|stored| is_from_login(stored)));
+    let is_kept = !is_granted || stored.is_some_and(|stored| is_from_login(stored));
     if !is_kept && !stored.is_some_and(|stored| stored.is_same_login(credential)) {
         put(transaction, state, credential.clone());
     }
@@ -50,7 +47,7 @@ pub fn store_for_deploy(
         kept_for: None,
     };
     let pulls = |spec: &&ServiceSpec| registry_of(&spec.template.container.image) == credential.host;
-    for spec in specs.iter().filter(pulls).filter(|_| has_own_credentials) {
+    for spec in specs.iter().filter(pulls) {
         let planned = transaction
             .services()
             .find(|service| service.name == spec.name && service.removed_at.is_none());
@@ -77,7 +74,7 @@ fn give(state: &State, service: &mut Service, new: &ServiceCredential) {
 /// Returns the credentials with which the last good revision was pulled, the newest first.
 fn kept_credentials(state: &State, service: &Service, new: &ServiceCredential) -> Vec<ServiceCredential> {
     let good = service.good_revision.and_then(|id| state.revision(id));
-    let Some(good) = good.filter(|_| state.level() >= level::FOURTH) else {
+    let Some(good) = good else {
         return Vec::new();
     };
     let image = &good.template.container.image;

@@ -10,7 +10,7 @@ use shoal_proto::spec::route::Route;
 use super::{ErrorKind, PlanError};
 use crate::allocator::address::attached_networks;
 use crate::allocator::route::{
-    RouteConflict, check_password_file, check_proxy_level, check_proxy_ports, check_publisher, check_routes,
+    RouteConflict, check_password_file, check_proxy_ports, check_publisher, check_routes,
 };
 use crate::dispatcher::view::mesh_network;
 use crate::state::{Change, Object, Proposal, State, Transaction};
@@ -80,13 +80,6 @@ fn check(before: &State, after: &State, transaction: &Transaction) -> Result<(),
         check_publisher(after, routed, routed)?;
         check_proxy_ports(after, routed)?;
     }
-    // A node that was too old before is a problem of the cluster's status, and blocks no write.
-    for node in after
-        .ingress_nodes()
-        .filter(|node| check_proxy_level(before, node).is_ok())
-    {
-        check_proxy_level(after, node)?;
-    }
     for change in &transaction.changes {
         match change {
             Change::Put(Object::Service(service)) if service.removed_at.is_none() => {
@@ -113,7 +106,6 @@ impl From<RouteConflict> for PlanError {
     fn from(conflict: RouteConflict) -> Self {
         let kind = match conflict {
             RouteConflict::PasswordFile { .. } => ErrorKind::Invalid,
-            RouteConflict::ProxyTooOld { .. } => ErrorKind::FailedPrecondition,
             _ => ErrorKind::AlreadyInUse,
         };
         kind.error(conflict.to_string())
@@ -153,11 +145,8 @@ pub(super) fn warnings(state: &State, settings: &ServiceSettings, template: &Tas
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::id::NodeId;
-    use shoal_proto::level;
-    use shoal_proto::object::node::Node;
+
     use shoal_proto::object::stack::StackSpec;
-    use shoal_proto::time::Timestamp;
 
     use super::*;
     use crate::ops::stack::RequestMode;
@@ -228,26 +217,6 @@ mod tests {
             deploy(&mut fixture, &blog)
                 .unwrap_err()
                 .contains("belongs to stack shop")
-        );
-    }
-
-    #[test]
-    fn a_key_that_a_proxy_would_ignore_is_refused() {
-        let (mut fixture, mut shop) = (StackFixture::new(), stack("shop", HOST));
-        let mut old = Node {
-            id: NodeId::new(Timestamp::ZERO, 1),
-            meta: Default::default(),
-            plan: Default::default(),
-            status: Default::default(),
-        };
-        old.status.description.get_or_insert_default().level = level::THIRD;
-        fixture.apply(Transaction::new().put(old).clone());
-        deploy(&mut fixture, &shop).unwrap();
-        shop.services[0].settings.routes[0].sticky = true;
-        assert!(
-            deploy(&mut fixture, &shop)
-                .unwrap_err()
-                .contains("too old for `sticky`")
         );
     }
 

@@ -12,12 +12,11 @@ pub mod deploy;
 pub mod detail;
 mod drift;
 #[cfg(test)]
-pub(super) mod fixture;
+pub(crate) mod fixture;
 pub mod history;
 pub mod membership;
-pub mod outcome;
-mod planner;
-mod progress;
+pub(crate) mod planner;
+pub(crate) mod progress;
 pub mod remove;
 pub mod response;
 pub mod rollback;

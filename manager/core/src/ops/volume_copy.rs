@@ -35,12 +35,10 @@ mod choice;
 mod deploy;
 mod reports;
 mod restore;
-mod trigger;
 
 use std::collections::BTreeMap;
 
 use shoal_proto::id::NodeId;
-use shoal_proto::level;
 use shoal_proto::object::volume::{
     CopyIdentity, CopyMark, CopyProblem, CopyRecord, CopyStage, FoundCopy, OtherCopy, Volume,
 };
@@ -55,7 +53,6 @@ pub(super) use deploy::pinned;
 pub use deploy::{adopted, candidates, reclaim, unused};
 pub use reports::{Survey, survey};
 pub use restore::{restored, unused_restore_warning};
-pub use trigger::SurveyTrigger;
 
 /// The volumes of the nodes that responded, by name.
 pub type Sightings = BTreeMap<NodeId, BTreeMap<String, FoundCopy>>;
@@ -82,11 +79,6 @@ fn require_found(
         let node = text::node_name(state, node);
         format!("node {node} did not list its volumes: see `shoal why {node}`")
     })
-}
-
-/// Returns whether the cluster may store identities.
-fn is_enabled(state: &State) -> bool {
-    state.level() >= level::FOURTH
 }
 
 /// Returns whether a node is lost or removed.
@@ -164,15 +156,6 @@ fn successor(state: &State, now: Timestamp, volume: &Volume, sightings: &Sightin
     }
 }
 
-/// Returns the stage of a copy that the agent of `node` has just filled. An older agent leaves no placeholder.
-fn stage_when_filled(state: &State, node: NodeId) -> CopyStage {
-    let agent = state.node(node).and_then(|node| node.status.description.as_ref());
-    match agent.is_some_and(|agent| agent.level >= level::FOURTH) {
-        true => CopyStage::Recognised,
-        false => CopyStage::Chosen,
-    }
-}
-
 /// Describes the copy of `volume` for the record of its successor on another node.
 fn left_behind(volume: &Volume) -> OtherCopy {
     let mark = CopyMark {
@@ -187,14 +170,14 @@ fn left_behind(volume: &Volume) -> OtherCopy {
     }
 }
 
-/// Returns the record of the copy that a move has made on the node `to`.
-pub(super) fn moved(state: &State, volume: &Volume, to: NodeId) -> Option<CopyRecord> {
-    is_enabled(state).then(|| CopyRecord {
-        stage: stage_when_filled(state, to),
+/// Returns the record of the copy that a move has made.
+pub(super) fn moved(state: &State, volume: &Volume) -> CopyRecord {
+    CopyRecord {
+        stage: CopyStage::Recognised,
         others: vec![left_behind(volume)],
         is_spare: volume.is_spare(),
         ..successor(state, state.newest_time(), volume, &Sightings::new())
-    })
+    }
 }
 
 /// Fails unless the volume's node has reported the recorded copy, and no node a newer one. A backup or a move must
@@ -211,10 +194,9 @@ pub fn verify(state: &State, volume: &Volume, sightings: &Sightings) -> Result<(
         sightings,
     );
     // A recovered cluster adopts a later copy on the same node at its next survey.
-    let is_adopting = is_enabled(state)
-        && copy.expected().due_mark(found).is_none()
+    let is_adopting = copy.expected().due_mark(found).is_none()
         && found.mark().is_some_and(|mark| mark.identity.data != planned);
-    match copy.expected().problem(found).filter(|_| is_enabled(state)) {
+    match copy.expected().problem(found) {
         Some(problem) => Err(problem_error(state, volume, problem)),
         None if is_adopting => Err(format!(
             "volume {} on node {} has other data than the cluster knew at the start: try again",

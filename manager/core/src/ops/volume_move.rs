@@ -178,7 +178,7 @@ fn awaits_takeover(state: &State, volume: &Volume) -> bool {
 }
 
 /// Returns why a task that stops for a copy of `volumes` could not start again on `node`.
-pub(super) fn restart_error<'s>(
+pub(crate) fn restart_error<'s>(
     state: &'s State,
     volumes: impl Iterator<Item = &'s Volume>,
     node: NodeId,

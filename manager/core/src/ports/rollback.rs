@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use std::slice::from_ref;
 
 use shoal_proto::id::RevisionId;
-use shoal_proto::level;
 use shoal_proto::object::service::{IngressPort, Revision, Service, ServiceSettings, TaskTemplate};
 use shoal_proto::object::target::{EarlierPorts, Frontend};
 use shoal_proto::object::update::RolloutDirection;
@@ -51,11 +50,7 @@ impl PortRollback {
         declared: &ServiceSettings,
     ) -> Self {
         let mut rollback = Self::new(state, service, revision.id);
-        let is_previous = service
-            .rollout
-            .as_ref()
-            .is_some_and(|rollout| rollout.from == revision.id);
-        let is_recorded = revision.service == service.id && (state.level() >= level::FOURTH || is_previous);
+        let is_recorded = revision.service == service.id;
         let current = state.revision(service.revision);
         let is_current =
             current.is_some_and(|current| current.template.container == revision.template.container);
@@ -250,7 +245,7 @@ pub(super) fn prepare_automatic(
         .rollout
         .as_ref()
         .filter(|rollout| rollout.direction == RolloutDirection::Update);
-    let Some(update) = update.filter(|_| state.level() >= level::THIRD) else {
+    let Some(update) = update else {
         return;
     };
     let good = service.good_revision.filter(|_| service.release.is_none());

@@ -1,7 +1,7 @@
 //! Sequences of updates and rollbacks of a service whose image is named after the port on which it listens.
 
 use shoal_proto::id::ServiceId;
-use shoal_proto::level::{self, FOURTH, THIRD};
+use shoal_proto::level::{self, PREVIOUS};
 use shoal_proto::net::view::{EndpointState, View};
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::service::{SchedulingMode, ServiceSpec};
@@ -14,7 +14,7 @@ use crate::dispatcher::change_set::ChangeSet;
 use crate::dispatcher::view::view_for;
 use crate::fixture::Fixture;
 use crate::ops::service::revise::{self, ReviseRequest, RollbackScope};
-use crate::state::{Change, State};
+use crate::state::State;
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
@@ -45,16 +45,12 @@ fn fixture_at(level: u32) -> Fixture {
 }
 
 /// Checks after each step that a node sends requests to some task, and only to ports that listen.
-fn check(cluster_level: u32, agent_level: u32, steps: &[Step]) {
-    let mut fixture = fixture_at(cluster_level);
+fn check(steps: &[Step]) {
+    let mut fixture = fixture_at(PREVIOUS);
     let (node, host) = (fixture.node(), fixture.node());
-    let mut status = Box::new(fixture.state.node(node).unwrap().status.clone());
-    status.description.as_mut().unwrap().level = agent_level;
-    status.version += 1;
-    fixture.change(Change::NodeStatus { node, status });
     let network = fixture.network("net", "10.1.0.0/24");
     let web = fixture.service_on("web", 2, &[network]);
-    fixture.edit_service(web.id, |web| web.settings.limit_to_level(cluster_level));
+    fixture.edit_service(web.id, |web| web.settings.limit_to_level(PREVIOUS));
     let (mut set, mut running) = (assignments_for(&fixture.state, node), Vec::new());
     fixture.take_events();
     for (number, step) in (1_u8..).zip([Deploy(80), StartTask].iter().chain(steps)) {
@@ -105,11 +101,8 @@ fn check(cluster_level: u32, agent_level: u32, steps: &[Step]) {
         set.update(state, ChangeSet::from_batches(&batches, &set.view).as_ref());
         let view = view_for(state, node);
         assert_eq!(set.view.diff(&view), view.diff(&view), "{case}");
-        assert_eq!(level::missing_at(cluster_level.min(agent_level), &view), None);
-        assert_eq!(
-            level::missing_at(cluster_level, state.service(web.id).unwrap()),
-            None
-        );
+        assert_eq!(level::missing_at(PREVIOUS, &view), None);
+        assert_eq!(level::missing_at(PREVIOUS, state.service(web.id).unwrap()), None);
         assert_ports_listen(state, &view, web.id, &case);
     }
 }
@@ -148,27 +141,6 @@ fn requests_reach_only_listening_ports_in_every_short_sequence() {
     for number in 0..steps.len().pow(3) {
         let [first, second, third] =
             [0, 1, 2].map(|digit| steps[number / steps.len().pow(digit) % steps.len()]);
-        for agent_level in [THIRD, FOURTH] {
-            check(
-                FOURTH,
-                agent_level,
-                &[Deploy(90), StartTask, first, second, third, StartTask],
-            );
-        }
+        check(&[Deploy(90), StartTask, first, second, third, StartTask]);
     }
-}
-
-#[test]
-fn a_cluster_below_level_4_serves_through_an_update_and_its_rollback() {
-    let replace = [StartTask, EndOldestTask];
-    let steps = [
-        &[StartTask, Deploy(90)][..],
-        &replace,
-        &[Scale],
-        &replace,
-        &[Rollback(RollbackScope::Template)],
-        &replace,
-        &replace,
-    ];
-    check(THIRD, FOURTH, &steps.concat());
 }

@@ -11,7 +11,7 @@
 //! replaced, whose reservation the new task would take over.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
@@ -54,8 +54,6 @@ pub struct PlacementRequest<'a> {
     pub separations: Separations,
     /// The nodes that are making room for a higher priority, each with the name of that service.
     closed_nodes: BTreeMap<NodeId, String>,
-    /// The agent level that the template requires. Computed only when a node has an older agent.
-    level: OnceLock<u32>,
 }
 
 /// A parsed constraint, or its parse error.
@@ -127,7 +125,6 @@ impl<'a> PlacementRequest<'a> {
             skew: None,
             separations: Separations::default(),
             closed_nodes: BTreeMap::new(),
-            level: OnceLock::new(),
         }
     }
 
@@ -250,12 +247,9 @@ impl<'a> PlacementRequest<'a> {
     /// Checks that the node's agent supports the template. An older agent would ignore unknown options and
     /// start the container without them.
     pub fn agent_level_obstacle(&self, node: &Node) -> Option<Obstacle> {
-        let supported = level::of_peer(node.status.description.as_ref()?.level);
-        if supported >= level::CURRENT {
-            return None;
-        }
-        let level = *self.level.get_or_init(|| required_level(self.template));
-        (level > supported).then_some(Obstacle::AgentTooOld { level })
+        let supported = node.status.description.as_ref()?.level;
+        level::missing_at(supported, self.template)
+            .map(|missing| Obstacle::AgentTooOld { level: missing.level })
     }
 
     /// Returns a cache key that encodes the constraints, platforms and plugins.
@@ -420,21 +414,6 @@ fn availability_obstacles(node: &Node) -> Vec<Obstacle> {
         _ => {}
     }
     obstacles
-}
-
-/// Returns the agent level that a template requires. Level 1 agents reject placeholders in volume names.
-fn required_level(template: &TaskTemplate) -> u32 {
-    let mut names = template
-        .container
-        .mounts
-        .iter()
-        .filter_map(|mount| mount.volume());
-    let volume_name_level = if names.any(|name| name.contains("{{")) {
-        2
-    } else {
-        level::FIRST
-    };
-    level::required(template).max(volume_name_level)
 }
 
 fn parse_constraint(text: &str) -> ParsedConstraint {

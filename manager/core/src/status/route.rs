@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_proto::ingress::ClosedPort;
-use shoal_proto::level;
 use shoal_proto::object::certificate::{AcmeFailure, AcmeFailureCause, Certificate, IssuedCertificate};
 use shoal_proto::object::health::Health;
 use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Updating};
@@ -16,7 +15,6 @@ use shoal_proto::spec::route::Route;
 use shoal_proto::time::Timestamp;
 
 use super::StatusEvaluator;
-use crate::allocator::route::check_proxy_level;
 use crate::state::predicates::{accepts_connections, is_lost, is_reachable};
 use crate::{ports, text};
 
@@ -186,13 +184,6 @@ impl<'a> StatusEvaluator<'a> {
         let report = self.seen.map(|seen| seen.proxy(node.id));
         if !self.is_ready(node) {
             health
-        } else if description.is_some_and(|agent| agent.level < level::THIRD) {
-            Down.with_reason(
-                "its agent is too old to run the ingress: upgrade the node",
-                health.since,
-            )
-        } else if let Err(conflict) = check_proxy_level(self.state, node) {
-            Degraded.with_reason(conflict.to_string(), health.since)
         } else if !self.state.has_routes() || report.flatten().is_some_and(|report| report.is_serving) {
             Healthy.with_reason("", health.since)
         } else if let Some(agent) = description.filter(|agent| !agent.host_problems.is_empty()) {

@@ -12,14 +12,14 @@ pub(crate) mod net;
 
 use std::collections::BTreeMap;
 
+use shoal_core::controllers::rebalance::automatic::AutoRebalancer;
+use shoal_core::controllers::rebalance::request_moves;
+use shoal_core::controllers::stack_outcome::reconcile_stack;
 use shoal_core::ids::IdSource;
 use shoal_core::invariants::{self, Transition};
 use shoal_core::leader::Leader;
-use shoal_core::ops::rebalance::automatic::AutoRebalancer;
-use shoal_core::ops::rebalance::request_moves;
 use shoal_core::ops::service::ServicePlan;
 use shoal_core::ops::service::revise::ReviseRequest;
-use shoal_core::ops::stack::outcome::reconcile_stack;
 use shoal_core::ports::rollback_warnings;
 use shoal_core::seen::Seen;
 use shoal_core::state::{Change, Proposal, State, Transaction};

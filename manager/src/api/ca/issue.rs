@@ -8,7 +8,7 @@ use shoal_identity::{Caller, Identity, MembershipState, Principal, Subject, Vali
 use shoal_proto::digest::Digest;
 use shoal_proto::object::audit::AuditResult;
 use shoal_proto::time::Timestamp;
-use shoal_proto::{level, wire};
+use shoal_proto::wire;
 use tonic::{Code, Status};
 
 use super::{ATTEMPTS_MAX, CaService, is_conflict};
@@ -71,7 +71,7 @@ impl CaService {
                 .map(|node| Reconnection { node, has_manager })
         });
         Ok(AdmissionRequest {
-            level: level::of_peer(request.level),
+            level: request.level,
             reconnection: reconnection.transpose().map_err(invalid_argument)?,
             max_nodes: self.max_nodes,
             token,

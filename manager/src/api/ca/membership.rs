@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::ops::housekeeping;
+use shoal_core::controllers::housekeeping;
 use shoal_core::state::{State, Transaction};
 use shoal_identity::Caller;
 use shoal_proto::id::NodeId;

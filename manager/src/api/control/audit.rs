@@ -1,9 +1,8 @@
 //! Handles `ListAuditRecords`: filters the replicated audit log.
 
 use shoal_proto::object::audit::AuditRecord;
-use shoal_proto::object::operator::LEVEL_MIN;
-use shoal_proto::{level, wire};
-use tonic::{Request, Status};
+use shoal_proto::wire;
+use tonic::Request;
 
 use crate::api::Api;
 use crate::api::filters::Filters;
@@ -23,12 +22,6 @@ pub(super) async fn list(
     // Commit this manager's queued records, so that the list includes them.
     api.auditor.flush().await;
     let view = api.view(request.stale).await?;
-    if view.state.level() < LEVEL_MIN {
-        let message = level::upgrade_needed("the audit log", LEVEL_MIN);
-        return Err(Status::failed_precondition(format!(
-            "{message}; until then, see the managers' journals"
-        )));
-    }
     let until_ms = match request.until_ms {
         0 => u64::MAX,
         ms => ms,

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use shoal_core::controllers::backup::run::record_protection;
 use shoal_core::ops::backup::request::{self, find_target};
-use shoal_core::ops::backup::run::record_protection;
 use shoal_core::state::{ObjectKey, State};
 use shoal_proto::calendar::SystemCalendar;
 use shoal_proto::object::backup::{BackupSeries, BackupTarget};

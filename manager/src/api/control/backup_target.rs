@@ -152,7 +152,7 @@ mod tests {
             min_age_ms,
             ..Default::default()
         };
-        for (level, min_age_ms) in [(level::THIRD, 5_000), (level::FOURTH, 0)] {
+        for (level, min_age_ms) in [(level::FIRST, 5_000), (level::FOURTH, 0)] {
             let updated = keep_newer_fields(&spec(14, 5_000), spec(3, 0), level).unwrap();
             assert_eq!(updated, spec(3, min_age_ms));
         }

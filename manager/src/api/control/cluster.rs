@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::allocator::{overlay, warn};
+use shoal_core::controllers::encryption;
 use shoal_core::dispatcher::liveness::HeartbeatPolicy;
-use shoal_core::ops::{encryption, network, operator};
+use shoal_core::ops::{network, operator};
 use shoal_core::state::predicates::is_running;
 use shoal_core::state::{State, Transaction};
 use shoal_core::status::{ClusterHealth, Quorum};
 use shoal_identity::{Caller, JoinToken, Role};
-use shoal_proto::level;
 use shoal_proto::limits::ONE_USE_TOKEN_MS;
 use shoal_proto::net::overlay::ENCRYPTED_PREFIX_MAX;
 use shoal_proto::net::subnet::Subnet;
@@ -33,8 +33,8 @@ use crate::api::redact::Redactor;
 use crate::api::write::{check_version, client_level, keep_newer_fields, split_request};
 use crate::api::{Api, managers};
 use crate::ca::{
-    AdmissionError, NODE_LIMIT_REMEDY, add_one_use_token, reusable_token, rotate_token, rotation,
-    token_for_request, token_record,
+    NODE_LIMIT_REMEDY, add_one_use_token, reusable_token, rotate_token, rotation, token_for_request,
+    token_record,
 };
 use crate::clock::system_now;
 use crate::commit::{WriteContext, WriteOutcome};
@@ -329,11 +329,6 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateClusterReques
 
 /// Plans the move of the ingress network to `subnet`. `overlay` is the overlay subnet after the same request.
 fn move_ingress(state: &State, subnet: Subnet, overlay: Subnet) -> Result<Transaction, Status> {
-    // An older leader would not carry out the move.
-    if state.level() < level::THIRD {
-        let message = level::upgrade_needed("`--ingress-subnet`", level::THIRD);
-        return Err(Status::failed_precondition(message));
-    }
     if subnet.overlaps(overlay) {
         let reason = format!("overlaps the overlay subnet {overlay}: choose another");
         return Err(InvalidField::new("ingress_subnet", reason).into());
@@ -382,9 +377,9 @@ pub(super) async fn join_token(
 ) -> RpcResult<wire::JoinToken> {
     let (caller, request) = split_request(request)?;
     let role: Role = parse_field("role", &request.role)?;
-    if role == Role::Operator && require_cluster(&api.state())?.shared_access_revoked {
+    if role == Role::Operator {
         return Err(Status::failed_precondition(
-            AdmissionError::SharedAccessRevoked.to_string(),
+            "operators have no shared token: give each its own with `shoal operator add`",
         ));
     }
     if request.one_use_ms > 0 {

@@ -19,7 +19,7 @@ use super::{
     ingress, job, network, node, notifier, operator, rebalance, registry, release, secret, service, simulate,
     stack, task, volume, why,
 };
-use crate::api::{blob, exec, logs, task_stream, watch};
+use crate::api::{blob, exec, logs, task_stream, watch, write};
 use crate::rpc::{ResponseStream, RpcResult};
 
 /// Implements `Control` from rows of the form `method(Request) -> Response = handler;`.
@@ -39,6 +39,7 @@ macro_rules! routes {
             type PullStackStream = ResponseStream<wire::ImagePulled>;
 
             $(async fn $method(&self, request: Request<$request>) -> RpcResult<$response> {
+                write::check_client(&request)?;
                 $handler(&self.0, request).await
             })*
         }
@@ -62,7 +63,6 @@ routes! {
     update_operator(wire::UpdateOperatorRequest) -> wire::Done = operator::update;
     replace_operator_token(wire::ReplaceOperatorTokenRequest) -> wire::JoinToken = operator::replace_token;
     revoke_operator(wire::RemoveRequest) -> wire::Done = operator::revoke;
-    revoke_shared_access(wire::RevokeSharedAccessRequest) -> wire::Done = operator::revoke_shared;
     who_am_i(wire::WhoAmIRequest) -> wire::Operator = operator::who_am_i;
     list_audit_records(wire::ListAuditRecordsRequest) -> wire::ListAuditRecordsResponse = audit::list;
     list_nodes(wire::ListRequest) -> wire::ListNodesResponse = node::list;

@@ -5,7 +5,7 @@ pub(super) mod send;
 use std::time::Duration;
 
 use futures::future::join_all;
-use shoal_core::ops::image_prune::supports_image_requests;
+
 use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::wire;
 use tokio::time::timeout;
@@ -40,7 +40,7 @@ pub(super) async fn inspect(
         .filter(|node| node.status.state == NodeState::Ready)
         .map(AsRef::as_ref)
         .collect();
-    let first_node = nodes.iter().copied().find(|node| supports_image_requests(node));
+    let first_node = nodes.first().copied();
     if request.volumes_only
         && let Ok(inspection) = timeout(
             FIRST_NODE_TIMEOUT,
@@ -71,17 +71,14 @@ pub(super) async fn inspect(
     }
 }
 
-/// Queries nodes for an image. Nodes that are too old or do not respond are listed as unknown.
+/// Queries nodes for an image. Nodes that do not respond are listed as unknown.
 async fn inspect_on(api: &Api, nodes: &[&Node], image: &str) -> wire::ImageInspection {
     let inspect = async |node: &Node| {
-        let response = match supports_image_requests(node) {
-            true => api
-                .dispatcher
-                .query_agent(node.id, AgentRequest::InspectImage(image.to_owned()))
-                .await
-                .ok(),
-            false => None,
-        };
+        let response = api
+            .dispatcher
+            .query_agent(node.id, AgentRequest::InspectImage(image.to_owned()))
+            .await
+            .ok();
         (node.id.to_string(), response)
     };
     let mut inspection = wire::ImageInspection::default();

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use shoal_core::ops::PlanContext;
-use shoal_core::ops::notification::{self, DeliveryResult};
+use shoal_core::controllers::notification::{self, DeliveryResult};
+use shoal_core::ops::{PlanContext, notifier};
 use shoal_identity::Caller;
 use shoal_proto::object::notification::{Notifier, NotifierKind, NotifierSpec};
 use shoal_proto::wire;
@@ -65,7 +65,7 @@ pub(super) async fn add(
         ..Notifier::default()
     };
     let plan =
-        |plan: &mut PlanContext<'_>| notification::add(plan.state, notifier.clone()).map_err(from_rejection);
+        |plan: &mut PlanContext<'_>| notifier::add(plan.state, notifier.clone()).map_err(from_rejection);
     // No message is sent for a request that would be refused, or for the retry of one that succeeded.
     let rehearsal = api.write(&context.clone().with_dry_run(true), plan).await?;
     if rehearsal.written.is_empty() {
@@ -76,7 +76,7 @@ pub(super) async fn add(
         })?;
     }
     let outcome = api.write(&context, plan).await?;
-    let stored = notification::find(&outcome.state, &name).map_err(from_rejection)?;
+    let stored = notifier::find(&outcome.state, &name).map_err(from_rejection)?;
     let signing_secret = stored.signing_secret.clone().map(|secret| secret.0);
     Ok(Response::new(wire::NotifierAdded { signing_secret }))
 }
@@ -86,7 +86,7 @@ pub(super) async fn test(api: &Api, request: Request<wire::TestNotifierRequest>)
     let view = api.linearizable_view().await?;
     let request_id = api.store.with_ids(|ids| ids.request(view.now));
     let context = write_context(&caller, &request_id.to_string(), "test", &name)?;
-    let notifier = notification::find(&view.state, &name).map_err(from_rejection)?;
+    let notifier = notifier::find(&view.state, &name).map_err(from_rejection)?;
     let error = send_test(api.store.cluster, notifier).await.err();
     let result = DeliveryResult {
         finished: None,
@@ -94,7 +94,7 @@ pub(super) async fn test(api: &Api, request: Request<wire::TestNotifierRequest>)
     };
     let outcome = api
         .write(&context, |plan| {
-            let stored = notification::find(plan.state, &name).map_err(from_rejection)?;
+            let stored = notifier::find(plan.state, &name).map_err(from_rejection)?;
             Ok(notification::record_delivery(stored, &result, system_now()))
         })
         .await?;
@@ -111,7 +111,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> 
     let context = write_context(&caller, &request.request_id, "rm", &request.r#ref)?;
     let outcome = api
         .write(&context, |plan| {
-            notification::remove(plan.state, &request.r#ref).map_err(from_rejection)
+            notifier::remove(plan.state, &request.r#ref).map_err(from_rejection)
         })
         .await?;
     Ok(Response::new(outcome.to_done()))
@@ -124,6 +124,6 @@ fn write_context(
     verb: &str,
     name: &str,
 ) -> Result<WriteContext, Status> {
-    notification::check_name(name).map_err(from_rejection)?;
+    notifier::check_name(name).map_err(from_rejection)?;
     WriteContext::new(caller, request_id, format!("notify {verb} {name}"))
 }

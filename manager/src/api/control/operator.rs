@@ -2,7 +2,7 @@
 //!
 //! A named operator has a role (admin, deployer or viewer), and exchanges a one-use token for its
 //! certificate. A deployer may be limited to some stacks, and needs grants for access outside them, such as
-//! to a host path. An unnamed operator joined with the shared operator token, and is an admin.
+//! to a host path.
 //!
 //! The auditor records when an operator was last used. It queues these records, so handlers that depend on
 //! them flush it first.
@@ -39,7 +39,7 @@ use crate::rpc::{RpcResult, parse_field};
 
 const DAY_MS: u64 = 86_400_000;
 const FORMER_ADMIN_WARNING: &str = "an admin can read the join tokens, and could have kept them: replace them with \
-    `shoal cluster join-token --rotate ROLE` for manager and worker, and for operator unless the shared token is revoked";
+    `shoal cluster join-token --rotate ROLE` for manager and worker";
 const ALL_STACKS_WARNING: &str = "a deployer without --stack manages every stack";
 
 pub(super) async fn list(
@@ -51,7 +51,14 @@ pub(super) async fn list(
     filters.validate_values("role", &OperatorRole::ALL.map(OperatorRole::as_str))?;
     filters.validate_values(
         "status",
-        &["active", "pending", "needs token", "expired", "revoked"],
+        &[
+            "active",
+            "pending",
+            "needs token",
+            "unconfirmed",
+            "expired",
+            "revoked",
+        ],
     )?;
     // The caller's own first use may still be queued.
     api.auditor.flush().await;
@@ -219,31 +226,6 @@ pub(super) async fn revoke(api: &Api, request: Request<wire::RemoveRequest>) -> 
         warnings,
         ..outcome.await?.to_done()
     }))
-}
-
-/// Revokes the shared operator token, and with it every unnamed operator.
-pub(super) async fn revoke_shared(
-    api: &Api,
-    request: Request<wire::RevokeSharedAccessRequest>,
-) -> RpcResult<wire::Done> {
-    let (caller, request) = split_request(request)?;
-    let context = WriteContext::new(
-        &caller,
-        &request.request_id,
-        "operator revoke --shared".to_owned(),
-    )?;
-    let outcome = write_keeping_an_admin(api, &caller, &context, |plan| {
-        let cluster = require_cluster(plan.state)?;
-        let mut transaction = Transaction::new();
-        if !cluster.shared_access_revoked {
-            transaction.put(Cluster {
-                shared_access_revoked: true,
-                ..cluster.clone()
-            });
-        }
-        Ok(transaction)
-    });
-    Ok(Response::new(outcome.await?.to_done()))
 }
 
 /// Like [`Api::write`], but only a caller on a manager's socket may remove the last admin.

@@ -1,8 +1,8 @@
 //! Handles `Rebalance`: finds the tasks that the scheduler would place on other nodes given the current
 //! state, and marks them to be moved.
 
+use shoal_core::controllers::rebalance::{self, TaskMove};
 use shoal_core::explain::ExplainContext;
-use shoal_core::ops::rebalance::{self, TaskMove};
 use shoal_core::simulate::{SlotResult, TaskOutcome};
 use shoal_core::state::State;
 use shoal_proto::wire;

@@ -94,7 +94,7 @@ pub(super) fn outcome_to_wire(state: &State, outcome: TaskOutcome) -> wire::Task
     let name = |id: NodeId| node_name(state, id);
     let (end, to, reason) = match outcome.result {
         SlotResult::Moved(to) => ("moves", Some(to), String::new()),
-        SlotResult::Pending(reason) => ("waits", None, reason),
+        SlotResult::Pending(reason) => ("pending", None, reason),
         SlotResult::Stuck(reason) => ("stays", None, reason),
         SlotResult::Stopped(reason) => ("stops", None, reason),
     };

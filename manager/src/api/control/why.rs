@@ -11,7 +11,7 @@ use shoal_core::explain::{
 use shoal_core::state::{State, fold_name};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::object::node::Node;
-use shoal_proto::{level, wire};
+use shoal_proto::wire;
 use tonic::{Code, Request, Status};
 
 use super::{node, task};
@@ -268,17 +268,9 @@ fn explanation_to_wire(
 }
 
 fn node_result_to_wire(result: NodeFilterResult) -> wire::NodeVerdict {
-    // Send only the obstacles that clients of every level can decode.
-    let is_base_level = |obstacle: &&_| level::required(obstacle) == level::FIRST;
     wire::NodeVerdict {
         node_id: result.node.to_string(),
         hostname: result.name,
-        obstacles: result
-            .obstacles
-            .iter()
-            .filter(is_base_level)
-            .map(Into::into)
-            .collect(),
         words: result.messages,
         shortfalls: result.shortfalls.iter().map(shortfall_to_wire).collect(),
     }

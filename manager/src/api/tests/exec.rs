@@ -9,7 +9,6 @@
 
 use std::assert_matches;
 
-use shoal_identity::Role;
 use shoal_proto::wire;
 use shoal_proto::wire::bulk_down::Message as Down;
 use shoal_proto::wire::bulk_up::Message as Up;
@@ -136,7 +135,7 @@ async fn echoes_a_megabyte_through_a_follower() {
     let first = TestManager::init().await;
     let second = first.add_manager("second").await;
     let (task, agent) = start_task(&first, ExecBehaviour::Echo).await;
-    let credentials = first.join(&first.token(Role::Operator), Role::Operator).await;
+    let credentials = first.join_admin().await;
     let mut control = ControlClient::new(channel(&second, &credentials.unwrap()).await);
 
     let (requests, mut responses) = exec_cat(&mut control, "web").await.unwrap();
@@ -210,7 +209,7 @@ async fn input_without_its_promised_end_marker_does_not_end_normally() {
     let first = TestManager::init().await;
     let second = first.add_manager("second").await;
     let (task, agent) = start_task(&first, ExecBehaviour::Echo).await;
-    let credentials = first.join(&first.token(Role::Operator), Role::Operator).await;
+    let credentials = first.join_admin().await;
     let mut control = ControlClient::new(channel(&second, &credentials.unwrap()).await);
     let mut outcome = async |marker: Option<ExecRequest>| {
         let command = wire::CommandSpec {

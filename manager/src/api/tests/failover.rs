@@ -47,10 +47,7 @@ async fn failover_keeps_tasks_running_and_any_manager_serves_requests() {
         first.add_manager("second").await,
         first.add_manager("third").await,
     );
-    let operator = first
-        .join(&first.token(Role::Operator), Role::Operator)
-        .await
-        .unwrap();
+    let operator = first.join_admin().await.unwrap();
     let worker = first
         .join(&first.token(Role::Worker), Role::Worker)
         .await
@@ -117,10 +114,7 @@ async fn failover_keeps_tasks_running_and_any_manager_serves_requests() {
 async fn only_stale_reads_succeed_without_quorum() {
     let first = TestManager::init().await;
     let second = first.add_manager("second").await;
-    let operator = first
-        .join(&first.token(Role::Operator), Role::Operator)
-        .await
-        .unwrap();
+    let operator = first.join_admin().await.unwrap();
     let mut control = ControlClient::new(channel(&second, &operator).await);
     // The follower forwards the streamed chunks to the leader.
     let chunks = (0..3).map(|_| wire::BlobChunk {

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use shoal_core::state::{Change, Proposal, State, Transaction};
-use shoal_identity::Role;
 use shoal_proto::object::node::NodeState;
 use shoal_proto::object::service::{NetworkTarget, ServiceSpec, TaskNetwork};
 use shoal_proto::wire;
@@ -73,10 +72,7 @@ async fn plan_deploy_and_why_warn_about_a_hostname_that_hides_the_service() {
 async fn age_of_a_stale_read_includes_the_downtime() {
     const DOWNTIME_MS: u64 = 4_000;
     let first = TestManager::init().await;
-    let admin = first
-        .join(&first.token(Role::Operator), Role::Operator)
-        .await
-        .unwrap();
+    let admin = first.join_admin().await.unwrap();
     let second = first.add_manager("second").await;
     let credentials = clone_credentials(&second.manager.live_credentials.load());
     first.manager.stop().await;

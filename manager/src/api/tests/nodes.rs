@@ -35,10 +35,7 @@ fn update_role(number: u128, node: &str, role: &str) -> wire::UpdateNodeRequest 
 async fn follower_forwards_requests_with_the_original_caller() {
     let first = TestManager::init().await;
     let second = first.add_manager("second").await;
-    let credentials = first
-        .join(&first.token(Role::Operator), Role::Operator)
-        .await
-        .unwrap();
+    let credentials = first.join_admin().await.unwrap();
     let mut control = wire::control_client::ControlClient::new(channel(&second, &credentials).await);
 
     // A write through the follower is recorded as the operator's, not as the follower's.
@@ -50,7 +47,7 @@ async fn follower_forwards_requests_with_the_original_caller() {
     let state = first.manager.store.state();
     let service = state.service_named("web").unwrap();
     assert_eq!(service.id.to_string(), written.id);
-    let operator = credentials.identity().subject.id().to_string();
+    let operator = format!("admin-{}", credentials.identity().subject.id());
     assert_eq!(service.meta.cause.actor, Actor::Operator(operator));
 
     // The leader serves a normal read, and the follower serves a stale one.

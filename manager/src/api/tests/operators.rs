@@ -1,22 +1,24 @@
 //! Tests of an operator's life cycle: tokens, naming, expiry, revocation and the last admin.
 //!
-//! An operator is a user of the API. A named operator has its own token and role. An unnamed one, or
-//! "context", is an admin that joined with the shared operator token, as the client from `operator` does.
+//! An operator is a user of the API, with its own token and role.
 //! `TestManager` is a real manager, and its `join` exchanges a token for a certificate.
 
 use std::assert_matches;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use shoal_core::state::Transaction;
-use shoal_identity::{Credentials, JoinToken, Role, Subject, dial_local, renew};
+use shoal_identity::{Credentials, Identity, JoinToken, PrivateKey, Role, Subject, dial_local, renew};
+use shoal_proto::id::OperatorId;
 use shoal_proto::object::operator::Operator;
 use shoal_proto::time::Timestamp;
-use shoal_proto::wire;
 use shoal_proto::wire::control_client::ControlClient;
+use shoal_proto::{level, wire};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::{TEST_TIMEOUT, channel, operator};
+use super::{TEST_TIMEOUT, channel};
+use crate::ca::PublicKey;
+use crate::clock::system_now;
 use crate::tests::fixture::TestManager;
 
 pub(super) type Control = ControlClient<Channel>;
@@ -237,51 +239,56 @@ async fn denies_an_expired_or_unknown_named_operator() {
 }
 
 #[tokio::test]
-async fn legacy_context_is_listed_on_first_use_and_can_be_named() {
+async fn context_without_a_record_becomes_a_named_admin() {
     let fixture = TestManager::init().await;
-    let mut admin = local_admin(&fixture).await;
-    // At level 1, as in release 0.1.0, a context leaves no record.
-    fixture.change_cluster(|cluster| cluster.level = 1).await;
-    let credentials = fixture
-        .join(&fixture.token(Role::Operator), Role::Operator)
-        .await
+    // Release 0.1.0 signed such a certificate for the shared token, and stored nothing.
+    let (key, now, authority) = (PrivateKey::generate().unwrap(), system_now(), fixture.authority());
+    let identity = Identity {
+        cluster: fixture.cluster().id,
+        subject: Subject::Operator(OperatorId::new(now, 7)),
+    };
+    let certificate = authority
+        .sign(
+            &PublicKey::from_csr(&key.signing_request().unwrap()).unwrap(),
+            &identity,
+            now,
+            3_600_000,
+        )
         .unwrap();
-    let refused = add_operator(&fixture, add_request("ann", "viewer", &[])).await;
-    assert_fails(refused, Code::FailedPrecondition, &["upgrade --finish"]);
-    // At level 2, the context's first call creates its record.
-    fixture.change_cluster(|cluster| cluster.level = 2).await;
+    let credentials = Credentials::new(
+        fixture.join_admin().await.unwrap().roots().clone(),
+        certificate,
+        key,
+    )
+    .unwrap();
+
     let mut context = ControlClient::new(channel(&fixture, &credentials).await);
     let listed = context
         .list_operators(wire::ListRequest::default())
         .await
+        .unwrap()
+        .into_inner();
+    let row = listed
+        .operators
+        .iter()
+        .find(|row| row.name == format!("context-{}", row.id))
         .unwrap();
-    let [row] = &listed.into_inner().operators[..] else {
-        panic!("exactly one operator is listed")
-    };
-    assert_eq!(
-        (&*row.name, &*row.role, row.last_used_at_ms.is_some()),
-        ("", "admin", true)
-    );
+    assert_eq!((&*row.role, &*row.status), ("admin", "active"));
 
-    // The context can be given another role only together with a name.
-    let demotion = |name: &str| {
-        update_request(&row.id, |request| {
-            request.name = name.to_owned();
-            request.role = "viewer".to_owned();
-        })
-    };
-    assert_fails(
-        admin.update_operator(demotion("")).await,
-        Code::FailedPrecondition,
-        &["--name"],
-    );
-    admin.update_operator(demotion("ann")).await.unwrap();
+    let demotion = update_request(&row.name, |request| {
+        request.name = "ann".to_owned();
+        request.role = "viewer".to_owned();
+    });
+    local_admin(&fixture)
+        .await
+        .update_operator(demotion)
+        .await
+        .unwrap();
     assert_fails(
         context.list_operators(wire::ListRequest::default()).await,
         Code::PermissionDenied,
         &["ann"],
     );
-    // Its next certificate is that of a named operator.
     let renewed = renew(channel(&fixture, &credentials).await, &credentials)
         .await
         .unwrap();
@@ -290,31 +297,42 @@ async fn legacy_context_is_listed_on_first_use_and_can_be_named() {
 }
 
 #[tokio::test]
-async fn revoking_shared_access_ends_the_token_and_every_unnamed_context() {
+async fn shared_token_admits_nobody() {
     let fixture = TestManager::init().await;
-    let (mut first, mut second) = (operator(&fixture).await, operator(&fixture).await);
-    let id = who_am_i(&mut second).await.unwrap().id;
-    first.revoke_operator(remove_request(&id)).await.unwrap();
-    assert_fails(who_am_i(&mut second).await, Code::PermissionDenied, &["revoked"]);
-
-    // Shared access can be revoked only once a named admin exists.
-    let request = || wire::RevokeSharedAccessRequest {
-        request_id: new_request_id(),
-    };
-    assert_fails(
-        first.revoke_shared_access(request()).await,
-        Code::FailedPrecondition,
-        &["no admin"],
-    );
-    let mut ann = named_operator(&fixture, "ann", "admin", &[]).await;
-    first.revoke_shared_access(request()).await.unwrap();
-    assert_fails(who_am_i(&mut first).await, Code::PermissionDenied, &["revoked"]);
     let error = fixture
         .join(&fixture.token(Role::Operator), Role::Operator)
         .await
         .unwrap_err();
-    assert!(error.to_string().contains("only named operators"), "{error}");
-    who_am_i(&mut ann).await.unwrap();
+    assert!(error.to_string().contains("shoal operator add"), "{error}");
+    let request = wire::GetJoinTokenRequest {
+        role: "operator".to_owned(),
+        ..Default::default()
+    };
+    assert_fails(
+        local_admin(&fixture).await.get_join_token(request).await,
+        Code::FailedPrecondition,
+        &["shoal operator add"],
+    );
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn client_from_before_the_previous_release_is_told_what_to_install() {
+    let fixture = TestManager::init().await;
+    let mut admin = local_admin(&fixture).await;
+    let at_level = |announced: u32| {
+        let mut request = tonic::Request::new(wire::ListRequest::default());
+        request
+            .metadata_mut()
+            .insert(wire::LEVEL_METADATA, announced.into());
+        request
+    };
+    admin.list_nodes(at_level(level::PREVIOUS)).await.unwrap();
+    assert_fails(
+        admin.list_nodes(at_level(level::PREVIOUS - 1)).await,
+        Code::FailedPrecondition,
+        &["install Shoal"],
+    );
     fixture.manager.stop().await;
 }
 

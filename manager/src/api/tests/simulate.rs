@@ -44,7 +44,7 @@ async fn simulates_a_node_failure_without_writing() {
         .into_inner();
     assert_eq!(
         (one_node.losses, one_node.tasks[0].end.as_str()),
-        (1, "waits"),
+        (1, "pending"),
         "{one_node:?}"
     );
     assert_eq!(one_node.tasks[0].name, "web.1");

@@ -274,5 +274,4 @@ fn rejects_a_host_inside_a_subnet_of_the_cluster() {
     let error = join_from(Role::Manager, "::ffff:10.255.0.9").unwrap_err();
     assert!(error.contains("--overlay-subnet"), "{error}");
     assert_eq!(join_from(Role::Worker, "10.129.0.3"), Ok(()));
-    assert_eq!(join_from(Role::Operator, "10.128.0.4"), Ok(()));
 }

@@ -18,7 +18,7 @@ use crate::ca::{
 #[test]
 fn each_token_admits_its_own_role_and_no_other() {
     let mut fixture = CaFixture::new();
-    for role in Role::ALL {
+    for role in [Role::Worker, Role::Manager] {
         let token = fixture.token(role);
         let identity = fixture
             .admit(&admission_request(Some(token), role.as_str()), NOW)
@@ -95,19 +95,19 @@ fn one_use_token_admits_one_key_and_allows_its_retry() {
 #[test]
 fn rotation_revokes_the_roles_one_use_tokens() {
     let mut fixture = CaFixture::new();
-    let tokens = [Role::Worker, Role::Operator].map(|role| {
+    let tokens = [Role::Worker, Role::Manager].map(|role| {
         let (token, record) = one_use_token(&fixture.authority, role, None, NOW + DAY_MS);
         fixture.change_cluster(|cluster| add_one_use_token(cluster, record, NOW).unwrap());
         token
     });
     fixture.change_cluster(|cluster| rotate_token(cluster, Role::Worker));
-    let [worker, operator] = tokens;
+    let [worker, manager] = tokens;
     let error = fixture
         .admit(&admission_request(Some(worker), "a"), NOW)
         .unwrap_err();
     assert_eq!(error, AdmissionError::Token(TokenError::Invalid(Role::Worker)));
     fixture
-        .admit(&admission_request(Some(operator), "b"), NOW)
+        .admit(&admission_request(Some(manager), "b"), NOW)
         .unwrap();
 }
 

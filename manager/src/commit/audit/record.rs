@@ -8,7 +8,6 @@ use shoal_identity::{Caller, Role};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::ObjectKind;
 use shoal_proto::object::audit::{AuditRecord, AuditResult};
-use shoal_proto::object::operator::LEVEL_MIN;
 
 use crate::clock::system_now;
 use crate::names::{actor_name, node_name, with_names};
@@ -41,9 +40,7 @@ pub(crate) fn attach_record(
     let transactions = proposal.transactions.iter();
     let objects = comma_separated(transactions.map(|transaction| objects_of(state, transaction)));
     let record = new(state, local, caller, &proposal.cause.action, &objects);
-    if state.level() >= LEVEL_MIN {
-        proposal.audit = vec![(&record).into()];
-    }
+    proposal.audit = vec![(&record).into()];
     record
 }
 

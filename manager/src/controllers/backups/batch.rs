@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use shoal_core::ops::backup::run::{self, BackupAttempt};
+use shoal_core::controllers::backup::run::{self, BackupAttempt};
 use shoal_proto::object::backup::{BackupFailure, BackupSuccess, OpenUpload};
 use shoal_remote::bucket::MultipartUpload;
 use tokio::time::timeout;

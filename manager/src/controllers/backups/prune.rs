@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use shoal_core::ops::backup::run::{self, BackupAttempt};
+use shoal_core::controllers::backup::run::{self, BackupAttempt};
 use shoal_proto::retention::CopyOrigin;
 use shoal_remote::bucket::{Bucket, BucketError};
 use shoal_remote::history::{History, Mark, MarkedBackup};
@@ -95,8 +95,7 @@ impl Pruner<'_> {
                 result = result.and(self.bucket.delete(key).await);
             }
         }
-        result?;
-        run::unstored_notice(&state, &attempt.series, protected.as_ref()).map_or(Ok(()), Err)
+        Ok(result?)
     }
 
     async fn delete(&self, backup: &MarkedBackup) -> Result<(), BucketError> {

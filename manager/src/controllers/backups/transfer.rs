@@ -1,8 +1,7 @@
 //! The leader's side of an agent's upload. The leader signs a URL for each part, and the data bypasses it.
 
-use shoal_core::state::State;
 use shoal_proto::id::NodeId;
-use shoal_proto::{level, wire};
+use shoal_proto::wire;
 use shoal_remote::bucket::{Bucket, MultipartUpload, PARTS_MAX, PartSizer};
 use tonic::Status;
 
@@ -111,49 +110,6 @@ async fn serve(
     Ok(parts)
 }
 
-/// Returns a warning if the node's agent checks neither a command's output nor its pipelines.
-pub(super) fn old_agent_warning(state: &State, node: NodeId) -> Option<String> {
-    let is_old = state.node(node)?.status.description.as_ref()?.level < level::FOURTH;
-    is_old.then(|| "the node's agent cannot prove that a command's output is complete: upgrade it".to_owned())
-}
-
 fn clip(text: &str) -> String {
     text.chars().take(TEXT_CHARS_MAX).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use shoal_core::state::{Proposal, State, Transaction};
-    use shoal_proto::id::NodeId;
-    use shoal_proto::level::FOURTH;
-    use shoal_proto::object::node::{Node, NodeDescription, NodePlan, NodeStatus};
-    use shoal_proto::object::{Cause, Meta};
-    use shoal_proto::time::Timestamp;
-
-    use super::old_agent_warning;
-
-    #[test]
-    fn warns_only_about_an_older_agent() {
-        let now = Timestamp::from_ms(1);
-        let id = NodeId::new(now, 1);
-        for (level, warns) in [(FOURTH - 1, true), (FOURTH, false)] {
-            let description = Some(NodeDescription {
-                level,
-                ..NodeDescription::default()
-            });
-            let mut transaction = Transaction::new();
-            transaction.put(Node {
-                id,
-                meta: Meta::default(),
-                plan: NodePlan::default(),
-                status: NodeStatus {
-                    description,
-                    ..NodeStatus::default()
-                },
-            });
-            let mut state = State::default();
-            state.apply(1, &Proposal::new(now, Cause::default(), vec![transaction]));
-            assert_eq!(old_agent_warning(&state, id).is_some(), warns, "level {level}");
-        }
-    }
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_core::ops::backup::run::{self, BackupAttempt};
-use shoal_core::ops::backup::source;
+use shoal_core::controllers::backup::run::{self, BackupAttempt};
+use shoal_core::controllers::backup::source;
 use shoal_core::ops::volume_move::users;
 use shoal_proto::object::backup::{BackupFailure, BackupSuccess, OpenUpload};
 use shoal_proto::object::volume::Volume;
@@ -244,12 +244,6 @@ impl BackupUpload {
         let attempt = &self.attempt;
         let mut warnings = parts.warnings;
         warnings.extend(parts.checksum_warning.map(str::to_owned));
-        if let Some((volume, BackupMethod::Command(_))) = &attempt.source {
-            warnings.extend(transfer::old_agent_warning(
-                &self.context.store.state(),
-                volume.node,
-            ));
-        }
         let pruner = Pruner {
             store: &self.context.store,
             attempt,

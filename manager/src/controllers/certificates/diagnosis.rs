@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use instant_acme::Problem;
-use shoal_core::ops::certificate::{AcmeError, AcmeErrorKind};
+use shoal_core::controllers::certificate::{AcmeError, AcmeErrorKind};
 use shoal_core::state::State;
 use shoal_proto::object::certificate::AcmeFailureCause::{
     self, NoDnsRecord, Other, PointsElsewhere, PortBlocked, RateLimited,

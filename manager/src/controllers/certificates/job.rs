@@ -23,8 +23,8 @@ use instant_acme::{
 use rcgen::{CertificateParams, CertificateSigningRequest, DistinguishedName, KeyPair};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use shoal_core::ops::certificate::AcmeErrorKind::{Forgotten, Refused, Transient};
-use shoal_core::ops::certificate::{
+use shoal_core::controllers::certificate::AcmeErrorKind::{Forgotten, Refused, Transient};
+use shoal_core::controllers::certificate::{
     AcmeError, AcmeJob, ORDER_TIMEOUT_MS, RenewalAdvice, record_advice, record_failure, record_issued,
 };
 use shoal_core::state::Transaction;

@@ -437,10 +437,7 @@ async fn root_rotation_waits_for_every_node_then_drops_the_old_root() {
     let old = fixture.authority();
     let token = fixture.token(Role::Worker);
     let mut worker = fixture.join(&token, Role::Worker).await.unwrap();
-    let operator = fixture
-        .join(&fixture.token(Role::Operator), Role::Operator)
-        .await
-        .unwrap();
+    let operator = fixture.join_admin().await.unwrap();
     let next = Authority::create(fixture.cluster().id, system_now()).unwrap();
     while fixture.cluster().rotation.is_none() {
         fixture

@@ -6,11 +6,11 @@
 use std::io;
 use std::sync::Arc;
 
+use super::LogShared;
 use super::high_water_mark::HighWaterMark;
 use super::table::{LogChange, TableError};
 use super::view::{CACHE_BYTES, IDLE_CACHE_BYTES};
 use super::wal::Wal;
-use super::{LogShared, WalCondition};
 use crate::raft::file::IoFailure;
 
 /// The log's files, as the writer thread sees them.
@@ -29,7 +29,8 @@ pub(super) struct LogFiles {
 }
 
 enum WalState {
-    Waiting(WalCondition),
+    /// The first commit creates the file.
+    Waiting,
     Active(Wal),
     Disabled,
 }
@@ -41,12 +42,16 @@ impl LogFiles {
         high_water_mark: HighWaterMark,
         batch_count: u64,
         wal_batches: &[Vec<LogChange>],
-        allows_wal: WalCondition,
+        uses_wal: bool,
     ) -> io::Result<Self> {
         let mut files = Self {
             shared,
             high_water_mark,
-            wal: WalState::Waiting(allows_wal),
+            wal: if uses_wal {
+                WalState::Waiting
+            } else {
+                WalState::Disabled
+            },
             pending: wal_batches.concat(),
             batch_count,
             checkpoint_count: batch_count - wal_batches.len() as u64,
@@ -116,16 +121,13 @@ impl LogFiles {
         }
         match &mut self.wal {
             WalState::Active(wal) => wal.rewind(),
-            // The entry that allows the WAL must be committed in the database, where an older release stops at it.
-            WalState::Waiting(allows_wal)
-                if LogChange::last_committed(&changes).is_some_and(|id| allows_wal(id.index)) =>
-            {
+            WalState::Waiting if LogChange::last_committed(&changes).is_some() => {
                 match Wal::create(&self.shared.dir, self.shared.table.fault_injector.clone()) {
                     Ok(wal) => self.wal = WalState::Active(wal),
                     Err(error) => self.disable_wal(&error),
                 }
             }
-            WalState::Waiting(_) | WalState::Disabled => {}
+            WalState::Waiting | WalState::Disabled => {}
         }
         Ok(())
     }

@@ -23,13 +23,13 @@ const RESERVE: DiskReserve = DiskReserve {
 
 /// Opens or creates the log in `dir`, with the encryption key in the same directory.
 fn open_with(dir: &Path, fault_injector: Option<Arc<dyn FaultInjector>>) -> Result<Log, OpenError> {
-    open_with_wal(dir, fault_injector, Box::new(|_| false))
+    open_with_wal(dir, fault_injector, false)
 }
 
 fn open_with_wal(
     dir: &Path,
     fault_injector: Option<Arc<dyn FaultInjector>>,
-    allows_wal: WalCondition,
+    uses_wal: bool,
 ) -> Result<Log, OpenError> {
     let sealer = Arc::new(crate::raft::Keyring::open(dir, None)?.sealer());
     let disk = Arc::new(DiskMonitor::open(dir, RESERVE, None));
@@ -37,7 +37,7 @@ fn open_with_wal(
         dir: dir.to_path_buf(),
         new_raft_id: RAFT_ID,
         snapshot: None,
-        allows_wal,
+        uses_wal,
         fault_injector,
     };
     Log::open(config, sealer, disk)

@@ -77,10 +77,6 @@ impl Machine for Ledger {
         Ok(())
     }
 
-    fn requires_level(&self, _: u32, _: u64) -> bool {
-        true
-    }
-
     fn level(&self) -> u32 {
         1
     }

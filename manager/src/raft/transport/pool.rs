@@ -10,7 +10,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use shoal_proto::digest::Digest;
-use shoal_proto::level::FIRST_VERSION;
 use shoal_proto::wire::RaftEnvelope;
 use shoal_proto::wire::raft_client::RaftClient;
 use tokio::sync::watch;
@@ -229,12 +228,6 @@ impl Links {
     }
 
     pub(crate) fn record_status(&self, from: u64, version: &str, level: u32, disk_full: bool) {
-        // The first release does not report its version.
-        let version = if version.is_empty() {
-            FIRST_VERSION
-        } else {
-            version
-        };
         let status = PeerStatus {
             at: Instant::now(),
             version: version.to_owned(),

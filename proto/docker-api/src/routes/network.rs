@@ -217,12 +217,6 @@ pub(super) async fn attach(cluster: &Cluster, name_or_id: &str) -> ApiResult<Res
         let message = format!("network {name_or_id} is not manually attachable: create it with --attachable");
         return Err(ApiError::new(StatusCode::FORBIDDEN, message));
     }
-    if !cluster.has_level_3().await? {
-        let feature = "a standalone container on a node without a task on its network";
-        return Err(ApiError::bad_request(shoal_proto::level::upgrade_needed(
-            feature, 3,
-        )));
-    }
     let attachment = wire::AttachNodeRequest {
         request_id: request_id(),
         r#ref: node.to_string(),

@@ -64,7 +64,7 @@ pub(super) async fn update(cluster: &Cluster, request: &ApiRequest, name_or_id: 
     };
     let labels = requested.labels.unwrap_or_default();
     let removed_labels = node.plan.labels.keys().filter(|key| !labels.contains_key(*key));
-    let is_renamed = requested.name != node.plan.docker_name && cluster.has_level_3().await?;
+    let is_renamed = requested.name != node.plan.docker_name;
     let update = wire::UpdateNodeRequest {
         docker_name: is_renamed.then_some(requested.name),
         request_id: request_id(),

@@ -37,7 +37,7 @@ pub(super) async fn list(cluster: &Cluster, request: &ApiRequest) -> ApiResult<R
         ]),
         stale: false,
         with_status: request.query.flag("status"),
-        insert_defaults: request.query.flag("insertDefaults") && cluster.has_level_3().await?,
+        insert_defaults: request.query.flag("insertDefaults"),
     };
     Ok(join_pages(rpc!(cluster, list_docker_services, query)?))
 }
@@ -65,7 +65,7 @@ pub(super) async fn create(cluster: &Cluster, request: &ApiRequest) -> ApiResult
         credential: credential(request, &mut requested),
         spec: Some((&requested.spec).into()),
         dry_run: false,
-        docker_write: docker_write(cluster, &requested.form, "", false).await?,
+        docker_write: docker_write(&requested.form, "", false),
         stack: stack_of(&requested.spec.settings.labels),
         volume_pin: None,
     };
@@ -96,7 +96,7 @@ pub(super) async fn update(cluster: &Cluster, request: &ApiRequest, name_or_id: 
                     .wrapping_add(1)
                     .max(*counter);
             }
-            let write = docker_write(cluster, &requested.form, stored.form(), false).await?;
+            let write = docker_write(&requested.form, stored.form(), false);
             let written = replace_spec(cluster, &stored, &requested.spec, credential, write).await?;
             to_warnings(requested.warnings, written.warnings)
         }
@@ -115,19 +115,13 @@ pub(super) async fn remove(cluster: &Cluster, name_or_id: &str) -> ApiResult<Res
     Ok(response::empty(StatusCode::OK))
 }
 
-/// Returns the record of a write, unless the cluster's level is too low to store it.
-async fn docker_write(
-    cluster: &Cluster,
-    form: &str,
-    previous_form: &str,
-    is_rollback: bool,
-) -> ApiResult<Option<wire::DockerWrite>> {
-    Ok(cluster.has_level_3().await?.then(|| wire::DockerWrite {
+fn docker_write(form: &str, previous_form: &str, is_rollback: bool) -> Option<wire::DockerWrite> {
+    Some(wire::DockerWrite {
         form: form.to_owned(),
         previous_form: previous_form.to_owned(),
         is_rollback,
         ..wire::DockerWrite::default()
-    }))
+    })
 }
 
 /// Updates the service to `spec`, unless it has changed since it was fetched.
@@ -167,7 +161,7 @@ async fn roll_back(cluster: &Cluster, stored: &StoredService) -> ApiResult<wire:
     let undo = stored.undo_last_change().ok_or_else(|| {
         ApiError::bad_request(format!("service {} does not have a previous spec", service.name))
     })?;
-    let docker_write = docker_write(cluster, undo.form, stored.form(), true).await?;
+    let docker_write = docker_write(undo.form, stored.form(), true);
     let Some(revision) = undo.revision else {
         let spec = ServiceSpec {
             settings: undo.settings.unwrap_or(&service.settings).clone(),

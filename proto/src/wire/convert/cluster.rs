@@ -19,7 +19,7 @@ use crate::wire;
 
 const HOUR_MS: u64 = 3_600_000;
 
-// Older clients omit the fields that have a default.
+// A client may omit the fields that have a default.
 messages! {
     ClusterSpec = ClusterSpec where check_spec {
         address_pools or(Self::default().address_pools) where max_entries::<String>(ADDRESS_POOLS_MAX),

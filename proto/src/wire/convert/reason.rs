@@ -1,7 +1,7 @@
 //! Wire conversions for the reasons of decisions, and for the obstacles to placing a task on a node.
 //!
-//! Older agents and clients reject unknown reason kinds. A newer reason is therefore sent twice: as text in
-//! the kind `other`, and as structured data in the field `exact`, which they ignore.
+//! The previous release rejects unknown kinds of reasons. A newer one is therefore sent twice: as text in
+//! the kind `other`, and as structured data in the field `exact`, which it ignores.
 //!
 //! Each macro entry, `Domain = Wire { … }`, generates the conversions in both directions between a domain
 //! type and its protobuf type. `macros.rs` has the full syntax.
@@ -93,8 +93,7 @@ impl From<&Reason> for wire::Reason {
             kind: Some(value.into()),
             exact: None,
         };
-        // Every release knows the reasons of the first compatibility level.
-        if level::required(value) == level::FIRST {
+        if level::missing_at(level::PREVIOUS, value).is_none() {
             return exact;
         }
         Self {

@@ -180,7 +180,7 @@ impl From<(&TaskId, &Endpoint)> for wire::Endpoint {
             on: attachments_to_wire(&endpoint.addresses, &endpoint.aliases),
             mesh: endpoint.mesh.to_wire(),
             // A preview task, the new task of a canary or blue-green release, has its readiness in a field of
-            // its own. An older agent ignores that field, and so sends the task no traffic.
+            // its own.
             ready: is_ready && !endpoint.is_preview,
             preview_ready: endpoint.is_preview.then_some(is_ready),
             names: endpoint.names.clone(),

@@ -259,7 +259,22 @@ async fn rejects_a_newer_feature_until_the_upgrade_is_finished() -> Result<()> {
     let mut client = start_manager(host.path(), stop).await?;
     let request_id = |number| shoal_proto::id::RequestId::new(Default::default(), number).to_string();
 
-    // A domain name without a hostname needs cluster level 2, and the first release has level 1.
+    // The leader raises the first release's level to that of the previous release, which lacks `expose`.
+    let status = loop {
+        let status = client
+            .get_cluster_status(wire::GetClusterStatusRequest::default())
+            .await?
+            .into_inner();
+        if status.level > 1 {
+            break status;
+        }
+    };
+    let warnings = status.warnings.concat();
+    assert!(
+        status.level == 4 && warnings.contains("shoal cluster upgrade --finish"),
+        "{status:?}"
+    );
+
     let mut spec = ServiceSpec {
         name: "newer".to_owned(),
         settings: Default::default(),
@@ -267,6 +282,7 @@ async fn rejects_a_newer_feature_until_the_upgrade_is_finished() -> Result<()> {
     };
     spec.template.container.image = "app".to_owned();
     spec.template.container.engine.domain_name = "example.com".to_owned();
+    spec.settings.declares_port = true;
     let create = |dry_run| wire::CreateServiceRequest {
         request_id: request_id(1),
         spec: Some((&spec).into()),
@@ -277,20 +293,8 @@ async fn rejects_a_newer_feature_until_the_upgrade_is_finished() -> Result<()> {
     };
     for dry_run in [true, false] {
         let refused = client.create_service(create(dry_run)).await.unwrap_err();
-        assert!(refused.message().contains("needs cluster level 2"), "{refused}");
+        assert!(refused.message().contains("needs cluster level 5"), "{refused}");
     }
-    let status = client
-        .get_cluster_status(wire::GetClusterStatusRequest::default())
-        .await?
-        .into_inner();
-    assert_eq!(status.level, 1);
-    assert!(
-        status
-            .warnings
-            .concat()
-            .contains("shoal cluster upgrade --finish"),
-        "{status:?}"
-    );
 
     client
         .finish_upgrade(wire::FinishUpgradeRequest {

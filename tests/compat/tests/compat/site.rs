@@ -22,7 +22,7 @@ use crate::host::{unpack, untar};
 use crate::{RELEASES, Release, assert_same_bytes};
 
 fn releases() -> impl Iterator<Item = &'static Release> {
-    RELEASES.iter().filter(|release| release.level >= level::THIRD)
+    RELEASES.iter().filter(|release| release.level >= 3)
 }
 
 async fn open_manager(host: &Path) -> Result<Arc<State>> {

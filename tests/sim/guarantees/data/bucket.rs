@@ -1,7 +1,8 @@
 //! Takes backups into a simulated bucket, and checks which of them Shoal deletes and which it restores by default.
 
-use shoal_core::ops::backup::run::{self, BackupAttempt};
-use shoal_core::ops::backup::{agenda, request, source};
+use shoal_core::controllers::backup::run::{self, BackupAttempt};
+use shoal_core::controllers::backup::{agenda, source};
+use shoal_core::ops::backup::request;
 use shoal_proto::object::backup::{
     BackupFailure, BackupSuccess, OpenUpload, ProtectedBackups, RivalBackup, SeriesSubject,
 };

@@ -1,7 +1,8 @@
 //! Stands in for the I/O of the manager's handlers, and records in the model what each command permits.
 
-use shoal_core::ops::backup::{request, run};
-use shoal_core::ops::housekeeping::delete_node;
+use shoal_core::controllers::backup::run;
+use shoal_core::controllers::housekeeping::delete_node;
+use shoal_core::ops::backup::request;
 use shoal_core::ops::service::revise;
 use shoal_core::ops::service::rollout_action::apply_rollout_action;
 use shoal_core::ops::service::stop::RunState;

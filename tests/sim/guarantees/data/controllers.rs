@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_agent::engine::ContainerState;
-use shoal_core::ops::backup::agenda::{self, AgendaClock, BackupBatch};
-use shoal_core::ops::stack::outcome::reconcile_stack;
-use shoal_core::ops::volume_copy::{self, Sightings, SurveyTrigger};
+use shoal_core::controllers::backup::agenda::{self, AgendaClock, BackupBatch};
+use shoal_core::controllers::stack_outcome::reconcile_stack;
+use shoal_core::controllers::volume_survey::SurveyTrigger;
+use shoal_core::ops::volume_copy::{self, Sightings};
 use shoal_core::ops::volume_move;
 use shoal_core::schedule::PeriodicCalendar;
 use shoal_proto::id::{NodeId, VolumeId};

@@ -272,7 +272,7 @@ async fn expired_certificate_error_has_age_and_remedy() {
     for expected in [
         "context prod expired 3 days ago",
         "shoal context rm prod",
-        "shoal cluster join-token operator",
+        "shoal operator token",
     ] {
         assert!(text.contains(expected), "{expected}: {text}");
     }

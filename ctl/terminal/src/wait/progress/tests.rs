@@ -33,8 +33,8 @@ fn revision(revision_number: u128) -> RevisionId {
 }
 
 /// Returns `web`, whose desired revision `NEW` has already run well, so its tasks need no monitor period. A
-/// rollout gets the reason `2 of 3 slots failed`. The row has no health report, so only the tasks decide
-/// which slots are done.
+/// rollout gets the reason `2 of 3 slots failed`. The managers count every slot as updated, so only the
+/// tasks decide which are done.
 fn service(replicas: u64, rollout: Option<(RolloutDirection, RolloutState)>) -> ServiceRow {
     let reason = Reason::Other("2 of 3 slots failed".to_owned());
     let rollout = rollout.map(|(direction, state)| Rollout {
@@ -63,7 +63,10 @@ fn service(replicas: u64, rollout: Option<(RolloutDirection, RolloutState)>) -> 
         image: String::new(),
         stack: String::new(),
         ipv6_addresses: Default::default(),
-        status: Default::default(),
+        status: shoal_proto::object::health::ServiceHealth {
+            updated: replicas,
+            ..Default::default()
+        },
         release_left_ms: None,
     }
 }
@@ -164,7 +167,8 @@ fn converges_when_only_desired_tasks_run() {
 fn converges_only_after_the_manager_reports_the_slot_updated() {
     let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
     let mut row = service(1, None);
-    // With a health report, the manager's count of updated slots applies too. It starts at zero.
+    // The manager's count of updated slots applies too.
+    row.status.updated = 0;
     row.status.health =
         shoal_proto::object::health::HealthState::Down.with_reason("crashed 3 times", Timestamp::ZERO);
     assert_eq!(for_service(&row, &tasks).state, ProgressState::InProgress);

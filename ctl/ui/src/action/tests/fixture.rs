@@ -1,9 +1,9 @@
 //! A mock manager with a node `h1` and a stack `shop`, whose service `shop_api` went from `api:1` to `api:2`.
 
 #[expect(dead_code, reason = "shared with the tests of the program")]
-#[path = "../../../../tests/mock_manager/responses.rs"]
+#[path = "../../../../tests/cli/mock_manager/responses.rs"]
 mod responses;
-#[path = "../../../../tests/mock_manager/server.rs"]
+#[path = "../../../../tests/cli/mock_manager/server.rs"]
 mod server;
 
 use std::sync::{Arc, Mutex};

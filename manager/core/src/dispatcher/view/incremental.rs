@@ -37,9 +37,6 @@ pub fn update(view: &mut View, state: &State, events: &[&StateEvent]) -> Option<
         }
     }
     stale.record_node_endpoints(view);
-    if builder.has_single_targets() {
-        stale.record_retargeted_services(state, view);
-    }
     // The order matters: a changed service can make endpoints stale, and a changed endpoint can make networks
     // stale.
     for id in stale.task_set_changed {
@@ -146,21 +143,6 @@ impl StaleViewEntries {
             )
             | None => {}
         }
-    }
-
-    /// Marks the services whose single targets depend on a stale task.
-    fn record_retargeted_services(&mut self, state: &State, view: &View) {
-        let services = self.tasks.iter().filter_map(|id| {
-            let stored = state.task(*id).map(|task| task.plan.service);
-            stored.or_else(|| Some(view.endpoints.get(id)?.service))
-        });
-        let mut services: BTreeSet<_> = services.collect();
-        services.retain(|id| {
-            state
-                .service(*id)
-                .is_some_and(|service| !ports::earlier(state, service).is_empty())
-        });
-        self.services.extend(services);
     }
 
     /// Marks the endpoints on the changed nodes. It searches the view, because in a large outage those nodes hold

@@ -11,7 +11,7 @@ use shoal_proto::object::stack::{DeployState, Stack, StackFailureAction};
 use super::{Denial, Permissions, Permitted};
 use crate::ids::IdSource;
 use crate::ops::PlanContext;
-use crate::ops::stack::outcome::last_good;
+use crate::ops::stack::history::last_good;
 use crate::ops::stack::rollback::{RollbackCause, StackRollbackRequest, rollback};
 use crate::ops::stack::{RequestMode, StackCaller};
 use crate::state::{Proposal, State, Transaction};
@@ -70,11 +70,7 @@ impl Permissions<'_> {
 }
 
 /// Checks the planned rollback of the stack's newest deploy against the present rights of the operator who deployed.
-pub(in crate::ops) fn check_leaders_rollback(
-    state: &State,
-    stack: &Stack,
-    planned: &Transaction,
-) -> Permitted {
+pub(crate) fn check_leaders_rollback(state: &State, stack: &Stack, planned: &Transaction) -> Permitted {
     let name = stack.revisions.last().map(|newest| &newest.deployed_by);
     let namesakes = state
         .operators()

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use shoal_proto::object::backup::{BackupRun, BackupSeries};
 use shoal_proto::object::backup::{BackupTarget, SeriesSubject};
 use shoal_proto::object::service::Service;
 use shoal_proto::spec::backup::VolumeBackup;
 use shoal_proto::suggest::suggest_names;
 use shoal_proto::time::Timestamp;
 
-use super::run::enqueue;
 use crate::ops::ErrorKind::{AlreadyInUse, FailedPrecondition, Invalid, NotFound, Transient};
 use crate::ops::{PlanError, host_path};
 use crate::state::{Guard, ObjectKey, State, Transaction};
@@ -254,4 +254,13 @@ pub fn start(
     let (mut transaction, number) = (Transaction::new(), series.runs);
     transaction.put(series);
     Ok((transaction, number))
+}
+
+pub(crate) fn enqueue<'s>(series: &'s mut BackupSeries, target: &str, now: Timestamp) -> &'s mut BackupRun {
+    series.runs += 1;
+    series.run.insert(BackupRun {
+        target: target.to_owned(),
+        queued_at: now,
+        ..BackupRun::default()
+    })
 }

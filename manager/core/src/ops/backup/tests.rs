@@ -18,9 +18,10 @@ use shoal_proto::object::volume::{CopyMark, OtherCopy, Volume};
 use shoal_proto::spec::backup::{BackupMethod, VolumeBackup};
 use shoal_proto::spec::schedule::Schedule;
 
-use super::agenda::{self, AgendaClock, BackupBatch};
-use super::run::{self, BackupAttempt};
-use super::{request, restore, source};
+use super::{request, restore};
+use crate::controllers::backup::agenda::{self, AgendaClock, BackupBatch};
+use crate::controllers::backup::run::{self, BackupAttempt};
+use crate::controllers::backup::source;
 use crate::explain::{ExplainContext, Fix};
 use crate::fixture::{Fixture, volume_mount};
 use crate::ids::IdSource;

@@ -1,7 +1,7 @@
 //! Tests of the limit on operator records. The manager's API tests cover the operations themselves.
 //!
-//! At the limit, a new record may only replace one whose loss changes nobody's access. An unnamed operator is
-//! a CLI context that was created with the cluster's shared token. It is an admin even without a record, so
+//! At the limit, a new record may only replace one whose loss changes nobody's access. A context of
+//! an earlier release's shared token is an admin even without a record, so
 //! the record of its revocation must stay.
 
 use shoal_proto::digest::Digest;
@@ -43,7 +43,6 @@ fn admits_another_after(edit: fn(&mut Operator)) -> bool {
 
 #[test]
 fn evicts_an_operator_record_only_if_access_is_unaffected() {
-    assert!(admits_another_after(|unnamed| unnamed.used_shared_token = true));
     assert!(admits_another_after(
         |revoked| revoked.revoked_at = Some(revoked.id.created_at())
     ));

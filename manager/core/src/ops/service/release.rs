@@ -9,11 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_proto::id::ServiceId;
-use shoal_proto::level;
-use shoal_proto::object::node::Node;
 use shoal_proto::object::release::{
     CHECK_REVISION_NUMBER, PREVIEW_LABEL, PREVIEW_VARIABLE, Release, ReleaseAction, ReleaseCheck,
-    ReleasePhase, TaskRole, WEIGHTS_LEVEL,
+    ReleasePhase, TaskRole,
 };
 use shoal_proto::object::service::{Revision, Service, TaskTemplate};
 use shoal_proto::object::target::published_name;
@@ -27,18 +25,13 @@ use crate::orchestrator::release::{is_in_progress, switch};
 use crate::orchestrator::up_to_date::differs_only_in_placement;
 use crate::ports::PortRollback;
 use crate::settings::restrictions;
-use crate::state::predicates::{is_lost, is_running};
+use crate::state::predicates::is_running;
 use crate::state::{Guard, State, Transaction};
 
 /// The reason why a release cannot start, or cannot be promoted or aborted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReleaseActionError {
     /// A node could not route by weight.
-    #[error(
-        "node {0} runs an older agent, which cannot route a canary or blue-green release: upgrade that node, or use a \
-         rolling update"
-    )]
-    AgentTooOld(String),
     /// A restart would replace only the release's new tasks.
     #[error(
         "service {0} is in a canary or blue-green release, so a restart would miss its live tasks: promote or abort \
@@ -73,9 +66,6 @@ pub(super) fn start(
     let Some(policy) = policy.filter(|_| needs_release(state, service, &revision.template)) else {
         return Ok(());
     };
-    if let Some(node) = state.nodes().find(|node| has_older_agent(node)) {
-        return Err(ReleaseActionError::AgentTooOld(node.name().into_owned()).into());
-    }
     let check_revision = policy.check.as_ref().map(|check| {
         let template = check_template(&service.name, &revision.template, check);
         let revision = new_revision(request, service.id, CHECK_REVISION_NUMBER, template);
@@ -141,13 +131,6 @@ pub fn check_restart(state: &State, id: ServiceId, template: &TaskTemplate) -> R
         return Err(ReleaseActionError::RestartInRelease(service.name.clone()).into());
     }
     Ok(())
-}
-
-/// Returns whether a node routes traffic with an agent that knows no weights. If such a node returns during a
-/// release, it sends all its connections to the live set.
-fn has_older_agent(node: &Node) -> bool {
-    let description = node.status.description.as_ref();
-    !is_lost(node) && description.is_some_and(|agent| level::of_peer(agent.level) < WEIGHTS_LEVEL)
 }
 
 /// Derives the template of a check from the one that is being released. The check gets the service's environment,

@@ -13,7 +13,6 @@ use std::sync::Arc;
 
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{RevisionId, ServiceId, StackId};
-use shoal_proto::level;
 use shoal_proto::object::Meta;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Revision, Service, ServiceSettings, ServiceSpec, TaskTemplate};
@@ -536,7 +535,7 @@ fn rollback_settings(
         .as_deref()
         .filter(|_| !has_current_template(state, before, target));
     let settings = skipped.unwrap_or(&before.settings);
-    (*settings != service.settings && state.level() >= level::THIRD).then(|| Box::new(settings.clone()))
+    (*settings != service.settings).then(|| Box::new(settings.clone()))
 }
 
 /// Determines the effect of changing `before` into `service`, and adds the service to `transaction` if it changed.

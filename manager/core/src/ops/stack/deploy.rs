@@ -19,7 +19,7 @@ use shoal_proto::object::update::FailureAction;
 
 use super::planner::{RequestMode, StackCaller, StackPlan, StackPlanner, plan_services};
 use super::spelling::keep_spelling;
-use super::{drift, history, outcome, settings};
+use super::{drift, history, progress, settings};
 use crate::ops::content::{BlobCheck, ContentId, put_changed, put_new};
 use crate::ops::network;
 use crate::ops::service::retry::retry_failing_slots;
@@ -57,7 +57,7 @@ pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result
     let spec = request.spec;
     validate_unique_names(spec)?;
     let (mut stack, orphaned_revisions) = stack_to_deploy(plan, spec);
-    outcome::finalize_newest(&mut stack, plan.state, plan.now);
+    progress::finalize_newest(&mut stack, plan.state, plan.now);
 
     // Plan the objects that the services refer to, and then the services.
     let mut planner = StackPlanner::new(plan, request.caller, stack.id);

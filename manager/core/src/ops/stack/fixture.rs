@@ -30,15 +30,15 @@ use crate::state::blob::{BlobBytes, Chunk};
 use crate::state::{Change, Proposal, State, Transaction};
 
 /// A state to which tests apply stack operations.
-pub(in crate::ops) struct StackFixture {
-    pub(in crate::ops) state: State,
-    pub(in crate::ops) ids: IdSource,
+pub(crate) struct StackFixture {
+    pub(crate) state: State,
+    pub(crate) ids: IdSource,
     /// Number of leaders so far. Gives each leader its own id seed.
     leaders: u64,
 }
 
 impl StackFixture {
-    pub(in crate::ops) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             state: State::default(),
             ids: IdSource::from_seed(1),
@@ -47,7 +47,7 @@ impl StackFixture {
     }
 
     /// Applies a transaction as one log entry. Panics on a conflict.
-    pub(in crate::ops) fn apply(&mut self, transaction: Transaction) {
+    pub(crate) fn apply(&mut self, transaction: Transaction) {
         let proposal = Proposal::new(Timestamp::from_ms(1_000), Cause::default(), vec![transaction]);
         for result in self.state.apply(self.state.index() + 1, &proposal).results {
             result.unwrap();
@@ -55,7 +55,7 @@ impl StackFixture {
     }
 
     /// Stores `bytes` as the data of a secret or config, and returns their digest.
-    pub(in crate::ops) fn upload(&mut self, bytes: &[u8]) -> Digest {
+    pub(crate) fn upload(&mut self, bytes: &[u8]) -> Digest {
         let digest = Digest::of(bytes);
         let mut transaction = Transaction::new();
         transaction.change(Change::BlobChunk(Chunk {
@@ -69,16 +69,12 @@ impl StackFixture {
     }
 
     /// Plans and applies a deployment. Returns one line per object.
-    pub(in crate::ops) fn deploy(
-        &mut self,
-        spec: &StackSpec,
-        prune: Prune,
-    ) -> Result<Vec<String>, PlanError> {
+    pub(crate) fn deploy(&mut self, spec: &StackSpec, prune: Prune) -> Result<Vec<String>, PlanError> {
         let planned = self.plan_deploy(spec, prune, RequestMode::Apply)?;
         Ok(self.commit(planned))
     }
 
-    pub(in crate::ops) fn plan_deploy(
+    pub(crate) fn plan_deploy(
         &mut self,
         spec: &StackSpec,
         prune: Prune,
@@ -90,7 +86,7 @@ impl StackFixture {
     }
 
     /// Runs `make` against the current state, without applying the resulting plan.
-    pub(in crate::ops) fn planned(
+    pub(crate) fn planned(
         &mut self,
         mode: RequestMode,
         make: impl FnOnce(&mut PlanContext<'_>, StackCaller<'_>) -> Result<StackPlan, PlanError>,
@@ -111,7 +107,7 @@ impl StackFixture {
     }
 
     /// Applies a plan. Returns one line per object.
-    pub(in crate::ops) fn commit(&mut self, planned: StackPlan) -> Vec<String> {
+    pub(crate) fn commit(&mut self, planned: StackPlan) -> Vec<String> {
         if !planned.transaction.is_empty() {
             self.apply(planned.transaction);
         }
@@ -120,11 +116,11 @@ impl StackFixture {
 }
 
 /// Formats a change, such as `updated service shop_web`.
-pub(in crate::ops) fn describe_change(change: &StackChange) -> String {
+pub(crate) fn describe_change(change: &StackChange) -> String {
     format!("{} {} {}", change.kind, change.key.kind(), change.name)
 }
 
-pub(in crate::ops) fn service(name: &str, image: &str) -> ServiceSpec {
+pub(crate) fn service(name: &str, image: &str) -> ServiceSpec {
     let mut template = TaskTemplate::default();
     template.container.image = image.to_owned();
     ServiceSpec {
@@ -145,7 +141,7 @@ fn file(path: &str) -> FileTarget {
 
 /// Returns a stack of two services, `shop_web` and then `shop_api`, that share a network, a secret and a
 /// config. Each service has an automatically assigned port.
-pub(in crate::ops) fn shop(secret: Digest, config: Digest) -> StackSpec {
+pub(crate) fn shop(secret: Digest, config: Digest) -> StackSpec {
     let mut web = service("shop_web", "nginx:1");
     let content = |name: &str, digest| ContentSpec {
         name: name.to_owned(),
@@ -192,7 +188,7 @@ pub(in crate::ops) fn shop(secret: Digest, config: Digest) -> StackSpec {
 }
 
 /// Returns a fixture in which `shop` is deployed as revision 1, and its spec.
-pub(in crate::ops) fn fixture_with_shop() -> (StackFixture, StackSpec) {
+pub(crate) fn fixture_with_shop() -> (StackFixture, StackSpec) {
     let mut fixture = StackFixture::new();
     let (secret, config) = (fixture.upload(b"secret"), fixture.upload(b"config"));
     let spec = shop(secret, config);
@@ -200,23 +196,23 @@ pub(in crate::ops) fn fixture_with_shop() -> (StackFixture, StackSpec) {
     (fixture, spec)
 }
 
-pub(in crate::ops) fn replicas(fixture: &StackFixture, name: &str) -> SchedulingMode {
+pub(crate) fn replicas(fixture: &StackFixture, name: &str) -> SchedulingMode {
     fixture.state.service_named(name).unwrap().settings.mode.clone()
 }
 
-pub(in crate::ops) fn image(fixture: &StackFixture, name: &str) -> String {
+pub(crate) fn image(fixture: &StackFixture, name: &str) -> String {
     let service = fixture.state.service_named(name).unwrap();
     let revision = fixture.state.revision(service.revision).unwrap();
     revision.template.container.image.clone()
 }
 
 impl StackFixture {
-    pub(in crate::ops) fn stack(&self) -> &Stack {
+    pub(crate) fn stack(&self) -> &Stack {
         self.state.stack_named("shop").unwrap()
     }
 
     /// Sets the outcome of a stack revision.
-    pub(in crate::ops) fn set_outcome(&mut self, number: u64, state: DeployState) {
+    pub(crate) fn set_outcome(&mut self, number: u64, state: DeployState) {
         let mut stack = self.stack().clone();
         let mut revisions = stack.revisions.iter_mut();
         let revision = revisions.find(|revision| revision.number == number).unwrap();
@@ -227,7 +223,7 @@ impl StackFixture {
     }
 
     /// Updates a service outside the stack, as the operator `ann`.
-    pub(in crate::ops) fn edit(&mut self, name: &str, edit: impl FnOnce(&mut ServiceSpec)) {
+    pub(crate) fn edit(&mut self, name: &str, edit: impl FnOnce(&mut ServiceSpec)) {
         let service = self.state.service_named(name).unwrap();
         let id = service.id;
         let mut spec = self.state.spec_of(service).unwrap();
@@ -243,14 +239,14 @@ impl StackFixture {
         self.apply(planned.transaction);
     }
 
-    pub(in crate::ops) fn scale(&mut self, name: &str, replicas: u64) {
+    pub(crate) fn scale(&mut self, name: &str, replicas: u64) {
         self.edit(name, |spec| {
             spec.settings.mode = SchedulingMode::Replicated { replicas }
         });
     }
 
     /// Runs a new leader until it proposes no more changes.
-    pub(in crate::ops) fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         self.leaders += 1;
         let now = Timestamp::from_ms(1_000);
         let mut leader = Leader::new(IdSource::from_seed(self.leaders));
@@ -269,11 +265,7 @@ impl StackFixture {
 
     /// Plans a rollback of `shop` to stack revision `to`. Uses the dry-run mode, so the response includes the
     /// specs.
-    pub(in crate::ops) fn plan_rollback(
-        &mut self,
-        to: u64,
-        scope: RollbackScope,
-    ) -> Result<StackPlan, PlanError> {
+    pub(crate) fn plan_rollback(&mut self, to: u64, scope: RollbackScope) -> Result<StackPlan, PlanError> {
         self.planned(RequestMode::DryRun, |plan, caller| {
             let request = StackRollbackRequest {
                 stack: plan.state.stack_named("shop").unwrap(),
@@ -286,17 +278,13 @@ impl StackFixture {
     }
 
     /// Plans and applies a rollback. Returns one line per object.
-    pub(in crate::ops) fn rollback(
-        &mut self,
-        to: u64,
-        scope: RollbackScope,
-    ) -> Result<Vec<String>, PlanError> {
+    pub(crate) fn rollback(&mut self, to: u64, scope: RollbackScope) -> Result<Vec<String>, PlanError> {
         let planned = self.plan_rollback(to, scope)?;
         Ok(self.commit(planned))
     }
 
     /// Plans and applies a restart of these services of `shop`. Returns one line per object.
-    pub(in crate::ops) fn restart(&mut self, services: &[&str]) -> Result<Vec<String>, PlanError> {
+    pub(crate) fn restart(&mut self, services: &[&str]) -> Result<Vec<String>, PlanError> {
         let services: Vec<String> = services.iter().map(|name| (*name).to_owned()).collect();
         let planned = self.planned(RequestMode::Apply, |plan, caller| {
             rollback::restart(plan, (plan.state.stack_named("shop").unwrap(), &services), caller)
@@ -304,7 +292,7 @@ impl StackFixture {
         Ok(self.commit(planned))
     }
 
-    pub(in crate::ops) fn plan_stop(
+    pub(crate) fn plan_stop(
         &mut self,
         services: &[&str],
         run_state: RunState,
@@ -321,11 +309,7 @@ impl StackFixture {
     }
 
     /// Stops or starts these services of `shop`. Returns one line per object.
-    pub(in crate::ops) fn stop(
-        &mut self,
-        services: &[&str],
-        run_state: RunState,
-    ) -> Result<Vec<String>, PlanError> {
+    pub(crate) fn stop(&mut self, services: &[&str], run_state: RunState) -> Result<Vec<String>, PlanError> {
         let planned = self.plan_stop(services, run_state)?;
         Ok(self.commit(planned))
     }

@@ -97,5 +97,14 @@ pub(super) fn add(
     kept
 }
 
+/// Returns the number of the newest earlier revision that converged. Revisions that predate outcome tracking
+/// count as converged.
+pub(crate) fn last_good(stack: &Stack) -> Option<u64> {
+    let is_converged = |outcome: &DeployOutcome| outcome.state == DeployState::Converged;
+    let mut older = stack.revisions.iter().rev().skip(1);
+    let found = older.find(|revision| revision.outcome.as_ref().is_none_or(is_converged));
+    found.map(|revision| revision.number)
+}
+
 #[cfg(test)]
 mod tests;

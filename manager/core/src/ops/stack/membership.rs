@@ -36,6 +36,6 @@ pub fn join(plan: &mut PlanContext<'_>, transaction: &mut Transaction, name: &st
 }
 
 /// Returns whether a stack has neither revisions nor members.
-pub(super) fn is_abandoned(state: &State, stack: &Stack) -> bool {
+pub(crate) fn is_abandoned(state: &State, stack: &Stack) -> bool {
     stack.revisions.is_empty() && state.stack_members(stack.id).next().is_none()
 }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use shoal_proto::object::Actor;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{SchedulingMode, Service, Slot};
+use shoal_proto::object::stack::{DeployState, Stack};
 use shoal_proto::object::stack::{ROLLED_BACK_BY, StackRevision};
 use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::update::{Approval, Rollout, RolloutDirection, RolloutState};
@@ -31,7 +32,7 @@ use crate::status::StatusEvaluator;
 
 /// The status of a stack deployment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum DeployProgress {
+pub(crate) enum DeployProgress {
     /// At least one service has not converged yet.
     InProgress,
     /// All services match their specs and have passed the monitoring period.
@@ -50,13 +51,13 @@ enum ConvergenceRule {
 }
 
 /// Evaluates the newest revision of a stack. Services that were removed since the deployment are ignored.
-pub(super) fn evaluate(state: &State, revision: &StackRevision, now: Timestamp) -> DeployProgress {
+pub(crate) fn evaluate(state: &State, revision: &StackRevision, now: Timestamp) -> DeployProgress {
     evaluate_stack(state, revision, now, ConvergenceRule::Monitored)
 }
 
 /// Evaluates the proxies' reports on the services that changed since the deployment began. A service whose tasks refuse
 /// the connections of all its routes delays the deployment, and fails it at the progress deadline.
-pub(super) fn evaluate_routes(
+pub(crate) fn evaluate_routes(
     state: &State,
     seen: Option<&Seen>,
     revision: &StackRevision,
@@ -81,7 +82,7 @@ pub(super) fn evaluate_routes(
 ///
 /// Used when a newer deployment supersedes this one: monitoring cannot continue, and the operator has already
 /// seen the services run.
-pub(super) fn is_converged_unmonitored(state: &State, revision: &StackRevision, now: Timestamp) -> bool {
+pub(crate) fn is_converged_unmonitored(state: &State, revision: &StackRevision, now: Timestamp) -> bool {
     evaluate_stack(state, revision, now, ConvergenceRule::Immediate) == DeployProgress::Converged
 }
 
@@ -391,6 +392,23 @@ fn stuck_reason(preexisting: &PreexistingProblems<'_, '_>, now: Timestamp) -> Op
     let default_reason = || Reason::Other(format!("a task has been {} for too long", waiting.status.state));
     let pending = waiting.plan.pending.as_deref().cloned();
     Some(pending.unwrap_or_else(default_reason))
+}
+
+/// Marks the newest revision as converged if it is still in progress but all of its services match it. Called
+/// just before another revision supersedes it.
+pub(super) fn finalize_newest(stack: &mut Stack, state: &State, now: Timestamp) {
+    let newest = stack.revisions.last_mut();
+    let Some(newest) = newest.filter(|newest| is_converged_unmonitored(state, newest, now)) else {
+        return;
+    };
+    if let Some(in_progress) = newest
+        .outcome
+        .as_mut()
+        .filter(|outcome| outcome.state == DeployState::InProgress)
+    {
+        in_progress.state = DeployState::Converged;
+        in_progress.since = now;
+    }
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ pub fn remove(plan: &mut PlanContext<'_>, stack: &Stack, writer: &str) -> Result
 
 /// Returns the next cleanup step for a removed stack. Deletes its unreferenced networks, secrets and configs,
 /// and the service revisions that only its history retains. Deletes the stack itself last.
-pub(super) fn clean_up(state: &State, stack: &Stack) -> Transaction {
+pub(crate) fn clean_up(state: &State, stack: &Stack) -> Transaction {
     let members: Vec<ObjectKey> = state.stack_members(stack.id).cloned().collect();
     let non_services = members.iter().filter(|key| key.kind() != ObjectKind::Service);
     let unreferenced: Vec<&ObjectKey> = non_services.filter(|key| state.referrer(key).is_none()).collect();

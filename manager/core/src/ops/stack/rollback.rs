@@ -21,7 +21,7 @@ use shoal_proto::suggest::suggest_names;
 use super::deploy::sort_by_dependencies;
 use super::planner::{StackCaller, StackPlan, StackPlanner, plan_services};
 use super::settings::{follow_ports, revert};
-use super::{detail, history, outcome};
+use super::{detail, history, progress};
 use crate::ids::IdSource;
 use crate::ops::service::revise::{self, RollbackScope};
 use crate::ops::service::{ServiceEffect, depends, release};
@@ -128,7 +128,7 @@ pub fn rollback(
         outcome: Some(history::initial_outcome(plan.now)),
     };
     let mut updated_stack = Stack::clone(stack);
-    outcome::finalize_newest(&mut updated_stack, plan.state, plan.now);
+    progress::finalize_newest(&mut updated_stack, plan.state, plan.now);
     let previous = updated_stack
         .revisions
         .last_mut()

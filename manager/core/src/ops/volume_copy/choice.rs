@@ -4,14 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_proto::id::NodeId;
-use shoal_proto::level;
 use shoal_proto::object::service::{Service, Slot};
 use shoal_proto::object::task::Task;
 use shoal_proto::object::volume::{CopyProblem, CopyRecord, CopyStage, FoundCopy, Volume, host_path_in};
 
 use super::{
-    Sightings, adopted, idle_copies, is_enabled, known_identities, left_behind, may_have_moved,
-    require_found, successor,
+    Sightings, adopted, idle_copies, known_identities, left_behind, may_have_moved, require_found, successor,
 };
 use crate::ops::volume_move::{
     best_destination, check_no_move, services, services_with_removed, suggest_destination, validate_service,
@@ -174,12 +172,6 @@ pub(super) fn switch_records(
     state: &State,
     switches: Vec<(Arc<Volume>, Volume)>,
 ) -> Result<Transaction, PlanError> {
-    if !is_enabled(state) {
-        return refuse(level::upgrade_needed(
-            "choosing a copy of a volume",
-            level::FOURTH,
-        ));
-    }
     let all: Vec<_> = switches.iter().map(|(old, _)| old.clone()).collect();
     for (old, next) in &switches {
         check_switch(state, (old, &all), next.node)?;

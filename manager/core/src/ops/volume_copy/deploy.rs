@@ -6,7 +6,7 @@ use shoal_proto::id::NodeId;
 use shoal_proto::object::service::TaskTemplate;
 use shoal_proto::object::volume::{CopyMark, CopyProblem, CopyRecord, CopyStage, FoundCopy, Volume};
 
-use super::{Sightings, found, has_vanished, is_enabled, may_have_moved, reports, successor};
+use super::{Sightings, found, has_vanished, may_have_moved, reports, successor};
 use crate::ops::{PlanContext, volume_move};
 use crate::scheduler::data::named_volumes;
 use crate::state::State;
@@ -19,7 +19,7 @@ pub fn unused(state: &State, template: &TaskTemplate) -> Vec<Arc<Volume>> {
             .filter(move |volume| volume.name == name || volume.mounted_as() == name)
     });
     volumes
-        .filter(|volume| is_enabled(state) && is_unused(state, volume))
+        .filter(|volume| is_unused(state, volume))
         .cloned()
         .collect()
 }
@@ -73,8 +73,7 @@ fn may_have_switched(state: &State, volume: &Volume, sightings: &Sightings) -> b
 
 /// Returns the record for a copy that a deploy names, unless a service already uses the volume.
 pub(crate) fn pinned(plan: &mut PlanContext<'_>, volume: &Volume) -> Option<Volume> {
-    (is_enabled(plan.state) && is_unused(plan.state, volume))
-        .then(|| afresh(plan, volume, &Sightings::new(), false))
+    is_unused(plan.state, volume).then(|| afresh(plan, volume, &Sightings::new(), false))
 }
 
 /// Returns a record that accepts any volume on the node, or none, as other data.
@@ -120,9 +119,7 @@ pub fn adopted(plan: &mut PlanContext<'_>, name: &str, node: NodeId, sightings: 
         .state
         .volumes_named(name)
         .find_map(|other| other.origin.clone());
-    if let Some(mark) = found(sightings, node, name).and_then(FoundCopy::mark)
-        && is_enabled(plan.state)
-    {
+    if let Some(mark) = found(sightings, node, name).and_then(FoundCopy::mark) {
         volume.copy = Some(CopyRecord::new(mark.identity, CopyStage::Marked));
         // Copies of other lineages belong to the other replicas that are being adopted.
         let mut relatives = reports::unrecorded(plan.state, name, sightings);

@@ -8,7 +8,7 @@ use shoal_proto::object::volume::{
     CopyIdentity, CopyMark, CopyRecord, CopyStage, FoundCopy, OtherCopy, RelocationState, Volume,
 };
 
-use super::{Sightings, adopted, candidates, found, has_vanished, is_enabled, successor};
+use super::{Sightings, adopted, candidates, found, has_vanished, successor};
 use crate::ops::PlanContext;
 use crate::scheduler::data::{TaskData, named_volumes};
 use crate::scheduler::volumes::{expanded_name, is_withheld_on, volume_node_of};
@@ -34,9 +34,6 @@ type CopyUsers<'s> = BTreeMap<NodeId, (ServiceId, &'s str)>;
 /// Plans the changes that follow from `sightings`, which must be no older than the volume records.
 pub fn survey(plan: &mut PlanContext<'_>, sightings: &Sightings) -> Survey {
     let (state, mut survey) = (plan.state, Survey::default());
-    if !is_enabled(state) {
-        return survey;
-    }
     let mut users = users_by_name(state);
     let mut records = missing_records(plan, &users, sightings);
     let volumes = state.volumes().filter(|volume| volume.host_path().is_none());

@@ -13,10 +13,10 @@
 use std::sync::Arc;
 
 use shoal_proto::id::NodeId;
-use shoal_proto::object::volume::{CopyRecord, Volume};
+use shoal_proto::object::volume::{CopyRecord, CopyStage, Volume};
 
 use super::choice::{cancel_first_placements, record_on, refuse, replaced_record, switch_records, switched};
-use super::{Sightings, adopted, is_enabled, is_gone, stage_when_filled, successor};
+use super::{Sightings, adopted, is_gone, successor};
 use crate::ops::volume_move::{services, tied_volumes};
 use crate::ops::{PlanContext, PlanError};
 use crate::scheduler::volumes::{is_withheld, volume_node_of};
@@ -109,11 +109,11 @@ fn first_record(plan: &mut PlanContext<'_>, name: &str, node: NodeId) -> Arc<Vol
 fn filled(plan: &mut PlanContext<'_>, old: &Volume, node: NodeId) -> Volume {
     let mut copy = successor(plan.state, plan.now, old, &Sightings::new());
     copy.identity.data = plan.ids.volume(plan.now);
-    copy.stage = stage_when_filled(plan.state, node);
+    copy.stage = CopyStage::Recognised;
     Volume {
         node,
         restored_at: Some(plan.now),
-        copy: is_enabled(plan.state).then_some(copy),
+        copy: Some(copy),
         ..old.clone()
     }
 }
@@ -143,8 +143,7 @@ fn tied_copies(state: &State, name: &str, node: NodeId) -> Vec<Arc<Volume>> {
     let tied = tied_volumes(state, used, |other| {
         !other.is_spare() && other.host_path().is_none()
     });
-    let can_switch =
-        is_enabled(state) && used.node != node && !users.iter().any(|service| is_global(service));
+    let can_switch = used.node != node && !users.iter().any(|service| is_global(service));
     match can_switch && (tied.len() > 1 || users.len() > 1) {
         true => tied,
         false => Vec::new(),
@@ -191,10 +190,7 @@ pub fn unused_restore_warning(state: &State, name: &str, node: NodeId) -> Option
                 .slots_of(service.id)
                 .any(|slot| volume_node_of(state, slot, template) == Some(node))
     });
-    if nodes.is_empty()
-        || (is_pinned_here && !is_withheld(state, own))
-        || (is_enabled(state) && !own.is_spare())
-    {
+    if nodes.is_empty() || (is_pinned_here && !is_withheld(state, own)) || !own.is_spare() {
         return None;
     }
     let user = services(state, own).next().map_or_else(
@@ -232,11 +228,11 @@ mod tests {
     use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
 
     use super::*;
+    use crate::controllers::housekeeping::delete_node;
     use crate::explain::ExplainContext;
     use crate::fixture::{Fixture, volume_mount};
     use crate::ids::IdSource;
     use crate::leader::Leader;
-    use crate::ops::housekeeping::delete_node;
     use crate::ops::volume_copy::removed;
 
     /// Returns the services `one` with volume `x`, and `both` with `x` and `y`, on the first of three nodes.

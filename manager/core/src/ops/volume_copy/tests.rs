@@ -7,9 +7,9 @@ use shoal_proto::object::task::TaskState;
 use shoal_proto::object::volume::{CopyProblem, FoundCopy, Volume};
 
 use super::{
-    Choice, Sightings, SurveyTrigger, candidates, choose, reclaim, restored, survey, unused,
-    unused_restore_warning, verify,
+    Choice, Sightings, candidates, choose, reclaim, restored, survey, unused, unused_restore_warning, verify,
 };
+use crate::controllers::volume_survey::SurveyTrigger;
 use crate::dispatcher::assignment::assignments_for;
 use crate::explain::ExplainContext;
 use crate::fixture::{Fixture, volume_mount};

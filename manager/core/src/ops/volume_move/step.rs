@@ -142,7 +142,7 @@ impl MoveStep {
         });
         Volume {
             node: self.relocation.to,
-            copy: volume_copy::moved(state, volume, self.relocation.to),
+            copy: Some(volume_copy::moved(state, volume)),
             ..with_relocation(volume, removal)
         }
     }

@@ -9,8 +9,8 @@
 
 use std::collections::BTreeMap;
 
+use shoal_core::controllers::rebalance;
 use shoal_core::explain::ExplainContext;
-use shoal_core::ops::rebalance;
 use shoal_core::ops::service::revise::{self, ReviseError, RollbackScope};
 use shoal_core::ops::service::stop::RunState;
 use shoal_core::ops::service::{ServiceEffect, ServicePlan, hidden_data, rollout_action};

@@ -55,10 +55,6 @@ pub(crate) async fn stream(
 /// Records the backup time after the last chunk has been sent. A failure is only logged, because the backup
 /// is still valid.
 async fn record_backup_time(api: Api, created_at: Timestamp) {
-    // `last_backup_at` cannot be stored below cluster level 2.
-    if api.state().level() < 2 {
-        return;
-    }
     let context = WriteContext::for_leader(&api.store, "cluster backup".to_owned());
     let written = cluster::modify_cluster(&api, &context, |cluster| {
         cluster.last_backup_at = Some(created_at);

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use shoal_core::ops::volume_copy::SurveyTrigger;
+use shoal_core::controllers::volume_survey::SurveyTrigger;
 use shoal_core::state::State;
 use shoal_proto::object::cluster::{Recovery, Restore};
 use shoal_proto::object::node::{Node, NodeState};

@@ -7,7 +7,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_core::ops::{housekeeping, volume_move};
+use shoal_core::controllers::housekeeping;
+use shoal_core::ops::volume_move;
 use shoal_core::orchestrator::writer;
 use shoal_core::scheduler::volumes::needed_volumes_on;
 use shoal_core::state::predicates::is_lost;

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::join_all;
 use shoal_core::state::State;
 use shoal_proto::id::NodeId;
-use shoal_proto::level;
 use shoal_proto::object::network::NetworkSpec;
 use shoal_proto::object::service::{NetworkTarget, ServiceSpec};
 
@@ -14,9 +13,6 @@ use super::host_paths::eligible_nodes;
 use crate::api::Api;
 use crate::dispatcher::{AgentRequest, AgentResponse};
 use crate::names::node_name;
-
-/// The first level whose agents list foreign networks.
-const AGENT_LEVEL: u32 = level::THIRD;
 
 /// Returns a warning for each of `networks` whose name is taken on a node that is eligible for one of its services.
 pub(super) async fn warnings(
@@ -46,10 +42,7 @@ pub(super) async fn warnings(
         }
     }
     let nodes: Vec<NodeId> = needed.keys().copied().collect();
-    let queries: Vec<_> = nodes
-        .iter()
-        .map(|node| foreign_networks(api, state, *node))
-        .collect();
+    let queries: Vec<_> = nodes.iter().map(|node| foreign_networks(api, *node)).collect();
     let mut nodes_by_network: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for (foreign, (node, names)) in join_all(queries).await.into_iter().zip(needed) {
         for name in names.into_iter().filter(|name| foreign.contains(*name)) {
@@ -71,11 +64,7 @@ pub(super) async fn warnings(
 }
 
 /// Returns the names of the networks on a node that do not belong to the cluster.
-async fn foreign_networks(api: &Api, state: &State, node: NodeId) -> BTreeSet<String> {
-    let description = state.node(node).and_then(|node| node.status.description.as_ref());
-    if description.is_none_or(|agent| agent.level < AGENT_LEVEL) {
-        return BTreeSet::new();
-    }
+async fn foreign_networks(api: &Api, node: NodeId) -> BTreeSet<String> {
     match api
         .dispatcher
         .query_agent(node, AgentRequest::ListForeignNetworks(true))

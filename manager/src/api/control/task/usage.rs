@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 
 use crate::api::control::{node, task};
 use crate::api::redact::Redactor;
-use crate::api::task_access::{connected_node, require_current_agent};
+use crate::api::task_access::connected_node;
 use crate::api::{Api, refs};
 use crate::dispatcher::{AgentRequest, AgentResponse};
 use crate::names::{node_name, task_name};
@@ -107,7 +107,6 @@ pub(crate) async fn health_log(api: &Api, request: Request<wire::GetRequest>) ->
 }
 
 async fn query(api: &Api, node: &Node, request: AgentRequest) -> Result<AgentResponse, Status> {
-    require_current_agent(node)?;
     let response = api.dispatcher.query_agent(node.id, request).await;
     response.map_err(|error| Status::failed_precondition(format!("node {}: {error}", node.name())))
 }

@@ -4,11 +4,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_core::ops::image_prune::supports_image_requests;
 use shoal_core::ops::{host_path, volume_move};
 use shoal_core::state::{State, Transaction};
 use shoal_proto::id::{NodeId, VolumeId};
-use shoal_proto::level;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::volume::{FoundCopy, Volume};
 use shoal_proto::suggest::suggest_names;
@@ -23,10 +21,6 @@ use crate::dispatcher::volumes::{NodeVolumes, losing_attributes};
 use crate::names::node_name;
 use crate::rpc::{RpcResult, error};
 
-/// Minimum cluster level for volume moves. The write would be rejected below this level anyway, but only
-/// after the nodes have been queried.
-const LEVEL_MIN: u32 = 2;
-
 /// Starts or cancels the moves. Returns the ids of the volumes and of the services that mount them, without
 /// waiting for the copy.
 pub(crate) async fn handle(
@@ -38,10 +32,6 @@ pub(crate) async fn handle(
     let action = format!("volume move {}", request.names.join(" "));
     let context = WriteContext::new(&caller, &request.request_id, action)?;
     let state = api.linearizable_view().await?.state;
-    if state.level() < LEVEL_MIN {
-        let message = level::upgrade_needed("`shoal volume move`", LEVEL_MIN);
-        return Err(Status::failed_precondition(message));
-    }
     for name in &names {
         host_path::check_is_volume(name, "move").map_err(error::from_rejection)?;
     }
@@ -100,9 +90,7 @@ pub(crate) async fn handle(
 
 /// Gets the images of the tasks that a move stops to its destination, so that they are not down during a pull.
 async fn fetch_images(api: &Api, state: &State, volumes: &[Arc<Volume>], to: &Node) -> Result<(), Status> {
-    let moving = volumes
-        .iter()
-        .filter(|volume| needs_copy(volume, to.id) && supports_image_requests(to));
+    let moving = volumes.iter().filter(|volume| needs_copy(volume, to.id));
     let tasks = moving.flat_map(|volume| volume_move::users(state, volume));
     let active = tasks.filter(|task| task.plan.desired.wants_to_run());
     let services: BTreeSet<_> = active.map(|task| task.plan.service).collect();
@@ -273,8 +261,8 @@ fn check_attributes(
         return Ok(None);
     };
     let loss = format!(
-        "the copy of volume {} loses its files' ACLs, extended attributes and holes, because node {} has an agent \
-         older than 0.3.0 or an Engine with userns-remap",
+        "the copy of volume {} loses its files' ACLs, extended attributes and holes, because node {} has an \
+         Engine with userns-remap",
         volume.name,
         node_name(state, node)
     );

@@ -96,10 +96,7 @@ async fn every_method_admits_its_callers_and_denies_all_others() {
         allows_anyone(allow) || allow.contains(AllowedCallers::AGENT)
     })
     .await;
-    let operator = fixture
-        .join(&fixture.token(Role::Operator), Role::Operator)
-        .await
-        .unwrap();
+    let operator = fixture.join_admin().await.unwrap();
     let operator = connect(&fixture, operator).await;
     assert_access(&operator, "an operator", |allow| {
         allows_anyone(allow) || allow.contains(AllowedCallers::OPERATOR)

@@ -42,10 +42,6 @@ impl crate::raft::Machine for NoopMachine {
         Ok(())
     }
 
-    fn requires_level(&self, _: u32, _: u64) -> bool {
-        false
-    }
-
     fn level(&self) -> u32 {
         1
     }

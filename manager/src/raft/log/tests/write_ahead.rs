@@ -5,7 +5,7 @@ use super::*;
 
 /// Returns a log with entry 0 in its database, and an empty, active WAL.
 pub(super) async fn start_wal(dir: &Path, fault_injector: Option<Arc<dyn FaultInjector>>) -> Log {
-    let mut log = open_with_wal(dir, fault_injector, Box::new(|_| true)).unwrap();
+    let mut log = open_with_wal(dir, fault_injector, true).unwrap();
     append_each(&mut log, 0..1).await;
     checkpoint(&log, 0).await;
     log
@@ -125,16 +125,4 @@ async fn rejects_a_damaged_record_before_an_intact_one() {
 #[tokio::test]
 async fn rejects_an_emptied_file() {
     assert_rejected_unmodified(crashed_with(Vec::clear).await.path());
-}
-
-#[tokio::test]
-async fn starts_once_the_database_holds_the_commit_that_allows_it() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut log = open_with_wal(dir.path(), None, Box::new(|committed| committed >= 2)).unwrap();
-    append_each(&mut log, 0..4).await;
-    for (committed, exists) in [(1, false), (2, true)] {
-        checkpoint(&log, committed).await;
-        assert_eq!(dir.path().join(FILE_NAME).exists(), exists);
-    }
-    log.close().await;
 }

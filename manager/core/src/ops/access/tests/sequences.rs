@@ -19,12 +19,12 @@ use shoal_proto::object::update::RolloutAction;
 use shoal_proto::time::Timestamp;
 
 use super::{TwoStacks, stack_label};
+use crate::controllers::stack_outcome::reconcile_stack;
 use crate::fixture::volume_mount;
 use crate::ops::PlanContext;
 use crate::ops::service::revise::{self, RollbackScope};
 use crate::ops::service::rollout_action::apply_rollout_action;
 use crate::ops::stack::deploy::{DeployRequest, Prune, deploy};
-use crate::ops::stack::outcome::reconcile_stack;
 use crate::ops::stack::rollback::{RollbackCause, StackRollbackRequest, restart, rollback};
 use crate::ops::stack::{RequestMode, StackCaller};
 use crate::state::Transaction;

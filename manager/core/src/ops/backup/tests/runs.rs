@@ -1,6 +1,5 @@
 //! Tests of the schedule, the hold and the result of a run.
 
-use shoal_proto::level;
 use shoal_proto::object::backup::SeriesSubject;
 
 use super::*;
@@ -236,29 +235,18 @@ fn hold_does_not_count_against_the_deadline_of_an_update() {
 }
 
 #[test]
-fn protection_is_stored_at_level_4_and_is_a_pruning_error_before() {
-    for (level, is_stored) in [(level::THIRD, false), (level::FOURTH, true)] {
-        let mut fixture = Fixture::new();
-        fixture.put(Cluster {
-            level,
-            ..Cluster::clone(fixture.state.cluster().unwrap())
-        });
-        fixture.put(BackupSeries::new(SeriesSubject::Volume("data".to_owned())));
-        let protected = ProtectedBackups::default();
-        let record = run::record_protection(&fixture.state, "data", "offsite", Some(&protected));
-        assert_eq!(!record.is_empty(), is_stored);
+fn protection_and_warnings_are_stored() {
+    let mut fixture = Fixture::new();
+    fixture.put(BackupSeries::new(SeriesSubject::Volume("data".to_owned())));
+    let protected = ProtectedBackups::default();
+    assert!(!run::record_protection(&fixture.state, "data", "offsite", Some(&protected)).is_empty());
 
-        let result = Ok(BackupSuccess {
-            prune_error: run::unstored_notice(&fixture.state, "data", Some(&protected)),
-            warnings: vec!["no pipefail".to_owned()],
-            ..BackupSuccess::default()
-        });
-        let finish = run::finish(&fixture.state, "data", &result, &[], fixture.now);
-        assert!(fixture.transactions(vec![finish]).results[0].is_ok());
-        let series = fixture.state.backup_series("data").unwrap();
-        let success = series.last_success.clone().unwrap();
-        let error = success.prune_error.unwrap_or_default();
-        assert_eq!(error.contains("shoal backup accept data"), !is_stored);
-        assert_eq!(success.warnings.is_empty(), !is_stored);
-    }
+    let result = Ok(BackupSuccess {
+        warnings: vec!["no pipefail".to_owned()],
+        ..BackupSuccess::default()
+    });
+    let finish = run::finish(&fixture.state, "data", &result, &[], fixture.now);
+    assert!(fixture.transactions(vec![finish]).results[0].is_ok());
+    let series = fixture.state.backup_series("data").unwrap();
+    assert_eq!(series.last_success.as_ref().unwrap().warnings, ["no pipefail"]);
 }

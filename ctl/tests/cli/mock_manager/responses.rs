@@ -1,0 +1,141 @@
+//! Encoded responses for the mock manager. They describe a stack `shop` with one service, `shop_api`.
+
+use prost::Message as _;
+use serde_json::json;
+use shoal_proto::id::{RevisionId, ServiceId, StackId, TaskId};
+use shoal_proto::object::Meta;
+use shoal_proto::object::service::{Service, ServiceSettings, SlotKey};
+use shoal_proto::object::stack::{Stack, StackRevision};
+use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
+use shoal_proto::time::Timestamp;
+use shoal_proto::wire;
+
+fn stack_id() -> StackId {
+    StackId::new(Timestamp::ZERO, 1)
+}
+
+/// Returns a deploy response for revision 2 that creates one network.
+pub(super) fn deployed_network() -> Vec<u8> {
+    let network = wire::StackChange {
+        kind: "network".to_owned(),
+        name: "shop_default".to_owned(),
+        what: "created".to_owned(),
+        ..wire::StackChange::default()
+    };
+    let response = wire::StackDeployed {
+        id: stack_id().to_string(),
+        revision: 2,
+        changes: vec![network],
+        ..wire::StackDeployed::default()
+    };
+    response.encode_to_vec()
+}
+
+/// Returns a stack revision in which the service runs the service revision `service_revision`.
+pub(super) fn revision(number: u64, service_revision: u128) -> StackRevision {
+    StackRevision {
+        number,
+        created_at: Timestamp::ZERO,
+        deployed_by: "bob".to_owned(),
+        services: [(service_id(), RevisionId::new(Timestamp::ZERO, service_revision))].into(),
+        settings: Default::default(),
+        names: Default::default(),
+        restores: None,
+        on_failure: Default::default(),
+        outcome: None,
+    }
+}
+
+/// Returns an encoded stack with the given revisions.
+pub(super) fn stack(revisions: &[StackRevision]) -> Vec<u8> {
+    let stack = Stack {
+        id: stack_id(),
+        meta: Meta::default(),
+        name: "shop".to_owned(),
+        revisions: revisions.to_vec(),
+        removed_at: None,
+    };
+    wire::Stack::from(&stack).encode_to_vec()
+}
+
+fn service_id() -> ServiceId {
+    ServiceId::new(Timestamp::ZERO, 1)
+}
+
+/// Returns a deploy response for revision 2 that applies the change `change` to the service.
+pub(super) fn deployed_service(change: &str) -> Vec<u8> {
+    let service = wire::StackChange {
+        kind: "service".to_owned(),
+        name: "shop_api".to_owned(),
+        id: service_id().to_string(),
+        what: change.to_owned(),
+        ..wire::StackChange::default()
+    };
+    let response = wire::StackDeployed {
+        id: stack_id().to_string(),
+        revision: 2,
+        changes: vec![service],
+        ..wire::StackDeployed::default()
+    };
+    response.encode_to_vec()
+}
+
+/// Returns a listing of the stack's only service, which already has a good revision.
+pub(super) fn services() -> Vec<u8> {
+    let revision = RevisionId::new(Timestamp::ZERO, 2).to_string();
+    let service = json!({
+        "id": service_id().to_string(),
+        "meta": Meta::default(),
+        "name": "shop_api",
+        "stack": stack_id().to_string(),
+        "settings": ServiceSettings::default(),
+        "setting_writers": {},
+        "revision": revision,
+        "previous_revision": null,
+        "good_revision": revision,
+        "last_revision_number": 2,
+        "previous_settings": null,
+        "rollout": null,
+        "removed_at": null,
+    });
+    let service: Service = serde_json::from_value(service).expect("the JSON is a valid service");
+    let row = wire::ServiceRow {
+        service: Some((&service).into()),
+        desired_tasks: 1,
+        status: Some(wire::ServiceHealth {
+            updated_slots: 1,
+            ..wire::ServiceHealth::default()
+        }),
+        ..wire::ServiceRow::default()
+    };
+    let services = wire::ListServicesResponse {
+        services: vec![row],
+        index: 1,
+    };
+    services.encode_to_vec()
+}
+
+/// Returns a listing of the service's only task, in the given state.
+pub(super) fn tasks(state: TaskState) -> Vec<u8> {
+    let revision = RevisionId::new(Timestamp::ZERO, 2);
+    let task = Task {
+        id: TaskId::new(Timestamp::ZERO, 1),
+        meta: Meta::default(),
+        plan: TaskPlan::new(service_id(), SlotKey::Number(1), revision, DesiredState::Running),
+        status: TaskStatus {
+            state,
+            ..TaskStatus::default()
+        },
+    };
+    let row = wire::TaskRow {
+        task: Some((&task).into()),
+        service_name: "shop_api".to_owned(),
+        up_to_date: true,
+        ..wire::TaskRow::default()
+    };
+    let tasks = wire::ListTasksResponse {
+        tasks: vec![row],
+        index: 1,
+    };
+    tasks.encode_to_vec()
+}
