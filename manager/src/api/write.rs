@@ -24,8 +24,9 @@ pub(crate) fn client_level<T>(request: &Request<T>) -> u32 {
 }
 
 /// Refuses a CLI or an agent's Docker API from before the previous release. Users' own programs may announce no level.
-pub(crate) fn check_client<T>(request: &Request<T>) -> Result<(), Status> {
-    match request.metadata().contains_key(wire::LEVEL_METADATA) && client_level(request) < level::PREVIOUS {
+pub(crate) fn check_client<T>(api: &Api, request: &Request<T>) -> Result<(), Status> {
+    let required = level::PREVIOUS.min(api.state().level());
+    match request.metadata().contains_key(wire::LEVEL_METADATA) && client_level(request) < required {
         true => Err(Status::failed_precondition(format!(
             "this client is older than Shoal {}, which the managers require: install Shoal {} on the client's machine",
             level::PREVIOUS_VERSION,

@@ -39,7 +39,7 @@ macro_rules! routes {
             type PullStackStream = ResponseStream<wire::ImagePulled>;
 
             $(async fn $method(&self, request: Request<$request>) -> RpcResult<$response> {
-                write::check_client(&request)?;
+                write::check_client(&self.0, &request)?;
                 $handler(&self.0, request).await
             })*
         }
