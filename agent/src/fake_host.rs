@@ -1,5 +1,16 @@
 //! An agent with the real main loop and session, over a fake Engine and a fake kernel. Many fit into one process.
 
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+use anyhow::{Context as _, Result};
+use shoal_daemon::command::JoinCommand;
+use shoal_daemon::identity_store::IdentityStore;
+use shoal_daemon::kind::DaemonKind;
+use shoal_identity::{IdentityDir, LiveCredentials};
+use shoal_proto::digest::Digest;
+use tokio::sync::watch;
+
 use crate::agent::{Agent, AgentDeps};
 use crate::engine::fake::FakeEngine;
 use crate::network::ipv6::Ipv6State;
@@ -9,15 +20,6 @@ use crate::session::{ContentFetcher, SessionContext, SessionStatus};
 use crate::task::generic_resources::ResourceSources;
 use crate::task::plan::NodeInfo;
 use crate::task::store::{PersistedState, StateStore};
-use anyhow::{Context as _, Result};
-use shoal_daemon::command::JoinCommand;
-use shoal_daemon::identity_store::IdentityStore;
-use shoal_daemon::kind::DaemonKind;
-use shoal_identity::{IdentityDir, LiveCredentials};
-use shoal_proto::digest::Digest;
-use std::path::Path;
-use std::sync::{Arc, Mutex};
-use tokio::sync::watch;
 
 /// Joins the cluster and returns the agent's main loop and the context for its session.
 pub async fn join(

@@ -235,8 +235,7 @@ impl EventPrinter {
                 .to_owned(),
         ]);
         if matches!(self.format, ListFormat::Json) {
-            let object = json!({"Index": index, "Type": "missed", "Action": "missed"});
-            print_line(object);
+            print_line(json!({"Index": index, "Type": "missed", "Action": "missed"}));
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use shoal_core::controllers::volume_survey::SurveyTrigger;
-use shoal_core::ops::volume_copy::{self};
+use shoal_core::ops::volume_copy;
 use shoal_proto::id::NodeId;
 use shoal_proto::wire;
 use tokio::time::{Instant, sleep, timeout_at};

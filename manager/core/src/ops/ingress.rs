@@ -5,8 +5,7 @@ use std::sync::Arc;
 use shoal_proto::object::certificate::{
     AcmeFailureCause, Certificate, IssuedCertificate, outgoing_name, wildcard_of,
 };
-use shoal_proto::object::ingress::AcmeSettings;
-use shoal_proto::object::ingress::{Ingress, IngressSettings};
+use shoal_proto::object::ingress::{AcmeSettings, Ingress, IngressSettings};
 use shoal_proto::suggest::suggest_names;
 use shoal_proto::time::Timestamp;
 

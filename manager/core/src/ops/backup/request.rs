@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_proto::object::backup::{BackupRun, BackupSeries};
-use shoal_proto::object::backup::{BackupTarget, SeriesSubject};
+use shoal_proto::object::backup::{BackupRun, BackupSeries, BackupTarget, SeriesSubject};
 use shoal_proto::object::service::Service;
 use shoal_proto::spec::backup::VolumeBackup;
 use shoal_proto::suggest::suggest_names;
