@@ -280,9 +280,8 @@ async fn silent_worker_is_killed_and_reported() {
     let host = FakeLauncher::new();
     let (agent, _silent) = host.serving_agent().await;
     tokio::time::pause();
-    host.expect(&["start", "kill"]).await;
+    host.expect(&["start", "kill", "restart"]).await;
     assert!(agent.handle().problem().unwrap().contains("did not respond"));
-    assert!(!agent.state.borrow().is_serving());
 }
 
 #[tokio::test]

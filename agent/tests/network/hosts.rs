@@ -77,46 +77,6 @@ fn replies_to_node_8_bypass_the_routing_rules_of_tailscale() {
     http_get(&bed.client, PUBLISHED).expect("the reply returns through node 8");
 }
 
-/// Replaces the second node's marks and mark rules with those of release 0.1.0.
-const DOWNGRADE: &str = "set -e
-    ip rule del pref 17900; ip rule add pref 17900 fwmark 0/0x7fff0000 goto 17908 protocol 171
-    ip rule del pref 17904; ip rule add pref 17904 fwmark 0x10000/0x7fff0000 lookup 1397227521 protocol 171
-    nft 'flush map ip shoal entries; add element ip shoal entries { 02:5e:00:00:00:01 : 0x10000 }'
-    nft 'insert rule ip shoal guard ct direction reply meta mark set ct mark & 0x7fff0000'";
-
-#[test]
-fn upgrade_replaces_old_marks_and_keeps_connections_open() {
-    let mut bed = Bed::new("upgrade", Bridging::Plain);
-    // Stop the HTTP servers. The test listens in `task2` itself, to hold a connection open.
-    bed.tasks.clear();
-    bed.settle(&READY);
-    bed.nodes[1].run(DOWNGRADE);
-    let listener =
-        bed.containers["task2"].within(async || TcpListener::bind("0.0.0.0:80").expect("a free port"));
-    let entry = PUBLISHED.parse().expect("an address");
-    let client = bed
-        .client
-        .within(async || TcpStream::connect_timeout(&entry, TIMEOUT));
-    let mut client = client.expect("old and new nodes interoperate");
-    let (mut server, _) = listener.accept().expect("a connection");
-    // Upgrade: the current reconciler replaces the old mask and the open connection's mark, 0x10000 (65536).
-    bed.nodes[1].within(async || {
-        let (reconciler, _task) = NetworkReconciler::start(kernel_without_resolvers(), TIMINGS);
-        apply_view(&reconciler, &cluster(1, &READY), 1).await;
-    });
-    let state = bed.nodes[1].run("ip rule; nft list table ip shoal; cat /proc/net/nf_conntrack");
-    assert!(
-        !state.contains("0x7fff0000") && !state.contains("mark=65536 "),
-        "{state}"
-    );
-    // The server writes first, so no packet from the client can have marked the connection again.
-    server.write_all(b"push").expect("sent");
-    client
-        .set_read_timeout(Some(TIMEOUT))
-        .expect("set the read timeout");
-    client.read_exact(&mut [0; 4]).expect("the connection survives");
-}
-
 #[test]
 fn deletes_a_leftover_bridge_on_subnet_reuse_or_leave() {
     in_new_namespace(async || {

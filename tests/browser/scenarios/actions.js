@@ -42,12 +42,12 @@ export async function stackShowsADiffAndRollsBack(workstation) {
 export async function actionsShowTheirCommandAndAreAudited(workstation) {
   const { tab, operator } = await workstation.signIn("admin");
   await tab.visit("/services/shop_worker");
-  await tab.plan("Restart", "service update --force shop_worker");
+  await tab.plan("Restart", "service restart shop_worker");
   await tab.button("Cancel").click();
   await assertChanges(operator, []);
 
   const oldTask = await tab.page.locator(RUNNING_TASKS).getAttribute("data-key");
-  await tab.plan("Restart", "service update --force shop_worker");
+  await tab.plan("Restart", "service restart shop_worker");
   await tab.confirm();
   await tab.sees(`${RUNNING_TASKS}:not([data-key="${oldTask}"])`);
 

@@ -259,21 +259,19 @@ async fn rejects_a_newer_feature_until_the_upgrade_is_finished() -> Result<()> {
     let mut client = start_manager(host.path(), stop).await?;
     let request_id = |number| shoal_proto::id::RequestId::new(Default::default(), number).to_string();
 
-    // The leader raises the first release's level to that of the previous release, which lacks `expose`.
-    let status = loop {
-        let status = client
+    // The leader raises the first release's level to that of the previous release, which lacks leases.
+    let mut status = wire::ClusterStatus::default();
+    while status.level <= 1 {
+        status = client
             .get_cluster_status(wire::GetClusterStatusRequest::default())
             .await?
             .into_inner();
-        if status.level > 1 {
-            break status;
-        }
-    };
-    let warnings = status.warnings.concat();
-    assert!(
-        status.level == 4 && warnings.contains("shoal cluster upgrade --finish"),
-        "{status:?}"
-    );
+    }
+    let is_reminded = status
+        .warnings
+        .concat()
+        .contains("shoal cluster upgrade --finish");
+    assert!(status.level == 4 && is_reminded, "{status:?}");
 
     let mut spec = ServiceSpec {
         name: "newer".to_owned(),
@@ -282,7 +280,7 @@ async fn rejects_a_newer_feature_until_the_upgrade_is_finished() -> Result<()> {
     };
     spec.template.container.image = "app".to_owned();
     spec.template.container.engine.domain_name = "example.com".to_owned();
-    spec.settings.declares_port = true;
+    spec.settings.lease_ms = 15_000;
     let create = |dry_run| wire::CreateServiceRequest {
         request_id: request_id(1),
         spec: Some((&spec).into()),
