@@ -8,27 +8,34 @@ use shoal_proto::level;
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::operator::Operator;
 
-use crate::state::{State, Transaction};
+use crate::state::{Object, State, Transaction};
 
-/// Plans the migration. The transaction is empty if there is nothing left to migrate.
-pub fn plan(state: &State) -> Transaction {
-    let mut transaction = Transaction::new();
+/// Plans what is left of the migration, the level first. Each object has its own transaction, because the contexts may
+/// not fit in one log entry.
+pub fn plan(state: &State) -> Vec<Transaction> {
+    let mut transactions = Vec::new();
     let Some(cluster) = state.cluster() else {
-        return transaction;
+        return transactions;
     };
     if cluster.level < level::PREVIOUS {
-        transaction.put(Cluster {
+        transactions.push(write(Cluster {
             level: level::PREVIOUS,
             ..Cluster::clone(cluster)
-        });
+        }));
     }
     for context in state.operators().filter(|operator| operator.name.is_none()) {
         let revoked_with_token = cluster.shared_access_revoked.then_some(state.newest_time());
-        transaction.put(Operator {
+        transactions.push(write(Operator {
             revoked_at: context.revoked_at.or(revoked_with_token),
             ..named(Operator::clone(context))
-        });
+        }));
     }
+    transactions
+}
+
+fn write(object: impl Into<Object>) -> Transaction {
+    let mut transaction = Transaction::new();
+    transaction.put(object);
     transaction
 }
 
@@ -45,10 +52,12 @@ pub(crate) fn named(context: Operator) -> Operator {
 mod tests {
     use shoal_proto::digest::Digest;
     use shoal_proto::level;
+    use shoal_proto::object::Cause;
     use shoal_proto::object::cluster::Cluster;
-    use shoal_proto::object::operator::{Operator, OperatorRole, OperatorStatus, Rights};
+    use shoal_proto::object::operator::{OPERATORS_MAX, Operator, OperatorRole, OperatorStatus, Rights};
 
     use crate::fixture::Fixture;
+    use crate::state::Proposal;
 
     #[test]
     fn level_is_raised_and_contexts_keep_their_access_under_a_name() {
@@ -69,7 +78,7 @@ mod tests {
                 ..context
             });
 
-            fixture.transactions(vec![super::plan(&fixture.state)]);
+            fixture.transactions(super::plan(&fixture.state));
             let (cluster, operator) = (
                 fixture.state.cluster().unwrap(),
                 fixture.state.operator(id).unwrap(),
@@ -79,5 +88,24 @@ mod tests {
             assert_eq!(operator.status(cluster, fixture.now), status);
             assert!(super::plan(&fixture.state).is_empty());
         }
+    }
+
+    #[test]
+    fn full_list_of_contexts_is_migrated_within_the_limits_of_a_proposal() {
+        let mut fixture = Fixture::new();
+        for _ in 0..OPERATORS_MAX {
+            let id = fixture.ids.operator(fixture.now);
+            fixture.put(Operator::new(id, Rights::for_role(OperatorRole::Admin)));
+        }
+        for transaction in super::plan(&fixture.state) {
+            let proposal = Proposal::new(fixture.now, Cause::default(), vec![transaction]);
+            proposal.check_limits().unwrap();
+            fixture.apply(&proposal);
+        }
+        let named = fixture
+            .state
+            .operators()
+            .filter(|operator| operator.name.is_some());
+        assert_eq!(named.count(), OPERATORS_MAX);
     }
 }

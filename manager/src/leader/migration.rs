@@ -11,8 +11,8 @@ use crate::raft::RaftHandle;
 pub(super) async fn run(handle: &LeaderHandle, raft: &RaftHandle) {
     loop {
         let state = handle.0.machine.state();
-        let transaction = migration::plan(&state);
-        if transaction.is_empty() {
+        let transactions = migration::plan(&state);
+        if transactions.is_empty() {
             return;
         }
         let voters = Vec::from_iter(raft.members().voters.iter().map(|voter| voter.raft_id));
@@ -31,7 +31,7 @@ pub(super) async fn run(handle: &LeaderHandle, raft: &RaftHandle) {
                 tracing::warn!(%error, "failed to transfer the leadership");
             }
         } else {
-            match commit(handle, raft, vec![transaction]).await {
+            match commit(handle, raft, transactions).await {
                 Ok(()) if migration::plan(&handle.0.machine.state()).is_empty() => return,
                 Ok(()) => tracing::warn!("the migration of the state was not applied; retrying"),
                 Err(error) => tracing::warn!(%error, "failed to migrate the state; retrying"),
