@@ -15,7 +15,7 @@ use crate::object::cluster::Cluster;
 use crate::object::grant::{Grant, matches_pattern};
 use crate::time::Timestamp;
 
-/// Maximum number of operators on record, including revoked ones.
+/// Maximum number of operators on record, including revoked ones, but not revoked contexts of the shared token.
 pub const OPERATORS_MAX: usize = 2_000;
 /// Maximum number of stack patterns of one operator.
 pub const PATTERNS_MAX: usize = 100;

@@ -219,25 +219,26 @@ pub fn record_use(state: &State, id: OperatorId, key: Digest, last_use: LastUse)
         ),
         _ => return Transaction::new(),
     };
-
     operator.last_use = Some(last_use);
     transaction.put(operator);
     transaction
 }
 
-/// Starts the transaction for a new operator. At the limit, the transaction deletes the least recently used record
-/// whose loss changes no operator's access. Returns `None` if there is no such record.
+/// Starts the transaction for a new operator. At the limit, the transaction deletes the revoked operator that has been
+/// unchanged for longest. Returns `None` if there is none.
+///
+/// Without its record an operator is denied, but a context of the shared token may be an admin. The record of a revoked
+/// context therefore stays, outside the limit. Such records cannot pile up, because that token admits nobody any more.
 fn insertion_transaction(state: &State) -> Option<Transaction> {
+    let admits_contexts = !state.cluster()?.shared_access_revoked;
+    let is_permanent =
+        |operator: &Operator| admits_contexts && operator.used_shared_token && operator.revoked_at.is_some();
+    let counted = || state.operators().filter(|operator| !is_permanent(operator));
     let mut transaction = Transaction::new();
-    if state.operators().count() >= OPERATORS_MAX {
-        let is_shared_revoked = state.cluster()?.shared_access_revoked;
-        // Without its record an operator is denied, but a context of the shared token may be an admin.
-        let is_redundant = |operator: &&Arc<Operator>| {
-            operator.revoked_at.is_some() && (!operator.used_shared_token || is_shared_revoked)
-        };
-        let redundant = state.operators().filter(is_redundant);
+    if counted().count() >= OPERATORS_MAX {
+        let revoked = counted().filter(|operator| operator.revoked_at.is_some());
         transaction.delete(Arc::clone(
-            redundant.min_by_key(|operator| operator.meta.updated_at)?,
+            revoked.min_by_key(|operator| operator.meta.updated_at)?,
         ));
     }
     Some(transaction)

@@ -2,7 +2,7 @@
 //!
 //! At the limit, a new record may only replace one whose loss changes nobody's access. A context of
 //! an earlier release's shared token is an admin even without a record, so
-//! the record of its revocation must stay.
+//! the record of its revocation must stay, and does not count.
 
 use shoal_proto::digest::Digest;
 use shoal_proto::object::operator::{LastUse, OPERATORS_MAX, Operator, OperatorRole, Rights};
@@ -10,9 +10,9 @@ use shoal_proto::object::operator::{LastUse, OPERATORS_MAX, Operator, OperatorRo
 use super::record_use;
 use crate::fixture::Fixture;
 
-/// Fills the state to the limit with operators that `edit` has changed, and returns whether the use of a
-/// further context is recorded.
-fn admits_another_after(edit: fn(&mut Operator)) -> bool {
+/// Fills the state to the limit with operators that `edit` has changed, and uses a further context. Returns the
+/// number of records if that use is recorded.
+fn records_after_another(edit: fn(&mut Operator)) -> Option<usize> {
     let mut fixture = Fixture::new();
     let operators: Vec<_> = (0..OPERATORS_MAX)
         .map(|_| {
@@ -37,20 +37,33 @@ fn admits_another_after(edit: fn(&mut Operator)) -> bool {
     };
     let transaction = record_use(&fixture.state, id, Digest::of(b"key"), last_use);
     fixture.transactions(vec![transaction]);
-    assert_eq!(fixture.state.operators().count(), OPERATORS_MAX);
-    fixture.state.operator(id).is_some()
+    fixture
+        .state
+        .operator(id)
+        .map(|_| fixture.state.operators().count())
 }
 
 #[test]
 fn evicts_an_operator_record_only_if_access_is_unaffected() {
-    assert!(admits_another_after(
-        |revoked| revoked.revoked_at = Some(revoked.id.created_at())
-    ));
-    assert!(!admits_another_after(
-        |named| named.name = Some(named.id.to_string())
-    ));
-    assert!(!admits_another_after(|revoked_context| {
-        revoked_context.used_shared_token = true;
-        revoked_context.revoked_at = Some(revoked_context.id.created_at());
-    }));
+    assert_eq!(
+        records_after_another(|revoked| revoked.revoked_at = Some(revoked.id.created_at())),
+        Some(OPERATORS_MAX)
+    );
+    assert_eq!(
+        records_after_another(|named| named.name = Some(named.id.to_string())),
+        None
+    );
+    assert_eq!(
+        records_after_another(|context| context.used_shared_token = true),
+        None
+    );
+}
+
+#[test]
+fn revoked_context_frees_its_place_and_keeps_its_record() {
+    let records = records_after_another(|context| {
+        context.used_shared_token = true;
+        context.revoked_at = Some(context.id.created_at());
+    });
+    assert_eq!(records, Some(OPERATORS_MAX + 1));
 }
