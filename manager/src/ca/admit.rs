@@ -13,10 +13,12 @@ use std::sync::Arc;
 
 use shoal_core::allocator::subnet;
 use shoal_core::ids::IdSource;
+use shoal_core::state::predicates::has_encrypted_peer;
 use shoal_core::state::{State, Transaction};
 use shoal_identity::{Identity, JoinToken, MembershipState, Role, Subject};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::NodeId;
+use shoal_proto::level::{FIFTH, VERSION};
 use shoal_proto::object::Meta;
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::node::{Node, NodeDescription, NodeKeys, NodePlan, NodeRole, NodeState, NodeStatus};
@@ -145,6 +147,12 @@ pub enum AdmissionError {
         /// The cluster's level.
         level: u32,
     },
+    /// The joining agent would send clear text to nodes that drop it.
+    #[error(
+        "the cluster encrypts the traffic between its nodes, which this agent does not support: install Shoal {VERSION} on \
+         this host, then join again"
+    )]
+    AgentTooOld,
     /// The reconnecting node was removed, or has a different recorded key.
     #[error(
         "node {0} was removed, or is registered with a different key: run `shoal-agent leave --force`, \
@@ -222,6 +230,7 @@ pub fn admit(
         Role::Worker | Role::Manager => {
             check_address(state, request)?;
             let node = resolve_node(state, request, &grant, ids, cluster_time)?;
+            check_encryption(state, &node, request)?;
             warnings.extend(duplicate_warnings(state, &node, request));
             let id = node.id;
             // Write the node only if it is new (version 0), is reconnecting, or has a new key.
@@ -520,6 +529,15 @@ fn check_address(state: &State, request: &AdmissionRequest) -> Result<(), Admiss
         {
             return Err(AdmissionError::AddressInCluster { address, conflict });
         }
+    }
+    Ok(())
+}
+
+/// Rejects an older agent that would have to encrypt its traffic. A node that reconnects is a member already, and its
+/// health names the remedy.
+fn check_encryption(state: &State, node: &Node, request: &AdmissionRequest) -> Result<(), AdmissionError> {
+    if request.level < FIFTH && request.reconnection.is_none() && has_encrypted_peer(state, node) {
+        return Err(AdmissionError::AgentTooOld);
     }
     Ok(())
 }

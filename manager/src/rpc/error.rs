@@ -137,6 +137,7 @@ impl From<AdmissionError> for Status {
             | AdmissionError::AddressInCluster { .. }
             | AdmissionError::ClockBehind { .. }
             | AdmissionError::ManagerTooOld { .. }
+            | AdmissionError::AgentTooOld
             | AdmissionError::NotReconnectable(_)
             | AdmissionError::ClonedHost(_)
             | AdmissionError::FormerManager => Code::FailedPrecondition,

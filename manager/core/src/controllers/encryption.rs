@@ -7,7 +7,6 @@
 
 use std::net::Ipv4Addr;
 
-use shoal_proto::level;
 use shoal_proto::net::encryption::EncryptedPairs;
 use shoal_proto::net::overlay::{ENCRYPTED_PREFIX_MAX, WIREGUARD_PORT};
 use shoal_proto::object::cluster::Cluster;
@@ -15,6 +14,7 @@ use shoal_proto::object::node::{Node, NodeState};
 
 use crate::seen::Seen;
 use crate::state::State;
+use crate::state::predicates::has_older_agent;
 use crate::text;
 
 /// The number of nodes that a message names.
@@ -24,6 +24,7 @@ const NAMED_MAX: usize = 5;
 pub fn advance(state: &State, seen: &Seen) -> Option<Cluster> {
     let cluster = state.cluster().filter(|_| !state.is_paused())?;
     let pairs = cluster.pending_encryption()?;
+    // An older agent would be cut off, even if it is down now.
     let is_held = |node: &Node| has_older_agent(node) || is_unproven(state, seen, pairs, node);
     let is_ready = !has_new_pairs(state, Some(pairs)) || !state.nodes().any(|node| is_held(node));
     is_ready.then(|| Cluster {
@@ -76,14 +77,6 @@ fn has_new_pairs(state: &State, pairs: Option<EncryptedPairs>) -> bool {
 fn any_pair(state: &State, holds: impl Fn(Ipv4Addr, Ipv4Addr) -> bool) -> bool {
     let hosts = Vec::from_iter(state.peers().values().map(|peer| peer.host));
     (0..hosts.len()).any(|index| hosts[..index].iter().any(|other| holds(hosts[index], *other)))
-}
-
-/// An older agent would be cut off, even if it is down now.
-fn has_older_agent(node: &Node) -> bool {
-    node.status
-        .description
-        .as_ref()
-        .is_some_and(|agent| agent.level < level::FIFTH)
 }
 
 /// Returns whether a live node lacks a working path to another. A node that is down holds nothing back.

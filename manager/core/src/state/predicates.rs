@@ -1,7 +1,9 @@
 //! Simple properties of stored nodes, tasks and services, defined once for all layers.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
+use shoal_proto::level;
 use shoal_proto::object::data::{DataMount, Storage};
 use shoal_proto::object::node::{Availability, Node, NodeState};
 use shoal_proto::object::overlap::{Handover, TaskTraits};
@@ -16,6 +18,23 @@ use super::State;
 /// Returns whether a node or its Docker Engine is down.
 pub fn is_lost(node: &Node) -> bool {
     matches!(node.status.state, NodeState::Down | NodeState::EngineDown)
+}
+
+/// Returns whether a node's agent is too old to encrypt the traffic between nodes.
+pub fn has_older_agent(node: &Node) -> bool {
+    let description = node.status.description.as_ref();
+    description.is_some_and(|agent| agent.level < level::FIFTH)
+}
+
+/// Returns whether the encryption in force covers the traffic between a node and any other.
+pub fn has_encrypted_peer(state: &State, node: &Node) -> bool {
+    let pairs = state.cluster().and_then(|cluster| cluster.encryption);
+    let address = node.status.addr.map(|address| address.to_canonical());
+    let (Some(pairs), Some(IpAddr::V4(host))) = (pairs, address) else {
+        return false;
+    };
+    let mut peers = state.peers().iter();
+    peers.any(|(id, peer)| *id != node.id && pairs.include(host, peer.host))
 }
 
 /// Returns whether a node's tasks must leave it, because it is drained or is being removed.

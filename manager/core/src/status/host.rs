@@ -2,6 +2,7 @@
 //! that differs from the others, so that one blocked host is one problem.
 
 use shoal_proto::id::NodeId;
+use shoal_proto::level::VERSION;
 use shoal_proto::limits::CLOCK_TOLERANCE_MS;
 use shoal_proto::net::probe::ConnectivityProblem;
 use shoal_proto::object::node::NodeState;
@@ -9,6 +10,7 @@ use shoal_proto::time::Timestamp;
 
 use super::StatusEvaluator;
 use crate::seen::HostFaults;
+use crate::state::predicates::{has_encrypted_peer, has_older_agent};
 use crate::text;
 
 /// The number of peers that a reason names.
@@ -17,6 +19,11 @@ const NAMED_MAX: usize = 3;
 impl StatusEvaluator<'_> {
     /// Describes the fault of a node's paths or clock. The text holds only names and numbers.
     pub fn host_fault(&self, node: NodeId) -> Option<String> {
+        if self.cannot_encrypt(node) {
+            return Some(format!(
+                "its agent is too old to encrypt its traffic, so other nodes drop it: install Shoal {VERSION} on it"
+            ));
+        }
         let faults = &self.seen?.faults;
         self.path_fault(faults, node)
             .or_else(|| self.clock_fault(faults, node))
@@ -28,6 +35,15 @@ impl StatusEvaluator<'_> {
             .seen
             .and_then(|seen| seen.faults.since.get(&node).or(seen.faults.since.values().min()));
         since.copied().unwrap_or(self.now)
+    }
+
+    /// Returns whether a ready node is cut off because its agent sends clear text. No open port would help.
+    fn cannot_encrypt(&self, node: NodeId) -> bool {
+        self.state.node(node).is_some_and(|node| {
+            node.status.state == NodeState::Ready
+                && has_older_agent(node)
+                && has_encrypted_peer(self.state, node)
+        })
     }
 
     fn path_fault(&self, faults: &HostFaults, node: NodeId) -> Option<String> {
@@ -56,6 +72,7 @@ impl StatusEvaluator<'_> {
                 .node(**peer)
                 .is_some_and(|peer| peer.status.state == NodeState::Ready);
             is_ready
+                && !self.cannot_encrypt(**peer)
                 && (is_mutual || !matches!(problem, ConnectivityProblem::Host | ConnectivityProblem::Loss))
         });
         confirmed.map(|(peer, problem)| (*peer, *problem)).collect()
@@ -85,11 +102,16 @@ pub fn wrong_clock_reason(offset_ms: i64) -> String {
 #[cfg(test)]
 mod tests {
     use shoal_proto::id::{NodeId, SessionId};
+    use shoal_proto::level;
+    use shoal_proto::net::encryption::EncryptedPairs;
+    use shoal_proto::net::overlay::OverlayNumber;
     use shoal_proto::net::probe::ConnectivityProblem::{self, Host, Mtu, Tunnel};
     use shoal_proto::net::probe::PathFault;
+    use shoal_proto::object::cluster::Cluster;
 
     use crate::fixture::Fixture;
     use crate::seen::Seen;
+    use crate::state::Change;
     use crate::status::StatusEvaluator;
 
     /// Returns the problems of a cluster of three nodes. Each node reports faulty paths, by the peer's number, and
@@ -123,6 +145,38 @@ mod tests {
             problems([to_third, to_third, (&[(1, Tunnel), (2, Tunnel)], 0)]),
             ["n3: between it and n1 and n2, the overlay is cut: open UDP port 4788 in both directions"]
         );
+    }
+
+    #[test]
+    fn agent_that_cannot_encrypt_is_named_instead_of_a_port() {
+        let mut fixture = Fixture::new();
+        let cluster = Cluster::clone(fixture.state.cluster().unwrap());
+        fixture.put(Cluster {
+            encryption: Some(EncryptedPairs::Public),
+            ..cluster
+        });
+        let hosts = [(1, "203.0.113.1", level::FIFTH), (2, "10.0.0.2", level::FOURTH)];
+        let [new, old] = hosts.map(|(number, address, agent_level)| {
+            let node = fixture.node();
+            fixture.edit_node(node, |node| node.plan.overlay = OverlayNumber::new(number).ok());
+            let mut status = Box::new(fixture.state.node(node).unwrap().status.clone());
+            status.addr = address.parse().ok();
+            status.description.as_mut().unwrap().level = agent_level;
+            fixture.change(Change::NodeStatus { node, status });
+            node
+        });
+        let (mut seen, session) = (Seen::new(fixture.now), SessionId::new(fixture.now, 1));
+        seen.session_opened(new, session, 1, fixture.now);
+        seen.heartbeat(new, session, 0, fixture.now).unwrap();
+        let cut = PathFault {
+            node: old,
+            problem: Tunnel,
+        };
+        seen.set_faults(new, &[cut], 0, fixture.now);
+
+        let status = StatusEvaluator::new(&fixture.state, fixture.now).with_sessions(Some(&seen));
+        assert_eq!(status.host_fault(new), None);
+        assert!(status.host_fault(old).unwrap().contains("too old to encrypt"));
     }
 
     #[test]

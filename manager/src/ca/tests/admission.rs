@@ -11,6 +11,9 @@ use shoal_core::state::{Change, Transaction};
 use shoal_identity::{Role, Subject};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::NodeId;
+use shoal_proto::level;
+use shoal_proto::net::encryption::EncryptedPairs;
+use shoal_proto::net::overlay::OverlayNumber;
 use shoal_proto::object::cluster::Restore;
 use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::time::Timestamp;
@@ -131,6 +134,29 @@ fn rejects_a_manager_but_not_an_agent_below_the_cluster_level() {
     let error = fixture.admit(&old_request(&fixture, Role::Manager), NOW);
     assert_eq!(error, Err(AdmissionError::ManagerTooOld { level: 2 }));
     fixture.admit(&old_request(&fixture, Role::Worker), NOW).unwrap();
+}
+
+#[test]
+fn rejects_an_older_agent_only_if_it_would_have_to_encrypt() {
+    let mut fixture = CaFixture::new();
+    fixture.change_cluster(|cluster| cluster.encryption = Some(EncryptedPairs::Public));
+    let token = fixture.token(Role::Worker);
+    let host = |address: &str, agent_level| AdmissionRequest {
+        address: address.parse().ok(),
+        level: agent_level,
+        ..admission_request(Some(token.clone()), address)
+    };
+    let first = fixture.admit(&host("192.168.0.1", level::FIFTH), NOW).unwrap();
+    let mut peer = Node::clone(fixture.state.node(first.node().unwrap()).unwrap());
+    peer.plan.overlay = OverlayNumber::new(1).ok();
+    let mut transaction = Transaction::new();
+    transaction.put(peer);
+    fixture.write(transaction);
+
+    let error = fixture.admit(&host("203.0.113.2", level::FOURTH), NOW);
+    assert_eq!(error, Err(AdmissionError::AgentTooOld));
+    fixture.admit(&host("203.0.113.2", level::FIFTH), NOW).unwrap();
+    fixture.admit(&host("192.168.0.3", level::FOURTH), NOW).unwrap();
 }
 
 #[test]
