@@ -196,6 +196,11 @@ impl ClusterClient {
         self.address.as_deref().is_some_and(is_ssh)
     }
 
+    /// Returns whether the connection goes straight to a manager's TCP port.
+    pub fn is_direct(&self) -> bool {
+        self.address.is_some() && !self.is_through_ssh()
+    }
+
     /// Returns whether the last response reported that scheduling is paused after a restore.
     pub const fn is_paused(&self) -> bool {
         self.paused

@@ -89,7 +89,7 @@ pub(super) async fn plan(hosts: &mut [PlannedHost<'_>], options: &PlanOptions<'_
         match hosts.iter_mut().find(|planned| planned.has_address(address)) {
             Some(PlannedHost { host, plan }) if let Some(firewall) = host.facts.firewall => {
                 let sources = cluster.iter().copied().filter(|source| *source != address);
-                let sources = (!options.has_direct_clients).then(|| sources.collect());
+                let sources = (!admits_everyone(options, address)).then(|| sources.collect());
                 plan.opens = Some(Opening { firewall, sources });
             }
             Some(_) => report(
@@ -106,6 +106,12 @@ pub(super) async fn plan(hosts: &mut [PlannedHost<'_>], options: &PlanOptions<'_
             ),
         }
     }
+}
+
+/// Returns whether a manager's port is opened to all addresses. A member's port is not: if it is blocked, its operator has
+/// restricted it.
+fn admits_everyone(options: &PlanOptions<'_>, manager: IpAddr) -> bool {
+    options.has_direct_clients && !options.node_addresses.contains(&manager)
 }
 
 /// Opens the planned ports, and checks that this has helped. `managers` are the addresses of the current managers.
@@ -166,4 +172,30 @@ async fn find_blocked(
 fn report(problems: &mut Problems, source: &str, manager: IpAddr, remedy: &str) {
     let error = anyhow!("it cannot reach TCP port {DEFAULT_PORT} of the manager at {manager}: {remedy}");
     problems.keep::<()>(source, Err(error));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use super::admits_everyone;
+    use crate::setup::{ManagerChoice, Packages, PlanOptions};
+
+    #[test]
+    fn only_a_new_manager_is_opened_to_direct_clients() {
+        let packages = Packages::open(&[]).unwrap();
+        let (member, new) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
+        let options = |has_direct_clients| PlanOptions {
+            packages: &packages,
+            cluster: Some("c"),
+            managers: ManagerChoice::All,
+            address_rule: None,
+            manager_addresses: vec![member],
+            node_addresses: vec![member],
+            has_direct_clients,
+        };
+        assert!(admits_everyone(&options(true), new));
+        assert!(!admits_everyone(&options(true), member));
+        assert!(!admits_everyone(&options(false), new));
+    }
 }

@@ -51,7 +51,7 @@ pub(super) async fn run(session: &Session, args: NodeAddArgs) -> anyhow::Result<
         address_rule,
         manager_addresses: managers.keys().copied().collect(),
         node_addresses: nodes.iter().filter_map(|row| row.node.status.addr).collect(),
-        has_direct_clients: false,
+        has_direct_clients: cluster.is_direct(),
     };
     let (progress, mut problems) = (HostProgress::default(), Problems::default());
     let mut surveyed = setup::survey(&args.hosts.hosts, &progress, &mut problems).await;
