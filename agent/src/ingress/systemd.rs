@@ -84,7 +84,8 @@ impl Launcher for SystemdLauncher {
     }
 }
 
-/// Returns the socket units in use. A proxy that release 0.3.0 has started has both ports in one.
+/// Returns the socket units that exist. The HTTP unit is absent before the first start, and while the sockets of release
+/// 0.3.0, which last through upgrades until a reboot, hold both ports in one unit.
 fn sockets() -> &'static [&'static str] {
     match Path::new(HTTP_UNIT).exists() {
         true => &[SOCKET, HTTP_SOCKET],

@@ -186,7 +186,7 @@ pub struct ViewService {
     /// The routing of a release that is not promoted yet.
     #[serde(default)]
     pub preview: Option<Preview>,
-    /// The service's stack. `None` if it has none, or if the cluster's level is below 3.
+    /// The service's stack. `None` if it has none.
     #[serde(default)]
     pub stack: Option<StackId>,
     #[serde(default)]

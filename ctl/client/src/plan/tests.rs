@@ -378,8 +378,6 @@ fn json_values_are_not_truncated() {
     assert!(render::text(&changes).contains('…'));
     let data = &render::json(&changes)[0];
     assert_eq!(data["Action"], "rolling update");
-    // `Change` and `Field` are the keys of release 0.1.0, which the output keeps.
-    assert_eq!(data["Action"], "rolling update");
     assert_eq!(data["Fields"][0]["Key"], "environment.LEVEL");
     assert_eq!(data["Fields"][0]["After"].as_str().unwrap().len(), 500);
     assert_eq!(data["Fields"][0]["ReplacesTasks"], true);

@@ -13,7 +13,7 @@ use shoal_client::exit::usage_error;
 use super::facts::{HostFacts, Installation};
 use super::{bundle, package_header};
 
-/// The first release whose hosts have `shoal cluster join`.
+/// The oldest release that works together with this CLI.
 const VERSION_MIN: &str = shoal_proto::level::PREVIOUS_VERSION;
 /// A tarball's metadata precedes its programs. This much of it is searched.
 const METADATA_BYTES_MAX: u64 = 16 << 20;

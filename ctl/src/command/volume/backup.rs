@@ -28,7 +28,7 @@ use crate::command::output_file::OutputFile;
 use crate::command::warn;
 
 const LOSS_WARNING: &str = "the backup lacks the files' ACLs, extended attributes and holes; only a local or bind \
-                            volume keeps them, with an agent of 0.3.0 or later and an Engine without userns-remap";
+                            volume keeps them, with an Engine without userns-remap";
 
 /// Arguments of `volume backup`.
 #[derive(Debug, Args)]

@@ -151,7 +151,6 @@ fn reshapes_view(event: &StateEvent) -> bool {
         (event.before(), event.after()),
         (Some(Object::Node(before)), Some(Object::Node(after)))
             if before.plan.standalone_networks != after.plan.standalone_networks
-
     )
 }
 

@@ -330,7 +330,7 @@ impl<'a> PlacementRequest<'a> {
     }
 
     /// Returns the required plugins that the node lacks. Skips a plugin type if the node lists none of that
-    /// type, because older agents do not report all types.
+    /// type, because an Engine may not report all types.
     fn missing_plugins<'s>(&'s self, node: &'s Node) -> impl Iterator<Item = Obstacle> + 's {
         let installed = node
             .status

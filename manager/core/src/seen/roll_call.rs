@@ -1,8 +1,8 @@
 //! Roll calls, which prove that nodes are alive now. A dead node counts as ready until its heartbeats time out, so
 //! a decision that relies on its tasks first waits for a heartbeat that is newer than the decision.
 //!
-//! The leader requests that heartbeat, so a roll call takes one round trip. A lost request, or an agent below level 4,
-//! costs one heartbeat period. A new leader repeats the open calls.
+//! The leader requests that heartbeat, so a roll call takes one round trip. A lost request costs one heartbeat
+//! period. A new leader repeats the open calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 

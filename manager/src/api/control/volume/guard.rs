@@ -92,14 +92,12 @@ impl DataGuard {
             true => format!("upgrade the agent of node {hostname}"),
             false => "run `shoal cluster upgrade --finish`".to_owned(),
         };
-        // An agent before level 4 does not report the path.
-        let discard = match is_finished && !path.is_empty() {
+        let discard = match is_finished {
             true => format!("shoal service update --data-add {path}=scratch {name}"),
             false => format!("shoal service rm {name}"),
         };
-        let files = if path.is_empty() { "files" } else { path };
         Err(Status::failed_precondition(format!(
-            "{name} keeps {files} in an anonymous volume, which would be deleted with its task: to keep it, first \
+            "{name} keeps {path} in an anonymous volume, which would be deleted with its task: to keep it, first \
              {upgrade}; to discard it, run `{discard}`"
         )))
     }
