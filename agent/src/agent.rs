@@ -186,7 +186,7 @@ impl Agent {
 
     /// Runs the loop until `stop` becomes true or its sender is dropped. Containers keep running afterwards.
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
-        let (watch_tx, mut watch_events) = mpsc::unbounded_channel();
+        let (watch_tx, mut watch_events) = mpsc::channel(watcher::OBSERVATIONS_MAX);
         let watcher = tokio::spawn(watcher::watch(
             Arc::clone(&self.deps.engine),
             self.deps.node_info.cluster,

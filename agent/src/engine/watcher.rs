@@ -14,6 +14,8 @@ use crate::engine::{ContainerState, Engine, EngineError, EngineEvent, ListedCont
 
 /// Interval between container lists while the event stream is open.
 pub const LIST_PERIOD_MS: u64 = 10_000;
+/// Maximum number of observations that wait for the agent loop. The watcher then stops reading events.
+pub const OBSERVATIONS_MAX: usize = 1_024;
 /// Timeout of a container list or a liveness check.
 const POLL_TIMEOUT_MS: u64 = 5_000;
 /// Minimum interval between subscriptions, and the delay before reconnecting to an unresponsive Engine.
@@ -30,11 +32,7 @@ pub enum EngineObservation {
 }
 
 /// Watches the Engine until the receiver is dropped.
-pub async fn watch(
-    engine: Arc<dyn Engine>,
-    cluster: ClusterId,
-    sender: mpsc::UnboundedSender<EngineObservation>,
-) {
+pub async fn watch(engine: Arc<dyn Engine>, cluster: ClusterId, sender: mpsc::Sender<EngineObservation>) {
     let mut attempts = tokio::time::interval(Duration::from_millis(RETRY_MS));
     attempts.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while !sender.is_closed() {
@@ -55,6 +53,7 @@ pub async fn watch(
                 .send(EngineObservation::Unresponsive(format!(
                     "{stream_error}; {probe_error}"
                 )))
+                .await
                 .ok();
             tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
         }
@@ -65,7 +64,7 @@ pub async fn watch(
 async fn follow(
     engine: &Arc<dyn Engine>,
     cluster: ClusterId,
-    sender: &mpsc::UnboundedSender<EngineObservation>,
+    sender: &mpsc::Sender<EngineObservation>,
 ) -> Result<(), EngineError> {
     // Subscribe before the first list, so that no event is lost between the two.
     let mut events = engine.events(cluster).await?;
@@ -81,12 +80,12 @@ async fn follow(
                     EngineError::Unreachable(format!("listing containers timed out after {POLL_TIMEOUT_MS} ms"))
                 })??;
                 health_checks.get_or_insert_with(|| resume_health_checks(engine, &list));
-                if sender.send(EngineObservation::List(list, instance)).is_err() {
+                if sender.send(EngineObservation::List(list, instance)).await.is_err() {
                     return Ok(());
                 }
             }
             event = events.next() => match event {
-                Some(event) => drop(sender.send(EngineObservation::Event(event))),
+                Some(event) => drop(sender.send(EngineObservation::Event(event)).await),
                 None => return Ok(()),
             },
         }

@@ -223,7 +223,7 @@ async fn watcher_does_not_spin_if_only_the_event_stream_fails() {
         ("/events", 500, json!({"message": "broken"})),
         ("/containers/json", 200, json!([])),
     ]);
-    let (sender, mut observations) = tokio::sync::mpsc::unbounded_channel();
+    let (sender, mut observations) = tokio::sync::mpsc::channel(1);
     let started = Instant::now();
     tokio::spawn(watcher::watch(Arc::new(engine.client), cluster(), sender));
     // Each subscription lists the containers at most once.
