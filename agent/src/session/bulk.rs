@@ -276,12 +276,14 @@ async fn check_ports(context: &SessionContext, out: &Responder, params: wire::Lo
         true => None,
         false => context.agent.firewall.policies().await,
     };
-    let closed = policies.map(|policies| policies.closed(&screened));
+    let closed = policies.as_ref().map(|policies| policies.closed(&screened));
+    let restricted = policies.map(|policies| policies.restricted(&screened));
     let report = wire::PortsSeen {
         request,
         taken,
         is_screened: closed.is_some(),
         closed: closed.iter().flatten().map(Into::into).collect(),
+        restricted: restricted.unwrap_or_default().to_string(),
     };
     out.send(Up::Ports(report)).await
 }

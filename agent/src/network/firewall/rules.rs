@@ -80,7 +80,7 @@ pub(super) struct Packet<'a> {
 /// The result of running a packet through a chain.
 #[derive(Debug)]
 pub(super) enum Outcome<'a> {
-    /// This rule is certain to drop the packet.
+    /// This rule drops the packet.
     Dropped(&'a Rule),
     /// The packet continues in the calling chain.
     Returned,
@@ -133,7 +133,11 @@ fn is_device(pattern: &str, device: &str) -> bool {
 
 impl Rule {
     fn applies_to(&self, packet: &Packet<'_>) -> Option<bool> {
-        let results = || self.conditions.iter().map(|condition| condition.is_met(packet));
+        self.applies_if(&|condition| condition.is_met(packet))
+    }
+
+    fn applies_if(&self, is_met: &dyn Fn(&Condition) -> Option<bool>) -> Option<bool> {
+        let results = || self.conditions.iter().map(is_met);
         match results().any(|result| result == Some(false)) {
             true => Some(false),
             false => results().all(|result| result.is_some()).then_some(true),
@@ -172,7 +176,44 @@ impl Chains {
             .flat_map(|chain| self.rules(chain))
     }
 
-    /// Runs a packet through a chain, following jumps and gotos.
+    /// Returns the worst outcome of any path through a chain: a drop, else a return. A rule with a condition for which
+    /// `is_met` returns `None` is both taken and skipped.
+    pub(super) fn worst_case(&self, chain: &str, is_met: &dyn Fn(&Condition) -> Option<bool>) -> Outcome<'_> {
+        self.worst_case_at(chain, is_met, 0)
+    }
+
+    fn worst_case_at(
+        &self,
+        chain: &str,
+        is_met: &dyn Fn(&Condition) -> Option<bool>,
+        depth: usize,
+    ) -> Outcome<'_> {
+        let mut worst = Outcome::Passed;
+        for rule in self.rules(chain) {
+            let applies = rule.applies_if(is_met);
+            let outcome = match &rule.verdict {
+                _ if applies == Some(false) => continue,
+                Verdict::Accept => Outcome::Passed,
+                Verdict::Return => Outcome::Returned,
+                Verdict::Jump(next) | Verdict::Goto(next) if depth < JUMP_DEPTH_MAX => {
+                    self.worst_case_at(next, is_met, depth + 1)
+                }
+                Verdict::Drop | Verdict::Jump(_) | Verdict::Goto(_) => Outcome::Dropped(rule),
+            };
+            match outcome {
+                Outcome::Dropped(_) => return outcome,
+                Outcome::Returned if matches!(rule.verdict, Verdict::Jump(_)) => continue,
+                Outcome::Returned => worst = Outcome::Returned,
+                Outcome::Passed => {}
+            }
+            if applies == Some(true) {
+                return worst;
+            }
+        }
+        Outcome::Returned
+    }
+
+    /// Runs a packet through a chain, following jumps and gotos. A drop is certain.
     pub(super) fn run(&self, chain: &str, packet: &Packet<'_>) -> Outcome<'_> {
         self.run_at(chain, packet, 0)
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::{OptionFuture, join_all};
 use shoal_core::short_list;
 use shoal_core::state::State;
-use shoal_proto::object::port_set::{ClosedPorts, PortSet};
+use shoal_proto::object::port_set::{ClosedPorts, PortRange, PortSet};
 use shoal_proto::object::service::{HostPort, ServiceSpec};
 use shoal_proto::{level, wire};
 
@@ -20,6 +20,8 @@ const NAMED_MAX: usize = 5;
 pub(super) struct Screening {
     /// The names of the nodes that have each closure.
     closed: BTreeMap<ClosedPorts, Vec<String>>,
+    /// The names of the nodes that have no closure for a range, but drop some of its clients.
+    partly_closed: BTreeMap<PortRange, Vec<String>>,
     /// The names of the nodes that have given a verdict.
     screened: Vec<String>,
     /// The ports, if some node has given no verdict.
@@ -79,10 +81,7 @@ impl Screening {
         for (name, response) in join_all(queries).await {
             match response {
                 Some(Ok(AgentResponse::Ports(report))) if report.is_screened => {
-                    for closure in report.closed.into_iter().flat_map(ClosedPorts::try_from) {
-                        screening.closed.entry(closure).or_default().push(name.clone());
-                    }
-                    screening.screened.push(name);
+                    screening.add_verdict(name, report)
                 }
                 _ => {
                     screening.unknown = PortSet(
@@ -100,11 +99,24 @@ impl Screening {
         screening
     }
 
+    fn add_verdict(&mut self, node: String, report: wire::PortsSeen) {
+        let closures = Vec::from_iter(report.closed.into_iter().flat_map(ClosedPorts::try_from));
+        let closed = PortSet::from_iter(closures.iter().map(|closure| closure.range));
+        let restricted: PortSet = report.restricted.parse().unwrap_or_default();
+        for range in PortSet(&restricted.0 - &closed.0).ranges() {
+            self.partly_closed.entry(range).or_default().push(node.clone());
+        }
+        for closure in closures {
+            self.closed.entry(closure).or_default().push(node.clone());
+        }
+        self.screened.push(node);
+    }
+
     /// Adds each port that would lose clients, or might, to `bypass`.
     pub(super) fn keep_open(&self, bypass: &mut PortSet) {
-        bypass
-            .0
-            .extend(PortSet::from_iter(self.closed.keys().map(|closure| closure.range)).0);
+        let closed = self.closed.keys().map(|closure| closure.range);
+        let ranges = closed.chain(self.partly_closed.keys().copied());
+        bypass.0.extend(PortSet::from_iter(ranges).0);
         bypass.0.extend(&self.unknown.0);
     }
 
@@ -152,6 +164,17 @@ impl Screening {
                 ));
             }
         }
+        for (range, nodes) in &self.partly_closed {
+            let open = PortSet(&PortSet::from_iter([*range]).0 & &bypass.0);
+            let nodes = short_list(nodes.clone(), NAMED_MAX);
+            if !open.0.is_empty() {
+                messages.push(format!(
+                    "port {open} is open to everyone, past the firewall of {nodes}, which drops some addresses or \
+                     interfaces: check that it allows the port's clients, then run \
+                     `shoal cluster update --bypass-firewall-rm {open}`"
+                ));
+            }
+        }
         messages.extend(self.gaps(bypass));
         messages
     }
@@ -180,5 +203,37 @@ impl Screening {
             )
         };
         open.into_iter().map(message).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::object::port_set::PortSet;
+    use shoal_proto::wire;
+
+    use super::Screening;
+
+    fn ports(text: &str) -> PortSet {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn port_that_only_some_clients_would_lose_is_kept_open_and_listed() {
+        let report = wire::PortsSeen {
+            restricted: "443/tcp".to_owned(),
+            ..Default::default()
+        };
+        let (mut screening, mut bypass) = (Screening::default(), PortSet::default());
+        screening.add_verdict("h1".to_owned(), report);
+        screening.add_verdict("h2".to_owned(), wire::PortsSeen::default());
+        assert_eq!(screening.messages(&bypass), [""; 0], "a ban is no reason to warn");
+        screening.keep_open(&mut bypass);
+        assert_eq!(bypass, ports("443"));
+        let warnings = screening.kept_open(&bypass);
+        let expected = "port 443/tcp is open to everyone, past the firewall of h1, which drops some";
+        assert!(
+            warnings.len() == 1 && warnings[0].starts_with(expected),
+            "{warnings:?}"
+        );
     }
 }

@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
 
 use shoal_proto::object::port_set::{ClosedPorts, PortRange, PortSet};
 use shoal_proto::object::service::{HostPort, Protocol};
 
 use crate::network::firewall::rules::{Chains, Condition, Match, Outcome, Packet, Rule, Verdict};
 use crate::network::model::addressing::IpFamily;
+use crate::network::model::naming::DEVICE_PREFIX;
 
 /// The sources of the sample packets, which stand for any client on the internet. Nothing is sent to or from them.
 const STRANGER_V4: Ipv4Addr = Ipv4Addr::new(11, 22, 33, 44);
@@ -102,6 +104,23 @@ impl InputPolicies {
         closed.into_iter().map(message).collect()
     }
 
+    /// Returns those of `ports` for which the rules drop some client, on any interface and from any address.
+    pub fn restricted(&self, ports: &[HostPort]) -> PortSet {
+        let is_restricted = |port: &&HostPort| {
+            let is_bound = port.host_ip.is_some_and(|address| !address.is_unspecified());
+            self.firewalls.iter().any(|firewall| {
+                let packet = self.sample(port, firewall.family);
+                packet.is_some_and(|packet| firewall.may_drop(&packet, is_bound))
+            })
+        };
+        let restricted = ports.iter().filter(is_restricted);
+        PortSet(
+            restricted
+                .map(|port| (port.protocol, port.published_port))
+                .collect(),
+        )
+    }
+
     /// Returns a stranger's first packet, or `None` if the port has no address in the family.
     fn sample(&self, port: &HostPort, family: IpFamily) -> Option<Packet<'_>> {
         let is_in_family = |address: &IpAddr| IpFamily::from_address(*address) == family;
@@ -160,6 +179,26 @@ impl InputPolicy {
         }
     }
 
+    /// Returns whether any client of the packet's port can be dropped. `is_bound` means that the port has only the
+    /// packet's destination address.
+    fn may_drop(&self, packet: &Packet<'_>, is_bound: bool) -> bool {
+        let is_met = |condition: &Condition| match &condition.test {
+            // Packets from Shoal's devices skip the gate. firewalld has a zone for them, which rejects most ports.
+            Match::Input(name) => name.starts_with(DEVICE_PREFIX).then_some(condition.is_negated),
+            Match::Destination(_) if is_bound => condition.is_met(packet),
+            Match::Source(ranges) | Match::Destination(ranges) => ranges
+                .iter()
+                .all(is_never_forwarded)
+                .then_some(condition.is_negated),
+            _ => condition.is_met(packet),
+        };
+        match self.chains.worst_case(&self.base, &is_met) {
+            Outcome::Dropped(_) => true,
+            Outcome::Returned => self.drops,
+            Outcome::Passed => false,
+        }
+    }
+
     /// Returns whether a rule for the packet's port accepts other clients.
     fn admits_some(&self, packet: &Packet<'_>) -> bool {
         let accepts = |rule: &Rule| rule.verdict == Verdict::Accept;
@@ -177,6 +216,19 @@ impl InputPolicy {
                         .is_some_and(|chain| self.chains.rules_below(chain).any(accepts)))
         })
     }
+}
+
+/// Returns whether a range has only addresses that neither end of a connection from outside can have.
+fn is_never_forwarded(range: &RangeInclusive<IpAddr>) -> bool {
+    let kinds: [fn(&IpAddr) -> bool; 4] = [
+        IpAddr::is_loopback,
+        IpAddr::is_multicast,
+        IpAddr::is_unspecified,
+        |address| *address == IpAddr::V4(Ipv4Addr::BROADCAST),
+    ];
+    kinds
+        .iter()
+        .any(|is_kind| is_kind(range.start()) && is_kind(range.end()))
 }
 
 /// Returns a rule without the conditions that every new connection meets, or `None` if none is known to meet them all.
@@ -212,4 +264,62 @@ fn reduced(rule: &Rule, family: IpFamily) -> Option<Rule> {
         verdict: rule.verdict.clone(),
         origin: String::new(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::object::service::HostPort;
+
+    use super::{InputPolicies, InputPolicy, Tool};
+    use crate::network::firewall::iptables::IptablesTable;
+    use crate::network::firewall::rules::iptables::IpSets;
+    use crate::network::model::addressing::IpFamily;
+
+    /// Returns whether the rules, which are separated by `;` and precede a drop policy, restrict the port.
+    fn is_restricted(rules: &str, port: HostPort) -> bool {
+        let table = IptablesTable::parse(&format!("-A {}", rules.replace("; ", "\n-A ")));
+        let chains = table.chains("INPUT", &IpSets::new());
+        let firewall = InputPolicy::new((Tool::Ufw, IpFamily::V4), &chains, ("INPUT", true));
+        let policies = InputPolicies {
+            firewalls: Vec::from_iter(firewall),
+            uplink: "eth0".to_owned(),
+            addresses: vec![[192, 0, 2, 1].into()],
+        };
+        !policies.restricted(&[port]).0.is_empty()
+    }
+
+    #[test]
+    fn port_is_restricted_if_any_path_drops_it() {
+        for rules in [
+            "INPUT -i eth0 -p tcp --dport 443 -j ACCEPT",
+            "INPUT -d 192.0.2.1/32 -j ACCEPT",
+            "INPUT -s 10.0.0.0/8 -p tcp --dport 443 -j DROP; INPUT -j ACCEPT",
+            "INPUT -j bans; bans -s 198.51.100.7/32 -j REJECT; INPUT -j ACCEPT",
+            "INPUT -j zone; zone -i eth1 -j RETURN; zone -j ACCEPT",
+            "INPUT -i eth1 -g zone; zone -p udp -j ACCEPT; INPUT -j ACCEPT",
+        ] {
+            assert!(is_restricted(rules, HostPort::tcp(443, 80)), "{rules}");
+        }
+    }
+
+    #[test]
+    fn drops_that_hit_no_client_restrict_no_port() {
+        for rules in [
+            "INPUT -m conntrack --ctstate INVALID -j DROP",
+            "INPUT -s 127.0.0.0/8 -j DROP; INPUT ! -i lo -d 127.0.0.0/8 -j REJECT",
+            "INPUT -d 224.0.0.0/4 -j DROP; INPUT -d 255.255.255.255/32 -j DROP",
+            "INPUT -j local; local -m addrtype --dst-type LOCAL -j RETURN; local -j DROP",
+            "INPUT -i shl+ -j REJECT",
+            "INPUT -s 198.51.100.7/32 -p tcp --dport 22 -j DROP",
+            "INPUT -i eth1 -g zone; zone -p tcp -j ACCEPT; zone -j DROP",
+        ] {
+            let rules = format!("{rules}; INPUT -p tcp --dport 443 -j ACCEPT");
+            assert!(!is_restricted(&rules, HostPort::tcp(443, 80)), "{rules}");
+        }
+        let bound = HostPort {
+            host_ip: Some([192, 0, 2, 1].into()),
+            ..HostPort::tcp(443, 80)
+        };
+        assert!(!is_restricted("INPUT -d 192.0.2.1/32 -j ACCEPT", bound));
+    }
 }
