@@ -28,6 +28,8 @@ pub(super) struct Screening {
     unknown: PortSet,
     /// The connected nodes that did not respond in time.
     slow: Vec<String>,
+    /// The nodes that responded without a verdict: their agent is too old, or cannot apply their firewall.
+    unscreened: Vec<String>,
 }
 
 /// Returns the warnings of a write. `state` must be from after it, so that it has the ports that the leader has chosen.
@@ -49,12 +51,8 @@ pub(super) async fn warnings(api: &Api, state: &State, specs: &[ServiceSpec]) ->
             .chain(spec.template.host_ports.iter().cloned())
     });
     let screening = Screening::query(api, state, written.collect()).await;
-    let mut warnings = screening.messages(&state.cluster_spec().firewall_bypass);
-    warnings.extend((!screening.slow.is_empty()).then(|| {
-        let nodes = short_list(screening.slow, NAMED_MAX);
-        format!("no response from {nodes} on whether a firewall blocks the published ports: see `shoal network doctor`")
-    }));
-    warnings
+    let bypass = &state.cluster_spec().firewall_bypass;
+    [screening.messages(bypass), screening.missing_verdicts(bypass)].concat()
 }
 
 impl Screening {
@@ -79,24 +77,32 @@ impl Screening {
         });
         let mut screening = Self::default();
         for (name, response) in join_all(queries).await {
-            match response {
-                Some(Ok(AgentResponse::Ports(report))) if report.is_screened => {
-                    screening.add_verdict(name, report)
-                }
-                _ => {
-                    screening.unknown = PortSet(
-                        ports
-                            .iter()
-                            .map(|port| (port.protocol, port.published_port))
-                            .collect(),
-                    );
-                    screening
-                        .slow
-                        .extend(matches!(response, Some(Err(_))).then_some(name));
-                }
-            }
+            screening.add_response(name, response.map(Result::ok), &ports);
         }
         screening
+    }
+
+    /// `response` is `None` if the node is not connected, and `Some(None)` if the query failed.
+    fn add_response(
+        &mut self,
+        node: String,
+        response: Option<Option<AgentResponse>>,
+        ports: &BTreeSet<HostPort>,
+    ) {
+        match response {
+            Some(Some(AgentResponse::Ports(report))) if report.is_screened => {
+                return self.add_verdict(node, report);
+            }
+            Some(Some(_)) => self.unscreened.push(node),
+            Some(None) => self.slow.push(node),
+            None => {}
+        }
+        self.unknown = PortSet(
+            ports
+                .iter()
+                .map(|port| (port.protocol, port.published_port))
+                .collect(),
+        );
     }
 
     fn add_verdict(&mut self, node: String, report: wire::PortsSeen) {
@@ -130,6 +136,23 @@ impl Screening {
             )
         });
         self.messages(bypass).into_iter().chain(unknown).collect()
+    }
+
+    /// Names the connected nodes that have given no verdict. A node that is down has its own alarm.
+    fn missing_verdicts(&self, bypass: &PortSet) -> Vec<String> {
+        let slow = (!self.slow.is_empty()).then(|| {
+            let nodes = short_list(self.slow.clone(), NAMED_MAX);
+            format!("no response from {nodes} on whether a firewall blocks the published ports: see `shoal network doctor`")
+        });
+        let ports = PortSet(&self.unknown.0 - &bypass.0);
+        let unscreened = (!self.unscreened.is_empty() && !ports.0.is_empty()).then(|| {
+            let nodes = short_list(self.unscreened.clone(), NAMED_MAX);
+            format!(
+                "port {ports} may be open to everyone on {nodes}, where the agent does not apply the host's firewall: \
+                 upgrade an agent older than 0.5.0, or else see `shoal network doctor`"
+            )
+        });
+        slow.into_iter().chain(unscreened).collect()
     }
 
     /// Describes the ports that no client reaches, and those that are open against a firewall's rules.
@@ -209,9 +232,10 @@ impl Screening {
 #[cfg(test)]
 mod tests {
     use shoal_proto::object::port_set::PortSet;
+    use shoal_proto::object::service::HostPort;
     use shoal_proto::wire;
 
-    use super::Screening;
+    use super::{AgentResponse, Screening};
 
     fn ports(text: &str) -> PortSet {
         text.parse().unwrap()
@@ -235,5 +259,73 @@ mod tests {
             warnings.len() == 1 && warnings[0].starts_with(expected),
             "{warnings:?}"
         );
+    }
+
+    /// Returns the verdicts of h1, h2 and so on. Each closes one range or none, to all clients or to most.
+    fn verdicts(nodes: &[Option<(&str, bool)>]) -> Screening {
+        let mut screening = Screening::default();
+        for (index, closure) in nodes.iter().enumerate() {
+            let closed = closure.map(|(range, is_limited)| wire::ClosedPorts {
+                range: range.to_owned(),
+                command: "open it".to_owned(),
+                is_limited,
+                only_ipv6: false,
+            });
+            let report = wire::PortsSeen {
+                restricted: closure.map_or("", |(range, _)| range).to_owned(),
+                closed: Vec::from_iter(closed),
+                ..Default::default()
+            };
+            screening.add_verdict(format!("h{}", index + 1), report);
+        }
+        screening
+    }
+
+    #[test]
+    fn messages_name_blocked_and_bypassed_ports_but_not_limited_ones() {
+        assert_eq!(verdicts(&[None, None]).messages(&ports("80")), [""; 0]);
+        assert_eq!(verdicts(&[Some(("80", true))]).messages(&ports("")), [""; 0]);
+        assert_eq!(
+            verdicts(&[Some(("80-81", false)); 2]).messages(&ports("81")),
+            [
+                "port 81/tcp is open to everyone, past the firewall of h1 and h2: allow its clients there, as with \
+                 `open it`, then run `shoal cluster update --bypass-firewall-rm 81/tcp`",
+                "the firewall of h1 and h2 blocks port 80/tcp: to open it to everyone, run `open it` there",
+            ]
+        );
+    }
+
+    #[test]
+    fn gaps_name_the_nodes_that_leave_a_restricted_port_open() {
+        let screening = verdicts(&[Some(("80-81", true)), Some(("80", false)), None]);
+        let gaps = screening.gaps(&ports(""));
+        assert_eq!(
+            Vec::from_iter(gaps.iter().filter_map(|gap| gap.split(':').next())),
+            [
+                "port 80-81/tcp is open to everyone on h3",
+                "port 81/tcp is open to everyone on h2"
+            ]
+        );
+        assert_eq!(screening.gaps(&ports("80-81")), [""; 0]);
+    }
+
+    #[test]
+    fn connected_node_without_a_verdict_is_named() {
+        let warnings = |response, bypass: &str| {
+            let mut screening = verdicts(&[None]);
+            screening.add_response("h2".to_owned(), response, &[HostPort::tcp(5432, 5432)].into());
+            screening.missing_verdicts(&ports(bypass)).concat()
+        };
+        let report = |is_screened| {
+            Some(Some(AgentResponse::Ports(wire::PortsSeen {
+                is_screened,
+                ..Default::default()
+            })))
+        };
+        assert!(warnings(report(false), "").starts_with("port 5432/tcp may be open to everyone on h2,"));
+        assert!(warnings(Some(None), "").starts_with("no response from h2 "));
+        assert_eq!(warnings(report(false), "5432"), "", "the port is open by choice");
+        assert_eq!(warnings(report(true), ""), "", "the node has no firewall");
+        assert_eq!(warnings(None, ""), "", "the node is down");
     }
 }

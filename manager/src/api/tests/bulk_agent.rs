@@ -122,6 +122,7 @@ async fn serve_bulk(mut client: DispatcherClient<Channel>, bulk_id: u64, disk: F
                 send(Up::Ports(wire::PortsSeen {
                     request,
                     taken,
+                    is_screened: true,
                     ..Default::default()
                 }))
                 .await;
