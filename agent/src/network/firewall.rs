@@ -56,7 +56,9 @@ pub struct FirewallStatus {
     pub has_engine_rules: bool,
     /// Whether iptables drops forwarded packets by default.
     pub denies_forwarding: bool,
-    /// Whether the firewalls have been checked for a view.
+    /// Whether a port that is published now might be open past the host's firewall.
+    pub may_leak: bool,
+    /// Whether ports may be published: a check for a view has ended without `may_leak`.
     pub is_checked: bool,
     /// Whether a requested cleanup has removed all of Shoal's rules.
     pub cleared: bool,

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use shoal_proto::id::{NetworkId, ServiceId, TaskId};
+use shoal_proto::object::port_set::PortSet;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -111,6 +112,7 @@ struct NetworkInputs {
     awaits_firewall: bool,
     tunnel_mtu: u32,
     proxy_ports: Option<[u16; 2]>,
+    host_ports: PortSet,
     protected: Option<Arc<ProtectedAddresses>>,
 }
 
@@ -184,6 +186,7 @@ impl NodeNetwork {
             tunnel_mtu: self.reconcile_status.borrow().mtu,
             protected,
             proxy_ports,
+            host_ports: host_ports(local),
         };
         // With unchanged inputs, reuse the same `Arc`. The reconciler can then acknowledge the new index
         // without a pass.
@@ -235,7 +238,8 @@ impl NodeNetwork {
         self.conflicts = conflicts;
         self.probes
             .set_peers(ProbeTargets::from_view(&enabled, inputs.tunnel_mtu));
-        self.firewall.set_view(&enabled, inputs.proxy_ports);
+        self.firewall
+            .set_view(&enabled, inputs.proxy_ports, &inputs.host_ports);
         // The WireGuard device has an address in the overlay subnet, so it waits for the check of that subnet.
         if inputs.protected.is_some() {
             self.wireguard.set_view(&enabled);
@@ -379,6 +383,18 @@ fn custom_resolvers(local: &LocalState) -> dns::CustomResolvers {
             .map(move |address| (*address, servers.clone()))
     });
     tasks.filter(|(_, servers)| !servers.is_empty()).collect()
+}
+
+/// Returns the fixed ports that the local tasks publish in host mode.
+fn host_ports(local: &LocalState) -> PortSet {
+    let tasks = local.assignments.tasks.values();
+    let ports = tasks.flat_map(|task| &task.template.host_ports);
+    let external = ports.filter(|port| port.is_external());
+    PortSet(
+        external
+            .map(|port| (port.protocol, port.published_port))
+            .collect(),
+    )
 }
 
 /// Returns the local tasks that accept connections.

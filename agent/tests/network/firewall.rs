@@ -16,6 +16,7 @@ use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::model::view::View;
 use shoal_agent::network::probe::Probes;
 use shoal_agent::network::reconciler::FirewallReconciler;
+use shoal_proto::object::port_set::PortSet;
 use tokio::task::spawn_blocking;
 
 use crate::dns::{GATEWAY, TASK, cluster, container};
@@ -83,7 +84,7 @@ pub(crate) fn allow_cluster_traffic(host: &NetNamespace, view: &View, expected_c
     host.within(async || {
         let reconciler =
             FirewallReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), Probes::default());
-        reconciler.set_view(&Arc::new(view.clone()), None);
+        reconciler.set_view(&Arc::new(view.clone()), None, &PortSet::default());
         let mut state = reconciler.status();
         let status = state.wait_for(|state| !state.installed.is_empty());
         let status = tokio::time::timeout(Duration::from_secs(20), status).await;
@@ -233,7 +234,7 @@ fn run_scenario(firewall: Firewall) {
         });
         let clients = blocked.await.expect("the client checks pass");
         // The allow rules let only cluster traffic pass.
-        reconciler.set_view(&view, None);
+        reconciler.set_view(&view, None, &PortSet::default());
         let mut state = reconciler.status();
         let status = tokio::time::timeout(
             Duration::from_secs(20),
@@ -304,7 +305,7 @@ fn leaves_a_host_without_a_firewall_unchanged() {
         let before = (run(list_legacy_tables), run(list_nft_rules));
         let reconciler =
             FirewallReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), Probes::default());
-        reconciler.set_view(&Arc::new(cluster()), None);
+        reconciler.set_view(&Arc::new(cluster()), None, &PortSet::default());
         reconciler.clear();
         let mut state = reconciler.status();
         let cleared = tokio::time::timeout(Duration::from_secs(20), state.wait_for(|state| state.cleared));

@@ -226,7 +226,71 @@ fn nftables_rules_decide() {
         format!("nft flush ruleset && nft -f - <<'X'\n{FIREWALLD}X"),
         Closed,
     ));
+    // `iptables-save` succeeds for this table, but lists nothing.
+    let native = "table ip filter { chain INPUT { type filter hook input priority 0; policy drop; \
+        ct state established,related accept; tcp dport { 22, 80 } accept; }; }";
+    cases.push((format!("nft 'flush ruleset; {native}'"), Closed));
     assert_access(cases);
+}
+
+/// Loads a firewall that opens `PORT + 1` to everyone, and the ports around it to `GOOD`. nftables rejects the translation,
+/// because the chains for UDP are nested too deeply.
+fn load_untranslatable_firewall() {
+    let chains = String::from_iter((0..=20).map(|depth| format!(":d{depth} - [0:0]\n")));
+    let jumps = String::from_iter((0..20).map(|depth| format!("-A d{depth} -j d{}\n", depth + 1)));
+    run(&format!(
+        "iptables-legacy-restore <<'X'\n*filter\n:INPUT DROP [0:0]\n{chains}{jumps}-A d20 -j DROP\n-A INPUT -p udp -j d0\n\
+         -A INPUT -p tcp --dport 5433 -j ACCEPT\n-A INPUT -s {GOOD} -p tcp --dport 5432:5434 -j ACCEPT\nCOMMIT\nX"
+    ));
+}
+
+/// Publishes `count` ports from `PORT` on, in the agent's order: the firewall first. Returns the firewall's problems.
+async fn publish(kernel: &LinuxKernel, count: u16) -> String {
+    let mut view = cluster();
+    view.overlay.obeys_firewall = true;
+    let ports = (PORT..PORT + count).map(|port| IngressPort::tcp(port, 80));
+    view.services
+        .entry(service(1))
+        .and_modify(|web| web.ports = ports.collect());
+    let status = kernel.sync_firewall(Some(&AllowRules::from_view(&view))).await;
+    reconcile(kernel, &view).await;
+    status.problems.concat()
+}
+
+#[test]
+fn failed_gate_opens_no_restricted_port_after_a_boot() {
+    in_new_namespace(async || {
+        host();
+        let (good, bad) = (neighbour("good0", GOOD), neighbour("bad0", BAD));
+        let task = container("task1", TASK);
+        let _listener = task.within(async || TcpListener::bind((TASK, 80)).expect("bind the task's port"));
+        let kernel = LinuxKernel::open().expect("netlink");
+        load_untranslatable_firewall();
+        let problems = publish(&kernel, 2).await;
+        assert!(problems.contains("may stay closed"), "{problems}");
+        assert!(connects(&bad, PORT + 1, true) && !connects(&bad, PORT, false));
+
+        run("iptables-legacy -F d0");
+        assert_eq!(publish(&kernel, 2).await, "");
+        assert!(connects(&good, PORT, true) && !connects(&bad, PORT, false));
+    });
+}
+
+#[test]
+fn failed_gate_keeps_a_serving_port_and_holds_a_new_one() {
+    in_new_namespace(async || {
+        host();
+        let (bad, task) = (neighbour("bad0", BAD), container("task1", TASK));
+        let _listener = task.within(async || TcpListener::bind((TASK, 80)).expect("bind the task's port"));
+        let kernel = LinuxKernel::open().expect("netlink");
+        assert_eq!(publish(&kernel, 1).await, "");
+        load_untranslatable_firewall();
+        // The second kernel is that of a restarted agent.
+        for kernel in [kernel, LinuxKernel::open().expect("netlink")] {
+            assert_ne!(publish(&kernel, 3).await, "");
+            assert!(connects(&bad, PORT, true) && !connects(&bad, PORT + 2, false));
+        }
+    });
 }
 
 #[test]

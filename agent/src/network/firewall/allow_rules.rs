@@ -61,6 +61,8 @@ pub struct AllowRules {
     restricted_ports: BTreeSet<u16>,
     /// The published ports that the host's input rules leave open, or `None` if those rules apply to no published port.
     pub(super) bypass: Option<PortSet>,
+    /// The ports that this node publishes.
+    pub(super) published: PortSet,
     /// The addresses of this node's standalone containers, whose ports the Engine publishes.
     pub(super) standalone: Vec<IpNet>,
     /// An IPv6 address of this host, if it has one.
@@ -141,6 +143,7 @@ impl AllowRules {
         let standalone = attachable.flat_map(|(_, network)| {
             FamilyAddressing::all(network.prefix).map(|family| family.block(network.blocks[&view.node]))
         });
+        let ports = view.services.values().flat_map(|service| &service.ports);
         Self {
             host: view.local_peer().map(|peer| peer.host),
             peers: view.remote_peers().map(|peer| peer.host).collect(),
@@ -155,6 +158,7 @@ impl AllowRules {
                 .overlay
                 .obeys_firewall
                 .then(|| view.overlay.firewall_bypass.clone()),
+            published: PortSet(ports.map(|port| (port.protocol, port.published_port)).collect()),
             standalone: standalone.collect(),
             host_ipv6: view
                 .local_peer()
@@ -174,6 +178,13 @@ impl AllowRules {
     #[must_use]
     pub fn with_proxy(self, proxy_ports: Option<[u16; 2]>) -> Self {
         Self { proxy_ports, ..self }
+    }
+
+    /// Adds the ports that local tasks publish in host mode, which the view lacks.
+    #[must_use]
+    pub fn with_host_ports(mut self, ports: &PortSet) -> Self {
+        self.published.0.extend(&ports.0);
+        self
     }
 
     /// Leaves these ports to the operator's rules.

@@ -19,6 +19,9 @@ pub(super) enum FirewallCommandError {
     /// The output of `nft -j` is not valid JSON.
     #[error("nft returned invalid JSON: {0}")]
     InvalidJson(#[from] serde_json::Error),
+    /// Neither tool can list all rules of this chain.
+    #[error("chain {0} has rules of iptables in a table that was changed with nft")]
+    MixedTable(String),
 }
 
 /// An iptables backend. Each backend has its own tables in the kernel.

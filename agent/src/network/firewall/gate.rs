@@ -13,6 +13,9 @@
 //!
 //! A rule with a match that the model lacks is left out, so it neither opens nor closes a port. The table stays while the
 //! agent is stopped.
+//!
+//! If the rules cannot be read, or the kernel rejects their translation, the last translation stays and a *fallback* chain
+//! joins it. That chain closes each port that did not serve yet, unless the rules are known to admit all its clients.
 
 mod policy;
 mod script;
@@ -21,10 +24,13 @@ use std::time::Duration;
 
 use serde_json::Value;
 use shoal_daemon::routes;
+use shoal_proto::object::port_set::PortSet;
+use shoal_proto::object::service::HostPort;
 use tokio::sync::Mutex;
 
 pub use self::policy::InputPolicies;
 use self::policy::{InputPolicy, Tool};
+use self::script::FALLBACK_CHAIN;
 use super::allow_rules::AllowRules;
 use super::exec::{self, FirewallCommandError, IptablesBackend};
 use super::iptables::IptablesTable;
@@ -32,7 +38,7 @@ use super::nftables::{ForeignBaseChain, base_chains, objects};
 use super::rules::iptables::{IpSets, parse_ipsets};
 use super::{firewalld, rules};
 use crate::network::model::addressing::IpFamily;
-use crate::network::model::naming::GATE_TABLE;
+use crate::network::model::naming::{GATE_TABLE, TABLE};
 
 /// A firewall reloads in steps, between which it is wide open or shut. A change counts once it has lasted this long.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
@@ -44,6 +50,16 @@ const SETTLE_WAITS_MAX: usize = 3;
 pub struct Gate {
     /// The firewalls and the commands of the last pass.
     last: Mutex<Option<(InputPolicies, Vec<String>)>>,
+    fallback: Mutex<GateFallback>,
+}
+
+/// The state of the fallback chain.
+#[derive(Debug, Default)]
+struct GateFallback {
+    /// The ports that the chain leaves open: those of the last successful pass. `None` before the first pass.
+    served: Option<PortSet>,
+    /// The commands that load the chain. Empty after a successful pass.
+    commands: Vec<String>,
 }
 
 impl Gate {
@@ -82,7 +98,7 @@ impl Gate {
             let names = Vec::from_iter(chains.filter_map(|chain| chain["name"].as_str()));
             match table {
                 Some(table) => {
-                    is_current &= names.contains(&table.version.as_str());
+                    is_current &= names.contains(&table.version.as_str()) && !names.contains(&FALLBACK_CHAIN);
                     commands.extend(table.commands);
                 }
                 None if names.is_empty() => {}
@@ -93,14 +109,63 @@ impl Gate {
             exec::nft(&commands).await?;
         }
         *self.last.lock().await = Some((policies.clone(), commands));
+        *self.fallback.lock().await = GateFallback {
+            served: allow_rules.map(|allow_rules| allow_rules.published.clone()),
+            commands: Vec::new(),
+        };
         Ok(allow_rules.map(|_| policies))
+    }
+
+    /// Loads the fallback chain after a failed `sync`. Returns `false` if the host has no firewall, and so needs none.
+    pub(super) async fn fall_back(&self, allow_rules: &AllowRules) -> Result<bool, FirewallCommandError> {
+        let listing = exec::list_chains().await?;
+        let published = &allow_rules.published;
+        let policies = read(&listing, allow_rules).await.ok();
+        let has_firewall = match &policies {
+            Some(policies) => !policies.firewalls.is_empty(),
+            None => may_have_firewall(&listing).await,
+        };
+        if !has_firewall {
+            self.fallback.lock().await.served = Some(published.clone());
+            return Ok(false);
+        }
+        // Without its own address the node cannot judge a port.
+        let policies = policies.filter(|policies| !policies.addresses.is_empty());
+        let ports = Vec::from_iter(published.0.iter().map(|&(protocol, port)| HostPort {
+            protocol,
+            ..HostPort::tcp(port, port)
+        }));
+        let open = policies.map(|policies| PortSet(&published.0 - &policies.restricted(&ports).0));
+        let open = open.unwrap_or_default();
+
+        // After a restart of the agent the ports serve already, unless the chain has held them back. After a boot none does.
+        let chains = || objects(&listing, "chain");
+        let were_serving = chains().any(|chain| chain["table"] == TABLE && chain["family"] == "ip")
+            && !chains().any(|chain| chain["table"] == GATE_TABLE && chain["name"] == FALLBACK_CHAIN);
+        let mut fallback = self.fallback.lock().await;
+        let served = fallback.served.get_or_insert_with(|| match were_serving {
+            true => published.clone(),
+            false => PortSet::default(),
+        });
+        let mut commands = Vec::new();
+        for family in IpFamily::ALL {
+            if allow_rules.uses_family(family) || allow_rules.host_address(family).is_some() {
+                commands.extend(script::fallback(allow_rules, served, &open, family));
+            }
+        }
+        exec::nft(&commands).await?;
+        fallback.commands = commands;
+        Ok(true)
     }
 
     /// Loads the tables of the last pass again. After a flush of the whole ruleset, that must precede the published ports.
     pub async fn restore(&self) {
-        if let Some((_, commands)) = &*self.last.lock().await
-            && !commands.is_empty()
-            && let Err(error) = exec::nft(commands).await
+        let last = self.last.lock().await;
+        let fallback = self.fallback.lock().await;
+        let translation = last.as_ref().map_or(&[][..], |(_, commands)| commands.as_slice());
+        let commands = [translation, fallback.commands.as_slice()].concat();
+        if !commands.is_empty()
+            && let Err(error) = exec::nft(&commands).await
         {
             tracing::warn!(%error, "cannot restore the table {GATE_TABLE}");
         }
@@ -119,8 +184,17 @@ async fn read(listing: &Value, allow_rules: &AllowRules) -> Result<InputPolicies
             let exists = bases.iter().any(is_own)
                 || (backend == IptablesBackend::Legacy && exec::has_legacy_table(family, "filter"));
             if exists && let Some(program) = exec::find_iptables(backend, family).await {
+                let saved = exec::save(&program, "filter").await?;
+                // `iptables-save` lists no chains for a table that holds rules written with `nft`.
+                if let Some(base) = bases
+                    .iter()
+                    .find(|base| is_own(base) && !saved.contains("\n:INPUT "))
+                {
+                    check_native(base, family).await?;
+                    continue;
+                }
                 bases.retain(|base| !is_own(base));
-                firewalls.extend(read_iptables(program, family).await?);
+                firewalls.extend(read_iptables(program, family, &saved).await);
             }
         }
     }
@@ -151,12 +225,46 @@ async fn read(listing: &Value, allow_rules: &AllowRules) -> Result<InputPolicies
     })
 }
 
-async fn read_iptables(
-    program: String,
-    family: IpFamily,
-) -> Result<Option<InputPolicy>, FirewallCommandError> {
+/// Fails if a rule below `base` uses an extension of iptables, whose options `nft` does not list.
+async fn check_native(base: &ForeignBaseChain, family: IpFamily) -> Result<(), FirewallCommandError> {
+    let table = exec::list_table(&base.table).await?;
+    let chains = rules::nftables::chains(&table, family);
+    let below = chains.reachable(&base.chain);
+    let has_extension = objects(&table, "rule").any(|rule| {
+        below.contains(rule["chain"].as_str().unwrap_or_default())
+            && rule["expr"].to_string().contains("\"xt\"")
+    });
+    match has_extension {
+        true => Err(FirewallCommandError::MixedTable(base.qualified_name())),
+        false => Ok(()),
+    }
+}
+
+/// Returns whether a host whose rules cannot be read has an input chain that might drop a packet.
+async fn may_have_firewall(listing: &Value) -> bool {
+    for base in base_chains(listing) {
+        if base.hook != "input" {
+            continue;
+        }
+        let Ok(table) = exec::list_table(&base.table).await else {
+            return true;
+        };
+        if base.drops
+            || !rules::nftables::chains(&table, IpFamily::V4)
+                .rules(&base.chain)
+                .is_empty()
+        {
+            return true;
+        }
+    }
+    IpFamily::ALL
+        .into_iter()
+        .any(|family| exec::has_legacy_table(family, "filter"))
+}
+
+/// `saved` is the `filter` table as `iptables-save` prints it.
+async fn read_iptables(program: String, family: IpFamily, saved: &str) -> Option<InputPolicy> {
     const BASE: &str = "INPUT";
-    let saved = exec::save(&program, "filter").await?;
     let sets = match saved.contains("--match-set") {
         true => exec::save_ipsets().await.map(|text| parse_ipsets(&text)).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot list the ipsets; rules that use them do not apply to published ports");
@@ -164,7 +272,7 @@ async fn read_iptables(
         }),
         false => IpSets::new(),
     };
-    let table = IptablesTable::parse(&saved);
+    let table = IptablesTable::parse(saved);
     let chains = table.chains(BASE, &sets);
     let has_chain = |names: [&str; 2]| names.iter().any(|name| saved.contains(&format!("\n:{name} ")));
     let tool = if has_chain(["ufw-user-input", "ufw6-user-input"]) {
@@ -174,11 +282,7 @@ async fn read_iptables(
     } else {
         Tool::Iptables(program)
     };
-    Ok(InputPolicy::new(
-        (tool, family),
-        &chains,
-        (BASE, table.has_drop_policy(BASE)),
-    ))
+    InputPolicy::new((tool, family), &chains, (BASE, table.has_drop_policy(BASE)))
 }
 
 /// Returns the interface of the default route.

@@ -33,14 +33,8 @@ pub async fn repair(
     firewalld: &Firewalld,
     gate: &Gate,
 ) -> FirewallStatus {
-    let mut status = FirewallStatus::default();
     // The gate comes first, because the rules below admit every client of a published port.
-    match gate.sync(allow_rules).await {
-        Ok(policies) => status.policies = policies.map(Arc::new),
-        Err(error) => status.problems.push(format!(
-            "cannot apply the host's firewall to the published ports: {error}"
-        )),
-    }
+    let mut status = repair_gate(gate, allow_rules).await;
     let mut bases = match exec::list_chains().await {
         Ok(listing) => {
             repair_isolation(&listing, allow_rules, bridging).await;
@@ -120,6 +114,32 @@ pub async fn find_blocking_rules(allow_rules: &AllowRules, hosts: &BTreeSet<Ipv4
     // Report each rule once, with the first packet that it drops.
     let messages = blocking.iter().map(|(rule, packet)| message(rule, packet));
     messages.collect()
+}
+
+/// Updates the gate. After a failure, the status has a problem that describes the state of the published ports.
+async fn repair_gate(gate: &Gate, allow_rules: Option<&AllowRules>) -> FirewallStatus {
+    let mut status = FirewallStatus::default();
+    let error = match gate.sync(allow_rules).await {
+        Ok(policies) => {
+            status.policies = policies.map(Arc::new);
+            return status;
+        }
+        Err(error) => error,
+    };
+    let fallback = match allow_rules.filter(|allow_rules| allow_rules.bypass.is_some()) {
+        Some(allow_rules) => gate.fall_back(allow_rules).await,
+        None => Ok(false),
+    };
+    status.may_leak = fallback.is_err();
+    status.problems.push(match fallback {
+        Ok(true) => format!(
+            "cannot apply the host's firewall, so published ports that served ignore its changes, and the others may \
+             stay closed: {error}"
+        ),
+        Ok(false) => format!("cannot check the host's firewall: {error}"),
+        Err(_) => format!("cannot apply the host's firewall, so published ports may be open past it: {error}"),
+    });
+    status
 }
 
 /// Updates the bridge isolation table. A kernel without support for it is tolerated, because the table

@@ -28,6 +28,7 @@ pub struct FakeKernel {
     failing_ops: Mutex<BTreeSet<&'static str>>,
     missing_features: Mutex<BTreeSet<KernelFeature>>,
     misread: Mutex<Option<fn(&mut ObservedNetworkState)>>,
+    firewall: Mutex<FirewallStatus>,
 }
 
 impl FakeKernel {
@@ -60,6 +61,11 @@ impl FakeKernel {
     /// Sets the features that the kernel lacks.
     pub fn set_missing_features(&self, features: &[KernelFeature]) {
         *lock(&self.missing_features) = features.iter().copied().collect();
+    }
+
+    /// Sets the findings of `sync_firewall`.
+    pub fn set_firewall(&self, status: FirewallStatus) {
+        *lock(&self.firewall) = status;
     }
 
     /// Distorts the result of every full read, as a parser bug would. `None` restores correct reads.
@@ -129,10 +135,11 @@ impl Kernel for FakeKernel {
     }
 
     async fn sync_firewall(&self, allow_rules: Option<&AllowRules>) -> FirewallStatus {
+        let findings = lock(&self.firewall).clone();
         FirewallStatus {
             policies: Some(Default::default()),
             cleared: allow_rules.is_none(),
-            ..FirewallStatus::default()
+            ..findings
         }
     }
 

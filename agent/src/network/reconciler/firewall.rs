@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_proto::object::port_set::PortSet;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -71,9 +72,10 @@ impl FirewallReconciler {
         }
     }
 
-    /// Sets the desired rules to those that a node with this view and these ports of the ingress proxy needs.
-    pub fn set_view(&self, view: &Arc<View>, proxy_ports: Option<[u16; 2]>) {
-        let desired = DesiredFirewall::Allow(AllowRules::from_view(view).with_proxy(proxy_ports));
+    /// Sets the desired rules to those that a node needs for this view, the ingress proxy and its host-mode ports.
+    pub fn set_view(&self, view: &Arc<View>, proxy_ports: Option<[u16; 2]>, host_ports: &PortSet) {
+        let allow_rules = AllowRules::from_view(view).with_proxy(proxy_ports);
+        let desired = DesiredFirewall::Allow(allow_rules.with_host_ports(host_ports));
         send_if_changed(&self.desired_tx, desired);
     }
 
@@ -124,7 +126,9 @@ async fn run(
                 let blocking = kernel.blocking_rules(allow_rules, &failing_hosts).await;
                 status.problems.extend(blocking);
             }
-            status.is_checked = allow_rules.is_some();
+            // A later failure must not stop the load balancing of the ports that serve.
+            let was_checked = status_tx.borrow().is_checked;
+            status.is_checked = allow_rules.is_some() && (was_checked || !status.may_leak);
             publish(&status_tx, status);
         }
         for request in waiting.drain(..) {
@@ -149,5 +153,34 @@ fn publish(status_tx: &watch::Sender<FirewallStatus>, status: FirewallStatus) {
     }
     for rules in status.installed.iter().filter(|new| !old.installed.contains(new)) {
         tracing::info!("installed host firewall rules: {rules}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use shoal_proto::object::port_set::PortSet;
+
+    use super::{FirewallReconciler, POLL_INTERVAL};
+    use crate::network::firewall::FirewallStatus;
+    use crate::network::kernel::fake::FakeKernel;
+    use crate::network::probe::Probes;
+    use crate::network::testing::view;
+
+    #[tokio::test(start_paused = true)]
+    async fn ports_wait_for_the_first_pass_that_cannot_leak() {
+        let kernel = Arc::new(FakeKernel::default());
+        let reconciler = FirewallReconciler::start(kernel.clone(), Probes::default());
+        reconciler.set_view(&Arc::new(view(1, 1)), None, &PortSet::default());
+        for (may_leak, is_checked) in [(true, false), (false, true), (true, true)] {
+            kernel.set_firewall(FirewallStatus {
+                may_leak,
+                ..FirewallStatus::default()
+            });
+            tokio::time::sleep(POLL_INTERVAL * 2).await;
+            let status = reconciler.status().borrow().clone();
+            assert_eq!((status.may_leak, status.is_checked), (may_leak, is_checked));
+        }
     }
 }

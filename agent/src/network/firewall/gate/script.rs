@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
+use shoal_proto::object::port_set::PortSet;
 use shoal_proto::object::service::Protocol;
 
 use super::policy::{InputPolicies, InputPolicy};
@@ -14,6 +15,9 @@ use crate::network::util::join;
 
 /// Selects the first packet of a connection that enters the cluster here. Those from tasks and other nodes' tunnels pass.
 const FROM_OUTSIDE: &str = "ct state new ct status dnat oifname \"shl*\" iifname != \"shl*\"";
+
+/// The base chain that exists while the host's firewall cannot be translated.
+pub(super) const FALLBACK_CHAIN: &str = "fallback";
 
 /// The table of one IP family.
 pub(super) struct GateTable {
@@ -97,13 +101,44 @@ pub(super) fn table(
     Some(GateTable { version, commands })
 }
 
-/// Returns the rules for the connections that no firewall decides on, or `None` if that is all of them.
-fn exemptions(allow_rules: &AllowRules, family: IpFamily) -> Option<Vec<String>> {
-    let bypass = allow_rules.bypass.as_ref()?.ranges().into_iter();
-    let bypass = bypass.map(|range| {
+/// Returns the commands that close all ports except those in `served` and `open`, and those that bypass the firewall. They
+/// leave the table's other chains in force. An empty `served` keeps the list that an earlier agent has loaded.
+pub(super) fn fallback(
+    allow_rules: &AllowRules,
+    served: &PortSet,
+    open: &PortSet,
+    family: IpFamily,
+) -> Vec<String> {
+    let table = format!("{} {GATE_TABLE}", family.nft_keyword());
+    let mut commands = vec![
+        format!("add table {table}"),
+        format!("add chain {table} served"),
+        format!("add chain {table} held"),
+        format!("add chain {table} {FALLBACK_CHAIN} {{ type filter hook forward priority -4; }}"),
+        format!("flush chain {table} held"),
+        format!("flush chain {table} {FALLBACK_CHAIN}"),
+        format!("add rule {table} {FALLBACK_CHAIN} {FROM_OUTSIDE} goto held"),
+    ];
+    if !served.0.is_empty() {
+        commands.push(format!("flush chain {table} served"));
+    }
+    commands.extend(accept_ports(served).map(|rule| format!("add rule {table} served {rule}")));
+    let mut rules = exemptions(allow_rules, family).unwrap_or_default();
+    rules.extend(accept_ports(open).chain(["jump served", "drop"].map(str::to_owned)));
+    commands.extend(rules.iter().map(|rule| format!("add rule {table} held {rule}")));
+    commands
+}
+
+fn accept_ports(ports: &PortSet) -> impl Iterator<Item = String> {
+    ports.ranges().into_iter().map(|range| {
         let (protocol, ports) = (range.protocol, range.numbers('-'));
         format!("meta l4proto {protocol} ct original proto-dst {ports} accept")
-    });
+    })
+}
+
+/// Returns the rules for the connections that no firewall decides on, or `None` if that is all of them.
+fn exemptions(allow_rules: &AllowRules, family: IpFamily) -> Option<Vec<String>> {
+    let bypass = accept_ports(allow_rules.bypass.as_ref()?);
     let blocks = allow_rules
         .standalone
         .iter()
