@@ -148,6 +148,7 @@ fn upgrades_from_0_4_0_without_downtime() -> Result<()> {
     plain_service_is_updated_without_a_failed_request(&cluster)?;
     data_of_running_tasks_is_adopted(&cluster)?;
     nothing_is_closed_without_consent(&cluster)?;
+    encryption_starts_without_a_failed_request(&cluster)?;
     old_managers_are_refused(&cluster)
 }
 
@@ -356,9 +357,7 @@ fn hand_over(cluster: &Cluster, from: usize, to: usize) -> Result<()> {
     let run = leader.sh("systemctl show --property InvocationID --value shoal-manager")?;
     leader.sh("systemctl restart shoal-manager")?;
     third.sh("systemctl start shoal-manager")?;
-    let logged = format!(
-        "journalctl _SYSTEMD_INVOCATION_ID={run} | grep -E '(transferred|handed over the) leadership'"
-    );
+    let logged = format!("journalctl _SYSTEMD_INVOCATION_ID={run} | grep 'transferred leadership'");
     leader.wait_sh("the leader to log the transfer", TIMEOUT, &logged)?;
     wait_healthy(cluster)?;
     assert_eq!(cluster.leader()?, to);
@@ -443,13 +442,32 @@ fn nothing_is_closed_without_consent(cluster: &Cluster) -> Result<()> {
 
     cluster.ok("service update --env-add A=1 watcher")?;
     assert!(!cluster.ok("service inspect watcher")?.contains("limited"));
+    Ok(())
+}
 
-    assert_refused(
-        first,
-        "shoal cluster update --encryption all",
-        "upgrade the agent on h4",
-    )?;
-    cluster.ok("cluster update --encryption auto").map(drop)
+/// Every agent is new by now, but the network and its tasks are from the release.
+fn encryption_starts_without_a_failed_request(cluster: &Cluster) -> Result<()> {
+    const IS_ENCRYPTING: &str = "nft list set ip shoal sealed_hosts";
+    let wait_on_all = |command: &str| {
+        cluster
+            .bed
+            .on_all(|host| host.wait_sh("the switch", TIMEOUT, command).map(drop))
+    };
+    cluster.wait_ready(4)?;
+    let before = cluster.running("shop_web");
+    let switch = || {
+        cluster.ok("cluster update --encryption all")?;
+        wait_on_all(IS_ENCRYPTING)?;
+        send_requests(cluster)
+    };
+    let (batches, ()) = repeat_during(|_| send_requests(cluster), switch)?;
+    println!("{batches} batches of requests during the switch to encryption, none failed");
+    assert_eq!(cluster.running("shop_web"), before);
+
+    // h4 returns to the release later, and that agent cannot encrypt all traffic.
+    cluster.ok("cluster update --encryption auto")?;
+    wait_on_all(&format!("! {IS_ENCRYPTING}"))?;
+    Ok(())
 }
 
 /// Deploys a version of [`PLAIN`] with the CLI that h1 has at the time.
@@ -526,6 +544,12 @@ fn old_programs_work_at_the_new_level(cluster: &Cluster) -> Result<()> {
            shoal $command >/dev/null
          done",
     )?;
+    assert_refused(
+        new,
+        "shoal cluster update --encryption all",
+        "upgrade the agent on h4",
+    )?;
+    cluster.ok("cluster update --encryption auto")?;
 
     install(old, "shoal")
 }

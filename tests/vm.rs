@@ -23,6 +23,7 @@ shoal_tests::scenarios!(
         limits_apply_under_cgroup_v2_and_top_reports_them,
         reports_a_cgroup_parent_that_is_not_a_slice,
         kernel_and_userspace_wireguard_interoperate,
+        plain_network_passes_through_kernel_wireguard,
         routing_mesh_hands_its_port_over_and_takes_it_back,
         cluster_traffic_passes_ufw,
         cluster_traffic_passes_firewalld,
@@ -65,12 +66,23 @@ fn container(service: &str) -> String {
     format!("$(docker ps --quiet --filter label=com.docker.swarm.service.name={service})")
 }
 
-/// Waits until both tasks of `web` respond to every request: from each task, and from outside through each node.
-fn wait_for_traffic(Fixture { vm, cluster }: &Fixture) -> Result<()> {
-    let request_args = |address: &str| format!("ask --tcp {address}:9000 --count 24 --fresh yes --wait 5000");
-    let inside = format!("docker exec {} traffic {}", container("web"), request_args("web"));
+fn wait_for_traffic(fixture: &Fixture) -> Result<()> {
+    wait_for_service(fixture, "web", 9000, 0)
+}
+
+/// Waits until both tasks of a service respond to every request of `size` bytes: from each task, and from outside
+/// through each node's published `port`.
+fn wait_for_service(Fixture { vm, cluster }: &Fixture, service: &str, port: u16, size: usize) -> Result<()> {
+    let request_args = |address: &str, port: u16| {
+        format!("ask --tcp {address}:{port} --count 24 --fresh yes --wait 5000 --size {size}")
+    };
+    let inside = format!(
+        "docker exec {} traffic {}",
+        container(service),
+        request_args(service, 9000)
+    );
     let outside = |node: &str| {
-        let command = format!("{} {}", image::traffic()?.display(), request_args(node));
+        let command = format!("{} {}", image::traffic()?.display(), request_args(node, port));
         cluster.bed.at_switch(&command).and_then(Output::ok)
     };
     let host = cluster.bed.host(1);
@@ -157,23 +169,63 @@ fn kernel_and_userspace_wireguard_interoperate(fixture: &Fixture) -> Result<()> 
     wait_for_output(cluster, "network doctor", "vm repaired")
 }
 
-fn cluster_traffic_passes_ufw(fixture: &Fixture) -> Result<()> {
-    fixture
-        .vm
-        .sh("ufw allow 22/tcp && ufw --force enable && ufw status | grep -w active")?;
+/// The shared VXLAN device sends through WireGuard, as it does by default between public hosts.
+fn plain_network_passes_through_kernel_wireguard(fixture: &Fixture) -> Result<()> {
+    // With this set, a node drops the tunnel's packets outside WireGuard.
+    const IS_ENCRYPTING: &str = "nft list set ip shoal sealed_hosts";
+    let Fixture { vm, cluster } = fixture;
+    let host = cluster.bed.host(1);
+    let wait_on_both = |command: &str| {
+        host.wait_sh("the switch", TIMEOUT, command)?;
+        wait_for("the switch on the VM", TIMEOUT, || {
+            vm.sh(command).map_err(|error| error.to_string())
+        })
+    };
+    cluster.ok("network create front")?;
+    cluster.ok("service create --detach --name plain --mode global --network front -p 9001:9000 --no-resolve-image shoal/traffic:1")?;
+    wait_for_service(fixture, "plain", 9001, 0)?;
+
+    // The emulated VM may need longer for its proof than the command waits.
+    host.wait_sh("the encryption", TIMEOUT, "shoal cluster update --encryption all")?;
+    wait_on_both(IS_ENCRYPTING)?;
+    vm.sh("ip -details link show shlwg | grep -w wireguard")?;
+    wait_for_service(fixture, "plain", 9001, 20_000)?;
     wait_for_traffic(fixture)?;
-    fixture.vm.sh("ufw disable").map(drop)
+
+    cluster.ok("cluster update --encryption auto")?;
+    wait_on_both(&format!("! {IS_ENCRYPTING}"))?;
+    cluster.ok("service rm plain").map(drop)
+}
+
+/// Waits until the VM's firewall closes the published port of `web`.
+fn wait_for_closed_port(cluster: &Cluster) -> Result<()> {
+    let request = format!(
+        "! {} ask --tcp {ADDRESS}:9000 --wait 5000",
+        image::traffic()?.display()
+    );
+    wait_for("the VM's port to close", TIMEOUT, || {
+        let closed = cluster.bed.at_switch(&request).and_then(Output::ok);
+        closed.map(drop).map_err(|error| error.to_string())
+    })
+}
+
+fn cluster_traffic_passes_ufw(fixture: &Fixture) -> Result<()> {
+    let Fixture { vm, cluster } = fixture;
+    vm.sh("ufw allow 22/tcp && ufw --force enable && ufw status | grep -w active")?;
+    wait_for_closed_port(cluster)?;
+    vm.sh("ufw allow 9000/tcp")?;
+    wait_for_traffic(fixture)?;
+    vm.sh("ufw disable").map(drop)
 }
 
 fn cluster_traffic_passes_firewalld(fixture: &Fixture) -> Result<()> {
-    fixture
-        .vm
-        .sh("systemctl start firewalld && nft list table inet firewalld | grep 'flags owner'")?;
+    let Fixture { vm, cluster } = fixture;
+    vm.sh("systemctl start firewalld && nft list table inet firewalld | grep 'flags owner'")?;
+    wait_for_closed_port(cluster)?;
+    // The agent reloads firewalld, which would discard a runtime setting.
+    vm.sh("firewall-cmd --permanent --add-port=9000/tcp && firewall-cmd --reload")?;
     wait_for_traffic(fixture)?;
-    fixture
-        .vm
-        .sh("firewall-cmd --get-active-zones | grep -x shoal")
-        .map(drop)
+    vm.sh("firewall-cmd --get-active-zones | grep -x shoal").map(drop)
 }
 
 /// Swarm's routing mesh needs IPVS, which only this kernel is sure to have.

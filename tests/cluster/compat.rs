@@ -74,11 +74,19 @@ fn types_of(file: &str, text: &str) -> Types {
     types
 }
 
-/// Returns whether the path has a key or metric that the changelog lists as renamed.
-fn is_withdrawn(path: &str) -> bool {
+/// Returns whether a path in an output file has a key or metric that the changelog lists as renamed.
+fn is_withdrawn(file: &str, path: &str) -> bool {
     let changelog = include_str!("../../deploy/guide/CHANGELOG.md");
-    path.split(['.', '['])
-        .any(|name| changelog.contains(&format!("`{name}` → ")))
+    path.split(['.', '[']).any(|name| match name {
+        // Many outputs keep a key with one of these names.
+        "Name" => file == "events.json" && path == ".Name",
+        "Outcome" => matches!(file, "stack-ls.json" | "stack-history-shop.json"),
+        "State" => {
+            (file == "stack-inspect-shop.json" && path == ".Outcome.State")
+                || (file.starts_with("why-") && path == ".Issues[].State")
+        }
+        _ => changelog.contains(&format!("`{name}` → ")),
+    })
 }
 
 #[test]
@@ -119,7 +127,7 @@ fn keeps_released_json_keys_metrics_and_backups() -> Result<()> {
             };
             let missing = released
                 .iter()
-                .filter(|(path, kind)| !remains(path, kind) && !is_withdrawn(path));
+                .filter(|(path, kind)| !remains(path, kind) && !is_withdrawn(&file, path));
             broken.extend(missing.map(|(path, kind)| format!("{file}: {path} ({kind})")));
         }
     }

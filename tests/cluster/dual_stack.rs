@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use shoal_bed::{Bed, Result, image, wait_for};
 use shoal_tests::cluster::{Cluster, wait_for_responses};
-use shoal_tests::guide::page;
 
 use crate::network::responders;
 
@@ -131,7 +130,7 @@ shoal_tests::scenarios!(
         every_task_is_reachable,
         networks_are_isolated,
         routing_mesh_works_over_ipv6,
-        documented_nftables_rules_restrict_a_port_on_ipv4_and_ipv6,
+        input_rules_restrict_a_port_by_ipv4_and_ipv6_source,
         tasks_without_a_network_respond_over_ipv6,
         publishes_a_port_in_one_address_family,
     ]
@@ -147,41 +146,46 @@ fn cluster() -> Result<Cluster> {
     Ok(cluster)
 }
 
-fn documented_nftables_rules_restrict_a_port_on_ipv4_and_ipv6(cluster: &Cluster) -> Result<()> {
+fn input_rules_restrict_a_port_by_ipv4_and_ipv6_source(cluster: &Cluster) -> Result<()> {
     let (entry, allowed, blocked) = (
         cluster.bed.host(1),
         cluster.bed.host(EXTERNAL_HOST),
         cluster.bed.host(2),
     );
-    let guide = page("operate/firewalls.md");
-    let mut blocks = guide
-        .split("```")
-        .filter_map(|block| block.strip_prefix("text\n"));
-    let table = blocks
-        .find(|block| block.starts_with("table inet restrict"))
-        .expect("the guide's table");
-    let table = table
-        .replace("8100", "9000")
-        .replace("192.0.2.2", allowed.address())
-        .replace("2001:db8::2", allowed.ipv6_address());
-    entry.put("/root/restrict.nft", table)?;
-    entry.sh("nft -f /root/restrict.nft")?;
     let traffic = image::traffic()?;
-    for target in [
+    let requests = [
         format!("{}:9000", entry.address()),
         format!("[{}]:9000 --ipv6 yes", entry.ipv6_address()),
-    ] {
-        let request = format!(
+    ]
+    .map(|target| {
+        format!(
             "{} ask --tcp {target} --wait 1500 | grep ' version '",
             traffic.display()
-        );
-        allowed.wait_sh("a response to the allowed client", TIMEOUT, &request)?;
+        )
+    });
+    let wait_open = || {
+        requests
+            .iter()
+            .try_for_each(|request| blocked.wait_sh("the port to be open", TIMEOUT, request).map(drop))
+    };
+    wait_open()?;
+    entry.sh(&format!(
+        "nft 'table inet restrict {{ chain input {{ type filter hook input priority 0; \
+         tcp dport 9000 ip saddr != {} drop; tcp dport 9000 ip6 saddr != {} drop; }}; }}'",
+        allowed.address(),
+        allowed.ipv6_address()
+    ))?;
+    for request in &requests {
+        // The agent applies the rules to published ports in its next pass.
+        blocked.wait_sh("the port to close", TIMEOUT, &format!("! ({request})"))?;
+        allowed.wait_sh("a response to the allowed client", TIMEOUT, request)?;
         assert!(
-            !blocked.exec(&request)?.success(),
-            "{target} is reachable from a client that is not allowed"
+            !blocked.exec(request)?.success(),
+            "`{request}` succeeds for a client that is not allowed"
         );
     }
-    entry.sh("nft delete table inet restrict").map(drop)
+    entry.sh("nft delete table inet restrict")?;
+    wait_open()
 }
 
 /// Repeats an AAAA query from the container of `service` on `host` until it returns `count` addresses.

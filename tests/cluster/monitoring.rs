@@ -71,7 +71,7 @@ fn service_down_alert_fires_and_resolves() -> Result<()> {
     ] {
         manager.wait_sh(expression, TIMEOUT, &query(expression))?;
     }
-    renamed_metrics_have_both_names(manager)?;
+    daemons_export_their_own_state(manager)?;
     // The manager's and the agent's metrics leak no environment variable, and pass `promtool`'s lint.
     for port in [9601, 9602] {
         let page = format!("curl -sf http://{}:{port}/metrics", manager.address());
@@ -98,8 +98,8 @@ fn service_down_alert_fires_and_resolves() -> Result<()> {
     Ok(())
 }
 
-/// Checks that renamed metrics are also exported under their 0.1.0 names.
-fn renamed_metrics_have_both_names(manager: &Host) -> Result<()> {
+/// Checks the metrics of the leadership, the rejected connections and the Engine.
+fn daemons_export_their_own_state(manager: &Host) -> Result<()> {
     let address = manager.address();
     // Plain HTTP fails the TLS handshake, which counts as a rejected connection.
     manager.sh(&format!(

@@ -1,4 +1,5 @@
-//! Measures what roles and the audit log cost, beside a build that has neither.
+//! Compares an operator's writes with those of another build. `tests/README.md` describes a baseline that shows the cost
+//! of roles and the audit log.
 //!
 //! Both clusters run the writes of the `writes` benchmark over mTLS, in short alternating rounds, so that changes in the
 //! machine's speed affect both alike. Two clusters of the same build differ by a few percent, so the benchmark forms

@@ -36,7 +36,7 @@ enum Benchmark {
     Tasks(tasks::TasksArguments),
     /// Compare committed writes per second with etcd, which must be in PATH
     Writes(writes::WritesArguments),
-    /// Compare writes per second with those of a build without roles and the audit log
+    /// Compare writes per second with those of another build
     Access(access::AccessArguments),
     /// Time scaling pending replicas up and down, and listing them
     Pending {
