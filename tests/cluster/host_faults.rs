@@ -1,7 +1,7 @@
 //! Faults between hosts that leave every agent connected: blocked UDP and a wrong clock. The status, the metrics and a
 //! notification must name them, and clients must not notice a task that their node cannot reach.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use shoal_bed::{Host, Output, Result, image, run_checked, wait_for};
 use shoal_tests::cluster::{Cluster, wait_for_responses};
@@ -15,7 +15,7 @@ shoal_tests::scenarios!(
     cluster,
     [
         blocked_host_is_named_and_avoided,
-        one_way_cut_names_both_ends,
+        one_way_cut_and_wrong_clock_of_a_follower_are_named_and_notified,
         stopped_agent_is_no_path_fault,
         wrong_clock_is_named,
     ]
@@ -95,20 +95,27 @@ pub(crate) fn wait_problem(host: &Host, texts: &[&str]) -> Result<String> {
     })
 }
 
+/// Prints the time since a fault began, for `--nocapture`. No test asserts it, because the machine's load varies.
+pub(crate) fn print_delay(event: &str, began: Instant) {
+    println!("{event} after {:.1} s", began.elapsed().as_secs_f64());
+}
+
 fn blocked_host_is_named_and_avoided(cluster: &Cluster) -> Result<()> {
     let tasks = cluster.wait_running("web", 3, TIMEOUT)?;
     let receiver = Receiver::start(&cluster.bed)?;
     cluster.ok(&format!("notify add ops {}", receiver.url("ops")))?;
     let blocked = cluster.bed.host(3).address();
+    let began = Instant::now();
     block(
         cluster,
         &[format!("ip saddr {blocked}"), format!("ip daddr {blocked}")],
     )?;
 
-    wait_tasks(cluster, 1, 2)?;
-    wait_tasks(cluster, 3, 1)?;
     let reason = "between it and h1 and h2, no UDP packets pass";
     wait_problem(cluster.bed.host(1), &["1 problem", reason])?;
+    print_delay("cut overlay: status", began);
+    wait_tasks(cluster, 1, 2)?;
+    wait_tasks(cluster, 3, 1)?;
     assert!(cluster.ok("why h3")?.contains(reason));
     let metrics = cluster
         .bed
@@ -122,6 +129,7 @@ fn blocked_host_is_named_and_avoided(cluster: &Cluster) -> Result<()> {
         "{metrics}"
     );
     let message = receiver.wait_message("ops", "node.degraded")?.to_string();
+    print_delay("cut overlay: notification", began);
     assert!(
         message.contains("node h3") && message.contains(reason),
         "{message}"
@@ -137,26 +145,41 @@ fn blocked_host_is_named_and_avoided(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn one_way_cut_names_both_ends(cluster: &Cluster) -> Result<()> {
-    let (from, to) = (cluster.bed.host(1), cluster.bed.host(2));
+/// The two faults overlap, so that the test waits only once for the delay of a notification.
+fn one_way_cut_and_wrong_clock_of_a_follower_are_named_and_notified(cluster: &Cluster) -> Result<()> {
+    let leader = cluster.leader()?;
+    let [from, to, wrong] = [0, 1, 2].map(|offset| cluster.bed.host((leader - 1 + offset) % 3 + 1));
+    let receiver = Receiver::start(&cluster.bed)?;
+    cluster.ok(&format!("notify add ops {}", receiver.url("ops")))?;
+    let clock = "its clock is 10 min ahead";
+    let cut_to = |peer: &Host| format!("between it and {}, the overlay is cut", peer.name());
+
+    let began = Instant::now();
+    set_clock(wrong, "+630")?;
+    let (source, destination) = (from.address(), to.address());
     block(
         cluster,
-        &[format!(
-            "ip saddr {} ip daddr {} udp dport 4788",
-            from.address(),
-            to.address()
-        )],
+        &[format!("ip saddr {source} ip daddr {destination} udp dport 4788")],
     )?;
-    wait_problem(
-        from,
-        &[
-            "between it and h1, the overlay is cut",
-            "between it and h2, the overlay is cut",
-        ],
-    )?;
-    for (host, tasks) in [(1, 2), (2, 2), (3, 3)] {
-        wait_tasks(cluster, host, tasks)?;
+    wait_problem(from, &[clock])?;
+    print_delay("wrong clock of a follower: status", began);
+    wait_problem(from, &[&cut_to(from), &cut_to(to)])?;
+    print_delay("one-way cut: status", began);
+    for (host, tasks) in [(from, 2), (to, 2), (wrong, 3)] {
+        wait_tasks(cluster, host.number(), tasks)?;
     }
+
+    for kind in ["node", "manager"] {
+        receiver.wait_item("ops", &format!("{kind} {} degraded", wrong.name()), clock)?;
+    }
+    print_delay("wrong clock of a follower: notification", began);
+    for (host, peer) in [(from, to), (to, from)] {
+        receiver.wait_item("ops", &format!("node {} degraded", host.name()), &cut_to(peer))?;
+    }
+    print_delay("one-way cut: notification", began);
+
+    cluster.ok("notify rm ops")?;
+    set_clock(wrong, "+0")?;
     unblock(cluster)
 }
 
@@ -188,10 +211,12 @@ fn wrong_clock_is_named(cluster: &Cluster) -> Result<()> {
         let leader = cluster.leader()?;
         let (wrong, right) = (cluster.bed.host(leader), cluster.bed.host(leader % 3 + 1));
         let containers = right.sh("docker ps --quiet")?;
+        let began = Instant::now();
         set_clock(wrong, offset)?;
         cluster.leader_excluding(leader)?;
         let text = format!("its clock is {amount}");
         let status = wait_problem(right, &[&text])?;
+        print_delay(&format!("the leader's clock {amount}: status"), began);
         let mut named = status.lines().filter(|line| line.contains(&text));
         assert!(named.all(|line| line.contains(wrong.name())), "{status}");
         set_clock(wrong, "+0")?;

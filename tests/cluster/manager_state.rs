@@ -4,12 +4,14 @@
 //! Each cluster has three hosts, all managers, so `leader % 3 + 1` is the host number of a follower. A
 //! manager keeps a reserve file, which it deletes to free space when its disk is full.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use shoal_bed::{Bed, Host, Output, Result, image, wait_for};
 use shoal_tests::cluster::Cluster;
 
 use crate::exit_code::FAILURE;
+use crate::host_faults::{print_delay, wait_problem};
+use crate::notifications::receiver::Receiver;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Content of a secret. It must not appear on any disk.
@@ -185,11 +187,21 @@ fn cluster_on_small_disks() -> Result<Cluster> {
 
 fn full_disk_blocks_only_writes(cluster: &Cluster) -> Result<()> {
     let tasks = cluster.wait_running("web", 3, TIMEOUT)?;
+    let receiver = Receiver::start(&cluster.bed)?;
+    cluster.ok(&format!("notify add ops {}", receiver.url("ops")))?;
 
     let full = cluster.leader()?;
+    let began = Instant::now();
     fill_disk(cluster.bed.host(full))?;
     let new_leader = cluster.leader_excluding(full)?;
+    let reason = "its disk is full, so it accepts no log entries";
+    wait_problem(cluster.bed.host(new_leader), &[reason])?;
+    print_delay("full disk: status", began);
     check_full_leader(cluster, full, new_leader)?;
+    receiver.wait_item("ops", &format!("manager h{full} down"), reason)?;
+    print_delay("full disk: notification", began);
+    cluster.bed.host(new_leader).sh("shoal notify rm ops")?;
+
     check_all_disks_full(cluster, full)?;
     assert_eq!(
         cluster.wait_running("web", 3, TIMEOUT)?,
@@ -383,6 +395,9 @@ fn rejects_a_corrupt_log_and_prints_remedies(cluster: &Cluster) -> Result<()> {
 }
 
 /// A follower returns with an older copy of its directory. It catches up, and then makes a quorum with the leader.
+///
+/// While the third manager is down, the same copy cannot catch up, and the status and a client both report that. No
+/// notification can follow: a message needs a quorum, and a quorum ends the fault.
 fn follower_with_an_older_copy_of_its_data_catches_up(cluster: &Cluster) -> Result<()> {
     let leader = cluster.bed.host(cluster.leader()?);
     let follower = cluster.bed.host(leader.number() % 3 + 1);
@@ -396,12 +411,29 @@ fn follower_with_an_older_copy_of_its_data_catches_up(cluster: &Cluster) -> Resu
     leader.sh("shoal config create after-copy /etc/hostname")?;
     let has_config = "shoal --stale config ls --format json | grep after-copy";
     follower.wait_sh("the config", TIMEOUT, has_config)?;
-    while_stopped("rm -r /var/lib/shoal/manager; mv /root/older /var/lib/shoal/manager")?;
+    let revert = "rm -r /var/lib/shoal/manager; cp -a /root/older /var/lib/shoal/manager";
+    while_stopped(revert)?;
+    let began = Instant::now();
     follower.wait_sh("the forgotten config", TIMEOUT, has_config)?;
+    print_delay("old data: repair", began);
 
     other.sh("systemctl stop shoal-manager")?;
-    let written = leader.wait_sh("a write", TIMEOUT, "shoal config rm after-copy");
+    leader.wait_sh("a write", TIMEOUT, "shoal config rm after-copy")?;
+
+    while_stopped(revert)?;
+    let began = Instant::now();
+    wait_problem(leader, &["has returned with an older copy of its data"])?;
+    print_delay("old data without a quorum: status", began);
+    leader.expect_failure("shoal config create no-quorum /etc/hostname")?;
+
     other.sh("systemctl start shoal-manager")?;
-    written?;
+    leader.wait_sh(
+        "three working managers",
+        TIMEOUT,
+        "shoal cluster status | grep 'tolerates 1 failure'",
+    )?;
+    let configs = leader.sh("shoal config ls")?;
+    assert!(!configs.contains("after-copy"), "the removal was lost: {configs}");
+    wait_caught_up(leader, follower)?;
     wait_caught_up(leader, other)
 }

@@ -36,6 +36,8 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
 
+# The scenarios of a bed each start a receiver on the same port.
+socketserver.ThreadingTCPServer.allow_reuse_address = True
 server = socketserver.ThreadingTCPServer((sys.argv[1], int(sys.argv[2])), Handler)
 (directory / "requests.json").touch()
 server.serve_forever()

@@ -22,6 +22,8 @@ pub(crate) struct Receiver {
 impl Receiver {
     pub(crate) fn start(bed: &Bed) -> Result<Self> {
         let (address, directory) = (bed.switch_address(), bed.dir().join("receiver"));
+        // An earlier scenario on this bed may have left its messages.
+        fs::remove_dir_all(&directory).ok();
         fs::create_dir(&directory).expect("the bed's directory is writable");
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster/notifications/receiver.py");
         let command = format!("exec python3 {script} {address} {PORT} {}", directory.display());
@@ -71,6 +73,23 @@ impl Receiver {
             let messages = self.messages(hook);
             let found = messages.iter().find(|message| message["type"] == event);
             found.cloned().ok_or_else(|| format!("{messages:?}"))
+        })
+    }
+
+    /// Waits for an item such as `node h1 degraded` whose reason contains a text. Problems that begin together share
+    /// a message, so its type may be that of another item.
+    pub(crate) fn wait_item(&self, hook: &str, title: &str, reason: &str) -> Result<()> {
+        let is_wanted = |item: &Value| {
+            let text = |key: &str| item[key].as_str().unwrap_or_default().to_owned();
+            ["kind", "name", "state"].map(text).join(" ") == title && text("reason").contains(reason)
+        };
+        wait_for(&format!("a message with `{title}: {reason}`"), TIMEOUT, || {
+            let messages = self.messages(hook);
+            let is_found = messages
+                .iter()
+                .filter_map(|message| message["data"]["items"].as_array())
+                .any(|items| items.iter().any(is_wanted));
+            is_found.then_some(()).ok_or_else(|| format!("{messages:?}"))
         })
     }
 }
