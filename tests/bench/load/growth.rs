@@ -1,5 +1,5 @@
-//! Measures time and memory at the cluster's size limits: the largest service and the largest total of config
-//! data.
+//! Measures time and memory at the cluster's size limits: the largest service, the largest total of config
+//! data and a long history of deploys.
 
 use std::time::{Duration, Instant};
 
@@ -9,6 +9,7 @@ use shoal_proto::object::config::CONFIG_BYTES_MAX;
 use crate::managers::{Managers, service, settle};
 
 const CONFIG_MIB: usize = 250;
+const DEPLOYS: usize = 2_000;
 
 /// Times scaling up, listing and scaling down. No agent has joined, so every task stays pending.
 pub(crate) async fn measure_pending(replicas: u64) -> Result<()> {
@@ -56,5 +57,44 @@ pub(crate) async fn measure_configs() -> Result<()> {
     let restarted = host.start_manager()?;
     host.wait("shoal --stale config inspect config-0")?;
     println!("peak memory during its restart: {:.0} MiB", restarted.peak_mib());
+    Ok(())
+}
+
+/// Deploys a stack of 30 services [`DEPLOYS`] times, and prints each manager's memory on the way. A service has 20
+/// variables and no replicas, and a deploy changes one variable of the first service.
+pub(crate) async fn measure_deploys() -> Result<()> {
+    let managers = Managers::form("").await?;
+    let host = &managers.hosts[0];
+    let entry = |number: usize| {
+        let variables = (0..20).map(|key| format!("SETTING_{key}: value-{number}-{key}-of-usual-length"));
+        let variables = Vec::from_iter(variables).join(", ");
+        let version = if number == 0 { "V: '${V}', " } else { "" };
+        format!(
+            "  s{number}: {{image: 'load:1', deploy: {{replicas: 0}}, environment: {{{version}{variables}}}}}"
+        )
+    };
+    let services = Vec::from_iter((0..30).map(entry)).join("\n");
+    std::fs::write(
+        host.directory.join("busy.yaml"),
+        format!("services:\n{services}\n"),
+    )?;
+    for version in 1..=DEPLOYS {
+        host.run(&format!(
+            "env V={version} shoal stack deploy -d -q --resolve-image never -c busy.yaml busy"
+        ))?;
+        if version == 1 || version.is_multiple_of(DEPLOYS / 4) {
+            let memory = managers.processes.iter().map(|manager| {
+                format!(
+                    "{:.0} MiB (peak {:.0})",
+                    manager.resident_mib(),
+                    manager.peak_mib()
+                )
+            });
+            println!(
+                "deploy {version}, leader first: {}",
+                Vec::from_iter(memory).join(", ")
+            );
+        }
+    }
     Ok(())
 }

@@ -46,6 +46,8 @@ enum Benchmark {
     },
     /// Measure a manager's memory with 250 MiB of configs
     Configs,
+    /// Measure the managers' memory during 2,000 deploys of a stack of 30 services
+    Deploys,
     /// Measure `shoal ui` in Chromium on a large cluster, beside the CLI's lists
     Dashboard(dashboard::DashboardArguments),
     #[command(hide = true)]
@@ -68,6 +70,7 @@ fn main() -> Result<()> {
             Benchmark::Access(arguments) => access::measure(&arguments).await,
             Benchmark::Pending { replicas } => growth::measure_pending(replicas).await,
             Benchmark::Configs => growth::measure_configs().await,
+            Benchmark::Deploys => growth::measure_deploys().await,
             Benchmark::Dashboard(arguments) => dashboard::measure(&arguments).await,
             Benchmark::Agents(arguments) => agents::run(&arguments).await,
         }
