@@ -43,6 +43,15 @@ pub(crate) fn measure(arguments: &PathsArguments) -> Result<()> {
         .then(create_bed_with_tools)
         .transpose()?;
     topologies.extend(swarm_bed.as_ref().map(Topology::swarm).transpose()?);
+    let encrypted_bed = is_selected(encrypted::NODES_PATH)
+        .then(create_bed_with_tools)
+        .transpose()?;
+    topologies.extend(
+        encrypted_bed
+            .as_ref()
+            .map(Topology::encrypted_nodes)
+            .transpose()?,
+    );
     let paths = topologies
         .iter()
         .flat_map(|topology| topology.paths())

@@ -2,12 +2,13 @@
 
 use std::fmt::Write as _;
 
+use super::encrypted::NODES_PATH;
 use super::tools::PathSample;
 use super::topology::SWARM_PATH;
 use crate::table::median;
 
 /// Path, reference path and target ratio (empty if there is no target).
-const COMPARISONS: [(&str, &str, &str); 11] = [
+const COMPARISONS: [(&str, &str, &str); 12] = [
     ("virtual IP, remote", "task address, remote", "0.95"),
     ("mesh, local task", "Engine's publishing", "1.0"),
     ("mesh, local task", "Engine's publishing, same MTU", "1.0"),
@@ -19,6 +20,7 @@ const COMPARISONS: [(&str, &str, &str); 11] = [
     ("encrypted virtual IP", "virtual IP, remote", ""),
     ("encrypted virtual IP", "encrypted, task address", ""),
     ("encrypted, task address", "wireguard-go, host to host", "1.0"),
+    (NODES_PATH, "wireguard-go, host to host", "1.0"),
 ];
 
 /// The samples of all paths and rounds.
@@ -63,7 +65,7 @@ impl Report {
     pub(crate) fn render(&self) -> String {
         let row = |first: &str, cells: &dyn Fn(Metric) -> String| {
             let cells: String = METRICS.map(|metric| format!(" {:>11}", cells(metric))).concat();
-            format!("{first:<52}{cells}")
+            format!("{first:<60}{cells}")
         };
         let head = |first: &str| row(first, &|(name, _)| name.to_owned());
         let mut out = head("median");

@@ -188,6 +188,14 @@ impl<'a> Topology<'a> {
         Ok(Self { bed, paths })
     }
 
+    /// Forms a Shoal cluster that encrypts all traffic between its nodes. The setting would slow every other path, so
+    /// it needs a bed of its own.
+    pub(crate) fn encrypted_nodes(bed: &'a Bed) -> Result<Self> {
+        shoal::Shoal::form(bed)?;
+        let paths = vec![encrypted::nodes_path(bed)?];
+        Ok(Self { bed, paths })
+    }
+
     /// Forms a Swarm and sets up its overlay path by task address. Swarm's virtual IPs and routing mesh are
     /// left out because they need a kernel with `ip_vs`.
     pub(crate) fn swarm(bed: &'a Bed) -> Result<Self> {
