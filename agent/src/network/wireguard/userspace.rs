@@ -36,6 +36,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Failure to start userspace WireGuard.
 #[derive(Debug, thiserror::Error)]
 pub enum UserspaceError {
+    /// The runtime of the data path cannot be created.
+    #[error("cannot start the runtime of userspace WireGuard")]
+    Runtime(#[source] io::Error),
     /// The TUN device cannot be created.
     #[error("cannot create device {name} (requires root, /dev/net/tun and the `tun` kernel module)")]
     Device {
@@ -56,7 +59,22 @@ pub enum UserspaceError {
 /// Runs WireGuard until the device is deleted.
 ///
 /// Fails if the device or the control socket cannot be created.
+///
+/// gotatun passes each packet through three tasks. They share one thread here, so each handles a batch in its turn.
+/// On several threads they would wake each other for single packets, and contend for the pool of buffers.
 pub async fn run(name: &str, path: &Path) -> Result<(), UserspaceError> {
+    let (name, path) = (name.to_owned(), path.to_owned());
+    let thread = tokio::task::spawn_blocking(move || -> Result<(), UserspaceError> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(UserspaceError::Runtime)?;
+        runtime.block_on(run_device(&name, &path))
+    });
+    thread
+        .await
+        .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}
+
+async fn run_device(name: &str, path: &Path) -> Result<(), UserspaceError> {
     let device_error = |source| UserspaceError::Device {
         name: name.to_owned(),
         source,
