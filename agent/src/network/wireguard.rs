@@ -26,6 +26,7 @@
 pub(super) mod diff;
 mod gso;
 mod keys;
+mod tun_device;
 mod uapi;
 pub mod userspace;
 

@@ -18,9 +18,9 @@ use rustix::net::sockopt::{set_socket_recv_buffer_size_force, set_socket_send_bu
 use tokio::io::Interest;
 
 /// Maximum number of segments in one GSO send. This is the kernel's limit before Linux 6.9.
-const SEGMENTS_MAX: usize = 64;
+pub(super) const SEGMENTS_MAX: usize = 64;
 /// Maximum UDP payload of an IPv4 packet.
-const PAYLOAD_MAX: usize = 65_535 - 20 - 8;
+pub(super) const PAYLOAD_MAX: usize = 65_535 - 20 - 8;
 
 /// Factory for the WireGuard UDP sockets.
 #[derive(Debug)]

@@ -14,21 +14,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use gotatun::device::uapi::{UapiClient, UapiServer};
-use gotatun::tun::tun;
-use gotatun::tun::tun_async_device::{self, TunDevice};
+use gotatun::tun::tun_async_device;
 use rustix::net::netdevice::name_to_index;
 use tokio::net::UnixListener;
 
 use super::gso::GsoSocketFactory;
+use super::tun_device;
 
 /// Socket buffer size, which absorbs bursts while the process is not scheduled.
 const BUFFER_BYTES: usize = 4 << 20;
-
-/// GRO flush timeout. The kernel merges the decrypted packets of a connection for this long, so the task
-/// receives and acknowledges them as one. The last packet of a request or response is not delayed.
-///
-/// In measurements, 20 microseconds gained less and 200 gained no more.
-const GRO_FLUSH_TIMEOUT_NS: u32 = 50_000;
 
 /// Interval for checking that the device still exists.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -81,9 +75,9 @@ async fn run_device(name: &str, path: &Path) -> Result<(), UserspaceError> {
     };
     let (client, server) = UapiServer::new();
     let build = gotatun::device::build().with_udp(GsoSocketFactory::with_buffers(BUFFER_BYTES));
-    let build = build
-        .with_uapi(server)
-        .with_ip(create_tun(name).map_err(device_error)?);
+    let (writer, reader) = tun_device::create(name)
+        .map_err(|error| device_error(tun_async_device::Error::OpenTun(error).into()))?;
+    let build = build.with_uapi(server).with_ip_pair(writer, reader);
     let mut tunnel = build.build().await.map_err(device_error)?;
     // Bind the socket after creating the device, so that only the device's owner listens on it.
     let listener = listen(path).map_err(|source| UserspaceError::Socket {
@@ -97,20 +91,6 @@ async fn run_device(name: &str, path: &Path) -> Result<(), UserspaceError> {
     }
     tunnel.stop().await;
     Ok(())
-}
-
-/// Creates the TUN device with generic receive offload (GRO) enabled.
-fn create_tun(name: &str) -> Result<TunDevice, gotatun::device::Error> {
-    let mut config = tun::Configuration::default();
-    config.tun_name(name).platform_config(|linux| {
-        linux.napi(true);
-    });
-    let created = tun::create_as_async(&config).map_err(tun_async_device::Error::OpenTun)?;
-    let setting = format!("/sys/class/net/{name}/gro_flush_timeout");
-    if let Err(error) = std::fs::write(&setting, GRO_FLUSH_TIMEOUT_NS.to_string()) {
-        tracing::warn!(%error, setting, "cannot set the GRO flush timeout; encrypted networks will be slower");
-    }
-    Ok(TunDevice::from_tun_device(created)?)
 }
 
 /// Returns once the device is deleted. It polls, because tokio does not notice the way the kernel signals the
