@@ -228,7 +228,7 @@ impl Probes {
     }
 
     /// Binds `address`, retrying until that succeeds, and runs the probe loop.
-    async fn run_at(&self, address: SocketAddr) {
+    pub(crate) async fn run_at(&self, address: SocketAddr) {
         loop {
             match UdpSocket::bind(address).await {
                 Ok(socket) => {

@@ -35,6 +35,9 @@ use crate::network::wireguard::{WireguardBackend, WireguardStatus};
 use crate::task::assignments::Assignments;
 use crate::task::reconcile::{LocalState, accepts_connections};
 
+/// The file that records that the Engine has had its rules in iptables.
+const ENGINE_MARK: &str = "/run/shoal/engine-rules";
+
 /// Owns the components that apply a view to this node.
 pub struct NodeNetwork {
     reconciler: NetworkReconciler,
@@ -129,7 +132,7 @@ impl NodeNetwork {
             NetworkReconciler::start(Arc::clone(&kernel), ReconcileTiming::default());
         let wireguard = WireguardReconciler::start(Arc::clone(&kernel), keys);
         let probes = Probes::default();
-        let firewall = FirewallReconciler::start(Arc::clone(&kernel), probes.clone());
+        let firewall = FirewallReconciler::start(Arc::clone(&kernel), probes.clone(), ENGINE_MARK.into());
         let probing = probes.clone();
         Self {
             firewall_status: firewall.status(),
@@ -315,9 +318,11 @@ impl NodeNetwork {
         ));
         outages.extend(self.dns.problems().borrow().values().cloned());
         outages.extend(firewall.problems.into_iter().chain(wireguard.problem));
+        // The peers avoid the tasks of a node that responds to no probe.
+        outages.extend(self.probes.problem());
         let mut problems = outages.clone();
         problems.extend(reconcile.ports.into_values().map(|problem| problem.message));
-        problems.extend(reconcile.unsettled.into_iter().chain(self.probes.problem()));
+        problems.extend(reconcile.unsettled);
         problems.extend(self.ipv6_problem.clone());
         let mut limitations = self.features.limitations();
         limitations.extend(self.ipv6.limitation().into_iter().chain(firewall.warnings));
@@ -484,6 +489,20 @@ mod tests {
         result
             .recv_timeout(Duration::from_secs(120))
             .expect("the reader deadlocked");
+    }
+
+    #[tokio::test]
+    async fn failed_prober_is_an_outage() {
+        let kernel = Arc::new(FakeKernel::default());
+        let network = NodeNetwork::start(kernel, PathBuf::new(), Ipv6State::Enabled);
+        let occupant = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let probing = network.probes.run_at(occupant.local_addr().unwrap());
+        // The prober retries for ever.
+        tokio::time::timeout(Duration::from_millis(50), probing)
+            .await
+            .ok();
+        let problem = network.probes.problem().expect("the port is taken");
+        assert_eq!(network.status().outages, [problem]);
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //! managers send to it, with one local task of the service `web`.
 
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -82,8 +83,11 @@ pub(crate) fn install_firewall(host: &NetNamespace) {
 /// one of the reported chains contains `expected_chain`.
 pub(crate) fn allow_cluster_traffic(host: &NetNamespace, view: &View, expected_chain: &str) {
     host.within(async || {
-        let reconciler =
-            FirewallReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), Probes::default());
+        let reconciler = FirewallReconciler::start(
+            Arc::new(LinuxKernel::open().expect("netlink")),
+            Probes::default(),
+            PathBuf::new(),
+        );
         reconciler.set_view(&Arc::new(view.clone()), None, &PortSet::default());
         let mut state = reconciler.status();
         let status = state.wait_for(|state| !state.installed.is_empty());
@@ -222,7 +226,7 @@ fn run_scenario(firewall: Firewall) {
         let before = rules(&firewall);
         let view = Arc::new(view);
         let dns = DnsServer::start(DnsServerConfig::default());
-        let reconciler = FirewallReconciler::start(Arc::new(kernel), Probes::default());
+        let reconciler = FirewallReconciler::start(Arc::new(kernel), Probes::default(), PathBuf::new());
         dns.set_view(Arc::clone(&view));
         // Without the allow rules, the firewall blocks cluster traffic.
         let blocked = spawn_blocking(move || {
@@ -303,8 +307,11 @@ fn leaves_a_host_without_a_firewall_unchanged() {
             "nft list ruleset",
         );
         let before = (run(list_legacy_tables), run(list_nft_rules));
-        let reconciler =
-            FirewallReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), Probes::default());
+        let reconciler = FirewallReconciler::start(
+            Arc::new(LinuxKernel::open().expect("netlink")),
+            Probes::default(),
+            PathBuf::new(),
+        );
         reconciler.set_view(&Arc::new(cluster()), None, &PortSet::default());
         reconciler.clear();
         let mut state = reconciler.status();

@@ -31,7 +31,7 @@ const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 /// The Engine's default configuration file.
 const ENGINE_CONFIG: &str = "/etc/docker/daemon.json";
 /// File that holds the Engine's process id.
-const ENGINE_PID: &str = "/run/docker.pid";
+pub(crate) const ENGINE_PID: &str = "/run/docker.pid";
 /// The Engine's default resolver, used if the host has no usable one.
 const ENGINE_DEFAULT: Ipv4Addr = Ipv4Addr::new(8, 8, 8, 8);
 /// Path of the host's resolver configuration.

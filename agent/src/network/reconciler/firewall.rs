@@ -1,6 +1,8 @@
 //! The background task that keeps Shoal's rules in the host firewalls and publishes their status. It polls,
 //! because operators and other programs reload firewalls without notice.
 
+use std::fs;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +11,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::channel::send_if_changed;
+use crate::network::dns::ENGINE_PID;
 use crate::network::firewall::{AllowRules, FirewallStatus, InputPolicies};
 use crate::network::kernel::Kernel;
 use crate::network::model::view::View;
@@ -41,6 +44,33 @@ pub struct FirewallReconciler {
     _task: AbortOnDropHandle<()>,
 }
 
+/// Remembers which Engine process has had rules in iptables. A flush leaves no trace in the kernel, so a file carries that
+/// fact across a restart of the agent. A later process may be configured to have no such rules.
+struct EngineMark {
+    file: PathBuf,
+    pid: Option<String>,
+}
+
+impl EngineMark {
+    fn load(file: PathBuf) -> Self {
+        let pid = fs::read_to_string(&file).ok();
+        Self { file, pid }
+    }
+
+    /// Records a check, and returns whether the running Engine has lost its rules.
+    fn has_lost_rules(&mut self, has_rules: bool) -> bool {
+        let pid = fs::read_to_string(ENGINE_PID).unwrap_or_default();
+        let is_marked = self.pid.as_ref() == Some(&pid);
+        if has_rules && !is_marked {
+            if let Err(error) = fs::write(&self.file, &pid) {
+                tracing::warn!(%error, "cannot write {}", self.file.display());
+            }
+            self.pid = Some(pid);
+        }
+        is_marked && !has_rules
+    }
+}
+
 type PolicyRequest = oneshot::Sender<Option<Arc<InputPolicies>>>;
 
 /// Requests the host's input rules from the background task. Cheap to clone.
@@ -59,11 +89,19 @@ impl FirewallReader {
 impl FirewallReconciler {
     /// Spawns the background task on the current tokio runtime. The task changes no rules until `set_view` or
     /// `clear` is called. While probes to other nodes fail, it also searches for rules that block them.
-    pub fn start(kernel: Arc<dyn Kernel>, probes: Probes) -> Self {
+    ///
+    /// `engine_mark` is a file that must outlast the agent, but not a reboot.
+    pub fn start(kernel: Arc<dyn Kernel>, probes: Probes, engine_mark: PathBuf) -> Self {
         let (desired_tx, desired_rx) = watch::channel(DesiredFirewall::default());
         let (status_tx, status) = watch::channel(FirewallStatus::default());
         let (reader, requests) = mpsc::channel(REQUESTS_MAX);
-        let task = tokio::spawn(run(kernel, probes, desired_rx, status_tx, requests));
+        let task = tokio::spawn(run(
+            kernel,
+            probes,
+            desired_rx,
+            (status_tx, requests),
+            engine_mark,
+        ));
         Self {
             desired_tx,
             status,
@@ -98,11 +136,11 @@ async fn run(
     kernel: Arc<dyn Kernel>,
     probes: Probes,
     mut desired_rx: watch::Receiver<DesiredFirewall>,
-    status_tx: watch::Sender<FirewallStatus>,
-    mut requests: mpsc::Receiver<PolicyRequest>,
+    (status_tx, mut requests): (watch::Sender<FirewallStatus>, mpsc::Receiver<PolicyRequest>),
+    engine_mark: PathBuf,
 ) {
     let mut waiting = Vec::<PolicyRequest>::new();
-    let mut had_engine_rules = false;
+    let mut engine_mark = EngineMark::load(engine_mark);
     loop {
         let desired = desired_rx.borrow_and_update().clone();
         if desired != DesiredFirewall::Unknown {
@@ -112,8 +150,7 @@ async fn run(
                 DesiredFirewall::Unknown | DesiredFirewall::Clear => None,
             };
             let mut status = kernel.sync_firewall(allow_rules).await;
-            had_engine_rules |= status.has_engine_rules;
-            if had_engine_rules && !status.has_engine_rules && status.denies_forwarding {
+            if engine_mark.has_lost_rules(status.has_engine_rules) && status.denies_forwarding {
                 let problem = "the Docker Engine's firewall rules were flushed, so tasks reach nothing outside the cluster; run \
                                `systemctl restart docker`";
                 status.problems.push(problem.to_owned());
@@ -158,6 +195,7 @@ fn publish(status_tx: &watch::Sender<FirewallStatus>, status: FirewallStatus) {
 
 #[cfg(test)]
 mod tests {
+    use std::path::PathBuf;
     use std::sync::Arc;
 
     use shoal_proto::object::port_set::PortSet;
@@ -171,7 +209,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn ports_wait_for_the_first_pass_that_cannot_leak() {
         let kernel = Arc::new(FakeKernel::default());
-        let reconciler = FirewallReconciler::start(kernel.clone(), Probes::default());
+        let reconciler = FirewallReconciler::start(kernel.clone(), Probes::default(), PathBuf::new());
         reconciler.set_view(&Arc::new(view(1, 1)), None, &PortSet::default());
         for (may_leak, is_checked) in [(true, false), (false, true), (true, true)] {
             kernel.set_firewall(FirewallStatus {
@@ -181,6 +219,25 @@ mod tests {
             tokio::time::sleep(POLL_INTERVAL * 2).await;
             let status = reconciler.status().borrow().clone();
             assert_eq!((status.may_leak, status.is_checked), (may_leak, is_checked));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flush_of_the_engines_rules_is_reported_after_a_restart() {
+        let (dir, kernel) = (tempfile::tempdir().unwrap(), Arc::new(FakeKernel::default()));
+        // Each step is a new agent. The first finds an Engine that has never had rules.
+        for (has_engine_rules, problems) in [(false, 0), (true, 0), (false, 1), (true, 0)] {
+            kernel.set_firewall(FirewallStatus {
+                has_engine_rules,
+                denies_forwarding: true,
+                ..FirewallStatus::default()
+            });
+            let reconciler =
+                FirewallReconciler::start(kernel.clone(), Probes::default(), dir.path().join("mark"));
+            reconciler.set_view(&Arc::new(view(1, 1)), None, &PortSet::default());
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let status = reconciler.status().borrow().clone();
+            assert_eq!(status.problems.len(), problems, "{status:?}");
         }
     }
 }

@@ -11,6 +11,7 @@
 //! counterpart. A host 10.99.0.X also has the address `fd99::X`. `sample_backends` makes many requests, and
 //! returns the tasks that responded and the client addresses that they saw.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -139,8 +140,11 @@ fn assert_cluster_traffic_passes(name: &str, firewall: &Ipv6Firewall) {
         }
         // Clearing the rules restores the firewall.
         bed.nodes[0].within(async || {
-            let reconciler =
-                FirewallReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), Probes::default());
+            let reconciler = FirewallReconciler::start(
+                Arc::new(LinuxKernel::open().expect("netlink")),
+                Probes::default(),
+                PathBuf::new(),
+            );
             reconciler.clear();
             let mut state = reconciler.status();
             let cleared =
