@@ -282,8 +282,10 @@ impl Probes {
             peer.is_some_and(|peer| path != ProbePath::Encrypted || peer.encrypted.is_some())
         });
         let results = self.reachability();
-        lock(&self.0.timers).update(&results, self.now_us());
-        send_if_changed(&self.0.broken, broken_paths(&results));
+        let now_us = self.now_us();
+        lock(&self.0.timers).update(&results, now_us);
+        let broken = broken_paths(&results, &lock(&self.0.timers), now_us);
+        send_if_changed(&self.0.broken, broken);
         for (id, peer) in peers_for_round(peers, round) {
             for (path, address, len) in peer.probes(peers.tunnel_mtu, round) {
                 let number = self.history().record_sent(*id, path, self.now_us());

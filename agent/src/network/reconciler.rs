@@ -49,7 +49,7 @@ use self::batching::batch_delay;
 use self::desired::desired;
 use self::diff::diff;
 pub use self::firewall::{FirewallReader, FirewallReconciler};
-use self::flows::{routable_tasks, served_udp_ports, stale_flows};
+use self::flows::{routable_tasks, served_udp_ports, stale_flows, with_spared};
 pub use self::handle::NetworkReconciler;
 use self::leftovers::{guard_bridges, stale_bridges};
 use self::ports::{PortProblem, PortReservations};
@@ -59,7 +59,7 @@ use crate::network::kernel::{Kernel, KernelError, KernelEvent, StaleFlows, apply
 use crate::network::model::conflicts::{Conflicts, ProtectedAddresses};
 use crate::network::model::repairs::{IneffectiveRepairs, Repair, record_ops};
 use crate::network::model::routed::{self, RoutedServices};
-use crate::network::model::view::View;
+use crate::network::model::view::{SparedTasks, View};
 use crate::network::model::{DesiredNetworkState, HostNetwork, NetworkOp, ObservedNetworkState, TunnelKind};
 use crate::network::util::error_chain;
 
@@ -105,6 +105,8 @@ pub enum NetworkTarget {
         view: Arc<View>,
         /// Raft index of the assignment set that the view belongs to.
         index: u64,
+        /// The tasks that the view avoids for a fault that may pass.
+        spared: Arc<SparedTasks>,
     },
     /// Remove all cluster state from the kernel.
     Clear,
@@ -170,6 +172,7 @@ struct ReconcileLoop {
     observed: Option<ObservedNetworkState>,
     /// The last view that was applied.
     applied_view: Option<View>,
+    applied_spared: Arc<SparedTasks>,
     /// The host's state at that time, and the desired state that was computed from the two.
     applied_state: Option<(HostNetwork, Arc<DesiredNetworkState>)>,
     repairs: Vec<Repair>,
@@ -223,7 +226,7 @@ impl ReconcileLoop {
     /// Acknowledges new assignments without a pass if their view is already applied. The cost of a pass grows
     /// with the number of peers. Returns whether the assignments were acknowledged.
     fn acknowledge_if_unchanged(&self, applied: Option<&Arc<View>>) -> bool {
-        let NetworkTarget::Apply { view, index } = self.targets.borrow().clone() else {
+        let NetworkTarget::Apply { view, index, .. } = self.targets.borrow().clone() else {
             return false;
         };
         applied.is_some_and(|applied| Arc::ptr_eq(applied, &view))
@@ -240,7 +243,8 @@ impl ReconcileLoop {
     /// Returns how long the pass for a new target may wait. A target that can wait changes no port, so the tasks that
     /// wait for their ports are released.
     fn postpone(&self, applied: Option<&View>) -> Duration {
-        let (Some(applied), NetworkTarget::Apply { view, index }) = (applied, self.targets.borrow().clone())
+        let (Some(applied), NetworkTarget::Apply { view, index, .. }) =
+            (applied, self.targets.borrow().clone())
         else {
             return Duration::ZERO;
         };
@@ -290,10 +294,10 @@ impl ReconcileLoop {
     /// Runs one reconcile pass and returns the delay until the next.
     async fn reconcile(&mut self) -> Duration {
         let target = self.targets.borrow_and_update().clone();
-        let (mut view, index) = match target {
+        let (mut view, index, spared) = match target {
             NetworkTarget::Unknown => return Duration::from_millis(self.timing.resync_ms),
-            NetworkTarget::Clear => (None, 0),
-            NetworkTarget::Apply { view, index } => (Some(View::clone(&view)), index),
+            NetworkTarget::Clear => (None, 0, Arc::default()),
+            NetworkTarget::Apply { view, index, spared } => (Some(View::clone(&view)), index, spared),
         };
 
         // Reserve the published ports. Unavailable ports are removed from the view.
@@ -313,7 +317,7 @@ impl ReconcileLoop {
         status.routable.extend(&routable);
         send_if_changed(&self.status, status);
 
-        let problems = match self.apply_view(view.as_mut()).await {
+        let problems = match self.apply_view(view.as_mut(), spared).await {
             Ok(problems) => problems,
             Err(error) => {
                 // The cache may be only partly updated.
@@ -359,7 +363,11 @@ impl ReconcileLoop {
 
     /// Reads the kernel, computes the difference and applies it. Returns the errors of the operations that
     /// failed.
-    async fn apply_view(&mut self, mut view: Option<&mut View>) -> Result<Vec<String>, KernelError> {
+    async fn apply_view(
+        &mut self,
+        mut view: Option<&mut View>,
+        spared: Arc<SparedTasks>,
+    ) -> Result<Vec<String>, KernelError> {
         let host = view.as_deref().and_then(View::local_peer).map(|local| local.host);
         let last_read = self.last_full_read;
         self.refresh(host).await?;
@@ -402,11 +410,25 @@ impl ReconcileLoop {
         }
         self.applied_state = Some((local, wanted));
 
-        // Delete the conntrack entries of tasks that were removed or stopped being ready, and those that bypass new rules.
-        let served_before = served_udp_ports(self.applied_view.as_ref().filter(|_| !is_repair));
+        self.delete_stale_flows(view, &spared, is_repair).await;
+        self.applied_view = view.cloned();
+        self.applied_spared = spared;
+        // Without a table, a listening port would accept connections that are never served.
+        if view.and_then(View::local_peer).is_some() {
+            self.ports.listen();
+        }
+        Ok(Vec::new())
+    }
+
+    /// Deletes the conntrack entries of tasks that were removed or stopped being ready, and those that bypass new rules.
+    async fn delete_stale_flows(&mut self, view: Option<&View>, spared: &SparedTasks, is_repair: bool) {
+        let applied = self.applied_view.as_ref();
+        let served_before = served_udp_ports(applied.filter(|_| !is_repair));
+        let before = applied.map(|applied| with_spared(applied, &self.applied_spared));
+        let after = view.map(|view| with_spared(view, spared));
         let stale = StaleFlows {
             opened_udp_ports: &served_udp_ports(view) - &served_before,
-            ..stale_flows(self.applied_view.as_ref(), view)
+            ..stale_flows(before.as_deref(), after.as_deref())
         };
         if stale != StaleFlows::default() {
             match self.kernel.delete_connections(&stale).await {
@@ -417,12 +439,6 @@ impl ReconcileLoop {
                 ),
             }
         }
-        self.applied_view = view.cloned();
-        // Without a table, a listening port would accept connections that are never served.
-        if view.and_then(View::local_peer).is_some() {
-            self.ports.listen();
-        }
-        Ok(Vec::new())
     }
 
     /// Removes the networks that contain a protected address from the view, and takes their bridges down. A failed

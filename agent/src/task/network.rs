@@ -25,7 +25,9 @@ use crate::network::kernel::features::FeatureMonitor;
 use crate::network::model::conflicts::{Conflicts, ProtectedAddresses};
 use crate::network::model::repairs::Repair;
 use crate::network::model::routed::RoutedServices;
-use crate::network::model::view::{TrafficEncryption, View, avoid_unreachable, with_local_readiness};
+use crate::network::model::view::{
+    SparedTasks, TrafficEncryption, View, avoid_unreachable, with_local_readiness,
+};
 use crate::network::probe::{BrokenPaths, ProbeTargets, Probes};
 use crate::network::reconciler::{
     FirewallReader, FirewallReconciler, NetworkReconciler, NetworkTarget, ReconcileStatus, ReconcileTiming,
@@ -55,6 +57,8 @@ pub struct NodeNetwork {
     conflicts: Conflicts,
     probes: Probes,
     broken_paths: watch::Receiver<BrokenPaths>,
+    /// The tasks that the published view avoids for a fault that may pass.
+    spared: Arc<SparedTasks>,
     _probing: AbortOnDropHandle<()>,
     published: PublishedView,
 }
@@ -147,6 +151,7 @@ impl NodeNetwork {
             conflicts: Conflicts::default(),
             dns: DnsServer::start(dns::DnsServerConfig::default()),
             broken_paths: probes.broken_paths(),
+            spared: Arc::default(),
             probes,
             _probing: AbortOnDropHandle::new(tokio::spawn(async move { kernel.run_prober(probing).await })),
             published: PublishedView::Nothing,
@@ -211,6 +216,7 @@ impl NodeNetwork {
             self.reconciler.set_target(NetworkTarget::Apply {
                 view: Arc::clone(&local_view),
                 index,
+                spared: Arc::clone(&self.spared),
             });
         }
         self.published = PublishedView::Set {
@@ -225,7 +231,8 @@ impl NodeNetwork {
     fn publish(&mut self, inputs: &NetworkInputs) -> Arc<View> {
         self.ipv6_problem = self.ipv6.problem(&inputs.view);
         let mut view = with_local_readiness(&inputs.view, |task| inputs.accepting_tasks.contains(&task));
-        avoid_unreachable(&mut view, &inputs.broken_paths);
+        let broken = &inputs.broken_paths;
+        self.spared = Arc::new(avoid_unreachable(&mut view, &broken.paths, &broken.lasting));
         let view = Arc::new(self.ipv6.restrict(view));
         let conflicts = Conflicts::find(&view, &inputs.protected.clone().unwrap_or_default());
         let mut enabled = Arc::clone(&view);

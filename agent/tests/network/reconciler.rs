@@ -47,6 +47,7 @@ pub(crate) async fn apply_view(reconciler: &NetworkReconciler, view: &View, inde
     reconciler.set_target(NetworkTarget::Apply {
         view: Arc::new(view.clone()),
         index,
+        spared: Arc::default(),
     });
     let mut status = reconciler.status();
     let applied = status.wait_for(|status| status.applied == index);

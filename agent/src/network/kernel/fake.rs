@@ -1,7 +1,7 @@
 //! In-memory kernel for tests. It applies operations and rejects those that a real kernel would reject.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
@@ -29,6 +29,7 @@ pub struct FakeKernel {
     missing_features: Mutex<BTreeSet<KernelFeature>>,
     misread: Mutex<Option<fn(&mut ObservedNetworkState)>>,
     firewall: Mutex<FirewallStatus>,
+    drained: Mutex<BTreeSet<IpAddr>>,
 }
 
 impl FakeKernel {
@@ -43,6 +44,11 @@ impl FakeKernel {
     /// Returns the number of full reads so far.
     pub fn full_reads(&self) -> usize {
         self.full_reads.load(Ordering::Relaxed)
+    }
+
+    /// Returns the addresses whose UDP flows have been moved so far.
+    pub fn drained(&self) -> BTreeSet<IpAddr> {
+        lock(&self.drained).clone()
     }
 
     /// Sends an event to the subscriber, if there is one.
@@ -119,6 +125,7 @@ impl Kernel for FakeKernel {
     }
 
     async fn delete_connections(&self, stale: &StaleFlows) -> Result<usize, KernelError> {
+        lock(&self.drained).extend(&stale.draining);
         Ok(stale.draining.len() + stale.removed.len())
     }
 

@@ -201,11 +201,21 @@ pub fn with_local_readiness(view: &View, accepts_connections: impl Fn(TaskId) ->
     view
 }
 
+/// Tasks that get no new connections from this node but keep their UDP flows, each with its endpoint from before.
+pub type SparedTasks = BTreeMap<TaskId, Endpoint>;
+
 /// Marks the tasks behind a broken path as not ready, if their replica set has a ready task that this node can reach.
 /// Otherwise they stay, because a peer whose agent is stopped responds to no probe, but still serves.
-pub fn avoid_unreachable(view: &mut View, broken: &BTreeSet<(NodeId, TunnelKind)>) {
+///
+/// Returns the marked tasks, except those on the peers with a `lasting` fault.
+pub fn avoid_unreachable(
+    view: &mut View,
+    broken: &BTreeSet<(NodeId, TunnelKind)>,
+    lasting: &BTreeSet<NodeId>,
+) -> SparedTasks {
+    let mut spared = SparedTasks::new();
     if broken.is_empty() {
-        return;
+        return spared;
     }
     let ready = view.endpoints.iter().filter(|(_, endpoint)| is_ready(endpoint));
     let (unreachable, reachable): (Vec<_>, Vec<_>) = ready.partition(|(_, endpoint)| {
@@ -221,13 +231,17 @@ pub fn avoid_unreachable(view: &mut View, broken: &BTreeSet<(NodeId, TunnelKind)
         .iter()
         .filter(|(_, endpoint)| served.contains(&replica_set(endpoint)));
     let avoided: BTreeSet<TaskId> = avoided.map(|(task, _)| **task).collect();
-    for (_, endpoint) in view
+    for (task, endpoint) in view
         .endpoints
         .iter_mut()
         .filter(|(task, _)| avoided.contains(task))
     {
+        if !lasting.contains(&endpoint.node) {
+            spared.insert(*task, endpoint.clone());
+        }
         withdraw(endpoint);
     }
+    spared
 }
 
 fn withdraw(endpoint: &mut Endpoint) {
@@ -237,6 +251,8 @@ fn withdraw(endpoint: &mut Endpoint) {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::{EndpointState, TunnelKind, avoid_unreachable, is_ready};
     use crate::network::testing::{node, put_task, view};
 
@@ -248,7 +264,7 @@ mod tests {
                 put_task(&mut cluster, (task, service, 1, node), EndpointState::Ready);
             }
             let broken = broken.iter().map(|(number, tunnel)| (node(*number), *tunnel));
-            avoid_unreachable(&mut cluster, &broken.collect());
+            avoid_unreachable(&mut cluster, &broken.collect(), &BTreeSet::new());
             let ready = cluster.endpoints.into_values().filter(is_ready);
             ready.filter_map(|endpoint| endpoint.slot).collect::<Vec<_>>()
         };

@@ -1,7 +1,7 @@
 //! Decides which results of the probes count as faults. The caller supplies the time.
 //!
-//! Load balancing avoids a broken path at once, because that costs little. The leader learns only of a fault that lasts,
-//! so that a reboot or a firewall's reload raises no alarm.
+//! New connections avoid a broken path at once, because that costs little. Only a fault that lasts moves UDP flows and
+//! reaches the leader, so that an agent's restart or a firewall's reload breaks no session and raises no alarm.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,10 +15,16 @@ const BREAK_DELAY_US: u64 = 10_000_000;
 /// The same for a path that loses packets. A single gap stays in the statistics for 20 s.
 const LOSS_DELAY_US: u64 = 60_000_000;
 
-/// The peers and tunnels that deliver no packets, or no large ones.
-pub type BrokenPaths = BTreeSet<(NodeId, TunnelKind)>;
+/// The paths that load balancing should avoid.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BrokenPaths {
+    /// The peers and tunnels that deliver no packets, or no large ones.
+    pub paths: BTreeSet<(NodeId, TunnelKind)>,
+    /// The peers with a lasting fault.
+    pub lasting: BTreeSet<NodeId>,
+}
 
-pub(super) fn broken_paths(results: &[Reachability]) -> BrokenPaths {
+pub(super) fn broken_paths(results: &[Reachability], timers: &FaultTimers, now_us: u64) -> BrokenPaths {
     let paths = results.iter().flat_map(|reach| {
         [
             (reach.node, TunnelKind::Plain, reach.overlay),
@@ -27,7 +33,10 @@ pub(super) fn broken_paths(results: &[Reachability]) -> BrokenPaths {
         ]
     });
     let broken = paths.filter(|(.., stats)| stats.is_broken());
-    broken.map(|(node, tunnel, _)| (node, tunnel)).collect()
+    BrokenPaths {
+        paths: broken.map(|(node, tunnel, _)| (node, tunnel)).collect(),
+        lasting: timers.all_lasting(now_us).map(|fault| fault.node).collect(),
+    }
 }
 
 /// The current problem of each peer, and its age.
@@ -73,7 +82,11 @@ impl FaultTimers {
 
     /// Returns the faults to report.
     pub(super) fn lasting(&self, now_us: u64) -> Vec<PathFault> {
-        let faults = self.0.iter().filter_map(|(node, trouble)| {
+        self.all_lasting(now_us).take(PATH_FAULTS_MAX).collect()
+    }
+
+    fn all_lasting(&self, now_us: u64) -> impl Iterator<Item = PathFault> {
+        self.0.iter().filter_map(move |(node, trouble)| {
             let problem = if trouble.is_lasting_break(now_us) {
                 trouble.problem
             } else if now_us - trouble.series_since_us >= LOSS_DELAY_US {
@@ -82,8 +95,7 @@ impl FaultTimers {
                 return None;
             };
             Some(PathFault { node: *node, problem })
-        });
-        faults.take(PATH_FAULTS_MAX).collect()
+        })
     }
 }
 

@@ -9,6 +9,7 @@
 //! stops, the Engine lists its conntrack entries and deletes them later, by port. A client that had reused such a port
 //! in between would lose its new connection.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -18,7 +19,7 @@ use shoal_proto::object::service::{HostPort, Protocol};
 use crate::network::kernel::{DnatFlows, ProxyFlows, StaleFlows};
 use crate::network::model::addressing::FamilyAddressing;
 use crate::network::model::routed;
-use crate::network::model::view::{self, Endpoint, EndpointState, View};
+use crate::network::model::view::{self, Endpoint, EndpointState, SparedTasks, View};
 
 /// Returns the filter for a task's published-port connections, or `None` if the task is not in the view or no
 /// port or virtual IP leads to it.
@@ -80,6 +81,21 @@ pub(super) fn is_relieved(view: &View, task: TaskId) -> bool {
 pub(super) fn routable_tasks(view: &View) -> BTreeSet<TaskId> {
     let ready = view::local_endpoints(view).filter(|(_, endpoint)| view::is_ready(endpoint));
     ready.map(|(task, _)| task).collect()
+}
+
+/// Returns the view that applies to existing flows, in which the spared tasks are still ready.
+pub(super) fn with_spared<'a>(view: &'a View, spared: &SparedTasks) -> Cow<'a, View> {
+    if spared.is_empty() {
+        return Cow::Borrowed(view);
+    }
+    let mut view = view.clone();
+    for (task, endpoint) in &mut view.endpoints {
+        if let Some(earlier) = spared.get(task) {
+            endpoint.state = earlier.state;
+            endpoint.standby = earlier.standby;
+        }
+    }
+    Cow::Owned(view)
 }
 
 /// Returns the addresses of the tasks that were removed, were lost, left load balancing or changed a UDP port between

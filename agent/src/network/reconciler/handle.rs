@@ -52,6 +52,7 @@ impl NetworkReconciler {
             ports: PortReservations::default(),
             observed: None,
             applied_view: None,
+            applied_spared: Arc::default(),
             applied_state: None,
             repairs: Vec::new(),
             ineffective: IneffectiveRepairs::default(),
@@ -93,7 +94,7 @@ impl NetworkReconciler {
     /// For a new bridge it first waits for the view to be applied. That turns on IPv6 forwarding, without which an
     /// Engine with the nftables backend creates no dual-stack network.
     pub async fn network_conflict(&self, bridges: &BTreeSet<String>) -> Option<String> {
-        let NetworkTarget::Apply { view, index } = self.targets.borrow().clone() else {
+        let NetworkTarget::Apply { view, index, .. } = self.targets.borrow().clone() else {
             return None;
         };
         self.wait_for(|status| status.applied >= index || status.bridges.is_superset(bridges))

@@ -6,6 +6,7 @@
 //! `(task, service, network, node)`. Task `t` has the address `address(network, 100 + t)`.
 //! `wait_for(|_| true)` returns the current status.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use crate::network::kernel::fake::FakeKernel;
 use crate::network::kernel::features::KernelFeature;
 use crate::network::kernel::{KernelEvent, KernelObject, StaleFlows};
 use crate::network::model::naming;
-use crate::network::model::view::{EndpointState, View, with_local_readiness};
+use crate::network::model::view::{EndpointState, View, avoid_unreachable, with_local_readiness};
 use crate::network::model::{ObservedNetworkState, TunnelKind};
 use crate::network::reconciler::desired::desired;
 use crate::network::reconciler::diff::diff;
@@ -76,6 +77,7 @@ impl ReconcilerScenario {
         self.reconciler.set_target(NetworkTarget::Apply {
             view: Arc::new(view.clone()),
             index: self.index,
+            spared: Arc::default(),
         });
     }
 
@@ -323,6 +325,32 @@ fn finds_flows_of_removed_and_draining_tasks() {
         stale.draining.iter().eq([&IpAddr::V4(address(1, 102))]),
         "{stale:?}"
     );
+}
+
+#[tokio::test]
+async fn only_a_lasting_fault_moves_the_flows_of_an_avoided_task() {
+    let mut scenario = ReconcilerScenario::new();
+    scenario.settle(&with_tasks(2)).await;
+    let broken = BTreeSet::from([(node(2), TunnelKind::Plain)]);
+    let steps = [
+        (BTreeSet::new(), BTreeSet::new()),
+        (
+            BTreeSet::from([node(2)]),
+            BTreeSet::from([IpAddr::V4(address(1, 101))]),
+        ),
+    ];
+    for (index, (lasting, drained)) in (2_u64..).zip(steps) {
+        let mut cluster = with_tasks(2);
+        let spared = avoid_unreachable(&mut cluster, &broken, &lasting);
+        scenario.reconciler.set_target(NetworkTarget::Apply {
+            view: Arc::new(cluster.clone()),
+            index,
+            spared: Arc::new(spared),
+        });
+        scenario.wait_for(|status| status.applied == index).await;
+        scenario.assert_applied(&cluster);
+        assert_eq!(scenario.kernel.drained(), drained);
+    }
 }
 
 #[test]
