@@ -16,6 +16,7 @@ mod balance;
 mod chains;
 pub(super) mod diff;
 mod encrypted_peers;
+mod own_address;
 mod proxy;
 pub mod ruleset;
 mod zones;

@@ -167,3 +167,14 @@ fn restores_forwarding_on_each_device_of_a_published_port() {
     bed.settle(&READY);
     http_get(&bed.client, PUBLISHED).expect("the port works");
 }
+
+#[test]
+fn second_address_of_a_node_reaches_its_own_task_through_another_node() {
+    let bed = Bed::new("second-address", Bridging::Plain);
+    bed.nodes[1].run("ip addr add 10.99.0.62/24 dev eth0");
+    bed.settle(&READY);
+    let response = bed.nodes[1].run(&format!(
+        "curl -sS -m 2 --interface 10.99.0.62 http://{PUBLISHED}/cgi-bin/who"
+    ));
+    assert!(response.starts_with("task2 "), "{response}");
+}

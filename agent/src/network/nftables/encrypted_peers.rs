@@ -72,7 +72,7 @@ impl Ruleset {
         self
     }
 
-    fn prepend(&mut self, chain: &str, rule: String) {
+    pub(super) fn prepend(&mut self, chain: &str, rule: String) {
         if let Some(chain) = self.chains.get_mut(chain) {
             chain.rules.insert(0, NftRule(rule));
         }
