@@ -105,6 +105,21 @@ fn repairs_drift_automatically() {
 }
 
 #[test]
+fn restores_forwarding_automatically() {
+    in_new_namespace(async || {
+        host();
+        let kernel = kernel_without_resolvers();
+        let _reconciler = start_reconciler(&kernel, &view()).await;
+        for setting in ["ip_forward", "conf.shlvx.forwarding"] {
+            // Let the passes that earlier events have caused finish.
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            run(&format!("sysctl -qw net.ipv4.{setting}=0"));
+            wait_for_repair(&kernel, &view(), setting).await;
+        }
+    });
+}
+
+#[test]
 fn isolates_a_new_bridge_port_promptly() {
     in_new_namespace(async || {
         host();

@@ -1,4 +1,4 @@
-//! Turns rtnetlink notifications about devices, addresses, neighbours, routes and rules into kernel events.
+//! Turns rtnetlink notifications about devices, addresses, neighbours, routes, rules and forwarding into kernel events.
 //!
 //! The watcher also sets the mode of each new port on a managed bridge. That must happen before the task
 //! sends its first packet, so it cannot wait for the reconciler.
@@ -26,7 +26,7 @@ use super::route_socket::{self, RouteHandle, send_request};
 use super::{KernelError, KernelEvent, KernelObject, links, messages, sysctl};
 use crate::network::model::required_port_mode;
 
-const GROUPS: [MulticastGroup; 8] = [
+const GROUPS: [MulticastGroup; 10] = [
     MulticastGroup::Link,
     MulticastGroup::Neigh,
     MulticastGroup::Ipv4Ifaddr,
@@ -35,7 +35,14 @@ const GROUPS: [MulticastGroup; 8] = [
     MulticastGroup::Ipv6Ifaddr,
     MulticastGroup::Ipv6Route,
     MulticastGroup::Ipv6Rule,
+    MulticastGroup::Ipv4Netconf,
+    MulticastGroup::Ipv6Netconf,
 ];
+
+/// `RTM_NEWNETCONF`, which `rtnetlink` does not parse.
+const NEW_NETCONF: u16 = 80;
+/// `NETCONFA_FORWARDING`.
+const NETCONF_FORWARDING: u16 = 2;
 
 /// Spawns a task that sends events until the receiver is dropped.
 pub(super) fn start(events: UnboundedSender<KernelEvent>) -> Result<JoinHandle<()>, KernelError> {
@@ -101,6 +108,11 @@ impl LinkWatcher {
                 self.bridges.remove(&link.header.index);
                 self.devices.retain(|_, index| *index != link.header.index);
                 vec![link_event(&link)]
+            }
+            NetlinkPayload::InnerMessage(Message::Other(other))
+                if message.header.message_type == NEW_NETCONF && turns_forwarding_off(other.payload()) =>
+            {
+                vec![KernelEvent::ForwardingOff]
             }
             NetlinkPayload::InnerMessage(other) => self.object_event(&other).into_iter().collect(),
             // The socket buffer overflowed.
@@ -178,6 +190,15 @@ impl LinkWatcher {
             send_request(&self.handle, request, NLM_F_ACK, "port").await.ok();
         }
     }
+}
+
+/// Returns whether a netconf message has forwarding off as its only setting. That of a new device lists all settings.
+fn turns_forwarding_off(payload: &[u8]) -> bool {
+    // The family and the device's index take 12 bytes. An attribute has a length, a type and a value.
+    matches!(
+        payload.get(12..),
+        Some(&[_, _, first, second, 0, 0, 0, 0]) if u16::from_ne_bytes([first, second]) == NETCONF_FORWARDING
+    )
 }
 
 /// Classifies a device by its name, because `AF_BRIDGE` messages lack the device kind.
