@@ -148,6 +148,11 @@ impl<'a> StatusEvaluator<'a> {
                 (Some(since), ..) => Updating.with_reason("it is being removed", since),
                 (None, Some(fault), _) => Degraded.with_reason(fault, self.host_fault_since(node.id)),
                 (None, None, Some(problem)) => Degraded.with_reason(problem.clone(), since),
+                // Until the first session, the description is a placeholder without a level.
+                (None, None, None) if status.epoch == 0 && node.has_unsupported_agent() => {
+                    let remedy = "join it again, or remove it with `shoal node rm`";
+                    Degraded.with_reason(format!("its join has not finished: {remedy}"), since)
+                }
                 (None, None, None) if node.has_unsupported_agent() => Degraded.with_reason(
                     format!("its agent is older than Shoal {PREVIOUS_VERSION}: install {VERSION} on it"),
                     since,

@@ -6,6 +6,7 @@
 use shoal_proto::id::{ServiceId, SessionId, TaskId};
 use shoal_proto::ingress::{ClosedPort, IngressReport};
 use shoal_proto::object::health::HealthState::{self, Degraded, Down, Healthy, Paused, Unknown, Updating};
+use shoal_proto::object::node::{Node, NodeDescription, NodeStatus};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::{Release, ReleasePhase, ReleasePolicy, Strategy};
 use shoal_proto::object::service::{CrashStreak, SchedulingMode, Slot, SlotKey, TaskTemplate};
@@ -420,4 +421,19 @@ fn degraded_manager_keeps_the_quorum() {
             .state,
         Degraded
     );
+}
+
+#[test]
+fn interrupted_join_is_not_taken_for_an_old_agent() {
+    let mut fixture = Fixture::new();
+    let id = fixture.node();
+    let mut node = Node::clone(fixture.state.node(id).unwrap());
+    node.status = NodeStatus {
+        description: Some(NodeDescription::default()),
+        ..NodeStatus::default()
+    };
+    let reason = StatusEvaluator::new(&fixture.state, fixture.now)
+        .node(&node)
+        .reason;
+    assert!(reason.starts_with("its join has not finished"), "{reason}");
 }
