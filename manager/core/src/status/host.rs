@@ -1,11 +1,14 @@
 //! Faults that show only between hosts: a path that does not work, and clocks that disagree. Each is laid to the node
 //! that differs from the others, so that one blocked host is one problem.
 
-use shoal_proto::id::NodeId;
+use std::collections::BTreeSet;
+
+use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::level::VERSION;
 use shoal_proto::limits::CLOCK_TOLERANCE_MS;
 use shoal_proto::net::probe::ConnectivityProblem;
 use shoal_proto::object::node::NodeState;
+use shoal_proto::object::task::TaskState;
 use shoal_proto::time::Timestamp;
 
 use super::StatusEvaluator;
@@ -27,6 +30,19 @@ impl StatusEvaluator<'_> {
         let faults = &self.seen?.faults;
         self.path_fault(faults, node)
             .or_else(|| self.clock_fault(faults, node))
+    }
+
+    /// Describes the faulty paths of the first few nodes that run a service's tasks and have any.
+    pub fn path_faults_of_service(&self, service: ServiceId) -> Vec<String> {
+        let tasks = self.state.tasks_of_service(service);
+        let running = tasks.filter(|task| task.status.state == TaskState::Running);
+        let nodes = BTreeSet::from_iter(running.filter_map(|task| task.node));
+        let faults = nodes.into_iter().filter_map(|node| {
+            let fault = self.path_fault(&self.seen?.faults, node)?;
+            let name = text::node_name(self.state, node);
+            Some(format!("its tasks on node {name} may be unreachable: {fault}"))
+        });
+        faults.take(NAMED_MAX).collect()
     }
 
     /// Returns when a node's fault was first reported. A leader's wrong clock shows only in the other nodes' reports.
@@ -110,6 +126,8 @@ mod tests {
     use shoal_proto::object::cluster::Cluster;
 
     use crate::fixture::Fixture;
+    use crate::ids::IdSource;
+    use crate::leader::Leader;
     use crate::seen::Seen;
     use crate::state::Change;
     use crate::status::StatusEvaluator;
@@ -209,5 +227,26 @@ mod tests {
             with_offsets([0, 7_200, 7_201]),
             ["n1: its clock is 2 h behind the other nodes': synchronize the hosts with NTP"]
         );
+    }
+
+    #[test]
+    fn service_names_the_faulty_path_of_its_node() {
+        let mut fixture = Fixture::new();
+        let host = fixture.node();
+        let db = fixture.service("db", 1).id;
+        fixture.settle(&mut Leader::new(IdSource::from_seed(2)));
+        let cut = PathFault {
+            node: fixture.node(),
+            problem: Tunnel,
+        };
+        let (mut seen, session) = (Seen::new(fixture.now), SessionId::new(fixture.now, 1));
+        seen.session_opened(host, session, 1, fixture.now);
+        seen.heartbeat(host, session, 0, fixture.now).unwrap();
+        seen.set_faults(host, &[cut], 0, fixture.now);
+
+        let status = StatusEvaluator::new(&fixture.state, fixture.now).with_sessions(Some(&seen));
+        let faults = status.path_faults_of_service(db).concat();
+        let expected = "its tasks on node n1 may be unreachable: between it and n2, the overlay is cut";
+        assert!(faults.starts_with(expected), "{faults}");
     }
 }

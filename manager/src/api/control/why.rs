@@ -57,6 +57,9 @@ pub(super) async fn explain(
     let mut explanation =
         explanation.ok_or_else(|| Status::not_found(format!("{:?} no longer exists", request.r#ref)))?;
     if let ExplainTarget::Service(id) = target {
+        explanation
+            .facts
+            .splice(..0, view.status().path_faults_of_service(id));
         add_routes(
             &mut explanation,
             &view,
