@@ -1,6 +1,6 @@
 //! Sliding window of probe results for each peer and path. The caller supplies the time.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use shoal_proto::id::NodeId;
 use shoal_proto::net::probe::{ProbePath, ProbeStats, Reachability};
@@ -17,6 +17,8 @@ pub(super) struct ProbeHistory {
     probes: BTreeMap<(NodeId, ProbePath), VecDeque<SentProbe>>,
     /// Peer and path of each unanswered probe in the window, by sequence number.
     pending: BTreeMap<u64, (NodeId, ProbePath)>,
+    /// The peers and paths that have ever had a reply.
+    answered: BTreeSet<(NodeId, ProbePath)>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -48,24 +50,30 @@ impl ProbeHistory {
         number
     }
 
-    /// Records a reply. Late, duplicate and unknown replies do not count.
+    /// Records a reply. Late, duplicate and unknown replies do not count. A path's first reply discards the probes before
+    /// it, because a peer that has just joined does not respond yet.
     pub(super) fn record_reply(&mut self, number: u64, at_us: u64) {
-        let Some(probes) = self
-            .pending
-            .remove(&number)
-            .and_then(|key| self.probes.get_mut(&key))
-        else {
+        let Some(key) = self.pending.remove(&number) else {
             return;
         };
-        if let Some(probe) = probes.iter_mut().find(|probe| probe.number == number) {
-            let rtt_us = at_us.saturating_sub(probe.at_us);
-            probe.rtt_us = (rtt_us <= TIMEOUT_MS * 1_000).then_some(rtt_us);
+        let Some(probes) = self.probes.get_mut(&key) else {
+            return;
+        };
+        let Some(probe) = probes.iter_mut().find(|probe| probe.number == number) else {
+            return;
+        };
+        let rtt_us = at_us.saturating_sub(probe.at_us);
+        probe.rtt_us = (rtt_us <= TIMEOUT_MS * 1_000).then_some(rtt_us);
+        if probe.rtt_us.is_some() && self.answered.insert(key) {
+            probes.retain(|probe| probe.number >= number);
+            self.pending.retain(|sent, path| *path != key || *sent > number);
         }
     }
 
     /// Retains only the peers and paths that satisfy the predicate.
     pub(super) fn retain(&mut self, is_probed: impl Fn(&NodeId, ProbePath) -> bool) {
         self.probes.retain(|(peer, path), _| is_probed(peer, *path));
+        self.answered.retain(|(peer, path)| is_probed(peer, *path));
         self.pending.retain(|_, (peer, path)| is_probed(peer, *path));
     }
 
@@ -156,5 +164,18 @@ mod tests {
         let by_peer = history.reachability(SECOND_US * 9);
         assert_eq!((by_peer.len(), by_peer[0].overlay_full.sent), (1, WINDOW as u32));
         assert_eq!(history.pending.len(), WINDOW);
+    }
+
+    #[test]
+    fn losses_count_only_after_the_first_reply() {
+        let mut history = ProbeHistory::default();
+        for second in 0..10 {
+            let number = history.record_sent(peer(1), ProbePath::Overlay, second * SECOND_US);
+            if matches!(second, 7 | 9) {
+                history.record_reply(number, second * SECOND_US + 300);
+            }
+        }
+        let stats = history.reachability(SECOND_US * 10)[0].overlay;
+        assert_eq!((stats.sent, stats.received), (3, 2));
     }
 }
