@@ -182,8 +182,10 @@ impl Screening {
                 ));
             }
             if !closed.0.is_empty() && !is_limited {
+                let narrow = for_one_address(command).map(|narrow| format!("; for one client, `{narrow}`"));
+                let narrow = narrow.unwrap_or_default();
                 messages.push(format!(
-                    "the firewall of {nodes} blocks port {closed}{family}: to open it to everyone, run `{command}` there"
+                    "the firewall of {nodes} blocks port {closed}{family}: to open it to everyone, run `{command}` there{narrow}"
                 ));
             }
         }
@@ -227,6 +229,18 @@ impl Screening {
         };
         open.into_iter().map(message).collect()
     }
+}
+
+/// Returns the form of an agent's command that admits a single address, for ufw and iptables.
+fn for_one_address(command: &str) -> Option<String> {
+    if let Some(port) = command.strip_prefix("ufw allow ") {
+        let (numbers, protocol) = port.split_once('/')?;
+        return Some(format!(
+            "ufw allow from ADDRESS to any port {numbers} proto {protocol}"
+        ));
+    }
+    let rule = command.strip_suffix(" -j ACCEPT")?;
+    Some(format!("{rule} -s ADDRESS -j ACCEPT"))
 }
 
 #[cfg(test)]
@@ -327,5 +341,41 @@ mod tests {
         assert_eq!(warnings(report(false), "5432"), "", "the port is open by choice");
         assert_eq!(warnings(report(true), ""), "", "the node has no firewall");
         assert_eq!(warnings(None, ""), "", "the node is down");
+    }
+
+    /// Returns the messages for a node on which `command` opens port 5432.
+    fn messages_for(command: &str, bypass: &str) -> String {
+        let report = wire::PortsSeen {
+            closed: vec![wire::ClosedPorts {
+                range: "5432".to_owned(),
+                command: command.to_owned(),
+                is_limited: false,
+                only_ipv6: false,
+            }],
+            ..Default::default()
+        };
+        let mut screening = Screening::default();
+        screening.add_verdict("h1".to_owned(), report);
+        screening.messages(&ports(bypass)).concat()
+    }
+
+    #[test]
+    fn blocked_port_has_a_command_for_one_client() {
+        for (command, narrow) in [
+            (
+                "ufw allow 5432/tcp",
+                "ufw allow from ADDRESS to any port 5432 proto tcp",
+            ),
+            (
+                "iptables -I INPUT -j ACCEPT",
+                "iptables -I INPUT -s ADDRESS -j ACCEPT",
+            ),
+        ] {
+            let message = messages_for(command, "");
+            assert!(
+                message.ends_with(&format!("`{command}` there; for one client, `{narrow}`")),
+                "{message}"
+            );
+        }
     }
 }
