@@ -65,6 +65,8 @@ pub struct AllowRules {
     pub(super) published: PortSet,
     /// The addresses of this node's standalone containers, whose ports the Engine publishes.
     pub(super) standalone: Vec<IpNet>,
+    /// An address that stands for those of the tasks.
+    pub(super) task_address: Option<Ipv4Addr>,
     /// An IPv6 address of this host, if it has one.
     host_ipv6: Option<Ipv6Addr>,
     /// The networks that are present on this node, by subnet. A dual-stack network has two entries.
@@ -144,6 +146,7 @@ impl AllowRules {
             FamilyAddressing::all(network.prefix).map(|family| family.block(network.blocks[&view.node]))
         });
         let ports = view.services.values().flat_map(|service| &service.ports);
+        let subnet = view.networks.values().next().map(|network| network.subnet);
         Self {
             host: view.local_peer().map(|peer| peer.host),
             peers: view.remote_peers().map(|peer| peer.host).collect(),
@@ -160,6 +163,7 @@ impl AllowRules {
                 .then(|| view.overlay.firewall_bypass.clone()),
             published: PortSet(ports.map(|port| (port.protocol, port.published_port)).collect()),
             standalone: standalone.collect(),
+            task_address: Some(subnet.unwrap_or(view.overlay.subnet).first()),
             host_ipv6: view
                 .local_peer()
                 .and_then(|peer| peer.ipv6.as_ref()?.first().copied()),

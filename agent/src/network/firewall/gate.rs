@@ -177,6 +177,7 @@ async fn read(listing: &Value, allow_rules: &AllowRules) -> Result<InputPolicies
     let mut bases = base_chains(listing);
     bases.retain(|base| base.hook == "input");
     let mut firewalls = Vec::new();
+    let mut ufw_docker = None;
     for family in IpFamily::ALL {
         for backend in IptablesBackend::ALL {
             let is_own =
@@ -194,6 +195,9 @@ async fn read(listing: &Value, allow_rules: &AllowRules) -> Result<InputPolicies
                     continue;
                 }
                 bases.retain(|base| !is_own(base));
+                if family == IpFamily::V4 && ufw_docker.is_none() {
+                    ufw_docker = InputPolicy::ufw_docker(&saved).zip(allow_rules.task_address);
+                }
                 firewalls.extend(read_iptables(program, family, &saved).await);
             }
         }
@@ -217,6 +221,7 @@ async fn read(listing: &Value, allow_rules: &AllowRules) -> Result<InputPolicies
     }
     Ok(InputPolicies {
         firewalls,
+        ufw_docker,
         uplink: uplink().unwrap_or_default(),
         addresses: IpFamily::ALL
             .into_iter()

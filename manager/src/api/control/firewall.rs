@@ -14,6 +14,8 @@ use crate::dispatcher::{AgentRequest, AgentResponse};
 
 /// The number of nodes that a message names.
 const NAMED_MAX: usize = 5;
+/// The start of a command that opens a port in the forward rules of ufw-docker, from which no port is exempt.
+const UFW_ROUTE: &str = "ufw route allow";
 
 /// The verdicts of the nodes' firewalls on some ports.
 #[derive(Default)]
@@ -107,7 +109,10 @@ impl Screening {
 
     fn add_verdict(&mut self, node: String, report: wire::PortsSeen) {
         let closures = Vec::from_iter(report.closed.into_iter().flat_map(ClosedPorts::try_from));
-        let closed = PortSet::from_iter(closures.iter().map(|closure| closure.range));
+        let exemptible = closures
+            .iter()
+            .filter(|closure| !closure.command.starts_with(UFW_ROUTE));
+        let closed = PortSet::from_iter(exemptible.map(|closure| closure.range));
         let restricted: PortSet = report.restricted.parse().unwrap_or_default();
         for range in PortSet(&restricted.0 - &closed.0).ranges() {
             self.partly_closed.entry(range).or_default().push(node.clone());
@@ -120,7 +125,11 @@ impl Screening {
 
     /// Adds each port that would lose clients, or might, to `bypass`.
     pub(super) fn keep_open(&self, bypass: &mut PortSet) {
-        let closed = self.closed.keys().map(|closure| closure.range);
+        let exemptible = self
+            .closed
+            .keys()
+            .filter(|closure| !closure.command.starts_with(UFW_ROUTE));
+        let closed = exemptible.map(|closure| closure.range);
         let ranges = closed.chain(self.partly_closed.keys().copied());
         bypass.0.extend(PortSet::from_iter(ranges).0);
         bypass.0.extend(&self.unknown.0);
@@ -173,7 +182,7 @@ impl Screening {
             let (open, closed) = PortSet::from_iter([*range])
                 .0
                 .into_iter()
-                .partition(|port| bypass.0.contains(port));
+                .partition(|port| bypass.0.contains(port) && !command.starts_with(UFW_ROUTE));
             let (open, closed) = (PortSet(open), PortSet(closed));
             if !open.0.is_empty() {
                 messages.push(format!(
@@ -233,6 +242,9 @@ impl Screening {
 
 /// Returns the form of an agent's command that admits a single address, for ufw and iptables.
 fn for_one_address(command: &str) -> Option<String> {
+    if command.starts_with(UFW_ROUTE) {
+        return Some(command.replace(" to any ", " from ADDRESS to any "));
+    }
     if let Some(port) = command.strip_prefix("ufw allow ") {
         let (numbers, protocol) = port.split_once('/')?;
         return Some(format!(
@@ -377,5 +389,14 @@ mod tests {
                 "{message}"
             );
         }
+    }
+
+    #[test]
+    fn ufw_docker_blocks_a_port_that_bypasses_the_firewall() {
+        let message = messages_for("ufw route allow to any port 80 proto tcp", "5432");
+        assert!(
+            message.starts_with("the firewall of h1 blocks port 5432/tcp:"),
+            "{message}"
+        );
     }
 }

@@ -7,6 +7,8 @@ use std::ops::RangeInclusive;
 use shoal_proto::object::port_set::{ClosedPorts, PortRange, PortSet};
 use shoal_proto::object::service::{HostPort, Protocol};
 
+use crate::network::firewall::iptables::{DOCKER_USER, IptablesTable};
+use crate::network::firewall::rules::iptables::IpSets;
 use crate::network::firewall::rules::{Chains, Condition, Match, Outcome, Packet, Rule, Verdict};
 use crate::network::model::addressing::IpFamily;
 use crate::network::model::naming::DEVICE_PREFIX;
@@ -19,6 +21,8 @@ const STRANGER_V6: Ipv6Addr = Ipv6Addr::new(0x2600, 0xffff, 0, 0, 0, 0, 0, 1);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct InputPolicies {
     pub(super) firewalls: Vec<InputPolicy>,
+    /// The chain `DOCKER-USER` if ufw-docker manages it, and an address that stands for those of the tasks.
+    pub(super) ufw_docker: Option<(InputPolicy, Ipv4Addr)>,
     /// The interface on which public clients arrive.
     pub(super) uplink: String,
     /// One of the host's addresses in each family that it has.
@@ -101,7 +105,51 @@ impl InputPolicies {
                 only_ipv6: !families.contains(&IpFamily::V4),
             }
         };
-        closed.into_iter().map(message).collect()
+        let closed = closed.into_iter().map(message);
+        closed.chain(self.closed_by_ufw_docker(ports)).collect()
+    }
+
+    /// Returns those of `ports` that ufw-docker closes. Its rules see the task's address and port, on the node that the
+    /// client connects to and again on the task's node.
+    fn closed_by_ufw_docker(&self, ports: &[HostPort]) -> Vec<ClosedPorts> {
+        let Some((firewall, task)) = &self.ufw_docker else {
+            return Vec::new();
+        };
+        // The published ports and their container ports, by whether some clients are admitted.
+        let mut by_limit = BTreeMap::<bool, BTreeSet<(Protocol, u16, u16)>>::new();
+        for port in ports {
+            let packet = self.sample(port, IpFamily::V4).map(|packet| Packet {
+                to: IpAddr::V4(*task),
+                port: port.container_port,
+                ..packet
+            });
+            if let Some(packet) = packet.filter(|packet| firewall.drops(packet)) {
+                let dropped = by_limit.entry(firewall.admits_some(&packet)).or_default();
+                dropped.insert((port.protocol, port.published_port, port.container_port));
+            }
+        }
+        let mut closed = Vec::new();
+        for (is_limited, dropped) in by_limit {
+            let published = dropped.iter().map(|&(protocol, port, _)| (protocol, port));
+            for range in PortSet(published.collect()).ranges() {
+                let protocol = range.protocol;
+                let targets = dropped.range((protocol, range.first, 0)..=(protocol, range.last, u16::MAX));
+                let targets = PortSet(targets.map(|&(_, _, target)| (protocol, target)).collect());
+                let commands = targets.ranges().into_iter().map(|targets| {
+                    format!(
+                        "ufw route allow to any port {} proto {protocol}",
+                        targets.numbers(':')
+                    )
+                });
+                closed.push(ClosedPorts {
+                    range,
+                    command: Vec::from_iter(commands).join(" && "),
+                    is_limited,
+                    only_ipv6: false,
+                });
+            }
+        }
+        closed
     }
 
     /// Returns those of `ports` for which the rules drop some client, on any interface and from any address.
@@ -143,6 +191,15 @@ impl InputPolicies {
 }
 
 impl InputPolicy {
+    /// Returns the chain `DOCKER-USER` if it has ufw-docker's rules. `saved` is the output of `iptables-save`.
+    pub(super) fn ufw_docker(saved: &str) -> Option<Self> {
+        if !saved.contains("-A DOCKER-USER -j ufw-user-forward") {
+            return None;
+        }
+        let chains = IptablesTable::parse(saved).chains(DOCKER_USER, &IpSets::new());
+        Self::new((Tool::Ufw, IpFamily::V4), &chains, (DOCKER_USER, false))
+    }
+
     /// Returns `None` if the chain `base` drops no new connection.
     pub(super) fn new(
         (tool, family): (Tool, IpFamily),
@@ -282,6 +339,7 @@ mod tests {
         let firewall = InputPolicy::new((Tool::Ufw, IpFamily::V4), &chains, ("INPUT", true));
         let policies = InputPolicies {
             firewalls: Vec::from_iter(firewall),
+            ufw_docker: None,
             uplink: "eth0".to_owned(),
             addresses: vec![[192, 0, 2, 1].into()],
         };
@@ -321,5 +379,30 @@ mod tests {
             ..HostPort::tcp(443, 80)
         };
         assert!(!is_restricted("INPUT -d 192.0.2.1/32 -j ACCEPT", bound));
+    }
+
+    #[test]
+    fn ufw_docker_closes_a_port_until_its_container_port_is_routed() {
+        const RULES: &str = "-A DOCKER-USER -j ufw-user-forward\n\
+            -A DOCKER-USER -s 10.0.0.0/8 -j RETURN\n\
+            -A DOCKER-USER -d 10.0.0.0/8 -p tcp -m tcp --tcp-flags FIN,SYN,RST,ACK SYN -j deny\n\
+            -A DOCKER-USER -j RETURN\n\
+            -A deny -j DROP\n";
+        let commands = |saved: &str| {
+            let policies = InputPolicies {
+                firewalls: Vec::new(),
+                ufw_docker: InputPolicy::ufw_docker(saved).zip(Some([10, 128, 0, 0].into())),
+                uplink: "eth0".to_owned(),
+                addresses: vec![[192, 0, 2, 1].into()],
+            };
+            let port = HostPort {
+                container_port: 80,
+                ..HostPort::tcp(8080, 8080)
+            };
+            Vec::from_iter(policies.closed(&[port]).into_iter().map(|closed| closed.command))
+        };
+        assert_eq!(commands(RULES), ["ufw route allow to any port 80 proto tcp"]);
+        let allowed = format!("{RULES}-A ufw-user-forward -p tcp -m tcp --dport 80 -j ACCEPT");
+        assert_eq!(commands(&allowed), [""; 0]);
     }
 }
