@@ -370,3 +370,21 @@ fn disabling_encryption_removes_the_device_and_the_process() {
 fn is_listening(socket: &Path) -> bool {
     std::os::unix::net::UnixStream::connect(socket).is_ok()
 }
+
+#[test]
+fn userspace_wireguard_carries_jumbo_frames() {
+    let bed = Bed::new("jumbo", Bridging::Plain);
+    bed.switch
+        .run("ip link set p11 mtu 9000 && ip link set p12 mtu 9000");
+    let _running = [0, 1].map(|node_index| start_wireguard(&bed, node_index));
+    for node_index in [0, 1] {
+        bed.nodes[node_index].run("ip link set eth0 mtu 9000");
+        settle(&bed, node_index);
+    }
+    // 10.255.128.2 is the second node's address inside WireGuard.
+    wait_until("a reply to a large ping", || {
+        bed.nodes[0]
+            .try_run("busybox ping -c 1 -W 1 -s 8000 10.255.128.2")
+            .is_ok()
+    });
+}

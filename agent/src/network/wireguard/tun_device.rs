@@ -13,7 +13,6 @@
 use std::io;
 use std::sync::Arc;
 
-use bytes::Buf as _;
 use gotatun::packet::{Ip, Packet, PacketBufPool};
 use gotatun::tun::tun::{self, AsyncDevice};
 use gotatun::tun::{IpRecv, IpSend, MtuWatcher};
@@ -34,6 +33,8 @@ const QUEUE_LEN: usize = 256;
 
 /// Length of `struct virtio_net_hdr`, which precedes every packet in both directions.
 const VIRTIO_LEN: usize = 10;
+/// Size of the read buffer, which holds a packet at any MTU.
+const READ_LEN: usize = VIRTIO_LEN + (1 << 16);
 const VIRTIO_NEEDS_CHECKSUM: u8 = 1;
 const VIRTIO_GSO_UDP_L4: u8 = 5;
 /// The first byte of an IPv4 header without options.
@@ -58,7 +59,13 @@ pub(super) fn create(name: &str) -> Result<(TunWriter, TunReader), tun::Error> {
     }
     let (sender, queue) = mpsc::channel(QUEUE_LEN);
     tokio::spawn(write_queued(Arc::clone(&device), queue, can_batch));
-    Ok((TunWriter(sender), TunReader(device)))
+    Ok((
+        TunWriter(sender),
+        TunReader {
+            device,
+            buffer: vec![0; READ_LEN],
+        },
+    ))
 }
 
 /// Returns whether a kernel release, such as `6.12.48+deb13-amd64`, is at least [`BATCHING_KERNEL`].
@@ -71,18 +78,23 @@ fn supports_batches(release: &str) -> bool {
 }
 
 /// Reads the packets to encrypt.
-pub(super) struct TunReader(Arc<AsyncDevice>);
+pub(super) struct TunReader {
+    device: Arc<AsyncDevice>,
+    /// A read into one of gotatun's buffers, which hold 4,096 bytes, would truncate a jumbo frame.
+    buffer: Vec<u8>,
+}
 
 impl IpRecv for TunReader {
     async fn recv<'a>(
         &'a mut self,
         pool: &mut PacketBufPool,
     ) -> io::Result<impl Iterator<Item = Packet<Ip>> + 'a> {
-        let mut packet = pool.get();
-        let length = self.0.recv(&mut packet).await?;
-        packet.truncate(length);
+        let length = self.device.recv(&mut self.buffer).await?;
         // The device has no offloads, so the packet is complete and its virtio header holds nothing of use.
-        packet.buf_mut().advance(VIRTIO_LEN.min(length));
+        let bytes = self.buffer.get(VIRTIO_LEN..length).unwrap_or_default();
+        let mut packet = pool.get();
+        packet.buf_mut().clear();
+        packet.buf_mut().extend_from_slice(bytes);
         match packet.try_into_ip() {
             Ok(packet) => Ok(std::iter::once(packet)),
             Err(error) => Err(io::Error::other(error.to_string())),
