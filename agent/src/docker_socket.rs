@@ -119,7 +119,11 @@ impl DockerSockets {
         self.tasks().retain(|task, server| {
             if !live.contains(task) {
                 // A leftover is harmless, and the next agent process tries again.
-                fs::remove_dir_all(self.directory(*task)).ok();
+                if let Err(error) = fs::remove_dir_all(self.directory(*task))
+                    && error.kind() != io::ErrorKind::NotFound
+                {
+                    tracing::warn!(%task, %error, "cannot delete the directory of a task's Docker socket");
+                }
                 return false;
             }
             // Reopening needs the container's process id, which only an inspection provides.

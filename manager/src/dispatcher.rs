@@ -49,6 +49,7 @@ pub(crate) use shoal_proto::wire::bulk_up::Message as AgentResponse;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::assignments::credential;
+pub(crate) use self::bulk::AgentError;
 use self::bulk::BulkConnections;
 pub(crate) use self::handshake::duplicate_warnings;
 pub(crate) use self::image_archive::with_only_tag;

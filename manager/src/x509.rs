@@ -13,29 +13,52 @@ use x509_parser::extensions::GeneralName;
 const PEM_KIB_MAX: usize = 64;
 /// The bytes that one line of a PEM file encodes.
 const PEM_LINE_BYTES: usize = 48;
-const DAMAGED: &str = "the certificate file is damaged: download or export it again in PEM format";
+
+/// The mistake in an unusable certificate file or key file.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CertificateFileError {
+    #[error(
+        "the certificate or key file is larger than {PEM_KIB_MAX} KiB: supply only one chain and its key"
+    )]
+    TooLarge,
+    #[error("the certificate file is damaged: download or export it again in PEM format")]
+    Damaged,
+    #[error("the certificate and the key are swapped: exchange the files of --cert and --key")]
+    Swapped,
+    #[error("the certificate file has no certificate: supply a PEM file, such as fullchain.pem")]
+    NoCertificate,
+    #[error(
+        "the first certificate has no DNS names: put the server's certificate first, and list \
+         its hosts as subject alternative names"
+    )]
+    NoDnsNames,
+    #[error("the certificate is not supported: use X.509 v3 without unknown critical extensions")]
+    UnsupportedCertificate,
+    #[error("the key is encrypted: decrypt it with `openssl pkey -in FILE -out NEW_FILE`")]
+    EncryptedKey,
+    #[error("the key file has no private key: supply a PEM file, such as privkey.pem")]
+    NoKey,
+    #[error("the key is not supported: use RSA with at least 2048 bits, ECDSA or Ed25519")]
+    UnsupportedKey,
+    #[error("the key does not match the first certificate: supply the key with which it was requested")]
+    WrongKey,
+}
 
 /// Returns the names and the validity of a certificate, which may have expired. The returned chain holds only
 /// certificates, because a combined file would put its key into a field that is not secret.
-pub(crate) fn inspect(pem: CertificatePem) -> Result<IssuedCertificate, String> {
+pub(crate) fn inspect(pem: CertificatePem) -> Result<IssuedCertificate, CertificateFileError> {
     if pem.chain.len().max(pem.key.0.len()) > PEM_KIB_MAX << 10 {
-        return Err(format!(
-            "the certificate or key file is larger than {PEM_KIB_MAX} KiB: supply only one chain and its key"
-        ));
+        return Err(CertificateFileError::TooLarge);
     }
     let chain = parse_chain(&pem)?;
     let parsed: Result<Vec<_>, _> = chain
         .iter()
         .map(|der| x509_parser::parse_x509_certificate(der))
         .collect();
-    let (_, leaf) = parsed.map_err(|_| DAMAGED)?.swap_remove(0);
+    let (_, leaf) = parsed.map_err(|_| CertificateFileError::Damaged)?.swap_remove(0);
     let hosts = dns_names(&leaf);
     if hosts.is_empty() {
-        return Err(
-            "the first certificate has no DNS names: put the server's certificate first, and list \
-                    its hosts as subject alternative names"
-                .to_owned(),
-        );
+        return Err(CertificateFileError::NoDnsNames);
     }
     check_key(&chain[0], &pem.key.0)?;
     let issuer = leaf.issuer();
@@ -60,32 +83,26 @@ pub(crate) fn from_unix_seconds(seconds: i64) -> Timestamp {
 }
 
 /// Returns at least one certificate.
-fn parse_chain(pem: &CertificatePem) -> Result<Vec<CertificateDer<'static>>, &'static str> {
+fn parse_chain(pem: &CertificatePem) -> Result<Vec<CertificateDer<'static>>, CertificateFileError> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.chain.as_bytes()).collect();
     match chain {
         Ok(chain) if !chain.is_empty() => Ok(chain),
-        _ if pem.chain.contains("BEGIN CERTIFICATE-") => Err(DAMAGED),
-        _ if pem.key.0.contains("BEGIN CERTIFICATE-") => {
-            Err("the certificate and the key are swapped: exchange the files of --cert and --key")
-        }
-        _ => Err("the certificate file has no certificate: supply a PEM file, such as fullchain.pem"),
+        _ if pem.chain.contains("BEGIN CERTIFICATE-") => Err(CertificateFileError::Damaged),
+        _ if pem.key.0.contains("BEGIN CERTIFICATE-") => Err(CertificateFileError::Swapped),
+        _ => Err(CertificateFileError::NoCertificate),
     }
 }
 
-fn check_key(leaf: &CertificateDer<'static>, key_pem: &str) -> Result<(), &'static str> {
+fn check_key(leaf: &CertificateDer<'static>, key_pem: &str) -> Result<(), CertificateFileError> {
     if key_pem.contains("BEGIN ENCRYPTED") || key_pem.contains("4,ENCRYPTED") {
-        return Err("the key is encrypted: decrypt it with `openssl pkey -in FILE -out NEW_FILE`");
+        return Err(CertificateFileError::EncryptedKey);
     }
-    let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes())
-        .map_err(|_| "the key file has no private key: supply a PEM file, such as privkey.pem")?;
-    let key = any_supported_type(&key)
-        .map_err(|_| "the key is not supported: use RSA with at least 2048 bits, ECDSA or Ed25519")?;
+    let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes()).map_err(|_| CertificateFileError::NoKey)?;
+    let key = any_supported_type(&key).map_err(|_| CertificateFileError::UnsupportedKey)?;
     match CertifiedKey::new(vec![leaf.clone()], key).keys_match() {
         Ok(()) => Ok(()),
-        Err(rustls::Error::InconsistentKeys(_)) => {
-            Err("the key does not match the first certificate: supply the key with which it was requested")
-        }
-        Err(_) => Err("the certificate is not supported: use X.509 v3 without unknown critical extensions"),
+        Err(rustls::Error::InconsistentKeys(_)) => Err(CertificateFileError::WrongKey),
+        Err(_) => Err(CertificateFileError::UnsupportedCertificate),
     }
 }
 
@@ -127,7 +144,7 @@ mod tests {
         (generated.cert.pem(), generated.signing_key.serialize_pem())
     }
 
-    fn inspect_files(chain: &str, key: &str) -> Result<IssuedCertificate, String> {
+    fn inspect_files(chain: &str, key: &str) -> Result<IssuedCertificate, CertificateFileError> {
         inspect(CertificatePem {
             chain: chain.to_owned(),
             key: Sensitive(key.to_owned()),
@@ -149,7 +166,7 @@ mod tests {
     fn names_the_mistake_in_unusable_files() {
         let ((leaf, key), (nameless, other_key)) = (generate(&["example.com"]), generate(&[]));
         let rejects = |chain: &str, key: &str, expected| {
-            let error = inspect_files(chain, key).unwrap_err();
+            let error = inspect_files(chain, key).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         };
         rejects(&key, &leaf, "swapped");

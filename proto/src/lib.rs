@@ -16,6 +16,7 @@ pub mod suggest;
 pub mod time;
 pub mod unlock_key;
 pub mod usage;
+pub mod value;
 
 #[cfg(feature = "calendar")]
 pub mod calendar;

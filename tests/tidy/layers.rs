@@ -32,6 +32,7 @@ const LAYERINGS: &[Layering] = &[
                 "time",
                 "unlock_key",
                 "usage",
+                "value",
             ],
             &["id"],
             &["cluster_backup", "net", "retention", "spec"],

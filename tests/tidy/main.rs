@@ -352,6 +352,63 @@ fn contains_name(line: &str, name: &str) -> bool {
 }
 
 #[test]
+fn errors_are_typed() {
+    let mut violations = Vec::new();
+    for source in sources(&[".rs"]).iter().filter(|source| !source.is_test()) {
+        let code = Vec::from_iter(source.code().map(|(_, line)| line)).join("\n");
+        let line_of = |offset: usize| code[..offset].matches('\n').count() + 1;
+        violations.extend(string_errors(&code).map(|offset| format!("{}:{}", source.path, line_of(offset))));
+    }
+    assert_no_violations(
+        "an error is not a `String`: reuse an error type, or add a small enum",
+        &violations,
+    );
+}
+
+/// Returns the offsets of the `Result` types and the associated error types in `code` whose error is `String`.
+fn string_errors(code: &str) -> impl Iterator<Item = usize> {
+    let results = code
+        .match_indices("Result<")
+        .filter(|(offset, name)| second_argument(&code[offset + name.len()..]) == Some("String"));
+    let associated = ["type Err = String;", "type Error = String;"]
+        .into_iter()
+        .flat_map(|text| code.match_indices(text));
+    results.chain(associated).map(|(offset, _)| offset)
+}
+
+/// Returns the second generic argument of the list that starts at the beginning of `text`.
+fn second_argument(text: &str) -> Option<&str> {
+    let (mut depth, mut start) = (0, None);
+    for (index, character) in text.char_indices() {
+        match (character, start) {
+            ('>', _) if text[..index].ends_with('-') => {}
+            (',', None) if depth == 0 => start = Some(index + 1),
+            (',' | '>', _) if depth == 0 => return Some(text[start?..index].trim()),
+            ('<' | '(' | '[', _) => depth += 1,
+            ('>' | ')' | ']', _) => depth -= 1,
+            _ => {}
+        }
+    }
+    None
+}
+
+#[test]
+fn string_errors_differ_from_string_values() {
+    for (code, expected) in [
+        ("Result<(), String>", 1),
+        ("Result<\n    (u8, Box<dyn Fn() -> u8>),\n    String,\n>", 1),
+        ("Option<Result<Vec<u8>, String>>", 1),
+        ("type Err = String;", 1),
+        ("io::Result<BTreeMap<K, String>>", 0),
+        ("Result<(u8, String), Error>", 0),
+        ("Result<String, Vec<String>>", 0),
+        ("BTreeMap<io::Result<u8>, String>", 0),
+    ] {
+        assert_eq!(string_errors(code).count(), expected, "{code}");
+    }
+}
+
+#[test]
 fn top_level_has_only_the_expected_entries() {
     let names: BTreeSet<String> = fs::read_dir(root())
         .expect("the workspace root exists")

@@ -8,7 +8,7 @@ use std::sync::{LazyLock, Mutex};
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use sha2::{Digest, Sha256};
-use shoal_proto::spec::route::parse_passwords;
+use shoal_proto::spec::route::{PasswordFileError, parse_passwords};
 use tokio::sync::Semaphore;
 
 use crate::client::Client;
@@ -34,7 +34,7 @@ struct User {
 }
 
 impl Passwords {
-    pub(crate) fn parse(source: String) -> Result<Self, String> {
+    pub(crate) fn parse(source: String) -> Result<Self, PasswordFileError> {
         let user = |(name, hash): (&str, &str)| User {
             name: name.to_owned(),
             hash: hash.to_owned(),

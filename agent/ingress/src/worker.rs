@@ -73,7 +73,9 @@ pub(crate) async fn run(control: &Path, listeners: Vec<TcpListener>) -> anyhow::
 fn raise_file_limit() -> u64 {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
-    let _ = setrlimit(Resource::Nofile, limit);
+    if let Err(error) = setrlimit(Resource::Nofile, limit) {
+        tracing::warn!(%error, "cannot raise the limit of open files");
+    }
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 

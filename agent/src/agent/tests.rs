@@ -29,7 +29,7 @@ use crate::network::kernel::fake::FakeKernel;
 use crate::reporter::{EngineStatus, Report};
 use crate::secrets::SecretFiles;
 use crate::task::assignments::{AssignedTask, UpdateKind};
-use crate::task::executor::ContentSource;
+use crate::task::executor::{ContentError, ContentSource};
 use crate::task::store::StateStore;
 use crate::testing::{IMAGE, assigned, at, task_id, test_node_info, update};
 
@@ -40,11 +40,8 @@ struct FakeContentSource(BTreeMap<VersionId, Vec<u8>>);
 
 #[async_trait]
 impl ContentSource for FakeContentSource {
-    async fn fetch(&self, version: VersionId) -> Result<Vec<u8>, String> {
-        self.0
-            .get(&version)
-            .cloned()
-            .ok_or_else(|| "no manager".to_owned())
+    async fn fetch(&self, version: VersionId) -> Result<Vec<u8>, ContentError> {
+        self.0.get(&version).cloned().ok_or(ContentError::NoManager)
     }
 }
 

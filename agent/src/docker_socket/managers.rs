@@ -3,11 +3,16 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use shoal_identity::{ExpectedPeer, IdentityDir, LiveCredentials, Role, dial};
+use shoal_identity::{DialError, ExpectedPeer, IdentityDir, LiveCredentials, Role, dial};
 use tokio::sync::watch;
 use tonic::transport::Channel;
 
 use crate::session::SessionStatus;
+
+/// The errors of all known managers.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot connect to any Shoal manager: {}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
+pub(super) struct NoManagerError(Vec<DialError>);
 
 /// The cluster's managers, as the agent's session knows them.
 #[derive(Clone)]
@@ -30,7 +35,7 @@ impl Managers {
 
     /// Connects to the first manager that responds. The local one comes first, because its streams survive a change of
     /// leader. The leader is next, because it is known to be alive.
-    pub(super) async fn connect(self) -> Result<Channel, String> {
+    pub(super) async fn connect(self) -> Result<Channel, NoManagerError> {
         let mut addresses = self
             .addresses
             .lock()
@@ -43,13 +48,10 @@ impl Managers {
         for address in addresses {
             match dial(&address, expected, &self.credentials).await {
                 Ok(channel) => return Ok(channel),
-                Err(error) => errors.push(error.to_string()),
+                Err(error) => errors.push(error),
             }
         }
-        Err(format!(
-            "cannot connect to any Shoal manager: {}",
-            errors.join("; ")
-        ))
+        Err(NoManagerError(errors))
     }
 }
 

@@ -86,7 +86,18 @@ impl WorkerConnection {
             result = self.receive_events(reader) => result,
             result = self.send_commands(writer) => result,
         };
-        tracing::debug!(?result, "a worker of the ingress proxy has disconnected");
+        match result {
+            // A worker that exits with unread commands resets the connection.
+            Err(error)
+                if !matches!(
+                    error.kind(),
+                    io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
+                ) =>
+            {
+                tracing::warn!(%error, "closed the connection to a worker of the ingress proxy");
+            }
+            result => tracing::debug!(?result, "a worker of the ingress proxy has disconnected"),
+        }
     }
 
     /// Sends the latest configuration after each change. A slow worker skips the ones in between.
@@ -134,7 +145,12 @@ impl WorkerConnection {
                 });
             }
             if !line.ends_with(b"\n") {
-                return Ok(());
+                return match line.len() as u64 {
+                    LINE_BYTES_MAX => Err(io::Error::other(format!(
+                        "an event exceeds {LINE_BYTES_MAX} bytes"
+                    ))),
+                    _ => Ok(()),
+                };
             }
             match serde_json::from_slice::<ProxyEvent>(&line) {
                 Ok(event) => self.state.send_modify(|state| state.record(self.id, event)),
@@ -142,7 +158,7 @@ impl WorkerConnection {
                 Err(error) if !std::mem::replace(&mut has_warned, true) => {
                     tracing::warn!(%error, "ignoring unreadable events of the ingress proxy")
                 }
-                Err(_) => {}
+                Err(error) => tracing::debug!(%error, "ignored an unreadable event of the ingress proxy"),
             }
             // A flood of buffered lines must not occupy the thread.
             tokio::task::yield_now().await;

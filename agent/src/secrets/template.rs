@@ -38,6 +38,20 @@ pub(crate) struct RenderedFile {
     pub kind: FileKind,
 }
 
+/// The reason why a template was not rendered.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RenderError {
+    /// `detail` starts with the line and column, if they are known.
+    #[error("template of {kind} {name}{detail}")]
+    Invalid {
+        kind: &'static str,
+        name: String,
+        detail: String,
+    },
+    #[error("cannot render a template: {0}")]
+    Aborted(#[from] tokio::task::JoinError),
+}
+
 /// State that the template functions record during rendering.
 #[derive(Default)]
 struct RenderState {
@@ -48,23 +62,19 @@ struct RenderState {
 
 /// Renders the file at `index` of `task_files`, which holds all secrets and configs of one task. The work is done
 /// outside the threads that serve the other tasks.
-///
-/// Returns a message with the file's name and, if known, the line and column.
 pub(crate) async fn render(
     index: usize,
     task_files: &Arc<Vec<SourceFile>>,
     values: &PlaceholderValues,
     env: &[String],
-) -> Result<RenderedFile, String> {
+) -> Result<RenderedFile, RenderError> {
     let (task_files, values, env) = (Arc::clone(task_files), values.clone(), env.to_vec());
     let permit = RENDERING.acquire().await;
     let rendering = tokio::task::spawn_blocking(move || {
         let _permit = permit;
         render_blocking(&task_files[index], &task_files, &values, &env)
     });
-    rendering
-        .await
-        .map_err(|error| format!("cannot render a template: {error}"))?
+    rendering.await?
 }
 
 fn render_blocking(
@@ -72,12 +82,16 @@ fn render_blocking(
     task_files: &Arc<Vec<SourceFile>>,
     values: &PlaceholderValues,
     env: &[String],
-) -> Result<RenderedFile, String> {
+) -> Result<RenderedFile, RenderError> {
     let kind = match file.kind {
         FileKind::Secret => "secret",
         FileKind::Config => "config",
     };
-    let with_context = |detail: String| format!("template of {kind} {}{detail}", file.name);
+    let with_context = |detail| RenderError::Invalid {
+        kind,
+        name: file.name.clone(),
+        detail,
+    };
     let text = std::str::from_utf8(&file.bytes)
         .map_err(|error| with_context(format!(": invalid UTF-8 at byte {}", error.valid_up_to())))?;
     let state = Arc::new(RenderState::default());

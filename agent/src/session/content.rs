@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::task::executor::{ContentSource, ImageCopyError};
+use crate::task::executor::{ContentError, ContentSource, ImageCopyError};
 
 /// Fetches secrets and configs over the current session, and fails if there is none. Cheap to clone.
 #[derive(Clone, Default)]
@@ -26,34 +26,25 @@ impl ContentFetcher {
         self.channel.send_replace(channel);
     }
 
-    fn client(&self) -> Result<DispatcherClient<Channel>, String> {
+    fn client(&self) -> Result<DispatcherClient<Channel>, ContentError> {
         let channel = self.channel.borrow().clone();
-        channel
-            .map(DispatcherClient::new)
-            .ok_or_else(|| "no manager is reachable".to_owned())
+        channel.map(DispatcherClient::new).ok_or(ContentError::NoManager)
     }
 }
 
 #[async_trait]
 impl ContentSource for ContentFetcher {
-    async fn fetch(&self, version: VersionId) -> Result<Vec<u8>, String> {
-        let status_message = |status: Status| status.message().to_owned();
+    async fn fetch(&self, version: VersionId) -> Result<Vec<u8>, ContentError> {
         let request = FetchContentRequest {
             version_id: version.to_string(),
         };
-        let response = self
-            .client()?
-            .fetch_content(request)
-            .await
-            .map_err(status_message)?;
+        let response = self.client()?.fetch_content(request).await?;
         let mut chunks = response.into_inner();
         let mut bytes = Vec::new();
-        while let Some(chunk) = chunks.message().await.map_err(status_message)? {
+        while let Some(chunk) = chunks.message().await? {
             bytes.extend_from_slice(&chunk.bytes);
             if bytes.len() > CONFIG_BYTES_MAX {
-                return Err(format!(
-                    "version {version} is larger than {CONFIG_BYTES_MAX} bytes"
-                ));
+                return Err(ContentError::TooLarge(version));
             }
         }
         Ok(bytes)
@@ -61,7 +52,9 @@ impl ContentSource for ContentFetcher {
 
     async fn copy_image(&self, task: TaskId) -> Result<(), ImageCopyError> {
         let mut session = self.channel.subscribe();
-        let mut client = self.client().map_err(ImageCopyError::Interrupted)?;
+        let mut client = self
+            .client()
+            .map_err(|error| ImageCopyError::Interrupted(error.to_string()))?;
         let task_id = task.to_string();
         let response = tokio::select! {
             response = client.copy_image(CopyImageRequest { task_id }) => response,

@@ -34,7 +34,7 @@ pub(super) async fn run(
     input: mpsc::Receiver<BulkInput>,
 ) -> Result<()> {
     tracing::info!(volume = params.volume, "backup to a bucket started");
-    let client = HttpClient::new(params.roots_pem.as_deref()).map_err(anyhow::Error::msg)?;
+    let client = HttpClient::new(params.roots_pem.as_deref())?;
     let mut bucket = PartSender::new(client);
     if !params.signs_checksums {
         bucket.omit_checksums();

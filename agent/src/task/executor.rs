@@ -48,6 +48,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use shoal_proto::id::{ClusterId, TaskId, VersionId};
 use shoal_proto::net::view::TrafficEncryption;
+use shoal_proto::object::config::CONFIG_BYTES_MAX;
 use shoal_proto::object::data::KeptData;
 use shoal_proto::object::service::{HostPort, TaskTemplate};
 use shoal_proto::spec::container::DEFAULT_STOP_GRACE_MS;
@@ -83,14 +84,24 @@ const PERMIT_HOLD: Duration = Duration::from_secs(15);
 /// A source for the contents of secrets and configs, and for images that other nodes have.
 #[async_trait]
 pub trait ContentSource: Send + Sync + 'static {
-    /// Fetches the content of one version. Returns an error message if no manager can provide it at the
-    /// moment.
-    async fn fetch(&self, version: VersionId) -> Result<Vec<u8>, String>;
+    /// Fetches the content of one version.
+    async fn fetch(&self, version: VersionId) -> Result<Vec<u8>, ContentError>;
 
     /// Has a task's image copied to this node.
     async fn copy_image(&self, _task: TaskId) -> Result<(), ImageCopyError> {
         Err(ImageCopyError::Unsupported)
     }
+}
+
+/// The reason why the content of a secret or config is unavailable at the moment.
+#[derive(Debug, thiserror::Error)]
+pub enum ContentError {
+    #[error("no manager is reachable")]
+    NoManager,
+    #[error("{}", .0.message())]
+    Request(#[from] tonic::Status),
+    #[error("version {0} is larger than {CONFIG_BYTES_MAX} bytes")]
+    TooLarge(VersionId),
 }
 
 /// The reason why an image was not copied from another node.
@@ -232,7 +243,10 @@ impl Executor {
                         && let Err(deferred) = volumes.run_before_start(&*this.engine).await
                     {
                         // The container would block a restore. The next attempt repeats a failed removal.
-                        this.engine.remove(&container).await.ok();
+                        let removed = this.engine.remove(&container).await;
+                        removed.unwrap_or_else(
+                            |error| tracing::warn!(%task, %error, "cannot remove a deferred container"),
+                        );
                         this.inspect_now(container, task).await;
                         return Err(deferred);
                     }

@@ -78,8 +78,7 @@ pub enum ResourceSourceError {
         path: PathBuf,
         /// The line number, starting at 1.
         line: usize,
-        /// The problem and the expected form.
-        reason: String,
+        reason: ResourceLineError,
     },
     /// A resource that was allocated to the task no longer exists on this host.
     #[error("{kind} {name} no longer exists on this host: see {path}")]
@@ -90,6 +89,23 @@ pub enum ResourceSourceError {
         /// The resources file.
         path: PathBuf,
     },
+}
+
+/// The problem in a line of the resources file.
+#[derive(Debug, thiserror::Error)]
+pub enum ResourceLineError {
+    #[error(transparent)]
+    Resource(#[from] GenericResourceError),
+    #[error("invalid device or driver {0:?}: expected /dev/PATH[:PATH[:rwm]] or driver=NAME")]
+    Attachment(String),
+    #[error(
+        "driver={driver} requires named resources instead of a count, such as \
+         {kind}={name}-1,{name}-2 driver={driver}",
+        name = .kind.to_ascii_uppercase()
+    )]
+    CountWithDriver { kind: String, driver: String },
+    #[error("too many resource kinds: the limit is {KINDS_MAX}")]
+    TooManyKinds,
 }
 
 impl ResourceSources {
@@ -183,21 +199,18 @@ impl ResourceInventory {
     /// gpu=GPU-2 driver=nvidia
     /// licence=4
     /// ```
-    fn parse_line(&mut self, line: &str) -> Result<(), String> {
+    fn parse_line(&mut self, line: &str) -> Result<(), ResourceLineError> {
         let line = line.split('#').next().unwrap_or_default();
         let mut fields = line.split_whitespace();
         let Some(first) = fields.next() else {
             return Ok(());
         };
         let attachments = fields.map(parse_attachment).collect::<Result<Vec<_>, _>>()?;
-        for (kind, amount) in generic::parse(first).map_err(|error| error.to_string())? {
+        for (kind, amount) in generic::parse(first)? {
             let driver = attachments.iter().find_map(ResourceAttachment::driver);
             if let (ResourceAmount::Count(_), Some(driver)) = (&amount, driver) {
-                return Err(format!(
-                    "driver={driver} requires named resources instead of a count, such as \
-                 {kind}={name}-1,{name}-2 driver={driver}",
-                    name = kind.to_ascii_uppercase()
-                ));
+                let driver = driver.to_owned();
+                return Err(ResourceLineError::CountWithDriver { kind, driver });
             }
             for name in names_of(&amount) {
                 self.attachments.insert((kind.clone(), name), attachments.clone());
@@ -209,14 +222,14 @@ impl ResourceInventory {
                     names.extend(more);
                     ResourceAmount::Named(names)
                 }
-                _ => return Err(GenericResourceError::Mixed { kind }.to_string()),
+                _ => return Err(GenericResourceError::Mixed { kind }.into()),
             };
-            merged.validate(&kind).map_err(|error| error.to_string())?;
+            merged.validate(&kind)?;
             self.resources.insert(kind, merged);
         }
         // With more kinds, the managers would reject the entire node description.
         if self.resources.len() > KINDS_MAX {
-            return Err(format!("too many resource kinds: the limit is {KINDS_MAX}"));
+            return Err(ResourceLineError::TooManyKinds);
         }
         Ok(())
     }
@@ -235,7 +248,7 @@ impl ResourceInventory {
 }
 
 /// Parses `driver=NAME` or a device in the form `HOST[:CONTAINER[:PERMISSIONS]]`.
-fn parse_attachment(field: &str) -> Result<ResourceAttachment, String> {
+fn parse_attachment(field: &str) -> Result<ResourceAttachment, ResourceLineError> {
     if let Some(driver) = field.strip_prefix("driver=").filter(|driver| !driver.is_empty()) {
         return Ok(ResourceAttachment::Driver(driver.to_owned()));
     }
@@ -249,9 +262,7 @@ fn parse_attachment(field: &str) -> Result<ResourceAttachment, String> {
         && permissions.chars().all(|c| "rwm".contains(c))
         && parts.next().is_none();
     if !is_valid {
-        return Err(format!(
-            "invalid device or driver {field:?}: expected /dev/PATH[:PATH[:rwm]] or driver=NAME"
-        ));
+        return Err(ResourceLineError::Attachment(field.to_owned()));
     }
     Ok(ResourceAttachment::Device(Device {
         host: host.to_owned(),

@@ -106,8 +106,12 @@ impl Sweeper {
         let no_networks = Arc::clone(&self.no_networks);
         let is_urgent = Arc::clone(&self.is_urgent);
         tokio::spawn(async move {
-            let Ok(existing) = engine.networks(cluster).await else {
-                return;
+            let existing = match engine.networks(cluster).await {
+                Ok(existing) => existing,
+                // The node's health already shows an Engine that is down.
+                Err(error) => {
+                    return tracing::debug!(%error, "cannot list the networks to remove unused ones");
+                }
             };
             no_networks.store(existing.is_empty(), Ordering::Relaxed);
             let unused = existing

@@ -11,7 +11,7 @@ use shoal_agent::handle::{AgentHandle, ManagerCommand};
 use shoal_agent::network::kernel::fake::FakeKernel;
 use shoal_agent::secrets::SecretFiles;
 use shoal_agent::task::assignments::{AssignedTask, AssignmentUpdate, AssignmentVersion};
-use shoal_agent::task::executor::ContentSource;
+use shoal_agent::task::executor::{ContentError, ContentSource};
 use shoal_agent::task::store::StateStore;
 use shoal_proto::id::{TaskId, VersionId};
 use shoal_proto::object::network::Network;
@@ -26,11 +26,8 @@ struct FakeContents(BTreeMap<VersionId, Vec<u8>>);
 
 #[async_trait]
 impl ContentSource for FakeContents {
-    async fn fetch(&self, version: VersionId) -> Result<Vec<u8>, String> {
-        self.0
-            .get(&version)
-            .cloned()
-            .ok_or_else(|| "unknown version".to_owned())
+    async fn fetch(&self, version: VersionId) -> Result<Vec<u8>, ContentError> {
+        self.0.get(&version).cloned().ok_or(ContentError::NoManager)
     }
 }
 

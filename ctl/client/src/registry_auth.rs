@@ -16,6 +16,7 @@ use serde::Deserialize;
 use shoal_proto::object::registry::{IDENTITY_TOKEN_USER, registry_of};
 
 use crate::api::RegistryCredential;
+use crate::notice;
 
 /// The key of Docker Hub in the configuration and in credential helpers.
 const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
@@ -51,6 +52,25 @@ struct HelperResponse {
     secret: String,
 }
 
+/// The user has not logged in to a registry.
+#[derive(Debug, thiserror::Error)]
+#[error("no credentials for {host} in {path}: run `docker login {host}` or `shoal registry login {host}`")]
+struct NoCredentials {
+    host: String,
+    path: PathBuf,
+}
+
+/// Like [`for_image`], for an image that may be public. Warns of every failure except a missing login.
+pub fn optional_for_image(image: &str) -> Option<RegistryCredential> {
+    match for_image(image) {
+        Err(error) if !error.is::<NoCredentials>() => {
+            notice::send(&format!("warning: {error:#}"));
+            None
+        }
+        found => found.ok(),
+    }
+}
+
 /// Returns the credentials for the registry of an image.
 ///
 /// Fails when there are none, the configuration is invalid, or the credential helper fails.
@@ -77,12 +97,9 @@ fn login_from_file(host: &str) -> anyhow::Result<Login> {
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
     };
     let config = parse(&text).with_context(|| format!("cannot parse {}", path.display()))?;
-    config.login(host, run_helper)?.ok_or_else(|| {
-        anyhow!(
-            "no credentials for {host} in {}: run `docker login {host}` or `shoal registry login {host}`",
-            path.display()
-        )
-    })
+    let login = config.login(host, run_helper)?;
+    let host = host.to_owned();
+    Ok(login.ok_or(NoCredentials { host, path })?)
 }
 
 fn config_file() -> anyhow::Result<PathBuf> {

@@ -156,6 +156,11 @@ fn reject_cycles(builds: &BTreeMap<String, ImageBuild>, findings: &mut Findings)
     }
 }
 
+/// Two services whose images are built on each other, directly or indirectly.
+#[derive(Debug, thiserror::Error)]
+#[error("circular build dependency between the images of {0} and {1}")]
+pub struct BuildCycle(String, String);
+
 /// Returns the services to build for `name` in dependency order, ending with `name` itself. Skips the
 /// services in `done` and adds the returned ones to it.
 ///
@@ -164,7 +169,7 @@ pub fn build_order<'b>(
     builds: &'b BTreeMap<String, ImageBuild>,
     name: &'b str,
     done: &mut BTreeSet<&'b str>,
-) -> Result<Vec<&'b str>, String> {
+) -> Result<Vec<&'b str>, BuildCycle> {
     let base_services = |name: &str| {
         let build = builds.get(name).into_iter();
         build.flat_map(|build| build.base_services.values())
@@ -183,9 +188,7 @@ pub fn build_order<'b>(
             }
             Some(base) if done.contains(base.as_str()) => {}
             Some(base) if path.iter().any(|(ancestor, _)| *ancestor == base.as_str()) => {
-                return Err(format!(
-                    "circular build dependency between the images of {name} and {base}"
-                ));
+                return Err(BuildCycle(name.to_owned(), base.clone()));
             }
             Some(base) => path.push((base.as_str(), base_services(base))),
         }

@@ -21,6 +21,7 @@ use shoal_proto::spec::container::{Mount, MountKind};
 use shoal_proto::spec::dependency::Dependency;
 use shoal_proto::spec::route::Route;
 use shoal_proto::spec::separation::Separation;
+use shoal_proto::value::InvalidValue;
 use shoal_text::values::{network_target, to_host_port};
 
 pub(crate) use self::content::shipped_file_name;
@@ -70,7 +71,10 @@ pub struct ConvertedStack {
 impl ConvertedStack {
     /// Fails if a read-only copy would replace a host directory that a service writes to. Docker makes `./data` such a
     /// directory, so this happens with the file of a migrated stack. `running` has the current specs by name.
-    pub fn check_live_directories(&self, running: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
+    pub fn check_live_directories(
+        &self,
+        running: &BTreeMap<String, ServiceSpec>,
+    ) -> Result<(), InvalidValue> {
         for WritableDirectory {
             service,
             source,
@@ -85,11 +89,11 @@ impl ConvertedStack {
                 .filter(|mount| Path::new(&mount.destination) == Path::new(target))
                 .find_map(Mount::data_path)
             {
-                return Err(format!(
+                return Err(InvalidValue(format!(
                     "{service} writes to {0} on its node, and {source} would replace that with a read-only copy: write \
                      `{0}:{target}` with a constraint for that node, or add :ro",
                     path.display()
-                ));
+                )));
             }
         }
         Ok(())

@@ -44,13 +44,13 @@ pub struct Finding {
 
 impl Finding {
     /// Creates an error about the key path `key`.
-    pub fn error(key: impl Into<String>, message: impl Into<String>) -> Self {
-        Self::new(Severity::Error, key.into(), message.into())
+    pub fn error(key: impl Into<String>, message: impl Display) -> Self {
+        Self::new(Severity::Error, key.into(), message.to_string())
     }
 
     /// Creates a warning about the key path `key`.
-    pub fn warning(key: impl Into<String>, message: impl Into<String>) -> Self {
-        Self::new(Severity::Warning, key.into(), message.into())
+    pub fn warning(key: impl Into<String>, message: impl Display) -> Self {
+        Self::new(Severity::Warning, key.into(), message.to_string())
     }
 
     fn new(level: Severity, key: String, message: String) -> Self {
@@ -128,12 +128,12 @@ impl Findings {
     }
 
     /// Adds an error about the key path `key`, located at `span`.
-    pub fn error(&mut self, span: SourceSpan, key: impl Display, message: impl Into<String>) {
+    pub fn error(&mut self, span: SourceSpan, key: impl Display, message: impl Display) {
         self.push(Finding::error(key.to_string(), message).at(span));
     }
 
     /// Adds a warning about the key path `key`, located at `span`.
-    pub fn warning(&mut self, span: SourceSpan, key: impl Display, message: impl Into<String>) {
+    pub fn warning(&mut self, span: SourceSpan, key: impl Display, message: impl Display) {
         self.push(Finding::warning(key.to_string(), message).at(span));
     }
 

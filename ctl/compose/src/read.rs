@@ -224,17 +224,17 @@ impl ModelReader<'_> {
         self.error(node.span, path, message);
     }
 
-    fn error(&mut self, span: SourceSpan, path: KeyPath<'_>, message: impl Into<String>) {
+    fn error(&mut self, span: SourceSpan, path: KeyPath<'_>, message: impl Display) {
         self.findings.error(span, path, message);
     }
 
     /// Reports an error and returns `None`.
-    fn reject<T>(&mut self, span: SourceSpan, path: KeyPath<'_>, message: impl Into<String>) -> Option<T> {
+    fn reject<T>(&mut self, span: SourceSpan, path: KeyPath<'_>, message: impl Display) -> Option<T> {
         self.error(span, path, message);
         None
     }
 
-    fn warning(&mut self, span: SourceSpan, path: KeyPath<'_>, message: impl Into<String>) {
+    fn warning(&mut self, span: SourceSpan, path: KeyPath<'_>, message: impl Display) {
         self.findings.warning(span, path, message);
     }
 
@@ -318,7 +318,7 @@ impl ModelReader<'_> {
 
     /// Reads a string with its location.
     fn spanned_text(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<Spanned<String>> {
-        self.parse_spanned(parent, key, |text| Ok::<_, String>(text.to_owned()))
+        self.parse_spanned(parent, key, |text| Ok::<_, !>(text.to_owned()))
     }
 
     /// Reads a string.
@@ -414,11 +414,11 @@ impl ModelReader<'_> {
 
     /// Reads a list of strings and parses each with `read`. A parse error is reported as the finding's
     /// message, under the key path of the list.
-    fn parse_texts<T>(
+    fn parse_texts<T, E: Display>(
         &mut self,
         parent: &Section<'_, '_>,
         key: &str,
-        read: impl Fn(&Self, &str) -> Result<T, String>,
+        read: impl Fn(&Self, &str) -> Result<T, E>,
     ) -> Vec<T> {
         self.list(parent, key, |reader, item, path| {
             match reader.as_text(item, path).map(|text| read(reader, &text.value))? {

@@ -16,6 +16,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_client::ssh::{Destination, Prompts};
 use shoal_docker_api::engine::{self, EngineConnection};
+use shoal_proto::value::InvalidValue;
 use tokio::net::UnixStream;
 use tonic::body::Body;
 
@@ -54,9 +55,9 @@ impl Default for EngineAddress {
 }
 
 impl FromStr for EngineAddress {
-    type Err = String;
+    type Err = InvalidValue;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
         match text.strip_prefix("unix://") {
             Some(path) => Ok(Self::Socket(path.to_owned())),
             None => text.parse().map(Self::Ssh),

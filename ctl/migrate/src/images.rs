@@ -6,6 +6,7 @@ use std::pin::pin;
 use anyhow::ensure;
 use futures::StreamExt as _;
 use shoal_client::api::{ClusterClient, RegistryCredential};
+use shoal_client::registry_auth::optional_for_image;
 use shoal_proto::object::registry::registry_of;
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::object::stack::StackSpec;
@@ -23,7 +24,7 @@ pub(crate) fn load_credentials(workloads: &[Workload]) -> Credentials {
         .collect();
     by_registry
         .into_iter()
-        .filter_map(|(registry, image)| Some((registry, shoal_client::registry_auth::for_image(image).ok()?)))
+        .filter_map(|(registry, image)| Some((registry, optional_for_image(image)?)))
         .collect()
 }
 

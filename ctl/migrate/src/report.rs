@@ -39,7 +39,7 @@ impl ReportText {
 /// Prints the report. `cluster` is the Shoal cluster, or the reason why it is not checked.
 pub async fn report(
     engine: &Engine,
-    mut cluster: Result<ClusterClient, String>,
+    mut cluster: anyhow::Result<ClusterClient>,
     selection: &Selection,
 ) -> anyhow::Result<Exit> {
     let is_overview = selection.project.is_none() && selection.names.is_empty();
@@ -106,7 +106,7 @@ pub(crate) fn describe_groups(plan: &MovePlan, from: &EngineAddress, selection: 
 }
 
 /// `unchecked` is the reason why the report has no cluster.
-pub(crate) fn describe_hosts(plan: &MovePlan, unchecked: Option<String>) -> String {
+pub(crate) fn describe_hosts(plan: &MovePlan, unchecked: Option<anyhow::Error>) -> String {
     let mut text = ReportText::default();
     let hosts = plan
         .hosts
@@ -117,7 +117,8 @@ pub(crate) fn describe_hosts(plan: &MovePlan, unchecked: Option<String>) -> Stri
     text.facts("blocked", &plan.nodes.blockers);
     text.facts(
         "unchecked",
-        unchecked.map(|reason| format!("agents, registry logins and Shoal's own names and ports: {reason}")),
+        unchecked
+            .map(|reason| format!("agents, registry logins and Shoal's own names and ports: {reason:#}")),
     );
     let findings = || {
         plan.groups

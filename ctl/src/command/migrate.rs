@@ -234,13 +234,10 @@ async fn dispatch(session: &Session, MigrateArgs { from, command }: MigrateArgs)
 }
 
 /// Returns the cluster, or the reason why the report or the export must do without it.
-async fn optional_cluster(session: &Session) -> Result<ClusterClient, String> {
+async fn optional_cluster(session: &Session) -> anyhow::Result<ClusterClient> {
     if session.host.is_none() && session.context.is_none() && ConnectTarget::find(None, None).is_err() {
-        return Err("there is no Shoal cluster yet".to_owned());
+        anyhow::bail!("there is no Shoal cluster yet");
     }
-    let connect = async {
-        let mut cluster = session.cluster().await?;
-        cluster.require_admin("that").await.map(|()| cluster)
-    };
-    connect.await.map_err(|error| format!("{error:#}"))
+    let mut cluster = session.cluster().await?;
+    cluster.require_admin("that").await.map(|()| cluster)
 }

@@ -118,7 +118,7 @@ fn data_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let Some((path, scope)) = text.rsplit_once('=') else {
         bail!("expected PATH=SCOPE, such as /cache=scratch");
     };
-    let scope = scope.parse().map_err(|reason: String| anyhow!(reason))?;
+    let scope = scope.parse()?;
     let marks = &mut spec.settings.data;
     marks.retain(|mark| mark.path != path);
     marks.push(DataMark {
@@ -182,7 +182,7 @@ fn parse_tmpfs_mount(fields: &mut CsvFields) -> anyhow::Result<MountKind> {
 }
 
 fn parse_octal_mode(text: &str) -> anyhow::Result<u32> {
-    values::parse_file_mode(text, 8).map_err(anyhow::Error::msg)
+    Ok(values::parse_file_mode(text, 8)?)
 }
 
 /// Parses a secret or config reference: either a bare name or `source=,target=,uid=,gid=,mode=`.

@@ -161,12 +161,12 @@ fn parse_address(text: &str) -> anyhow::Result<IpAddr> {
 fn protocol(text: &str) -> anyhow::Result<Protocol> {
     match text {
         "" => Ok(Protocol::Tcp),
-        text => values::parse_protocol(text).map_err(anyhow::Error::msg),
+        text => Ok(values::parse_protocol(text)?),
     }
 }
 
 fn port_range(text: &str) -> anyhow::Result<RangeInclusive<u16>> {
-    values::parse_port_range(text).map_err(anyhow::Error::msg)
+    Ok(values::parse_port_range(text)?)
 }
 
 /// Parses the short syntax (`8080:80`) or the long one (`published=8080,target=80`). Returns the port, its publish

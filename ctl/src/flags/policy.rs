@@ -113,9 +113,7 @@ pub(super) static FLAGS: &[Flag] = &[
         ("DURATION", "1s"),
         "Delay between update batches (default: the first batch outlasts the monitor period)",
         Set(|s, v| {
-            s.settings
-                .update
-                .set_delay(parse_duration_ms(v).map_err(anyhow::Error::msg)?);
+            s.settings.update.set_delay(parse_duration_ms(v)?);
             Ok(())
         }),
     ),

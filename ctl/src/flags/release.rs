@@ -116,7 +116,7 @@ fn check(spec: &mut ServiceSpec) -> anyhow::Result<&mut ReleaseCheck> {
 /// also removes the preview ports.
 fn strategy(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let settings = &mut spec.settings;
-    let Some(strategy) = parse_strategy(text).map_err(anyhow::Error::msg)? else {
+    let Some(strategy) = parse_strategy(text)? else {
         settings.release = None;
         settings.ingress_ports.retain(|port| !port.preview);
         return Ok(());
@@ -142,8 +142,8 @@ fn steps(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
         let (weight, pause) = step.split_once(':').unwrap_or((step, "0s"));
         let previous = steps.last().map_or(0, |step| step.weight);
         steps.push(ReleaseStep {
-            weight: parse_weight(weight, previous).map_err(anyhow::Error::msg)?,
-            pause_ms: parse_pause_ms(pause).map_err(anyhow::Error::msg)?,
+            weight: parse_weight(weight, previous)?,
+            pause_ms: parse_pause_ms(pause)?,
         });
     }
     Ok(())

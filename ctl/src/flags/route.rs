@@ -1,6 +1,6 @@
 //! Flags for the routes of the ingress proxy.
 
-use anyhow::{Error, ensure};
+use anyhow::ensure;
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::spec::route::{HeaderEdit, Route, parse_host, parse_path};
 use shoal_text::values::parse_duration_ms;
@@ -43,7 +43,7 @@ fn route_rm(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
 fn route_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let mut route = match text.contains('=') {
         true => parse_long(text)?,
-        false => parse_short(text).map_err(Error::msg)?,
+        false => parse_short(text)?,
     };
     let routes = &mut spec.settings.routes;
     // Only `--route-rm` takes the restrictions away.
@@ -64,7 +64,7 @@ fn parse_long(text: &str) -> anyhow::Result<Route> {
     let route = Route {
         host: parse_host(&fields.require(&["host"], "the hostname")?)?,
         path: parse_path(fields.take(&["path"])?.as_deref().unwrap_or("/"))?,
-        port: parse_port(&fields.require(&["port"], "the container's port")?).map_err(Error::msg)?,
+        port: parse_port(&fields.require(&["port"], "the container's port")?)?,
         plain_http: !parse_switch(fields.take(&["https"])?.as_deref().unwrap_or("true"))?,
         basic_auth: fields.take(&["basic-auth", "basic_auth"])?,
         allow: fields.take_all(&["allow"]),

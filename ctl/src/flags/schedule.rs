@@ -137,9 +137,6 @@ fn parse_backup(text: &str) -> anyhow::Result<VolumeBackup> {
     })
 }
 
-fn parse_optional<T>(
-    value: Option<String>,
-    parse: fn(&str) -> Result<T, String>,
-) -> anyhow::Result<Option<T>> {
-    value.map(|text| parse(&text).map_err(Error::msg)).transpose()
+fn parse_optional<T, E>(value: Option<String>, parse: fn(&str) -> Result<T, E>) -> Result<Option<T>, E> {
+    value.as_deref().map(parse).transpose()
 }

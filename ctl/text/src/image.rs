@@ -1,16 +1,18 @@
 //! Offline validation of image references.
 
+use shoal_proto::value::InvalidValue;
+
 /// Maximum length that registries allow for a name, excluding tag and digest.
 const NAME_MAX: usize = 255;
 
 /// Validates the syntax of an image reference. Does not check that the image exists.
-pub fn validate(text: &str) -> Result<(), String> {
+pub fn validate(text: &str) -> Result<(), InvalidValue> {
     if text.is_empty() {
-        return Err(
+        return Err(InvalidValue(
             "the image name is empty; if it uses a variable, check that the variable is set".to_owned(),
-        );
+        ));
     }
-    let invalid = |reason: &str| Err(format!("{text:?} is not an image: {reason}"));
+    let invalid = |reason: &str| Err(InvalidValue(format!("{text:?} is not an image: {reason}")));
     let (name_and_tag, digest) = match text.split_once('@') {
         Some((name_and_tag, digest)) => (name_and_tag, Some(digest)),
         None => (text, None),
@@ -40,10 +42,10 @@ pub fn validate(text: &str) -> Result<(), String> {
         _ => name,
     };
     if name.len() > NAME_MAX {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "the image's name has {} characters, the limit is {NAME_MAX}",
             name.len()
-        ));
+        )));
     }
     if path.chars().any(|c| c.is_ascii_uppercase()) {
         return invalid("image names must be lowercase");
@@ -79,7 +81,7 @@ mod tests {
             ("a//b", "expected [registry/]name"),
         ] {
             let error = validate(image).unwrap_err();
-            assert!(error.contains(reason), "{image}: {error}");
+            assert!(error.0.contains(reason), "{image}: {error}");
         }
     }
 }

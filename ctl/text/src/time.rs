@@ -5,6 +5,7 @@ use std::time::Duration;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use shoal_proto::time::Timestamp;
+use shoal_proto::value::InvalidValue;
 
 use crate::values;
 use crate::words::count_of;
@@ -59,7 +60,7 @@ impl TimeArg {
 
 /// Parses the formats that Docker accepts: a duration, a timestamp with or without a zone, a date, or Unix
 /// seconds.
-pub fn parse_time(text: &str) -> Result<TimeArg, String> {
+pub fn parse_time(text: &str) -> Result<TimeArg, InvalidValue> {
     if let Ok(ago_ms) = values::parse_days_or_duration_ms(text) {
         return Ok(TimeArg::Ago(Duration::from_millis(ago_ms)));
     }
@@ -79,10 +80,10 @@ pub fn parse_time(text: &str) -> Result<TimeArg, String> {
     });
     let time_ns = time_ns.and_then(|ns| u64::try_from(ns).ok());
     time_ns.map(TimeArg::At).ok_or_else(|| {
-        format!(
+        InvalidValue(format!(
             "invalid time {text:?}: expected a relative time (90s, 10m, 24h) or a timestamp \
              (2026-12-01T10:30:00Z, 2026-12-01)"
-        )
+        ))
     })
 }
 
@@ -124,7 +125,7 @@ mod tests {
         assert_eq!(TimeArg::Ago(Duration::from_secs(2)).to_unix_ns(5_000), 3 * second);
         assert_eq!(TimeArg::Ago(Duration::from_secs(9)).to_unix_ns(5_000), 0);
         for invalid in ["yesterday", "2026-13-01", "-5m", "", "1e400"] {
-            let message = parse_time(invalid).unwrap_err();
+            let message = parse_time(invalid).unwrap_err().0;
             assert!(message.contains(": expected a relative time"), "{message}");
         }
     }

@@ -14,24 +14,12 @@ use shoal_proto::object::service::{
 use shoal_proto::object::update::{FailureAction, UpdateOrder};
 use shoal_proto::spec::container::BindRecursion;
 use shoal_proto::spec::release::validate_weight;
+use shoal_proto::value::InvalidValue;
 
 /// The default mode of secret and config files: world-readable, as in Swarm.
 pub const DEFAULT_FILE_MODE: u32 = 0o444;
 /// The generic resource kind of GPUs.
 pub const GPU: &str = "gpu";
-
-/// An error from parsing a value. Each variant holds the input text.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ParseValueError {
-    #[error("{0:?} is not a duration: expected numbers with units, such as 90s, 1m30s or 500ms")]
-    Duration(String),
-    /// Invalid size.
-    #[error("{0:?} is not a size: expected bytes or a number with a unit, such as 512k, 64m or 2g")]
-    Bytes(String),
-    /// Invalid CPU count.
-    #[error("{0:?} is not a number of CPUs: expected a number with at most nine decimals, such as 0.5 or 2")]
-    Cpus(String),
-}
 
 /// Returns the text of an environment file without its byte order mark.
 ///
@@ -47,8 +35,12 @@ pub fn env_file_text(content: &str) -> anyhow::Result<&str> {
 /// Parses a Go-style duration (`1m30s`, `500ms`, `1.5h`, `0`) into milliseconds, rounding up.
 ///
 /// Fails if the text is malformed or negative.
-pub fn parse_duration_ms(text: &str) -> Result<u64, ParseValueError> {
-    let invalid = || ParseValueError::Duration(text.to_owned());
+pub fn parse_duration_ms(text: &str) -> Result<u64, InvalidValue> {
+    let invalid = || {
+        InvalidValue(format!(
+            "{text:?} is not a duration: expected numbers with units, such as 90s, 1m30s or 500ms"
+        ))
+    };
     if text == "0" {
         return Ok(0);
     }
@@ -75,7 +67,7 @@ pub fn parse_duration_ms(text: &str) -> Result<u64, ParseValueError> {
 /// Like [`parse_duration_ms`], and also accepts a whole number of days, such as `90d`. Docker has no such unit.
 ///
 /// Fails if the text is neither.
-pub fn parse_days_or_duration_ms(text: &str) -> Result<u64, ParseValueError> {
+pub fn parse_days_or_duration_ms(text: &str) -> Result<u64, InvalidValue> {
     match text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok()) {
         Some(days) => Ok(u64::from(days) * 86_400_000),
         None => parse_duration_ms(text),
@@ -112,8 +104,12 @@ pub fn format_duration(ms: u64) -> String {
 /// Parses a size (`1024`, `64m`, `1.5g`, `10MiB`) into bytes. As in Docker, units are powers of 1024.
 ///
 /// Fails if the text is malformed or negative.
-pub fn parse_bytes(text: &str) -> Result<u64, ParseValueError> {
-    let invalid = || ParseValueError::Bytes(text.to_owned());
+pub fn parse_bytes(text: &str) -> Result<u64, InvalidValue> {
+    let invalid = || {
+        InvalidValue(format!(
+            "{text:?} is not a size: expected bytes or a number with a unit, such as 512k, 64m or 2g"
+        ))
+    };
     let text = text.trim();
     let number_len = text
         .find(|c: char| !c.is_ascii_digit() && c != '.')
@@ -153,8 +149,12 @@ pub fn format_bytes(size: u64) -> String {
 /// Parses a CPU count into billionths of a CPU, without rounding: `0.5` becomes 500,000,000.
 ///
 /// Fails if the text is malformed, negative or has more than nine decimals.
-pub fn parse_nano_cpus(text: &str) -> Result<u64, ParseValueError> {
-    let invalid = || ParseValueError::Cpus(text.to_owned());
+pub fn parse_nano_cpus(text: &str) -> Result<u64, InvalidValue> {
+    let invalid = || {
+        InvalidValue(format!(
+            "{text:?} is not a number of CPUs: expected a number with at most nine decimals, such as 0.5 or 2"
+        ))
+    };
     let (whole, decimals) = text.split_once('.').unwrap_or((text, ""));
     if decimals.len() > 9 || (whole.is_empty() && decimals.is_empty()) {
         return Err(invalid());
@@ -175,20 +175,20 @@ pub fn parse_nano_cpus(text: &str) -> Result<u64, ParseValueError> {
 }
 
 /// Parses Docker's `bind-recursive` option, which controls the submounts of a bind mount.
-pub fn parse_bind_recursion(text: &str) -> Result<BindRecursion, String> {
+pub fn parse_bind_recursion(text: &str) -> Result<BindRecursion, InvalidValue> {
     match text {
         "enabled" => Ok(BindRecursion::Enabled),
         "disabled" => Ok(BindRecursion::Disabled),
         "writable" => Ok(BindRecursion::Writable),
         "readonly" => Ok(BindRecursion::ReadOnly),
-        _ => Err(format!(
+        _ => Err(InvalidValue(format!(
             "invalid value {text:?}; expected enabled, disabled, writable or readonly"
-        )),
+        ))),
     }
 }
 
 /// Parses a service mode. A replicated service or job gets one replica.
-pub fn parse_mode(text: &str) -> Result<SchedulingMode, String> {
+pub fn parse_mode(text: &str) -> Result<SchedulingMode, InvalidValue> {
     match text {
         "replicated" => Ok(SchedulingMode::default()),
         "global" => Ok(SchedulingMode::Global),
@@ -197,113 +197,119 @@ pub fn parse_mode(text: &str) -> Result<SchedulingMode, String> {
             total_completions: 1,
         }),
         "global-job" => Ok(SchedulingMode::GlobalJob),
-        _ => Err(format!(
+        _ => Err(InvalidValue(format!(
             "{text:?} is not a mode; expected replicated, global, replicated-job or global-job"
-        )),
+        ))),
     }
 }
 
-pub fn parse_endpoint_mode(text: &str) -> Result<EndpointMode, String> {
+pub fn parse_endpoint_mode(text: &str) -> Result<EndpointMode, InvalidValue> {
     match text.to_ascii_lowercase().as_str() {
         "vip" => Ok(EndpointMode::Vip),
         "dnsrr" => Ok(EndpointMode::DnsRoundRobin),
-        _ => Err(format!("{text:?} is not an endpoint mode; expected vip or dnsrr")),
+        _ => Err(InvalidValue(format!(
+            "{text:?} is not an endpoint mode; expected vip or dnsrr"
+        ))),
     }
 }
 
-pub fn parse_restart_condition(text: &str) -> Result<RestartCondition, String> {
+pub fn parse_restart_condition(text: &str) -> Result<RestartCondition, InvalidValue> {
     match text {
         "none" => Ok(RestartCondition::None),
         "on-failure" => Ok(RestartCondition::OnFailure),
         "any" => Ok(RestartCondition::Any),
-        _ => Err(format!(
+        _ => Err(InvalidValue(format!(
             "{text:?} is not a condition; expected none, on-failure or any"
-        )),
+        ))),
     }
 }
 
-pub fn parse_failure_action(text: &str) -> Result<FailureAction, String> {
+pub fn parse_failure_action(text: &str) -> Result<FailureAction, InvalidValue> {
     match text {
         "pause" => Ok(FailureAction::Pause),
         "continue" => Ok(FailureAction::Continue),
         "rollback" => Ok(FailureAction::Rollback),
         "auto" => Ok(FailureAction::Auto),
-        _ => Err(format!(
+        _ => Err(InvalidValue(format!(
             "{text:?} is not an action; expected auto, pause, continue or rollback"
-        )),
+        ))),
     }
 }
 
-pub fn parse_update_order(text: &str) -> Result<UpdateOrder, String> {
+pub fn parse_update_order(text: &str) -> Result<UpdateOrder, InvalidValue> {
     match text {
         "stop-first" => Ok(UpdateOrder::StopFirst),
         "start-first" => Ok(UpdateOrder::StartFirst),
         "auto" => Ok(UpdateOrder::Auto),
-        _ => Err(format!(
+        _ => Err(InvalidValue(format!(
             "{text:?} is not an order; expected auto, stop-first or start-first"
-        )),
+        ))),
     }
 }
 
 /// Parses a boolean of a Compose file. Also accepts the YAML 1.1 forms, such as `yes` and `off`.
-pub fn parse_boolean(text: &str) -> Result<bool, String> {
+pub fn parse_boolean(text: &str) -> Result<bool, InvalidValue> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "yes" | "y" | "on" => Ok(true),
         "false" | "no" | "n" | "off" => Ok(false),
-        _ => Err(format!("{text:?} is not true or false")),
+        _ => Err(InvalidValue(format!("{text:?} is not true or false"))),
     }
 }
 
 /// Parses a fraction from 0 to 1 into millionths.
-pub fn parse_ratio_ppm(text: &str) -> Result<u32, String> {
+pub fn parse_ratio_ppm(text: &str) -> Result<u32, InvalidValue> {
     match text.parse::<f64>() {
         Ok(ratio) if (0.0..=1.0).contains(&ratio) => Ok((ratio * 1e6).round() as u32),
-        _ => Err(format!("{text:?} is not a ratio; expected a number from 0 to 1")),
+        _ => Err(InvalidValue(format!(
+            "{text:?} is not a ratio; expected a number from 0 to 1"
+        ))),
     }
 }
 
 /// Parses a soft or hard ulimit. -1 means unlimited.
-pub fn parse_ulimit(text: &str) -> Result<i64, String> {
+pub fn parse_ulimit(text: &str) -> Result<i64, InvalidValue> {
     match text.parse() {
         Ok(limit @ -1..) => Ok(limit),
         _ if text == "unlimited" => Ok(-1),
-        _ => Err(format!(
+        _ => Err(InvalidValue(format!(
             "{text:?} is not a limit; expected a number, or -1 for none"
-        )),
+        ))),
     }
 }
 
 /// Parses permission bits in the given radix.
-pub fn parse_file_mode(text: &str, radix: u32) -> Result<u32, String> {
+pub fn parse_file_mode(text: &str, radix: u32) -> Result<u32, InvalidValue> {
     match u32::from_str_radix(text.trim_start_matches("0o"), radix) {
         Ok(mode @ ..=0o7777) => Ok(mode),
-        _ => Err(format!(
+        _ => Err(InvalidValue(format!(
             "{text:?} is not a file mode; expected octal bits such as 0440"
-        )),
+        ))),
     }
 }
 
-pub fn parse_protocol(text: &str) -> Result<Protocol, String> {
+pub fn parse_protocol(text: &str) -> Result<Protocol, InvalidValue> {
     match text.to_ascii_lowercase().as_str() {
         "tcp" => Ok(Protocol::Tcp),
         "udp" => Ok(Protocol::Udp),
         "sctp" => Ok(Protocol::Sctp),
-        other => Err(format!("{other:?} is not a protocol; expected tcp, udp or sctp")),
+        other => Err(InvalidValue(format!(
+            "{other:?} is not a protocol; expected tcp, udp or sctp"
+        ))),
     }
 }
 
 /// Parses a port (`80`) or a range of ports (`80-82`).
-pub fn parse_port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
+pub fn parse_port_range(text: &str) -> Result<RangeInclusive<u16>, InvalidValue> {
     let number = |text: &str| match text.trim().parse::<u16>() {
         Ok(port @ 1..) => Ok(port),
-        _ => Err(format!(
+        _ => Err(InvalidValue(format!(
             "{text:?} is not a port; expected a number from 1 to 65535"
-        )),
+        ))),
     };
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let range = number(first)?..=number(last)?;
     if range.is_empty() {
-        return Err(format!("the range {text} ends before it begins"));
+        return Err(InvalidValue(format!("the range {text} ends before it begins")));
     }
     Ok(range)
 }
@@ -337,17 +343,17 @@ pub fn normalize_capability(name: &str) -> String {
 
 /// Splits a command line into arguments by POSIX quoting rules, without any expansion. As in Docker, and
 /// unlike in a shell, `#` does not start a comment and a carriage return is whitespace.
-pub fn split_command(text: &str) -> Result<Vec<String>, String> {
+pub fn split_command(text: &str) -> Result<Vec<String>, InvalidValue> {
     // `shell_words` has no option for either difference. So split twice, with different substitutes for the two
     // characters, and restore them wherever the results differ.
     let split = |letter, blank| {
         shell_words::split(&text.replace('#', letter).replace('\r', blank))
-            .map_err(|_| "a quote in the command is not closed")
+            .map_err(|_| InvalidValue("a quote in the command is not closed".to_owned()))
     };
     let (first, second) = (split("a", " ")?, split("b", "\t")?);
     // An odd number of trailing backslashes leaves one with nothing to escape.
     if text.chars().rev().take_while(|c| *c == '\\').count() % 2 == 1 {
-        return Err("the command ends with a backslash".to_owned());
+        return Err(InvalidValue("the command ends with a backslash".to_owned()));
     }
     let restore = |pair| match pair {
         ('a', 'b') => '#',
@@ -363,26 +369,33 @@ pub fn split_command(text: &str) -> Result<Vec<String>, String> {
 /// Parses an update strategy. `rolling` gives `None`.
 ///
 /// Fails for an unknown name.
-pub fn parse_strategy(text: &str) -> Result<Option<Strategy>, String> {
+pub fn parse_strategy(text: &str) -> Result<Option<Strategy>, InvalidValue> {
     (text != "rolling").then(|| text.parse()).transpose()
 }
 
 /// Parses the pause of a release step, in milliseconds. `manual` gives `None`.
 ///
 /// Fails if the text is neither `manual` nor a duration.
-pub fn parse_pause_ms(text: &str) -> Result<Option<u64>, String> {
+pub fn parse_pause_ms(text: &str) -> Result<Option<u64>, InvalidValue> {
     let duration = (text != "manual").then(|| parse_duration_ms(text)).transpose();
-    duration.map_err(|_| format!("invalid pause {text:?}; expected manual, or a duration such as 2m"))
+    duration.map_err(|_| {
+        InvalidValue(format!(
+            "invalid pause {text:?}; expected manual, or a duration such as 2m"
+        ))
+    })
 }
 
 /// Parses the weight of a canary step, such as `5` or `5%`. It must exceed `previous`.
 ///
 /// Fails if the weight is not a whole percentage above `previous`.
-pub fn parse_weight(text: &str, previous: u32) -> Result<u32, String> {
+pub fn parse_weight(text: &str, previous: u32) -> Result<u32, InvalidValue> {
     let weight = text.strip_suffix('%').unwrap_or(text).parse();
-    let weight =
-        weight.map_err(|_| format!("invalid weight {text:?}; expected a whole percentage from 1 to 100"))?;
-    validate_weight(previous, weight).map_err(|error| error.to_string())
+    let weight = weight.map_err(|_| {
+        InvalidValue(format!(
+            "invalid weight {text:?}; expected a whole percentage from 1 to 100"
+        ))
+    })?;
+    validate_weight(previous, weight).map_err(|error| InvalidValue(error.to_string()))
 }
 
 /// Returns the arguments that run `command` in the container's shell.
@@ -422,7 +435,7 @@ mod tests {
             ("x\\", "backslash"),
             ("x\\\\\\", "backslash"),
         ] {
-            assert!(split_command(text).unwrap_err().contains(expected), "{text:?}");
+            assert!(split_command(text).unwrap_err().0.contains(expected), "{text:?}");
         }
     }
 

@@ -12,9 +12,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::controllers::certificate::{AcmeJob, agenda, is_acme_unused};
+use shoal_core::controllers::certificate::{AcmeError, AcmeErrorKind, AcmeJob, agenda, is_acme_unused};
 use shoal_core::ops::ingress::active_ca;
 use shoal_core::state::State;
+use shoal_proto::object::certificate::AcmeFailureCause;
 use shoal_proto::object::ingress::AcmeSettings;
 use shoal_proto::time::Timestamp;
 use tokio::task::{AbortHandle, JoinSet};
@@ -33,17 +34,15 @@ const JOBS_MAX: usize = 8;
 const SLEEP_MAX: Duration = Duration::from_secs(60);
 
 /// Checks that the leader can fetch the CA's directory. It registers no account.
-pub(crate) async fn check_directory(settings: &AcmeSettings) -> Result<(), String> {
+pub(crate) async fn check_directory(settings: &AcmeSettings) -> Result<(), AcmeError> {
     let url = &settings.directory;
     if !url.starts_with("https://") {
-        return Err(format!(
-            "invalid ACME directory {url:?}: expected a URL that starts with https://"
-        ));
+        let detail = format!("invalid ACME directory {url:?}: expected a URL that starts with https://");
+        return Err(AcmeErrorKind::Refused.error(AcmeFailureCause::Other, detail));
     }
     AcmeTransport::open(settings, PollTimes::default())
         .await
         .map(drop)
-        .map_err(|error| error.detail)
 }
 
 pub(super) async fn run(context: ControllerContext) {
@@ -93,7 +92,11 @@ impl RunningJobs {
         let has_account = state.ingress().is_some_and(|ingress| ingress.account.is_some());
         if let Some(session) = self.session.clone().filter(|_| has_account) {
             // Sends a changed email at once. After a failure, the next job sends it.
-            self.tasks.spawn(async move { drop(session.account().await) });
+            self.tasks.spawn(async move {
+                if let Err(error) = session.account().await {
+                    tracing::warn!(%error, "cannot update the ACME account; the next order tries again");
+                }
+            });
         }
     }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use shoal_core::controllers::encryption;
 use shoal_core::controllers::housekeeping::{
     DepartureStep, collect_garbage, demoted, departure_step, has_given_notice, is_ready_for_deletion,
@@ -44,6 +45,7 @@ pub(super) async fn run(ControllerContext { store, .. }: ControllerContext) {
         applied.mark_unchanged();
         if let Err(error) = run_pass(&store, &store.state()).await {
             // Log a persistent error only once.
+            let error = error.to_string();
             if error != last_error {
                 tracing::warn!(error, "housekeeping failed; retrying");
                 last_error = error;
@@ -92,7 +94,7 @@ fn depends_on_time(state: &State) -> bool {
 }
 
 /// Runs one pass. A failed job, such as a demotion that would lose quorum, does not block the others.
-async fn run_pass(store: &Store, state: &State) -> Result<(), String> {
+async fn run_pass(store: &Store, state: &State) -> anyhow::Result<()> {
     let mut results = Vec::new();
     let (members, now) = (store.raft.members(), store.leader.now());
     let raft_ids: BTreeMap<NodeId, u64> = members
@@ -130,16 +132,17 @@ async fn run_pass(store: &Store, state: &State) -> Result<(), String> {
     if !garbage.is_empty() {
         results.push(propose(store, garbage, "garbage collection").await);
     }
-    let errors: Vec<String> = results.into_iter().filter_map(Result::err).collect();
+    let errors = results.into_iter().filter_map(Result::err);
+    let errors: Vec<String> = errors.map(|error| error.to_string()).collect();
     if errors.is_empty() {
         return Ok(());
     }
-    Err(with_names(state, &errors.join("; ")))
+    Err(anyhow!(with_names(state, &errors.join("; "))))
 }
 
 /// Drives each stack deployment and removal to completion, even if the client that started it has
 /// disconnected.
-async fn reconcile_stacks(store: &Store, state: &State) -> Result<(), String> {
+async fn reconcile_stacks(store: &Store, state: &State) -> anyhow::Result<()> {
     let seen = store.leader.with_seen(|seen, _| seen.clone());
     for stack in state.stacks() {
         let now = store.leader.now();
@@ -152,11 +155,11 @@ async fn reconcile_stacks(store: &Store, state: &State) -> Result<(), String> {
     Ok(())
 }
 
-async fn demote(store: &Store, node: &Node, raft_id: Option<u64>) -> Result<(), String> {
+async fn demote(store: &Store, node: &Node, raft_id: Option<u64>) -> anyhow::Result<()> {
     if let Some(raft_id) = raft_id {
         // This fails if leadership was transferred, or the removal would lose quorum. The next pass retries.
         let removed = store.raft.ensure_removed(raft_id).await;
-        removed.map_err(|error| format!("cannot demote node {}: {error}", node.id))?;
+        removed.map_err(|error| anyhow!("cannot demote node {}: {error}", node.id))?;
     }
     let mut transaction = Transaction::new();
     transaction.put(demoted(node));
@@ -164,12 +167,12 @@ async fn demote(store: &Store, node: &Node, raft_id: Option<u64>) -> Result<(), 
 }
 
 /// Proposes a transaction. A conflict is not an error, because the next pass sees the new state.
-async fn propose(store: &Store, transaction: Transaction, action: &str) -> Result<(), String> {
+async fn propose(store: &Store, transaction: Transaction, action: &str) -> anyhow::Result<()> {
     let proposal = Proposal::new(
         store.leader.now(),
         new_cause(Actor::Leader, action),
         vec![transaction],
     );
     let reply = store.queue.propose(None, proposal).await;
-    reply.map(drop).map_err(|status| status.message().to_owned())
+    reply.map(drop).map_err(|status| anyhow!("{}", status.message()))
 }

@@ -53,6 +53,6 @@ async fn fetch(context: ControllerContext, permits: Arc<Semaphore>, revision: Ar
 
 /// Returns whether the node has the image afterwards.
 async fn pull_or_copy(context: &ControllerContext, revision: &Revision, node: NodeId) -> bool {
-    context.dispatcher.pull_image(revision, node).await
-        || context.dispatcher.copy_image(revision, node).await.is_ok()
+    let dispatcher = &context.dispatcher;
+    dispatcher.pull_image(revision, node).await || dispatcher.try_copy_image(revision, node).await
 }

@@ -75,7 +75,7 @@ async fn ensure_spare(context: &ControllerContext, revision: &Revision, nodes: &
         free_bytes,
     );
     if let Some(to) = to
-        && (context.dispatcher.copy_image(revision, to).await.is_ok()
+        && (context.dispatcher.try_copy_image(revision, to).await
             || context.dispatcher.pull_image(revision, to).await)
     {
         forget();

@@ -77,7 +77,12 @@ pub(crate) async fn survey(
                 Ok(survey.transaction)
             })
             .await;
-        let Ok(outcome) = written else { break };
+        let log = |status: &tonic::Status| {
+            tracing::warn!(error = status.message(), "cannot record the copies of volumes")
+        };
+        let Ok(outcome) = written.inspect_err(log) else {
+            break;
+        };
         if outcome.written.is_empty() {
             nodes.retain(|node| !seen.contains_key(node) || marks.iter().any(|(marked, ..)| marked == node));
         }
@@ -96,7 +101,7 @@ pub(crate) async fn survey(
         }
         for (node, result) in join_all(requests).await {
             if let Err(error) = result {
-                tracing::warn!(%node, error, "cannot mark a volume; retrying");
+                tracing::warn!(%node, error = error.to_string(), "cannot mark a volume; retrying");
                 failed.extend(nodes.take(&node));
             }
         }

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
 use shoal_core::ops::volume_move::{self, MoveStep};
@@ -20,7 +21,7 @@ use tonic::Status;
 
 use super::{ControllerContext, commit};
 use crate::dispatcher::Pipe;
-use crate::dispatcher::volumes::{LIST_TIMEOUT, losing_attributes};
+use crate::dispatcher::volumes::{CopyCheckError, LIST_TIMEOUT, losing_attributes};
 use crate::names::with_names;
 
 const ATTEMPTS_MAX: u32 = 4;
@@ -68,7 +69,7 @@ async fn run_step((context, step): (ControllerContext, MoveStep)) {
     );
     let result = tokio::select! {
         result = transfers => result.map(drop),
-        error = store.wait_for(|state| step.lost_node_error(state)) => Err(error),
+        error = store.wait_for(|state| step.lost_node_error(state)) => Err(anyhow!(error)),
     };
     let names: Vec<_> = step.volumes.iter().map(|volume| volume.name.as_str()).collect();
     commit(store, &format!("volume move {}", names.join(" ")), |state| {
@@ -78,7 +79,7 @@ async fn run_step((context, step): (ControllerContext, MoveStep)) {
 }
 
 /// Copies the volume or deletes its source, depending on the step. Makes up to `ATTEMPTS_MAX` attempts.
-async fn with_retries(context: &ControllerContext, step: &MoveStep, volume: &Volume) -> Result<(), String> {
+async fn with_retries(context: &ControllerContext, step: &MoveStep, volume: &Volume) -> anyhow::Result<()> {
     let (relocation, mut attempt) = (&step.relocation, 1);
     loop {
         // After a leader change, the agents need a moment to reopen their sessions.
@@ -91,20 +92,16 @@ async fn with_retries(context: &ControllerContext, step: &MoveStep, volume: &Vol
         let result = match step.is_copy() {
             true => copy(context, volume, relocation)
                 .await
-                .map_err(|status| with_names(&context.store.state(), status.message())),
-            false => match verify(context, volume, relocation).await {
-                Ok(()) => {
-                    context
-                        .dispatcher
-                        .remove_volume(relocation.from, &volume.name)
-                        .await
-                }
-                failed => failed,
-            },
+                .map_err(|status| anyhow!(with_names(&context.store.state(), status.message()))),
+            false => remove_source(context, volume, relocation).await,
         };
         match result {
             Err(error) if attempt < ATTEMPTS_MAX => {
-                tracing::warn!(volume = volume.name, error, "a volume move failed; retrying")
+                tracing::warn!(
+                    volume = volume.name,
+                    error = error.to_string(),
+                    "a volume move failed; retrying"
+                )
             }
             result => return result,
         }
@@ -113,9 +110,23 @@ async fn with_retries(context: &ControllerContext, step: &MoveStep, volume: &Vol
     }
 }
 
+async fn remove_source(
+    context: &ControllerContext,
+    volume: &Volume,
+    relocation: &Relocation,
+) -> anyhow::Result<()> {
+    verify(context, volume, relocation).await?;
+    let removal = context.dispatcher.remove_volume(relocation.from, &volume.name);
+    Ok(removal.await?)
+}
+
 /// Fails unless the recorded copy is intact and the newest, so that a step overwrites or deletes only older data. A
 /// recovered cluster may repeat a move that has long finished.
-async fn verify(context: &ControllerContext, volume: &Volume, relocation: &Relocation) -> Result<(), String> {
+async fn verify(
+    context: &ControllerContext,
+    volume: &Volume,
+    relocation: &Relocation,
+) -> Result<(), CopyCheckError> {
     let (state, ends) = (context.store.state(), [relocation.from, relocation.to]);
     context.dispatcher.verify_copy(&state, volume, &ends).await
 }
@@ -158,7 +169,7 @@ async fn copy(context: &ControllerContext, volume: &Volume, relocation: &Relocat
         .await;
     verify(context, volume, relocation)
         .await
-        .map_err(Status::aborted)?;
+        .map_err(|error| Status::aborted(error.to_string()))?;
     let (name, operator) = (volume.name.clone(), OPERATOR.to_owned());
     let save = wire::SaveVolumeOnNode {
         name: name.clone(),
@@ -190,7 +201,7 @@ async fn copy(context: &ControllerContext, volume: &Volume, relocation: &Relocat
     destination.upload(chunks.boxed()).await?;
     verify(context, volume, relocation)
         .await
-        .map_err(Status::aborted)?;
+        .map_err(|error| Status::aborted(error.to_string()))?;
 
     // A scheduling step that began before the move may have placed one more task on the source.
     if volume_move::users(&context.store.state(), volume).any(|task| !ended_tasks.contains(&task.id)) {

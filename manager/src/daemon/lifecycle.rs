@@ -422,8 +422,8 @@ async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonComma
         DaemonCommand::Recover(command, responder) => {
             match request_recovery(daemon, manager, command).await {
                 Ok(()) => Some(MembershipEnd::Recover(manager.store.raft.clone(), responder)),
-                Err(message) => {
-                    reject(responder, &message);
+                Err(status) => {
+                    respond(responder, Err(status));
                     None
                 }
             }
@@ -454,13 +454,14 @@ async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonComma
 }
 
 /// Stores a recovery request for the next start. A dry run returns the plan's description as the error.
-async fn request_recovery(daemon: &Daemon, manager: &Manager, mode: RecoverMode) -> Result<(), String> {
+async fn request_recovery(daemon: &Daemon, manager: &Manager, mode: RecoverMode) -> Result<(), Status> {
     let plan = recovery::plan(&manager.store.raft, &manager.store.state()).await?;
     if mode == RecoverMode::DryRun {
-        return Err(plan.description);
+        return Err(Status::failed_precondition(plan.description));
     }
     let dir = daemon.args.state_dir();
-    recovery::write_request(&dir, &plan.survivor).map_err(|error| format!("{}: {error}", dir.display()))
+    recovery::write_request(&dir, &plan.survivor)
+        .map_err(|error| Status::failed_precondition(format!("{}: {error}", dir.display())))
 }
 
 /// Describes the cluster of a join command: by id if its manager responds, otherwise by the token's CA

@@ -15,6 +15,7 @@ use shoal_proto::id::NodeId;
 use shoal_proto::object::cluster::{Cluster, Recovery};
 use shoal_proto::object::node::Node;
 use shoal_proto::time::Timestamp;
+use tonic::Status;
 
 use crate::raft::{self, RaftHandle};
 
@@ -32,12 +33,15 @@ pub(crate) struct RecoveryPlan {
 
 /// Probes the other managers and plans the recovery. Fails if a quorum is reachable or this manager has not
 /// finished joining.
-pub(crate) async fn plan(raft: &RaftHandle, state: &State) -> Result<RecoveryPlan, String> {
+pub(crate) async fn plan(raft: &RaftHandle, state: &State) -> Result<RecoveryPlan, Status> {
     let voters = raft.members().voters;
     let survivor = voters.iter().find(|voter| voter.raft_id == raft.id());
     let survivor = survivor.filter(|_| state.cluster().is_some()).cloned();
-    let survivor =
-        survivor.ok_or("this manager has not finished joining: run the recovery on a manager that has")?;
+    let survivor = survivor.ok_or_else(|| {
+        Status::failed_precondition(
+            "this manager has not finished joining: run the recovery on a manager that has",
+        )
+    })?;
     let last_index = raft.metrics().last_index.unwrap_or_default();
     let mut lines = vec![format!(
         "this manager would continue as the only manager, with its log up to entry {last_index}, and \
@@ -66,11 +70,11 @@ pub(crate) async fn plan(raft: &RaftHandle, state: &State) -> Result<RecoveryPla
         lines.push(format!("  {name} at {}, which {status}", other.address));
     }
     if reachable > voters.len() / 2 {
-        return Err(format!(
+        return Err(Status::failed_precondition(format!(
             "nothing to recover: {reachable} of {} managers are reachable, which is a quorum; remove a \
              lost manager with `shoal node rm --force`",
             voters.len()
-        ));
+        )));
     }
     lines.push(
         "Changes stored only on those managers will be lost. If they are only partitioned, recovery \

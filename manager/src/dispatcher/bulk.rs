@@ -41,14 +41,37 @@ const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REQUEST_BUFFER: usize = 64;
 /// Maximum number of requests in flight per node.
 const IN_FLIGHT_MAX: usize = 256;
-/// The error of a request on a connection that has closed.
-const DISCONNECTED: &str = "its agent disconnected";
+
+/// A failed request to an agent. The caller names the node before the message.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum AgentError {
+    #[error("its agent is not connected to the managers")]
+    NoSession,
+    /// The session did not take the command to open a connection.
+    #[error("{0}")]
+    CommandRefused(String),
+    #[error("its agent did not open a connection within {OPEN_TIMEOUT:?}")]
+    NotOpened,
+    #[error("its agent has reached the limit of {IN_FLIGHT_MAX} concurrent requests")]
+    Busy,
+    #[error("its agent disconnected")]
+    Disconnected,
+    #[error("its agent did not respond within {0:?}")]
+    TimedOut(Duration),
+    #[error("its agent sent an empty response")]
+    EmptyResponse,
+    #[error("unexpected response from the agent")]
+    UnexpectedResponse,
+    /// The work itself failed. An agent sends only the text of its error.
+    #[error("{0}")]
+    Failed(String),
+}
 
 /// The sending side of a bulk connection.
 pub(super) type RequestSender = mpsc::Sender<Result<wire::BulkDown, Status>>;
 
-/// The result of a request: the agent's response, if the request has one, or an error for the operator.
-type RequestResult = Result<Option<AgentResponse>, String>;
+/// The result of a request: the agent's response, if the request has one.
+type RequestResult = Result<Option<AgentResponse>, AgentError>;
 
 /// This manager's bulk connections.
 #[derive(Debug, Default)]
@@ -113,15 +136,13 @@ impl Dispatcher {
     /// Sends a request to a node's agent and waits, without a time limit, until the agent ends it. Dropping the
     /// future cancels the request.
     pub(crate) async fn send_request(&self, node: NodeId, request: AgentRequest) -> RequestResult {
-        let mut open = self
-            .ensure_connection(node)
-            .map_err(|status| with_names(&self.store.state(), status.message()))?;
+        let mut open = self.ensure_connection(node).map_err(|status| {
+            AgentError::CommandRefused(with_names(&self.store.state(), status.message()))
+        })?;
         let opened = tokio::time::timeout(OPEN_TIMEOUT, open.wait_for(|open| *open));
         if !opened.await.is_ok_and(|open| open.is_ok()) {
             self.bulk.remove_unopened(node);
-            return Err(format!(
-                "its agent did not open a connection within {OPEN_TIMEOUT:?}"
-            ));
+            return Err(AgentError::NotOpened);
         }
         self.bulk.exchange(node, request).await
     }
@@ -138,12 +159,12 @@ impl Dispatcher {
                 tokio::time::sleep(RECONNECT_POLL_INTERVAL).await;
             }
             if !self.sessions.is_open(node) {
-                return Err("its agent is not connected to the managers".to_owned());
+                return Err(AgentError::NoSession);
             }
             self.send_request(node, request).await
         };
         let result = tokio::time::timeout(timeout, send).await;
-        result.unwrap_or_else(|_| Err(format!("its agent did not respond within {timeout:?}")))
+        result.unwrap_or(Err(AgentError::TimedOut(timeout)))
     }
 
     /// Returns whether a ready node has yet to connect to this leader, which was only just elected.
@@ -158,14 +179,14 @@ impl Dispatcher {
         is_ready && is_expected == Some(true)
     }
 
-    /// Sends a request that has a single response, and waits for it. The error is a message for the operator.
+    /// Sends a request that has a single response, and waits for it.
     pub(crate) async fn query_agent(
         &self,
         node: NodeId,
         request: AgentRequest,
-    ) -> Result<AgentResponse, String> {
+    ) -> Result<AgentResponse, AgentError> {
         let response = self.request_with_timeout(node, request, RESPONSE_TIMEOUT).await?;
-        response.ok_or_else(|| "its agent sent an empty response".to_owned())
+        response.ok_or(AgentError::EmptyResponse)
     }
 
     /// Returns a watch that turns true once the node's connection is open. Requests a connection from the agent
@@ -338,10 +359,10 @@ impl BulkConnections {
             request_id,
         };
         let sent = down.send(Ok(envelope(request_id, request))).await;
-        sent.map_err(|_| DISCONNECTED)?;
+        sent.map_err(|_| AgentError::Disconnected)?;
         // A sender that outlives the connection's entry would keep the stream to the agent open.
         drop(down);
-        receiver.await.map_err(|_| DISCONNECTED)?
+        receiver.await.map_err(|_| AgentError::Disconnected)?
     }
 
     /// Adds a pending request, and returns its id and the connection's sender.
@@ -349,16 +370,14 @@ impl BulkConnections {
         &self,
         node: NodeId,
         result: oneshot::Sender<RequestResult>,
-    ) -> Result<(u64, RequestSender), String> {
+    ) -> Result<(u64, RequestSender), AgentError> {
         let mut state = self.lock();
         let request_id = state.next_id();
-        let connection = state.connections.get_mut(&node).ok_or(DISCONNECTED)?;
+        let connection = state.connections.get_mut(&node).ok_or(AgentError::Disconnected)?;
         if connection.requests.len() >= IN_FLIGHT_MAX {
-            return Err(format!(
-                "its agent has reached the limit of {IN_FLIGHT_MAX} concurrent requests"
-            ));
+            return Err(AgentError::Busy);
         }
-        let down = connection.down.clone().ok_or(DISCONNECTED)?;
+        let down = connection.down.clone().ok_or(AgentError::Disconnected)?;
         let pending = PendingRequest {
             response: None,
             result,
@@ -380,7 +399,7 @@ impl BulkConnections {
         let outcome = if end.error.is_empty() {
             Ok(response)
         } else {
-            Err(end.error)
+            Err(AgentError::Failed(end.error))
         };
         result.send(outcome).ok()
     }

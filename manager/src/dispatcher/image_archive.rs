@@ -25,6 +25,23 @@ const MANIFEST: &str = "manifest.json";
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;
 const FILES_MAX: usize = 10_000;
 
+/// The reason why an archive is invalid.
+#[derive(Debug, thiserror::Error)]
+enum ArchiveError {
+    #[error(transparent)]
+    Header(#[from] std::io::Error),
+    #[error("the content of {0} is corrupt")]
+    Corrupt(Digest),
+    #[error("it has more than {FILES_MAX} files")]
+    TooManyFiles,
+    #[error("it is truncated")]
+    Truncated,
+    #[error("expected an uncompressed tar file with a {MANIFEST} for exactly one image")]
+    NotOneImage,
+    #[error("it lacks {0}")]
+    MissingFile(String),
+}
+
 /// Returns the rewritten archive. It ends with an error, and without a manifest, if `archive` is invalid.
 pub(crate) fn with_only_tag(archive: ResponseStream<Vec<u8>>, tag: String) -> ResponseStream<Vec<u8>> {
     let mut rewriter = Rewriter::default();
@@ -106,17 +123,17 @@ impl Checksum {
         self.remaining -= content.len() as u64;
     }
 
-    fn verify(self) -> Result<(), String> {
+    fn verify(self) -> Result<(), ArchiveError> {
         match Digest::from_bytes(self.hasher.finalize().into()) == self.expected {
             true => Ok(()),
-            false => Err(format!("the content of {} is corrupt", self.expected)),
+            false => Err(ArchiveError::Corrupt(self.expected)),
         }
     }
 }
 
 impl Rewriter {
     /// Consumes the next bytes of the archive, and returns the next bytes of the output.
-    fn push(&mut self, mut input: &[u8]) -> Result<Vec<u8>, String> {
+    fn push(&mut self, mut input: &[u8]) -> Result<Vec<u8>, ArchiveError> {
         let mut output = Vec::new();
         while !input.is_empty() {
             // Between entries, collect the next header. Within an entry, copy its content to its destination.
@@ -137,8 +154,7 @@ impl Rewriter {
             self.remaining = self.remaining.saturating_sub(consumed.len() as u64);
             if self.header.len() == BLOCK_BYTES {
                 let block = std::mem::take(&mut self.header);
-                self.start_entry(Header::from_byte_slice(&block), &mut output)
-                    .map_err(|error| error.to_string())?;
+                self.start_entry(Header::from_byte_slice(&block), &mut output)?;
             }
             if let Some(checksum) = self.checksum.take_if(|checksum| checksum.remaining == 0) {
                 checksum.verify()?;
@@ -148,7 +164,7 @@ impl Rewriter {
     }
 
     /// Chooses the destination of the entry that `header` begins, and writes a new header if it is copied.
-    fn start_entry(&mut self, header: &Header, output: &mut Vec<u8>) -> std::io::Result<()> {
+    fn start_entry(&mut self, header: &Header, output: &mut Vec<u8>) -> Result<(), ArchiveError> {
         // Empty blocks mark the end of the archive.
         if header.as_bytes().iter().all(|byte| *byte == 0) {
             return Ok(());
@@ -157,7 +173,7 @@ impl Rewriter {
         let size = header.entry_size()?;
         self.remaining = size
             .checked_next_multiple_of(BLOCK_BYTES as u64)
-            .ok_or(std::io::ErrorKind::FileTooLarge)?;
+            .ok_or(std::io::Error::from(std::io::ErrorKind::FileTooLarge))?;
         self.destination = Destination::Discard;
         let link = header
             .link_name_bytes()
@@ -183,30 +199,27 @@ impl Rewriter {
             _ => {}
         }
         if self.copied.len() > FILES_MAX {
-            return Err(std::io::Error::other(format!(
-                "it has more than {FILES_MAX} files"
-            )));
+            return Err(ArchiveError::TooManyFiles);
         }
         Ok(())
     }
 
     /// Returns the new manifest and the end of the archive.
-    fn finish(&self, tag: &str) -> Result<Vec<u8>, String> {
+    fn finish(&self, tag: &str) -> Result<Vec<u8>, ArchiveError> {
         if self.remaining > 0 || !self.header.is_empty() {
-            return Err("it is truncated".to_owned());
+            return Err(ArchiveError::Truncated);
         }
         let unpadded = self.manifest.split(|byte| *byte == 0).next().unwrap_or_default();
-        let [entry]: [ManifestEntry; 1] = serde_json::from_slice(unpadded).map_err(|_| {
-            format!("expected an uncompressed tar file with a {MANIFEST} for exactly one image")
-        })?;
+        let [entry]: [ManifestEntry; 1] =
+            serde_json::from_slice(unpadded).map_err(|_| ArchiveError::NotOneImage)?;
         let mut needed = entry.layers.iter().chain([&entry.config]);
         if let Some(missing) = needed.find(|path| !self.copied.contains(*path)) {
-            return Err(format!("it lacks {missing}"));
+            return Err(ArchiveError::MissingFile(missing.clone()));
         }
         let manifest =
             serde_json::json!([{"Config": entry.config, "RepoTags": [tag], "Layers": entry.layers}])
                 .to_string();
-        let header = new_header(MANIFEST, manifest.len() as u64, None).map_err(|error| error.to_string())?;
+        let header = new_header(MANIFEST, manifest.len() as u64, None)?;
         let mut output = [header.as_bytes(), manifest.as_bytes()].concat();
         output.resize(output.len().next_multiple_of(BLOCK_BYTES) + 2 * BLOCK_BYTES, 0);
         Ok(output)

@@ -49,10 +49,10 @@ impl ImageQuery {
 
     /// Calls `request` with each credential until it succeeds, or once without any. Returns the last error.
     /// An agent returns only the text of an error, so any failure tries the next credential. There are at most two.
-    pub(crate) async fn send<T, F: Future<Output = Result<T, String>>>(
+    pub(crate) async fn send<T, E, F: Future<Output = Result<T, E>>>(
         &self,
         request: impl Fn(wire::ResolveImageOnNode) -> F,
-    ) -> Result<T, String> {
+    ) -> Result<T, E> {
         let mut attempt = 0;
         loop {
             let (image, credential) = (self.image.clone(), self.credentials.get(attempt).cloned());

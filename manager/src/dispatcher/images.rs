@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
-use shoal_core::controllers::image_copy;
+use shoal_core::controllers::image_copy::{self, CopyRefusal};
 use shoal_core::dispatcher::assignment::credentials_for;
 use shoal_core::state::State;
 use shoal_core::state::predicates::is_lost;
@@ -24,7 +24,7 @@ use tokio::sync::{OwnedMutexGuard, Semaphore, watch};
 use tonic::Status;
 
 use super::image_archive::with_only_tag;
-use super::{AgentRequest, AgentResponse, Dispatcher, ImageQuery, Pipe, credential};
+use super::{AgentError, AgentRequest, AgentResponse, Dispatcher, ImageQuery, Pipe, credential};
 use crate::names::{node_name, with_names};
 use crate::rpc::parse_field;
 
@@ -34,6 +34,20 @@ const COPIES_MAX: usize = 8;
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// The operator name that the agents log for a copy.
 const OPERATOR: &str = "image copy";
+
+/// The reason why no node provided an image.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ImageCopyError {
+    #[error(transparent)]
+    Refused(#[from] CopyRefusal),
+    #[error("no other node that is up has the image")]
+    NoSource,
+    #[error("no other node that is up has the image: deploy again with --build")]
+    UploadLost,
+    /// The failure of the last source.
+    #[error("the copy from node {from} failed: {cause}")]
+    Transfer { from: String, cause: String },
+}
 
 /// The copies that are in progress or missing.
 pub(crate) struct ImageCopies {
@@ -69,7 +83,8 @@ impl Dispatcher {
         let revision = image_copy::needed_for_task(&self.store.state(), node, task).cloned();
         let revision =
             revision.ok_or_else(|| Status::permission_denied("this node has no such task to start"))?;
-        let error = self.copy_image(&revision, node).await.err().unwrap_or_default();
+        let error = self.copy_image(&revision, node).await.err();
+        let error = error.map(|error| error.to_string()).unwrap_or_default();
         Ok(wire::ImageCopied { error })
     }
 
@@ -110,15 +125,16 @@ impl Dispatcher {
             credentials: credentials.iter().map(|registry| credential(registry)).collect(),
         };
         let pull = |query| self.send_request(node, AgentRequest::Pull(query));
-        container.pull != PullPolicy::Never && query.send(pull).await.is_ok()
+        let log =
+            |error: &AgentError| tracing::debug!(image = query.image, %node, %error, "cannot pull an image");
+        container.pull != PullPolicy::Never && query.send(pull).await.inspect_err(log).is_ok()
     }
 
     /// Copies the revision's image to a node that lacks it. Tries each source until one succeeds.
-    pub(crate) async fn copy_image(&self, revision: &Revision, to: NodeId) -> Result<(), String> {
+    pub(crate) async fn copy_image(&self, revision: &Revision, to: NodeId) -> Result<(), ImageCopyError> {
         let image = revision.template.container.image_reference();
         let _lock = self.image_copies.lock(to, &image).await;
-        let mut nodes =
-            image_copy::sources(&self.store.state(), revision, to).map_err(|refusal| refusal.to_string())?;
+        let mut nodes = image_copy::sources(&self.store.state(), revision, to)?;
         nodes.push(to);
         let mut holders = self.look_for_image(&nodes, &image).await;
         holders.retain(|_, found| found.present);
@@ -126,10 +142,10 @@ impl Dispatcher {
             return Ok(());
         }
         let _permit = self.image_copies.permits.acquire().await;
-        let mut error = "no other node that is up has the image".to_owned();
-        if revision.template.container.is_uploaded() {
-            error += ": deploy again with --build";
-        }
+        let mut error = match revision.template.container.is_uploaded() {
+            true => ImageCopyError::UploadLost,
+            false => ImageCopyError::NoSource,
+        };
         for from in holders.into_keys() {
             let result = tokio::select! {
                 result = self.transfer(&image, from, to) => result.map_err(|status| status.message().to_owned()),
@@ -142,9 +158,17 @@ impl Dispatcher {
                 return Ok(());
             };
             tracing::warn!(image, from, to, cause, "discarded a copy of an image");
-            error = format!("the copy from node {from} failed: {}", with_names(&state, &cause));
+            let cause = with_names(&state, &cause);
+            error = ImageCopyError::Transfer { from, cause };
         }
         Err(error)
+    }
+
+    /// Like [`Self::copy_image`], for a copy that no task waits for. Returns whether the node has the image afterwards.
+    pub(crate) async fn try_copy_image(&self, revision: &Revision, to: NodeId) -> bool {
+        let image = &revision.template.container.image;
+        let log = |error: &ImageCopyError| tracing::debug!(image, %to, %error, "cannot copy an image");
+        self.copy_image(revision, to).await.inspect_err(log).is_ok()
     }
 
     async fn transfer(&self, image: &str, from: NodeId, to: NodeId) -> Result<(), Status> {

@@ -386,7 +386,14 @@ impl AgentSession {
     ) -> Result<(), SessionEnd> {
         let message = match up {
             Ok(Some(up)) => up.message,
-            Ok(None) | Err(_) => return Err(SessionEnd::Disconnected),
+            Ok(None) => return Err(SessionEnd::Disconnected),
+            Err(status) => {
+                tracing::debug!(
+                    error = status.message(),
+                    "the stream of an agent's session failed"
+                );
+                return Err(SessionEnd::Disconnected);
+            }
         };
         match self
             .inbox

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use shoal_core::ops::PlanError;
 use shoal_core::ops::volume_copy::{self, Sightings};
 use shoal_core::state::State;
 use shoal_proto::id::NodeId;
@@ -12,7 +13,7 @@ use shoal_proto::object::node::Node;
 use shoal_proto::object::volume::{FoundCopy, Volume};
 use shoal_proto::wire;
 
-use super::{AgentRequest, AgentResponse, Dispatcher};
+use super::{AgentError, AgentRequest, AgentResponse, Dispatcher};
 use crate::names::node_name;
 
 /// Time limit for an agent to list its volumes. The agent may spend 4 s of it on a plugin, and 3 s on sizes.
@@ -20,8 +21,19 @@ pub(crate) const LIST_TIMEOUT: Duration = Duration::from_secs(8);
 /// Time limit for an agent to delete a volume, which can be slow on a large file system.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The volumes that each queried node reported, or the error if it did not respond.
-pub(crate) type NodeVolumes = BTreeMap<NodeId, Result<wire::VolumeReport, String>>;
+/// The volumes that a node reported, or the error if it did not respond.
+pub(crate) type VolumeListing = Result<wire::VolumeReport, AgentError>;
+/// The listing of each queried node.
+pub(crate) type NodeVolumes = BTreeMap<NodeId, VolumeListing>;
+
+/// The reason why a volume's copy must not be backed up, moved or deleted.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CopyCheckError {
+    #[error("cannot list the volumes on node {node}: {error}")]
+    Unlisted { node: String, error: AgentError },
+    #[error(transparent)]
+    Mismatch(#[from] PlanError),
+}
 
 impl Dispatcher {
     /// Queries every node that has an agent for its volumes. With `sizes`, the agents also measure them.
@@ -50,13 +62,13 @@ impl Dispatcher {
         node: NodeId,
         query: wire::LookAtVolumes,
         timeout: Duration,
-    ) -> (NodeId, Result<wire::VolumeReport, String>) {
+    ) -> (NodeId, VolumeListing) {
         let result = match self
             .request_with_timeout(node, AgentRequest::LookAtVolumes(query), timeout)
             .await
         {
             Ok(Some(AgentResponse::Volumes(report))) => Ok(report),
-            Ok(_) => Err("its agent sent an empty response".to_owned()),
+            Ok(_) => Err(AgentError::EmptyResponse),
             Err(error) => Err(error),
         };
         (node, result)
@@ -68,22 +80,22 @@ impl Dispatcher {
         state: &State,
         volume: &Volume,
         others: &[NodeId],
-    ) -> Result<(), String> {
+    ) -> Result<(), CopyCheckError> {
         let is_selected = |node: &Node| node.id == volume.node || others.contains(&node.id);
         let reports = self
             .list_volumes(state, is_selected, wire::LookAtVolumes::default(), LIST_TIMEOUT)
             .await;
         if let Some((node, Err(error))) = reports.iter().find(|(_, result)| result.is_err()) {
-            return Err(format!(
-                "cannot list the volumes on node {}: {error}",
-                node_name(state, *node)
-            ));
+            return Err(CopyCheckError::Unlisted {
+                node: node_name(state, *node),
+                error: error.clone(),
+            });
         }
-        volume_copy::verify(state, volume, &sightings(&reports))
+        Ok(volume_copy::verify(state, volume, &sightings(&reports))?)
     }
 
     /// Deletes a volume and its data on one node.
-    pub(crate) async fn remove_volume(self: &Arc<Self>, node: NodeId, name: &str) -> Result<(), String> {
+    pub(crate) async fn remove_volume(self: &Arc<Self>, node: NodeId, name: &str) -> Result<(), AgentError> {
         let query = AgentRequest::RemoveVolume(wire::RemoveVolumeOnNode {
             name: name.to_owned(),
         });
@@ -91,7 +103,9 @@ impl Dispatcher {
         let dispatcher = self.clone();
         let removal =
             tokio::spawn(async move { dispatcher.request_with_timeout(node, query, REMOVE_TIMEOUT).await });
-        removal.await.map_err(|error| error.to_string())??;
+        removal
+            .await
+            .map_err(|error| AgentError::Failed(error.to_string()))??;
         Ok(())
     }
 }

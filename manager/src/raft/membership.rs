@@ -164,12 +164,7 @@ impl RaftHandle {
         learner: &RaftMember,
         catch_up_timeout: Duration,
     ) -> Result<(), MembershipError> {
-        let caught_up = self.wait_for_catch_up(learner.raft_id, catch_up_timeout).await;
-        caught_up.map_err(|reason| MembershipError::NotCaughtUp {
-            manager: learner.clone(),
-            waited: catch_up_timeout,
-            reason,
-        })?;
+        self.wait_for_catch_up(learner, catch_up_timeout).await?;
         let round_trips = &self.inner.links.round_trips;
         // Each `greet` is a ping that records a round-trip sample. One fast sample is enough.
         for _ in 0..2 * SAMPLES {
@@ -348,18 +343,26 @@ impl RaftHandle {
         }
     }
 
-    /// Waits until a learner has every entry that the log has now. The error describes its progress.
-    async fn wait_for_catch_up(&self, raft_id: u64, catch_up_timeout: Duration) -> Result<(), String> {
+    /// Waits until a learner has every entry that the log has now.
+    async fn wait_for_catch_up(
+        &self,
+        learner: &RaftMember,
+        catch_up_timeout: Duration,
+    ) -> Result<(), MembershipError> {
         let deadline = Instant::now() + catch_up_timeout;
         let goal = self.metrics().last_index;
         loop {
-            let matched = self.metrics().matched.get(&raft_id).copied();
+            let matched = self.metrics().matched.get(&learner.raft_id).copied();
             if matched.is_some() && matched >= goal {
                 return Ok(());
             }
             if Instant::now() >= deadline {
                 let matched = matched.map_or("no entry".into(), |index| format!("entry {index}"));
-                return Err(format!("last replicated: {matched} of {}", goal.unwrap_or(0)));
+                return Err(MembershipError::NotCaughtUp {
+                    manager: learner.clone(),
+                    waited: catch_up_timeout,
+                    reason: format!("last replicated: {matched} of {}", goal.unwrap_or(0)),
+                });
             }
             sleep(CATCH_UP_POLL_INTERVAL).await;
         }

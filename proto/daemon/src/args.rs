@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use clap::error::ContextKind;
 use clap::{Args, Command, Parser};
 use shoal_identity::MACHINE_ID_FILE;
+use shoal_proto::value::InvalidValue;
 
 use crate::kind::DaemonKind;
 
@@ -126,10 +127,12 @@ impl TokenArgs {
 /// Parses a `KEY=VALUE` label.
 ///
 /// Fails if the `=` is missing or the key is empty.
-pub fn parse_label(text: &str) -> Result<(String, String), String> {
+pub fn parse_label(text: &str) -> Result<(String, String), InvalidValue> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(format!("{text:?} is not a label: expected KEY=VALUE")),
+        _ => Err(InvalidValue(format!(
+            "{text:?} is not a label: expected KEY=VALUE"
+        ))),
     }
 }
 

@@ -84,6 +84,7 @@ pub async fn serve(
     let metrics = PrometheusBuilder::new()
         .set_buckets(&BUCKETS)
         .and_then(PrometheusBuilder::install_recorder)
+        .inspect_err(|error| tracing::warn!(%error, "cannot install the metrics recorder"))
         .ok();
     tokio::spawn(stop.clone().run_until_cancelled_owned(upkeep(metrics.clone())));
     let shared = HandlerState { kind, state, metrics };

@@ -5,10 +5,12 @@
 //! stop reading would use up the flow-control window and block all others. For the same reason, log and event
 //! streams have a limit of their own: they stay open indefinitely, and must not use up the permits of other requests.
 
+use std::fmt::Display;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode};
@@ -34,7 +36,7 @@ const IDLE_MAX: usize = 4;
 const PING_AFTER: Duration = Duration::from_millis(500);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Connect = dyn Fn() -> BoxFuture<'static, Result<Channel, String>> + Send + Sync;
+type Connect = dyn Fn() -> BoxFuture<'static, ApiResult<Channel>> + Send + Sync;
 
 /// Sends the requests of one socket to a manager.
 pub struct Forwarder {
@@ -74,12 +76,13 @@ impl Drop for Lease {
 
 impl Forwarder {
     /// Creates a forwarder that calls `connect` whenever it needs another connection to a manager.
-    pub fn new(
+    pub fn new<E: Display + 'static>(
         socket_id: Option<HeaderValue>,
-        connect: impl Fn() -> BoxFuture<'static, Result<Channel, String>> + Send + Sync + 'static,
+        connect: impl Fn() -> BoxFuture<'static, Result<Channel, E>> + Send + Sync + 'static,
     ) -> Self {
+        let unavailable = |error: E| ApiError::unavailable(error.to_string());
         Self {
-            connect: Box::new(connect),
+            connect: Box::new(move || Box::pin(connect().map_err(unavailable))),
             socket_id,
             request_permits: Arc::new(Semaphore::new(REQUESTS_MAX)),
             stream_permits: Arc::new(Semaphore::new(REQUESTS_MAX)),
@@ -164,7 +167,7 @@ impl Forwarder {
             // The other connections most likely lead to the same manager.
             self.idle.lock().clear();
         }
-        (self.connect)().await.map_err(ApiError::unavailable)
+        (self.connect)().await
     }
 
     fn to_manager_request(&self, head: &Parts, body: Bytes) -> http::Request<Body> {
@@ -215,7 +218,7 @@ mod tests {
     async fn open_streams_do_not_block_other_requests() {
         static HAS_DIALED: AtomicBool = AtomicBool::new(false);
         // No connection attempt ends, so each admitted request keeps its permit.
-        let forwarder = Forwarder::new(None, || {
+        let forwarder = Forwarder::new::<std::io::Error>(None, || {
             HAS_DIALED.store(true, Ordering::Relaxed);
             std::future::pending().boxed()
         });

@@ -52,15 +52,22 @@ pub async fn serve<F>(
 ) where
     F: Future<Output = Response> + Send + 'static,
 {
-    let mut connections = JoinSet::new();
+    let (mut connections, mut is_failing) = (JoinSet::new(), false);
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => accepted,
             Some(_) = connections.join_next() => continue,
         };
-        let Ok((stream, _)) = accepted else {
-            tokio::time::sleep(ACCEPT_RETRY).await;
-            continue;
+        let was_failing = std::mem::replace(&mut is_failing, accepted.is_err());
+        let stream = match accepted {
+            Ok((stream, _)) => stream,
+            Err(error) => {
+                if !was_failing {
+                    tracing::warn!(%error, "cannot accept a connection to the Docker API; retrying");
+                }
+                tokio::time::sleep(ACCEPT_RETRY).await;
+                continue;
+            }
         };
         let handler = handler.clone();
         let service = service_fn(move |request: http::Request<Incoming>| {

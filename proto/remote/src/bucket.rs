@@ -82,7 +82,8 @@ impl Bucket {
         Ok(Self {
             s3: s3.ok_or_else(|| BucketError::permanent(format!("the endpoint is invalid: {remedy}")))?,
             credentials,
-            client: HttpClient::new(location.roots_pem.as_deref()).map_err(BucketError::permanent)?,
+            client: HttpClient::new(location.roots_pem.as_deref())
+                .map_err(|error| BucketError::permanent(error.to_string()))?,
             retry_cause: RetryCause::default(),
         })
     }

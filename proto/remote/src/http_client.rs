@@ -34,20 +34,50 @@ const UNTRUSTED: &str =
     "its certificate is not from a trusted CA; supply the root of a private CA, or install ca-certificates";
 const PRODUCT: &str = concat!("shoal/", env!("CARGO_PKG_VERSION"));
 
+/// A failure of an [`HttpClient`]. It names only the host, because a URL may hold a secret.
+#[derive(Debug, thiserror::Error)]
+pub enum HttpError {
+    #[error("the CA file is invalid: supply root certificates in PEM format")]
+    InvalidRoots,
+    #[error("{}", describe(.0))]
+    Setup(reqwest::Error),
+    #[error("the request to {host} failed: {problem}")]
+    Request { host: String, problem: RequestProblem },
+}
+
+/// The reason why a request has no complete response.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestProblem {
+    #[error("the URL is invalid")]
+    InvalidUrl,
+    #[error("{}", describe(.0))]
+    Connection(reqwest::Error),
+    #[error("no complete response within {} seconds", REQUEST_TIMEOUT.as_secs())]
+    TimedOut,
+    #[error("no data moved for {} seconds", STALL_TIMEOUT.as_secs())]
+    Stalled,
+    #[error("the response is larger than {RESPONSE_MIB_MAX} MiB")]
+    TooLarge,
+}
+
+impl From<reqwest::Error> for RequestProblem {
+    fn from(error: reqwest::Error) -> Self {
+        Self::Connection(error.without_url())
+    }
+}
+
 /// A client for `https` and `http` URLs. Clones share their connections.
 #[derive(Clone)]
 pub struct HttpClient(reqwest::Client);
 
 impl HttpClient {
     /// Creates a client that trusts only the given roots, or else those of the host.
-    pub fn new(roots_pem: Option<&str>) -> Result<Self, String> {
+    pub fn new(roots_pem: Option<&str>) -> Result<Self, HttpError> {
         let tls = ClientConfig::builder_with_provider(Arc::new(default_provider()))
             .with_safe_default_protocol_versions()
             .expect("the default provider supports the default versions");
         let tls = match roots_pem {
-            Some(pem) => tls.with_root_certificates(
-                parse_roots(pem).ok_or("the CA file is invalid: supply root certificates in PEM format")?,
-            ),
+            Some(pem) => tls.with_root_certificates(parse_roots(pem).ok_or(HttpError::InvalidRoots)?),
             // A host without roots can still use plain HTTP.
             None => tls
                 .clone()
@@ -63,31 +93,25 @@ impl HttpClient {
         // The default would cut the connection to a slow server before it counts as stalled.
         #[cfg(target_os = "linux")]
         let builder = builder.tcp_user_timeout(2 * STALL_TIMEOUT);
-        builder.build().map(Self).map_err(describe)
+        builder.build().map(Self).map_err(HttpError::Setup)
     }
 
-    /// Returns the response, whatever its status. An error names only the host, because a URL may hold a secret.
-    pub async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, String> {
+    /// Returns the response, whatever its status.
+    pub async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let host = host_of(&request);
         timeout(REQUEST_TIMEOUT, self.send_large(request))
             .await
-            .unwrap_or_else(|_| {
-                let seconds = REQUEST_TIMEOUT.as_secs();
-                Err(failure(
-                    &host,
-                    &format!("no complete response within {seconds} seconds"),
-                ))
-            })
+            .unwrap_or_else(|_| Err(failure(&host, RequestProblem::TimedOut)))
     }
 
     /// Like [`Self::send`], but may take any time while data moves.
-    pub(crate) async fn send_large(&self, request: Request<Bytes>) -> Result<Response<Bytes>, String> {
+    pub(crate) async fn send_large(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let (parts, body) = self.open(request).await?.into_parts();
         Ok(Response::from_parts(parts, body.collect().await?))
     }
 
     /// Like [`Self::send_large`], but leaves the response's body, of any size, for the caller to read.
-    pub(crate) async fn open(&self, request: Request<Bytes>) -> Result<Response<ResponseBody>, String> {
+    pub(crate) async fn open(&self, request: Request<Bytes>) -> Result<Response<ResponseBody>, HttpError> {
         let host = host_of(&request);
         let progress = Arc::new(Notify::new());
         let request = request.map(|rest| {
@@ -97,11 +121,11 @@ impl HttpClient {
             })
         });
         let request =
-            reqwest::Request::try_from(request).map_err(|_| failure(&host, "the URL is invalid"))?;
+            reqwest::Request::try_from(request).map_err(|_| failure(&host, RequestProblem::InvalidUrl))?;
         let stall = async { while timeout(STALL_TIMEOUT, progress.notified()).await.is_ok() {} };
         let response = tokio::select! {
-            response = self.0.execute(request) => response.map_err(|error| failure(&host, &describe(error)))?,
-            () = stall => return Err(stalled(&host)),
+            response = self.0.execute(request) => response.map_err(|error| failure(&host, error.into()))?,
+            () = stall => return Err(failure(&host, RequestProblem::Stalled)),
         };
         Ok(Response::<reqwest::Body>::from(response).map(|body| ResponseBody { host, body }))
     }
@@ -121,27 +145,24 @@ impl ResponseBody {
     }
 
     /// Returns the next bytes, or `None` at the end.
-    pub(crate) async fn chunk(&mut self) -> Result<Option<Bytes>, String> {
+    pub(crate) async fn chunk(&mut self) -> Result<Option<Bytes>, HttpError> {
         let frame = timeout(STALL_TIMEOUT, self.body.frame())
             .await
-            .map_err(|_| stalled(&self.host))?;
+            .map_err(|_| failure(&self.host, RequestProblem::Stalled))?;
         let frame = frame
             .transpose()
-            .map_err(|error| failure(&self.host, &describe(error)))?;
+            .map_err(|error| failure(&self.host, error.into()))?;
         // Only trailers are not data, and they come last.
         Ok(frame.and_then(|frame| frame.into_data().ok()))
     }
 
     /// Reads a small body to its end.
-    pub(crate) async fn collect(mut self) -> Result<Bytes, String> {
+    pub(crate) async fn collect(mut self) -> Result<Bytes, HttpError> {
         let mut body = Vec::new();
         while let Some(chunk) = self.chunk().await? {
             body.extend_from_slice(&chunk);
             if body.len() > RESPONSE_MIB_MAX << 20 {
-                return Err(failure(
-                    &self.host,
-                    &format!("the response is larger than {RESPONSE_MIB_MAX} MiB"),
-                ));
+                return Err(failure(&self.host, RequestProblem::TooLarge));
             }
         }
         Ok(body.into())
@@ -185,15 +206,11 @@ fn host_of(request: &Request<Bytes>) -> String {
     }
 }
 
-fn failure(host: &str, problem: &str) -> String {
-    format!("the request to {host} failed: {problem}")
-}
-
-fn stalled(host: &str) -> String {
-    failure(
-        host,
-        &format!("no data moved for {} seconds", STALL_TIMEOUT.as_secs()),
-    )
+fn failure(host: &str, problem: RequestProblem) -> HttpError {
+    HttpError::Request {
+        host: host.to_owned(),
+        problem,
+    }
 }
 
 fn parse_roots(pem: &str) -> Option<RootCertStore> {
@@ -205,9 +222,8 @@ fn parse_roots(pem: &str) -> Option<RootCertStore> {
 }
 
 /// Describes the innermost cause. The outer ones only name the layers of the client.
-fn describe(error: reqwest::Error) -> String {
-    let error = error.without_url();
-    let mut cause: &(dyn Error + 'static) = &error;
+fn describe(error: &reqwest::Error) -> String {
+    let mut cause: &(dyn Error + 'static) = error;
     while let Some(inner) = inner_error(cause) {
         cause = inner;
     }
@@ -253,7 +269,7 @@ mod tests {
 
     use super::*;
 
-    async fn fetch(path: &str) -> Result<Response<Bytes>, String> {
+    async fn fetch(path: &str) -> Result<Response<Bytes>, HttpError> {
         let router = Router::new()
             .route(
                 "/agent",
@@ -274,12 +290,18 @@ mod tests {
     async fn names_itself_follows_no_redirect_and_limits_the_size() {
         assert_eq!(fetch("/agent").await.unwrap().body(), PRODUCT);
         assert_eq!(fetch("/moved").await.unwrap().status(), 308);
-        assert!(fetch("/large").await.unwrap_err().contains("larger than 1 MiB"));
+        assert!(
+            fetch("/large")
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("larger than 1 MiB")
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn silent_server_fails_the_request_without_disclosing_the_path() {
-        let error = fetch("/secret").await.unwrap_err();
+        let error = fetch("/secret").await.unwrap_err().to_string();
         assert!(
             error.contains("127.0.0.1") && !error.contains("secret"),
             "{error}"
@@ -299,7 +321,7 @@ mod tests {
         };
         let request = request.body(vec![0; 16 << 20].into()).unwrap();
         let (result, _socket) = tokio::join!(client.send_large(request), server);
-        assert!(result.unwrap_err().contains("no data moved"));
+        assert!(result.unwrap_err().to_string().contains("no data moved"));
     }
 
     #[tokio::test]
@@ -312,7 +334,7 @@ mod tests {
             .send(request.body(Bytes::new()).unwrap())
             .await
             .unwrap_err();
-        assert!(error.contains("does not serve TLS"), "{error}");
+        assert!(error.to_string().contains("does not serve TLS"), "{error}");
     }
 
     #[test]

@@ -230,15 +230,11 @@ pub struct BackupFailure {
 
 /// Checks the backup settings of a service against its mounts and its mode.
 pub fn validate(spec: &ServiceSpec) -> Result<(), BackupSpecError> {
-    spec.settings.backups.iter().try_for_each(|backup| {
-        validate_backup(spec, backup).map_err(|problem| BackupSpecError {
-            volume: backup.volume.clone(),
-            problem,
-        })
-    })
+    let mut backups = spec.settings.backups.iter();
+    backups.try_for_each(|backup| validate_backup(spec, backup))
 }
 
-fn validate_backup(spec: &ServiceSpec, backup: &VolumeBackup) -> Result<(), String> {
+fn validate_backup(spec: &ServiceSpec, backup: &VolumeBackup) -> Result<(), BackupSpecError> {
     let (settings, volume) = (&spec.settings, backup.volume.as_str());
     let mounts = &spec.template.container.mounts;
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
@@ -261,9 +257,7 @@ fn validate_backup(spec: &ServiceSpec, backup: &VolumeBackup) -> Result<(), Stri
         {
             "it has several backup settings; keep one"
         }
-        _ if !(1..=KEEP_MAX).contains(&backup.keep) => {
-            return Err(format!("`keep` must be from 1 to {KEEP_MAX}"));
-        }
+        _ if !(1..=KEEP_MAX).contains(&backup.keep) => &format!("`keep` must be from 1 to {KEEP_MAX}"),
         _ if backup.timeout_ms < 1000 => "`timeout` must be at least 1s",
         BackupMethod::Command(command) if command.first().is_none_or(String::is_empty) => {
             "the command is empty"
@@ -273,5 +267,8 @@ fn validate_backup(spec: &ServiceSpec, backup: &VolumeBackup) -> Result<(), Stri
         }
         _ => return Ok(()),
     };
-    Err(problem.to_owned())
+    Err(BackupSpecError {
+        volume: volume.to_owned(),
+        problem: problem.to_owned(),
+    })
 }

@@ -9,6 +9,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::suggest::did_you_mean;
+use crate::value::InvalidValue;
 
 /// Maximum number of grants of one operator, or of the cluster.
 pub const GRANTS_MAX: usize = 200;
@@ -202,16 +203,16 @@ impl FromStr for Grant {
                 "expected KIND:NAME, where KIND is one of {kinds}{suggestion}"
             )));
         };
-        validate_name(kind, name).map_err(invalid)?;
+        validate_name(kind, name).map_err(|problem| invalid(problem.0))?;
         Ok(kind.grant(name))
     }
 }
 
-fn validate_name(kind: GrantKind, name: &str) -> Result<(), String> {
+fn validate_name(kind: GrantKind, name: &str) -> Result<(), InvalidValue> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "expected a name after the colon, with at most {NAME_BYTES_MAX} bytes and no control characters"
-        ));
+        )));
     }
     let problem = match kind {
         _ if name.contains('*') && !kind.takes_patterns() => {
@@ -233,7 +234,7 @@ fn validate_name(kind: GrantKind, name: &str) -> Result<(), String> {
         GrantKind::Option if !OPTIONS.contains(&name) => format!("expected one of {}", OPTIONS.join(", ")),
         _ => return Ok(()),
     };
-    Err(problem)
+    Err(InvalidValue(problem))
 }
 
 impl fmt::Display for Grant {

@@ -14,6 +14,7 @@ use crate::object::Meta;
 use crate::object::cluster::Cluster;
 use crate::object::grant::{Grant, matches_pattern};
 use crate::time::Timestamp;
+use crate::value::InvalidValue;
 
 /// Maximum number of operators on record, including revoked ones, but not revoked contexts of the shared token.
 pub const OPERATORS_MAX: usize = 2_000;
@@ -213,11 +214,11 @@ impl fmt::Display for OperatorRole {
 }
 
 impl FromStr for OperatorRole {
-    type Err = String;
+    type Err = InvalidValue;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let role = Self::ALL.into_iter().find(|role| role.as_str() == text);
-        role.ok_or_else(|| "unknown role: expected viewer, deployer or admin".to_owned())
+        role.ok_or_else(|| InvalidValue("unknown role: expected viewer, deployer or admin".to_owned()))
     }
 }
 
@@ -236,29 +237,31 @@ impl fmt::Display for OperatorStatus {
 
 /// Validates an operator's name.
 ///
-/// Returns a message with the expected form.
-pub fn validate_name(name: &str) -> Result<String, String> {
+/// The error states the expected form.
+pub fn validate_name(name: &str) -> Result<String, InvalidValue> {
     if !is_valid_text(name, "-_.@") || !name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "an operator's name has up to {NAME_BYTES_MAX} letters, digits and the characters -_.@, and starts \
              with a letter or digit"
-        ));
+        )));
     }
     let folded = name.to_ascii_lowercase();
     if RESERVED_NAMES.contains(&folded.as_str()) || folded.parse::<OperatorId>().is_ok() {
-        return Err(format!("the name {name} is reserved: choose another"));
+        return Err(InvalidValue(format!(
+            "the name {name} is reserved: choose another"
+        )));
     }
     Ok(name.to_owned())
 }
 
 /// Validates a pattern of stack names.
 ///
-/// Returns a message with the expected form.
-pub fn validate_pattern(pattern: &str) -> Result<String, String> {
+/// The error states the expected form.
+pub fn validate_pattern(pattern: &str) -> Result<String, InvalidValue> {
     if !is_valid_text(pattern, "-_.*") {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "a stack pattern has up to {NAME_BYTES_MAX} letters, digits and the characters -_. with * for any text"
-        ));
+        )));
     }
     Ok(pattern.to_ascii_lowercase())
 }

@@ -17,6 +17,7 @@ use crate::object::service::{Service, SlotKey};
 use crate::object::task::TaskPlan;
 use crate::object::update::Approval;
 use crate::time::Timestamp;
+use crate::value::InvalidValue;
 
 /// The slot of a release's check tasks. Replicas are numbered from 1.
 pub const CHECK_SLOT: SlotKey = SlotKey::Number(0);
@@ -303,15 +304,15 @@ impl fmt::Display for Strategy {
 }
 
 impl FromStr for Strategy {
-    type Err = String;
+    type Err = InvalidValue;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
         match text {
             "canary" => Ok(Self::Canary),
             "blue-green" => Ok(Self::BlueGreen),
-            _ => Err(format!(
+            _ => Err(InvalidValue(format!(
                 "invalid strategy {text:?}; expected rolling, canary or blue-green"
-            )),
+            ))),
         }
     }
 }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::RevisionId;
 use crate::object::reason::Reason;
 use crate::time::Timestamp;
+use crate::value::InvalidValue;
 
 /// The policy for an update or a rollback.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,14 +140,17 @@ impl PauseAfter {
 }
 
 impl FromStr for PauseAfter {
-    type Err = String;
+    type Err = InvalidValue;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let known = [Self::Never, Self::FirstBatch, Self::EachBatch]
             .into_iter()
             .find(|candidate| candidate.as_str() == text);
-        known
-            .ok_or_else(|| format!("invalid pause point {text:?}; expected first-batch, each-batch or never"))
+        known.ok_or_else(|| {
+            InvalidValue(format!(
+                "invalid pause point {text:?}; expected first-batch, each-batch or never"
+            ))
+        })
     }
 }
 

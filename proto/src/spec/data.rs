@@ -5,6 +5,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::value::InvalidValue;
+
 /// An operator's statement about the data at one path.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DataMark {
@@ -35,11 +37,15 @@ impl fmt::Display for DataScope {
 }
 
 impl FromStr for DataScope {
-    type Err = String;
+    type Err = InvalidValue;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let mut scopes = [Self::Scratch, Self::PerNode, Self::Shared].into_iter();
         let scope = scopes.find(|scope| scope.to_string() == text);
-        scope.ok_or_else(|| format!("invalid value {text:?}; expected scratch, per-node or shared"))
+        scope.ok_or_else(|| {
+            InvalidValue(format!(
+                "invalid value {text:?}; expected scratch, per-node or shared"
+            ))
+        })
     }
 }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::spec::container::Mount;
 use crate::time::Timestamp;
+use crate::value::InvalidValue;
 
 /// The usual path of the Engine's socket, on a host and in a container.
 pub const ENGINE_SOCKET: &str = "/var/run/docker.sock";
@@ -94,17 +95,17 @@ impl fmt::Display for DockerApi {
 }
 
 impl FromStr for DockerApi {
-    type Err = String;
+    type Err = InvalidValue;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
         match text {
             "off" => Ok(Self::Off),
             "read-only" => Ok(Self::ReadOnly),
             "node-info" => Ok(Self::NodeInfo),
             "limited" => Ok(Self::Limited),
-            _ => Err(format!(
+            _ => Err(InvalidValue(format!(
                 "invalid Docker API access {text:?}; expected read-only, limited, node-info or off"
-            )),
+            ))),
         }
     }
 }

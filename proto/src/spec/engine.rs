@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::value::InvalidValue;
+
 /// A container's namespaces, runtime, and resource controls other than the CPU, memory and PID limits.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineOptions {
@@ -152,8 +154,8 @@ impl EngineOptions {
 
 /// Validates a CPU list, such as `0-3,5`.
 ///
-/// Returns a message with the expected format.
-pub fn validate_cpuset(text: &str) -> Result<String, String> {
+/// The error states the expected format.
+pub fn validate_cpuset(text: &str) -> Result<String, InvalidValue> {
     let parse_core = |text: &str| text.parse::<u16>().ok();
     let is_core_or_range = |part: &str| match part.split_once('-') {
         Some((first, last)) => match (parse_core(first), parse_core(last)) {
@@ -165,15 +167,15 @@ pub fn validate_cpuset(text: &str) -> Result<String, String> {
     if text.split(',').all(is_core_or_range) {
         return Ok(text.to_owned());
     }
-    Err(format!(
+    Err(InvalidValue(format!(
         "{text:?} is not a list of cores; expected one such as 0-3,5"
-    ))
+    )))
 }
 
 /// Validates a device cgroup rule, such as `c 13:* rmw`.
 ///
-/// Returns a message with the expected format.
-pub fn validate_device_rule(text: &str) -> Result<String, String> {
+/// The error states the expected format.
+pub fn validate_device_rule(text: &str) -> Result<String, InvalidValue> {
     let is_number = |number: &str| number == "*" || number.parse::<u32>().is_ok();
     let fields: Vec<&str> = text.split(' ').collect();
     let is_rule = match fields.as_slice() {
@@ -188,23 +190,23 @@ pub fn validate_device_rule(text: &str) -> Result<String, String> {
     if is_rule {
         return Ok(text.to_owned());
     }
-    Err(format!(
+    Err(InvalidValue(format!(
         "{text:?} is not a device cgroup rule; expected type, major:minor and permissions, such as c 13:* \
          rmw"
-    ))
+    )))
 }
 
 /// Validates a swappiness value.
 ///
 /// Fails if it is greater than 100.
-pub fn validate_swappiness(value: u32) -> Result<u32, String> {
+pub fn validate_swappiness(value: u32) -> Result<u32, InvalidValue> {
     validate_range(value, 0..=100)
 }
 
 /// Validates a block I/O weight. Zero selects the Engine's default.
 ///
 /// Fails unless it is zero or from 10 to 1000.
-pub fn validate_weight(value: u32) -> Result<u32, String> {
+pub fn validate_weight(value: u32) -> Result<u32, InvalidValue> {
     if value == 0 {
         Ok(0)
     } else {
@@ -212,29 +214,29 @@ pub fn validate_weight(value: u32) -> Result<u32, String> {
     }
 }
 
-fn validate_range(value: u32, range: std::ops::RangeInclusive<u32>) -> Result<u32, String> {
+fn validate_range(value: u32, range: std::ops::RangeInclusive<u32>) -> Result<u32, InvalidValue> {
     if range.contains(&value) {
         return Ok(value);
     }
-    Err(format!(
+    Err(InvalidValue(format!(
         "{value} is out of range: {} to {}",
         range.start(),
         range.end()
-    ))
+    )))
 }
 
 /// Validates the name of an OCI runtime.
 ///
 /// Fails if it has characters other than letters, digits, `-`, `_`, `.` and `/`.
-pub fn validate_runtime(text: &str) -> Result<String, String> {
+pub fn validate_runtime(text: &str) -> Result<String, InvalidValue> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/');
     if text.chars().all(is_allowed) {
         return Ok(text.to_owned());
     }
-    Err(format!(
+    Err(InvalidValue(format!(
         "{text:?} is not a valid runtime name; expected a runtime configured in the nodes' Engines, such \
          as runc"
-    ))
+    )))
 }
 
 #[cfg(test)]
@@ -248,7 +250,7 @@ mod tests {
         }
         for invalid in ["", "a", "3-1", "0-", "1,,2", "-1"] {
             assert!(
-                validate_cpuset(invalid).unwrap_err().contains("0-3,5"),
+                validate_cpuset(invalid).unwrap_err().0.contains("0-3,5"),
                 "{invalid}"
             );
         }
@@ -265,7 +267,10 @@ mod tests {
             "c  1:1 r",
         ] {
             assert!(
-                validate_device_rule(invalid).unwrap_err().contains("c 13:* rmw"),
+                validate_device_rule(invalid)
+                    .unwrap_err()
+                    .0
+                    .contains("c 13:* rmw"),
                 "{invalid}"
             );
         }

@@ -23,6 +23,7 @@ use serde::Serialize;
 
 use super::container::ContainerSpec;
 use super::engine::{validate_cpuset, validate_runtime};
+use crate::value::InvalidValue;
 
 /// The valid values of [`ContainerSpec::oom_score_adj`].
 pub const OOM_SCORE_ADJ_RANGE: RangeInclusive<i64> = -1_000..=1_000;
@@ -110,7 +111,7 @@ pub enum OptionKind {
     /// A number, its range, and the noun in the message `"x" is not a score`.
     Integer(Accessor<Option<i64>>, RangeInclusive<i64>, &'static str),
     /// A string and its validation. Empty means unset.
-    Text(Accessor<String>, fn(&str) -> Result<String, String>),
+    Text(Accessor<String>, fn(&str) -> Result<String, InvalidValue>),
 }
 
 /// Access to one field of a container spec.

@@ -275,21 +275,29 @@ const BCRYPT_COST_MAX: u32 = 14;
 /// The length of a bcrypt hash's salt and checksum.
 const BCRYPT_DIGEST_CHARS: usize = 53;
 
-/// Parses the lines `USER:BCRYPT_HASH` of a password file. The error quotes none of the file.
-pub fn parse_passwords(file: &str) -> Result<Vec<(&str, &str)>, String> {
-    const REMEDY: &str = "create each line with `htpasswd -nB USER`";
+const PASSWORD_REMEDY: &str = "create each line with `htpasswd -nB USER`";
+
+/// A fault in a password file. The message quotes none of the file.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PasswordFileError {
+    #[error("line {0} is not a user with a bcrypt hash of cost 4 to {BCRYPT_COST_MAX}: {PASSWORD_REMEDY}")]
+    Line(usize),
+    #[error("it lists no user: {PASSWORD_REMEDY}")]
+    NoUser,
+}
+
+/// Parses the lines `USER:BCRYPT_HASH` of a password file.
+pub fn parse_passwords(file: &str) -> Result<Vec<(&str, &str)>, PasswordFileError> {
     let mut users = Vec::new();
     for (number, line) in (1..).zip(file.trim_start_matches('\u{feff}').lines().map(str::trim)) {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
         let entry = line.split_once(':').filter(|(_, hash)| is_bcrypt(hash));
-        users.push(entry.ok_or_else(|| {
-            format!("line {number} is not a user with a bcrypt hash of cost 4 to {BCRYPT_COST_MAX}: {REMEDY}")
-        })?);
+        users.push(entry.ok_or(PasswordFileError::Line(number))?);
     }
     if users.is_empty() {
-        return Err(format!("it lists no user: {REMEDY}"));
+        return Err(PasswordFileError::NoUser);
     }
     Ok(users)
 }
@@ -370,7 +378,7 @@ mod tests {
             "ops:$apr1$hunter2$x",
             &file.replace("$05$", "$31$"),
         ] {
-            assert!(!parse_passwords(file).unwrap_err().contains("hunter2"));
+            assert!(!parse_passwords(file).unwrap_err().to_string().contains("hunter2"));
         }
     }
 }

@@ -45,6 +45,9 @@ pub const PRIORITY_MAX: u64 = 1_000;
 /// A validation error in a service spec.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
+    /// The wire conversion rejects a field. Only `validate_request` returns this.
+    #[error("{path}: {problem}")]
+    Field { path: String, problem: String },
     /// The name is not a valid DNS label.
     #[error(
         "service name {0:?} is not valid: 1 to {SERVICE_NAME_MAX} letters, digits, - and _, a letter or digit at \
@@ -258,19 +261,20 @@ fn check_routes(spec: &ServiceSpec) -> Result<(), RouteError> {
 
 /// Runs every stateless check that a manager applies to a spec: the wire conversion at the API boundary, then
 /// [`validate`].
-///
-/// Returns the first problem as a message.
 #[cfg(feature = "wire")]
-pub fn validate_request(spec: &ServiceSpec) -> Result<(), String> {
+pub fn validate_request(spec: &ServiceSpec) -> Result<(), SpecError> {
     let decoded = ServiceSpec::try_from(crate::wire::ServiceSpec::from(spec)).map_err(|invalid| {
         // Shorten the path by removing the messages that enclose the field.
         let prefixes = ["template.container.", "template.", "settings."];
         let field = prefixes
             .iter()
             .find_map(|prefix| invalid.path.strip_prefix(prefix));
-        format!("{}: {}", field.unwrap_or(&invalid.path), invalid.problem)
+        SpecError::Field {
+            path: field.unwrap_or(&invalid.path).to_owned(),
+            problem: invalid.problem,
+        }
     })?;
-    validate(&decoded).map_err(|error| error.to_string())
+    validate(&decoded)
 }
 
 /// Validates an update of an existing service.

@@ -104,7 +104,10 @@ pub(super) async fn plugins(engine: &DockerEngine) -> EngineResult<Vec<String>> 
         Ok(managed) => managed,
         Err(error) if error.is_unreachable() => return Err(error),
         // bollard rejects a plugin with a setting that has no value.
-        Err(_) => return Ok(vec![UNNAMED_PLUGINS.to_owned()]),
+        Err(error) => {
+            tracing::debug!(%error, "cannot list the volume plugins");
+            return Ok(vec![UNNAMED_PLUGINS.to_owned()]);
+        }
     };
     names.extend(
         managed

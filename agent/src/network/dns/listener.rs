@@ -33,6 +33,19 @@ const CONNECTIONS_MAX: usize = 1_024;
 /// Maximum number of TCP connections from one container.
 const CONNECTIONS_PER_CLIENT_MAX: usize = 32;
 
+/// The reason why a gateway has no listener.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ListenError {
+    #[error("cannot serve DNS on {}: port {} ({protocol}) is in use by {owner}", .address.ip(), .address.port())]
+    InUse {
+        address: SocketAddrV4,
+        protocol: Protocol,
+        owner: String,
+    },
+    #[error("cannot listen on port {} of {}: {error}", .address.port(), .address.ip())]
+    Socket { address: SocketAddrV4, error: io::Error },
+}
+
 /// A running listener. Dropping it closes the sockets.
 #[derive(Debug)]
 pub(super) struct DnsListener {
@@ -47,16 +60,14 @@ pub(super) fn connection_limiter() -> Arc<ClientLimiter> {
 impl DnsListener {
     /// Starts listening on a gateway address. The address need not exist yet: it appears when the Engine
     /// creates the bridge.
-    ///
-    /// Returns a message for the operator if a socket cannot be created or bound.
     pub(super) fn open(
         gateway: Ipv4Addr,
         port: u16,
         handler: &Arc<DnsHandler>,
         limiter: &Arc<ClientLimiter>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ListenError> {
         let address = SocketAddrV4::new(gateway, port);
-        let failed = |protocol| move |error| listen_error(address, protocol, &error);
+        let failed = |protocol| move |error| listen_error(address, protocol, error);
         let udp = bind_udp(address).map_err(failed(Protocol::Udp))?;
         // This exceeds the host's limit, so it fails without privileges.
         sockopt::set_socket_recv_buffer_size_force(&udp, RECEIVE_BUFFER_BYTES).ok();
@@ -70,13 +81,16 @@ impl DnsListener {
     }
 }
 
-fn listen_error(address: SocketAddrV4, protocol: Protocol, error: &io::Error) -> String {
-    let (gateway, port) = (address.ip(), address.port());
+fn listen_error(address: SocketAddrV4, protocol: Protocol, error: io::Error) -> ListenError {
     if error.kind() != io::ErrorKind::AddrInUse {
-        return format!("cannot listen on port {port} of {gateway}: {error}");
+        return ListenError::Socket { address, error };
     }
-    let owner = port_owner(protocol, port);
-    format!("cannot serve DNS on {gateway}: port {port} ({protocol}) is in use by {owner}")
+    let owner = port_owner(protocol, address.port());
+    ListenError::InUse {
+        address,
+        protocol,
+        owner,
+    }
 }
 
 fn bind_udp(address: SocketAddrV4) -> io::Result<UdpSocket> {

@@ -165,6 +165,7 @@ impl ListenerSet {
             match DnsListener::open(*gateway, self.port, &self.handler, &self.connections) {
                 Ok(listener) => _ = self.open.insert(*gateway, listener),
                 Err(error) => {
+                    let error = error.to_string();
                     if self.errors.borrow().get(gateway) != Some(&error) {
                         tracing::warn!("{error}");
                     }

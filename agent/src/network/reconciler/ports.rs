@@ -58,6 +58,17 @@ pub struct PortProblem {
     pub message: String,
 }
 
+/// The reason why a port cannot be reserved.
+#[derive(Debug, thiserror::Error)]
+enum ReserveError {
+    #[error("port {}/{} on [{}]: {reason}", .key.port, .key.protocol, .key.address)]
+    UnusableAddress { key: PortKey, reason: &'static str },
+    #[error("port {}/{} of this node is taken by {owner}", .key.port, .key.protocol)]
+    Taken { key: PortKey, owner: String },
+    #[error("port {}/{} of this node cannot be opened: {error}", .key.port, .key.protocol)]
+    Socket { key: PortKey, error: io::Error },
+}
+
 /// The reserved ports.
 #[derive(Debug, Default)]
 pub(super) struct PortReservations(BTreeMap<PortKey, PortReservation>);
@@ -80,14 +91,14 @@ impl PortReservations {
                 .ports
                 .retain(|port| match self.reserve_port(port, ipv6(*id)) {
                     Ok(()) => true,
-                    Err(message) => {
+                    Err(error) => {
                         let (protocol, port) = (port.protocol, port.published_port);
                         problems.insert(
                             *id,
                             PortProblem {
                                 protocol,
                                 port,
-                                message,
+                                message: error.to_string(),
                             },
                         );
                         false
@@ -115,7 +126,7 @@ impl PortReservations {
     }
 
     /// Reserves a port on all of its addresses, or on none of them.
-    fn reserve_port(&mut self, port: &IngressPort, ipv6: Ipv6Publishing) -> Result<(), String> {
+    fn reserve_port(&mut self, port: &IngressPort, ipv6: Ipv6Publishing) -> Result<(), ReserveError> {
         let keys = keys(port, ipv6)?;
         let reserved = keys.iter().try_for_each(|key| self.reserve_key(*key));
         if reserved.is_err() {
@@ -124,7 +135,7 @@ impl PortReservations {
         reserved
     }
 
-    fn reserve_key(&mut self, key: PortKey) -> Result<(), String> {
+    fn reserve_key(&mut self, key: PortKey) -> Result<(), ReserveError> {
         if key.port == 0 || self.0.contains_key(&key) {
             return Ok(());
         }
@@ -139,7 +150,11 @@ impl PortReservations {
             Ok(reserved) => drop(self.0.insert(key, reserved)),
             // The address belongs to another node or is not assigned yet. The next call retries it.
             Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
-            Err(error) => return Err(bind_error_message(key, &error)),
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+                let owner = port_owner(key.protocol, key.port);
+                return Err(ReserveError::Taken { key, owner });
+            }
+            Err(error) => return Err(ReserveError::Socket { key, error }),
         }
         Ok(())
     }
@@ -158,11 +173,11 @@ fn conflict_ignoring(port: &IngressPort, agent_pid: u32) -> Option<String> {
         .err()?;
     // A port that the agent still holds for a removed service will be free shortly.
     let is_held_by_agent = owner_pid(port.protocol, port.published_port) == Some(agent_pid);
-    let is_valid = keys(port, Ipv6Publishing::Unknown).is_ok();
+    let is_valid = !matches!(problem, ReserveError::UnusableAddress { .. });
     if is_held_by_agent && is_valid {
         None
     } else {
-        Some(problem)
+        Some(problem.to_string())
     }
 }
 
@@ -179,31 +194,29 @@ fn ipv6_publishing(view: &View) -> impl Fn(ServiceId) -> Ipv6Publishing + use<> 
 }
 
 /// Returns the addresses on which to reserve a port, or the reason why it cannot be published.
-fn keys(port: &IngressPort, ipv6: Ipv6Publishing) -> Result<Vec<PortKey>, String> {
+fn keys(port: &IngressPort, ipv6: Ipv6Publishing) -> Result<Vec<PortKey>, ReserveError> {
     let key = |address| PortKey {
         protocol: port.protocol,
         port: port.published_port,
         address,
     };
-    let reason = match (port.host_ip, ipv6) {
-        (None, Ipv6Publishing::Yes) => {
-            let both: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
-            return Ok(both.map(key).into());
-        }
-        (None, _) => return Ok(vec![key(Ipv4Addr::UNSPECIFIED.into())]),
-        (Some(IpAddr::V6(_)), Ipv6Publishing::Nowhere) => "no network of this node has IPv6",
-        (Some(IpAddr::V6(address)), _) if address.is_loopback() => {
+    let Some(address) = port.host_ip else {
+        let mut keys = vec![key(Ipv4Addr::UNSPECIFIED.into())];
+        keys.extend((ipv6 == Ipv6Publishing::Yes).then(|| key(Ipv6Addr::UNSPECIFIED.into())));
+        return Ok(keys);
+    };
+    let key = key(address);
+    let reason = match (address, ipv6) {
+        (IpAddr::V6(_), Ipv6Publishing::Nowhere) => "no network of this node has IPv6",
+        (IpAddr::V6(address), _) if address.is_loopback() => {
             "published ports are reachable on 127.0.0.1 but not on ::1"
         }
-        (Some(IpAddr::V6(_)), Ipv6Publishing::No) => {
+        (IpAddr::V6(_), Ipv6Publishing::No) => {
             "the network that provides the tasks' default route has no IPv6"
         }
-        (Some(address), _) => return Ok(vec![key(address)]),
+        _ => return Ok(vec![key]),
     };
-    let (number, protocol) = (port.published_port, port.protocol);
-    let address = port.host_ip.map(|address| format!(" on [{address}]"));
-    let address = address.unwrap_or_default();
-    Err(format!("port {number}/{protocol}{address}: {reason}"))
+    Err(ReserveError::UnusableAddress { key, reason })
 }
 
 pub(crate) fn bind_socket(address: SocketAddr, socket_type: SocketType) -> io::Result<OwnedFd> {
@@ -223,15 +236,6 @@ pub(crate) fn bind_socket(address: SocketAddr, socket_type: SocketType) -> io::R
     }
     bind(&socket, &address)?;
     Ok(socket)
-}
-
-fn bind_error_message(key: PortKey, error: &io::Error) -> String {
-    let name = format!("port {}/{}", key.port, key.protocol);
-    if error.kind() == io::ErrorKind::AddrInUse {
-        let owner = port_owner(key.protocol, key.port);
-        return format!("{name} of this node is taken by {owner}");
-    }
-    format!("{name} of this node cannot be opened: {error}")
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use ipnet::IpNet;
 use shoal_proto::net::overlay::{ENCRYPTED_PREFIX_MAX, WIREGUARD_PORT};
 use shoal_proto::net::wireguard_key::WireGuardKey;
@@ -22,7 +23,6 @@ use crate::clock;
 use crate::network::kernel::Kernel;
 use crate::network::model::repairs::record_repair;
 use crate::network::model::view::{self, View};
-use crate::network::util::error_chain;
 use crate::network::wireguard::{
     KeyError, Keyring, PeerConfig, WireguardConfig, WireguardOutcome, WireguardStatus,
 };
@@ -133,8 +133,8 @@ impl WireguardLoop {
                 self.last_applied = outcome.problem.is_none().then_some(config);
                 outcome
             }
-            Err(problem) => WireguardOutcome {
-                problem: Some(problem),
+            Err(error) => WireguardOutcome {
+                problem: Some(format!("encryption: {error:#}")),
                 ..WireguardOutcome::default()
             },
         };
@@ -170,17 +170,16 @@ impl WireguardLoop {
     }
 
     /// Builds the device's desired configuration, after loading and rotating the node's key if needed.
-    fn config(&mut self, view: &View) -> Result<WireguardConfig, String> {
+    fn config(&mut self, view: &View) -> anyhow::Result<WireguardConfig> {
         let local = view
             .local_peer()
-            .ok_or("encryption: this node has not been assigned a node number yet")?;
+            .context("this node has not been assigned a node number yet")?;
         let subnet = view.overlay.subnet;
-        let address = local.number.wireguard_address_in(subnet).ok_or_else(|| {
-            format!("encryption: overlay subnet {subnet} is too small, it must be a /{ENCRYPTED_PREFIX_MAX} or larger")
+        let address = local.number.wireguard_address_in(subnet).with_context(|| {
+            format!("overlay subnet {subnet} is too small, it must be a /{ENCRYPTED_PREFIX_MAX} or larger")
         })?;
         let key_in_view = local.key;
-        let keys = self.keys(key_in_view);
-        let keys = keys.map_err(|error| format!("encryption: {}", error_chain(&error)))?;
+        let keys = self.keys(key_in_view)?;
         // An address belongs to one peer. A host that has joined again shares it with its former node, whose id is lower.
         let owners = BTreeMap::from_iter(view::encrypted_peers(view).map(|(id, peer, _)| (peer.host, id)));
         let peers = view::encrypted_peers(view).filter_map(|(id, peer, address)| {

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use shoal_proto::object::content::TEMPLATE_FUNCTIONS;
 
-use super::{RenderedFile, SourceFile, render_blocking};
+use super::{RenderError, RenderedFile, SourceFile, render_blocking};
 use crate::engine::PlaceholderValues;
 use crate::secrets::FileKind;
 
 /// Renders `text` as the file `shop_site` of a task that also has the secret `key` and the config
 /// `/etc/part`. The latter contains `{{raw}}`, to show that an included file is not rendered itself.
-fn render_file(kind: FileKind, text: &str) -> Result<RenderedFile, String> {
+fn render_file(kind: FileKind, text: &str) -> Result<RenderedFile, RenderError> {
     let source_file = |kind, name: &str, target: &str, path: &str, text: &str| SourceFile {
         kind,
         name: name.to_owned(),
@@ -53,7 +53,7 @@ fn render_text(text: &str) -> String {
 }
 
 fn render_error(text: &str) -> String {
-    render_file(FileKind::Config, text).err().unwrap()
+    render_file(FileKind::Config, text).err().unwrap().to_string()
 }
 
 #[test]

@@ -47,7 +47,11 @@ impl Executor {
                 true => Some(render(index, &sources, &plan.values, &plan.spec.env).await),
                 false => None,
             };
-            rendered.push(result.transpose().map_err(EngineError::Rejected)?);
+            rendered.push(
+                result
+                    .transpose()
+                    .map_err(|error| EngineError::Rejected(error.to_string()))?,
+            );
         }
         // Write the files. A rendered file replaces its source.
         let contents = contents_of(assigned).zip(sources.iter().zip(&rendered));
@@ -91,9 +95,8 @@ impl Executor {
         let version = version.ok_or_else(|| missing("version"))?;
         let digest = assigned.contents.get(&version).ok_or_else(|| missing("digest"))?;
         let fetched = self.content.fetch(version).await;
-        let bytes = fetched.map_err(|message| {
-            JobOutcome::Deferred(format!("waiting for the content of {name}: {message}"))
-        })?;
+        let bytes = fetched
+            .map_err(|error| JobOutcome::Deferred(format!("waiting for the content of {name}: {error}")))?;
         if Digest::of(&bytes) != *digest {
             return Err(JobOutcome::Deferred(format!(
                 "content of {name} does not match its digest"

@@ -41,7 +41,7 @@ pub(super) async fn dial(
             .await
             .map_err(|error| anyhow::anyhow!("{error}"));
     }
-    let ssh: SshTunnel = address.parse().map_err(anyhow::Error::msg)?;
+    let ssh: SshTunnel = address.parse()?;
     ssh.connect(prompts, |tunnel| async move {
         tunnel.dial(manager, credentials).await
     })

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::Ipv6Addr;
 use std::str::FromStr;
 
+use shoal_proto::value::InvalidValue;
 use tokio::process::Command;
 
 /// The prefix of a manager address that is reached through SSH.
@@ -51,14 +52,14 @@ impl Destination {
 }
 
 impl FromStr for Destination {
-    type Err = String;
+    type Err = InvalidValue;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let invalid = || {
-            format!(
+            InvalidValue(format!(
                 "{text:?} is not an SSH address: expected [USER@]HOST[:PORT], with names of letters, digits, dots, dashes \
                  and underscores"
-            )
+            ))
         };
         let address = text.strip_prefix(SCHEME).unwrap_or(text);
         let (user, address) = match address.rsplit_once('@') {
@@ -155,6 +156,7 @@ mod tests {
             assert!(
                 text.parse::<Destination>()
                     .unwrap_err()
+                    .0
                     .contains("[USER@]HOST[:PORT]"),
                 "{text:?}"
             );

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use shoal_identity::{DEFAULT_PORT, DialError, Tunnel, with_default_port};
+use shoal_proto::value::InvalidValue;
 use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -144,15 +145,18 @@ impl SshTunnel {
 }
 
 impl FromStr for SshTunnel {
-    type Err = String;
+    type Err = InvalidValue;
 
-    fn from_str(url: &str) -> Result<Self, String> {
+    fn from_str(url: &str) -> Result<Self, InvalidValue> {
         let address = url.strip_prefix(SCHEME).unwrap_or(url);
         let (login, manager) = address.split_once('/').unwrap_or((address, ""));
         let mut tunnel = Self::to_host(login.parse()?);
         if !manager.is_empty() {
-            split_host_port(manager)
-                .ok_or_else(|| format!("invalid manager in {url:?}: expected HOST[:PORT] after the slash"))?;
+            split_host_port(manager).ok_or_else(|| {
+                InvalidValue(format!(
+                    "invalid manager in {url:?}: expected HOST[:PORT] after the slash"
+                ))
+            })?;
             tunnel.manager = with_default_port(manager);
         }
         Ok(tunnel)

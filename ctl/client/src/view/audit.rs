@@ -1,6 +1,7 @@
 //! The time bounds of an audit query, and the result of a record.
 
 use shoal_proto::object::audit::AuditRecord;
+use shoal_proto::value::InvalidValue;
 use shoal_text::time::{TimeArg, parse_time};
 
 use crate::clock;
@@ -11,7 +12,7 @@ pub fn bound_ms(time: TimeArg) -> u64 {
 }
 
 /// Parses a value of `--since` or `--until` for a query.
-pub fn parse_bound_ms(text: &str) -> Result<u64, String> {
+pub fn parse_bound_ms(text: &str) -> Result<u64, InvalidValue> {
     parse_time(text).map(bound_ms)
 }
 

@@ -7,6 +7,8 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
+use shoal_proto::value::InvalidValue;
+
 use super::project::{self, Project};
 use super::relocate::relocate;
 use super::state::LoadState;
@@ -164,12 +166,16 @@ impl ExtendsResolver<'_, '_> {
         check::check_subtree_keys(&extends.value, "services.*.extends", path, self.state.findings);
         let result = self.resolve_reference(id, &extends.value).and_then(|base| {
             if base == *id || chain.contains(&base) {
-                return Err(format!("{} extends itself{}", base.name, via_suffix(id, &base)));
+                return Err(InvalidValue(format!(
+                    "{} extends itself{}",
+                    base.name,
+                    via_suffix(id, &base)
+                )));
             }
             if chain.len() >= MAX_CHAIN {
-                return Err(format!(
+                return Err(InvalidValue(format!(
                     "the extends chain exceeds the limit of {MAX_CHAIN} services"
-                ));
+                )));
             }
             Ok(base)
         });
@@ -195,15 +201,15 @@ impl ExtendsResolver<'_, '_> {
     }
 
     /// Resolves the value of `extends:` to a service, loading its file if necessary.
-    fn resolve_reference(&mut self, id: &ServiceRef, extends: &Node) -> Result<ServiceRef, String> {
-        let expected = "expected the name of a service, or service: and file:";
-        let map = extends.as_map().ok_or(expected)?;
+    fn resolve_reference(&mut self, id: &ServiceRef, extends: &Node) -> Result<ServiceRef, InvalidValue> {
+        let expected = || InvalidValue("expected the name of a service, or service: and file:".to_owned());
+        let map = extends.as_map().ok_or_else(expected)?;
         let text = |key: &str| {
             map.get(key)
                 .and_then(Node::as_scalar)
                 .map(|scalar| scalar.text.as_str())
         };
-        let service = text("service").ok_or(expected)?;
+        let service = text("service").ok_or_else(expected)?;
         let file_index = match text("file") {
             Some(file) => self.open(id.file_index, file)?,
             None => id.file_index,
@@ -220,11 +226,13 @@ impl ExtendsResolver<'_, '_> {
         let closest = shoal_proto::suggest::nearest(service, names.map(String::as_str));
         let suggestion = closest.map_or_else(String::new, |name| format!("; did you mean {name}?"));
         let file_name = text("file").unwrap_or("this file");
-        Err(format!("service {service} not found in {file_name}{suggestion}"))
+        Err(InvalidValue(format!(
+            "service {service} not found in {file_name}{suggestion}"
+        )))
     }
 
     /// Loads `file`, relative to the file with index `from`, unless it is cached. Returns its index.
-    fn open(&mut self, from: usize, file: &str) -> Result<usize, String> {
+    fn open(&mut self, from: usize, file: &str) -> Result<usize, InvalidValue> {
         include::require_local(file)?;
         let folder = match &self.files[from].external {
             Some((_, folder)) => folder,
@@ -240,7 +248,7 @@ impl ExtendsResolver<'_, '_> {
             return Ok(index);
         }
         let id = self.state.open_referenced(&display_path)?;
-        let parse_error = || format!("{file} cannot be read as a Compose file");
+        let parse_error = || InvalidValue(format!("{file} cannot be read as a Compose file"));
         let tree = self.state.tree(id).ok_or_else(parse_error)?;
         let folder = display_path.parent().map(PathBuf::from).unwrap_or_default();
         self.files.push(ExtendsFile {

@@ -28,6 +28,15 @@ pub enum FileReadError {
     Io(#[from] std::io::Error),
 }
 
+/// An error from reading a file as text. The message includes the path.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TextFileError {
+    #[error("cannot read {0}: {1}")]
+    Read(PathBuf, FileReadError),
+    #[error("{0} is not UTF-8 text: byte {1} is not valid")]
+    NotUtf8(PathBuf, usize),
+}
+
 /// A cache of file contents, so that a file that is referenced many times is held in memory once.
 #[derive(Default)]
 pub struct FileCache(HashMap<PathBuf, Arc<[u8]>>);
@@ -74,14 +83,11 @@ fn read(path: &Path, limit_bytes: usize) -> Result<Vec<u8>, FileReadError> {
 
 /// Reads a whole file as UTF-8.
 ///
-/// Fails in the same cases as [`read`], and on invalid UTF-8. The message includes the path.
-pub(crate) fn read_to_string(path: &Path, limit_bytes: usize) -> Result<String, String> {
-    let display_path = path.display();
-    let bytes = read(path, limit_bytes).map_err(|error| format!("cannot read {display_path}: {error}"))?;
-    String::from_utf8(bytes).map_err(|error| {
-        let offset = error.utf8_error().valid_up_to();
-        format!("{display_path} is not UTF-8 text: byte {offset} is not valid")
-    })
+/// Fails in the same cases as [`read`], and on invalid UTF-8.
+pub(crate) fn read_to_string(path: &Path, limit_bytes: usize) -> Result<String, TextFileError> {
+    let bytes = read(path, limit_bytes).map_err(|error| TextFileError::Read(path.to_owned(), error))?;
+    String::from_utf8(bytes)
+        .map_err(|error| TextFileError::NotUtf8(path.to_owned(), error.utf8_error().valid_up_to()))
 }
 
 #[cfg(test)]
@@ -111,17 +117,20 @@ mod tests {
         assert!(
             read_to_string(&path, 4)
                 .unwrap_err()
+                .to_string()
                 .contains("the limit is 4 bytes")
         );
         assert!(
             read_to_string(dir.path(), 5)
                 .unwrap_err()
+                .to_string()
                 .contains("it is a directory")
         );
         std::fs::write(&path, [b'a', 0xff]).unwrap();
         assert!(
             read_to_string(&path, 5)
                 .unwrap_err()
+                .to_string()
                 .contains("byte 1 is not valid")
         );
     }
@@ -131,7 +140,7 @@ mod tests {
     fn rejects_devices() {
         let error = read_to_string(std::path::Path::new("/dev/zero"), 5).unwrap_err();
         assert_eq!(
-            error,
+            error.to_string(),
             "cannot read /dev/zero: it is a device or a pipe, not a file"
         );
     }

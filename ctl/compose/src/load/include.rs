@@ -7,6 +7,8 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::rc::Rc;
 
+use shoal_proto::value::InvalidValue;
+
 use super::ComposeInput;
 use super::project::{self, Project};
 use super::relocate::{get, mapping_values, relocate};
@@ -55,8 +57,8 @@ pub(super) fn expand(state: &mut LoadState<'_>, project: &Project, tree: &mut No
 }
 
 /// Parses an item of `include:`, which is a path or a mapping with `path:`.
-fn parse_item(node: &Node) -> Result<IncludeItem, String> {
-    let expected = || "expected the path of a Compose file, or a mapping with path:".to_owned();
+fn parse_item(node: &Node) -> Result<IncludeItem, InvalidValue> {
+    let expected = || InvalidValue("expected the path of a Compose file, or a mapping with path:".to_owned());
     let texts = |node: &Node| -> Option<Vec<String>> {
         let single = std::slice::from_ref(node);
         let items = node.as_list().unwrap_or(single).iter();
@@ -76,7 +78,9 @@ fn parse_item(node: &Node) -> Result<IncludeItem, String> {
         });
     };
     let list = |key: &str| match map.get(key).filter(|node| !node.is_null()) {
-        Some(node) => texts(node).ok_or_else(|| format!("expected a path, or a list of paths, as {key}:")),
+        Some(node) => {
+            texts(node).ok_or_else(|| InvalidValue(format!("expected a path, or a list of paths, as {key}:")))
+        }
         None => Ok(Vec::new()),
     };
     let paths = list("path")?;
@@ -96,9 +100,11 @@ fn load_item(
     state: &mut LoadState<'_>,
     project: &Project,
     item: &IncludeItem,
-) -> Result<Option<Node>, String> {
+) -> Result<Option<Node>, InvalidValue> {
     if project.include_stack.len() > MAX_DEPTH {
-        return Err(format!("includes are nested more than {MAX_DEPTH} levels deep"));
+        return Err(InvalidValue(format!(
+            "includes are nested more than {MAX_DEPTH} levels deep"
+        )));
     }
     // Resolve the paths, and check that each file may be included.
     let mut files = Vec::new();
@@ -116,7 +122,10 @@ fn load_item(
         .as_ref()
         .map_or(first_file_dir, |dir| project.dir.join(dir));
     if !dir.as_os_str().is_empty() && !dir.is_dir() {
-        return Err(format!("{} is not a local directory", dir.display()));
+        return Err(InvalidValue(format!(
+            "{} is not a local directory",
+            dir.display()
+        )));
     }
     let env_files: Vec<PathBuf> = match item.env_files.as_slice() {
         [] => Some(dir.join(".env"))
@@ -167,13 +176,15 @@ fn check_includable(
     project: &Project,
     path: &std::path::Path,
     display_path: &str,
-) -> Result<(), String> {
+) -> Result<(), InvalidValue> {
     state.count_file()?;
     let canonical = path
         .canonicalize()
-        .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+        .map_err(|error| InvalidValue(format!("cannot read {}: {error}", path.display())))?;
     if project.include_stack.contains(&canonical) {
-        return Err(format!("{display_path} includes itself, directly or indirectly"));
+        return Err(InvalidValue(format!(
+            "{display_path} includes itself, directly or indirectly"
+        )));
     }
     let root = match project.root_dir.as_os_str().is_empty() {
         true => PathBuf::from("."),
@@ -183,20 +194,20 @@ fn check_includable(
     if is_inside || state.external_includes == ExternalIncludes::Allow {
         return Ok(());
     }
-    Err(format!(
+    Err(InvalidValue(format!(
         "{display_path} is outside the project directory; pass --include-outside to allow it"
-    ))
+    )))
 }
 
 /// Checks that a path is local.
 ///
 /// Fails for URLs and for Git and OCI references, which are never fetched.
-pub(super) fn require_local(path: &str) -> Result<(), String> {
+pub(super) fn require_local(path: &str) -> Result<(), InvalidValue> {
     let is_remote = path.contains("://") || path.starts_with("git@") || path.starts_with("oci:");
     if is_remote {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "cannot load {path}: remote files are not supported; download it and use its local path"
-        ));
+        )));
     }
     Ok(())
 }

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::path::Path as FilePath;
 use std::rc::Rc;
 
+use shoal_proto::value::InvalidValue;
+
 use super::file;
 use super::interpolate::UnsetPolicy;
 use crate::finding::Findings;
@@ -66,8 +68,8 @@ impl<'a> LoadState<'a> {
 
     /// Reads a Compose file specified by the caller.
     ///
-    /// Fails if the file cannot be read. The message includes its path.
-    pub(super) fn open(&mut self, path: &FilePath) -> Result<FileId, String> {
+    /// Fails if the file cannot be read.
+    pub(super) fn open(&mut self, path: &FilePath) -> Result<FileId, file::TextFileError> {
         let text = file::read_to_string(path, MAX_FILE_BYTES)?;
         Ok(self.sources.add(path.display().to_string(), text))
     }
@@ -75,7 +77,7 @@ impl<'a> LoadState<'a> {
     /// Reads an environment file of the caller or of a project.
     ///
     /// Fails like [`LoadState::open`].
-    pub(super) fn open_env_file(&mut self, path: &FilePath) -> Result<FileId, String> {
+    pub(super) fn open_env_file(&mut self, path: &FilePath) -> Result<FileId, file::TextFileError> {
         let text = file::read_to_string(path, MAX_FILE_BYTES)?;
         Ok(self.sources.add_env_file(path.display().to_string(), text))
     }
@@ -83,20 +85,20 @@ impl<'a> LoadState<'a> {
     /// Reads a file that another file references, and counts it towards `MAX_FILES`.
     ///
     /// Fails like [`LoadState::open`], or if the limit is exceeded.
-    pub(super) fn open_referenced(&mut self, path: &FilePath) -> Result<FileId, String> {
+    pub(super) fn open_referenced(&mut self, path: &FilePath) -> Result<FileId, InvalidValue> {
         self.count_file()?;
-        self.open(path)
+        self.open(path).map_err(|error| InvalidValue(error.to_string()))
     }
 
     /// Counts one referenced file.
     ///
     /// Fails if the count exceeds [`MAX_FILES`].
-    pub(super) fn count_file(&mut self) -> Result<(), String> {
+    pub(super) fn count_file(&mut self) -> Result<(), InvalidValue> {
         self.files += 1;
         if self.files > MAX_FILES {
-            return Err(format!(
+            return Err(InvalidValue(format!(
                 "the number of referenced files exceeds the limit of {MAX_FILES}"
-            ));
+            )));
         }
         Ok(())
     }

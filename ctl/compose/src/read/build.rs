@@ -228,7 +228,7 @@ fn contexts(
     let services = root.get("services").and_then(Node::as_map);
     for entry in &contexts.map.entries {
         let (name, path) = (&entry.key, contexts.path.key(&entry.key));
-        let Some(value) = reader.value(&entry.value, path, |text| Ok::<_, String>(text.to_owned())) else {
+        let Some(value) = reader.value(&entry.value, path, |text| Ok::<_, !>(text.to_owned())) else {
             continue;
         };
         let Some(service) = value.value.strip_prefix("service:") else {

@@ -10,6 +10,7 @@ use shoal_proto::spec::constraint;
 use shoal_proto::spec::data::DataMark;
 use shoal_proto::spec::resources::{ResourceSpec, Resources};
 use shoal_proto::spec::validate::check_priority;
+use shoal_proto::value::InvalidValue;
 use shoal_text::values;
 
 use super::{ModelReader, Section, extension, generic_resources, release, route, schedule, separation};
@@ -205,12 +206,16 @@ fn pids(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, key: &str) -> u
 }
 
 /// Parses a CPU count into billionths of a core. Accepts fractions such as `1/4`, as Swarm does.
-fn nano_cpus(text: &str) -> Result<u64, String> {
+fn nano_cpus(text: &str) -> Result<u64, InvalidValue> {
     let Some((numerator, denominator)) = text.split_once('/') else {
-        return values::parse_nano_cpus(text).map_err(|error| error.to_string());
+        return values::parse_nano_cpus(text);
     };
     let number = |text: &str| text.trim().parse::<u64>().ok();
-    let invalid = || format!("{text:?} is not a number of cores; expected one such as 0.5");
+    let invalid = || {
+        InvalidValue(format!(
+            "{text:?} is not a number of cores; expected one such as 0.5"
+        ))
+    };
     let nanos = number(numerator)
         .and_then(|cores| cores.checked_mul(1_000_000_000))
         .ok_or_else(invalid)?;
@@ -218,7 +223,9 @@ fn nano_cpus(text: &str) -> Result<u64, String> {
         .filter(|denominator| *denominator > 0)
         .ok_or_else(invalid)?;
     if !nanos.is_multiple_of(denominator) {
-        return Err(format!("{text:?} is finer than a billionth of a core"));
+        return Err(InvalidValue(format!(
+            "{text:?} is finer than a billionth of a core"
+        )));
     }
     Ok(nanos / denominator)
 }

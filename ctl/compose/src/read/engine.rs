@@ -2,6 +2,8 @@
 //! shares and block I/O limits.
 
 use shoal_proto::spec::engine::{self, BlockIo, DeviceRate, EngineOptions, IpcMode, NamespaceMode};
+use shoal_proto::value::InvalidValue;
+use shoal_text::values::parse_bytes;
 
 use super::{ModelReader, Section};
 use crate::model::Service;
@@ -60,7 +62,7 @@ pub(super) fn check(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, ser
     }
 }
 
-fn parse_namespace_mode(text: &str) -> Result<NamespaceMode, String> {
+fn parse_namespace_mode(text: &str) -> Result<NamespaceMode, InvalidValue> {
     match text {
         "private" => Ok(NamespaceMode::Private),
         "host" => Ok(NamespaceMode::Host),
@@ -68,7 +70,7 @@ fn parse_namespace_mode(text: &str) -> Result<NamespaceMode, String> {
     }
 }
 
-fn parse_ipc_mode(text: &str) -> Result<IpcMode, String> {
+fn parse_ipc_mode(text: &str) -> Result<IpcMode, InvalidValue> {
     match text {
         "none" => Ok(IpcMode::None),
         "private" => Ok(IpcMode::Private),
@@ -79,43 +81,43 @@ fn parse_ipc_mode(text: &str) -> Result<IpcMode, String> {
 }
 
 /// Returns the error for a namespace mode. The `service:` and `container:` modes cannot work across nodes.
-fn invalid_mode(text: &str, expected: &str) -> String {
+fn invalid_mode(text: &str, expected: &str) -> InvalidValue {
     if text.starts_with("service:") || text.starts_with("container:") {
         let problem = "shares the namespace of another container, which may be on another node";
-        return format!("{text:?} {problem}; expected {expected}");
+        return InvalidValue(format!("{text:?} {problem}; expected {expected}"));
     }
-    format!("invalid value {text:?}; expected {expected}")
+    InvalidValue(format!("invalid value {text:?}; expected {expected}"))
 }
 
-fn number(text: &str) -> Result<u32, String> {
-    text.parse().map_err(|_| format!("{text:?} is not a number"))
+fn number(text: &str) -> Result<u32, InvalidValue> {
+    text.parse()
+        .map_err(|_| InvalidValue(format!("{text:?} is not a number")))
 }
 
 /// Parses `memswap_limit`, the total of memory and swap in bytes. -1 means unlimited swap.
-fn swap(text: &str) -> Result<i64, String> {
+fn swap(text: &str) -> Result<i64, InvalidValue> {
     if text == "-1" {
         return Ok(-1);
     }
-    let bytes = shoal_text::values::parse_bytes(text).map_err(|error| error.to_string())?;
-    i64::try_from(bytes).map_err(|_| format!("{text:?} is too large"))
+    let bytes = parse_bytes(text)?;
+    i64::try_from(bytes).map_err(|_| InvalidValue(format!("{text:?} is too large")))
 }
 
 /// Reads `blkio_config:`.
 fn block_io(reader: &mut ModelReader<'_>, service_section: &Section<'_, '_>) -> BlockIo {
     let io = &reader.section_or_empty(service_section, "blkio_config");
     let weight = |text: &str| engine::validate_weight(number(text)?);
-    let bytes = |text: &str| shoal_text::values::parse_bytes(text).map_err(|error| error.to_string());
     let count = |text: &str| {
         let number = text.parse::<u64>();
-        number.map_err(|_| format!("{text:?} is not a number of operations per second"))
+        number.map_err(|_| InvalidValue(format!("{text:?} is not a number of operations per second")))
     };
     BlockIo {
         weight: reader.parse(io, "weight", weight).unwrap_or_default(),
         device_weights: rates(reader, io, "weight_device", "weight", |text| {
             weight(text).map(u64::from)
         }),
-        read_bps: rates(reader, io, "device_read_bps", "rate", bytes),
-        write_bps: rates(reader, io, "device_write_bps", "rate", bytes),
+        read_bps: rates(reader, io, "device_read_bps", "rate", parse_bytes),
+        write_bps: rates(reader, io, "device_write_bps", "rate", parse_bytes),
         read_iops: rates(reader, io, "device_read_iops", "rate", count),
         write_iops: rates(reader, io, "device_write_iops", "rate", count),
     }
@@ -128,7 +130,7 @@ fn rates(
     io: &Section<'_, '_>,
     key: &str,
     value_key: &str,
-    read: impl Fn(&str) -> Result<u64, String>,
+    read: impl Fn(&str) -> Result<u64, InvalidValue>,
 ) -> Vec<DeviceRate> {
     reader.list(io, key, |reader, item, path| {
         let section = reader.as_section(item, path)?;

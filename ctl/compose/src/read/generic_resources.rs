@@ -2,6 +2,7 @@
 //! `devices:` and `generic_resources:` under `reservations:`.
 
 use shoal_proto::spec::generic::{self, Quantity, ResourceRequest, ResourceRequests};
+use shoal_proto::value::InvalidValue;
 use shoal_text::values::GPU;
 
 use super::{ModelReader, Section};
@@ -55,7 +56,7 @@ pub(super) fn read(
     requests
 }
 
-fn quantity(text: &str) -> Result<Quantity, String> {
+fn quantity(text: &str) -> Result<Quantity, InvalidValue> {
     match text {
         "all" | "-1" => Ok(Quantity::All),
         text => text
@@ -63,7 +64,11 @@ fn quantity(text: &str) -> Result<Quantity, String> {
             .ok()
             .filter(|count| *count > 0)
             .map(Quantity::Count)
-            .ok_or_else(|| format!("invalid count {text:?}; expected a positive integer or all")),
+            .ok_or_else(|| {
+                InvalidValue(format!(
+                    "invalid count {text:?}; expected a positive integer or all"
+                ))
+            }),
     }
 }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use shoal_proto::spec::dependency::{Condition, Dependency};
+use shoal_proto::value::InvalidValue;
 
 use super::{ModelReader, Section};
 use crate::model::{ComposeModel, NetworkAttachment, Service};
@@ -70,18 +71,18 @@ fn depends_transitively(model: &ComposeModel, name: &str, other: &str) -> bool {
 
 /// Adds `alias` to the service `name` on every network that it shares with `from`. Returns the network names,
 /// formatted for a message.
-fn add_alias(model: &mut ComposeModel, from: &str, name: &str, alias: &str) -> Result<String, String> {
+fn add_alias(model: &mut ComposeModel, from: &str, name: &str, alias: &str) -> Result<String, InvalidValue> {
     let Some(source_networks) = model.services.get(from).map(networks) else {
         // Links of an inactive service have no effect.
         return Ok("no network".to_owned());
     };
     let Some(linked) = model.services.get_mut(name) else {
-        return Err(format!("{name} is not an active service"));
+        return Err(InvalidValue(format!("{name} is not an active service")));
     };
     let span = linked.span;
     let shared: Vec<String> = source_networks.intersection(&networks(linked)).cloned().collect();
     if shared.is_empty() {
-        return Err(format!("{from} and {name} do not share a network"));
+        return Err(InvalidValue(format!("{from} and {name} do not share a network")));
     }
     for network in &shared {
         let entry = linked.networks.entry(network.clone());

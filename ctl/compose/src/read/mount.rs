@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use shoal_proto::spec::container::{BindRecursion, MountKind, is_data_path};
+use shoal_proto::value::InvalidValue;
 
 use super::{ModelReader, Section, local};
 use crate::model::local::LocalPath;
@@ -152,16 +153,18 @@ fn node_source(
     section: &Section<'_, '_>,
     kind: &str,
     source: Option<String>,
-) -> Result<MountKind, String> {
+) -> Result<MountKind, InvalidValue> {
     if !matches!(kind, "bind" | "volume" | "image" | "tmpfs") {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "{kind:?} is not a type; expected volume, bind, tmpfs or image"
-        ));
+        )));
     }
     let options = &reader.section_or_empty(section, kind);
     Ok(match kind {
         "bind" => MountKind::Bind {
-            source: source.ok_or("a bind mount requires source: with an absolute path on the node")?,
+            source: source.ok_or_else(|| {
+                InvalidValue("a bind mount requires source: with an absolute path on the node".to_owned())
+            })?,
             propagation: reader
                 .parse(options, "propagation", parse_propagation)
                 .unwrap_or_default(),
@@ -179,12 +182,14 @@ fn node_source(
             subpath: reader.text(options, "subpath").unwrap_or_default(),
         },
         "image" => {
-            let image = source.ok_or("an image mount requires source: with the image name")?;
+            let image = source.ok_or_else(|| {
+                InvalidValue("an image mount requires source: with the image name".to_owned())
+            })?;
             let subpath = reader.text(options, "subpath").unwrap_or_default();
             shoal_text::image::validate(&image)?;
             MountKind::Image { image, subpath }
         }
-        _ if source.is_some() => return Err("a tmpfs mount cannot have a source".to_owned()),
+        _ if source.is_some() => return Err(InvalidValue("a tmpfs mount cannot have a source".to_owned())),
         _ => MountKind::Tmpfs {
             size_bytes: reader.bytes(options, "size").unwrap_or_default(),
             mode: reader.file_mode(options, "mode").unwrap_or_default(),
@@ -193,14 +198,14 @@ fn node_source(
     })
 }
 
-fn parse_propagation(text: &str) -> Result<String, String> {
+fn parse_propagation(text: &str) -> Result<String, InvalidValue> {
     if PROPAGATIONS.contains(&text) {
         return Ok(text.to_owned());
     }
     let expected = PROPAGATIONS.join(", ");
-    Err(format!(
+    Err(InvalidValue(format!(
         "invalid propagation mode {text:?}; expected one of {expected}"
-    ))
+    )))
 }
 
 /// Parses a `tmpfs:` item such as `/run:size=64m,mode=1777`.

@@ -1,6 +1,7 @@
 //! Reads the top-level `networks:` and `volumes:`.
 
 use shoal_proto::object::network::{ENCRYPTED_OPTION, NetworkSpec, OPTION_MTU, is_truthy};
+use shoal_proto::value::InvalidValue;
 
 use super::{ModelReader, Section, schedule};
 use crate::model::{Network, Ownership, Volume};
@@ -139,8 +140,12 @@ fn ipam(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &mut N
 }
 
 /// Validates a subnet in CIDR notation, such as `10.1.0.0/24`.
-fn subnet(text: &str) -> Result<String, String> {
-    let invalid = || format!("{text:?} is not a subnet; expected one such as 10.1.0.0/24");
+fn subnet(text: &str) -> Result<String, InvalidValue> {
+    let invalid = || {
+        InvalidValue(format!(
+            "{text:?} is not a subnet; expected one such as 10.1.0.0/24"
+        ))
+    };
     let (address, bits) = text.split_once('/').ok_or_else(invalid)?;
     let address: std::net::IpAddr = address.parse().map_err(|_| invalid())?;
     let bits: u8 = bits.parse().map_err(|_| invalid())?;

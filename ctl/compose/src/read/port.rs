@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use shoal_proto::object::service::{IngressPort, RoutingPreference};
+use shoal_proto::value::InvalidValue;
 use shoal_text::values;
 
 use super::{ModelReader, Section};
@@ -115,13 +116,15 @@ pub(super) fn preference(
 
 /// Parses an entry into one port for each published port. A published range maps either to a target range of
 /// the same length or to a single target port. Published port 0 means automatic allocation.
-fn expand(raw: &RawPort) -> Result<Vec<Port>, String> {
+fn expand(raw: &RawPort) -> Result<Vec<Port>, InvalidValue> {
     let parts = &raw.parts;
     let protocol = values::parse_protocol(&parts.protocol)?;
     let host_ip = match parts.host_ip.as_str() {
         "" => None,
         text => Some(text.parse::<IpAddr>().map_err(|_| {
-            format!("{text:?} is not an address; expected [address:][published:]target[/protocol]")
+            InvalidValue(format!(
+                "{text:?} is not an address; expected [address:][published:]target[/protocol]"
+            ))
         })?),
     };
     let targets = parse_range(&parts.target, parts)?;
@@ -131,9 +134,9 @@ fn expand(raw: &RawPort) -> Result<Vec<Port>, String> {
     };
     let (published_count, target_count) = (published.len(), targets.len());
     if target_count != 1 && target_count != published_count {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "cannot map a range of {published_count} ports to a range of {target_count}"
-        ));
+        )));
     }
     let port = |(published_port, container_port)| Port {
         mode: raw.mode,
@@ -152,10 +155,10 @@ fn expand(raw: &RawPort) -> Result<Vec<Port>, String> {
 }
 
 /// Parses a port (`80`) or a range (`80-82`). `port` is only used for the error message.
-fn parse_range(text: &str, port: &ShortPort) -> Result<Vec<u16>, String> {
+fn parse_range(text: &str, port: &ShortPort) -> Result<Vec<u16>, InvalidValue> {
     let range = values::parse_port_range(text)?;
     if range.len() > MAX_PORTS {
-        return Err(range_too_large(text, port));
+        return Err(InvalidValue(range_too_large(text, port)));
     }
     Ok(range.collect())
 }

@@ -1,6 +1,7 @@
 //! Reads `pull_policy:`, which controls when a node pulls an image from the registry.
 
 use shoal_proto::spec::container::PullPolicy;
+use shoal_proto::value::InvalidValue;
 
 use super::{ModelReader, Section};
 use crate::build::ImageSource;
@@ -32,13 +33,13 @@ fn is_age_based(policy: &str) -> bool {
     is_interval || matches!(policy, "daily" | "weekly" | "refresh")
 }
 
-fn parse_pull_policy(text: &str) -> Result<PullPolicy, String> {
+fn parse_pull_policy(text: &str) -> Result<PullPolicy, InvalidValue> {
     match text {
         "always" => Ok(PullPolicy::Always),
         "missing" | "if_not_present" | "build" => Ok(PullPolicy::Missing),
         "never" => Ok(PullPolicy::Never),
-        _ => Err(format!(
+        _ => Err(InvalidValue(format!(
             "{text:?} is not a pull policy; expected always, missing or never"
-        )),
+        ))),
     }
 }

@@ -61,9 +61,7 @@ fn route(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option
         allow: reader.parse_texts(entry, "allow", |_, text| parse_address(text)),
         sticky: reader.is_true(entry, "sticky"),
         strip_prefix: reader.is_true(entry, "strip_prefix"),
-        redirect_from: reader.parse_texts(entry, "redirect_from", |_, text| {
-            parse_host(text).map_err(|error| error.to_string())
-        }),
+        redirect_from: reader.parse_texts(entry, "redirect_from", |_, text| parse_host(text)),
         request_headers: headers(reader, entry, "request_headers", MessageKind::Request),
         response_headers: headers(reader, entry, "response_headers", MessageKind::Response),
         timeout_ms: reader.duration_ms(entry, "timeout"),

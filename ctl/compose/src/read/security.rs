@@ -5,6 +5,7 @@
 
 use shoal_proto::limits::TEXT_BYTES_MAX;
 use shoal_proto::suggest::did_you_mean;
+use shoal_proto::value::InvalidValue;
 
 use super::ModelReader;
 use crate::load::file;
@@ -22,7 +23,7 @@ const OPTION_NAMES: [&str; 6] = [
 const LABEL_PREFIXES: [&str; 5] = ["user:", "role:", "type:", "level:", "filetype:"];
 
 /// Validates an option and returns its normal form.
-pub(super) fn normalize(reader: &ModelReader<'_>, option: &str) -> Result<String, String> {
+pub(super) fn normalize(reader: &ModelReader<'_>, option: &str) -> Result<String, InvalidValue> {
     if let Some(path) = short_syntax::seccomp_profile(option) {
         return profile(reader, path);
     }
@@ -34,19 +35,25 @@ pub(super) fn normalize(reader: &ModelReader<'_>, option: &str) -> Result<String
         "apparmor" => (!value.is_empty(), "unconfined or the name of a profile"),
         "label" => (is_label(value), "disable, or a label such as type:container_t"),
         "systempaths" => (value == "unconfined", "unconfined"),
-        "credentialspec" => return Err("works on Windows only, and Shoal's nodes run Linux".to_owned()),
+        "credentialspec" => {
+            return Err(InvalidValue(
+                "works on Windows only, and Shoal's nodes run Linux".to_owned(),
+            ));
+        }
         _ => {
             let suggestion = did_you_mean(name, OPTION_NAMES.into_iter());
             let names = OPTION_NAMES.join(", ");
-            return Err(format!(
+            return Err(InvalidValue(format!(
                 "{name:?} is not a security option{suggestion}; expected one of {names}"
-            ));
+            )));
         }
     };
     if is_valid {
         Ok(format!("{name}={value}"))
     } else {
-        Err(format!("invalid value {value:?} for {name}; expected {expected}"))
+        Err(InvalidValue(format!(
+            "invalid value {value:?} for {name}; expected {expected}"
+        )))
     }
 }
 
@@ -57,13 +64,19 @@ fn is_label(value: &str) -> bool {
 
 /// Reads a seccomp profile and returns `seccomp=<JSON>`. The Engine accepts only a profile's content, not its
 /// path.
-fn profile(reader: &ModelReader<'_>, path: &str) -> Result<String, String> {
+fn profile(reader: &ModelReader<'_>, path: &str) -> Result<String, InvalidValue> {
     const OPTION: &str = "seccomp=";
-    let text = file::read_to_string(&reader.resolve_path(path), TEXT_BYTES_MAX - OPTION.len())
-        .map_err(|error| format!("{error}; expected unconfined, builtin or the path of a profile"))?;
+    let text =
+        file::read_to_string(&reader.resolve_path(path), TEXT_BYTES_MAX - OPTION.len()).map_err(|error| {
+            InvalidValue(format!(
+                "{error}; expected unconfined, builtin or the path of a profile"
+            ))
+        })?;
     match serde_json::from_str::<serde_json::Value>(&text) {
         Ok(profile) if profile.is_object() => Ok(format!("{OPTION}{profile}")),
-        Ok(_) => Err(format!("invalid seccomp profile {path}: expected a JSON object")),
-        Err(error) => Err(format!("invalid seccomp profile {path}: {error}")),
+        Ok(_) => Err(InvalidValue(format!(
+            "invalid seccomp profile {path}: expected a JSON object"
+        ))),
+        Err(error) => Err(InvalidValue(format!("invalid seccomp profile {path}: {error}"))),
     }
 }

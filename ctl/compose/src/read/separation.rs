@@ -20,7 +20,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, placement: &Section<'_, '_>) ->
             None if item.is_null() => Separation::by_node(""),
             None => {
                 reader
-                    .value(item, path, |name| Ok::<_, String>(Separation::by_node(name)))?
+                    .value(item, path, |name| Ok::<_, !>(Separation::by_node(name)))?
                     .value
             }
         };

@@ -8,6 +8,7 @@ use shoal_proto::object::service::{NetworkTarget, Platform, ServiceSettings, Tas
 use shoal_proto::spec::container::{ContainerSpec, Device, DnsConfig, HealthCheck, LogDriver, Ulimit};
 use shoal_proto::spec::dependency::{Condition, Dependency};
 use shoal_proto::spec::option::{OptionKind, PLAIN_OPTIONS};
+use shoal_proto::value::InvalidValue;
 use shoal_text::values::{normalize_capability, parse_ulimit, split_command};
 
 use super::{
@@ -166,7 +167,7 @@ fn hostname(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> Option<S
 }
 
 /// Accepts a signal number from 1 to 64, or anything that looks like a signal name, such as `SIGRTMIN+3`.
-fn parse_signal(text: &str) -> Result<String, String> {
+fn parse_signal(text: &str) -> Result<String, InvalidValue> {
     let upper = text.to_ascii_uppercase();
     let text = if upper.starts_with("SIG") { &upper } else { text };
     let name = text.strip_prefix("SIG").unwrap_or(text);
@@ -177,13 +178,13 @@ fn parse_signal(text: &str) -> Result<String, String> {
     if is_number || (has_name_chars && name.starts_with(|c: char| c.is_ascii_uppercase())) {
         return Ok(text.to_owned());
     }
-    Err(format!(
+    Err(InvalidValue(format!(
         "{text:?} is not a signal; expected a name such as SIGTERM"
-    ))
+    )))
 }
 
 /// Parses `os/arch` and ignores any variant. A bare common architecture, such as `arm64`, implies Linux.
-pub(super) fn parse_platform(text: &str) -> Result<Platform, String> {
+pub(super) fn parse_platform(text: &str) -> Result<Platform, InvalidValue> {
     if ["amd64", "x86_64", "arm64", "aarch64", "arm"].contains(&text) {
         return parse_platform(&format!("linux/{text}"));
     }
@@ -191,9 +192,9 @@ pub(super) fn parse_platform(text: &str) -> Result<Platform, String> {
     let os = parts.next().unwrap_or_default().to_owned();
     let arch = parts.next().unwrap_or_default().to_owned();
     if os != "linux" {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "unsupported platform {text:?}; expected a Linux platform such as linux/amd64"
-        ));
+        )));
     }
     Ok(Platform { os, arch })
 }

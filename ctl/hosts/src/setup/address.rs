@@ -6,6 +6,7 @@ use std::str::FromStr;
 use anyhow::bail;
 use ipnet::IpNet;
 use shoal_proto::net::overlay::is_container_interface;
+use shoal_proto::value::InvalidValue;
 
 /// An address of a host, with the prefix of its subnet.
 #[derive(Debug, Clone)]
@@ -24,9 +25,9 @@ pub enum AddressRule {
 }
 
 impl FromStr for AddressRule {
-    type Err = String;
+    type Err = InvalidValue;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let is_interface = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         if let Ok(address) = text.parse() {
             Ok(Self::Exactly(address))
@@ -35,9 +36,9 @@ impl FromStr for AddressRule {
         } else if text.starts_with(|c: char| c.is_ascii_alphabetic()) && text.chars().all(is_interface) {
             Ok(Self::OnInterface(text.to_owned()))
         } else {
-            Err(format!(
+            Err(InvalidValue(format!(
                 "{text:?} is not an IP address, a subnet or the name of an interface"
-            ))
+            )))
         }
     }
 }

@@ -7,6 +7,7 @@ use anyhow::{Context as _, anyhow};
 use shoal_client::api::LOCAL_SOCKET;
 use shoal_client::ssh::{Destination, PromptNeeded, Prompts};
 use shoal_identity::{DEFAULT_PORT, JoinToken};
+use shoal_proto::value::InvalidValue;
 use shoal_text::values::format_bytes;
 
 use super::address::{self, AddressRule, ClusterAddress};
@@ -32,9 +33,9 @@ impl From<Destination> for HostArgument {
 }
 
 impl FromStr for HostArgument {
-    type Err = String;
+    type Err = InvalidValue;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let Some((destination, address)) = text.split_once('=') else {
             return text.parse::<Destination>().map(Self::from);
         };

@@ -69,7 +69,7 @@ impl ServicePlanner<'_> {
         };
         let hosts = match hosts {
             Ok(hosts) => hosts,
-            Err(problem) => return self.findings.block(problem),
+            Err(problem) => return self.findings.block(problem.to_string()),
         };
         if let Some(host) = chosen.filter(|host| !hosts.contains(host)) {
             self.findings.block(format!("{name} uses no data on {host}: omit --data-on {name}={host}, which is for a service that runs no task"));
@@ -123,7 +123,7 @@ impl ServicePlanner<'_> {
     }
 
     /// Returns the host with the data of a service that runs no task, `None` if there is no data, or else the blocker.
-    fn idle_host(&self, chosen: Option<&String>, paths: &[String]) -> Result<Option<String>, String> {
+    fn idle_host(&self, chosen: Option<&String>, paths: &[String]) -> anyhow::Result<Option<String>> {
         let (name, volumes) = (&self.name, Vec::from_iter(group::local_volumes(self.service)));
         let data = list(volumes.iter().copied().chain(paths.iter().map(String::as_str)));
         let (mut copies, mut unknown) = (BTreeSet::new(), BTreeSet::new());
@@ -159,9 +159,9 @@ impl ServicePlanner<'_> {
             None if copies.len() > 1 => format!("has copies on {}", list(&copies)),
             None => return Ok(copies.pop_first().cloned()),
         };
-        Err(format!(
+        anyhow::bail!(
             "{name} runs no task, and its data ({data}) {places}: find the current files, and pass --data-on {name}=HOST"
-        ))
+        )
     }
 
     /// Hands the anonymous volumes of a single replica to its service, and blocks the service if it would lose one.

@@ -90,7 +90,7 @@ fn convert(name: &str, json: &Value, findings: &mut MoveFindings) -> Option<Serv
         .inspect_err(|error| block(&error.message))
         .ok()?;
     if let Err(problem) = validate_request(&requested.spec) {
-        block(&problem);
+        block(&problem.to_string());
     }
     for field in requested
         .unsupported

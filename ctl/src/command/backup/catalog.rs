@@ -209,7 +209,7 @@ impl BackupCatalog {
                 (bucket.download_url(&backup.key), location.roots_pem.clone())
             }
         };
-        let client = HttpClient::new(roots_pem.as_deref()).map_err(anyhow::Error::msg)?;
+        let client = HttpClient::new(roots_pem.as_deref())?;
         bucket::download(&client, &url)
             .await
             .with_context(|| format!("cannot download {backup} to this machine"))

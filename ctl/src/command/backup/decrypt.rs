@@ -12,6 +12,7 @@ use shoal_proto::backup::BackupVerifier;
 use shoal_proto::cluster_backup::{BackupError, decrypt_with_identity, read_plaintext};
 use shoal_proto::limits::CHUNK_BYTES_MAX;
 use shoal_remote::bucket::Download;
+use shoal_remote::http_client::HttpError;
 use shoal_remote::layout::BackupKind;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -103,7 +104,7 @@ impl<R: Read, F: FnMut(&[u8]) -> io::Result<()>> Read for TeeReader<R, F> {
 
 /// A blocking reader of a download, which a task on the runtime receives.
 struct DownloadReader {
-    chunks: mpsc::Receiver<Result<Vec<u8>, String>>,
+    chunks: mpsc::Receiver<Result<Vec<u8>, HttpError>>,
     current: Cursor<Vec<u8>>,
 }
 

@@ -19,6 +19,7 @@ use shoal_client::session::Session;
 use shoal_client::ssh::Destination;
 use shoal_hosts::setup::{self, Host, HostArgument, HostProgress, Logins, Problems};
 use shoal_proto::object::node::Availability;
+use shoal_proto::value::InvalidValue;
 use shoal_terminal::confirm::ConfirmArgs;
 use shoal_terminal::render::output::{print_line, write_stdout};
 use shoal_terminal::render::table;
@@ -70,9 +71,9 @@ struct Target {
 }
 
 impl FromStr for Target {
-    type Err = String;
+    type Err = InvalidValue;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let (node, login) = text.split_once('=').unzip();
         Ok(Self {
             node: node.unwrap_or(text).to_owned(),

@@ -1,6 +1,7 @@
 //! Checks the backups of a deploy with `--only`. The file declares a backup on a volume, but it is deployed with one
 //! service, which may not be selected.
 
+use shoal_client::exit::usage_error;
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::spec::backup::VolumeBackup;
 
@@ -22,7 +23,7 @@ pub(super) fn check_partial(
     declared: &[HeldBackup],
     running: &[HeldBackup],
     selected: &[ServiceSpec],
-) -> Result<Vec<String>, String> {
+) -> anyhow::Result<Vec<String>> {
     let is_selected = |name: &str| selected.iter().any(|spec| spec.name == name);
     let mut warnings = Vec::new();
     for (holder, backup) in declared.iter().filter(|(holder, _)| !is_selected(holder)) {
@@ -31,10 +32,10 @@ pub(super) fn check_partial(
         let is_mounted = mounts.any(|mount| mount.volume() == Some(volume));
         match running.iter().find(|(_, current)| current.volume == volume) {
             Some((previous, _)) if is_selected(previous) => {
-                return Err(format!(
+                return Err(usage_error(format!(
                     "the backup of volume {volume} moves from {previous} to {holder}, so this deploy would end it: add \
                      --only {holder}"
-                ));
+                )));
             }
             Some((_, current)) if current == backup => {}
             _ if is_mounted => warnings.push(format!(
@@ -78,11 +79,11 @@ volumes:
         let declared = held_by(all.iter().map(|spec| (&spec.name, &spec.settings.backups)));
         let (audit, web) = (&all[..1], &all[2..]);
         assert!(check_partial(&declared, &[], audit).unwrap()[0].ends_with("add --only shop_db"));
-        assert_eq!(check_partial(&declared, &[], web), Ok(Vec::new()));
-        assert_eq!(check_partial(&declared, &declared, audit), Ok(Vec::new()));
+        assert!(check_partial(&declared, &[], web).unwrap().is_empty());
+        assert!(check_partial(&declared, &declared, audit).unwrap().is_empty());
         let on_audit = [("shop_audit".to_owned(), declared[0].1.clone())];
         assert!(check_partial(&declared, &on_audit, audit).is_err());
-        assert_eq!(check_partial(&declared, &on_audit, &all), Ok(Vec::new()));
+        assert!(check_partial(&declared, &on_audit, &all).unwrap().is_empty());
     }
 
     #[test]

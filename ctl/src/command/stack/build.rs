@@ -269,8 +269,7 @@ impl<'a> ImageBuilder<'a> {
 
     /// Builds the images that the build `name` has as its bases.
     async fn load_bases(&mut self, name: &'a str, wanted: &[BuildPlatform]) -> anyhow::Result<()> {
-        let order =
-            build::build_order(self.builds, name, &mut BTreeSet::new()).map_err(anyhow::Error::msg)?;
+        let order = build::build_order(self.builds, name, &mut BTreeSet::new())?;
         for base in order.into_iter().filter(|base| *base != name) {
             self.load(base, wanted).await?;
         }

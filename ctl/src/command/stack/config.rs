@@ -55,7 +55,7 @@ async fn pinned_images(session: &Session, loaded: &LoadedStack) -> anyhow::Resul
             continue;
         };
         if !image.contains('@') && !cache.contains_key(image) {
-            let credential = registry_auth::for_image(image).ok();
+            let credential = registry_auth::optional_for_image(image);
             let lookup = cluster.resolve_image(image, credential).await?;
             let Some(digest) = lookup.digest else {
                 anyhow::bail!("services.{name}.image: {image} has no digest: {}", lookup.failure);

@@ -208,7 +208,7 @@ impl LocalData {
         let (mut new, mut edited) = (Vec::new(), Vec::new());
         for volume in &self.volumes {
             if !self.listed.rows.iter().any(|row| row.name == volume.name) {
-                guard::check_cluster(self, volume).map_err(usage_error)?;
+                guard::check_cluster(self, volume)?;
                 let survey = tree::survey(volume, tree::Reading::Every).await.map_err(|error| {
                     usage_error(format!(
                         "{error:#}, so {} cannot fill its volume; deploy as a user who can read all of it, such as root",
@@ -221,9 +221,8 @@ impl LocalData {
                 });
                 continue;
             }
-            guard::check_host_paths(self, volume)
-                .and_then(|()| guard::check_complete(self, volume))
-                .map_err(usage_error)?;
+            guard::check_host_paths(self, volume)?;
+            guard::check_complete(self, volume)?;
             let Some(row) = self.copies(&volume.name).find(|row| row.observed.is_some()) else {
                 continue;
             };
@@ -239,9 +238,9 @@ impl LocalData {
                     .as_slice(),
             );
         }
-        guard::check_writers(&new).await.map_err(usage_error)?;
+        guard::check_writers(&new).await?;
         if let Some(volume) = edited.first().filter(|_| self.running.is_empty()) {
-            guard::check_same_age(self, volume, &new).map_err(usage_error)?;
+            guard::check_same_age(self, volume, &new)?;
         }
         for DataVolume { name, path, .. } in edited {
             warn(&[format!(

@@ -171,7 +171,11 @@ pub(super) async fn prepare(
     converted.check_live_directories(&running).map_err(usage_error)?;
     let live = before.iter().map(|row| &row.service);
     let held = backups::held_by(live.map(|service| (&service.name, &service.settings.backups)));
-    warn(&backups::check_partial(&declared, &held, &converted.spec.services).map_err(usage_error)?);
+    warn(&backups::check_partial(
+        &declared,
+        &held,
+        &converted.spec.services,
+    )?);
     if !options.allow_unset {
         unset::check(&loaded, &converted.spec.services, &running)?;
         unset::check_configs(&loaded, &mut cluster).await?;

@@ -8,6 +8,7 @@ use clap::{Arg, Command};
 use serde_json::Value;
 use shoal_client::view::ListItem;
 use shoal_proto::suggest::did_you_mean;
+use shoal_proto::value::InvalidValue;
 use shoal_text::words::split_words;
 
 use super::table;
@@ -60,7 +61,7 @@ impl TypedValueParser for ListFormatParser {
     }
 }
 
-fn parse_list_format(text: &str) -> Result<ListFormat, String> {
+fn parse_list_format(text: &str) -> Result<ListFormat, InvalidValue> {
     match text {
         "table" => Ok(ListFormat::Table),
         "json" => Ok(ListFormat::Json),
@@ -71,7 +72,7 @@ fn parse_list_format(text: &str) -> Result<ListFormat, String> {
     }
 }
 
-pub fn parse_inspect_format(text: &str) -> Result<InspectFormat, String> {
+pub fn parse_inspect_format(text: &str) -> Result<InspectFormat, InvalidValue> {
     match text {
         "json" => Ok(InspectFormat::Json),
         _ => parse_template(text).map(InspectFormat::Template),
@@ -79,12 +80,12 @@ pub fn parse_inspect_format(text: &str) -> Result<InspectFormat, String> {
 }
 
 /// Parses a Go template. Text without `{{` is rejected as a probable misspelling of a format name.
-fn parse_template(text: &str) -> Result<FormatTemplate, String> {
+fn parse_template(text: &str) -> Result<FormatTemplate, InvalidValue> {
     if !text.contains("{{") {
         let suggestion = did_you_mean(text, ["json", "table"].into_iter());
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "expected table, json, or a template such as '{{{{.Name}}}}'{suggestion}"
-        ));
+        )));
     }
     FormatTemplate::parse(text)
 }
@@ -169,9 +170,9 @@ mod tests {
 
     #[test]
     fn unknown_format_suggests_a_correction() {
-        let error = parse_list_format("jsno").unwrap_err();
+        let error = parse_list_format("jsno").unwrap_err().0;
         assert!(error.contains("did you mean json?"), "{error}");
-        assert!(parse_inspect_format("{{.ID").unwrap_err().starts_with("line 1"));
+        assert!(parse_inspect_format("{{.ID").unwrap_err().0.starts_with("line 1"));
         assert_eq!(
             parse_inspect_format("json")
                 .unwrap()

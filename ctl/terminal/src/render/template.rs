@@ -11,6 +11,7 @@ use gotmpl::{MissingKey, TemplateError, Value};
 use serde_json::Value as Json;
 
 use shoal_proto::suggest::did_you_mean;
+use shoal_proto::value::InvalidValue;
 use shoal_text::escape;
 
 /// Maximum number of field names listed in an error message.
@@ -34,14 +35,14 @@ impl FormatTemplate {
     /// newline.
     ///
     /// Fails if the syntax is invalid. The message includes the line and column.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, InvalidValue> {
         let text = text.replace("\\t", "\t").replace("\\n", "\n");
         let empty = gotmpl::Template::new("").missing_key(MissingKey::Error);
         let parsed = FUNCTIONS
             .iter()
             .fold(empty, |template, (name, function)| template.func(name, function))
             .parse(&text)
-            .map_err(|error| parse_error_message(&error))?;
+            .map_err(|error| InvalidValue(parse_error_message(&error)))?;
         Ok(Self {
             text,
             parsed: Arc::new(parsed),
@@ -256,9 +257,7 @@ mod tests {
             "ID": "abcdef", "Name": "web", "Image": "nginx:1.27", "Ports": ["80", "443"], "Replicas": 3,
             "Spec": {"Labels": {"tier": "front"}, "Mode": null},
         });
-        FormatTemplate::parse(text)
-            .map_err(anyhow::Error::msg)?
-            .render(&data)
+        FormatTemplate::parse(text)?.render(&data)
     }
 
     #[test]

@@ -1,17 +1,18 @@
 //! Parses and formats routes and error rates.
 
 use shoal_proto::spec::route::{Route, RouteError, parse_address_range, parse_host, parse_path};
+use shoal_proto::value::InvalidValue;
 
 const PPM_PER_PERCENT: f64 = 10_000.0;
 
 /// Parses `HOST[/PATH]:PORT`.
-pub fn parse_short(text: &str) -> Result<Route, String> {
+pub fn parse_short(text: &str) -> Result<Route, InvalidValue> {
     let Some((location, port)) = text.rsplit_once(':').filter(|_| !text.contains("://")) else {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "invalid route {text:?}: expected HOST[/PATH]:PORT with the container's port, such as shop.example.com:8000"
-        ));
+        )));
     };
-    let (host, path) = parse_location(location).map_err(|error| error.to_string())?;
+    let (host, path) = parse_location(location).map_err(|error| InvalidValue(error.to_string()))?;
     Ok(Route {
         path,
         ..Route::new(host, parse_port(port)?)
@@ -24,27 +25,31 @@ pub fn parse_location(text: &str) -> Result<(String, String), RouteError> {
     Ok((parse_host(host)?, parse_path(path)?))
 }
 
-pub fn parse_port(text: &str) -> Result<u16, String> {
+pub fn parse_port(text: &str) -> Result<u16, InvalidValue> {
     let port = text.parse().ok().filter(|port| *port != 0);
-    port.ok_or_else(|| format!("invalid port {text:?}: expected a number from 1 to 65535"))
+    port.ok_or_else(|| {
+        InvalidValue(format!(
+            "invalid port {text:?}: expected a number from 1 to 65535"
+        ))
+    })
 }
 
 /// Validates an address or a subnet, and keeps its spelling.
-pub fn parse_address(text: &str) -> Result<String, String> {
-    parse_address_range(text).map_err(|error| error.to_string())?;
+pub fn parse_address(text: &str) -> Result<String, RouteError> {
+    parse_address_range(text)?;
     Ok(text.to_owned())
 }
 
 /// Parses a percentage into millionths. The sign is required, because `0.5` could also mean a half.
-pub fn parse_error_rate_ppm(text: &str) -> Result<u32, String> {
+pub fn parse_error_rate_ppm(text: &str) -> Result<u32, InvalidValue> {
     let percent = text
         .strip_suffix('%')
         .and_then(|number| number.parse::<f64>().ok());
     match percent.map(|percent| (percent * PPM_PER_PERCENT).round()) {
         Some(ppm) if (0.0..1e6).contains(&ppm) => Ok(ppm as u32),
-        _ => Err(format!(
+        _ => Err(InvalidValue(format!(
             "invalid error rate {text:?}: expected a percentage below 100%, such as 5% or 0.5%"
-        )),
+        ))),
     }
 }
 
@@ -52,9 +57,9 @@ pub fn format_error_rate(ppm: u32) -> String {
     format!("{}%", f64::from(ppm) / PPM_PER_PERCENT)
 }
 
-pub fn parse_min_requests(text: &str) -> Result<u64, String> {
+pub fn parse_min_requests(text: &str) -> Result<u64, InvalidValue> {
     let count = text.parse().ok().filter(|count| *count != 0);
-    count.ok_or_else(|| format!("invalid number of requests {text:?}: expected 1 or more"))
+    count.ok_or_else(|| InvalidValue(format!("invalid number of requests {text:?}: expected 1 or more")))
 }
 
 #[cfg(test)]

@@ -1,34 +1,37 @@
 //! Parses and formats the settings of schedules and backups.
 
-use shoal_proto::calendar;
+use shoal_proto::calendar::{self, ScheduleError};
 use shoal_proto::spec::backup::BackupMethod;
 use shoal_proto::spec::schedule::{Overlap, Schedule};
+use shoal_proto::value::InvalidValue;
 
 use super::parse_duration_ms;
 
 /// Validates a cron expression, and keeps its spelling.
-pub fn parse_cron(text: &str) -> Result<String, String> {
+pub fn parse_cron(text: &str) -> Result<String, ScheduleError> {
     validate(text, None).map(|()| text.to_owned())
 }
 
 /// Validates the name of a time zone, and keeps its spelling.
-pub fn parse_time_zone(text: &str) -> Result<String, String> {
+pub fn parse_time_zone(text: &str) -> Result<String, ScheduleError> {
     validate("@daily", Some(text)).map(|()| text.to_owned())
 }
 
-fn validate(cron: &str, time_zone: Option<&str>) -> Result<(), String> {
+fn validate(cron: &str, time_zone: Option<&str>) -> Result<(), ScheduleError> {
     let schedule = Schedule {
         cron: cron.to_owned(),
         time_zone: time_zone.map(str::to_owned),
     };
-    calendar::validate(&schedule).map_err(|error| error.to_string())
+    calendar::validate(&schedule)
 }
 
-pub fn parse_overlap(text: &str) -> Result<Overlap, String> {
+pub fn parse_overlap(text: &str) -> Result<Overlap, InvalidValue> {
     match text {
         "skip" => Ok(Overlap::Skip),
         "replace" => Ok(Overlap::Replace),
-        _ => Err(format!("invalid overlap {text:?}: expected skip or replace")),
+        _ => Err(InvalidValue(format!(
+            "invalid overlap {text:?}: expected skip or replace"
+        ))),
     }
 }
 
@@ -40,16 +43,18 @@ pub const fn format_overlap(overlap: Overlap) -> &'static str {
 }
 
 /// Parses a timeout or a deadline.
-pub fn parse_time_limit_ms(text: &str) -> Result<u64, String> {
-    match parse_duration_ms(text).map_err(|error| error.to_string())? {
-        0 => Err(format!("{text:?} leaves no time: expected a duration such as 1h")),
+pub fn parse_time_limit_ms(text: &str) -> Result<u64, InvalidValue> {
+    match parse_duration_ms(text)? {
+        0 => Err(InvalidValue(format!(
+            "{text:?} leaves no time: expected a duration such as 1h"
+        ))),
         ms => Ok(ms),
     }
 }
 
-pub fn parse_keep(text: &str) -> Result<u32, String> {
+pub fn parse_keep(text: &str) -> Result<u32, InvalidValue> {
     let count = text.parse().ok().filter(|count| *count != 0);
-    count.ok_or_else(|| format!("invalid number of backups {text:?}: expected 1 or more"))
+    count.ok_or_else(|| InvalidValue(format!("invalid number of backups {text:?}: expected 1 or more")))
 }
 
 /// Returns the one method that is set. There is no default, because none suits every volume.

@@ -72,11 +72,7 @@ pub(super) fn audit_query(query: &PageQuery) -> anyhow::Result<AuditQuery> {
     let filters = ["operator", "action", "object", "result", "source"]
         .into_iter()
         .filter_map(|key| Some(format!("{key}={}", query.get(key)?)));
-    let bound_ms = |key: &str| {
-        query
-            .get(key)
-            .map_or(Ok(0), |text| parse_bound_ms(text).map_err(anyhow::Error::msg))
-    };
+    let bound_ms = |key: &str| query.get(key).map_or(Ok(0), |text| parse_bound_ms(text));
     Ok(AuditQuery {
         filters: filters.collect(),
         since_ms: bound_ms("since")?,

@@ -73,7 +73,9 @@ pub fn check_password_file(state: &State, route: &Route) -> Result<(), RouteConf
         return Ok(());
     };
     let checked = match state.password_file(secret).map(str::from_utf8) {
-        Some(Ok(file)) if file.len() <= PASSWORD_FILE_BYTES_MAX => parse_passwords(file).map(drop),
+        Some(Ok(file)) if file.len() <= PASSWORD_FILE_BYTES_MAX => {
+            parse_passwords(file).map(drop).map_err(|error| error.to_string())
+        }
         Some(_) => Err(format!(
             "expected at most {} KiB of UTF-8 text",
             PASSWORD_FILE_BYTES_MAX / 1024

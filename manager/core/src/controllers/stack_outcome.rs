@@ -28,7 +28,7 @@ use crate::ops::stack::planner::{RequestMode, StackCaller};
 use crate::ops::stack::progress::{DeployProgress, evaluate, evaluate_routes};
 use crate::ops::stack::remove::clean_up;
 use crate::ops::stack::rollback::{RollbackCause, StackRollbackRequest, rollback};
-use crate::ops::{PlanContext, route};
+use crate::ops::{ErrorKind, PlanContext, PlanError, route};
 use crate::orchestrator::restart;
 use crate::seen::Seen;
 use crate::settings::AUTOMATIC_WRITER;
@@ -169,10 +169,10 @@ fn track_late_failure(state: &State, now: Timestamp, stack: &Stack) -> Option<(T
     })
 }
 
-/// Plans the automatic rollback to the last good revision. Returns the transaction and its description, or an error
-/// message.
-fn roll_back(plan: &mut PlanContext<'_>, stack: &Stack) -> Result<(Transaction, String), String> {
-    let to = last_good(stack).ok_or_else(|| "no earlier successful revision".to_owned())?;
+/// Plans the automatic rollback to the last good revision. Returns the transaction and its description.
+fn roll_back(plan: &mut PlanContext<'_>, stack: &Stack) -> Result<(Transaction, String), PlanError> {
+    let to = last_good(stack)
+        .ok_or_else(|| ErrorKind::FailedPrecondition.error("no earlier successful revision".to_owned()))?;
     let request = StackRollbackRequest {
         stack,
         to,
@@ -183,9 +183,10 @@ fn roll_back(plan: &mut PlanContext<'_>, stack: &Stack) -> Result<(Transaction, 
             mode: RequestMode::Apply,
         },
     };
-    let mut planned = rollback(plan, &request).map_err(|error| error.message)?;
-    route::admit(plan.state, &mut planned.transaction).map_err(|error| error.message)?;
-    check_leaders_rollback(plan.state, stack, &planned.transaction).map_err(|denial| denial.reason)?;
+    let mut planned = rollback(plan, &request)?;
+    route::admit(plan.state, &mut planned.transaction)?;
+    check_leaders_rollback(plan.state, stack, &planned.transaction)
+        .map_err(|denial| ErrorKind::FailedPrecondition.error(denial.reason))?;
     Ok((
         planned.transaction,
         format!("stack rollback --to {to} {}", stack.name),

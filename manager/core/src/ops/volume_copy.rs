@@ -44,6 +44,7 @@ use shoal_proto::object::volume::{
 };
 use shoal_proto::time::Timestamp;
 
+use crate::ops::{ErrorKind, PlanError};
 use crate::state::State;
 use crate::state::predicates::is_lost;
 use crate::text;
@@ -74,10 +75,12 @@ fn require_found(
     sightings: &Sightings,
     node: NodeId,
     name: &str,
-) -> Result<FoundCopy, String> {
+) -> Result<FoundCopy, PlanError> {
     found(sightings, node, name).ok_or_else(|| {
         let node = text::node_name(state, node);
-        format!("node {node} did not list its volumes: see `shoal why {node}`")
+        ErrorKind::FailedPrecondition.error(format!(
+            "node {node} did not list its volumes: see `shoal why {node}`"
+        ))
     })
 }
 
@@ -182,7 +185,7 @@ pub(super) fn moved(state: &State, volume: &Volume) -> CopyRecord {
 
 /// Fails unless the volume's node has reported the recorded copy, and no node a newer one. A backup or a move must
 /// not pass other data off as this volume's.
-pub fn verify(state: &State, volume: &Volume, sightings: &Sightings) -> Result<(), String> {
+pub fn verify(state: &State, volume: &Volume, sightings: &Sightings) -> Result<(), PlanError> {
     let planned = volume.identity().data;
     let volume = state.volume(volume.id).map_or(volume, |stored| &**stored);
     let found = require_found(state, sightings, volume.node, &volume.name)?;
@@ -197,12 +200,12 @@ pub fn verify(state: &State, volume: &Volume, sightings: &Sightings) -> Result<(
     let is_adopting = copy.expected().due_mark(found).is_none()
         && found.mark().is_some_and(|mark| mark.identity.data != planned);
     match copy.expected().problem(found) {
-        Some(problem) => Err(problem_error(state, volume, problem)),
-        None if is_adopting => Err(format!(
+        Some(problem) => Err(ErrorKind::FailedPrecondition.error(problem_error(state, volume, problem))),
+        None if is_adopting => Err(ErrorKind::FailedPrecondition.error(format!(
             "volume {} on node {} has other data than the cluster knew at the start: try again",
             volume.name,
             text::node_name(state, volume.node)
-        )),
+        ))),
         None => Ok(()),
     }
 }

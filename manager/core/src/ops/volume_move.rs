@@ -143,8 +143,7 @@ pub fn begin(
             ));
         }
         for service_and_template in services(state, volume) {
-            validate_service(state, service_and_template, (volume, volumes), to)
-                .map_err(|message| ErrorKind::FailedPrecondition.error(message))?;
+            validate_service(state, service_and_template, (volume, volumes), to)?;
         }
         let relocation = Relocation {
             from: volume.node,
@@ -293,22 +292,22 @@ pub(super) fn validate_service(
     (service, template): (&Service, &TaskTemplate),
     (volume, moved): (&Volume, &[Arc<Volume>]),
     to: &Node,
-) -> Result<(), String> {
+) -> Result<(), PlanError> {
     let (service_name, volume_name) = (&service.name, &volume.name);
     if is_global(service) {
-        return Err(format!(
+        return Err(ErrorKind::FailedPrecondition.error(format!(
             "the global service {service_name} has its own volume {volume_name} on every node, so it cannot be moved"
-        ));
+        )));
     }
     if let Some(obstacle) = PlacementRequest::for_template(template).suitability_obstacle(to) {
         let remedy = unpin_command(state, service, to).map_or_else(
             || "update the service with --detach".to_owned(),
             |command| format!("run `{command}`"),
         );
-        return Err(format!(
+        return Err(ErrorKind::FailedPrecondition.error(format!(
             "service {service_name} mounts {volume_name} and cannot run on {} ({obstacle}): {remedy} first, then try again",
             to.name()
-        ));
+        )));
     }
     let data = TaskData::of_service(state, service.id, template);
     let is_left =
@@ -321,17 +320,17 @@ pub(super) fn validate_service(
     // Volumes and host paths change their node by different commands, so the service is split in between.
     for other in state.volumes_on_node(volume.node).filter(is_left) {
         if other.host_path().is_some() == volume.host_path().is_some() {
-            return Err(format!(
+            return Err(ErrorKind::FailedPrecondition.error(format!(
                 "service {service_name} also mounts volume {}: name both volumes, so that they move together",
                 other.name
-            ));
+            )));
         }
         if is_active() {
-            return Err(format!(
+            return Err(ErrorKind::FailedPrecondition.error(format!(
                 "service {service_name} also mounts {}, which changes its node by another command: stop the \
                  service first, with `shoal service scale {service_name}=0`",
                 describe_data(&other.name)
-            ));
+            )));
         }
     }
     Ok(())

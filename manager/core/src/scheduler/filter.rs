@@ -19,7 +19,7 @@ use shoal_proto::level;
 use shoal_proto::object::node::{Availability, Node, NodeState};
 use shoal_proto::object::reason::Obstacle;
 use shoal_proto::object::service::{Revision, TaskTemplate};
-use shoal_proto::spec::constraint::{Constraint, normalize_arch, parse};
+use shoal_proto::spec::constraint::{Constraint, ConstraintError, normalize_arch, parse};
 use shoal_proto::spec::container::MountKind;
 use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
@@ -57,7 +57,7 @@ pub struct PlacementRequest<'a> {
 }
 
 /// A parsed constraint, or its parse error.
-type ParsedConstraint = Result<Arc<Constraint>, String>;
+type ParsedConstraint = Result<Arc<Constraint>, ConstraintError>;
 
 /// The nodes to which a task's named local volumes restrict it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -417,7 +417,7 @@ fn availability_obstacles(node: &Node) -> Vec<Obstacle> {
 }
 
 fn parse_constraint(text: &str) -> ParsedConstraint {
-    parse(text).map(Arc::new).map_err(|error| error.to_string())
+    parse(text).map(Arc::new)
 }
 
 fn shortages(missing: Resources) -> impl Iterator<Item = Obstacle> {

@@ -23,7 +23,7 @@ use crate::api::redact::Redactor;
 use crate::api::write::split_request;
 use crate::clock::system_now;
 use crate::commit::WriteContext;
-use crate::controllers::backups::target::open_bucket;
+use crate::controllers::backups::target::{TargetError, open_bucket};
 use crate::rpc::RpcResult;
 use crate::rpc::error::from_rejection;
 
@@ -152,10 +152,8 @@ pub(super) async fn accept(
     request::check_resumed(&state).map_err(from_rejection)?;
     let target = find_target(&state, &target).map_err(from_rejection)?;
     let prefix = &target.spec.location.prefix;
-    let bucket = open_bucket(&state, target).map_err(Status::failed_precondition)?;
-    let history = call_bucket(target, History::read(&bucket, prefix, api.store.cluster, volume))
-        .await
-        .map_err(Status::failed_precondition)?;
+    let bucket = open_bucket(&state, target)?;
+    let history = call_bucket(target, History::read(&bucket, prefix, api.store.cluster, volume)).await?;
     let now = system_now();
     let latest = history
         .backups
@@ -167,9 +165,7 @@ pub(super) async fn accept(
         .filter(|_| is_new)
         .and_then(|latest| history.protection(&target.name, latest.name.created_at));
     if let Some(latest) = latest.filter(|_| protected.is_some()) {
-        call_bucket(target, Mark::Accepted.write(&bucket, prefix, &latest.name))
-            .await
-            .map_err(Status::failed_precondition)?;
+        call_bucket(target, Mark::Accepted.write(&bucket, prefix, &latest.name)).await?;
     }
     let outcome = api
         .write(&context, |plan| {
@@ -204,7 +200,7 @@ pub(super) async fn list(
     for listing in join_all(listings).await {
         match listing {
             Ok(rows) => response.backups.extend(rows),
-            Err(error) => response.errors.push(error),
+            Err(error) => response.errors.push(error.to_string()),
         }
     }
     Ok(Response::new(response))
@@ -214,7 +210,7 @@ async fn list_target(
     api: &Api,
     target: &BackupTarget,
     volume: Option<&str>,
-) -> Result<Vec<wire::BackupRow>, String> {
+) -> Result<Vec<wire::BackupRow>, TargetError> {
     let (prefix, cluster) = (&target.spec.location.prefix, api.store.cluster);
     let bucket = open_bucket(&api.state(), target)?;
     let history = if volume.is_some() {
@@ -258,7 +254,7 @@ pub(super) async fn url(
             "{key:?} is not the key of a backup: see `shoal backup ls`"
         )));
     }
-    let bucket = open_bucket(&state, target).map_err(Status::failed_precondition)?;
+    let bucket = open_bucket(&state, target)?;
     let (action, object) = (
         format!("backup download {key}"),
         format!("backup target {}", target.name),

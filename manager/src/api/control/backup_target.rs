@@ -14,7 +14,7 @@ use crate::api::Api;
 use crate::api::filters::Filters;
 use crate::api::write::{client_level, keep_newer_fields, split_request};
 use crate::commit::WriteContext;
-use crate::controllers::backups::target::{open_bucket, probe, target_error};
+use crate::controllers::backups::target::{TargetError, open_bucket, probe, target_error};
 use crate::rpc::RpcResult;
 use crate::rpc::error::from_rejection;
 
@@ -71,7 +71,7 @@ pub(super) async fn put(api: &Api, request: Request<wire::PutBackupTargetRequest
     )?;
     let target = BackupTarget::try_from(request)?;
     Encryption::to_recipients(&target.spec.recipients)
-        .map_err(|error| Status::invalid_argument(target_error(&target, error)))?;
+        .map_err(|error| Status::invalid_argument(target_error(&target, error).to_string()))?;
     // The bucket receives no request for a target that the cluster would refuse.
     let dry_run = context.clone().with_dry_run(true);
     let state = api
@@ -86,17 +86,14 @@ pub(super) async fn put(api: &Api, request: Request<wire::PutBackupTargetRequest
     });
     let mut warnings = Vec::new();
     if !is_known {
-        let bucket = open_bucket(&state, &target).map_err(Status::invalid_argument)?;
+        let bucket =
+            open_bucket(&state, &target).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let key = format!(
             "{}{}/probe",
             layout::root(&spec.location.prefix),
             api.store.cluster
         );
-        warnings.extend(
-            call_bucket(&target, probe(&bucket, &key))
-                .await
-                .map_err(Status::failed_precondition)?,
-        );
+        warnings.extend(call_bucket(&target, probe(&bucket, &key)).await?);
     }
     warnings.extend(min_age_warning(&state, &target));
     if verb == "add" && spec.cluster_schedule.is_some() {
@@ -129,7 +126,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> 
 pub(super) async fn call_bucket<T>(
     target: &BackupTarget,
     call: impl Future<Output = Result<T, BucketError>>,
-) -> Result<T, String> {
+) -> Result<T, TargetError> {
     match tokio::time::timeout(BUCKET_TIMEOUT, call).await {
         Ok(result) => result.map_err(|error| target_error(target, error)),
         Err(_) => Err(target_error(

@@ -36,7 +36,8 @@ pub(super) async fn add(
     request: Request<wire::AddCertificateRequest>,
 ) -> RpcResult<wire::CertificateAdded> {
     let (caller, request) = split_request(request)?;
-    let issued = x509::inspect(required("pem", request.pem)?).map_err(Status::invalid_argument)?;
+    let issued = x509::inspect(required("pem", request.pem)?)
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
     let name = issued
         .hosts
         .first()

@@ -59,7 +59,9 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateIngressReques
         Some(acme) => {
             // No CA is contacted without consent to its terms.
             ingress::update(&state, &settings, request.accept_terms).map_err(from_rejection)?;
-            check_directory(acme).await.map_err(Status::failed_precondition)?;
+            check_directory(acme)
+                .await
+                .map_err(|error| Status::failed_precondition(error.detail))?;
             format!("ingress acme enable --directory {}", acme.directory)
         }
     };

@@ -87,7 +87,10 @@ pub(super) async fn test(api: &Api, request: Request<wire::TestNotifierRequest>)
     let request_id = api.store.with_ids(|ids| ids.request(view.now));
     let context = write_context(&caller, &request_id.to_string(), "test", &name)?;
     let notifier = notifier::find(&view.state, &name).map_err(from_rejection)?;
-    let error = send_test(api.store.cluster, notifier).await.err();
+    let error = send_test(api.store.cluster, notifier)
+        .await
+        .err()
+        .map(|error| error.to_string());
     let result = DeliveryResult {
         finished: None,
         error,

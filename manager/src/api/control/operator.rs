@@ -305,12 +305,12 @@ fn to_flags(changes: &OperatorUpdate) -> String {
 }
 
 fn parse_name(name: &str) -> Result<String, InvalidField> {
-    validate_name(name).map_err(|problem| InvalidField::new("name", problem))
+    validate_name(name).map_err(|problem| InvalidField::new("name", problem.0))
 }
 
 fn parse_patterns(patterns: &[String]) -> Result<BTreeSet<String>, InvalidField> {
     let parsed: Result<_, _> = patterns.iter().map(|pattern| validate_pattern(pattern)).collect();
-    parsed.map_err(|problem| InvalidField::new("stacks", problem))
+    parsed.map_err(|problem| InvalidField::new("stacks", problem.0))
 }
 
 fn parse_grants(field: &str, grants: &[String]) -> Result<BTreeSet<Grant>, InvalidField> {

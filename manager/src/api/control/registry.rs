@@ -17,7 +17,7 @@ use crate::api::Api;
 use crate::api::filters::Filters;
 use crate::api::write::split_request;
 use crate::commit::WriteContext;
-use crate::dispatcher::{AgentRequest, AgentResponse, ImageQuery};
+use crate::dispatcher::{AgentError, AgentRequest, AgentResponse, ImageQuery};
 use crate::names::with_names;
 use crate::rpc::RpcResult;
 
@@ -193,7 +193,7 @@ async fn resolve_on_node(
     api: &Api,
     node: shoal_proto::id::NodeId,
     query: wire::ResolveImageOnNode,
-) -> Result<wire::ResolvedImage, String> {
+) -> Result<wire::ResolvedImage, AgentError> {
     match api
         .dispatcher
         .send_request(node, AgentRequest::Resolve(query))
@@ -204,7 +204,7 @@ async fn resolve_on_node(
             platforms: image.platforms,
             warning: String::new(),
         }),
-        _ => Err("the registry returned no digest".to_owned()),
+        _ => Err(AgentError::Failed("the registry returned no digest".to_owned())),
     }
 }
 

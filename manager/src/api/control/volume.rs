@@ -32,7 +32,7 @@ use crate::api::redact::Redactor;
 use crate::api::write::split_request;
 use crate::api::{Api, refs};
 use crate::commit::WriteContext;
-use crate::dispatcher::volumes::{LIST_TIMEOUT, NodeVolumes};
+use crate::dispatcher::volumes::{LIST_TIMEOUT, NodeVolumes, VolumeListing};
 use crate::rpc::RpcResult;
 
 /// Time that a removal waits for the agents to delete the containers of removed tasks.
@@ -230,7 +230,7 @@ async fn list_once_released(api: &Api, state: &State, name: &str, only_node: &st
     let only_node = Some(only_node).filter(|node| !node.is_empty());
     let only_node = only_node.and_then(|node| refs::node(state, node).ok());
     let deadline = Instant::now() + RELEASE_TIMEOUT;
-    let is_held = |result: &Result<wire::VolumeReport, String>| {
+    let is_held = |result: &VolumeListing| {
         let volumes = rows::reported(result).iter().filter(|volume| volume.name == name);
         volumes
             .flat_map(|volume| &volume.users)

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use anyhow::Context as _;
 use shoal_core::controllers::backup::run::{self, BackupAttempt};
 use shoal_proto::object::backup::{BackupFailure, BackupSuccess, OpenUpload};
 use shoal_remote::bucket::MultipartUpload;
@@ -22,7 +23,7 @@ pub(super) async fn execute(context: ControllerContext, names: Vec<String>) {
     for name in &names {
         match prepare(&context, name).await {
             Ok(upload) => uploads.push(upload),
-            Err(error) => finish(store, name, Err(failure(error))).await,
+            Err(failure) => finish(store, name, Err(failure)).await,
         }
     }
     uploads.sort_by_key(|upload| upload.attempt.deadline);
@@ -47,8 +48,9 @@ pub(super) async fn execute(context: ControllerContext, names: Vec<String>) {
     }
 }
 
-async fn prepare(context: &ControllerContext, name: &str) -> Result<BackupUpload, String> {
-    let attempt = BackupAttempt::plan(&context.store.state(), name, context.store.leader.now())?;
+async fn prepare(context: &ControllerContext, name: &str) -> Result<BackupUpload, BackupFailure> {
+    let attempt =
+        BackupAttempt::plan(&context.store.state(), name, context.store.leader.now()).map_err(failure)?;
     BackupUpload::open(context, attempt).await
 }
 
@@ -73,7 +75,7 @@ async fn finish(store: &Store, name: &str, result: Result<BackupSuccess, BackupF
         if !is_complete && let Err(error) = abort(store, &upload).await {
             tracing::warn!(
                 key = upload.key,
-                error,
+                error = error.to_string(),
                 "cannot abort an upload; the next backup tries again"
             );
             break;
@@ -86,7 +88,7 @@ async fn finish(store: &Store, name: &str, result: Result<BackupSuccess, BackupF
     .await;
 }
 
-async fn abort(store: &Store, upload: &OpenUpload) -> Result<(), String> {
+async fn abort(store: &Store, upload: &OpenUpload) -> anyhow::Result<()> {
     let state = store.state();
     let Some(target) = state.backup_target(&upload.target) else {
         return Ok(());
@@ -97,5 +99,5 @@ async fn abort(store: &Store, upload: &OpenUpload) -> Result<(), String> {
         id: upload.id.clone(),
     };
     let aborted = timeout(ABORT_TIMEOUT, bucket.abort_upload(&upload)).await;
-    Ok(aborted.map_err(|_| "the bucket does not respond")??)
+    Ok(aborted.context("the bucket does not respond")??)
 }

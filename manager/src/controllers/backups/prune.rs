@@ -59,7 +59,7 @@ impl Pruner<'_> {
     /// Deletes the expired backups. Returns the reason if some remain.
     pub(super) async fn prune(&self) -> Option<String> {
         let error = match timeout(PRUNE_TIMEOUT, self.apply_retention()).await {
-            Ok(result) => result.err()?,
+            Ok(result) => result.err()?.to_string(),
             Err(_) => self
                 .bucket
                 .retry_cause
@@ -69,7 +69,7 @@ impl Pruner<'_> {
         Some(error)
     }
 
-    async fn apply_retention(&self) -> Result<(), String> {
+    async fn apply_retention(&self) -> Result<(), BucketError> {
         let (attempt, written) = (self.attempt, self.name.created_at);
         let volume = attempt.volume().map(|volume| volume.name.as_str());
         let history = History::read(self.bucket, self.prefix(), self.name.cluster, volume).await?;
@@ -95,7 +95,7 @@ impl Pruner<'_> {
                 result = result.and(self.bucket.delete(key).await);
             }
         }
-        Ok(result?)
+        result
     }
 
     async fn delete(&self, backup: &MarkedBackup) -> Result<(), BucketError> {

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::sync::Arc;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
 use shoal_core::state::State;
 use shoal_proto::cluster_backup::{Encryption, Manifest};
@@ -16,7 +16,7 @@ pub(super) async fn encrypt(
     state: Arc<State>,
     created_at: Timestamp,
     recipients: Vec<String>,
-) -> Result<Bytes, String> {
+) -> anyhow::Result<Bytes> {
     let build = move || -> anyhow::Result<Bytes> {
         let cluster = state.cluster().context("the cluster is not initialized")?.id;
         let mut writer = Encryption::to_recipients(&recipients)?.start(Vec::new())?;
@@ -27,7 +27,7 @@ pub(super) async fn encrypt(
     let built = tokio::task::spawn_blocking(build)
         .await
         .unwrap_or_else(|error| Err(error.into()));
-    built.map_err(|error| format!("cannot encode the cluster's state: {error}"))
+    built.map_err(|error| anyhow!("cannot encode the cluster's state: {error}"))
 }
 
 /// Builds the backup's header: its origin, its time, and the number of objects of each kind.

@@ -85,7 +85,7 @@ async fn serve(
                     next_part_bytes: sizer.part_bytes(bucket, upload, stored + 1).await as u32,
                     url: bucket
                         .part_url(upload, stored, checksum)
-                        .map_err(Status::out_of_range)?,
+                        .map_err(|error| Status::out_of_range(error.to_string()))?,
                 };
                 pipe.send(AgentRequest::PartUrl(signed)).await?;
             }

@@ -1,6 +1,7 @@
 //! The upload of one backup: opens it, fills it, completes it, and prunes older backups.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::time::Duration;
 
 use shoal_core::controllers::backup::run::{self, BackupAttempt};
@@ -16,7 +17,7 @@ use shoal_remote::layout::{BackupKind, BackupName};
 use tokio::time::{sleep, timeout};
 
 use super::prune::Pruner;
-use super::target::{open_bucket, target_error};
+use super::target::{TargetError, open_bucket, target_error};
 use super::transfer::{self, UploadedParts};
 use super::{commit, snapshot};
 use crate::clock::system_now;
@@ -36,9 +37,9 @@ pub(super) struct BackupUpload {
     upload: MultipartUpload,
 }
 
-pub(super) fn failure(error: String) -> BackupFailure {
+pub(super) fn failure(error: impl Display) -> BackupFailure {
     BackupFailure {
-        error,
+        error: error.to_string(),
         ..BackupFailure::default()
     }
 }
@@ -49,12 +50,12 @@ async fn guarded<T>(
     attempt: &BackupAttempt,
     step: &str,
     work: impl Future<Output = T>,
-) -> Result<T, String> {
+) -> Result<T, BackupFailure> {
     let left = Duration::from_millis(attempt.deadline.ms_since(store.leader.now()));
     tokio::select! {
         biased;
-        error = store.wait_for(|state| source::obstacle(state, attempt.volume()?)) => Err(error),
-        result = timeout(left, work) => result.map_err(|_| attempt.timeout_error(step)),
+        error = store.wait_for(|state| source::obstacle(state, attempt.volume()?)) => Err(failure(error)),
+        result = timeout(left, work) => result.map_err(|_| failure(attempt.timeout_error(step))),
     }
 }
 
@@ -77,7 +78,10 @@ fn backup_name(store: &Store, attempt: &BackupAttempt, created_at: Timestamp) ->
 
 impl BackupUpload {
     /// Waits until the copy can begin. Then creates the upload, which shows that the bucket accepts writes.
-    pub(super) async fn open(context: &ControllerContext, attempt: BackupAttempt) -> Result<Self, String> {
+    pub(super) async fn open(
+        context: &ControllerContext,
+        attempt: BackupAttempt,
+    ) -> Result<Self, BackupFailure> {
         let (store, target) = (&context.store, &attempt.target);
         // After a leader change, the agent needs a moment to reopen its session.
         while attempt
@@ -95,9 +99,11 @@ impl BackupUpload {
         if let Some(volume) = attempt.volume() {
             let state = store.state();
             let verified = context.dispatcher.verify_copy(&state, volume, &[]);
-            guarded(store, &attempt, "checking the volume", verified).await??;
+            guarded(store, &attempt, "checking the volume", verified)
+                .await?
+                .map_err(failure)?;
         }
-        let bucket = open_bucket(&store.state(), target)?;
+        let bucket = open_bucket(&store.state(), target).map_err(failure)?;
         let name = backup_name(store, &attempt, system_now());
         let key = name.key(&target.spec.location.prefix);
         let created = guarded(
@@ -107,8 +113,8 @@ impl BackupUpload {
             bucket.create_upload(&key),
         )
         .await
-        .map_err(|error| bucket.retry_cause.append_to(error))?;
-        let upload = created.map_err(|error| target_error(target, error))?;
+        .map_err(|cut_short| failure(bucket.retry_cause.append_to(cut_short.error)))?;
+        let upload = created.map_err(|error| failure(target_error(target, error)))?;
         let record = OpenUpload {
             target: target.name.clone(),
             key,
@@ -124,7 +130,7 @@ impl BackupUpload {
                 idle,
             )
             .await?;
-            source::check_restart(&store.state(), volume)?;
+            source::check_restart(&store.state(), volume).map_err(failure)?;
         }
         Ok(Self {
             attempt,
@@ -138,7 +144,7 @@ impl BackupUpload {
     async fn step<T>(&self, step: &str, work: impl Future<Output = T>) -> Result<T, BackupFailure> {
         guarded(&self.context.store, &self.attempt, step, work)
             .await
-            .map_err(|error| failure(self.bucket.retry_cause.append_to(error)))
+            .map_err(|cut_short| failure(self.bucket.retry_cause.append_to(cut_short.error)))
     }
 
     /// Stores all parts in the bucket.
@@ -181,9 +187,7 @@ impl BackupUpload {
                     .step("waiting for a running task", running)
                     .await?
                     .map_err(|_| {
-                        failure(
-                            "the service has no running task for the backup's command: start it".to_owned(),
-                        )
+                        failure("the service has no running task for the backup's command: start it")
                     })?;
                 (request.task_id, request.command) = (task.to_string(), command.clone());
             }
@@ -221,7 +225,7 @@ impl BackupUpload {
         Ok(parts)
     }
 
-    async fn send_state(&self) -> Result<UploadedParts, String> {
+    async fn send_state(&self) -> anyhow::Result<UploadedParts> {
         let (store, spec) = (&self.context.store, &self.attempt.target.spec);
         // The upload was committed after this time, so the state has every write up to it.
         let created_at = self.attempt.started_at.min(self.name.created_at);
@@ -240,7 +244,7 @@ impl BackupUpload {
     }
 
     /// Makes the backup visible in the bucket, and then applies retention.
-    pub(super) async fn complete(&self, parts: UploadedParts) -> Result<BackupSuccess, String> {
+    pub(super) async fn complete(&self, parts: UploadedParts) -> Result<BackupSuccess, TargetError> {
         let attempt = &self.attempt;
         let mut warnings = parts.warnings;
         warnings.extend(parts.checksum_warning.map(str::to_owned));

@@ -254,7 +254,7 @@ impl HostJob {
                 "it has expired; check the leader's clock".to_owned()
             }
             Ok(issued) => return Ok(issued),
-            Err(problem) => problem,
+            Err(problem) => problem.to_string(),
         };
         Err(Refused.error(
             Other,

@@ -311,6 +311,7 @@ async fn directory_needs_https_and_the_acme_resources() {
         check_directory(&bed.settings("/directory"))
             .await
             .unwrap_err()
+            .detail
             .contains("https://")
     );
     let error = AcmeTransport::open(&bed.settings("/other"), PollTimes::default())

@@ -63,7 +63,7 @@ impl AcmeTransport {
             Transient.error(CaUnreachable, detail)
         };
         let client = HttpClient::new(settings.roots_pem.as_deref());
-        let client = client.map_err(|detail| Transient.error(CaUnreachable, detail))?;
+        let client = client.map_err(|error| Transient.error(CaUnreachable, error.to_string()))?;
         let transport = Self { client, polls };
         let request = Request::get(url).body(Bytes::new()).map_err(|_| invalid())?;
         let response = match transport.send(request).await {
@@ -94,7 +94,7 @@ impl AcmeTransport {
     async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, AcmeError> {
         let url = request.uri().to_string();
         let response = self.client.send(request).await;
-        let mut response = response.map_err(|detail| Transient.error(CaUnreachable, detail))?;
+        let mut response = response.map_err(|error| Transient.error(CaUnreachable, error.to_string()))?;
         let (status, header) = (response.status(), response.headers_mut().remove(RETRY_AFTER));
         let delay = header.and_then(|value| retry_after_ms(value.to_str().ok()?, system_now()));
         if status.is_success() || status == StatusCode::BAD_REQUEST {

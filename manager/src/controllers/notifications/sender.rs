@@ -19,8 +19,9 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 const REFUSED_ATTEMPTS_MAX: u32 = 5;
 const INVALID_URL: &str = "the URL is invalid: expected https://HOST/PATH or http://HOST/PATH";
 
-#[derive(Debug, Default)]
-pub(super) struct SendError {
+#[derive(Debug, Default, thiserror::Error)]
+#[error("{reason}")]
+pub(crate) struct SendError {
     pub(super) reason: String,
     is_content_refused: bool,
     retry_after: Duration,
@@ -58,16 +59,14 @@ pub(crate) fn check_url(url: &str) -> Result<(), &'static str> {
     }
 }
 
-pub(crate) async fn send_test(cluster: ClusterId, notifier: &Notifier) -> Result<(), String> {
+pub(crate) async fn send_test(cluster: ClusterId, notifier: &Notifier) -> Result<(), SendError> {
     let message = Notification {
         at: system_now(),
         event: "test".to_owned(),
         title: format!("test of notifier {}", notifier.name),
         ..Notification::default()
     };
-    send(cluster, notifier, &message)
-        .await
-        .map_err(|error| error.reason)
+    send(cluster, notifier, &message).await
 }
 
 pub(super) async fn send(
@@ -78,12 +77,14 @@ pub(super) async fn send(
     let request =
         format::request(cluster, notifier, message, system_now()).map_err(|_| SendError::new(INVALID_URL))?;
     let host = request.uri().host().unwrap_or_default().to_owned();
-    let client = HttpClient::new(notifier.spec.roots_pem.as_deref()).map_err(SendError::new)?;
+    let client = HttpClient::new(notifier.spec.roots_pem.as_deref())
+        .map_err(|error| SendError::new(error.to_string()))?;
     match tokio::time::timeout(SEND_TIMEOUT, client.send(request)).await {
         Ok(Ok(response)) => check_response(&response),
         // Some services put the token in the host's name.
         Ok(Err(error)) => Err(SendError::new(
             error
+                .to_string()
                 .replacen(&format!(" to {host}"), "", 1)
                 .replace(&format!("{host:?}"), "HOST"),
         )),
@@ -167,7 +168,8 @@ mod tests {
         tokio::spawn(async move { drop(listener.accept().await) });
         let error = send_test(ClusterId::new(Timestamp::ZERO, 1), &notifier)
             .await
-            .unwrap_err();
+            .unwrap_err()
+            .reason;
         assert!(
             !error.contains("127.0.0.1") && !error.contains("token"),
             "{error}"

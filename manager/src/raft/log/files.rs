@@ -13,6 +13,11 @@ use super::view::{CACHE_BYTES, IDLE_CACHE_BYTES};
 use super::wal::Wal;
 use crate::raft::file::IoFailure;
 
+/// The error of the first write that failed for good, and of all later ones.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("the raft log no longer accepts writes: {0}")]
+pub(super) struct FatalWriteError(Arc<TableError>);
+
 /// The log's files, as the writer thread sees them.
 pub(super) struct LogFiles {
     shared: Arc<LogShared>,
@@ -24,8 +29,7 @@ pub(super) struct LogFiles {
     batch_count: u64,
     /// The number of those batches that the database holds.
     checkpoint_count: u64,
-    /// The first permanent write error. All later writes fail with it.
-    fatal_error: Option<String>,
+    fatal_error: Option<FatalWriteError>,
 }
 
 enum WalState {
@@ -64,9 +68,9 @@ impl LogFiles {
     }
 
     /// Writes and syncs one batch, whose entries have a size of `bytes`.
-    pub(super) fn write(&mut self, changes: Vec<LogChange>, bytes: usize) -> Result<(), String> {
-        if let Some(message) = &self.fatal_error {
-            return Err(message.clone());
+    pub(super) fn write(&mut self, changes: Vec<LogChange>, bytes: usize) -> Result<(), FatalWriteError> {
+        if let Some(error) = &self.fatal_error {
+            return Err(error.clone());
         }
         if changes.is_empty() {
             return Ok(());
@@ -108,13 +112,13 @@ impl LogFiles {
     }
 
     /// Commits the pending changes to the database, which then holds every batch.
-    fn checkpoint(&mut self) -> Result<(), String> {
+    fn checkpoint(&mut self) -> Result<(), FatalWriteError> {
         let changes = std::mem::take(&mut self.pending);
         let mut result = self.shared.table.write(&changes, self.batch_count);
         if result.is_err() && self.shared.table.last_failure() == Some(IoFailure::NoSpace) {
             result = self.write_from_reserve(&changes, result);
         }
-        result.map_err(|error| self.record_fatal_error(&error))?;
+        result.map_err(|error| self.record_fatal_error(error))?;
         self.checkpoint_count = self.batch_count;
         if let Some(last) = LogChange::last_entry(&changes) {
             self.shared.view().evict_before(last.index + 1, CACHE_BYTES);
@@ -162,15 +166,13 @@ impl LogFiles {
         }
     }
 
-    fn record_fatal_error(&mut self, error: &TableError) -> String {
-        let message = format!("the raft log no longer accepts writes: {error}");
+    fn record_fatal_error(&mut self, error: TableError) -> FatalWriteError {
         tracing::error!(%error, "the raft log no longer accepts writes");
         if self.shared.table.last_failure() == Some(IoFailure::Sync) {
             // After a failed sync the page cache may differ from the disk, so the next start rewrites the log.
             self.shared.mark_suspect();
         }
-        self.fatal_error = Some(message.clone());
-        message
+        self.fatal_error.insert(FatalWriteError(Arc::new(error))).clone()
     }
 
     /// Closes the database and syncs the high-water mark. The next start replays the WAL.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use openraft::storage::IOFlushed;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use super::files::LogFiles;
+use super::files::{FatalWriteError, LogFiles};
 use super::table::LogChange;
 use crate::raft::types::Types;
 
@@ -193,7 +193,7 @@ impl LogWriter {
     }
 }
 
-fn notify(completion: WriteCompletion, result: &Result<(), String>) {
+fn notify(completion: WriteCompletion, result: &Result<(), FatalWriteError>) {
     let result = result.clone().map_err(io::Error::other);
     match completion {
         WriteCompletion::Flushed(callback) => callback.io_completed(result),

@@ -2,6 +2,7 @@
 //! credentials in a request's `X-Registry-Auth` header.
 
 use serde_json::json;
+use shoal_proto::value::InvalidValue;
 use shoal_proto::wire;
 
 use crate::cluster::{Cluster, rpc};
@@ -30,7 +31,7 @@ pub(super) async fn inspect(cluster: &Cluster, request: &ApiRequest, image: &str
 pub(super) fn credential(
     request: &ApiRequest,
     image: &str,
-) -> Result<Option<wire::RegistryCredential>, String> {
+) -> Result<Option<wire::RegistryCredential>, InvalidValue> {
     let Some(header) = request
         .headers
         .get(REGISTRY_AUTH)
@@ -38,12 +39,15 @@ pub(super) fn credential(
     else {
         return Ok(None);
     };
-    let auth = RegistryAuth::parse(header)
-        .ok_or("X-Registry-Auth is not JSON in base64url, so the credentials were not stored")?;
+    let auth = RegistryAuth::parse(header).ok_or_else(|| {
+        InvalidValue(
+            "X-Registry-Auth is not JSON in base64url, so the credentials were not stored".to_owned(),
+        )
+    })?;
     if !auth.identity_token.is_empty() || !auth.registry_token.is_empty() {
-        return Err(
+        return Err(InvalidValue(
             "Shoal does not support identity tokens: log in with a user name and a password".to_owned(),
-        );
+        ));
     }
     Ok((!auth.username.is_empty()).then(|| wire::RegistryCredential {
         host: shoal_proto::object::registry::registry_of(image).to_owned(),

@@ -185,7 +185,7 @@ async fn roll_back(cluster: &Cluster, stored: &StoredService) -> ApiResult<wire:
 fn credential(request: &ApiRequest, requested: &mut RequestedSpec) -> Option<wire::RegistryCredential> {
     let credential = image::credential(request, &requested.spec.template.container.image);
     credential
-        .map_err(|warning| requested.warnings.push(warning))
+        .map_err(|warning| requested.warnings.push(warning.0))
         .unwrap_or_default()
 }
 

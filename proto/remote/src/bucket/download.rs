@@ -6,7 +6,7 @@ use http::{HeaderValue, Request, Response};
 
 use super::error::BucketError;
 use super::request::{Backoff, build};
-use crate::http_client::{HttpClient, ResponseBody};
+use crate::http_client::{HttpClient, HttpError, ResponseBody};
 
 /// An object that is being read.
 pub struct Download {
@@ -33,7 +33,7 @@ pub async fn download(client: &HttpClient, url: &str) -> Result<Download, Bucket
 
 impl Download {
     /// Returns the next bytes, or `None` at the end.
-    pub async fn chunk(&mut self) -> Result<Option<Bytes>, String> {
+    pub async fn chunk(&mut self) -> Result<Option<Bytes>, HttpError> {
         let mut backoff = Backoff::PATIENT;
         loop {
             match self.body.chunk().await {
@@ -47,9 +47,12 @@ impl Download {
     }
 
     /// Returns `None` unless the server sends exactly the rest of the same object.
-    async fn resume(&mut self, problem: &str, backoff: &mut Backoff) -> Option<()> {
+    async fn resume(&mut self, problem: &HttpError, backoff: &mut Backoff) -> Option<()> {
         let etag = self.etag.as_ref()?;
-        backoff.pause(BucketError::transient(problem)).await.ok()?;
+        backoff
+            .pause(BucketError::transient(problem.to_string()))
+            .await
+            .ok()?;
         let response = open(&self.client, &self.url, self.offset, backoff).await.ok()?;
         let (head, body) = response.into_parts();
         let range = head

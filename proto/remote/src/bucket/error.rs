@@ -5,6 +5,8 @@
 use bytes::Bytes;
 use http::Response;
 
+use crate::http_client::HttpError;
+
 const WORD_BYTES_MAX: usize = 48;
 /// The length of an access key of AWS.
 const KEY_BYTES_MIN: usize = 20;
@@ -33,12 +35,6 @@ enum ErrorClass {
     Gone,
 }
 
-impl From<BucketError> for String {
-    fn from(error: BucketError) -> Self {
-        error.message
-    }
-}
-
 impl BucketError {
     pub(super) fn permanent(message: impl Into<String>) -> Self {
         Self {
@@ -64,7 +60,7 @@ impl BucketError {
         }
     }
 
-    pub(super) fn unreachable(problem: String) -> Self {
+    pub(super) fn unreachable(problem: HttpError) -> Self {
         Self::transient(format!("{problem}; check the bucket's endpoint and the network"))
     }
 

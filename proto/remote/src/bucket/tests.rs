@@ -134,7 +134,8 @@ async fn send_part(responses: Vec<(u16, String)>) -> (Result<bool, String>, Stri
         _ => '0',
     });
     (
-        sent.map(|part| part.is_checked).map_err(String::from),
+        sent.map(|part| part.is_checked)
+            .map_err(|error| error.to_string()),
         letters.collect(),
     )
 }
@@ -324,7 +325,7 @@ async fn lists_the_backups_of_all_pages_oldest_first() {
 }
 
 /// Downloads an object whose first response is cut, and whose second one has these headers.
-async fn resume_with(headers: &str) -> Result<Vec<u8>, String> {
+async fn resume_with(headers: &str) -> Result<Vec<u8>, Box<dyn std::error::Error>> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
     let responses = [
@@ -355,7 +356,7 @@ async fn cut_download_resumes_only_with_the_rest_of_the_same_object() {
     );
     for headers in ["etag: b\r\ncontent-range: bytes 4-7/8", "etag: a"] {
         let error = resume_with(headers).await.unwrap_err();
-        assert!(error.contains("was cut"), "{error}");
+        assert!(error.to_string().contains("was cut"), "{error}");
     }
 }
 

@@ -9,6 +9,7 @@ use super::InvalidField;
 use super::checks::{Checked, absolute_path, each, ensure, if_set};
 use super::field::Convert;
 use crate::spec::engine::{self, BlockIo, DeviceRate, EngineOptions};
+use crate::value::InvalidValue;
 use crate::wire;
 
 messages! {
@@ -31,8 +32,10 @@ messages! {
 }
 
 /// Adapts the result of a check in `spec::engine`.
-fn to_checked<T>(result: Result<T, String>) -> Checked {
-    result.map(drop).map_err(|problem| InvalidField::new("", problem))
+fn to_checked<T>(result: Result<T, InvalidValue>) -> Checked {
+    result
+        .map(drop)
+        .map_err(|problem| InvalidField::new("", problem.0))
 }
 
 fn optional_cpuset(cpuset: &str) -> Checked {

@@ -284,7 +284,6 @@ async fn rejects_a_newer_feature_until_the_upgrade_is_finished() -> Result<()> {
     let create = |dry_run| wire::CreateServiceRequest {
         request_id: request_id(1),
         spec: Some((&spec).into()),
-        credential: None,
         dry_run,
         stack: String::new(),
         ..Default::default()

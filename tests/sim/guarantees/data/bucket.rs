@@ -59,7 +59,7 @@ impl Site<'_> {
     }
 
     fn attempt(&mut self, upload: Reply) -> Reply<BackupSuccess> {
-        let attempt = BackupAttempt::plan(self.state(), VOLUME, self.now())?;
+        let attempt = BackupAttempt::plan(self.state(), VOLUME, self.now()).map_err(|error| error.message)?;
         let volume = attempt.volume().expect("the series is a volume's");
         self.verify(volume, &[volume.node])?;
         self.commit(attempt.begin(self.state(), &OpenUpload::default()));
@@ -110,7 +110,7 @@ impl Site<'_> {
                     !self.run_until(|site| !source::is_busy(site.state(), volume)),
                     "an update uses the volume",
                 )?;
-                source::check_restart(self.state(), volume)?;
+                source::check_restart(self.state(), volume).map_err(|error| error.message)?;
                 self.commit(run::hold(self.state(), &[volume]));
                 self.run_until(|site| source::ended_users(site.state(), volume).is_some())
             }

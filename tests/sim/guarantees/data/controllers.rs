@@ -117,6 +117,7 @@ impl Site<'_> {
 
     pub(super) fn verify(&self, volume: &Volume, nodes: &[NodeId]) -> Reply {
         volume_copy::verify(self.state(), volume, &self.sightings(|node| nodes.contains(node)))
+            .map_err(|error| error.message)
     }
 
     fn advance_move(&mut self) {

@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io::{ErrorKind, Read as _};
 use std::path::Path;
 
+use shoal_proto::value::InvalidValue;
+
 use super::ship::{self, Shipment};
 use super::{LocalMount, PathResolver};
 use crate::convert::shipped_file_name;
@@ -174,7 +176,7 @@ impl PathResolver<'_> {
             return Some("has a usual name for data".to_owned());
         }
         match self.load(first) {
-            Err(reason) => Some(reason),
+            Err(reason) => Some(reason.0),
             Ok(source) if is_empty(&source) => Some("is empty".to_owned()),
             Ok(MountSource::Directory(directory)) => {
                 let mut files = directory.files.iter();
@@ -208,7 +210,7 @@ impl PathResolver<'_> {
         })
     }
 
-    fn load(&mut self, mount: &LocalMount) -> Result<MountSource, String> {
+    fn load(&mut self, mount: &LocalMount) -> Result<MountSource, InvalidValue> {
         let excluded = self.nested(&mount.local.location).into_keys().collect();
         ship::load(
             &mut self.files,
@@ -255,26 +257,27 @@ impl PathResolver<'_> {
         })
     }
 
-    fn load_to_ship(&mut self, mount: &LocalMount) -> Result<MountSource, String> {
+    fn load_to_ship(&mut self, mount: &LocalMount) -> Result<MountSource, InvalidValue> {
         let location = &mount.local.location;
         if !mount.read_only && canonical_path(&self.project.base).starts_with(canonical_path(location)) {
-            return Err("contains the whole project and is mounted writable, but nodes get only a read-only copy; add :ro, \
+            return Err(InvalidValue("contains the whole project and is mounted writable, but nodes get only a read-only copy; add :ro, \
                         and mount the directories with data one by one"
-                .to_owned());
+                .to_owned()));
         }
         let loaded = self.load(mount);
         let is_absent = is_missing(location) || (!mount.read_only && loaded.as_ref().is_ok_and(is_empty));
         if is_absent && self.is_shipped(mount) {
-            return Err("is deployed with files that this checkout lacks; restore them, or deploy once without the mount \
+            return Err(InvalidValue("is deployed with files that this checkout lacks; restore them, or deploy once without the mount \
                         to give them up"
-                .to_owned());
+                .to_owned()));
         }
-        loaded.map_err(|problem| match is_missing(location) {
-            true => format!("{problem}; create it, or correct the path"),
-            false if self.holds_sources(location) => format!("{problem}; copy it into the image"),
-            false => {
-                format!("{problem}; copy it into the image, or mount it with :rw to keep it in a volume")
-            }
+        loaded.map_err(|problem| {
+            let remedy = match is_missing(location) {
+                true => "create it, or correct the path",
+                false if self.holds_sources(location) => "copy it into the image",
+                false => "copy it into the image, or mount it with :rw to keep it in a volume",
+            };
+            InvalidValue(format!("{problem}; {remedy}"))
         })
     }
 }

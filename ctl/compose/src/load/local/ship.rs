@@ -7,6 +7,7 @@ use std::path::{Path as FilePath, PathBuf};
 
 use shoal_proto::object::config::CONFIG_BYTES_MAX;
 use shoal_proto::object::secret::SECRET_BYTES_MAX;
+use shoal_proto::value::InvalidValue;
 
 use crate::load::file::{FileCache, FileReadError};
 use crate::load::project::canonical_path;
@@ -31,7 +32,7 @@ pub(super) struct Shipment<'a> {
 }
 
 /// Loads a file, or every file of a directory. An error is a phrase that follows the path.
-pub(super) fn load(cache: &mut FileCache, shipment: &Shipment<'_>) -> Result<MountSource, String> {
+pub(super) fn load(cache: &mut FileCache, shipment: &Shipment<'_>) -> Result<MountSource, InvalidValue> {
     let LocalPath { source, location, .. } = shipment.local;
     if !location.is_dir() {
         return read_file(cache, source, location).map(MountSource::File);
@@ -41,12 +42,12 @@ pub(super) fn load(cache: &mut FileCache, shipment: &Shipment<'_>) -> Result<Mou
     for relative in list_files(&canonical_path(location), &shipment.excluded)? {
         let file_source = format!("{}/{relative}", source.trim_end_matches('/'));
         let file = read_file(cache, &file_source, &location.join(&relative));
-        let file = file.map_err(|reason| format!("cannot be shipped: {relative} {reason}"))?;
+        let file = file.map_err(|reason| InvalidValue(format!("cannot be shipped: {relative} {reason}")))?;
         bytes += file.bytes.len();
         if bytes > DIRECTORY_BYTES_MAX {
-            return Err(format!(
+            return Err(InvalidValue(format!(
                 "exceeds the limit of {DIRECTORY_BYTES_MAX} bytes for a shipped directory"
-            ));
+            )));
         }
         files.insert(relative, file);
     }
@@ -56,31 +57,34 @@ pub(super) fn load(cache: &mut FileCache, shipment: &Shipment<'_>) -> Result<Mou
 
 /// Lists the files under `root` as relative paths. `root` must be canonical. Symlinks are followed, and one
 /// that leads outside `root` is an error.
-fn list_files(root: &FilePath, excluded: &[PathBuf]) -> Result<Vec<String>, String> {
+fn list_files(root: &FilePath, excluded: &[PathBuf]) -> Result<Vec<String>, InvalidValue> {
     let mut files = Vec::new();
     let mut entries = 0;
     // The directories still to list, as prefixes such as `sub/`. The empty prefix is `root` itself.
     let mut directories = vec![String::new()];
     while let Some(prefix) = directories.pop() {
-        let io_error_message = |error: std::io::Error| format!("cannot be shipped: ./{prefix}: {error}");
-        for entry in std::fs::read_dir(root.join(&prefix)).map_err(io_error_message)? {
-            let name = entry.map_err(io_error_message)?.file_name().into_string();
+        let io_error =
+            |error: std::io::Error| InvalidValue(format!("cannot be shipped: ./{prefix}: {error}"));
+        for entry in std::fs::read_dir(root.join(&prefix)).map_err(io_error)? {
+            let name = entry.map_err(io_error)?.file_name().into_string();
             let relative = prefix.clone()
-                + &name.map_err(|name| format!("cannot be shipped: the name {name:?} is not UTF-8"))?;
+                + &name.map_err(|name| {
+                    InvalidValue(format!("cannot be shipped: the name {name:?} is not UTF-8"))
+                })?;
             if excluded.iter().any(|path| path == FilePath::new(&relative)) {
                 continue;
             }
             entries += 1;
             if entries > DIRECTORY_ENTRIES_MAX {
-                return Err(format!(
+                return Err(InvalidValue(format!(
                     "exceeds the limit of {DIRECTORY_ENTRIES_MAX} entries for a shipped directory"
-                ));
+                )));
             }
             match canonical_path(&root.join(&relative)) {
                 canonical if !canonical.starts_with(root) => {
-                    return Err(format!(
+                    return Err(InvalidValue(format!(
                         "cannot be shipped: the symlink {relative} points outside the directory"
-                    ));
+                    )));
                 }
                 canonical if canonical.is_dir() => directories.push(relative + "/"),
                 _ => files.push(relative),
@@ -92,26 +96,28 @@ fn list_files(root: &FilePath, excluded: &[PathBuf]) -> Result<Vec<String>, Stri
 
 /// Loads a local file with its mode. `owner` is set only if the file is shipped as a secret. An error is a
 /// phrase that follows the file name, such as `is a directory`.
-fn read_file(cache: &mut FileCache, source: &str, location: &FilePath) -> Result<LocalFile, String> {
-    let io_error_message = |error: std::io::Error| format!("cannot be read on this machine: {error}");
+fn read_file(cache: &mut FileCache, source: &str, location: &FilePath) -> Result<LocalFile, InvalidValue> {
+    let io_error = |error: std::io::Error| InvalidValue(format!("cannot be read on this machine: {error}"));
     let read = cache.read(location, CONFIG_BYTES_MAX);
     let bytes = read.map_err(|error| match error {
-        FileReadError::Directory => "is a directory".to_owned(),
-        FileReadError::NotRegular => "is not a regular file or directory".to_owned(),
-        FileReadError::TooLarge(limit) => format!("exceeds the limit of {limit} bytes for a shipped file"),
-        FileReadError::Io(error) => io_error_message(error),
+        FileReadError::Directory => InvalidValue("is a directory".to_owned()),
+        FileReadError::NotRegular => InvalidValue("is not a regular file or directory".to_owned()),
+        FileReadError::TooLarge(limit) => {
+            InvalidValue(format!("exceeds the limit of {limit} bytes for a shipped file"))
+        }
+        FileReadError::Io(error) => io_error(error),
     })?;
-    let metadata = std::fs::metadata(location).map_err(io_error_message)?;
+    let metadata = std::fs::metadata(location).map_err(io_error)?;
     // Secrets cannot be empty, so an empty file is always shipped as a config.
     let (mode, owner) = match private_permissions(&metadata) {
         Some((mode, owner)) if !bytes.is_empty() => (mode, Some(owner)),
         _ => (READABLE | execute_bits(&metadata), None),
     };
     if owner.is_some() && bytes.len() > SECRET_BYTES_MAX {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "is treated as a secret because only its owner can read it, and exceeds the limit of \
              {SECRET_BYTES_MAX} bytes for secrets"
-        ));
+        )));
     }
     Ok(LocalFile {
         source: source.to_owned(),

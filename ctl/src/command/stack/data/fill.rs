@@ -106,7 +106,7 @@ async fn plan(prepared: &mut PreparedStack, options: &DeployOptions) -> anyhow::
                 .into_iter()
                 .map(|row| row.node),
         );
-        check_engines(&prepared.data, &services, &nodes).map_err(usage_error)?;
+        check_engines(&prepared.data, &services, &nodes)?;
         // A deploy that the cluster would reject must not leave volumes behind.
         let planned = prepared
             .submit(DeployOptions {
@@ -121,7 +121,7 @@ async fn plan(prepared: &mut PreparedStack, options: &DeployOptions) -> anyhow::
             groups: &planned.volume_groups,
         };
         for new in new {
-            let node = chooser.choose(&new.volume).map_err(usage_error)?.clone();
+            let node = chooser.choose(&new.volume)?.clone();
             let labels = labels(&new, &services);
             fills.push(Fill { new, node, labels });
         }
@@ -168,7 +168,7 @@ fn mounts_subpaths(node: &Node) -> bool {
 }
 
 /// Fails if a part of an existing volume is mounted, and its node cannot do that.
-fn check_engines(data: &LocalData, services: &[ServiceSpec], nodes: &[Node]) -> Result<(), String> {
+fn check_engines(data: &LocalData, services: &[ServiceSpec], nodes: &[Node]) -> anyhow::Result<()> {
     for DataVolume { name, path, .. } in data
         .volumes
         .iter()
@@ -180,11 +180,11 @@ fn check_engines(data: &LocalData, services: &[ServiceSpec], nodes: &[Node]) -> 
                 .any(|node| node.id.to_string() == id && !mounts_subpaths(node))
         };
         if let Some(row) = data.copies(name).find(|row| is_old(&row.node_id)) {
-            return Err(format!(
+            return Err(usage_error(format!(
                 "a mount of a part of volume {name} ({path}) needs Docker Engine {SUBPATH_ENGINE} or later: upgrade node {}, \
                  or move the volume with `shoal volume move`",
                 row.node
-            ));
+            )));
         }
     }
     Ok(())
@@ -199,17 +199,18 @@ struct NodeChooser<'a> {
 
 impl<'a> NodeChooser<'a> {
     /// Returns the same node for all volumes that services tie together.
-    fn choose(&self, DataVolume { name, path, .. }: &DataVolume) -> Result<&'a Node, String> {
+    fn choose(&self, DataVolume { name, path, .. }: &DataVolume) -> anyhow::Result<&'a Node> {
         if let Some((global, _)) =
             mounts_of(self.services, name).find(|(service, _)| service.settings.mode.scale().is_none())
         {
-            return Err(format!(
+            return Err(usage_error(format!(
                 "{path} can fill a volume on only one node, but {} is global: mount it with :ro, or use an absolute path",
                 global.name
-            ));
+            )));
         }
         let group = self.groups.iter().find(|group| group.volumes.contains(name));
-        let group = group.ok_or_else(|| format!("the managers are too old to place {path}: upgrade them"))?;
+        let group = group
+            .ok_or_else(|| usage_error(format!("the managers are too old to place {path}: upgrade them")))?;
         // The dry run lacks the new services that `--only` leaves out.
         let users = group
             .volumes
@@ -233,20 +234,20 @@ impl<'a> NodeChooser<'a> {
             let beside = copies
                 .next()
                 .map(|row| format!(" beside volume {} on {}", row.name, row.node));
-            return Err(format!(
+            return Err(usage_error(format!(
                 "no ready node can run {names}{}, so {path} has no place: see `shoal node ls` and the constraints",
                 beside.unwrap_or_default()
-            ));
+            )));
         }
         let needs_subpaths = group
             .volumes
             .iter()
             .any(|volume| has_subpath(self.services, volume));
         suitable.into_iter().find(|node| !needs_subpaths || mounts_subpaths(node)).ok_or_else(|| {
-            format!(
+            usage_error(format!(
                 "a single writable file needs Docker Engine {SUBPATH_ENGINE} or later, and no node that can run {names} has \
                  that: upgrade one, or mount the file's directory instead"
-            )
+            ))
         })
     }
 }

@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use serde_json::Value;
+use shoal_client::exit::usage_error;
 use shoal_compose::model::local::DataVolume;
 use shoal_proto::object::stack::{FILLED_FROM_LABEL, PROJECT_DIRECTORY_LABEL};
 use shoal_proto::spec::container::{LOCAL_PATH_LABEL, Mount, MountKind};
@@ -16,7 +17,7 @@ use crate::command::volume::copies::{describe, removal_commands};
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Fails if the data of a new volume's path is somewhere in the cluster.
-pub(super) fn check_cluster(data: &LocalData, volume: &DataVolume) -> Result<(), String> {
+pub(super) fn check_cluster(data: &LocalData, volume: &DataVolume) -> anyhow::Result<()> {
     check_host_paths(data, volume)?;
     check_renamed(data, volume)?;
     let (stack, DataVolume { name, path, .. }) = (&data.stack, volume);
@@ -32,11 +33,11 @@ pub(super) fn check_cluster(data: &LocalData, volume: &DataVolume) -> Result<(),
     if let Some(mount) =
         mounts.find(|mount| mount.project.eq_ignore_ascii_case(stack) && is_same(&mount.source))
     {
-        return Err(format!(
+        return Err(usage_error(format!(
             "the Compose project {stack} keeps {path} in {} on node {}: move the project with `shoal migrate`, or run \
              `docker compose down` there and deploy from that directory",
             mount.source, mount.hostname
-        ));
+        )));
     }
     for row in data
         .listed
@@ -50,11 +51,11 @@ pub(super) fn check_cluster(data: &LocalData, volume: &DataVolume) -> Result<(),
             .and_then(|record| record.host_path())
             .filter(|source| is_same(source))
         {
-            return Err(format!(
+            return Err(usage_error(format!(
                 "stack {stack} has data in {source} on node {}, and {path} would replace it: write that absolute path, \
                  or give the data up with `shoal volume rm {}`",
                 row.node, row.name
-            ));
+            )));
         }
     }
     for (service, mount) in replaced_mounts(data, volume) {
@@ -65,18 +66,18 @@ pub(super) fn check_cluster(data: &LocalData, volume: &DataVolume) -> Result<(),
             && old != name
             && mounts_of(&data.services, old).next().is_none()
         {
-            return Err(format!(
+            return Err(usage_error(format!(
                 "{service} keeps {} in volume {old}, which stands for {old_path}, and {path} would not have that data: \
                  write {old_path} again, or run `shoal stack rm {stack}` first to start from {path}",
                 mount.destination
-            ));
+            )));
         }
     }
     Ok(())
 }
 
 /// Fails if the project's directory has given its data to a stack of another name, as before it was renamed.
-fn check_renamed(data: &LocalData, DataVolume { path, .. }: &DataVolume) -> Result<(), String> {
+fn check_renamed(data: &LocalData, DataVolume { path, .. }: &DataVolume) -> anyhow::Result<()> {
     let Some(directory) = data.directory.as_ref().filter(|_| data.running.is_empty()) else {
         return Ok(());
     };
@@ -84,23 +85,23 @@ fn check_renamed(data: &LocalData, DataVolume { path, .. }: &DataVolume) -> Resu
         label(row, PROJECT_DIRECTORY_LABEL) == Some(directory) && label(row, LOCAL_PATH_LABEL) == Some(path)
     });
     earlier.map_or(Ok(()), |row| {
-        Err(format!(
+        Err(usage_error(format!(
             "the live data of this directory's {path} is in volume {}: add `-p {}` to go on with that stack, or `-p {}` to \
              start another without that data",
             row.name, row.stack, data.stack
-        ))
+        )))
     })
 }
 
 /// Fails if the volume would replace a host path that a service writes to, as it does after `shoal migrate`.
-pub(super) fn check_host_paths(data: &LocalData, volume: &DataVolume) -> Result<(), String> {
+pub(super) fn check_host_paths(data: &LocalData, volume: &DataVolume) -> anyhow::Result<()> {
     for (service, mount) in replaced_mounts(data, volume) {
         if let Some(source) = mount.data_path().map(Path::display) {
-            return Err(format!(
+            return Err(usage_error(format!(
                 "{service} writes to {source} on its node, and {} would replace that with a volume: write \
                  `{source}:{}`, or add -c {}.shoal.yaml from `shoal migrate export`",
                 volume.path, mount.destination, data.stack
-            ));
+            )));
         }
     }
     Ok(())
@@ -122,7 +123,7 @@ fn replaced_mounts<'a>(
 pub(super) fn check_complete(
     data: &LocalData,
     DataVolume { name, path, .. }: &DataVolume,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let mut copies = data
         .copies(name)
         .filter(|row| label(row, FILLED_FROM_LABEL).is_some());
@@ -130,33 +131,33 @@ pub(super) fn check_complete(
         .find(|row| row.record.is_none() && row.observed.as_ref().is_some_and(|seen| !seen.has_identity))
     {
         None => Ok(()),
-        Some(row) => Err(format!(
+        Some(row) => Err(usage_error(format!(
             "the copy of {path} to volume {name} was interrupted: run `shoal volume rm --node {} {name}`, and deploy again",
             row.node
-        )),
+        ))),
     }
 }
 
 /// Fails if `new` would get today's files, while the volume of an `edited` path keeps older ones.
-pub(super) fn check_same_age(data: &LocalData, edited: &DataVolume, new: &[NewVolume]) -> Result<(), String> {
+pub(super) fn check_same_age(data: &LocalData, edited: &DataVolume, new: &[NewVolume]) -> anyhow::Result<()> {
     let with_content = new.iter().filter(|new| new.survey.has_content);
     let others = Vec::from_iter(with_content.map(|new| new.volume.path.as_str())).join(", ");
     if others.is_empty() {
         return Ok(());
     }
     let copies = Vec::from_iter(data.listed.rows.iter().filter(|row| row.name == edited.name));
-    Err(format!(
+    Err(usage_error(format!(
         "{path} has changed since it filled {}, and {others} would be copied only now, so their data may not match. To use \
          the volume as it is, move {path} away. To delete it and copy {path} again, run:{}",
         describe(&copies),
         removal_commands(&copies),
         path = edited.path
-    ))
+    )))
 }
 
 /// Fails if a running container of this machine's Docker can write to one of the paths. If Docker cannot be queried, the
 /// copy still fails when a file changes.
-pub(super) async fn check_writers(volumes: &[NewVolume]) -> Result<(), String> {
+pub(super) async fn check_writers(volumes: &[NewVolume]) -> anyhow::Result<()> {
     let existing = Vec::from_iter(
         volumes
             .iter()
@@ -176,10 +177,10 @@ pub(super) async fn check_writers(volumes: &[NewVolume]) -> Result<(), String> {
                 .as_str()
                 .unwrap_or_default()
                 .trim_start_matches('/');
-            return Err(format!(
+            return Err(usage_error(format!(
                 "container {name} still writes to {path}, so a copy would be inconsistent: stop it, or move its project \
                  with `shoal migrate`"
-            ));
+            )));
         }
     }
     Ok(())

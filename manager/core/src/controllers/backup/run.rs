@@ -13,6 +13,7 @@ use shoal_proto::time::Timestamp;
 
 use super::source::{self, SETTING_REMOVED};
 use crate::ops::backup::request::find_target;
+use crate::ops::{ErrorKind, PlanError};
 use crate::state::{State, Transaction};
 use crate::text;
 
@@ -34,17 +35,18 @@ pub struct BackupAttempt {
 
 impl BackupAttempt {
     /// Plans the next attempt of a queued run. An error is the result of the run.
-    pub fn plan(state: &State, name: &str, now: Timestamp) -> Result<Self, String> {
-        let series = state.backup_series(name).ok_or(SETTING_REMOVED)?;
+    pub fn plan(state: &State, name: &str, now: Timestamp) -> Result<Self, PlanError> {
+        let removed = || ErrorKind::FailedPrecondition.error(SETTING_REMOVED.to_owned());
+        let series = state.backup_series(name).ok_or_else(removed)?;
         let (run, policy) = series
             .run
             .as_ref()
             .zip(state.backup_policy(&series.subject))
-            .ok_or(SETTING_REMOVED)?;
+            .ok_or_else(removed)?;
         if run.attempts >= ATTEMPTS_MAX {
-            return Err(format!(
+            return Err(ErrorKind::FailedPrecondition.error(format!(
                 "the leader changed during each of {ATTEMPTS_MAX} attempts: see `shoal cluster status`"
-            ));
+            )));
         }
         let volume = policy
             .service
@@ -52,9 +54,7 @@ impl BackupAttempt {
             .transpose()?;
         Ok(Self {
             series: name.to_owned(),
-            target: find_target(state, &run.target)
-                .map_err(|error| error.message)?
-                .clone(),
+            target: find_target(state, &run.target)?.clone(),
             source: volume.zip(policy.method.cloned()),
             started_at: now,
             deadline: now + policy.timeout_ms,

@@ -10,6 +10,7 @@ use shoal_proto::object::update::RolloutState;
 use shoal_proto::object::volume::Volume;
 
 use crate::ops::volume_move::{restart_error, users};
+use crate::ops::{ErrorKind, PlanError};
 use crate::scheduler::volumes::volume_node_of;
 use crate::state::State;
 use crate::state::predicates::{is_lost, is_running, is_unfinished, rollout_state};
@@ -18,28 +19,32 @@ use crate::text;
 pub(crate) const SETTING_REMOVED: &str = "the backup's setting was removed";
 
 /// Returns the record of the copy that the service uses. Other nodes may have outdated copies of the same name.
-pub(crate) fn locate(state: &State, service: &Service, series: &BackupSeries) -> Result<Arc<Volume>, String> {
+pub(crate) fn locate(
+    state: &State,
+    service: &Service,
+    series: &BackupSeries,
+) -> Result<Arc<Volume>, PlanError> {
     let name = &series.name;
     let nodes = data_nodes(state, service);
     let mut copies = state
         .volumes_named(name)
         .filter(|volume| nodes.is_empty() || nodes.contains(&volume.node));
     let volume = copies.next().ok_or_else(|| {
-        format!(
+        ErrorKind::FailedPrecondition.error(format!(
             "volume {name} is on no node, because no task has used it: see `shoal why {}`",
             service.name
-        )
+        ))
     })?;
     if let Some(other) = copies.find(|other| other.node != volume.node) {
-        return Err(format!(
+        return Err(ErrorKind::FailedPrecondition.error(format!(
             "nodes {} and {} each have a volume {name}, and a backup reads one: keep service {} and its volume on one node",
             text::node_name(state, volume.node),
             text::node_name(state, other.node),
             service.name
-        ));
+        )));
     }
     if let Some(error) = obstacle(state, volume) {
-        return Err(error);
+        return Err(ErrorKind::FailedPrecondition.error(error));
     }
     Ok(volume.clone())
 }
@@ -88,12 +93,12 @@ pub fn obstacle(state: &State, volume: &Volume) -> Option<String> {
 }
 
 /// Fails if a task that mounts the volume could not start again after a stop.
-pub fn check_restart(state: &State, volume: &Volume) -> Result<(), String> {
+pub fn check_restart(state: &State, volume: &Volume) -> Result<(), PlanError> {
     restart_error(state, std::iter::once(volume), volume.node).map_or(Ok(()), |error| {
-        Err(format!(
+        Err(ErrorKind::FailedPrecondition.error(format!(
             "nothing was stopped, because {error}: resolve that, then run `shoal backup run {}`",
             volume.name
-        ))
+        )))
     })
 }
 

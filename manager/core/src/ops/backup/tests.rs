@@ -107,7 +107,7 @@ impl BackupScenario {
     }
 
     fn attempt(&self) -> Result<BackupAttempt, String> {
-        BackupAttempt::plan(self.state(), "data", self.fixture.now)
+        BackupAttempt::plan(self.state(), "data", self.fixture.now).map_err(|error| error.message)
     }
 
     /// Begins the run of the first hour, and stops the service.

@@ -51,7 +51,7 @@ pub fn choose(
             switches.push(chosen_path(state, name, choice)?);
             continue;
         }
-        let found = require_found(state, sightings, choice.node, name).or_else(refuse)?;
+        let found = require_found(state, sightings, choice.node, name)?;
         let old = replaced_record(state, name, choice.node, choice.from)?;
         if found == FoundCopy::Missing && old.is_none() {
             return refuse(format!(
@@ -248,7 +248,7 @@ fn check_switch(state: &State, (old, all): (&Volume, &[Arc<Volume>]), node: Node
         return refuse(format!("node {} cannot take tasks: {obstacle}", to.name()));
     }
     for (service, template) in services(state, old) {
-        validate_service(state, (service, template), (old, all), to).or_else(refuse)?;
+        validate_service(state, (service, template), (old, all), to)?;
         let has_slot_on = |node| {
             state
                 .slots_of(service.id)

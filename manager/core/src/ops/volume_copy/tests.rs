@@ -165,7 +165,8 @@ impl Site {
     }
 
     fn finish_step(&mut self) {
-        self.commit(volume_move::steps(&self.fixture.state)[0].finish(&self.fixture.state, &Ok(())));
+        let step = &volume_move::steps(&self.fixture.state)[0];
+        self.commit(step.finish(&self.fixture.state, &Ok::<_, String>(())));
     }
 
     /// Begins a move, and brings the files to the destination.

@@ -1,6 +1,7 @@
 //! The steps of the moves in progress, and their results.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::sync::Arc;
 
 use shoal_proto::id::NodeId;
@@ -90,8 +91,11 @@ impl MoveStep {
     }
 
     /// Records the step's result.
-    pub fn finish(&self, state: &State, result: &Result<(), String>) -> Transaction {
-        let result = result.clone().and_then(|()| self.check_destination(state));
+    pub fn finish(&self, state: &State, result: &Result<(), impl Display>) -> Transaction {
+        let result = match result {
+            Ok(()) => self.check_destination(state).map_err(|error| error.message),
+            Err(error) => Err(error.to_string()),
+        };
         let mut transaction = Transaction::new();
         for volume in &self.volumes {
             transaction.put(match &result {
@@ -112,15 +116,15 @@ impl MoveStep {
     }
 
     /// Fails if a restore that began before the move may have replaced the copied files.
-    fn check_destination(&self, state: &State) -> Result<(), String> {
+    fn check_destination(&self, state: &State) -> Result<(), PlanError> {
         let mut recorded = state
             .volumes_on_node(self.relocation.to)
             .filter(|_| self.is_copy());
         match recorded.find(|other| self.volumes.iter().any(|volume| volume.name == other.name)) {
-            Some(other) => Err(format!(
+            Some(other) => Err(ErrorKind::FailedPrecondition.error(format!(
                 "a restore wrote to volume {} on the destination",
                 other.name
-            )),
+            ))),
             None => Ok(()),
         }
     }

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 use super::findings::{NodeNetworkReport, findings};
 use crate::api::Api;
 use crate::api::control::firewall::Screening;
-use crate::dispatcher::{AgentRequest, AgentResponse};
+use crate::dispatcher::{AgentError, AgentRequest, AgentResponse};
 use crate::rpc::RpcResult;
 
 /// Time that a node has to apply the changes committed before the request. After that it is reported as late.
@@ -54,7 +54,7 @@ pub(crate) async fn diagnose(
         .map(|(node, response)| {
             let (error, response) = match response {
                 Ok(response) => (String::new(), Some(response)),
-                Err(error) => (error, None),
+                Err(error) => (error.to_string(), None),
             };
             wire::NodeNetwork {
                 node_id: node.id.to_string(),
@@ -77,7 +77,7 @@ pub(crate) async fn diagnose(
 /// node has not applied its latest assignments.
 fn node_report(
     node: &Node,
-    report: &Result<wire::NetworkReport, String>,
+    report: &Result<wire::NetworkReport, AgentError>,
     late: bool,
 ) -> Result<NodeNetworkReport, Status> {
     let reaches = report
@@ -91,7 +91,7 @@ fn node_report(
     Ok(NodeNetworkReport {
         node: node.id,
         name: node.name().into_owned(),
-        error: report.as_ref().err().cloned(),
+        error: report.as_ref().err().map(ToString::to_string),
         problems: report
             .as_ref()
             .map(|report| report.problems.clone())
@@ -129,14 +129,14 @@ async fn lagging_nodes(api: &Api, state: &State) -> BTreeSet<NodeId> {
     }
 }
 
-/// Requests a node's network report. The error is a message for the operator.
-pub(crate) async fn query_network(api: &Api, node: &Node) -> Result<wire::NetworkReport, String> {
+/// Requests a node's network report.
+pub(crate) async fn query_network(api: &Api, node: &Node) -> Result<wire::NetworkReport, AgentError> {
     match api
         .dispatcher
         .query_agent(node.id, AgentRequest::LookAtNetwork(true))
         .await?
     {
         AgentResponse::Network(report) => Ok(report),
-        _ => Err("unexpected response from the agent".to_owned()),
+        _ => Err(AgentError::UnexpectedResponse),
     }
 }

@@ -72,7 +72,7 @@ pub(crate) async fn pull(
                 let pulling =
                     query.send(|query| api.dispatcher.send_request(node, AgentRequest::Pull(query)));
                 let error = tokio::select! {
-                    pulled = pulling => pulled.err().unwrap_or_default(),
+                    pulled = pulling => pulled.err().map(|error| error.to_string()).unwrap_or_default(),
                     () = results_tx.closed() => return,
                 };
                 let result = wire::ImagePulled {

@@ -77,7 +77,7 @@ pub(crate) async fn measure(
             }
             _ if tasks.is_empty() => continue,
             Ok(_) => "its agent sent an unexpected response".to_owned(),
-            Err(error) => error,
+            Err(error) => error.to_string(),
         };
         let name = node_name(state, *node);
         let message = format!("no usage data for the tasks on node {name}: {error}");

@@ -38,7 +38,7 @@ use super::{LIST_TIMEOUT, sharing};
 use crate::api::access::limits_host_access;
 use crate::api::{Api, refs};
 use crate::commit::WriteContext;
-use crate::dispatcher::volumes::{NodeVolumes, sightings};
+use crate::dispatcher::volumes::{NodeVolumes, VolumeListing, sightings};
 
 /// Time that a write waits for an unresponsive node. Longer than it takes to declare a node down.
 pub(super) const UNRESPONSIVE_NODE_TIMEOUT: Duration = Duration::from_secs(14);
@@ -389,7 +389,7 @@ struct VolumeInventory(NodeVolumes);
 
 impl VolumeInventory {
     fn nodes(&self, name: &str) -> impl Iterator<Item = NodeId> {
-        let has_volume = move |(_, result): &(&NodeId, &Result<wire::VolumeReport, String>)| {
+        let has_volume = move |(_, result): &(&NodeId, &VolumeListing)| {
             reported(result).iter().any(|volume| volume.name == name)
         };
         self.0.iter().filter(has_volume).map(|(node, _)| *node)

@@ -21,7 +21,7 @@ use super::discovery::{RETRY_INTERVAL, UNRESPONSIVE_NODE_TIMEOUT};
 use crate::api::Api;
 use crate::commit::WriteContext;
 use crate::dispatcher::volumes::has_agent;
-use crate::dispatcher::{AgentRequest, AgentResponse};
+use crate::dispatcher::{AgentError, AgentRequest, AgentResponse};
 use crate::names::node_name;
 use crate::rpc::error;
 
@@ -32,7 +32,7 @@ async fn look(
     api: &Api,
     node: NodeId,
     paths: &BTreeSet<&str>,
-) -> Result<BTreeMap<String, FoundPath>, String> {
+) -> Result<BTreeMap<String, FoundPath>, AgentError> {
     let query = AgentRequest::LookForPaths(wire::LookForPaths {
         paths: paths.iter().map(|path| (*path).to_owned()).collect(),
         describe: true,
@@ -42,7 +42,7 @@ async fn look(
         .request_with_timeout(node, query, LIST_TIMEOUT)
         .await?;
     let Some(AgentResponse::Paths(report)) = response else {
-        return Err("its agent sent an empty response".to_owned());
+        return Err(AgentError::EmptyResponse);
     };
     let found = report.found.into_iter().map(|found| match found.modified_at_ms {
         _ if found.is_network => (found.path, FoundPath::Network),
@@ -55,7 +55,10 @@ async fn look(
 
 /// Queries the nodes of the groups, and retries while one has neither responded nor been declared down. Returns the
 /// reports, and the errors of the other nodes.
-async fn look_everywhere(api: &Api, groups: &[PathGroup<'_>]) -> (PathSightings, BTreeMap<NodeId, String>) {
+async fn look_everywhere(
+    api: &Api,
+    groups: &[PathGroup<'_>],
+) -> (PathSightings, BTreeMap<NodeId, AgentError>) {
     let mut wanted = BTreeMap::<NodeId, BTreeSet<&str>>::new();
     for group in groups {
         for node in &group.nodes {
@@ -126,7 +129,7 @@ pub(super) async fn discover(
                     "cannot check for host path {path}: no response from {} ({}); try again when that is fixed, or exclude \
                      the node with a constraint",
                     node.name(),
-                    why.map_or(NO_REPORT, String::as_str)
+                    why.map_or_else(|| NO_REPORT.to_owned(), ToString::to_string)
                 )));
             }
             let lost: Vec<_> = lost.iter().map(|node| node.name()).collect();
@@ -166,7 +169,7 @@ pub(super) async fn check_choice(api: &Api, state: &State, choice: &Choice<'_>) 
     let paths = names.keys().copied().collect();
     let reports = look(api, choice.node, &paths)
         .await
-        .map_err(|why| unchecked(&why))?;
+        .map_err(|why| unchecked(&why.to_string()))?;
     for (path, name) in &names {
         let found = *reports.get(*path).ok_or_else(|| unchecked(NO_REPORT))?;
         host_path::check_choice(&node, name, found, choice.allow_empty).map_err(error::from_rejection)?;

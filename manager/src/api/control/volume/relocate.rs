@@ -57,7 +57,7 @@ pub(crate) async fn handle(
             .iter()
             .filter(|volume| needs_copy(volume, to.id) && volume.copying().is_none())
         {
-            check_nodes(&state, &node_volumes, volume, &to).map_err(Status::failed_precondition)?;
+            check_nodes(&state, &node_volumes, volume, &to)?;
             warnings.extend(check_attributes(
                 &state,
                 &node_volumes,
@@ -193,41 +193,45 @@ fn driver_backed_message(reported: &wire::VolumeSeen) -> String {
 
 /// Checks that the source node has the volume as a plain directory that no running container other than a
 /// task uses, and that `to` has no volume of that name, except the one that a failed move left there.
-fn check_nodes(state: &State, node_volumes: &NodeVolumes, volume: &Volume, to: &Node) -> Result<(), String> {
+fn check_nodes(state: &State, node_volumes: &NodeVolumes, volume: &Volume, to: &Node) -> Result<(), Status> {
     let name = &volume.name;
     let find_on = |node: &Node| match node_volumes.get(&node.id) {
         Some(Ok(report)) => Ok(report.volumes.iter().find(|reported| reported.name == *name)),
-        Some(Err(error)) => Err(format!(
+        Some(Err(error)) => Err(Status::failed_precondition(format!(
             "cannot move volume {name}, because node {} is unreachable: {error}",
             node.name()
-        )),
-        None => Err(format!(
+        ))),
+        None => Err(Status::failed_precondition(format!(
             "cannot move volume {name}, because node {} has no agent",
             node.name()
-        )),
+        ))),
     };
     let restore = format!(
         "restore it with `shoal volume restore --node {} {name} FILE`",
         to.name()
     );
-    let from = state
-        .node(volume.node)
-        .ok_or_else(|| format!("the node of volume {name} was removed: {restore}"))?;
-    let source = find_on(from)?
-        .ok_or_else(|| format!("volume {name} is gone from node {}: {restore}", from.name()))?;
+    let from = state.node(volume.node).ok_or_else(|| {
+        Status::failed_precondition(format!("the node of volume {name} was removed: {restore}"))
+    })?;
+    let source = find_on(from)?.ok_or_else(|| {
+        Status::failed_precondition(format!(
+            "volume {name} is gone from node {}: {restore}",
+            from.name()
+        ))
+    })?;
     if !is_plain_directory(source) {
-        return Err(driver_backed_message(source));
+        return Err(Status::failed_precondition(driver_backed_message(source)));
     }
     if let Some(user) = source
         .users
         .iter()
         .find(|user| user.task_id.is_empty() && !user.ended)
     {
-        return Err(format!(
+        return Err(Status::failed_precondition(format!(
             "container {} on {} uses volume {name} and is not a task: stop it first",
             user.container,
             from.name()
-        ));
+        )));
     }
     let is_left_over = |found: &wire::VolumeSeen| {
         volume
@@ -240,11 +244,11 @@ fn check_nodes(state: &State, node_volumes: &NodeVolumes, volume: &Volume, to: &
     if find_on(to)?.is_some_and(|found| !is_left_over(found))
         || state.volumes_named(name).any(|other| other.node == to.id)
     {
-        return Err(format!(
+        return Err(Status::failed_precondition(format!(
             "node {0} already has a volume {name}: if its data is no longer needed, run `shoal volume rm \
              --node {0} {name}` first",
             to.name()
-        ));
+        )));
     }
     Ok(())
 }

@@ -25,11 +25,11 @@ use tonic::Status;
 
 use crate::api::filters::Filters;
 use crate::api::refs;
-use crate::dispatcher::volumes::NodeVolumes;
+use crate::dispatcher::volumes::{NodeVolumes, VolumeListing};
 use crate::names::task_name;
 
 /// Returns the volumes that a node reported, which are none if it did not respond.
-pub(crate) fn reported(result: &Result<wire::VolumeReport, String>) -> &[wire::VolumeSeen] {
+pub(crate) fn reported(result: &VolumeListing) -> &[wire::VolumeSeen] {
     result
         .as_ref()
         .map(|report| report.volumes.as_slice())
@@ -37,14 +37,14 @@ pub(crate) fn reported(result: &Result<wire::VolumeReport, String>) -> &[wire::V
 }
 
 /// Returns why a node's list of volumes is missing or incomplete.
-pub(crate) fn gap(result: &Result<wire::VolumeReport, String>) -> Option<String> {
+pub(crate) fn gap(result: &VolumeListing) -> Option<String> {
     match result {
         Ok(report) if report.silent_plugins.is_empty() => None,
         Ok(report) => Some(format!(
             "volume plugin {} does not respond",
             report.silent_plugins.join(", ")
         )),
-        Err(error) => Some(error.clone()),
+        Err(error) => Some(error.to_string()),
     }
 }
 

@@ -103,7 +103,9 @@ fn held_service_returns_to_a_paused_node_and_is_not_stopped_on_a_drained_one() {
     scenario
         .fixture
         .edit_node(volume.node, |node| node.plan.availability = Availability::Drain);
-    let error = source::check_restart(scenario.state(), &volume).unwrap_err();
+    let error = source::check_restart(scenario.state(), &volume)
+        .unwrap_err()
+        .message;
     assert!(error.contains("db.1 could not start again on node n1"), "{error}");
 }
 
