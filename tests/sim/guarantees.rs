@@ -7,18 +7,21 @@
 //!
 //! space, named ──► case ──► trial ──► simulated world
 //!                             │            │ containers, routing tables
-//!                  report ◄── safety, ◄── truth
+//!                  report ◄── stops,  ◄── truth
+//!                             safety,
 //!                             liveness
 //! ```
 //!
-//! The verdicts use none of the orchestrator's predicates, and read no stored task or slot. From the managers they
-//! read only what an operator sees: the service's spec, its health, a deploy's result, and `shoal why`.
+//! From the managers the check reads their orders, which are the desired version and the stop of a task, and the claims
+//! that it judges: the service's health, a deploy's result and `shoal why`. No conclusion of theirs is an excuse: every
+//! [`exceptions::Exception`] needs a cause in the world or in the operator's commands.
 
 mod application;
 mod case;
 mod data;
 mod exceptions;
 mod liveness;
+mod migration;
 mod named;
 mod neighbours;
 mod report;
@@ -28,6 +31,7 @@ mod safety;
 mod space;
 mod spec;
 mod steps;
+mod stops;
 mod trial;
 mod truth;
 
@@ -35,6 +39,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use self::case::Case;
+use self::exceptions::ExceptionCounts;
 use self::space::Enumeration;
 use crate::trace::TraceMode;
 
@@ -60,7 +65,7 @@ pub struct Options {
 /// Runs the selected cases and prints their failures.
 pub fn main(options: &Options) -> ExitCode {
     let passed = match options.case.as_slice() {
-        [] => run_named() & run_sample(options) & data::check(options, &[]),
+        [] => run_named() & (options.cases == 0 || run_sample(options)) & data::check(options, &[]),
         [first, words @ ..] if first == "data" => data::check(options, words),
         _ => replay(&options.case.join(" ")),
     };
@@ -71,7 +76,9 @@ fn replay(text: &str) -> bool {
     let named = named::CASES.iter().find(|(name, _)| *name == text);
     let result = Case::parse(named.map_or(text, |(_, words)| words)).and_then(|case| {
         println!("{case}");
-        trial::run(&case, TraceMode::Printed).map_err(|violation| violation.to_string())
+        trial::run(&case, TraceMode::Printed)
+            .verdict
+            .map_err(|violation| violation.to_string())
     });
     println!("{}", result.as_ref().err().map_or("passed", String::as_str));
     result.is_ok()
@@ -89,34 +96,49 @@ pub fn run_all_named() -> bool {
     run_named() & data::check(&options, &[])
 }
 
+/// Runs the named cases. Fails unless exactly the known faults fail, and each exception is needed.
 fn run_named() -> bool {
-    let results = report::in_parallel(named::CASES.len(), |index| {
-        let (name, words) = named::CASES[index];
-        let case = Case::parse(words).expect("a named case is valid");
-        let violation = trial::run(&case, TraceMode::Off).err()?;
-        Some(format!("{violation}\n    cargo guarantees {name}    # {words}"))
+    let outcomes = report::in_parallel(named::CASES.len(), |index| {
+        let case = Case::parse(named::CASES[index].1).expect("a named case is valid");
+        Some(trial::run(&case, TraceMode::Off))
     });
+    let (mut failures, mut exceptions) = (Vec::new(), ExceptionCounts::default());
+    for ((name, words), outcome) in named::CASES.iter().zip(outcomes) {
+        exceptions.add(&outcome.exceptions);
+        let problem = match (outcome.verdict, named::KNOWN_FAULTS.contains(name)) {
+            (Err(violation), false) => violation.to_string(),
+            (Ok(()), true) => "a known fault is fixed: take it off the list".to_owned(),
+            _ => continue,
+        };
+        failures.push(format!("{problem}\n    cargo guarantees {name}    # {words}"));
+    }
     println!(
-        "named cases: {} run, {} failed",
+        "named cases: {} run, {} known faults, {} failed; cases that needed each exception:",
         named::CASES.len(),
-        results.len()
+        named::KNOWN_FAULTS.len(),
+        failures.len()
     );
-    results.iter().for_each(|failure| println!("{failure}"));
-    results.is_empty()
+    exceptions.print();
+    failures.iter().for_each(|failure| println!("{failure}"));
+    exceptions.are_all_justified() && failures.is_empty()
 }
 
 /// Runs the enumerated and the random cases. Of every ten, one has one event, three have two, three have three, and
 /// three are longer.
 fn run_sample(options: &Options) -> bool {
     let started = Instant::now();
-    let mut failures = Vec::new();
+    let (mut failures, mut exceptions) = (Vec::new(), ExceptionCounts::default());
     for (events, tenths) in [(1, 1), (2, 3), (3, 3)] {
         let all = Enumeration::new(events);
         let count = match events <= options.all_up_to {
             true => all.len(),
             false => all.len().min(options.cases * tenths / 10),
         };
-        let failed = report::failures(count, |index| all.case(options.sample * count + index));
+        let failed = report::failures(
+            count,
+            |index| all.case(options.sample * count + index),
+            &mut exceptions,
+        );
         println!(
             "{events}-event cases: {count} of {} run, {} failed",
             all.len(),
@@ -126,12 +148,19 @@ fn run_sample(options: &Options) -> bool {
     }
     let count = options.cases * 3 / 10;
     let layouts = space::layouts();
-    let failed = report::failures(count, |index| {
-        space::random(&layouts, options.sample * count + index)
-    });
+    let failed = report::failures(
+        count,
+        |index| space::random(&layouts, options.sample * count + index),
+        &mut exceptions,
+    );
     println!("longer cases: {count} run, {} failed", failed.len());
     failures.extend(failed);
-    println!("sample {} took {:.0?}", options.sample, started.elapsed());
+    println!(
+        "sample {} took {:.0?}; cases that needed each exception:",
+        options.sample,
+        started.elapsed()
+    );
+    exceptions.print();
     report::print(&failures, options.shrink);
     failures.is_empty()
 }

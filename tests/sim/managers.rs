@@ -328,6 +328,18 @@ impl World {
 
     /// Crashes a manager, which loses all state but its last snapshot, and schedules its restart.
     pub fn manager_down(&mut self, manager: usize) {
+        self.crash_manager_now(manager);
+        let delay = self.between(500, 20_000);
+        self.schedule_after(delay, Event::ManagerUp(manager));
+    }
+
+    /// Like `manager_down`, with a given time until the restart.
+    pub(crate) fn manager_down_for(&mut self, manager: usize, duration_ms: u64) {
+        self.crash_manager_now(manager);
+        self.schedule_after(duration_ms, Event::ManagerUp(manager));
+    }
+
+    fn crash_manager_now(&mut self, manager: usize) {
         self.coverage.count(CoveragePoint::ManagerCrashed);
         self.trace_line(|| format!("manager {manager} crashes"));
         self.managers[manager].up = false;
@@ -342,8 +354,6 @@ impl World {
         {
             self.lose_leader();
         }
-        let delay = self.between(500, 20_000);
-        self.schedule_after(delay, Event::ManagerUp(manager));
     }
 
     /// Restores all managers to `backup`, as from a backup, and starts a new incarnation of the cluster.

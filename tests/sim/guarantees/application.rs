@@ -25,6 +25,8 @@ pub(super) enum Application {
     WrongTag,
     /// Its constraint matches no node.
     WrongConstraint,
+    /// Works, but its migration job fails.
+    FailedMigration,
 }
 
 /// How and when a container fails, in milliseconds after its start.

@@ -33,6 +33,8 @@ pub(super) struct Case {
     pub(super) is_unexposed: bool,
     /// The service has no health check.
     pub(super) is_unchecked: bool,
+    /// The service depends on a job, which migrates to each version.
+    pub(super) has_migration: bool,
     /// The operator uses `shoal service` instead of `shoal stack`.
     pub(super) is_stackless: bool,
     /// Selects the ids and the latencies.
@@ -74,10 +76,14 @@ pub(super) enum Step {
     Crash(usize),
     /// A host loses power, without closing its connections.
     Lose(usize),
+    /// A host is cut off from the network, and its containers keep running.
+    Cut(usize),
     /// The source of the bind mount vanishes from a host.
     Unmount(usize),
     RegistryDown,
     Election,
+    /// The managers lose their quorum for 40 s. A command waits for its return.
+    NoQuorum,
     /// Ends all faults and drains.
     Heal,
 }
@@ -134,6 +140,7 @@ impl Case {
             ("packed", "") => self.is_packed = true,
             ("unexposed", "") => self.is_unexposed = true,
             ("unchecked", "") => self.is_unchecked = true,
+            ("migration", "") => self.has_migration = true,
             ("stackless", "") => self.is_stackless = true,
             ("seed", seed) => self.seed = seed.parse().ok()?,
             _ => return None,
@@ -157,6 +164,10 @@ impl Case {
             Some("a priority needs full nodes")
         } else if self.is_apart && (!is_free || !self.is_stackless || self.is_packed || self.nodes == 1) {
             Some("apart needs a stackless, replicated service with spare room, and two nodes that are in use")
+        } else if self.has_migration && self.is_stackless {
+            Some("a migration needs a stack")
+        } else if !self.has_migration && self.steps.contains(&Step::Deploy(Application::FailedMigration)) {
+            Some("a failed migration needs the word `migration`")
         } else {
             None
         }
@@ -208,9 +219,11 @@ fn parse_step(word: &str) -> Option<Step> {
         ("drain", host) => Step::Drain(index(host)?),
         ("crash", position) => Step::Crash(index(position)?),
         ("lose", host) => Step::Lose(index(host)?),
+        ("cut", host) => Step::Cut(index(host)?),
         ("unmount", host) => Step::Unmount(index(host)?),
         ("registry-down", "") => Step::RegistryDown,
         ("election", "") => Step::Election,
+        ("no-quorum", "") => Step::NoQuorum,
         ("heal", "") => Step::Heal,
         _ => return None,
     })

@@ -5,15 +5,15 @@
 //! 3. The other faults end. The service returns without a command, unless a bad version prevents that.
 //! 4. If the service is not complete by then, the operator deploys a good version, which must converge.
 
-use std::collections::BTreeSet;
-
 use shoal_core::ops::service::revise;
 use shoal_proto::object::health::HealthState;
 use shoal_proto::object::update::{RolloutAction, RolloutState};
 
 use super::application::Application;
 use super::case::{Room, Step, Storage};
+use super::exceptions::Exception;
 use super::trial::{Trial, Verdict};
+use super::truth::Phase;
 
 /// The time for which the consequences of the last step are watched.
 const WATCH_MS: u64 = 75_000;
@@ -26,7 +26,7 @@ impl Trial<'_> {
     pub(super) fn check_liveness(&mut self) -> Verdict {
         self.run_for(3_000)?;
         self.run_until(WATCH_MS, |trial| {
-            trial.is_complete() && trial.blind_until < trial.world.now
+            trial.is_complete() && trial.blind.end <= trial.world.now
         })?;
         self.check_wait()?;
         if std::mem::take(&mut self.is_registry_down) {
@@ -47,9 +47,6 @@ impl Trial<'_> {
                 && trial.desired_version() + 1 == trial.versions.len()
         };
         let is_through = self.run_until(self.update_limit_ms(), is_through)?;
-        if self.has_overbooked_host() {
-            return Ok(());
-        }
         self.forbid(
             !is_through,
             "liveness: a good version does not get through on a sound cluster",
@@ -67,25 +64,14 @@ impl Trial<'_> {
             && self.serving().count() == self.expected_replicas()
     }
 
-    /// Returns whether more slots have their data on one host than fit there. A slot that is out of attempts gives
-    /// up its place, but not its volume.
-    fn has_overbooked_host(&self) -> bool {
-        let is_overbooked = |host| {
-            let local = self.replicas.iter().filter(|replica| replica.host == host);
-            local.map(|replica| replica.slot).collect::<BTreeSet<_>>().len() > self.case.places_per_node()
-        };
-        self.case.storage == Some(Storage::Volume)
-            && self.may_be_out_of_attempts()
-            && (0..self.case.nodes).any(is_overbooked)
-            && self.why().contains("volume data is on node")
-    }
-
     fn update_limit_ms(&self) -> u64 {
         RECOVERY_MS + self.case.update.delay_ms * self.desired_replicas() as u64
     }
 
     fn has_only_good_versions(&self) -> bool {
-        self.versions.iter().all(|version| version.application.is_good()) && !self.may_be_out_of_attempts()
+        (self.versions.iter()).all(|version| {
+            version.application.is_good() || version.application == Application::FailedMigration
+        })
     }
 
     fn has_all_replicas(&self) -> bool {
@@ -104,8 +90,9 @@ impl Trial<'_> {
             return self.check_displacement(RECOVERY_MS);
         }
         let has_moved = self.run_until(RECOVERY_MS, Self::has_all_replicas)?;
+        let stays_down = self.unless(!has_moved, Self::excuse_empty_slot);
         self.forbid(
-            !has_moved,
+            stays_down,
             "G4: a replica stays down, although another host would work",
         )?;
         let is_drained = |trial: &Self| {
@@ -114,8 +101,9 @@ impl Trial<'_> {
                 .any(|replica| trial.drained.contains(&replica.host))
         };
         let is_drained = self.run_until(self.update_limit_ms(), is_drained)?;
+        let stays = self.unless(!is_drained, Self::excuse_empty_slot);
         self.forbid(
-            !is_drained,
+            stays,
             "liveness: a drain does not end, although another host would work",
         )
     }
@@ -158,7 +146,11 @@ impl Trial<'_> {
             self.log(|_| format!("Scale to {capacity}"));
             self.scale(capacity)?;
         }
-        if let Some(rival) = self.rival().filter(|_| self.places < self.desired_replicas()) {
+        let has_lost_places = self.places_waiver.is_some() || self.places < self.desired_replicas();
+        if let Some(rival) = self
+            .rival()
+            .filter(|_| has_lost_places && self.desired_replicas() > 0)
+        {
             self.log(|_| "Remove the rival".to_owned());
             self.revise(|request| revise::remove(request, rival))?;
         }
@@ -166,35 +158,50 @@ impl Trial<'_> {
     }
 
     fn check_recovery(&mut self) -> Verdict {
-        self.run_for(self.blind_until.saturating_sub(self.world.now))?;
+        self.run_for(self.blind.end.saturating_sub(self.world.now))?;
         if self.has_only_good_versions() {
             let has_returned = self.run_until(RECOVERY_MS, Self::has_all_replicas)?;
-            self.forbid(
-                !has_returned,
-                "G4: a replica stays down after the fault has ended",
-            )?;
+            let stays_down = self.unless(!has_returned, Self::excuse_empty_slot);
+            self.forbid(stays_down, "G4: a replica stays down after the fault has ended")?;
         }
-        let needs_operator = |trial: &Self| {
-            // An update that tolerates failures gives up on the slots that used their attempts, and reports them.
-            let has_given_up = trial
-                .service()
-                .rollout
-                .as_ref()
-                .is_some_and(|rollout| rollout.failed_slots > 0);
-            trial.update_state() == RolloutState::Paused
-                || !trial.versions[trial.desired_version()].application.is_good()
-                || ((has_given_up || trial.may_be_out_of_attempts())
-                    && trial.update_state() == RolloutState::Completed)
+        let is_done = |trial: &Self| {
+            trial.is_complete()
+                || !trial.desired_application().is_good()
+                || trial.excuse_unfinished().is_some()
         };
-        let is_done = |trial: &Self| trial.is_complete() || needs_operator(trial);
         if !self.run_until(self.update_limit_ms(), is_done)? {
             // A slot may have used up its attempts, and given up its place, since the faults ended.
             self.make_room()?;
         }
-        let has_ended = self.run_until(self.update_limit_ms(), is_done)?;
+        self.run_until(self.update_limit_ms(), is_done)?;
+        let is_unfinished = !self.is_complete() && self.desired_application().is_good();
+        let is_stuck = self.unless(is_unfinished, Self::excuse_unfinished);
         self.forbid(
-            !has_ended && !self.has_overbooked_host(),
+            is_stuck,
             "liveness: an update or rollback to a good version never ends",
         )
+    }
+
+    fn has_rejected_all_attempts(&self) -> bool {
+        let version = self.desired_version();
+        let rejected = self
+            .replicas
+            .iter()
+            .filter(|replica| replica.is_rejected && replica.version == version);
+        self.case.max_attempts > 0 && rejected.count() > self.case.max_attempts
+    }
+
+    /// Excuses an update to a good version that has ended short of its goal, because of a setback in the world.
+    fn excuse_unfinished(&self) -> Option<Exception> {
+        let has_setback = !self.lost_at.is_empty()
+            || (self.replicas.iter()).any(|replica| replica.is_rejected || replica.phase == Phase::Failed)
+            || self.versions.iter().any(|version| !version.application.is_good());
+        match self.update_state() {
+            RolloutState::Running => None,
+            RolloutState::Paused => has_setback.then_some(Exception::UpdateFailed),
+            // An update that tolerates failures gives up on a slot once its host has rejected every attempt.
+            RolloutState::Completed if self.has_rejected_all_attempts() => Some(Exception::UpdateFailed),
+            RolloutState::Completed => self.excuse_empty_slot(),
+        }
     }
 }

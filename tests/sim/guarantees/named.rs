@@ -1,5 +1,14 @@
 //! The cases that every run includes, by name. Add the shrunk case of each fault that the check finds.
 
+/// The names of the cases that are expected to fail.
+pub(super) const KNOWN_FAULTS: &[&str] = &[
+    "deploy-over-canary-before-detection",
+    "rollback-to-dead-standby",
+    "rejections-use-attempts",
+    "failed-pulls-use-attempts",
+    "host-dies-in-monitor-period",
+];
+
 #[rustfmt::skip]
 pub(super) const CASES: &[(&str, &str)] = &[
     ("crash-within-delay", "replicas=4 delay=600 on-failure=rollback deploy:crashes-late"),
@@ -124,4 +133,15 @@ pub(super) const CASES: &[(&str, &str)] = &[
     ("plain-version-never-listens", "plain unchecked deploy:broken wait:620"),
     ("plain-global-constraint", "plain global deploy:wrong-constraint"),
     ("rollback-to-unknown-ports", "unexposed unchecked deploy:crashes-late deploy:new-port wait:5 rollback"),
+    ("partition-heals", "cut:1 wait:25 heal"),
+    ("update-in-partition", "plain replicas=1 cut:1 wait:2 deploy:good wait:5 heal"),
+    ("crash-without-quorum", "no-quorum crash:1 wait:5 deploy:good"),
+    ("quorum-lost-in-update", "plain replicas=3 deploy:crashes-early wait:2 no-quorum"),
+    ("migration-before-update", "plain migration deploy:good"),
+    ("scale-up-after-failed-migration", "plain migration deploy:failed-migration wait:12 scale:up crash:1"),
+    ("drain-after-failed-migration", "plain replicas=1 migration deploy:failed-migration wait:12 drain:1"),
+    ("drain-of-only-writer", "replicas=1 bind drain:1"),
+    ("outranked-service-is-displaced", "replicas=1 full outranked lose:2"),
+    ("host-dies-in-monitor-period", "nodes=1 replicas=1 plain volume unchecked deploy:good wait:5 lose:1"),
+    ("rollback-to-dead-standby", "nodes=3 blue-green packed deploy:good wait:19 lose:1 wait:1 rollback"),
 ];

@@ -34,11 +34,17 @@ impl Trial<'_> {
         }
     }
 
-    /// Returns the host of each running container of the rival.
+    /// Returns the host of each running container of the rival. Those on a host that was cut off are not counted until
+    /// the host has reconnected, because they may have been replaced.
     pub(super) fn rival_hosts(&self) -> impl Iterator<Item = usize> {
-        self.world.agents.iter().enumerate().flat_map(|(host, agent)| {
-            let running = agent.running().into_keys();
-            let rivals = running.filter(|task| !self.replicas.iter().any(|replica| replica.task == *task));
+        let hosts =
+            (0..self.case.nodes).filter(|host| self.is_reachable(*host) && !self.is_reconnecting(*host));
+        hosts.flat_map(|host| {
+            let running = self.world.agents[host].running().into_keys();
+            let rivals = running.filter(|task| {
+                !self.replicas.iter().any(|replica| replica.task == *task)
+                    && !self.migrations.contains_key(task)
+            });
             rivals.map(move |_| host)
         })
     }
@@ -52,6 +58,7 @@ impl Trial<'_> {
             STOP_MS,
             is_together,
             "apart_from: a replica runs beside its partner",
+            |_| None,
         )
     }
 
@@ -72,8 +79,9 @@ impl Trial<'_> {
             return Ok(());
         }
         let serves = self.run_until(limit_ms, |trial| trial.serving().next().is_some())?;
+        let stays_down = self.unless(!serves, Self::excuse_empty_slot);
         self.forbid(
-            !serves,
+            stays_down,
             "priority: a service stays down, although a lower priority has a host",
         )
     }

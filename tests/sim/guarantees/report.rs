@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use super::case::Case;
+use super::exceptions::ExceptionCounts;
 use super::trial::{self, Violation};
 use crate::trace::TraceMode;
 
@@ -34,13 +35,19 @@ pub(super) fn in_parallel<T: Send>(count: usize, job: impl Fn(usize) -> Option<T
     results.into_values().collect()
 }
 
-/// Runs `count` cases, and returns those that fail.
-pub(super) fn failures(count: usize, case: impl Fn(usize) -> Case + Sync) -> Vec<(Case, Violation)> {
-    in_parallel(count, |index| {
-        let case = case(index);
-        let violation = trial::run(&case, TraceMode::Off).err()?;
-        Some((case, violation))
-    })
+/// Runs `count` cases, counts their exceptions, and returns those that fail.
+pub(super) fn failures(
+    count: usize,
+    case: impl Fn(usize) -> Case + Sync,
+    exceptions: &mut ExceptionCounts,
+) -> Vec<(Case, Violation)> {
+    let outcomes = in_parallel(count, |index| Some(trial::run(&case(index), TraceMode::Off)));
+    let mut failures = Vec::new();
+    for (index, outcome) in outcomes.into_iter().enumerate() {
+        exceptions.add(&outcome.exceptions);
+        failures.extend(outcome.verdict.err().map(|violation| (case(index), violation)));
+    }
+    failures
 }
 
 /// Prints the failures by shape. A shrunk case stands for all failures of its shape that contain its words.
@@ -70,8 +77,11 @@ pub(super) fn print(failures: &[(Case, Violation)], shrink_max: usize) {
 
 /// Removes words until the case would no longer fail with this shape.
 fn shrink(case: &Case, shape: &str) -> Case {
-    let fails =
-        |case: &Case| trial::run(case, TraceMode::Off).is_err_and(|violation| violation.shape == shape);
+    let fails = |case: &Case| {
+        trial::run(case, TraceMode::Off)
+            .verdict
+            .is_err_and(|violation| violation.shape == shape)
+    };
     let mut case = case.clone();
     let (mut position, mut needed) = (0, 0);
     while needed < case.words.len() {

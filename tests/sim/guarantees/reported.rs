@@ -11,9 +11,9 @@ use shoal_proto::object::Cause;
 use shoal_proto::object::health::Health;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::stack::DeployState;
-use shoal_proto::object::update::RolloutState;
+use shoal_proto::object::update::{RolloutDirection, RolloutState};
 
-use super::application::version_of;
+use super::application::{Application, version_of};
 use super::spec::{RIVAL, SERVICE};
 use super::trial::{Trial, Verdict};
 use crate::managers::Origin;
@@ -48,6 +48,15 @@ impl Trial<'_> {
         revision
             .and_then(|revision| version_of(&revision.template.container.image))
             .expect("the image has a version")
+    }
+
+    pub(super) fn desired_application(&self) -> Application {
+        self.versions[self.desired_version()].application
+    }
+
+    pub(super) fn is_rollback(&self) -> bool {
+        let rollout = self.service().rollout.as_ref();
+        rollout.is_some_and(|rollout| rollout.direction == RolloutDirection::Rollback)
     }
 
     /// Returns the replica count in the spec, or for a global service the number of hosts that are not drained.

@@ -16,7 +16,7 @@ const LAYOUT: [&[&str]; 5] = [
 ];
 
 /// The other settings, each with the percentage of cases that have it.
-const SETTINGS: [(&str, u32); 15] = [
+const SETTINGS: [(&str, u32); 16] = [
     ("on-failure=continue", 10),
     ("on-failure=rollback", 40),
     ("parallelism=2", 15),
@@ -32,12 +32,13 @@ const SETTINGS: [(&str, u32); 15] = [
     ("apart", 50),
     ("respread", 25),
     ("unchecked", 30),
+    ("migration", 15),
 ];
 
 const EVENTS: &str = "deploy:good deploy:slow deploy:new-port deploy:broken deploy:crashes-early deploy:crashes-late \
     deploy:turns-unhealthy deploy:new-port-crashes deploy:fails-on-one-host deploy:wrong-tag deploy:wrong-constraint \
-    retry reroute rollback abort continue scale:up scale:down rebalance drain:1 drain:2 crash:1 crash:2 lose:1 lose:2 \
-    unmount:1 registry-down election heal";
+    deploy:failed-migration retry reroute rollback abort continue scale:up scale:down rebalance drain:1 drain:2 crash:1 crash:2 lose:1 lose:2 \
+    cut:1 unmount:1 registry-down election no-quorum heal";
 
 /// The pauses between events: while Shoal reacts to the first one, or afterwards.
 const PAUSES: [&str; 8] = [
@@ -139,9 +140,12 @@ pub(super) fn random(layouts: &[Case], number: usize) -> Case {
 /// Adds random settings and pauses.
 fn complete(layout: &Case, events: &[&str], rng: &mut StdRng) -> Case {
     let mut text = format!("{layout} seed={}", rng.random_range(1..100));
+    if events.contains(&"deploy:failed-migration") {
+        text += " migration";
+    }
     for (setting, percent) in SETTINGS {
         let extended = format!("{text} {setting}");
-        if rng.random_ratio(percent, 100) && Case::parse(&extended).is_ok() {
+        if rng.random_ratio(percent, 100) && !text.contains(setting) && Case::parse(&extended).is_ok() {
             text = extended;
         }
     }

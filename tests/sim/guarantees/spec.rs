@@ -10,6 +10,7 @@ use shoal_proto::spec::separation::Separation;
 
 use super::application::{Application, image};
 use super::case::{Case, Room, Storage};
+use super::migration;
 use crate::services::IMAGES;
 
 pub(super) const SERVICE: &str = "web";
@@ -44,6 +45,9 @@ pub(super) fn service(case: &Case, version: usize, application: Application, por
     settings.restart.max_attempts = case.max_attempts as u64;
     settings.min_available = case.min_available as u64;
     settings.priority = case.priority;
+    settings
+        .depends_on
+        .extend(case.has_migration.then(migration::dependency));
     settings
         .apart_from
         .extend(case.is_apart.then(|| Separation::by_node(RIVAL)));

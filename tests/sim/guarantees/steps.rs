@@ -18,10 +18,11 @@ use shoal_proto::object::{Actor, Cause};
 
 use super::application::{Application, Version, image};
 use super::case::{Room, Step, Storage};
+use super::migration;
 use super::neighbours::with_rebalancing;
 use super::spec::{self, SERVICE};
 use super::trial::{Trial, Verdict, Violation};
-use super::truth::Phase;
+use super::truth::{Phase, RECONNECT_MS};
 use crate::agents::AgentEvent;
 use crate::managers::{Origin, PendingProposal};
 
@@ -30,6 +31,8 @@ const OPERATOR: &str = "op";
 const COMMAND_MS: u64 = 100;
 /// The time within which the managers notice a host's loss, also across an election.
 const DETECTION_MS: u64 = 20_000;
+/// The time for which a quorum is lost.
+const NO_QUORUM_MS: u64 = 40_000;
 
 impl Trial<'_> {
     /// Deploys the first version, waits for it, and fills the nodes if the case requires that.
@@ -53,7 +56,7 @@ impl Trial<'_> {
             self.world.run_for(COMMAND_MS);
         }
         self.perform(Step::Deploy(Application::Good))?;
-        self.run_for(10_000)?;
+        self.run_for(if case.has_migration { 15_000 } else { 10_000 })?;
         self.forbid(
             !self.is_complete(),
             "liveness: the first deploy does not converge",
@@ -76,7 +79,6 @@ impl Trial<'_> {
             let first = local.map(|replica| replica.slot).min();
             (first.is_none(), first)
         });
-        self.commands.clear();
         Ok(())
     }
 
@@ -85,6 +87,7 @@ impl Trial<'_> {
             Step::Deploy(application) => format!("Deploy v{}: {application:?}", trial.versions.len()),
             Step::Drain(host) => format!("Drain h{}", trial.host(host) + 1),
             Step::Lose(host) => format!("Lose h{}", trial.host(host) + 1),
+            Step::Cut(host) => format!("Cut off h{}", trial.host(host) + 1),
             Step::Unmount(host) => format!("Unmount h{}", trial.host(host) + 1),
             Step::Crash(_) => "Crash".to_owned(),
             _ => format!("{step:?}"),
@@ -112,6 +115,7 @@ impl Trial<'_> {
                 })?;
             }
             Step::Drain(host) => {
+                self.await_leader()?;
                 self.drained.insert(self.host(host));
                 self.places = self.places.saturating_sub(self.case.places_per_node());
                 self.set_availability(self.host(host), Availability::Drain)?;
@@ -119,16 +123,11 @@ impl Trial<'_> {
             Step::Crash(position) => self.crash(position)?,
             Step::Lose(host) => {
                 let host = self.host(host);
-                if self.world.agents[host].powered {
-                    self.lost_at.insert(host, self.world.now);
-                    self.returned_at.remove(&host);
-                }
-                self.world.unplug(host);
+                self.cut_off(host);
                 self.world.cut_power(host);
-                self.targets[host].clear();
-                self.blind_until = self.world.now + DETECTION_MS;
                 self.observe(host)?;
             }
+            Step::Cut(host) => self.cut_off(self.host(host)),
             Step::Unmount(host) if self.case.storage == Some(Storage::Bind) => {
                 _ = self.unmounted.insert(self.host(host))
             }
@@ -136,11 +135,33 @@ impl Trial<'_> {
             Step::RegistryDown => self.is_registry_down = true,
             Step::Election => {
                 self.world.lose_leader();
-                self.blind_until = self.world.now + DETECTION_MS;
+                self.blind_for(DETECTION_MS);
             }
+            Step::NoQuorum if self.world.managers[0].up => {
+                self.world.manager_down_for(0, NO_QUORUM_MS);
+                self.blind_for(NO_QUORUM_MS + DETECTION_MS);
+            }
+            Step::NoQuorum => {}
             Step::Heal => self.heal()?,
         }
-        Ok(())
+        self.observe_orders()
+    }
+
+    fn cut_off(&mut self, host: usize) {
+        if self.is_reachable(host) {
+            self.lost_at.insert(host, self.world.now);
+            self.returned_at.remove(&host);
+        }
+        self.world.unplug(host);
+        self.targets[host].clear();
+        self.blind_for(DETECTION_MS);
+    }
+
+    fn await_leader(&mut self) -> Verdict {
+        self.run_until(NO_QUORUM_MS + DETECTION_MS, |trial| {
+            trial.world.leadership.is_some()
+        })
+        .map(drop)
     }
 
     fn crash(&mut self, position: usize) -> Verdict {
@@ -161,16 +182,19 @@ impl Trial<'_> {
         self.is_registry_down = false;
         self.unmounted.clear();
         for host in 0..self.case.nodes {
-            if !self.world.agents[host].powered {
+            if !self.is_reachable(host) {
                 self.world.restore_link(host);
-                self.world.power_on(host);
+                match self.world.agents[host].powered {
+                    // The session has lost messages.
+                    true => self.world.break_session(host),
+                    false => self.world.power_on(host),
+                }
                 self.returned_at.insert(host, self.world.now);
-                self.blind_until = self.blind_until.max(self.world.now + 5_000);
+                self.blind_for(RECONNECT_MS);
             }
             if self.drained.contains(&host) {
                 self.set_availability(host, Availability::Active)?;
                 self.drained.remove(&host);
-                self.activated_at.insert(host, self.world.now);
             }
         }
         Ok(())
@@ -178,19 +202,19 @@ impl Trial<'_> {
 
     fn deploy_new(&mut self, application: Application) -> Verdict {
         self.port += if application.changes_port() { 10 } else { 0 };
-        let image = image(self.versions.len());
+        let images = [image, migration::image].map(|image| image(self.versions.len()));
         self.versions.push(Version {
             application,
             port: self.port & !1,
         });
         for agent in &mut self.world.agents {
-            agent.engine.publish(
-                &image,
-                ResolvedImage {
+            for image in &images {
+                let resolved = ResolvedImage {
                     digest: String::new(),
                     platforms: Vec::new(),
-                },
-            );
+                };
+                agent.engine.publish(image, resolved);
+            }
         }
         self.deploy().map(drop)
     }
@@ -209,9 +233,10 @@ impl Trial<'_> {
                 None => revise::create(request, spec.clone(), None),
             });
         }
+        let job = self.case.has_migration.then(|| migration::job(version));
         let spec = StackSpec {
             name: "shop".to_owned(),
-            services: vec![spec],
+            services: job.into_iter().chain([spec]).collect(),
             ..StackSpec::default()
         };
         let cause = Cause::default();
@@ -242,20 +267,15 @@ impl Trial<'_> {
     }
 
     pub(super) fn control(&mut self, action: RolloutAction) -> Result<bool, Violation> {
-        let (id, before) = (self.service().id, self.forced);
-        if action == RolloutAction::Interrupt {
-            self.forced = Some((self.desired_version(), self.world.now));
-        }
-        let is_accepted = self.revise(|request| apply_rollout_action(request, id, action))?;
-        if !is_accepted {
-            self.forced = before;
-        }
-        Ok(is_accepted)
+        self.await_leader()?;
+        let id = self.service().id;
+        self.is_interrupting = action == RolloutAction::Interrupt;
+        self.revise(|request| apply_rollout_action(request, id, action))
     }
 
     pub(super) fn scale(&mut self, replicas: usize) -> Verdict {
         let id = self.service().id;
-        self.scaled = Some((self.desired_replicas(), self.world.now));
+        self.has_scaled_down |= replicas < self.desired_replicas();
         self.revise(|request| revise::scale(request, id, replicas as u64))
             .map(drop)
     }
@@ -286,7 +306,7 @@ impl Trial<'_> {
         &mut self,
         plan: impl FnOnce(&mut PlanContext<'_>) -> Result<Transaction, String>,
     ) -> Result<bool, Violation> {
-        self.run_until(DETECTION_MS, |trial| trial.world.leadership.is_some())?;
+        self.await_leader()?;
         let now = self.world.cluster_now().expect("a leader is elected");
         let mut context = PlanContext {
             state: &self.world.log.state,
@@ -297,6 +317,7 @@ impl Trial<'_> {
             Ok(transaction) => transaction,
             Err(error) => {
                 self.log(|_| format!("  refused: {error}"));
+                self.is_interrupting = false;
                 return Ok(false);
             }
         };
@@ -312,9 +333,9 @@ impl Trial<'_> {
                 origin: Origin::Operator,
             },
         );
-        let serving_since = self.serving().map(|replica| replica.since).min();
-        self.was_down = serving_since.is_none_or(|since| self.world.now < since + COMMAND_MS);
-        self.commands.push(self.world.now);
+        self.commanded_at = self.world.now;
+        self.observe_orders()?;
+        self.is_interrupting = false;
         self.run_for(COMMAND_MS).map(|()| true)
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use shoal_agent::task::TaskAction;
@@ -12,6 +13,7 @@ use shoal_proto::object::service::SlotKey;
 
 use super::application::Version;
 use super::case::Case;
+use super::exceptions::Exception;
 use super::reported::Reported;
 use super::truth::Replica;
 use crate::agents::AgentEvent;
@@ -52,57 +54,76 @@ pub(super) struct Trial<'c> {
     pub(super) is_registry_down: bool,
     pub(super) unmounted: BTreeSet<usize>,
     pub(super) drained: BTreeSet<usize>,
-    /// The time at which each drained host was last activated again.
-    pub(super) activated_at: BTreeMap<usize, u64>,
-    /// The time until which the managers may lack news, after an election or a host's loss or return.
-    pub(super) blind_until: u64,
-    /// The time at which each host was last lost.
+    /// The latest period in which the managers may lack news, after an election or a host's loss or return.
+    pub(super) blind: Range<u64>,
+    /// The time at which each host was last lost or cut off.
     pub(super) lost_at: BTreeMap<usize, u64>,
     /// The time at which each lost host last returned.
     pub(super) returned_at: BTreeMap<usize, u64>,
     /// The port in the operator's file.
     pub(super) port: u16,
-    /// The time of each command after the set-up.
-    pub(super) commands: Vec<u64>,
-    /// The number of an update's tasks that a host rejected for a missing bind source.
-    pub(super) rejected_updates: usize,
+    /// The time of the last command.
+    pub(super) commanded_at: u64,
+    /// The last entry whose orders were observed.
+    pub(super) observed_index: u64,
     /// The tasks that a `crash` step ended.
     pub(super) killed: BTreeSet<TaskId>,
-    /// Whether no replica served just before the last command.
-    pub(super) was_down: bool,
-    /// The version on which the operator last used `--interrupt`, and the time.
-    pub(super) forced: Option<(usize, u64)>,
-    /// The number of reservations that the service has held throughout, and has had no cause to give up.
+    /// Whether the entry that commits now is the operator's `--interrupt`.
+    pub(super) is_interrupting: bool,
+    /// The number of reservations that the service has held throughout.
     pub(super) places: usize,
-    /// The replica count before the last `scale` command, and the time of that.
-    pub(super) scaled: Option<(usize, u64)>,
-    /// The last time at which a host learnt that a scale-down had removed each slot.
-    pub(super) removed_at: BTreeMap<SlotKey, u64>,
+    /// The first cause that the service has had to give them up.
+    pub(super) places_waiver: Option<Exception>,
+    pub(super) has_scaled_down: bool,
+    /// The versions that have served in every replica for the monitor period.
+    pub(super) proven: BTreeSet<usize>,
+    /// The versions to which a rollback has returned.
+    pub(super) restored: BTreeSet<usize>,
+    /// The migrations that have started. One that succeeds has its version and the time of its end.
+    pub(super) migrations: BTreeMap<TaskId, Option<(usize, u64)>>,
     /// The slot and the start of each replacement of a good replica by a bad one.
     pub(super) replacements: Vec<(SlotKey, u64)>,
     pub(super) reported: Reported,
     pub(super) rebalancer: AutoRebalancer,
     /// The revisions whose deploy has converged.
     pub(super) converged: BTreeSet<RevisionId>,
-    /// The start of each condition that is a violation only if it lasts.
-    suspicions: BTreeMap<&'static str, u64>,
+    suspicions: BTreeMap<&'static str, Suspicion>,
+    exceptions: BTreeSet<Exception>,
+}
+
+/// A condition that is a violation only if it lasts.
+struct Suspicion {
+    since: u64,
+    /// The last time at which an exception applied, or else `since`.
+    excused_at: u64,
+}
+
+/// The result of a case.
+pub(super) struct Outcome {
+    pub(super) verdict: Verdict,
+    /// The exceptions without which the case would have failed.
+    pub(super) exceptions: BTreeSet<Exception>,
 }
 
 /// Runs a case up to its first violation.
-pub(super) fn run(case: &Case, trace_mode: TraceMode) -> Verdict {
-    let verdict = catch_unwind(AssertUnwindSafe(|| {
+pub(super) fn run(case: &Case, trace_mode: TraceMode) -> Outcome {
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
         let mut trial = Trial::new(case, trace_mode);
         let verdict = trial.play();
         if verdict.is_err() {
             trial.log(|trial| format!("shoal why web: {}", trial.why()));
         }
-        verdict
+        Outcome {
+            verdict,
+            exceptions: trial.exceptions,
+        }
     }));
-    verdict.unwrap_or_else(|panic| {
-        Err(Violation {
+    outcome.unwrap_or_else(|panic| Outcome {
+        verdict: Err(Violation {
             shape: "panic",
             detail: panic_message(&*panic),
-        })
+        }),
+        exceptions: BTreeSet::new(),
     })
 }
 
@@ -125,24 +146,26 @@ impl<'c> Trial<'c> {
             is_registry_down: false,
             unmounted: BTreeSet::new(),
             drained: BTreeSet::new(),
-            activated_at: BTreeMap::new(),
-            blind_until: 0,
+            blind: 0..0,
             lost_at: BTreeMap::new(),
             returned_at: BTreeMap::new(),
             port: 8_000,
-            commands: Vec::new(),
-            rejected_updates: 0,
+            commanded_at: 0,
+            observed_index: 0,
             killed: BTreeSet::new(),
-            was_down: false,
-            forced: None,
+            is_interrupting: false,
             places: 0,
-            scaled: None,
-            removed_at: BTreeMap::new(),
+            places_waiver: None,
+            has_scaled_down: false,
+            proven: BTreeSet::new(),
+            restored: BTreeSet::new(),
+            migrations: BTreeMap::new(),
             replacements: Vec::new(),
             reported: Reported::default(),
             rebalancer: AutoRebalancer::default(),
             converged: BTreeSet::new(),
             suspicions: BTreeMap::new(),
+            exceptions: BTreeSet::new(),
         }
     }
 
@@ -178,14 +201,57 @@ impl<'c> Trial<'c> {
         Err(Violation { shape, detail })
     }
 
-    /// Fails once `is_violated` has held in every call for `limit_ms`.
-    pub(super) fn forbid_for(&mut self, limit_ms: u64, is_violated: bool, shape: &'static str) -> Verdict {
+    /// Returns whether a violation stands. Otherwise records the exception that `excuse` finds for it.
+    pub(super) fn unless(
+        &mut self,
+        is_violated: bool,
+        excuse: impl FnOnce(&Self) -> Option<Exception>,
+    ) -> bool {
+        let Some(exception) = is_violated.then(|| excuse(self)).flatten() else {
+            return is_violated;
+        };
+        if self.exceptions.insert(exception) {
+            self.log(|_| format!("  exception: {exception:?}"));
+        }
+        false
+    }
+
+    /// Fails once `is_violated` has held without an excuse in every call for `limit_ms`.
+    pub(super) fn forbid_for(
+        &mut self,
+        limit_ms: u64,
+        is_violated: bool,
+        shape: &'static str,
+        excuse: impl FnOnce(&Self) -> Option<Exception>,
+    ) -> Verdict {
         if !is_violated {
             self.suspicions.remove(shape);
             return Ok(());
         }
-        let since = *self.suspicions.entry(shape).or_insert(self.world.now);
-        self.forbid(since + limit_ms <= self.world.now, shape)
+        let (now, exception) = (self.world.now, excuse(self));
+        let suspicion = (self.suspicions.entry(shape)).or_insert(Suspicion {
+            since: now,
+            excused_at: now,
+        });
+        if exception.is_some() {
+            // The time counts from the first call without an excuse.
+            suspicion.excused_at = now + TICK_MS;
+        }
+        let (has_lasted, is_overdue) = (
+            suspicion.since + limit_ms <= now,
+            suspicion.excused_at + limit_ms <= now,
+        );
+        let stands = self.unless(has_lasted, |_| exception);
+        self.forbid(stands && is_overdue, shape)
+    }
+
+    /// Extends the period in which the managers may lack news.
+    pub(super) fn blind_for(&mut self, duration_ms: u64) {
+        let now = self.world.now;
+        if !self.blind.contains(&now) {
+            self.blind.start = now;
+        }
+        self.blind.end = self.blind.end.max(now + duration_ms);
     }
 
     /// Runs until `is_done`, for at most `limit_ms`. Returns whether it is done.
@@ -208,6 +274,7 @@ impl<'c> Trial<'c> {
             while let Some(event) = self.world.next_event(until) {
                 self.handle(event)?;
             }
+            self.observe_proof();
             self.read_status()?;
             self.rebalance();
             self.check_lasting_conditions()?;
@@ -233,6 +300,7 @@ impl<'c> Trial<'c> {
             _ => None,
         };
         self.world.dispatch(event);
+        self.observe_orders()?;
         let Some(host) = host else { return Ok(()) };
         if is_update {
             self.world.send_early_heartbeat(host);

@@ -114,7 +114,8 @@ impl Site<'_> {
             Ok(transaction)
         })?;
         // Neither the recovered state nor a reachable host has a trace of the live copy.
-        if self.was_recovered && is_unrecorded && self.reachable_live_host().is_none() {
+        let is_forgotten = !std::mem::replace(&mut self.model.is_deployed, true);
+        if self.was_recovered && is_forgotten && self.reachable_live_host().is_none() {
             self.model.permit_unrefuted(self.disks());
             self.model.permitted.push(Journal::default());
         }
@@ -226,7 +227,7 @@ impl Site<'_> {
         }
         self.commit(transaction);
         // The operator has discarded the data, or the record of its loss.
-        let is_forgotten = is_last_trace && self.state().volumes().all(|volume| volume.is_spare());
+        let is_forgotten = is_last_trace && self.model.recovered_host == Some(host);
         if is_forgotten || self.model.live_host().is_none() || self.removed.contains(&host) {
             self.model.permitted.push(Journal::default());
             self.model.permit_unrefuted(self.disks());
@@ -298,6 +299,7 @@ impl Site<'_> {
                 .extend(then.allows(&Journal::default()).then(Journal::default));
         }
         self.was_recovered = true;
+        (self.model.is_deployed, self.model.recovered_host) = (then.is_deployed, then.live_host());
         let mut restore = Restore {
             backup_at: state.newest_time(),
             restored_at: now,

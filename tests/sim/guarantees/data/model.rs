@@ -49,6 +49,10 @@ pub(super) struct Expectation {
     pub(super) roles: [CopyRole; HOSTS],
     /// Whether the service has run on the live copy.
     pub(super) is_written: bool,
+    /// Whether the operator has deployed the database.
+    pub(super) is_deployed: bool,
+    /// The host of the live copy at the time of a recovered state, until the next write or choice.
+    pub(super) recovered_host: Option<usize>,
     writes: u64,
 }
 
@@ -72,6 +76,7 @@ impl Expectation {
         self.relocate(host);
         self.wanted = content;
         self.permitted.clear();
+        self.recovered_host = None;
     }
 
     /// Records a write of the service to `content`, and returns the result.
