@@ -36,7 +36,7 @@ impl StatusEvaluator<'_> {
     pub fn path_faults_of_service(&self, service: ServiceId) -> Vec<String> {
         let tasks = self.state.tasks_of_service(service);
         let running = tasks.filter(|task| task.status.state == TaskState::Running);
-        let nodes = BTreeSet::from_iter(running.filter_map(|task| task.node));
+        let nodes = BTreeSet::from_iter(running.filter_map(|task| task.plan.node));
         let faults = nodes.into_iter().filter_map(|node| {
             let fault = self.path_fault(&self.seen?.faults, node)?;
             let name = text::node_name(self.state, node);
