@@ -9,8 +9,6 @@
 //! it a firewall mark with the entry node's number, and a routing rule sends the replies back through that
 //! node.
 
-use std::io::{Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use shoal_agent::network::kernel::linux::LinuxKernel;
