@@ -22,16 +22,15 @@ impl Ruleset {
     #[must_use]
     pub fn with_encrypted_peers(mut self, view: &View, local: &HostNetwork) -> Self {
         // WireGuard and the prober would send from the route's preferred address, and peers accept only the node's own.
+        // NAT would miss a flow that began before this rule, and their steady packets keep such a flow alive.
         if let Some(own) = view
             .local_peer()
             .filter(|_| self.family == IpFamily::V4 && !local.behind_nat && view::uses_wireguard(view))
         {
             let (ports, host) = (format!("{{ {PROBE_PORT}, {WIREGUARD_PORT} }}"), own.host);
             self.prepend(
-                "leave",
-                format!(
-                    "udp sport {ports} ip daddr @peers ip saddr != {host} fib saddr type local snat to {host}"
-                ),
+                "answer",
+                format!("udp sport {ports} ip daddr @peers ip saddr != {host} ip saddr set {host}"),
             );
         }
         let peers = view.remote_peers().filter(|peer| view::encrypts_to(view, peer));
