@@ -439,6 +439,7 @@ fn classify_pending_reason(reason: &Reason) -> Option<CoveragePoint> {
         | Reason::Displacing { .. }
         | Reason::Displaced(_)
         | Reason::UnconfirmedWriter { .. }
+        | Reason::StopWaits { .. }
         | Reason::NetworkFull { .. } => None,
     }
 }
@@ -473,6 +474,7 @@ fn classify_stop_reason(reason: &Reason) -> Option<CoveragePoint> {
         | Reason::Displacing { .. }
         | Reason::Displaced(_)
         | Reason::UnconfirmedWriter { .. }
+        | Reason::StopWaits { .. }
         | Reason::NetworkFull { .. }
         | Reason::WaitsFor { .. }
         | Reason::MinAvailable { .. } => None,

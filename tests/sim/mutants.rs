@@ -138,9 +138,9 @@ pub(crate) static MUTANTS: [Mutant; 26] = [
     },
     Mutant {
         name: "a retired replica set is stopped without draining",
-        file: "manager/core/src/orchestrator/release/sets.rs",
-        from: "draft.advance_drain(task.id)",
-        to: "true",
+        file: "manager/core/src/orchestrator/stop.rs",
+        from: "exemption.skips_drain()",
+        to: "exemption.skips_drain() || exemption == Exemption::OutOfTraffic",
     },
     Mutant {
         name: "an automatic rollback keeps the failed update's settings",

@@ -122,7 +122,7 @@ const NOT_IN_CORE: [&str; 9] = [
 
 /// Restricted names, each with the paths of the files that may use it. A path is a prefix, or a suffix if it
 /// starts with `*`.
-const RESTRICTED_NAMES: [(&str, &[&str]); 8] = [
+const RESTRICTED_NAMES: [(&str, &[&str]); 9] = [
     ("bollard::", &["agent/src/engine/docker"]),
     ("hickory_proto::", &["agent/src/network/dns/message"]),
     ("openraft::", &["manager/src/raft"]),
@@ -158,6 +158,15 @@ const RESTRICTED_NAMES: [(&str, &[&str]); 8] = [
             "proto/daemon/src/local",
             "agent/src/session",
             "ctl/client/src/api",
+        ],
+    ),
+    // Only the stop gate stops a task. The other two files start one, or hold it back.
+    (
+        "plan.desired = ",
+        &[
+            "manager/core/src/orchestrator/stop.rs",
+            "manager/core/src/orchestrator/depends.rs",
+            "manager/core/src/orchestrator/writer.rs",
         ],
     ),
     ("SystemTime::now", &["*/clock.rs"]),

@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_proto::id::{NodeId, RevisionId, ServiceId, StackId, TaskId};
-use shoal_proto::level;
 use shoal_proto::object::Meta;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Revision, Service, Slot, SlotKey};
@@ -82,7 +81,7 @@ pub struct Draft<'a> {
     pub(crate) pools: AddressPools,
 
     /// The assigned tasks stopped since the last call of `take_stopped`.
-    stopped: Vec<(TaskId, NodeId)>,
+    pub(crate) stopped: Vec<(TaskId, NodeId)>,
     /// Cache of the reason why each service waits for a dependency.
     pub(super) dependency_waits: BTreeMap<ServiceId, Option<Reason>>,
     /// The earliest wake-up time requested since the last call of `take_wake_time`.
@@ -248,6 +247,7 @@ impl<'a> Draft<'a> {
 
     /// Sets or clears a task's pending reason. Does not write the task if the reason is unchanged.
     pub(super) fn set_pending(&mut self, id: TaskId, reason: Option<Reason>) {
+        let reason = reason.map(|reason| reason.storable_at(self.state.level()));
         if self
             .task(id)
             .is_some_and(|task| task.plan.pending.as_deref() != reason.as_ref())
@@ -346,31 +346,6 @@ impl<'a> Draft<'a> {
         };
         self.tasks.insert(id, Arc::new(task));
         id
-    }
-
-    /// Stops a task without passing the stop gate or draining its connections.
-    pub fn stop_immediately(&mut self, id: TaskId, desired: DesiredState, reason: Reason) {
-        let (now, state) = (self.now, self.state);
-        // Desired states are in lifecycle order and only move forward.
-        let Some(task) = self.task(id).filter(|task| task.plan.desired < desired) else {
-            return;
-        };
-        if let Some(node) = task.plan.node.filter(|_| task.plan.desired.wants_to_run()) {
-            self.stopped.push((id, node));
-        }
-        let Some(task) = self.task_mut(id) else {
-            return;
-        };
-        task.plan.stopped_unstarted |=
-            task.plan.desired == DesiredState::Ready && state.level() >= level::FIFTH;
-        task.plan.desired = desired;
-        task.plan.pending = None;
-        task.plan.stop_reason.get_or_insert_with(|| Box::new(reason));
-        task.plan.stop_since.get_or_insert(now);
-        // No agent will report the end of a task without a node.
-        if task.plan.node.is_none() && !task.status.state.is_terminal() {
-            set_terminal_state(task, TaskState::Shutdown, now);
-        }
     }
 
     /// Marks a task as orphaned. Used when its node was removed, because no agent will report on it again.
@@ -486,7 +461,7 @@ impl<'a> Draft<'a> {
     }
 }
 
-fn set_terminal_state(task: &mut Task, state: TaskState, now: Timestamp) {
+pub(crate) fn set_terminal_state(task: &mut Task, state: TaskState, now: Timestamp) {
     task.status.state = state;
     task.status.since = now;
     task.status.fault = Fault::None;

@@ -328,6 +328,7 @@ impl Fixture {
             retried_at: None,
             earlier_ports: Vec::new(),
             earlier_images: Vec::new(),
+            fallback_set: None,
             runs: None,
             registry_credentials: Vec::new(),
             docker_write: None,

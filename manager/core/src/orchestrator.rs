@@ -35,6 +35,7 @@ pub mod capacity;
 pub mod connection_drain;
 pub mod context;
 pub mod crash_loop;
+pub(crate) mod crash_record;
 mod data;
 pub mod depends;
 pub mod evict;
@@ -43,6 +44,7 @@ pub mod job;
 pub(crate) mod job_run;
 pub mod listen;
 pub mod moves;
+mod presence;
 pub(crate) mod probation;
 pub mod reaper;
 pub mod release;
@@ -51,7 +53,7 @@ pub mod restart;
 pub(crate) mod run_once;
 pub mod slot;
 pub mod slot_reconciler;
-pub(crate) mod stop;
+mod stop;
 pub mod surge;
 pub mod up_to_date;
 pub mod update;
@@ -203,7 +205,7 @@ fn stop_for_ingress_move(draft: &mut Draft<'_>, tasks: &[&Arc<Task>]) -> bool {
     {
         let mut networks = task.plan.addresses.iter().map(|(network, _)| *network);
         if networks.any(|network| network == ingress_network()) && !draft.is_full() {
-            draft.stop_immediately(task.id, DesiredState::Shutdown, reason.clone());
+            draft.stop(task.id, DesiredState::Shutdown, reason.clone());
             has_stopped = true;
         }
     }
@@ -276,7 +278,7 @@ fn remove_all_tasks(draft: &mut Draft<'_>, service: ServiceId) {
         if draft.is_full() {
             return draft.wake_by(draft.now);
         }
-        draft.stop_immediately(task.id, DesiredState::Remove, Reason::ServiceRemoved);
+        draft.stop(task.id, DesiredState::Remove, Reason::ServiceRemoved);
     }
 }
 

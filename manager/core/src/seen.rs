@@ -203,9 +203,10 @@ impl Seen {
             .is_some_and(|node| node.connection == SessionState::Open && node.last_heartbeat_number > 0)
     }
 
-    /// Returns whether the node has sent a heartbeat at or after this time, in a session that is still open.
-    pub(crate) fn has_reported_since(&self, node: NodeId, at: Timestamp) -> bool {
-        self.is_reporting(node) && self.node(node).is_some_and(|node| node.last_heartbeat_at >= at)
+    /// Returns the time of the node's last heartbeat, if its session is still open.
+    pub(crate) fn reported_at(&self, node: NodeId) -> Option<Timestamp> {
+        let seen = self.node(node).filter(|_| self.is_reporting(node));
+        seen.map(|node| node.last_heartbeat_at)
     }
 
     /// Records a new session, which replaces the node's previous one.

@@ -8,6 +8,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeId, TaskId};
+use crate::level;
 use crate::object::volume::describe_data;
 use crate::spec::dependency::Condition;
 
@@ -125,6 +126,50 @@ pub enum Reason {
         /// The lease that ends the wait, or zero.
         lease_ms: u64,
     },
+    /// The task should stop, but waits at the stop gate.
+    StopWaits {
+        /// The name of the task's service.
+        service: String,
+        wait: StopWait,
+    },
+}
+
+/// A wait at the stop gate that `service update --interrupt` ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StopWait {
+    /// No other replica serves.
+    LastReplica,
+    /// The nodes of the other replicas do not respond.
+    SilentWitnesses,
+    /// A replica that moved earlier does not serve yet.
+    EarlierMove,
+    /// The drained node still runs tasks of other services.
+    OtherServices,
+}
+
+impl StopWait {
+    /// Returns the reason of a task of this service.
+    pub fn reason(self, service: &str) -> Reason {
+        Reason::StopWaits {
+            service: service.to_owned(),
+            wait: self,
+        }
+    }
+
+    /// Returns the wait in a task's pending reason. A cluster below level 5 stores it as text.
+    pub fn of(reason: &Reason, service: &str) -> Option<Self> {
+        let mut all = [
+            Self::LastReplica,
+            Self::SilentWitnesses,
+            Self::EarlierMove,
+            Self::OtherServices,
+        ]
+        .into_iter();
+        match reason {
+            Reason::StopWaits { wait, .. } => Some(*wait),
+            _ => all.find(|wait| wait.reason(service).storable_at(level::PREVIOUS) == *reason),
+        }
+    }
 }
 
 /// The words that identify [`Reason::UnconfirmedWriter`] in its text form, which a cluster below level 5 stores.
@@ -339,6 +384,14 @@ impl Reason {
         matches!(self, Self::TooManyFailures { .. } | Self::ReleaseFailed(_))
     }
 
+    /// Returns the reason itself, or its text if a cluster of this level cannot store its kind.
+    pub fn storable_at(self, level: u32) -> Self {
+        match level::missing_at(level, &self) {
+            Some(_) => Self::Other(self.to_string()),
+            None => self,
+        }
+    }
+
     /// Returns whether this is [`Self::UnconfirmedWriter`] or its text form.
     pub fn is_writer_wait(&self) -> bool {
         match self {
@@ -409,6 +462,7 @@ impl fmt::Display for Reason {
                 is_stopping,
                 lease_ms,
             } => write_unconfirmed_writer(f, (service, *node), *is_stopping, *lease_ms),
+            Self::StopWaits { service, wait } => write_stop_wait(f, service, *wait),
             Self::Displaced(service) => write!(f, "displaced by {service}, which has a higher priority"),
             Self::ReleaseFailed(failure) => write!(f, "the release failed: {failure}"),
             Self::Superseded(task) => write!(f, "superseded by task {}", short_id(*task)),
@@ -448,6 +502,19 @@ fn write_displacing(f: &mut fmt::Formatter<'_>, node: NodeId) -> fmt::Result {
     write!(
         f,
         "waiting for tasks of lower priority to make room on node {node}"
+    )
+}
+
+fn write_stop_wait(f: &mut fmt::Formatter<'_>, name: &str, wait: StopWait) -> fmt::Result {
+    let cause = match wait {
+        StopWait::LastReplica => "the last serving replica keeps running until another one serves",
+        StopWait::SilentWitnesses => "the task keeps running until the nodes of the other replicas respond",
+        StopWait::EarlierMove => "the task moves once the other replicas serve",
+        StopWait::OtherServices => "a global task keeps running until the node's other tasks have moved",
+    };
+    write!(
+        f,
+        "{cause}; see `shoal why {name}`, or risk an outage with `shoal service update --interrupt {name}`"
     )
 }
 

@@ -19,7 +19,7 @@ pub use self::port::{HostPort, IngressPort, Protocol, RoutingPreference, address
 pub use self::settings::{
     DEFAULT_DRAIN_MS, EndpointMode, RestartCondition, RestartPolicy, SchedulingMode, ServiceSettings,
 };
-pub use self::slot::{CrashStreak, SLOT_ATTEMPTS_MAX, Slot, SlotKey};
+pub use self::slot::{CrashRecord, CrashStreak, SLOT_ATTEMPTS_MAX, Slot, SlotKey};
 pub use self::template::{NetworkTarget, Placement, Platform, TaskNetwork, TaskTemplate, normalize_arch};
 use crate::digest::Digest;
 use crate::id::{NetworkId, RevisionId, ServiceId, StackId};
@@ -121,6 +121,10 @@ pub struct Service {
     /// The images of the stored revisions that have no digest, for a rollback.
     #[serde(default)]
     pub earlier_images: Vec<RevisionImages>,
+    /// The replica set that lost its traffic when the last release ended. It becomes live again if the live set stops
+    /// serving before its own tasks have stopped.
+    #[serde(default)]
+    pub fallback_set: Option<u64>,
 }
 
 impl Service {

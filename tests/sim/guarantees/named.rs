@@ -1,13 +1,7 @@
 //! The cases that every run includes, by name. Add the shrunk case of each fault that the check finds.
 
 /// The names of the cases that are expected to fail.
-pub(super) const KNOWN_FAULTS: &[&str] = &[
-    "deploy-over-canary-before-detection",
-    "rollback-to-dead-standby",
-    "rejections-use-attempts",
-    "failed-pulls-use-attempts",
-    "host-dies-in-monitor-period",
-];
+pub(super) const KNOWN_FAULTS: &[&str] = &[];
 
 #[rustfmt::skip]
 pub(super) const CASES: &[(&str, &str)] = &[

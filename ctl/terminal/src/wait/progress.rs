@@ -268,7 +268,7 @@ fn safety_wait(tasks: &[TaskRow]) -> Option<String> {
         is_settled(row)
             && matches!(
                 row.task.plan.pending.as_deref(),
-                Some(Reason::Other(_) | Reason::MinAvailable { .. })
+                Some(Reason::StopWaits { .. } | Reason::MinAvailable { .. } | Reason::Other(_))
             )
     })?;
     Some(escape::line(&format!("{}: {}", held.service, note(held))))

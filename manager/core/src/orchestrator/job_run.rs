@@ -61,7 +61,7 @@ fn retire(draft: &mut Draft<'_>, service: &Service, task: &Task) -> bool {
             true => Reason::Other("its run has ended".to_owned()),
             false => restart::end_reason(task),
         };
-        draft.stop_immediately(task.id, desired, reason);
+        draft.stop(task.id, desired, reason);
         return false;
     }
     let state = draft.state;

@@ -9,8 +9,9 @@ use shoal_proto::object::service::Service;
 use shoal_proto::object::task::{Fault, Task, TaskState};
 
 use super::crash_loop::{STABLE_RUN_MS, outlasting_ms, run_ms};
+use super::crash_record;
+use super::presence::Presence;
 use crate::draft::Draft;
-use crate::seen::REPORT_POLL_MS;
 use crate::state::State;
 use crate::state::predicates::{is_serving, is_unfinished, policy_of};
 
@@ -34,41 +35,21 @@ pub(super) fn has_passed(draft: &mut Draft<'_>, service: &Service, task: &Task) 
         return false;
     }
     // A node that is silent may have died, or may have yet to report another crash.
-    let is_silent =
-        (draft.seen.zip(task.plan.node)).is_some_and(|(seen, node)| !seen.has_reported_since(node, end));
-    if is_silent {
-        draft.wake_by(draft.now + REPORT_POLL_MS);
+    let is_confirmed = matches!(draft.presence(task), Presence::Serving(at) if at >= end);
+    if !is_confirmed {
+        draft.await_report();
     }
-    !is_silent
+    is_confirmed
 }
 
-/// Returns the longest run that ended in a crash since the good template last ran in the slot. If the task's template
-/// was deployed before and the history is full, the crashes of other templates may have displaced its own, whose length is
-/// then unknown.
+/// Returns the longest run of the task's template that ended in a crash, since the good template last ran in the slot.
 fn longest_crashed_run_ms(state: &State, service: &Service, task: &Task) -> Option<u64> {
     if is_good(state, service, task.plan.revision) {
         return None;
     }
-    let is_same = |other: &Task| is_same_template(state, other.plan.revision, task.plan.revision);
-    let may_be_forgotten = || {
-        let mut revisions = state.revisions_of(service.id).map(|revision| revision.id);
-        state.tasks_of_slot(service.id, task.plan.slot).count()
-            > state.cluster_spec().task_history_limit as usize
-            && revisions.any(|id| id != task.plan.revision && is_same_template(state, id, task.plan.revision))
-    };
-    let history = state.tasks_of_slot(service.id, task.plan.slot).rev();
-    let (own, others): (Vec<_>, Vec<_>) = history
-        .skip_while(|other| other.id != task.id)
-        .take_while(|other| {
-            !is_good(state, service, other.plan.revision) || other.status.running_since.is_none()
-        })
-        .filter(|other| has_crashed(other))
-        .partition(|other| is_same(other));
-    if own.is_empty() && !others.is_empty() && may_be_forgotten() {
-        return Some(STABLE_RUN_MS);
-    }
-    own.into_iter().map(|task| run_ms(task)).max().or_else(|| {
-        // Without a task history, only the slot's streak of short runs is known.
+    let recorded = crash_record::of(state, task).map(|record| record.longest_run_ms);
+    recorded.max(has_crashed(task).then(|| run_ms(task))).or_else(|| {
+        // Below level 5, only the slot's streak of short runs is stored.
         let slot = state.slot(service.id, task.plan.slot)?;
         (slot.revision == task.plan.revision && slot.crashes.is_some()).then_some(STABLE_RUN_MS)
     })

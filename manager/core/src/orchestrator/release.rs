@@ -82,12 +82,16 @@ pub(super) fn reconcile(
             }
             // The live set waits too, because a restart of its failed task would hide the failure.
             Err(_) if switch::awaits_standby(draft, service) => return true,
-            Err(failure) => switch::abort(draft, service, &Reason::ReleaseFailed(failure)),
+            Err(ReleaseFailure(failure)) => switch::abort(draft, service, &Reason::ReleaseFailed(failure)),
         }
         if draft.services.contains_key(&service.id) {
             draft.wake_by(draft.now);
             return true;
         }
+    }
+    if switch::fall_back(draft, service) {
+        draft.wake_by(draft.now);
+        return true;
     }
     sets::reconcile(draft, scope, slots, tasks);
     false
@@ -108,8 +112,11 @@ enum Next {
     End,
 }
 
-/// The next change of a release, or a description of the failure that aborts it.
-type Evaluation<T = Next> = Result<T, String>;
+/// The next change of a release, or the failure that aborts it.
+type Evaluation<T = Next> = Result<T, ReleaseFailure>;
+
+/// The description of a failure that aborts a release.
+struct ReleaseFailure(String);
 
 /// One evaluation of a release. `release` and `rollout` are working copies.
 struct ReleaseProgress<'r, 'd, 'a> {
@@ -127,14 +134,14 @@ impl<'r> ReleaseProgress<'r, '_, '_> {
             .seen
             .and_then(|seen| seen.responses.failure(self.scope.service))
         {
-            return Err(failure);
+            return Err(ReleaseFailure(failure));
         }
         if self.release.is_promoted() {
             return self.monitor_promotion();
         }
         let (state, service) = (self.scope.state, self.scope.service);
         if service.settings.mode.scale() == Some(0) {
-            return Err(format!("{} was scaled to zero", service.name));
+            return Err(ReleaseFailure(format!("{} was scaled to zero", service.name)));
         }
         self.find_failure(TaskRole::Preview)?;
         // The members are the services that switch together. Wait until the new sets of all of them run.
@@ -195,10 +202,14 @@ impl<'r> ReleaseProgress<'r, '_, '_> {
                 && task.status.running_since.is_some()
                 && task.status.healthy == Some(false)
             {
-                return Err(format!("{} failed its health check", name()));
+                return Err(ReleaseFailure(format!("{} failed its health check", name())));
             }
             if !is_unfinished(task) && task.status.fault == Fault::Own {
-                return Err(format!("{}: {}", name(), restart::end_reason(task)));
+                return Err(ReleaseFailure(format!(
+                    "{}: {}",
+                    name(),
+                    restart::end_reason(task)
+                )));
             }
         }
         Ok(())
@@ -246,7 +257,9 @@ impl<'r> ReleaseProgress<'r, '_, '_> {
             text::duration(deadline_ms),
         );
         let reason = text::because(self.scope.state, task.plan.pending.as_deref());
-        Err(format!("{name} made no progress for {time}{reason}"))
+        Err(ReleaseFailure(format!(
+            "{name} made no progress for {time}{reason}"
+        )))
     }
 
     /// Applies the weight of the step, now that its tasks run.

@@ -70,11 +70,19 @@ pub fn record_attempt(slot: &mut Slot, revision: RevisionId, at: Timestamp) {
     slot.attempts_total += 1;
 }
 
+/// Takes back the attempts of tasks that could not start, now that one has. The template was not at fault after all.
+pub(super) fn refund_failed_starts(slot: &mut Slot) {
+    let count = std::mem::take(&mut slot.failed_starts).min(slot.attempts_total);
+    slot.attempts_total -= count;
+    slot.attempts.drain(..slot.attempts.len().min(count as usize));
+}
+
 /// Resets the slot's restart history and associates the slot with `revision`.
 pub fn reset_attempts(slot: &mut Slot, revision: RevisionId) {
     slot.revision = revision;
     slot.attempts.clear();
     slot.attempts_total = 0;
+    slot.failed_starts = 0;
     slot.exhausted = None;
     slot.crashes = None;
 }

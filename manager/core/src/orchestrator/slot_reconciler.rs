@@ -22,10 +22,10 @@ use shoal_proto::object::update::RolloutDirection;
 use shoal_proto::time::Timestamp;
 
 use super::context::{ServiceContext, TaskNodeState};
-use super::job;
 use super::restart;
 use super::slot::{SlotTasks, unfinished_predecessor};
 use super::update::{self, RolloutPlan};
+use super::{crash_record, job};
 use crate::draft::{Draft, EvictionBudget, NewTask};
 use crate::scheduler::data::TaskData;
 use crate::scheduler::volumes::{self, held_volume, moving_volume, superseded_volume, switched_volume};
@@ -265,6 +265,9 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         self.end_outside_streak(main);
         if !is_unfinished(main) {
             return self.handle_termination(main);
+        }
+        if main.status.state == TaskState::Running {
+            crash_record::note_running(self.draft, self.scope.service, main);
         }
         match self.scope.task_node_state(main) {
             TaskNodeState::NodeRemoved(reason) => {

@@ -1,10 +1,10 @@
 //! The stop gate, which guarantees that Shoal does not stop a service's last serving replica.
 //!
-//! Every graceful stop of a live task calls `Draft::stop`, and repeats the call in each reconcile pass until the task
-//! has passed these stages:
+//! A task stops only with a [`Permit`], which `Draft::admit` grants. The caller repeats `Draft::stop` in each reconcile
+//! pass until the task has an [`Exemption`], or has passed these stages:
 //!
 //! ```text
-//! turn ──► witnesses ──► roll call ──► connection drain ──► roll call ──► stop
+//! turn ──► witnesses ──► roll call ──► connection drain ──► roll call ──► permit
 //! ```
 //!
 //! | stage | waits until |
@@ -16,96 +16,100 @@
 //! Each pass starts at the first stage, so a draining task returns to service if a witness fails. A task that waits
 //! stores the reason in `pending`.
 
+mod exemption;
 mod turn;
 mod witnesses;
 
 use shoal_proto::id::TaskId;
-use shoal_proto::object::reason::Reason;
+use shoal_proto::level;
+use shoal_proto::object::reason::{Reason, StopWait};
+use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::task::{DesiredState, Task, TaskState};
 
-use super::restart;
-use crate::draft::Draft;
+use self::exemption::Exemption;
+use super::presence::Presence;
+use super::{crash_record, restart};
+use crate::draft::{Draft, set_terminal_state};
 use crate::seen::{RollCallSubject, Witnesses};
-use crate::state::predicates::{is_reachable, is_serving};
 
 /// The time by which a witness's periodic heartbeat may be late before the wait gets a reason.
 const HEARTBEAT_SLACK_MS: u64 = 1_000;
 
-/// A wait at the gate that `service update --interrupt` ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StopWait {
-    LastReplica,
-    SilentWitnesses,
-    EarlierMove,
-    OtherServices,
-}
-
-impl StopWait {
-    /// Returns the wait that is stored on a task.
-    pub(crate) fn of(service: &Service, task: &Task) -> Option<Self> {
-        let pending = task.plan.pending.as_deref()?;
-        let all = [
-            Self::LastReplica,
-            Self::SilentWitnesses,
-            Self::EarlierMove,
-            Self::OtherServices,
-        ];
-        all.into_iter().find(|wait| wait.reason(service) == *pending)
-    }
-
-    /// Returns the stored form. It is text, because the gate must also work during an upgrade, at any level.
-    fn reason(self, service: &Service) -> Reason {
-        let cause = match self {
-            Self::LastReplica => "the last serving replica keeps running until another one serves",
-            Self::SilentWitnesses => "the task keeps running until the nodes of the other replicas respond",
-            Self::EarlierMove => "the task moves once the other replicas serve",
-            Self::OtherServices => "a global task keeps running until the node's other tasks have moved",
-        };
-        let name = &service.name;
-        Reason::Other(format!(
-            "{cause}; see `shoal why {name}`, or risk an outage with `shoal service update --interrupt {name}`"
-        ))
-    }
-}
+/// The right to stop one task in this step.
+struct Permit(TaskId);
 
 impl Draft<'_> {
     /// Advances a task through the gate, and finally raises its desired state to `desired`, which is `Shutdown` or
     /// `Remove`. A task without a node becomes terminal immediately.
-    pub(super) fn stop(&mut self, id: TaskId, desired: DesiredState, reason: Reason) {
-        let state = self.state;
-        let serving = self.shared_task(id).filter(|task| is_serving(state, task));
-        let guarded = serving.and_then(|task| Some((state.service(task.plan.service)?, task.clone())));
-        let Some((service, task)) = guarded.filter(|(service, _)| !service.settings.mode.is_job()) else {
-            if self.advance_drain(id) {
-                self.stop_immediately(id, desired, reason);
-            }
+    pub(crate) fn stop(&mut self, id: TaskId, desired: DesiredState, reason: Reason) {
+        // Desired states are in lifecycle order and only move forward.
+        let Some(task) = self
+            .shared_task(id)
+            .filter(|task| task.plan.desired < desired)
+            .cloned()
+        else {
             return;
         };
-        match self.pass_gate(service, &task, &reason) {
-            Ok(true) => {
-                self.stop_immediately(id, desired, reason);
-                self.reopen_slot(&task);
-            }
-            Ok(false) => {}
-            Err(wait) => {
-                self.set_pending(id, Some(wait));
-                self.cancel_drain(id);
-            }
+        if let Some(permit) = self.admit(&task, &reason, Exemption::of(self, &task)) {
+            self.apply(permit, desired, reason);
         }
     }
 
-    /// Returns whether a task is known not to run yet, so that it needs no handover.
-    pub(super) fn is_unstarted(&self, task: &Task) -> bool {
-        task.status.state < TaskState::Starting && !self.may_serve_unreported(task)
+    /// Stops a task that waits at the gate, on an operator's word.
+    pub(crate) fn interrupt(&mut self, task: &Task, reason: Reason) {
+        if let Some(permit) = self.admit(task, &reason, Some(Exemption::Interrupted)) {
+            self.apply(permit, DesiredState::Shutdown, reason);
+        }
     }
 
-    /// Returns whether a task may run although its status does not show that. After an election, only its node's report
-    /// rules that out.
-    pub(super) fn may_serve_unreported(&self, task: &Task) -> bool {
-        let is_promoted = task.plan.desired != DesiredState::Ready && is_reachable(self.state, task);
-        let source = self.seen.zip(task.plan.node).filter(|_| is_promoted);
-        source.is_some_and(|(seen, node)| seen.may_have_started(task.id, node))
+    /// Grants the permit to stop a task, or else records what the task waits for.
+    fn admit(&mut self, task: &Task, reason: &Reason, exemption: Option<Exemption>) -> Option<Permit> {
+        if let Some(exemption) = exemption {
+            return (exemption.skips_drain() || self.advance_drain(task.id)).then_some(Permit(task.id));
+        }
+        let service = self.state.service(task.plan.service)?;
+        match self.pass_gate(service, task, reason) {
+            Ok(true) => {
+                if service.role_of(&task.plan) == TaskRole::Live && task.status.running_since.is_some() {
+                    self.reopen_slot(task);
+                }
+                return Some(Permit(task.id));
+            }
+            Ok(false) => {}
+            Err(wait) => {
+                self.set_pending(task.id, Some(wait));
+                self.cancel_drain(task.id);
+            }
+        }
+        if self.presence(task) == Presence::MaybeStarted {
+            self.await_report();
+        }
+        None
+    }
+
+    fn apply(&mut self, Permit(id): Permit, desired: DesiredState, reason: Reason) {
+        let (now, state) = (self.now, self.state);
+        let Some(before) = self.shared_task(id).cloned() else {
+            return;
+        };
+        if before.plan.desired.wants_to_run() {
+            self.stopped.extend(before.plan.node.map(|node| (id, node)));
+            if desired == DesiredState::Shutdown {
+                crash_record::note_end(self, &before);
+            }
+        }
+        let task = self.task_mut_from(before);
+        task.plan.stopped_unstarted |=
+            task.plan.desired == DesiredState::Ready && state.level() >= level::FIFTH;
+        task.plan.desired = desired;
+        task.plan.pending = None;
+        task.plan.stop_reason.get_or_insert_with(|| Box::new(reason));
+        task.plan.stop_since.get_or_insert(now);
+        // No agent will report the end of a task without a node.
+        if task.plan.node.is_none() && !task.status.state.is_terminal() {
+            set_terminal_state(task, TaskState::Shutdown, now);
+        }
     }
 
     /// Gives a stopped task's slot new attempts if its failed replacements used them up. It would otherwise stay empty after
@@ -125,7 +129,7 @@ impl Draft<'_> {
 
     /// Returns whether a serving task has passed all stages. Fails with the reason if it must stay in service.
     fn pass_gate(&mut self, service: &Service, task: &Task, reason: &Reason) -> Result<bool, Reason> {
-        turn::check(self, service, task, reason).map_err(|wait| wait.reason(service))?;
+        turn::check(self, service, task, reason).map_err(|wait| wait.reason(&service.name))?;
         let witnesses = witnesses::find(self, service, task, reason)?;
         if task.plan.connection_drain.is_none() && !self.have_responded(service, task, &witnesses)? {
             return Ok(false);
@@ -159,7 +163,7 @@ impl Draft<'_> {
             .max()
             .unwrap_or(self.state.cluster_spec().heartbeat_period_ms);
         if self.is_due(since + period_ms + HEARTBEAT_SLACK_MS) {
-            return Err(StopWait::SilentWitnesses.reason(service));
+            return Err(StopWait::SilentWitnesses.reason(&service.name));
         }
         Ok(false)
     }

@@ -9,14 +9,13 @@
 //! continues where the old one stopped. Unless the rollout is paused, waits for a dependency, or is a canary
 //! or blue-green release, `plan` does the following:
 //!
-//! 1. It classifies the slots as outdated, in progress or failed. A slot is in progress from the creation of
-//!    its new task until that task runs and the old one has stopped. It has failed if the new task exited
-//!    before the end of the monitoring period, keeps crashing, or missed the progress deadline.
+//! 1. It finds the [`phase`] of each slot. A slot has failed if its new task exited before the end of the
+//!    monitoring period, keeps crashing, or missed the progress deadline.
 //! 2. If the share of failed slots exceeds the policy's ratio, it applies the failure action: pause, continue
 //!    or roll back.
 //! 3. It selects the next outdated slots, subject to the failure budget, the parallelism, the pace, the
 //!    delay between batches and any required approval.
-//! 4. It completes the rollout once no slot is left and the newest task has passed the monitoring period.
+//! 4. It completes the rollout once every slot has settled and the newest task has passed the monitoring period.
 //!
 //! This module only selects slots. The `slot_reconciler` module replaces their tasks.
 
@@ -30,6 +29,7 @@ mod in_place;
 mod order;
 mod origin;
 pub(super) mod pace;
+mod phase;
 mod pinned;
 mod status;
 pub(super) mod undo;
@@ -39,7 +39,7 @@ use std::sync::Arc;
 
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::service::{RestartCondition, Service, Slot, SlotKey};
+use shoal_proto::object::service::{RestartCondition, Service, SlotKey};
 use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::update::{Approval, Rollout, RolloutDirection, RolloutState};
 use shoal_proto::time::Timestamp;
@@ -47,15 +47,15 @@ use shoal_proto::time::Timestamp;
 pub(super) use self::budget::tolerates;
 pub(super) use self::origin::replaces_lost_outdated;
 use self::origin::{has_rollout_template, is_rollout_task, is_update_replacement};
+use self::phase::{SlotPhase, SlotVerdict};
 use super::capacity::TentativeCapacity;
 use super::context::ServiceContext;
 use super::depends;
+use super::release;
 use super::slot::{SlotMap, SlotTasks, stop_timeout_ms};
-use super::{release, restart};
 use crate::draft::Draft;
 use crate::scheduler::filter::PlacementRequest;
-use crate::state::State;
-use crate::state::predicates::{awaits_confirmation, is_reachable, is_starting, is_unfinished};
+use crate::state::predicates::{is_reachable, is_unfinished};
 
 /// The actions that the rollout allows in this step.
 #[derive(Debug, Default)]
@@ -140,7 +140,7 @@ pub fn plan<'a>(
     if plan.begin.is_empty() {
         plan.withdrawn = progress.withdrawn(hold.is_some());
     }
-    progress.update_status(draft, rollout.as_mut(), plan.begin.is_empty());
+    progress.update_status(draft, rollout.as_mut());
     let good_revision = progress.good_revision(draft);
     // A drain must neither wait for the next batch nor start it early, so until then a task moves with its own revision.
     let is_between_batches = rollout
@@ -177,9 +177,8 @@ struct RolloutProgress<'r, 'a> {
     retry: BTreeSet<SlotKey>,
     /// Number of slots being replaced, which count against the parallelism.
     in_progress: u64,
-    /// Whether a slot is unfinished but does not count against the parallelism. For example, its new task is
-    /// pending as the old one was, or it failed and is being retried while the old one runs.
-    lagging: bool,
+    /// Number of slots in which the rollout has nothing left to do.
+    finished: usize,
     /// Number of pending new tasks, which the scheduler may place in this step.
     may_be_placed: u64,
     /// The time at which the rollout stops waiting for an old task to stop.
@@ -221,7 +220,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
             outdated: Vec::new(),
             retry: BTreeSet::new(),
             in_progress: 0,
-            lagging: false,
+            finished: 0,
             stop_deadline: None,
             may_be_placed: 0,
             failed: Vec::new(),
@@ -242,126 +241,59 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         progress
     }
 
-    /// Records whether a slot has failed, is in progress, is lagging or is outdated.
+    /// Records a slot's phase, and whether it counts against the failure budget.
     fn classify_slot(&mut self, slot_tasks: &SlotTasks<'a>, draft: &mut Draft<'_>) {
+        let (key, now) = (slot_tasks.key, draft.now);
         let is_unproven = self.has_budget && self.is_unproven(slot_tasks, draft);
-        let (slot, now) = (draft.slot(self.scope.service.id, slot_tasks.key), draft.now);
-        // The slot has failed if it missed the deadline, or if a new task of this rollout failed now or
-        // earlier.
-        let overdue = self.check_deadline(slot_tasks, draft);
-        let rollout_started_at = self.scope.running_rollout().map(|rollout| rollout.started_at);
-        let failed_earlier =
-            rollout_started_at.is_some() && slot.and_then(|slot| slot.update_failed_at) >= rollout_started_at;
-        let has_failed = |task: &Arc<Task>| !is_unfinished(task) && counts_as_failure(self.scope, task);
-        let given_up = self.given_up_slot(slot_tasks);
-        let gave_up_now = given_up.is_some_and(|slot| slot.attempts.last().copied() >= rollout_started_at);
-        let failed = overdue || failed_earlier || gave_up_now || slot_tasks.live().any(has_failed);
-        // A retried rollout gives such a slot new attempts, because the operator may have removed the cause.
-        let is_revived = given_up.is_some() && !failed;
-        if failed {
-            self.failed.push(slot_tasks.key);
-        } else if is_revived && slot_tasks.main.is_none() {
-            self.retry.insert(slot_tasks.key);
-            self.unproven.push(slot_tasks.key);
-            return;
-        } else if is_unproven {
-            self.unproven.push(slot_tasks.key);
+        let verdict = self.verdict(slot_tasks, draft);
+        let phase = self.phase(slot_tasks, verdict, draft);
+        let is_refilled = verdict == SlotVerdict::Revived && slot_tasks.main.is_none();
+        if verdict.is_failure() {
+            self.failed.push(key);
+        } else if is_unproven || is_refilled {
+            self.unproven.push(key);
         }
-        let is_new_task = |task: &&Arc<Task>| is_update_replacement(task) && self.scope.is_up_to_date(task);
-        let new_task = slot_tasks.live().find(is_new_task);
-        self.begun |= failed
+        self.begun |= verdict.is_failure()
             || slot_tasks
                 .live()
                 .any(|task| has_rollout_template(self.scope, task));
-        if !failed {
-            self.extend_monitoring(slot_tasks);
+        if !verdict.is_failure() {
+            let since = self
+                .monitored_tasks(slot_tasks)
+                .filter_map(|task| task.status.running_since);
+            let until = since.max().map(|since| since + self.scope.policy().monitor_ms);
+            self.monitored_until = self.monitored_until.max(until);
         }
-        // A slot that is in progress counts against the parallelism, and needs no further classification.
-        if !failed && self.is_in_progress(slot_tasks, now) {
-            let is_ending = self.has_handed_over(slot_tasks);
-            self.in_progress += u64::from(!is_ending);
-            self.lagging |= is_ending;
-            self.stop_deadline = self
-                .stop_deadline
-                .or(self.old_task_deadline(slot_tasks).filter(|until| *until > now));
-            return;
+        match phase {
+            SlotPhase::Outdated => self.outdated.push(key),
+            SlotPhase::Retrying => _ = self.retry.insert(key),
+            SlotPhase::Replacing | SlotPhase::Draining => {
+                self.in_progress += u64::from(phase == SlotPhase::Replacing);
+                let deadline = self.old_task_deadline(slot_tasks).filter(|until| *until > now);
+                self.stop_deadline = self.stop_deadline.or(deadline);
+            }
+            SlotPhase::Unplaced => self.may_be_placed += 1,
+            SlotPhase::Skipped
+            | SlotPhase::Starting
+            | SlotPhase::Paired
+            | SlotPhase::Confirming
+            | SlotPhase::Settled => {}
         }
-        let only_pending = new_task.is_some() && is_only_pending(self.scope.state, slot_tasks);
-        self.may_be_placed += u64::from(only_pending);
         // A slot that missed the deadline delays completion only while its old task is still active.
-        self.lagging |= !overdue && (only_pending || self.is_restarting(slot_tasks));
-        let is_unreplaced = |main: &Arc<Task>| !self.scope.is_up_to_date(main) && !self.on_lost_node(main);
-        self.lagging |= slot_tasks.next.is_some() && (failed || slot_tasks.main.is_some_and(is_unreplaced));
-        self.lagging |= self.is_outdated_pair(slot_tasks);
-        self.lagging |= self.has_lost_replacement(slot_tasks);
-        // The slot gets its first task in this step. On a global service's new node, that may replace the task of another node.
-        self.lagging |= (self.scope.is_global() || self.scope.began_empty())
-            && slot_tasks.main.is_none()
-            && self.scope.exhausted_slot(slot_tasks.key).is_none();
-        // An outdated slot is retried, skipped for now, or queued for replacement.
-        if !self.is_outdated(slot_tasks, slot.filter(|_| !is_revived)) {
-            return;
-        }
-        if failed {
-            self.retry.insert(slot_tasks.key);
-        } else if self.should_skip(slot_tasks, draft) {
-            self.lagging = true;
-        } else {
-            self.outdated.push(slot_tasks.key);
-        }
+        let is_abandoned = phase == SlotPhase::Unplaced && verdict == SlotVerdict::Overdue;
+        self.finished += usize::from(phase == SlotPhase::Settled || is_abandoned);
     }
 
-    /// Extends the monitoring period to cover the slot's new tasks, and its tasks that existed when the
-    /// rollout was resumed. The period starts when a task starts running.
-    fn extend_monitoring(&mut self, slot_tasks: &SlotTasks<'a>) {
+    /// Returns the slot's new tasks, and its tasks that existed when the rollout was resumed. The monitor period of each
+    /// starts when it runs.
+    fn monitored_tasks(
+        &self,
+        slot_tasks: &SlotTasks<'a>,
+    ) -> impl Iterator<Item = &'a Arc<Task>> + use<'r, 'a> {
         let (scope, rollout) = (self.scope, self.scope.running_rollout());
-        let is_monitored = |task: &&Arc<Task>| {
+        slot_tasks.live().filter(move |task| {
             let is_resumed_task = rollout.is_some_and(|rollout| existed_at_resume(rollout, task));
             scope.is_up_to_date(task) && (is_rollout_task(scope, task) || is_resumed_task)
-        };
-        let live = slot_tasks.live();
-        let since = live
-            .filter(is_monitored)
-            .filter_map(|task| task.status.running_since);
-        let until = since.max().map(|since| since + scope.policy().monitor_ms);
-        self.monitored_until = self.monitored_until.max(until);
-        let mut monitored = slot_tasks.live().filter(is_monitored);
-        self.lagging |= monitored.any(|task| awaits_confirmation(scope.state, task));
-    }
-
-    /// Returns whether a slot is being replaced: from the creation of the new task until it runs and the old
-    /// task has stopped.
-    fn is_in_progress(&self, slot_tasks: &SlotTasks<'a>, now: Timestamp) -> bool {
-        let scope = self.scope;
-        // A replacement for another reason, such as a node drain, is not part of the rollout.
-        let has_update_replacement = slot_tasks.next.is_some_and(|next| is_update_replacement(next));
-        let mut live = slot_tasks.live();
-        let is_replacing = live.any(|task| {
-            let is_new_task = is_update_replacement(task)
-                && scope.is_up_to_date(task)
-                && is_unfinished(task)
-                && !is_only_pending(self.scope.state, slot_tasks);
-            is_new_task
-                && (task.status.running_since.is_none() || has_update_replacement)
-                && !self.on_lost_node(task)
-        });
-        is_replacing
-            || super::blame::holds_rollout(scope, slot_tasks)
-            || self
-                .old_task_deadline(slot_tasks)
-                .is_some_and(|until| until > now)
-    }
-
-    /// Returns whether the slot has an up-to-date task that has yet to start, such as the restart of a new
-    /// task. The earlier exit need not have counted as a failure.
-    fn is_restarting(&self, slot_tasks: &SlotTasks<'a>) -> bool {
-        let main = slot_tasks.main.filter(|_| slot_tasks.next.is_none());
-        // If `main` is on a lost node, its replacement stands in for it.
-        let substitute = slot_tasks
-            .next
-            .filter(|_| slot_tasks.main.is_some_and(|main| self.on_lost_node(main)));
-        main.or(substitute).is_some_and(|task| {
-            is_starting(task) && self.scope.is_up_to_date(task) && !self.on_lost_node(task)
         })
     }
 
@@ -375,52 +307,6 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         stopping
             .filter_map(|task| Some(task.plan.stop_since? + stop_timeout_ms(self.scope.state, task)))
             .max()
-    }
-
-    /// Returns whether the rollout has yet to replace the slot and can do so. An empty slot is outdated if it
-    /// exhausted its restarts with another template. One that exhausted them with the desired template is
-    /// not.
-    fn is_outdated(&self, slot_tasks: &SlotTasks<'a>, slot: Option<&Slot>) -> bool {
-        let policy = &self.scope.service.settings.restart;
-        let exhausted = slot.filter(|slot| restart::is_exhausted(policy, slot));
-        let desired_is_exhausted =
-            exhausted.is_some_and(|slot| self.scope.has_desired_template(slot.revision));
-        match (slot_tasks.main, slot_tasks.next) {
-            (None, _) => exhausted.is_some() && !desired_is_exhausted,
-            (Some(main), None) => {
-                !self.scope.is_up_to_date(main) && !desired_is_exhausted && self.can_replace(main)
-            }
-            // An outdated replacement created by a node drain is itself replaced when the slot's turn comes.
-            (Some(_), Some(next)) => {
-                self.is_outdated_pair(slot_tasks)
-                    && !is_update_replacement(next)
-                    && !desired_is_exhausted
-                    && next.status.state < TaskState::Running
-            }
-        }
-    }
-
-    /// Returns whether both a task and its replacement are outdated. The replacement is then from a move to another
-    /// node, or from an earlier rollout.
-    fn is_outdated_pair(&self, slot_tasks: &SlotTasks<'a>) -> bool {
-        let pair = slot_tasks.main.zip(slot_tasks.next);
-        pair.is_some_and(|(main, next)| !self.scope.is_up_to_date(main) && !self.scope.is_up_to_date(next))
-    }
-
-    /// Returns whether the slot's new task was lost with its node before it took over, and can be replaced.
-    fn has_lost_replacement(&self, slot_tasks: &SlotTasks<'a>) -> bool {
-        let Some(main) = slot_tasks.main else {
-            return false;
-        };
-        let is_lost = match slot_tasks.next {
-            Some(next) => self.on_lost_node(next) && !self.scope.is_up_to_date(main),
-            None => {
-                main.status.running_since.is_none()
-                    && is_rollout_task(self.scope, main)
-                    && self.on_lost_node(main)
-            }
-        };
-        is_lost && self.can_replace(main)
     }
 
     fn on_lost_node(&self, task: &Task) -> bool {
@@ -491,29 +377,6 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         rollout.batch_done_at = None;
         true
     }
-}
-
-/// Returns whether a slot holds only a pending task and had no running task when the update reached it. Such
-/// a slot holds no resources, so the rollout can proceed without it.
-fn is_only_pending(state: &State, slot_tasks: &SlotTasks<'_>) -> bool {
-    let main = slot_tasks
-        .main
-        .filter(|main| main.plan.node.is_none() && is_unfinished(main));
-    let predecessor = main
-        .and_then(|main| main.plan.replaces())
-        .and_then(|(predecessor, _)| state.task(predecessor));
-    let had_run = predecessor.is_some_and(|predecessor| {
-        predecessor.status.running_since.is_some() && !was_final_attempt(predecessor)
-    });
-    main.is_some() && !had_run && slot_tasks.next.is_none() && slot_tasks.stopping_task().is_none()
-}
-
-/// Returns whether the restart policy left the slot empty after this task.
-fn was_final_attempt(task: &Task) -> bool {
-    matches!(
-        task.plan.stop_reason.as_deref(),
-        Some(Reason::AttemptsExhausted { .. } | Reason::RestartNotRequired)
-    )
 }
 
 /// Returns a rollout that starts at `now`.

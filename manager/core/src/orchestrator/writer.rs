@@ -19,16 +19,15 @@ pub mod storage;
 use std::sync::Arc;
 
 use shoal_proto::id::{ServiceId, TaskId};
-use shoal_proto::level;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::Service;
-use shoal_proto::object::task::{DesiredState, Fault, Task, TaskState};
+use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::time::Timestamp;
 
 use super::slot::stop_timeout_ms;
 use crate::draft::Draft;
+use crate::state::State;
 use crate::state::predicates::{is_lost, is_reachable, is_unfinished, lost_since, node_of};
-use crate::state::{State, Transaction};
 use crate::text;
 
 /// Returns whether a task is the only writer of shared storage, was allowed to start, and is not known to have ended.
@@ -166,18 +165,14 @@ fn record_wait(draft: &mut Draft<'_>, stored: &Task) {
     }
     if !has_other_reason {
         let reason = rivals.iter().find_map(|rival| wait_for(state, rival, now));
-        let storable = reason.map(|reason| match state.level() >= level::FIFTH {
-            true => reason,
-            false => Reason::Other(reason.to_string()),
-        });
-        draft.set_pending(stored.id, storable);
+        draft.set_pending(stored.id, reason);
     }
 }
 
-/// Returns the changes that record, on an operator's word, that the unconfirmed writers of a service have ended. They
+/// Records, on an operator's word, that the unconfirmed writers of a service have ended. They
 /// include those of removed services with the same name, which no name selects any longer.
-pub(crate) fn declare_ended(state: &State, service: &Service, operator: &str, now: Timestamp) -> Transaction {
-    let mut transaction = Transaction::new();
+pub(crate) fn declare_ended(draft: &mut Draft<'_>, service: &Service, operator: &str) {
+    let (state, now) = (draft.state, draft.now);
     let is_namesake =
         |other: &Service| other.removed_at.is_some() && other.name.eq_ignore_ascii_case(&service.name);
     let services = state
@@ -185,21 +180,10 @@ pub(crate) fn declare_ended(state: &State, service: &Service, operator: &str, no
         .filter(|other| other.id == service.id || is_namesake(other));
     let tasks = services.flat_map(|service| state.tasks_of_service(service.id));
     for task in tasks.filter(|task| wait_for(state, task, now).is_some()) {
-        if let Some(node) = node_of(state, task) {
-            transaction.rely_on_status(node);
-        }
-        let reason = Box::new(Reason::Operator(format!("declared stopped by {operator}")));
-        let mut task = Task::clone(task);
-        task.plan.desired = task.plan.desired.max(DesiredState::Shutdown);
-        task.plan.pending = None;
-        task.plan.stop_reason.get_or_insert_with(|| reason.clone());
-        task.plan.stop_since.get_or_insert(now);
-        let status = &mut task.status;
-        (status.state, status.since, status.fault) = (TaskState::Orphaned, now, Fault::None);
-        status.reason = Some(reason);
-        transaction.put(task);
+        let reason = Reason::Operator(format!("declared stopped by {operator}"));
+        draft.orphan(task.id, reason.clone());
+        draft.stop(task.id, DesiredState::Shutdown, reason);
     }
-    transaction
 }
 
 #[cfg(test)]

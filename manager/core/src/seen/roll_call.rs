@@ -16,6 +16,8 @@ use super::Seen;
 pub(crate) enum RollCallSubject {
     /// The switch to the new replica set of a release, or back to its standby.
     Switch,
+    /// The completion of a rollout.
+    Completion,
     Stop(TaskId),
 }
 

@@ -168,6 +168,8 @@ fn task_waits_for_its_volume_on_a_lost_node() {
         volume_node: Some(nodes[0]),
         update_failed_at: None,
         crashes: None,
+        crash_records: Vec::new(),
+        failed_starts: 0,
     });
     add_running_tasks(&mut fixture, db, &nodes[..1]);
     let outcome = what_if(&fixture, &[SimulatedEvent::Kill(nodes[0])]);

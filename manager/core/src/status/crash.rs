@@ -3,14 +3,13 @@
 //! A program that crashes after 20 s is running most of the time. Its next task therefore proves nothing until it has
 //! outlasted the crashed ones.
 
-use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{CrashStreak, Slot};
-use shoal_proto::object::task::{Fault, Task, TaskState};
+use shoal_proto::object::task::{Task, TaskState};
 
 use super::StatusEvaluator;
 use crate::orchestrator::crash_loop::{self, STABLE_RUN_MS, outlasting_ms, run_ms};
-use crate::orchestrator::probation::has_crashed;
-use crate::state::predicates::{could_not_start, has_started, is_unfinished};
+use crate::orchestrator::crash_record;
+use crate::state::predicates::{could_not_start, has_started};
 
 /// The shortest run that ends a crash loop.
 pub(super) const LOOP_RECOVERY_MIN_MS: u64 = 10_000;
@@ -29,7 +28,7 @@ impl StatusEvaluator<'_> {
     pub(super) fn is_unproven(&self, task: &Task) -> bool {
         let is_running = task.status.state == TaskState::Running && task.plan.desired.wants_to_run();
         let Some(slot) = self.crashed_slot(task).filter(|_| is_running) else {
-            return is_running && self.follows_unrecorded_crash(task);
+            return is_running && self.follows_recorded_crash(task);
         };
         let is_single_kill = slot.crashes.is_some_and(|crashes| {
             crashes.count == 1 && slot.attempts.last().is_none_or(|last| *last <= crashes.since)
@@ -37,40 +36,11 @@ impl StatusEvaluator<'_> {
         !is_single_kill && !self.has_run_for(task, self.recovery_ms(slot))
     }
 
-    /// Returns whether a task has yet to outlast the last one that started before it. The slot's record lacks that crash
-    /// after a retry, or after the failures of another revision.
-    fn follows_unrecorded_crash(&self, task: &Task) -> bool {
-        let (service, key) = (task.plan.service, task.plan.slot);
-        let mut history = self.state.tasks_of_slot(service, key).rev();
-        // A task that was stopped early or lost with its node proves nothing.
-        let is_evidence =
-            |old: &Task| has_crashed(old) || (!is_unfinished(old) && !crash_loop::is_short_crash(old));
-        let earlier = history.find(|old| {
-            old.id < task.id
-                && old.plan.revision == task.plan.revision
-                && has_started(old)
-                && is_evidence(old)
-        });
-        let Some(old) = earlier else {
-            // The failures of a later revision may have displaced the crash from the history too.
-            let is_crash = |reason: &Reason| {
-                matches!(
-                    reason,
-                    Reason::TaskEnded {
-                        exit_code: Some(1..),
-                        ..
-                    }
-                )
-            };
-            let (replaced, slot) = (task.plan.replaces(), self.state.slot(service, key));
-            return replaced.is_some_and(|(old, reason)| is_crash(reason) && self.state.task(old).is_none())
-                && slot.is_some_and(|slot| slot.revision > task.plan.revision)
-                && !self.has_run_for(task, STABLE_RUN_MS);
-        };
-        old.status.state == TaskState::Failed
-            && old.status.fault == Fault::Own
-            && crash_loop::is_short_crash(old)
-            && !self.has_run_for(task, outlasting_ms(run_ms(old)).min(STABLE_RUN_MS))
+    /// Returns whether a task has yet to outlast the last crash of its template. The slot's streak lacks that crash after a
+    /// retry, or after the failures of another revision.
+    fn follows_recorded_crash(&self, task: &Task) -> bool {
+        let recovery_ms = crash_record::of(self.state, task).and_then(crash_record::recovery_ms);
+        recovery_ms.is_some_and(|ms| !self.has_run_for(task, ms))
     }
 
     fn crashed_slot(&self, task: &Task) -> Option<&Slot> {

@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::digest::Digest;
 use crate::id::{NodeId, RevisionId, ServiceId};
 use crate::object::Meta;
 use crate::object::reason::Reason;
@@ -49,6 +50,12 @@ pub struct Slot {
     /// stable.
     #[serde(default)]
     pub crashes: Option<CrashStreak>,
+    /// The templates that have crashed in this slot, the most recent last.
+    #[serde(default)]
+    pub crash_records: Vec<CrashRecord>,
+    /// The number of this revision's first attempts in which no container started.
+    #[serde(default)]
+    pub failed_starts: u64,
 }
 
 impl Slot {
@@ -65,6 +72,8 @@ impl Slot {
             volume_node: None,
             update_failed_at: None,
             crashes: None,
+            crash_records: Vec::new(),
+            failed_starts: 0,
         }
     }
 }
@@ -78,6 +87,18 @@ pub struct CrashStreak {
     pub count: u64,
     /// The time of the first crash.
     pub since: Timestamp,
+}
+
+/// The crashes of one template in a slot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CrashRecord {
+    pub template: Digest,
+    /// The time of the last crash or failed start.
+    pub at: Timestamp,
+    /// The longest run that ended in a crash. Zero if no task has run.
+    pub longest_run_ms: u64,
+    /// The run before the last crash, if that was short and no task has outlasted it.
+    pub last_run_ms: Option<u64>,
 }
 
 /// Maximum number of attempt timestamps that a slot stores.

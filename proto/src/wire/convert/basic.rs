@@ -14,7 +14,7 @@ use super::field::Convert;
 use crate::object::cluster::PrivilegedPolicy;
 use crate::object::job::JobState;
 use crate::object::node::{Availability, NodeRole, NodeState};
-use crate::object::reason::NetworkPart;
+use crate::object::reason::{NetworkPart, StopWait};
 use crate::object::service::{
     EndpointMode, HostPort, IngressPort, Platform, Protocol, RestartCondition, SlotKey,
 };
@@ -52,6 +52,7 @@ enums! {
     JobState = JobState { Running, Complete, Failed }
     RolloutAction = Steering { Pause, Resume, Continue, Abort, Interrupt }
     NetworkPart = NetworkPart { Tasks, Nodes }
+    StopWait = StopWait { LastReplica, SilentWitnesses, EarlierMove, OtherServices }
     Condition = Condition { Started, Healthy, Completed }
     StackFailureAction = OnFailure { Pause, Rollback }
     DeployState = OutcomeState {

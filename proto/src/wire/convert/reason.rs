@@ -41,6 +41,7 @@ oneofs! {
         Displaced(displaced) = Displaced(displaced),
         UnconfirmedWriter { service, node: node_id, is_stopping, lease_ms } =
             UnconfirmedWriter: UnconfirmedWriter { service, node_id, is_stopping, lease_ms } in "unconfirmed_writer",
+        StopWaits { service, wait } = StopWaits: StopWaits { service, wait } in "stop_waits",
         ReleaseFailed(release_failed) = ReleaseFailed(release_failed),
         ScaledDown = ScaledDown: Nothing {},
         ServiceRemoved = ServiceRemoved: Nothing {},

@@ -61,6 +61,7 @@ fn objects_round_trip() {
         retried_at: None,
         earlier_ports: Vec::new(),
         earlier_images: Vec::new(),
+        fallback_set: None,
         registry_credentials: Vec::new(),
         runs: service.runs.map(|runs| {
             Box::new(JobRuns {

@@ -67,6 +67,7 @@ pub(super) fn public_reason(state: &State, reason: &Reason) -> String {
         | Reason::Displacing { .. }
         | Reason::Displaced(_)
         | Reason::UnconfirmedWriter { .. }
+        | Reason::StopWaits { .. }
         | Reason::HostRebooted
         | Reason::EngineRestarted
         | Reason::ContainerGone => text::reason(state, reason),

@@ -117,6 +117,7 @@ pub fn create(
         retried_at: None,
         earlier_ports: Vec::new(),
         earlier_images: Vec::new(),
+        fallback_set: None,
         runs: None,
         registry_credentials: Vec::new(),
     };

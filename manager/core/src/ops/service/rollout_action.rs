@@ -5,10 +5,10 @@
 use std::sync::Arc;
 
 use shoal_proto::id::ServiceId;
-use shoal_proto::object::reason::Reason;
+use shoal_proto::object::reason::{Reason, StopWait};
 use shoal_proto::object::release::ReleaseAction;
 use shoal_proto::object::service::{Revision, Service, TaskTemplate};
-use shoal_proto::object::task::{DesiredState, Task};
+use shoal_proto::object::task::Task;
 use shoal_proto::object::update::{Approval, Rollout, RolloutAction, RolloutDirection, RolloutState};
 use shoal_proto::time::Timestamp;
 
@@ -16,7 +16,7 @@ use super::revise::{
     ReviseError, ReviseRequest, RollbackTrigger, differs, finish_plan, live_service, plan_rollback,
 };
 use super::{ServiceEffect, ServicePlan, release};
-use crate::orchestrator::stop::StopWait;
+use crate::draft::Draft;
 use crate::orchestrator::writer;
 use crate::ports::PortRollback;
 use crate::settings::restrictions;
@@ -144,11 +144,17 @@ pub fn apply_rollout_action(
 
 /// Stops the service's tasks that wait at the stop gate. Later stops pass the gate as usual. Also records
 /// its unconfirmed writers as ended.
-fn interrupt(request: &ReviseRequest<'_>, service: &Service) -> Result<ServicePlan, ReviseError> {
-    let mut transaction = writer::declare_ended(request.state, service, request.writer, request.now);
+fn interrupt(request: &mut ReviseRequest<'_>, service: &Service) -> Result<ServicePlan, ReviseError> {
+    let mut draft = Draft::new(request.state, request.ids, request.now);
+    writer::declare_ended(&mut draft, service, request.writer);
     let tasks = request.state.tasks_of_service(service.id);
     let is_at_gate = |task: &&Arc<Task>| {
-        StopWait::of(service, task).is_some() && writer::wait_for(request.state, task, request.now).is_none()
+        let wait = task
+            .plan
+            .pending
+            .as_deref()
+            .and_then(|reason| StopWait::of(reason, &service.name));
+        wait.is_some() && writer::wait_for(request.state, task, request.now).is_none()
     };
     for task in tasks.filter(is_at_gate) {
         let mut slot = request.state.tasks_of_slot(service.id, task.plan.slot).rev();
@@ -157,12 +163,12 @@ fn interrupt(request: &ReviseRequest<'_>, service: &Service) -> Result<ServicePl
             || Reason::Operator(format!("stopped by {}", request.writer)),
             |(_, cause)| cause.clone(),
         );
-        let mut task = Task::clone(task);
-        task.plan.desired = DesiredState::Shutdown;
-        task.plan.pending = None;
-        task.plan.stop_reason = Some(Box::new(reason));
-        task.plan.stop_since = Some(request.now);
-        transaction.put(task);
+        draft.interrupt(task, reason);
+    }
+    let mut transaction = Transaction::new();
+    for part in draft.into_transactions() {
+        transaction.guards.extend(part.guards);
+        transaction.changes.extend(part.changes);
     }
     if transaction.is_empty() {
         return Err(RolloutActionError::NotWaiting(service.name.clone()).into());

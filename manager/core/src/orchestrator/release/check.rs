@@ -10,7 +10,7 @@ use shoal_proto::object::task::{DesiredState, Fault, Task, TaskState};
 
 use super::super::context::ServiceContext;
 use super::super::restart;
-use super::{Evaluation, ReleaseProgress};
+use super::{Evaluation, ReleaseFailure, ReleaseProgress};
 use crate::draft::{Draft, NewTask};
 use crate::state::predicates::is_unfinished;
 use crate::text;
@@ -30,18 +30,18 @@ impl ReleaseProgress<'_, '_, '_> {
             (TaskState::Complete, _) => {
                 self.release.check_passed_at = Some(self.draft.now);
                 let reason = restart::end_reason(task);
-                self.draft.stop_immediately(task.id, DesiredState::Remove, reason);
+                self.draft.stop(task.id, DesiredState::Remove, reason);
                 Ok(())
             }
             _ if !is_unfinished(task) && task.status.fault == Fault::Own => {
-                Err(format!("{name}: {}", restart::end_reason(task)))
+                Err(ReleaseFailure(format!("{name}: {}", restart::end_reason(task))))
             }
             // The check ended for an external reason. `reconcile` runs it again.
             _ if !is_unfinished(task) => Ok(()),
-            (_, Some(since)) if self.draft.is_due(since + check.timeout_ms) => Err(format!(
+            (_, Some(since)) if self.draft.is_due(since + check.timeout_ms) => Err(ReleaseFailure(format!(
                 "{name} timed out after {}",
                 text::duration(check.timeout_ms)
-            )),
+            ))),
             (_, Some(_)) => Ok(()),
             (_, None) => self.check_deadline(task),
         }
@@ -64,7 +64,7 @@ pub(super) fn reconcile(draft: &mut Draft<'_>, scope: &ServiceContext<'_>, activ
         // `collect_check` has handled a check that ended through its own fault.
         if !(is_needed && is_unfinished(task) && scope.task_node_state(task).is_valid()) {
             let reason = Reason::Other("the check was interrupted".to_owned());
-            draft.stop_immediately(task.id, DesiredState::Remove, reason);
+            draft.stop(task.id, DesiredState::Remove, reason);
         }
         return;
     }

@@ -5,7 +5,7 @@
 //! | --- | --- | --- |
 //! | preview | in the new set, before promotion | as many as the step needs; replaced if its node is lost |
 //! | standby | in the old set, after promotion | kept while it runs, but never replaced |
-//! | retired | in a set that was replaced or aborted | drained and stopped |
+//! | retired | in a set that was replaced or aborted | stopped; if it had traffic, once the live set has proved to serve |
 //! | check | tests the new set | see the `check` module |
 //!
 //! Each of these replica sets has at most one active task per slot (replica). None of these tasks is
@@ -22,7 +22,6 @@ use shoal_proto::object::update::RolloutDirection;
 
 use super::super::context::{ServiceContext, TaskNodeState};
 use super::super::restart;
-use super::super::stop::StopWait;
 use super::check;
 use crate::draft::{Draft, NewTask};
 use crate::state::State;
@@ -66,7 +65,7 @@ pub(super) fn reconcile(
             return draft.wake_by(draft.now);
         }
         if task.plan.slot != CHECK_SLOT && slots.binary_search(&task.plan.slot).is_err() {
-            stop(draft, task, DesiredState::Remove, Reason::ScaledDown);
+            draft.stop(task.id, DesiredState::Remove, Reason::ScaledDown);
             continue;
         }
         match role {
@@ -75,13 +74,12 @@ pub(super) fn reconcile(
             TaskRole::Check => check_task = Some(task),
             TaskRole::Standby if task.status.state == TaskState::Running => keep(draft, scope, task),
             // The remaining tasks are retired, or on standby and no longer running.
-            _ if is_unfinished(task) => stop(
-                draft,
-                task,
+            _ if is_unfinished(task) => draft.stop(
+                task.id,
                 DesiredState::Shutdown,
                 retirement_reason(scope.service, task),
             ),
-            _ => stop(draft, task, DesiredState::Shutdown, restart::end_reason(task)),
+            _ => draft.stop(task.id, DesiredState::Shutdown, restart::end_reason(task)),
         }
     }
     reconcile_new_set(draft, scope, slots, &previews);
@@ -115,7 +113,7 @@ fn reconcile_new_set(
         if index < size {
             keep(draft, scope, task);
         } else {
-            stop(draft, task, DesiredState::Remove, Reason::ScaledDown);
+            draft.stop(task.id, DesiredState::Remove, Reason::ScaledDown);
         }
     }
     // Create no task while the service waits for its dependencies.
@@ -142,33 +140,18 @@ fn reconcile_new_set(
 /// Keeps a task in its set, unless it has ended or cannot stay on its node.
 fn keep(draft: &mut Draft<'_>, scope: &ServiceContext<'_>, task: &Task) {
     match scope.task_node_state(task) {
-        _ if !is_unfinished(task) => stop(draft, task, DesiredState::Shutdown, restart::end_reason(task)),
+        _ if !is_unfinished(task) => draft.stop(task.id, DesiredState::Shutdown, restart::end_reason(task)),
         TaskNodeState::Valid => {
-            if StopWait::of(scope.service, task).is_some() {
+            // The task may have waited at the stop gate.
+            if task.plan.node.is_some() && task.plan.desired != DesiredState::Ready {
                 draft.set_pending(task.id, None);
             }
             draft.cancel_drain(task.id);
         }
-        // A canary may be the last replica that serves.
-        TaskNodeState::MustLeave(reason)
-            if scope
-                .service
-                .unpromoted_release()
-                .is_some_and(|release| release.weight > 0) =>
-        {
-            draft.stop(task.id, DesiredState::Shutdown, reason);
-        }
         TaskNodeState::Lost(reason)
         | TaskNodeState::MustLeave(reason)
         | TaskNodeState::NodeRemoved(reason) => {
-            stop(draft, task, DesiredState::Shutdown, reason);
+            draft.stop(task.id, DesiredState::Shutdown, reason);
         }
-    }
-}
-
-/// Stops a task once its connections have drained.
-fn stop(draft: &mut Draft<'_>, task: &Task, desired: DesiredState, reason: Reason) {
-    if draft.advance_drain(task.id) {
-        draft.stop_immediately(task.id, desired, reason);
     }
 }

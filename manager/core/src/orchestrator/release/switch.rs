@@ -7,8 +7,9 @@
 use std::sync::Arc;
 
 use shoal_proto::digest::Digest;
+use shoal_proto::level;
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::release::{ReleasePhase, TaskRole};
+use shoal_proto::object::release::{CHECK_SLOT, ReleasePhase, TaskRole};
 use shoal_proto::object::service::Service;
 
 use super::super::update::undo::Undo;
@@ -100,19 +101,51 @@ pub fn end_for_rollback(state: &State, service: &mut Service, target: Digest) {
     let standing_by = count_serving(state, service, TaskRole::Standby) as u64;
     let can_serve = standing_by > 0 && standing_by * 2 >= service.settings.mode.scale().unwrap_or_default();
     if can_serve && old.is_some_and(|old| old.digest == target) {
-        service.live_set = release.other_set;
+        let retired = std::mem::replace(&mut service.live_set, release.other_set);
+        keep_as_fallback(state, service, retired);
     }
     end(state, service);
 }
 
 /// Ends the service's release. A canary that serves alone becomes the live set, so it is replaced through the stop gate.
 pub fn end(state: &State, service: &mut Service) {
-    let serves = |role| count_serving(state, service, role) > 0;
-    if let Some(release) = service.unpromoted_release().filter(|release| release.weight > 0)
-        && serves(TaskRole::Preview)
-        && !serves(TaskRole::Live)
-    {
-        service.live_set = release.other_set;
+    let canary = service.unpromoted_release().filter(|release| release.weight > 0);
+    if let Some(set) = canary.map(|release| release.other_set) {
+        let serves = |role| count_serving(state, service, role) > 0;
+        match serves(TaskRole::Preview) && !serves(TaskRole::Live) {
+            true => service.live_set = set,
+            false => keep_as_fallback(state, service, set),
+        }
     }
     service.release = None;
+}
+
+/// Records a set that loses its traffic to tasks whose nodes may have died unnoticed.
+fn keep_as_fallback(state: &State, service: &mut Service, set: u64) {
+    if state.level() >= level::FIFTH {
+        service.fallback_set = Some(set);
+    }
+}
+
+/// Makes the fallback set live again if it still serves and the live set does not. Returns whether it did.
+pub(super) fn fall_back(draft: &mut Draft<'_>, service: &Service) -> bool {
+    let Some(set) = service.fallback_set.filter(|_| !service.wants_no_replicas()) else {
+        return false;
+    };
+    let state = draft.state;
+    let serves = |set: u64| {
+        let mut tasks = state.tasks_of_service(service.id);
+        tasks.any(|task| {
+            task.plan.replica_set == set && task.plan.slot != CHECK_SLOT && is_serving(state, task)
+        })
+    };
+    let falls_back = serves(set) && !serves(service.live_set);
+    if falls_back {
+        draft.put_service(Service {
+            live_set: set,
+            fallback_set: None,
+            ..service.clone()
+        });
+    }
+    falls_back
 }

@@ -16,7 +16,7 @@ use super::super::surge;
 use super::super::update::pace;
 use super::SlotReconciler;
 use crate::orchestrator::context::TaskNodeState;
-use crate::seen::REPORT_POLL_MS;
+use crate::orchestrator::presence::Presence;
 use crate::state::predicates::{is_serving, is_unfinished};
 
 impl<'a> SlotReconciler<'_, '_, 'a> {
@@ -45,9 +45,9 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         if is_serving(self.scope.state, next) && !is_serving(self.scope.state, main) {
             return self.choose_active_task(main, next, cause);
         }
-        // So may one whose start is unreported, and the stop gate protects only tasks that are known to serve.
-        if !is_running(next) && self.draft.may_serve_unreported(next) {
-            return self.draft.wake_by(self.draft.now + REPORT_POLL_MS);
+        // So may one whose start is unreported.
+        if self.draft.presence(next) == Presence::MaybeStarted {
+            return self.draft.await_report();
         }
         if self.plan.withdrawn.contains(&main.plan.slot) {
             return self.abandon_replacement(main, next, Reason::Superseded(main.id));

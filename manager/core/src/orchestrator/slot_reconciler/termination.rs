@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use shoal_proto::level;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::task::{DesiredState, Task};
 
@@ -79,7 +80,14 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
             crash_loop::record_outside(slot, task, now);
             return RestartDecision::Restart;
         }
+        if has_started(task) {
+            restart::refund_failed_starts(slot);
+        }
         restart::record_attempt(slot, revision, now);
+        let is_refundable = self.scope.service.settings.restart.max_attempts > 0
+            && self.scope.state.level() >= level::FIFTH
+            && slot.attempts_total == slot.failed_starts + 1;
+        slot.failed_starts += u64::from(is_refundable && !has_started(task));
         crash_loop::record(slot, task, now);
         if run_once::completes(self.scope, task) {
             slot.exhausted = Some(restart::completion());

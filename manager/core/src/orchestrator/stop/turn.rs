@@ -2,12 +2,11 @@
 //! Global tasks stop last, because the others may need them, for example to ship their logs.
 
 use shoal_proto::id::NodeId;
-use shoal_proto::object::reason::Reason;
+use shoal_proto::object::reason::{Reason, StopWait};
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::{Service, SlotKey};
 use shoal_proto::object::task::{Task, TaskState};
 
-use super::StopWait;
 use super::witnesses::{empties_slot, takes_connections};
 use crate::draft::Draft;
 use crate::orchestrator::crash_loop;

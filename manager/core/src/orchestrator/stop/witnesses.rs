@@ -2,22 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_proto::id::NodeId;
-use shoal_proto::object::reason::Reason;
+use shoal_proto::object::reason::{Reason, StopWait};
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::{Service, SlotKey};
 use shoal_proto::object::task::Task;
 
-use super::StopWait;
+use super::exemption::requires_interruption;
 use crate::draft::Draft;
-use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::moves::is_move;
-use crate::orchestrator::update::tolerates;
-use crate::orchestrator::{global, probation};
-use crate::scheduler::displacement::has_replica;
+use crate::orchestrator::presence::Presence;
+use crate::orchestrator::probation;
 use crate::seen::Witnesses;
 use crate::state::State;
-use crate::state::predicates::{accepts_connections, is_drained, is_reachable, lost_since, policy_of};
+use crate::state::predicates::{accepts_connections, is_reachable, lost_since};
 
 /// The witnesses to collect beyond those needed, so that one dead node does not delay a large service.
 const SPARE_WITNESSES: usize = 4;
@@ -30,22 +27,24 @@ pub(super) fn find(
     reason: &Reason,
 ) -> Result<Witnesses, Reason> {
     let empties_slot = empties_slot(draft, service, task);
-    let required = if empties_slot && (*reason == Reason::Updated || is_move(reason)) {
+    let is_live = service.role_of(&task.plan) == TaskRole::Live;
+    let is_replica = service.role_of(&task.plan) != TaskRole::Retired;
+    let required = if empties_slot && is_replica && (*reason == Reason::Updated || is_move(reason)) {
         min_available(draft, service)
     } else {
         0
     };
     // A canary can always overlap with the other replicas, so nothing requires it to stop first.
-    let is_live = service.role_of(&task.plan) == TaskRole::Live;
-    if required == 0 && empties_slot && is_live && requires_interruption(draft, service, reason) {
+    let may_interrupt = is_live || service.wants_no_replicas();
+    if required == 0 && empties_slot && may_interrupt && requires_interruption(draft, service, reason) {
         return Ok(Witnesses::default());
     }
     let needed = usize::try_from(required.max(1)).unwrap_or(usize::MAX);
-    let mut nodes = serving_slots(draft, service, task, needed.saturating_add(SPARE_WITNESSES));
-    let running = nodes.len();
+    let serving = serving_slots(draft, service, task, needed.saturating_add(SPARE_WITNESSES));
+    let running = serving.len();
     if running < needed {
         return Err(match required {
-            0 => StopWait::LastReplica.reason(service),
+            0 => StopWait::LastReplica.reason(&service.name),
             _ => Reason::MinAvailable {
                 running: running as u64,
                 required,
@@ -54,8 +53,13 @@ pub(super) fn find(
     }
     // A witness on the task's own node needs no roll call: if that node is dead, the stop changes nothing. But a node
     // without a session, as after an election, could not report a crash of the witness.
-    let can_report = |node| draft.seen.is_none_or(|seen| seen.is_reporting(node));
-    nodes.retain(|node| Some(*node) != task.plan.node || !can_report(*node));
+    let needs_call =
+        |other: &&Task| other.plan.node != task.plan.node || draft.presence(other) == Presence::Silent;
+    let nodes: Vec<_> = serving
+        .into_iter()
+        .filter(needs_call)
+        .filter_map(|other| other.plan.node)
+        .collect();
     let needed = needed.saturating_sub(running - nodes.len());
     Ok(Witnesses { nodes, needed })
 }
@@ -74,27 +78,27 @@ pub(super) fn takes_connections(draft: &Draft<'_>, service: &Service, task: &Tas
         && service.role_of(&task.plan) == TaskRole::Live
 }
 
-/// Returns the nodes of up to `limit` slots that serve without `task`. Another slot on probation is likely to crash
+/// Returns one task for each of up to `limit` slots that serve without `task`. Another slot on probation is likely to crash
 /// again, so it stands in only for a task that is on probation too.
-fn serving_slots(draft: &mut Draft<'_>, service: &Service, task: &Task, limit: usize) -> Vec<NodeId> {
+fn serving_slots<'s>(draft: &mut Draft<'s>, service: &Service, task: &Task, limit: usize) -> Vec<&'s Task> {
     let state = draft.state;
     let is_reliable = probation::has_passed(draft, service, task);
-    let mut nodes = BTreeMap::new();
+    let mut slots = BTreeMap::new();
     for other in state.tasks_of_service(service.id) {
-        if nodes.len() == limit {
+        if slots.len() == limit {
             break;
         }
         if other.id != task.id
             && takes_connections(draft, service, other)
-            && !draft.seen.is_some_and(|seen| seen.has_ended(other.id))
+            && draft.presence(other) != Presence::Ending
             && (!is_reliable
                 || other.plan.slot == task.plan.slot
                 || probation::has_passed(draft, service, other))
         {
-            nodes.insert(other.plan.slot, other.plan.node);
+            slots.insert(other.plan.slot, &**other);
         }
     }
-    nodes.into_values().flatten().collect()
+    slots.into_values().collect()
 }
 
 /// Returns the number of slots that `min_available` keeps running. One slot may always be down, or a task that cannot
@@ -111,7 +115,7 @@ fn min_available(draft: &Draft<'_>, service: &Service) -> u64 {
 }
 
 /// Returns the replica count, or for a global service the number of slots with a task that `counts`.
-fn slot_count(state: &State, service: &Service, counts: impl Fn(&Task) -> bool) -> u64 {
+pub(super) fn slot_count(state: &State, service: &Service, counts: impl Fn(&Task) -> bool) -> u64 {
     service.settings.mode.scale().unwrap_or_else(|| {
         let tasks = state.tasks_of_service(service.id).filter(|task| counts(task));
         tasks
@@ -119,45 +123,4 @@ fn slot_count(state: &State, service: &Service, counts: impl Fn(&Task) -> bool) 
             .collect::<BTreeSet<SlotKey>>()
             .len() as u64
     })
-}
-
-/// Returns whether the operator's settings or command require this stop even if no other replica serves. These are
-/// all exceptions to the guarantee.
-fn requires_interruption(draft: &Draft<'_>, service: &Service, reason: &Reason) -> bool {
-    let (state, replicas) = (draft.state, service.settings.mode.scale());
-    match reason {
-        Reason::Displaced(name) => state
-            .service_named(name)
-            .is_some_and(|other| !has_replica(draft, other.id)),
-        Reason::VolumeMoving(_) | Reason::VolumeBackup(_) => true,
-        Reason::ScaledDown => service.wants_no_replicas(),
-        Reason::Updated => {
-            let policy = policy_of(service);
-            let has_failures = service
-                .rollout
-                .as_ref()
-                .is_some_and(|rollout| rollout.failed_slots > 0);
-            let is_desired = |task: &Task| {
-                let slot = || state.slot(service.id, task.plan.slot);
-                // A node that was down when the rollout began has no replica, and the command warned accordingly.
-                let lost = lost_since(state, task).zip(service.rollout.as_ref());
-                lost.is_none_or(|(since, rollout)| since > rollout.started_at)
-                    && (task.plan.desired.wants_to_run()
-                        || slot().is_some_and(|slot| slot.exhausted.is_some()))
-            };
-            policy.parallelism == 0
-                || (has_failures && tolerates(policy, 1, 1))
-                || policy.parallelism >= slot_count(state, service, is_desired)
-        }
-        _ if !is_move(reason) => false,
-        _ if replicas.is_some() => replicas == Some(1),
-        // A drain starts no global task elsewhere, so only an existing one is worth waiting for.
-        Reason::NodeDrained(_) => global::nodes_in_use(state, service).all(is_drained),
-        _ => {
-            let scope = state
-                .service(service.id)
-                .and_then(|service| ServiceContext::new(state, service));
-            scope.is_none_or(|scope| !global::has_node(&scope))
-        }
-    }
 }

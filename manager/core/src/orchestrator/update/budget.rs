@@ -25,9 +25,9 @@ use crate::draft::Draft;
 use crate::orchestrator::blame::{self, Blame};
 use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::crash_loop::CRASH_LOOP_THRESHOLD;
+use crate::orchestrator::presence::Presence;
 use crate::orchestrator::probation::{self, has_crashed};
 use crate::orchestrator::slot::{SlotMap, SlotTasks};
-use crate::seen::REPORT_POLL_MS;
 use crate::state::predicates::{is_between_runs, is_running, is_serving, is_starting};
 use crate::text;
 
@@ -136,20 +136,16 @@ impl<'a> RolloutProgress<'_, 'a> {
     /// Returns whether a task with an unproven template may have crashed unnoticed, because its node has no session, as
     /// after an election. The wait ends when the node reports or is marked down.
     pub(super) fn awaits_report(&self, draft: &mut Draft<'_>) -> bool {
-        let (scope, Some(seen)) = (self.scope, draft.seen) else {
-            return false;
-        };
+        let scope = self.scope;
         let mut tasks = self.slots.values().flat_map(SlotTasks::live);
         let is_waiting = scope.has_new_template()
             && scope.policy().failure_action != FailureAction::Continue
             && tasks.any(|task| {
                 scope.has_desired_template(task.plan.revision)
-                    && is_serving(scope.state, task)
-                    && (seen.has_ended(task.id)
-                        || task.plan.node.is_some_and(|node| !seen.is_reporting(node)))
+                    && matches!(draft.presence(task), Presence::Silent | Presence::Ending)
             });
         if is_waiting {
-            draft.wake_by(draft.now + REPORT_POLL_MS);
+            draft.await_report();
         }
         is_waiting
     }

@@ -4,39 +4,39 @@
 //! is the current task and `next` its replacement. `RolloutProgress` holds the classification of the slots in
 //! the current reconcile pass.
 
+use std::sync::Arc;
+
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::TaskRole;
-use shoal_proto::object::task::TaskState;
+use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::update::{Rollout, RolloutState};
 
 use super::fallback::CAPACITY_POLL_MS;
 use super::{RolloutProgress, is_update_replacement};
 use crate::draft::Draft;
+use crate::orchestrator::presence::Presence;
+use crate::seen::{RollCallSubject, Witnesses};
 use crate::state::predicates::accepts_connections;
 
 impl RolloutProgress<'_, '_> {
     /// Updates the rollout's failure count, reason and state, and schedules the next wake-up.
-    pub(super) fn update_status(
-        &self,
-        draft: &mut Draft<'_>,
-        rollout: Option<&mut Rollout>,
-        no_slots_started: bool,
-    ) {
+    pub(super) fn update_status(&self, draft: &mut Draft<'_>, rollout: Option<&mut Rollout>) {
         if let Some(rollout) = rollout.filter(|rollout| rollout.state == RolloutState::Running) {
             rollout.failed_slots = self.failed.len() as u64;
             let pinned = self.pinned_wait_reason(rollout);
             let hold = self.hold_reason();
             self.update_wait_reason(rollout, hold.as_ref().or(pinned.as_ref()));
             self.record_stop_first_reason(rollout);
-            // The rollout completes once no slot has work left and the monitoring period is over.
+            // The rollout completes once every slot has settled and the monitoring period is over.
             let monitoring = self.monitored_until.filter(|until| *until > draft.now);
-            let is_done = no_slots_started && self.outdated.is_empty() && self.in_progress == 0;
-            let is_done = is_done && self.retry.is_empty() && !self.lagging && pinned.is_none();
-            let is_done = is_done && hold.is_none() && !self.has_surplus_task(draft);
+            let is_done = self.finished == self.slots.len()
+                && pinned.is_none()
+                && hold.is_none()
+                && !self.has_surplus_task(draft);
             match monitoring {
                 Some(until) if is_done => draft.wake_by(until),
-                None if is_done => {
+                None if is_done && self.are_new_tasks_alive(draft) => {
                     rollout.state = RolloutState::Completed;
                     rollout.ended_at = Some(draft.now);
                 }
@@ -52,6 +52,32 @@ impl RolloutProgress<'_, '_> {
         }
     }
 
+    /// Returns whether the node of each new task has sent a heartbeat since the task's monitor period, or else responds to a
+    /// roll call. A task on a node that has died unnoticed has proved nothing.
+    fn are_new_tasks_alive(&self, draft: &mut Draft<'_>) -> bool {
+        let monitor_ms = self.scope.policy().monitor_ms;
+        let is_unheard = |task: &&Arc<Task>| match draft.presence(task) {
+            Presence::Serving(at) => task
+                .status
+                .running_since
+                .is_some_and(|since| at < since + monitor_ms),
+            Presence::Silent | Presence::Ending => true,
+            Presence::MaybeStarted | Presence::NotServing => false,
+        };
+        let tasks = self.slots.values().flat_map(|slot| self.monitored_tasks(slot));
+        let nodes: Vec<_> = tasks
+            .filter(is_unheard)
+            .filter_map(|task| task.plan.node)
+            .collect();
+        let witnesses = Witnesses {
+            needed: nodes.len(),
+            nodes,
+        };
+        draft
+            .roll_call(self.scope.service.id, RollCallSubject::Completion, &witnesses)
+            .is_none()
+    }
+
     /// Sets the rollout's reason to the reason why a new task is waiting, or else to `general`. Other kinds of
     /// reason are never overwritten.
     fn update_wait_reason(&self, rollout: &mut Rollout, general: Option<&Reason>) {
@@ -65,7 +91,7 @@ impl RolloutProgress<'_, '_> {
         });
         if wait_reason.or(general).is_none()
             && self.has_fallback
-            && !matches!(rollout.reason, Some(Reason::Other(_)))
+            && !matches!(rollout.reason, Some(Reason::Other(_) | Reason::StopWaits { .. }))
         {
             // Keep the previous reason. The new template still does not fit, but no pending task reports that
             // during the fallback.
@@ -80,6 +106,7 @@ impl RolloutProgress<'_, '_> {
                     | Reason::MinAvailable { .. }
                     | Reason::Displacing { .. }
                     | Reason::UnconfirmedWriter { .. }
+                    | Reason::StopWaits { .. }
                     | Reason::Other(_)
             )
         ) {

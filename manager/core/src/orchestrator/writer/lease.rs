@@ -84,7 +84,7 @@ pub(super) fn reconcile(draft: &mut Draft<'_>, task: &Task) {
     };
     let wait_ms = lease_ms + lease_ms / DRIFT_PARTS + LEASE_KILL_DELAY_MS + MARGIN_MS;
     if draft.is_due(seen.leases_renewed_by(node.id) + wait_ms) {
-        draft.stop_immediately(task.id, DesiredState::Shutdown, Reason::NodeDown(node.id));
         draft.orphan(task.id, Reason::Other("its lease ran out".to_owned()));
+        draft.stop(task.id, DesiredState::Shutdown, Reason::NodeDown(node.id));
     }
 }

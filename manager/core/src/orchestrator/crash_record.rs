@@ -1,0 +1,87 @@
+//! Records how each template has crashed in a slot. Probation and the status read these records, because the task history
+//! may have lost the crashed tasks, and a slot's streak covers only its latest revision.
+
+use shoal_proto::level;
+use shoal_proto::object::service::{CrashRecord, Service};
+use shoal_proto::object::task::Task;
+
+use super::crash_loop::{STABLE_RUN_MS, is_short_crash, outlasting_ms, run_ms};
+use super::probation::{has_crashed, is_good};
+use crate::draft::Draft;
+use crate::state::State;
+use crate::state::predicates::{has_started, is_unfinished};
+
+/// The number of templates that a slot remembers.
+const RECORDS_MAX: usize = 8;
+
+/// Returns the record of a task's template in its slot.
+pub(crate) fn of<'s>(state: &'s State, task: &Task) -> Option<&'s CrashRecord> {
+    let records = &state.slot(task.plan.service, task.plan.slot)?.crash_records;
+    let digest = || state.revision(task.plan.revision).map(|revision| revision.digest);
+    records.iter().find(|record| Some(record.template) == digest())
+}
+
+/// Returns the time for which a task must run to outlast the last crash of its template.
+pub(crate) fn recovery_ms(record: &CrashRecord) -> Option<u64> {
+    record.last_run_ms.map(|ms| outlasting_ms(ms).min(STABLE_RUN_MS))
+}
+
+/// Records the end of a task that leaves its slot: a crash, or a run that has outlasted the last one.
+pub(super) fn note_end(draft: &mut Draft<'_>, task: &Task) {
+    let (state, plan) = (draft.state, &task.plan);
+    let is_replica = state
+        .service(plan.service)
+        .is_some_and(|it| !it.settings.mode.is_job());
+    let revision = state.revision(plan.revision);
+    let Some(revision) = revision.filter(|_| is_replica && state.level() >= level::FIFTH) else {
+        return;
+    };
+    let earlier = of(state, task);
+    let record = if has_crashed(task) {
+        CrashRecord {
+            template: revision.digest,
+            at: task.status.since,
+            longest_run_ms: run_ms(task).max(earlier.map_or(0, |earlier| earlier.longest_run_ms)),
+            last_run_ms: match has_started(task) {
+                true => is_short_crash(task).then(|| run_ms(task)),
+                false => earlier.and_then(|earlier| earlier.last_run_ms),
+            },
+        }
+    } else {
+        let ended_at = if is_unfinished(task) {
+            draft.now
+        } else {
+            task.status.since
+        };
+        let ran_ms = task.status.running_since.map(|since| ended_at.ms_since(since));
+        let is_outlasted = |earlier: &&CrashRecord| recovery_ms(earlier).is_some_and(|ms| ran_ms >= Some(ms));
+        let Some(earlier) = earlier.filter(is_outlasted) else {
+            return;
+        };
+        CrashRecord {
+            last_run_ms: None,
+            ..*earlier
+        }
+    };
+    let records = &mut draft
+        .slot_mut(plan.service, plan.slot, plan.revision)
+        .crash_records;
+    records.retain(|other| other.template != record.template);
+    records.push(record);
+    records.drain(..records.len().saturating_sub(RECORDS_MAX));
+}
+
+/// Forgets the earlier crashes of other templates once the good one runs in the slot again.
+pub(super) fn note_running(draft: &mut Draft<'_>, service: &Service, task: &Task) {
+    let (state, plan) = (draft.state, &task.plan);
+    let digest = || state.revision(plan.revision).map(|revision| revision.digest);
+    let is_over =
+        |record: &CrashRecord| record.at <= task.meta.created_at && Some(record.template) != digest();
+    let slot = state.slot(plan.service, plan.slot);
+    if slot.is_some_and(|slot| slot.crash_records.iter().any(is_over))
+        && is_good(state, service, plan.revision)
+    {
+        let slot = draft.slot_mut(plan.service, plan.slot, plan.revision);
+        slot.crash_records.retain(|record| !is_over(record));
+    }
+}
