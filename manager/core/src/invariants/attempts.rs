@@ -37,7 +37,9 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
             .and_then(|service| service.active_run());
         let is_new_run = run.is_some_and(|run| run.state == JobRunState::Starting);
         let continued = previous.filter(|slot| slot.exhausted.is_none() && !is_new_run);
-        let previous_total = continued.map_or(0, |slot| slot.attempts_total);
+        // The attempts of tasks that could not start are taken back once a task has started.
+        let previous_total =
+            continued.map_or(0, |slot| slot.attempts_total.saturating_sub(slot.failed_starts));
         if previous_total > after.attempts_total {
             violations.push(format!(
                 "attempt count of slot {} of service {} decreased from {previous_total} to {}",

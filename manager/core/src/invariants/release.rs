@@ -37,7 +37,8 @@ pub(super) fn check_switch(transition: &Transition<'_>, violations: &mut Vec<Str
             .is_some_and(|release| release.is_promoted());
         let unpromoted = before
             .unpromoted_release()
-            .filter(|_| before.live_set != after.live_set && !is_promoted);
+            .filter(|_| before.live_set != after.live_set && !is_promoted)
+            .filter(|_| before.fallback_set != Some(after.live_set));
         if unpromoted.is_some_and(|release| !canary_takes_over(transition.before, before, release, after)) {
             violations.push(format!(
                 "the live set of service {} changed without a promotion",
