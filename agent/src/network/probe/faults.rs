@@ -138,7 +138,8 @@ mod tests {
 
     #[test]
     fn loss_is_reported_after_a_minute_even_if_it_comes_in_bursts() {
-        assert_eq!(reports(|second| second % 4 == 0), [(63, Some(Loss))]);
-        assert_eq!(reports(|second| second % 8 < 4), [(63, Some(Loss))]);
+        // The minute begins with the first loss after the peer's first reply.
+        assert_eq!(reports(|second| second % 4 == 0), [(65, Some(Loss))]);
+        assert_eq!(reports(|second| second % 8 < 4), [(69, Some(Loss))]);
     }
 }
