@@ -256,7 +256,9 @@ fn firewalld_passes_cluster_traffic_and_is_left_clean() -> Result<()> {
          firewall-cmd --permanent --zone=office --add-port=9000/tcp && \
          firewall-cmd --permanent --remove-port=9000/tcp && firewall-cmd --reload"
     ))?;
-    assert!(!cluster.ok("network doctor")?.contains("blocks port"));
+    // The probes that a reload drops count as loss for 20 s.
+    let report = manager.wait_sh("a clean report from the doctor", TIMEOUT, "shoal network doctor")?;
+    assert!(!report.contains("blocks port"), "{report}");
     wait_for_traffic(&cluster)?;
     worker.sh("firewall-cmd --permanent --delete-zone=office && firewall-cmd --reload")?;
 
