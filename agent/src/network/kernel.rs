@@ -95,8 +95,8 @@ pub enum KernelEvent {
     Removed(KernelObject),
     /// Another program changed a managed nftables table.
     Ruleset,
-    /// Forwarding was turned off on the host or on a device.
-    ForwardingOff,
+    /// Forwarding was turned off, or the reverse path filter made strict, on the host or on a device.
+    Sysctl,
     /// Events were lost.
     Overrun,
 }
@@ -120,7 +120,7 @@ impl KernelEvent {
         match self {
             Self::Added(object) => object.exists_in(state),
             Self::Removed(object) => !object.exists_in(state),
-            Self::Links | Self::ContainerLink | Self::Ruleset | Self::ForwardingOff | Self::Overrun => false,
+            Self::Links | Self::ContainerLink | Self::Ruleset | Self::Sysctl | Self::Overrun => false,
         }
     }
 }

@@ -105,15 +105,19 @@ fn repairs_drift_automatically() {
 }
 
 #[test]
-fn restores_forwarding_automatically() {
+fn restores_sysctls_automatically() {
     in_new_namespace(async || {
         host();
         let kernel = kernel_without_resolvers();
         let _reconciler = start_reconciler(&kernel, &view()).await;
-        for setting in ["ip_forward", "conf.shlvx.forwarding"] {
+        for setting in [
+            "ip_forward=0",
+            "conf.shlvx.forwarding=0",
+            "conf.shlvx.rp_filter=1",
+        ] {
             // Let the passes that earlier events have caused finish.
             tokio::time::sleep(Duration::from_millis(500)).await;
-            run(&format!("sysctl -qw net.ipv4.{setting}=0"));
+            run(&format!("sysctl -qw net.ipv4.{setting}"));
             wait_for_repair(&kernel, &view(), setting).await;
         }
     });

@@ -1,4 +1,4 @@
-//! Turns rtnetlink notifications about devices, addresses, neighbours, routes, rules and forwarding into kernel events.
+//! Turns rtnetlink notifications about devices, addresses, neighbours, routes, rules and sysctls into kernel events.
 //!
 //! The watcher also sets the mode of each new port on a managed bridge. That must happen before the task
 //! sends its first packet, so it cannot wait for the reconciler.
@@ -43,6 +43,8 @@ const GROUPS: [MulticastGroup; 10] = [
 const NEW_NETCONF: u16 = 80;
 /// `NETCONFA_FORWARDING`.
 const NETCONF_FORWARDING: u16 = 2;
+/// `NETCONFA_RP_FILTER`.
+const NETCONF_RP_FILTER: u16 = 3;
 
 /// Spawns a task that sends events until the receiver is dropped.
 pub(super) fn start(events: UnboundedSender<KernelEvent>) -> Result<JoinHandle<()>, KernelError> {
@@ -110,9 +112,9 @@ impl LinkWatcher {
                 vec![link_event(&link)]
             }
             NetlinkPayload::InnerMessage(Message::Other(other))
-                if message.header.message_type == NEW_NETCONF && turns_forwarding_off(other.payload()) =>
+                if message.header.message_type == NEW_NETCONF && drops_traffic(other.payload()) =>
             {
-                vec![KernelEvent::ForwardingOff]
+                vec![KernelEvent::Sysctl]
             }
             NetlinkPayload::InnerMessage(other) => self.object_event(&other).into_iter().collect(),
             // The socket buffer overflowed.
@@ -192,13 +194,18 @@ impl LinkWatcher {
     }
 }
 
-/// Returns whether a netconf message has forwarding off as its only setting. That of a new device lists all settings.
-fn turns_forwarding_off(payload: &[u8]) -> bool {
+/// Returns whether a netconf message's only setting turns forwarding off or makes the reverse path filter strict. That of
+/// a new device lists all settings.
+fn drops_traffic(payload: &[u8]) -> bool {
     // The family and the device's index take 12 bytes. An attribute has a length, a type and a value.
-    matches!(
-        payload.get(12..),
-        Some(&[_, _, first, second, 0, 0, 0, 0]) if u16::from_ne_bytes([first, second]) == NETCONF_FORWARDING
-    )
+    let Some(&[_, _, first, second, a, b, c, d]) = payload.get(12..) else {
+        return false;
+    };
+    let setting = (
+        u16::from_ne_bytes([first, second]),
+        i32::from_ne_bytes([a, b, c, d]),
+    );
+    matches!(setting, (NETCONF_FORWARDING, 0) | (NETCONF_RP_FILTER, 1))
 }
 
 /// Classifies a device by its name, because `AF_BRIDGE` messages lack the device kind.
