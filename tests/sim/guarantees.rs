@@ -14,7 +14,7 @@
 //!
 //! From the managers the check reads their orders, which are the desired version and the stop of a task, and the claims
 //! that it judges: the service's health, a deploy's result and `shoal why`. No conclusion of theirs is an excuse: every
-//! [`exceptions::Exception`] needs a cause in the world or in the operator's commands.
+//! exception needs a cause in the world or in the operator's commands.
 
 mod application;
 mod case;
