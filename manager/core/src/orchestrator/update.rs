@@ -9,7 +9,7 @@
 //! continues where the old one stopped. Unless the rollout is paused, waits for a dependency, or is a canary
 //! or blue-green release, `plan` does the following:
 //!
-//! 1. It finds the [`phase`] of each slot. A slot has failed if its new task exited before the end of the
+//! 1. It finds the phase of each slot. A slot has failed if its new task exited before the end of the
 //!    monitoring period, keeps crashing, or missed the progress deadline.
 //! 2. If the share of failed slots exceeds the policy's ratio, it applies the failure action: pause, continue
 //!    or roll back.
