@@ -31,7 +31,7 @@ mod writer;
 use shoal_proto::level::{PREVIOUS_VERSION, VERSION};
 use shoal_proto::object::health::Health;
 use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Stopped, Unknown, Updating};
-use shoal_proto::object::node::{Node, NodeState};
+use shoal_proto::object::node::{Node, NodeRole, NodeState};
 use shoal_proto::object::stack::Stack;
 use shoal_proto::time::Timestamp;
 
@@ -148,8 +148,7 @@ impl<'a> StatusEvaluator<'a> {
                 (Some(since), ..) => Updating.with_reason("it is being removed", since),
                 (None, Some(fault), _) => Degraded.with_reason(fault, self.host_fault_since(node.id)),
                 (None, None, Some(problem)) => Degraded.with_reason(problem.clone(), since),
-                // Until the first session, the description is a placeholder without a level.
-                (None, None, None) if status.epoch == 0 && node.has_unsupported_agent() => {
+                (None, None, None) if self.is_half_joined(node) => {
                     let remedy = "join it again, or remove it with `shoal node rm`";
                     Degraded.with_reason(format!("its join has not finished: {remedy}"), since)
                 }
@@ -160,6 +159,14 @@ impl<'a> StatusEvaluator<'a> {
                 (None, None, None) => Healthy.with_reason("", since),
             },
         })
+    }
+
+    /// Returns whether a node that joined some time ago has become neither a manager nor an agent's host.
+    fn is_half_joined(&self, node: &Node) -> bool {
+        const JOIN_MS: u64 = 60_000;
+        let status = &node.status;
+        let is_placeholder = status.state == NodeState::Unknown && status.description.is_some();
+        is_placeholder && node.plan.role != NodeRole::Manager && self.now.ms_since(status.since) > JOIN_MS
     }
 
     /// Returns the health of a stack. This is the health of its worst service, but `down` only if all

@@ -219,12 +219,11 @@ pub struct NodeDescription {
 }
 
 impl Node {
-    /// Returns whether the node's agent is from before the previous release.
+    /// Returns whether the node's agent is from before the previous release. Until an agent's first session, the
+    /// description is a placeholder without a level.
     pub fn has_unsupported_agent(&self) -> bool {
-        self.status
-            .description
-            .as_ref()
-            .is_some_and(|agent| agent.level < crate::level::PREVIOUS)
+        let description = self.status.description.as_ref();
+        self.status.epoch > 0 && description.is_some_and(|agent| agent.level < crate::level::PREVIOUS)
     }
 
     /// Returns the directory that the agent reports as being on a full file system, if any.

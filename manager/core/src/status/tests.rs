@@ -6,7 +6,7 @@
 use shoal_proto::id::{ServiceId, SessionId, TaskId};
 use shoal_proto::ingress::{ClosedPort, IngressReport};
 use shoal_proto::object::health::HealthState::{self, Degraded, Down, Healthy, Paused, Unknown, Updating};
-use shoal_proto::object::node::{Node, NodeDescription, NodeStatus};
+use shoal_proto::object::node::{Node, NodeDescription, NodeRole, NodeStatus};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::{Release, ReleasePhase, ReleasePolicy, Strategy};
 use shoal_proto::object::service::{CrashStreak, SchedulingMode, Slot, SlotKey, TaskTemplate};
@@ -436,4 +436,12 @@ fn interrupted_join_is_not_taken_for_an_old_agent() {
         .node(&node)
         .reason;
     assert!(reason.starts_with("its join has not finished"), "{reason}");
+
+    // A join in progress is no problem, and neither is a manager without an agent.
+    let health = |node: &Node| StatusEvaluator::new(&fixture.state, fixture.now).node(node).state;
+    let mut joining = node.clone();
+    joining.status.since = fixture.now;
+    node.plan.role = NodeRole::Manager;
+    assert_eq!([health(&joining), health(&node)], [Healthy, Healthy]);
+    assert!(!node.has_unsupported_agent());
 }
