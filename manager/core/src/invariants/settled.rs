@@ -17,7 +17,7 @@ use shoal_proto::object::update::RolloutState;
 use super::job::is_completion_record;
 use super::rules::{digest, is_available, is_live, may_return, meets_constraints, replaces, running_rollout};
 use crate::state::State;
-use crate::state::predicates::has_started;
+use crate::state::predicates::{accepts_connections, rollout_state};
 
 /// A slot may keep its latest task, the last one that ran, and one for a rollback.
 const ANCHORS_MAX: usize = 3;
@@ -123,8 +123,11 @@ pub(super) fn is_running_or_explained(state: &State, task: &Task) -> bool {
     task.status.state == TaskState::Running || task.plan.pending.is_some() || lost
 }
 
+/// The number of tasks that started which a slot may keep as evidence, beside five failed starts.
+const EVIDENCE_MAX: usize = 4;
+
 /// Invariant 18: no slot keeps more terminal tasks than the cluster's history limit, apart from those
-/// that mark a place to which it may return, and from a crash that only failed starts have followed.
+/// that mark a place to which it may return. A slot that is down, in a rollout or has failed keeps a few as evidence.
 pub(super) fn check_history_limit(state: &State, violations: &mut Vec<String>) {
     let limit = state.cluster_spec().task_history_limit as usize;
     let mut ended = BTreeMap::<_, usize>::new();
@@ -143,10 +146,16 @@ pub(super) fn check_history_limit(state: &State, violations: &mut Vec<String>) {
         let anchors = state
             .tasks_of_slot(service, slot)
             .filter(|task| may_return(state, task));
-        let tasks = || state.tasks_of_slot(service, slot);
-        let has_lone_crash = tasks().filter(|task| !has_started(task)).count() >= limit.max(1)
-            && tasks().any(|task| has_started(task) && task.status.state == TaskState::Failed);
-        if count > limit + anchors.take(ANCHORS_MAX).count() + usize::from(has_lone_crash) {
+        let mut tasks = state.tasks_of_slot(service, slot);
+        let is_at_rest = tasks.any(|task| accepts_connections(task))
+            && (state.service(service)).is_none_or(|it| rollout_state(it) == RolloutState::Completed)
+            && (state.slot(service, slot)).is_none_or(|it| it.attempts_total == 0 && it.crashes.is_none());
+        let allowed = if is_at_rest {
+            limit
+        } else {
+            limit.max(5) + EVIDENCE_MAX
+        };
+        if count > allowed + anchors.take(ANCHORS_MAX).count() {
             violations.push(format!(
                 "slot {slot} of service {service} retains {count} tasks, above the history limit of {limit}"
             ));
