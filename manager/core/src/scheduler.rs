@@ -35,7 +35,7 @@ mod node_index;
 pub mod node_view;
 mod order;
 mod place;
-mod rejections;
+pub(crate) mod rejections;
 pub mod replacements;
 pub mod reservation_reuse;
 pub mod retry;

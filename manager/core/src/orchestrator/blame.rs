@@ -83,7 +83,7 @@ pub(super) fn is_restoring(scope: &ServiceContext<'_>, task: &Task) -> bool {
     let Some(rollout) = scope.running_rollout().filter(|_| scope.is_up_to_date(task)) else {
         return false;
     };
-    // A crash loop of the newer version pushes the older one out of the history, so a lack of evidence is no objection.
+    // The older version's tasks may be long gone, so a lack of evidence is no objection.
     let has_failed_before = || {
         let mut tasks = scope.state.tasks_of_slot(task.plan.service, task.plan.slot);
         tasks.any(|old| {
@@ -114,8 +114,7 @@ fn may_retry(scope: &ServiceContext<'_>, task: &Task) -> bool {
     service.settings.effective_restart().condition != RestartCondition::None && !blocks_later_runs
 }
 
-/// Returns whether a container of the task's template has started before. Several records can show that, because the
-/// task history may be short or disabled.
+/// Returns whether a container of the task's template has started before.
 fn template_has_run(scope: &ServiceContext<'_>, task: &Task) -> bool {
     let (state, service) = (scope.state, scope.service);
     let Some(revision) = state.revision(task.plan.revision) else {

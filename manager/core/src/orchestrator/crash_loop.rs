@@ -6,12 +6,13 @@
 //! streak that is newer than the slot's last attempt is an outside one.
 
 use shoal_proto::object::service::{CrashStreak, RestartPolicy, Service, Slot};
-use shoal_proto::object::task::{Fault, Task, TaskState};
+use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::time::Timestamp;
 
+use super::crash_record;
 use crate::draft::Draft;
 use crate::state::State;
-use crate::state::predicates::{has_started, is_failed_run};
+use crate::state::predicates::is_failed_run;
 
 /// Number of consecutive failures that make a crash loop. From this failure on, the delay doubles each time.
 pub const CRASH_LOOP_THRESHOLD: u64 = 3;
@@ -90,15 +91,13 @@ pub const fn outlasting_ms(run_ms: u64) -> u64 {
     run_ms * 3 / 2
 }
 
-/// Ends the slot's streak of outside failures, and restores from the task history the crashes that it interrupted.
+/// Ends the slot's streak of outside failures, and restores the crashes that it interrupted.
 pub(super) fn end_outside(state: &State, slot: &mut Slot) {
-    let newest_first = state.tasks_of_slot(slot.service, slot.key).rev();
-    let crashed = newest_first
-        .filter(|task| {
-            !task.plan.desired.wants_to_run() && has_started(task) && task.status.fault == Fault::Own
-        })
-        .take_while(|task| task.plan.revision == slot.revision && is_short_crash(task));
-    let attempts = slot.attempts.iter().rev().take(crashed.count());
+    let last = crash_record::last_crash(state, slot).filter(|task| !task.plan.desired.wants_to_run());
+    let count = last.map_or(0, |last| {
+        crash_record::of(state, last).map_or(u64::from(is_short_crash(last)), |record| record.short_runs)
+    });
+    let attempts = slot.attempts.iter().rev().take(count as usize);
     slot.crashes = attempts
         .zip(1..)
         .last()

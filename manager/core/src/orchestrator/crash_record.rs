@@ -2,7 +2,7 @@
 //! may have lost the crashed tasks, and a slot's streak covers only its latest revision.
 
 use shoal_proto::level;
-use shoal_proto::object::service::{CrashRecord, Service};
+use shoal_proto::object::service::{CrashRecord, Service, Slot};
 use shoal_proto::object::task::Task;
 
 use super::crash_loop::{STABLE_RUN_MS, is_short_crash, outlasting_ms, run_ms};
@@ -21,9 +21,15 @@ pub(crate) fn of<'s>(state: &'s State, task: &Task) -> Option<&'s CrashRecord> {
     records.iter().find(|record| Some(record.template) == digest())
 }
 
-/// Returns the time for which a task must run to outlast the last crash of its template.
+/// Returns the time for which a task must run to outlast the latest crashes of its template.
 pub(crate) fn recovery_ms(record: &CrashRecord) -> Option<u64> {
-    record.last_run_ms.map(|ms| outlasting_ms(ms).min(STABLE_RUN_MS))
+    record.short_run_ms.map(|ms| outlasting_ms(ms).min(STABLE_RUN_MS))
+}
+
+/// Returns the last task of the slot's revision that started and then failed. The reaper keeps it.
+pub(crate) fn last_crash<'s>(state: &'s State, slot: &Slot) -> Option<&'s Task> {
+    let mut tasks = state.tasks_of_slot(slot.service, slot.key).map(AsRef::as_ref);
+    tasks.rfind(|task: &&Task| task.plan.revision == slot.revision && has_started(task) && has_crashed(task))
 }
 
 /// Records the end of a task that leaves its slot: a crash, or a run that has outlasted the last one.
@@ -38,14 +44,18 @@ pub(super) fn note_end(draft: &mut Draft<'_>, task: &Task) {
     };
     let earlier = of(state, task);
     let record = if has_crashed(task) {
+        let streak = earlier.map_or((0, None), |earlier| (earlier.short_runs, earlier.short_run_ms));
+        let (short_runs, short_run_ms) = match has_started(task) {
+            true if is_short_crash(task) => (streak.0 + 1, streak.1.max(Some(run_ms(task)))),
+            true => (0, None),
+            false => streak,
+        };
         CrashRecord {
             template: revision.digest,
             at: task.status.since,
             longest_run_ms: run_ms(task).max(earlier.map_or(0, |earlier| earlier.longest_run_ms)),
-            last_run_ms: match has_started(task) {
-                true => is_short_crash(task).then(|| run_ms(task)),
-                false => earlier.and_then(|earlier| earlier.last_run_ms),
-            },
+            short_runs,
+            short_run_ms,
         }
     } else {
         let ended_at = if is_unfinished(task) {
@@ -59,7 +69,8 @@ pub(super) fn note_end(draft: &mut Draft<'_>, task: &Task) {
             return;
         };
         CrashRecord {
-            last_run_ms: None,
+            short_runs: 0,
+            short_run_ms: None,
             ..*earlier
         }
     };

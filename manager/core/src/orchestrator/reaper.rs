@@ -4,6 +4,8 @@
 //! A *slot* is one replica, and a *revision* is one version of a service's task template. Deletions go to the
 //! `Draft`, which buffers the changes of one step (reconcile pass).
 
+mod evidence;
+
 use std::sync::Arc;
 
 use shoal_proto::id::{RevisionId, ServiceId};
@@ -12,14 +14,12 @@ use shoal_proto::object::release::CHECK_REVISION_NUMBER;
 use shoal_proto::object::service::{Service, SlotKey};
 use shoal_proto::object::task::{DesiredState, Task};
 
-use super::crash_loop::is_short_crash;
 use super::job;
-use super::probation::has_crashed;
 use super::slot::tasks_in;
 use crate::draft::Draft;
 use crate::scheduler::claims;
 use crate::state::ObjectKey;
-use crate::state::predicates::{could_not_start, has_started, is_unfinished};
+use crate::state::predicates::is_unfinished;
 
 /// Garbage-collects one service. `tasks` must hold all of its tasks, sorted by slot. The records of
 /// `desired_slots`, which must be sorted, are kept.
@@ -30,7 +30,8 @@ pub fn reap(draft: &mut Draft<'_>, service: ServiceId, tasks: &[&Arc<Task>], des
         if draft.is_full() {
             return draft.wake_by(draft.now);
         }
-        reap_slot(draft, slot_tasks, spec.task_history_limit as usize);
+        let is_desired = desired_slots.binary_search(&slot_tasks[0].plan.slot).is_ok();
+        reap_slot(draft, slot_tasks, spec.task_history_limit as usize, is_desired);
     }
     // Delete the record of an unwanted slot once it has no task left.
     for slot in state
@@ -55,8 +56,8 @@ pub fn reap(draft: &mut Draft<'_>, service: ServiceId, tasks: &[&Arc<Task>], des
 }
 
 /// Deletes or orphans the stopped tasks of one slot, keeping `limit` terminal tasks as history. An older one stays
-/// if the slot still claims its reservation, or if it is the last that ran and has crashed.
-fn reap_slot(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize) {
+/// if the slot still claims its reservation, or if it is [`evidence`].
+fn reap_slot(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize, is_desired: bool) {
     let mut history = Vec::new();
     // Skip building the history if the slot cannot exceed the limit.
     let may_exceed = tasks.len() > limit;
@@ -83,17 +84,12 @@ fn reap_slot(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize) {
     }
     history.sort_unstable();
     let surplus = history.len().saturating_sub(limit);
-    let last_run = history
-        .iter()
-        .rev()
-        .find_map(|(_, id)| draft.state.task(*id).filter(|task| has_started(task)));
-    let last_crash = last_run.filter(|task| limit > 0 && has_crashed(task) && is_short_crash(task));
+    let evidence = match is_desired && surplus > 0 {
+        true => evidence::among(draft, tasks),
+        false => Vec::new(),
+    };
     for (_, id) in history.into_iter().take(surplus) {
-        // The next step may place the retry of a failed start, and must see which node to avoid.
-        let is_just_rejected = draft.tasks.get(&id).is_some_and(|task| could_not_start(task));
-        if is_just_rejected {
-            draft.wake_by(draft.now);
-        } else if last_crash.is_none_or(|task| task.id != id) && !claims::is_anchor(draft.state, id) {
+        if !evidence.contains(&id) && !claims::is_anchor(draft.state, id) {
             draft.delete(ObjectKey::Task(id));
         }
     }

@@ -30,7 +30,7 @@ use super::displacement::{Needs, VictimSearch};
 use super::filter::{PlacementRequest, VolumeBinding};
 use super::node_view::NodeView;
 use super::order::{self, Batch, has_choice};
-use super::rejections::rejecting_nodes;
+use super::rejections::{REJECTIONS_MAX, rejecting_nodes};
 use super::replacements::{self, PendingReplacements};
 use super::reservation_reuse::ReservationReuse;
 use super::spread::{SpreadSubject, SpreadTree};
@@ -233,8 +233,7 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
             return self.try_node(*to, binding, None);
         }
         let rejecting = rejecting_nodes(self.draft.state, task);
-        let history_limit = self.draft.state.cluster_spec().task_history_limit as usize;
-        if rejecting.len() < history_limit.max(1) {
+        if rejecting.len() < REJECTIONS_MAX {
             let reused = self.reused_place(binding, reuse, &rejecting);
             if let Some(found) = reused.or_else(|| self.own_place(task, binding, claims, &rejecting)) {
                 self.tree = None;

@@ -1,8 +1,8 @@
 //! Finds the nodes that rejected a slot's recent tasks, for example for a failed pull, a missing bind source or a
 //! taken port.
 //!
-//! The slot's next task goes to the best node that has not rejected it. Once there is none, or the task history
-//! is too short to tell, the slot visits the nodes in id order, so it reaches every node that fits.
+//! The slot's next task goes to the best node that has not rejected it. Once there is none, or after a few
+//! rejections, the slot visits the nodes in id order, so it reaches every node that fits.
 
 use std::sync::Arc;
 
@@ -11,6 +11,9 @@ use shoal_proto::object::task::Task;
 
 use crate::state::State;
 use crate::state::predicates::could_not_start;
+
+/// The number of rejections after which a slot visits the nodes in order.
+pub(crate) const REJECTIONS_MAX: usize = 5;
 
 /// Returns the node of each task of this slot and template that was rejected since such a task last started,
 /// oldest first.

@@ -9,7 +9,6 @@ use shoal_proto::object::task::{Task, TaskState};
 use super::StatusEvaluator;
 use crate::orchestrator::crash_loop::{self, STABLE_RUN_MS, outlasting_ms, run_ms};
 use crate::orchestrator::crash_record;
-use crate::state::predicates::{could_not_start, has_started};
 
 /// The shortest run that ends a crash loop.
 pub(super) const LOOP_RECOVERY_MIN_MS: u64 = 10_000;
@@ -32,7 +31,7 @@ impl StatusEvaluator<'_> {
         };
         let is_single_kill = slot.crashes.is_some_and(|crashes| {
             crashes.count == 1 && slot.attempts.last().is_none_or(|last| *last <= crashes.since)
-        }) && self.crashed_tasks(slot).all(was_killed);
+        }) && crash_record::last_crash(self.state, slot).is_none_or(was_killed);
         !is_single_kill && !self.has_run_for(task, self.recovery_ms(slot))
     }
 
@@ -48,44 +47,16 @@ impl StatusEvaluator<'_> {
         (slot.crashes.is_some() && slot.revision == task.plan.revision).then_some(slot)
     }
 
-    /// Returns the tasks of the slot's streak that the history still holds.
-    fn crashed_tasks(&self, slot: &Slot) -> impl Iterator<Item = &Task> {
-        let newest_first = self.state.tasks_of_slot(slot.service, slot.key).rev();
-        let failed = newest_first.filter(|task| {
-            task.plan.revision == slot.revision
-                && matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
-        });
-        // A deploy's retry sets the count to zero, but keeps the streak's start.
-        let is_in_streak = |index, task: &Task| {
-            slot.crashes
-                .is_some_and(|crashes| index < crashes.count.max(1) || task.status.since > crashes.since)
-        };
-        failed
-            // Failed starts after the last attempt were the fault of a node or a registry.
-            .skip_while(|task| {
-                could_not_start(task) && slot.attempts.last().is_some_and(|last| *last < task.status.since)
-            })
-            // A streak that failed starts have interrupted does not count them.
-            .scan(0, |started, task| {
-                let index = *started;
-                *started += u64::from(has_started(task));
-                Some((task, index))
-            })
-            .take_while(move |(task, index)| is_in_streak(*index, task))
-            .map(|(task, _)| task.as_ref())
-    }
-
-    /// Returns the time that outlasts the longest crashed run. Without a task history, it uses the mean time between crashes.
+    /// Returns the time that outlasts the longest crashed run of the slot's streak.
     fn recovery_ms(&self, slot: &Slot) -> u64 {
-        let mean_ms = || {
-            let crashes = slot.crashes?;
-            slot.attempts
-                .last()?
-                .ms_since(crashes.since)
-                .checked_div(crashes.count.checked_sub(1)?)
+        let Some(last) = crash_record::last_crash(self.state, slot) else {
+            return 0;
         };
-        let longest_ms = self.crashed_tasks(slot).map(run_ms).max().or_else(mean_ms);
-        outlasting_ms(longest_ms.unwrap_or(0)).min(STABLE_RUN_MS)
+        match crash_record::of(self.state, last) {
+            Some(record) => crash_record::recovery_ms(record).unwrap_or(0),
+            // Jobs have no records, and neither has a cluster below level 5.
+            None => outlasting_ms(run_ms(last)).min(STABLE_RUN_MS),
+        }
     }
 
     pub(super) fn has_run_for(&self, task: &Task, ms: u64) -> bool {

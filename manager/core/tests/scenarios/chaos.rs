@@ -563,6 +563,19 @@ fn scale_down_keeps_a_running_task_that_must_leave_its_node() {
     assert_contention_heals_after(0, &events);
 }
 
+/// Regression test from the property below: the surplus task may have started, so it waits at the stop gate.
+#[test]
+fn revision_is_not_good_while_a_scale_down_waits_for_a_silent_node() {
+    let events = [
+        Event::Lose(0),
+        Event::Advance(199),
+        Event::Advance(4_801),
+        Event::Scale(0, 3),
+        Event::Settle,
+    ];
+    assert_heals_after(0, &events);
+}
+
 fn assert_heals_after(seed: u64, events: &[Event]) {
     let mut world = play(cluster(seed, false), events);
     heal(&mut world);

@@ -156,6 +156,35 @@ fn failover_at_any_step_gives_the_same_outcome() {
     assert!(step_count > 2_000, "the scripts have only {step_count} steps");
 }
 
+/// Runs each script without a task history and with a complete one. The leader must decide the same in both.
+#[test]
+fn decisions_do_not_depend_on_the_task_history() {
+    let mut failures = Vec::new();
+    for path in scripts() {
+        if LARGE_SCRIPTS.iter().any(|name| path.ends_with(name)) {
+            continue;
+        }
+        let text = std::fs::read_to_string(&path).expect("a script");
+        let decisions = |limit: u32| {
+            let text = text.replace("cluster history=", "# ");
+            let output = run_script(&format!("cluster history={limit}\n{text}"));
+            // Events start with a time, unlike the output of commands that show the state.
+            let is_event = |line: &&str| {
+                line.trim_start()
+                    .starts_with(|first: char| first.is_ascii_digit())
+            };
+            let events = output.lines().filter(is_event);
+            let decisions: Vec<_> = events.filter(|line| !line.ends_with(" deleted")).collect();
+            decisions.join("\n")
+        };
+        let (complete, none) = (decisions(1_000), decisions(0));
+        if complete != none {
+            failures.push(difference(&path, &complete, &none));
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
 fn run_scenario(text: &str, mut scenario: Scenario) -> Scenario {
     let lines = text.lines().filter(|line| !line.starts_with(OUTPUT_INDENT));
     for line in lines.filter(|line| !line.trim().is_empty() && !line.starts_with('#')) {

@@ -97,8 +97,10 @@ pub struct CrashRecord {
     pub at: Timestamp,
     /// The longest run that ended in a crash. Zero if no task has run.
     pub longest_run_ms: u64,
-    /// The run before the last crash, if that was short and no task has outlasted it.
-    pub last_run_ms: Option<u64>,
+    /// The number of consecutive crashes after a short run.
+    pub short_runs: u64,
+    /// The longest of those runs, until a task has outlasted it.
+    pub short_run_ms: Option<u64>,
 }
 
 /// Maximum number of attempt timestamps that a slot stores.

@@ -114,15 +114,22 @@ impl RolloutProgress<'_, '_> {
         }
     }
 
-    /// Returns whether a removed slot may yet stay: its task waits at the stop gate, or its stop is not committed.
+    /// Returns whether a task of a removed slot or of the fallback set may yet stay: it waits at the stop gate, or its stop
+    /// is not committed.
     fn has_surplus_task(&self, draft: &Draft<'_>) -> bool {
         let service = self.scope.service;
         self.scope.state.tasks_of_service(service.id).any(|task| {
             let stops_now =
                 task.plan.desired.wants_to_run() && !draft.latest_task(task).plan.desired.wants_to_run();
-            (stops_now || accepts_connections(task) || accepts_connections(draft.latest_task(task)))
-                && service.role_of(&task.plan) == TaskRole::Live
-                && !self.slots.contains_key(&task.plan.slot)
+            let is_surplus = match service.role_of(&task.plan) {
+                TaskRole::Live => !self.slots.contains_key(&task.plan.slot),
+                role => role == TaskRole::Retired && service.fallback_set == Some(task.plan.replica_set),
+            };
+            is_surplus
+                && (stops_now
+                    || accepts_connections(task)
+                    || accepts_connections(draft.latest_task(task))
+                    || draft.presence(task) == Presence::MaybeStarted)
         })
     }
 
