@@ -10,11 +10,12 @@ use std::collections::BTreeSet;
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use shoal_core::controllers::scheduled_job::Timetable;
 use shoal_core::ids::IdSource;
 use shoal_core::leader::Leader;
 use shoal_core::ops::service::ServicePlan;
 use shoal_core::ops::service::revise::{self, ReviseError, ReviseRequest};
-use shoal_core::ops::service::scheduled::{self, Timetable};
+use shoal_core::ops::service::scheduled;
 use shoal_core::schedule::PeriodicCalendar;
 use shoal_core::seen::Seen;
 use shoal_core::state::{Proposal, State, Transaction};

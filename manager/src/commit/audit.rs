@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use shoal_core::ops::operator::{is_use_due, record_use};
+use shoal_core::controllers::operator_use::{is_use_due, record_use};
 use shoal_core::state::{Proposal, Transaction};
 use shoal_identity::{AccessObserver, Caller, DeniedCall, Subject};
 use shoal_proto::object::Actor;

@@ -1,6 +1,6 @@
 //! The controller that backs up volumes and the cluster's state to buckets.
 //!
-//! [`shoal_core::ops::backup`] decides which runs are due and which begin. This loop commits those decisions and
+//! [`shoal_core::controllers::backup`] decides which runs are due and which begin. This loop commits those decisions and
 //! spawns a task for each batch. It never waits for a bucket or an agent, so a new leader releases holds at once.
 
 mod batch;

@@ -1,10 +1,10 @@
 //! The controller that starts the runs of scheduled jobs. It supplies the wall clock and the time zones to
-//! `shoal_core::ops::service::scheduled`, which decides.
+//! `shoal_core::controllers::scheduled_job`, which decides.
 
 use std::time::Duration;
 
 use futures::future::join_all;
-use shoal_core::ops::service::scheduled::Timetable;
+use shoal_core::controllers::scheduled_job::Timetable;
 use shoal_core::state::{Proposal, Transaction};
 use shoal_proto::calendar::SystemCalendar;
 use shoal_proto::object::Actor;

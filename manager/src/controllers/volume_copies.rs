@@ -1,12 +1,11 @@
 //! The controller that keeps the marks of volumes on the nodes and their records in step.
-//! [`shoal_core::ops::volume_copy`] decides which nodes to query and what to write.
+//! [`shoal_core::controllers::volume_survey`] decides which nodes to query and what to write.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use shoal_core::controllers::volume_survey::SurveyTrigger;
-use shoal_core::ops::volume_copy;
+use shoal_core::controllers::volume_survey::{self, SurveyTrigger};
 use shoal_proto::id::NodeId;
 use shoal_proto::wire;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -72,7 +71,7 @@ pub(crate) async fn survey(
                 {
                     seen.remove(&volume.node);
                 }
-                let survey = volume_copy::survey(plan, &seen);
+                let survey = volume_survey::survey(plan, &seen);
                 marks = survey.marks;
                 Ok(survey.transaction)
             })

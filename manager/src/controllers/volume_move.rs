@@ -1,6 +1,6 @@
 //! The controller that executes `shoal volume move`. A move is stored in its volume's
 //! `relocation` field, and has up to two steps: copy the files to the destination once the volume's tasks
-//! have stopped, then delete the source if that was requested. [`shoal_core::ops::volume_move`] plans the
+//! have stopped, then delete the source if that was requested. [`shoal_core::controllers::volume_move`] plans the
 //! state changes.
 //!
 //! A move always terminates. It fails if one of its nodes is lost or the copy fails repeatedly, and the
@@ -12,7 +12,8 @@ use std::time::Duration;
 use anyhow::anyhow;
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
-use shoal_core::ops::volume_move::{self, MoveStep};
+use shoal_core::controllers::volume_move::{MoveStep, steps};
+use shoal_core::ops::volume_move;
 use shoal_proto::id::{TaskId, VolumeId};
 use shoal_proto::object::volume::{Relocation, Volume};
 use shoal_proto::wire::{self, bulk_down};
@@ -39,7 +40,7 @@ pub(super) async fn run(context: ControllerContext) {
     while applied.changed().await.is_ok() {
         // The jobs that remain in here are outdated, and dropping them aborts them.
         let mut previous = std::mem::take(&mut jobs);
-        for step in volume_move::steps(&context.store.state()) {
+        for step in steps(&context.store.state()) {
             let key = step
                 .volumes
                 .iter()

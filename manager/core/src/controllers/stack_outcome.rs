@@ -11,14 +11,14 @@
 //! ```
 //!
 //! A converged deployment also records a *late failure*, while a version that it introduced keeps crashing, or has
-//! failed and is not restarted.
+//! failed and is not restarted. A removed stack loses its members once they are unused, and is then deleted.
 
-use shoal_proto::object::Cause;
 use shoal_proto::object::health::HealthState;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::stack::{
     DeployOutcome, DeployState, Stack, StackFailureAction, StackRevision, is_operators_rollback,
 };
+use shoal_proto::object::{Cause, ObjectKind};
 use shoal_proto::time::Timestamp;
 
 use crate::ids::IdSource;
@@ -26,14 +26,16 @@ use crate::ops::access::check_leaders_rollback;
 use crate::ops::stack::history::last_good;
 use crate::ops::stack::planner::{RequestMode, StackCaller};
 use crate::ops::stack::progress::{DeployProgress, evaluate, evaluate_routes};
-use crate::ops::stack::remove::clean_up;
 use crate::ops::stack::rollback::{RollbackCause, StackRollbackRequest, rollback};
 use crate::ops::{ErrorKind, PlanContext, PlanError, route};
 use crate::orchestrator::restart;
 use crate::seen::Seen;
 use crate::settings::AUTOMATIC_WRITER;
-use crate::state::{State, Transaction};
+use crate::state::{Guard, ObjectKey, State, Transaction};
 use crate::status::StatusEvaluator;
+
+/// Maximum number of members, and of service revisions, deleted in one log entry.
+const DELETE_BATCH_MAX: usize = 100;
 
 /// Returns the next change that the stack needs, if any, with a description in the form of a CLI command.
 pub fn reconcile_stack(
@@ -53,11 +55,42 @@ pub fn reconcile_stack_with_proxies(
     now: Timestamp,
     stack: &Stack,
 ) -> Option<(Transaction, String)> {
-    if stack.removed_at.is_some() || crate::ops::stack::membership::is_abandoned(state, stack) {
+    if stack.removed_at.is_some() || is_abandoned(state, stack) {
         let transaction = clean_up(state, stack);
         return (!transaction.is_empty()).then(|| (transaction, format!("stack rm {}", stack.name)));
     }
     advance_newest(state, seen, ids, now, stack).or_else(|| track_late_failure(state, now, stack))
+}
+
+/// Returns whether a stack has neither revisions nor members.
+fn is_abandoned(state: &State, stack: &Stack) -> bool {
+    stack.revisions.is_empty() && state.stack_members(stack.id).next().is_none()
+}
+
+/// Returns the next cleanup step for a removed stack. Deletes its unreferenced networks, secrets and configs,
+/// and the service revisions that only its history retains. Deletes the stack itself last.
+fn clean_up(state: &State, stack: &Stack) -> Transaction {
+    let members: Vec<ObjectKey> = state.stack_members(stack.id).cloned().collect();
+    let non_services = members.iter().filter(|key| key.kind() != ObjectKind::Service);
+    let unreferenced: Vec<&ObjectKey> = non_services.filter(|key| state.referrer(key).is_none()).collect();
+    let mut transaction = Transaction::new();
+    for key in unreferenced.iter().take(DELETE_BATCH_MAX) {
+        if let Some(object) = state.object(key) {
+            transaction
+                .guard(Guard::Unreferenced((*key).clone()))
+                .delete(object);
+        }
+    }
+    let history = state.orphaned_revisions(&stack.revisions, &[]);
+    for revision in history.iter().take(DELETE_BATCH_MAX) {
+        transaction.delete(revision.clone());
+    }
+    if members.is_empty() && history.is_empty() {
+        transaction
+            .guard(Guard::Unreferenced(ObjectKey::Stack(stack.id)))
+            .delete(stack.clone());
+    }
+    transaction
 }
 
 /// Returns the next transition of the stack's newest deployment.

@@ -1,4 +1,4 @@
-//! Plans changes to operators: add, update, revoke, and the record of their use.
+//! Plans changes to operators: add, update and revoke.
 //!
 //! An operator is a person or program with a client certificate. It is added by an admin, and gets a
 //! one-use token.
@@ -7,22 +7,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_proto::digest::Digest;
-use shoal_proto::id::OperatorId;
 use shoal_proto::object::ObjectKind;
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::grant::{GRANTS_MAX, Grant};
 use shoal_proto::object::operator::{
-    LastUse, OPERATORS_MAX, Operator, OperatorRole, OperatorStatus, OperatorToken, PATTERNS_MAX, Rights,
+    OPERATORS_MAX, Operator, OperatorRole, OperatorStatus, OperatorToken, PATTERNS_MAX, Rights,
 };
 use shoal_proto::time::Timestamp;
 
 use super::{ErrorKind, PlanContext, PlanError};
-use crate::migration;
 use crate::state::limit::check_limit;
 use crate::state::{Change, Guard, Object, ObjectKey, State, Transaction, fold_name};
 
-/// An operator's last use is written at most this often.
-const LAST_USE_INTERVAL_MS: u64 = 60_000;
 /// The number of operators that a warning names.
 const NAMED_MAX: usize = 10;
 
@@ -199,37 +195,12 @@ pub fn keep_an_admin(plan: &PlanContext<'_>, transaction: &mut Transaction) -> R
     Ok(())
 }
 
-/// Returns whether a call at `now` should be recorded as the operator's last use.
-pub fn is_use_due(operator: &Operator, now: Timestamp) -> bool {
-    let last = operator.last_use.as_ref();
-    last.is_none_or(|last| now.ms_since(last.at) >= LAST_USE_INTERVAL_MS)
-}
-
-/// Plans the record of a call by the holder of `key`. An unknown operator is a context of release 0.1.0, which
-/// kept no records, and becomes a named admin. The transaction is empty if there is nothing to write.
-pub fn record_use(state: &State, id: OperatorId, key: Digest, last_use: LastUse) -> Transaction {
-    let (mut transaction, mut operator) = match (state.operator(id), insertion_transaction(state)) {
-        (Some(stored), _) if is_use_due(stored, last_use.at) => (Transaction::new(), Operator::clone(stored)),
-        (None, Some(transaction)) => (
-            transaction,
-            migration::named(Operator {
-                key: Some(key),
-                ..Operator::new(id, Rights::for_role(OperatorRole::Admin))
-            }),
-        ),
-        _ => return Transaction::new(),
-    };
-    operator.last_use = Some(last_use);
-    transaction.put(operator);
-    transaction
-}
-
 /// Starts the transaction for a new operator. At the limit, the transaction deletes the revoked operator that has been
 /// unchanged for longest. Returns `None` if there is none.
 ///
 /// Without its record an operator is denied, but a context of the shared token may be an admin. The record of a revoked
 /// context therefore stays, outside the limit. Such records cannot pile up, because that token admits nobody any more.
-fn insertion_transaction(state: &State) -> Option<Transaction> {
+pub(crate) fn insertion_transaction(state: &State) -> Option<Transaction> {
     let admits_contexts = !state.cluster()?.shared_access_revoked;
     let is_permanent =
         |operator: &Operator| admits_contexts && operator.used_shared_token && operator.revoked_at.is_some();

@@ -4,9 +4,7 @@
 //! current state and yields one transaction, so it commits atomically. Deployments and rollbacks also
 //! append a numbered revision to the stack's history.
 //!
-//! The leader completes the operation, using only the replicated state. The `outcome` module records whether the
-//! newest revision converged or failed, and starts an automatic rollback if one is configured. It also
-//! deletes the members of a removed stack once they are unused.
+//! The leader completes the operation in [`crate::controllers::stack_outcome`], using only the replicated state.
 
 pub mod deploy;
 pub mod detail;

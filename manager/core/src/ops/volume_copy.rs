@@ -1,7 +1,8 @@
 //! Decides which copy of a volume holds a service's data.
 //!
 //! A command first changes the volume's record. The copy's mark follows, written by the agent before a task starts, or
-//! by the leader after a [`survey`]. This is a move from h1 to h2, for a lineage that began at time 1:
+//! by the leader after a [survey](crate::controllers::volume_survey). This is a move from h1 to h2, for a lineage that
+//! began at time 1:
 //!
 //! | step | record | mark on h1 | mark on h2 |
 //! | --- | --- | --- | --- |
@@ -20,12 +21,6 @@
 //!
 //! A move or restore leaves a placeholder in a volume that has no mark yet, so an empty volume of the same name cannot
 //! take its place before the mark arrives.
-//!
-//! The leader surveys a node when its session, its volume records or their tasks change, and all nodes in `cluster
-//! resume` or when a copy is replaced or in doubt. A survey adopts unmarked volumes, stores the other copies for `shoal
-//! why`, and marks replaced copies as superseded. A recovered cluster therefore detects a stale copy from either end of
-//! a move. It cannot if the old copy's node was down ever since that copy was replaced, and the new copy's node is down
-//! now. The two then differ in `data`, so the stale copy's backups do not replace the newer ones.
 //!
 //! A record that no active slot uses, while another of its name is used, is a spare. The flag outlives the service, so
 //! a new deploy takes the copy that was last in use, or waits if it cannot run there. Only further replicas take
@@ -52,14 +47,14 @@ use crate::text;
 pub use choice::{Choice, choose, empty_start_commands, removed};
 pub(super) use deploy::pinned;
 pub use deploy::{adopted, candidates, reclaim, unused};
-pub use reports::{Survey, survey};
+pub(crate) use reports::{others, unrecorded};
 pub use restore::{restored, unused_restore_warning};
 
 /// The volumes of the nodes that responded, by name.
 pub type Sightings = BTreeMap<NodeId, BTreeMap<String, FoundCopy>>;
 
 /// Returns a node's volume of this name, or `None` if the node did not respond.
-fn found(sightings: &Sightings, node: NodeId, name: &str) -> Option<FoundCopy> {
+pub(crate) fn found(sightings: &Sightings, node: NodeId, name: &str) -> Option<FoundCopy> {
     Some(
         sightings
             .get(&node)?
@@ -140,7 +135,7 @@ fn known_identities(state: &State, name: &str, sightings: &Sightings) -> Vec<Cop
 
 /// Returns the record of the copy that follows `volume` in its lineage. It is later than all known copies, whatever
 /// the clocks of earlier leaders were.
-fn successor(state: &State, now: Timestamp, volume: &Volume, sightings: &Sightings) -> CopyRecord {
+pub(crate) fn successor(state: &State, now: Timestamp, volume: &Volume, sightings: &Sightings) -> CopyRecord {
     let known = known_identities(state, &volume.name, sightings);
     let since = known
         .iter()
@@ -174,7 +169,7 @@ fn left_behind(volume: &Volume) -> OtherCopy {
 }
 
 /// Returns the record of the copy that a move has made.
-pub(super) fn moved(state: &State, volume: &Volume) -> CopyRecord {
+pub(crate) fn moved(state: &State, volume: &Volume) -> CopyRecord {
     CopyRecord {
         stage: CopyStage::Recognised,
         others: vec![left_behind(volume)],

@@ -1,17 +1,16 @@
-//! Plans the steps of `shoal volume move`.
+//! Plans `shoal volume move` and its cancellation.
 //!
 //! A move is stored on its volume, so a new leader continues it:
 //!
 //! 1. [`begin`] validates the move and marks the volume as copying.
 //! 2. The orchestrator stops the tasks that mount it, and the scheduler keeps their replacements pending.
 //! 3. Once [`users`] have ended, the leader copies the files from one agent to the other.
-//! 4. [`MoveStep::finish`] points the volumes and their slots at the destination, where the pending tasks are then placed.
+//! 4. [`crate::controllers::volume_move`] points the volumes and their slots at the destination, where the pending tasks
+//!    are then placed.
 //!
 //! Until step 4 the source is unchanged, and a failure lets the tasks start there again.
 
-mod step;
-
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_proto::id::NodeId;
@@ -31,8 +30,6 @@ use crate::scheduler::{NodeCache, generic};
 use crate::state::predicates::{is_global, is_lost, is_unfinished};
 use crate::state::{State, Transaction};
 use crate::text;
-
-pub use step::{MoveStep, cancel, check_no_move, steps};
 
 /// Returns the services that mount a volume of this name, each with its current template.
 pub fn services<'s>(
@@ -336,7 +333,76 @@ pub(super) fn validate_service(
     Ok(())
 }
 
-fn with_relocation(volume: &Volume, relocation: Option<Relocation>) -> Volume {
+/// Returns the moves that have a step left to execute.
+fn in_progress(state: &State) -> impl Iterator<Item = (&Arc<Volume>, &Relocation)> {
+    let moves = state
+        .volumes()
+        .filter_map(|volume| Some((volume, volume.relocation.as_ref()?)));
+    moves.filter(|(_, relocation)| !matches!(relocation.state, RelocationState::Failed(_)))
+}
+
+/// Fails while a volume of this name is being moved, because its copies on both nodes then only appear to be unused.
+pub fn check_no_move(state: &State, name: &str) -> Result<(), PlanError> {
+    if in_progress(state).all(|(volume, _)| volume.name != name) {
+        return Ok(());
+    }
+    Err(ErrorKind::FailedPrecondition.error(format!(
+        "volume {name} is being moved: wait, or run `shoal volume move --cancel {name}`"
+    )))
+}
+
+/// Returns the volumes of the moves in progress, in groups that move together, each with its first volume's move.
+pub(crate) fn groups(state: &State) -> Vec<(Vec<Arc<Volume>>, Relocation)> {
+    let mut taken = BTreeSet::new();
+    let mut groups = Vec::new();
+    for (volume, relocation) in in_progress(state) {
+        if !taken.contains(&volume.id) {
+            let volumes = with_companions(state, volume);
+            taken.extend(volumes.iter().map(|volume| volume.id));
+            groups.push((volumes, relocation.clone()));
+        }
+    }
+    groups
+}
+
+/// Returns a volume, and those that are being copied on the same way and are tied to it through services.
+fn with_companions(state: &State, volume: &Arc<Volume>) -> Vec<Arc<Volume>> {
+    let ends = |volume: &Volume| {
+        volume
+            .copying()
+            .map(|relocation| (relocation.from, relocation.to))
+    };
+    let mut group = tied_volumes(state, volume, |other| {
+        ends(other).is_some() && ends(other) == ends(volume)
+    });
+    group.sort_by_key(|volume| volume.id);
+    group
+}
+
+/// Fails the copies of these volumes, and of those that move with them.
+pub fn cancel(state: &State, volumes: &[Arc<Volume>]) -> Transaction {
+    let is_named = |moved: &Arc<Volume>| volumes.iter().any(|named| named.id == moved.id);
+    let mut transaction = Transaction::new();
+    for (group, relocation) in groups(state) {
+        if relocation.state == RelocationState::Copying && group.iter().any(is_named) {
+            for volume in &group {
+                transaction.put(failed(volume, &relocation, "it was cancelled"));
+            }
+        }
+    }
+    transaction
+}
+
+/// Returns the record of a volume whose move has failed.
+pub(crate) fn failed(volume: &Volume, relocation: &Relocation, error: &str) -> Volume {
+    let relocation = Relocation {
+        state: RelocationState::Failed(error.to_owned()),
+        ..relocation.clone()
+    };
+    with_relocation(volume, Some(relocation))
+}
+
+pub(crate) fn with_relocation(volume: &Volume, relocation: Option<Relocation>) -> Volume {
     Volume {
         relocation,
         ..volume.clone()

@@ -1,9 +1,10 @@
 //! Tests scheduled jobs from the timetable to their tasks. The job `report` is created on the minute, and is due
 //! every minute.
 
+use shoal_core::controllers::scheduled_job::Timetable;
 use shoal_core::ops::PlanContext;
 use shoal_core::ops::service::revise;
-use shoal_core::ops::service::scheduled::{self, Timetable};
+use shoal_core::ops::service::scheduled;
 use shoal_core::ops::service::stop::{self, RunState};
 use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
 use shoal_core::ops::stack::{RequestMode, StackCaller};

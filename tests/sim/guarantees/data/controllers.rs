@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_agent::engine::ContainerState;
 use shoal_core::controllers::backup::agenda::{self, AgendaClock, BackupBatch};
 use shoal_core::controllers::stack_outcome::reconcile_stack;
-use shoal_core::controllers::volume_survey::SurveyTrigger;
+use shoal_core::controllers::volume_move::steps;
+use shoal_core::controllers::volume_survey::{self, SurveyTrigger};
 use shoal_core::ops::volume_copy::{self, Sightings};
 use shoal_core::ops::volume_move;
 use shoal_core::schedule::PeriodicCalendar;
@@ -102,7 +103,7 @@ impl Site<'_> {
             self.controllers
                 .unsurveyed
                 .extend(nodes.iter().filter(|node| !seen.contains_key(node)));
-            let survey = volume_copy::survey(&mut self.plan_context(), &seen);
+            let survey = volume_survey::survey(&mut self.plan_context(), &seen);
             if survey.transaction.is_empty() && survey.marks.is_empty() {
                 return;
             }
@@ -121,7 +122,7 @@ impl Site<'_> {
     }
 
     fn advance_move(&mut self) {
-        let Some(step) = volume_move::steps(self.state()).pop() else {
+        let Some(step) = steps(self.state()).pop() else {
             return;
         };
         let result = match step.lost_node_error(self.state()) {

@@ -7,7 +7,7 @@
 use shoal_proto::digest::Digest;
 use shoal_proto::object::operator::{LastUse, OPERATORS_MAX, Operator, OperatorRole, Rights};
 
-use super::record_use;
+use crate::controllers::operator_use::record_use;
 use crate::fixture::Fixture;
 
 /// Fills the state to the limit with operators that `edit` has changed, and uses a further context. Returns the

@@ -386,7 +386,7 @@ pub fn remove(request: &mut ReviseRequest<'_>, id: ServiceId) -> Result<ServiceP
 }
 
 /// Returns the service, or `NotFound` if it does not exist or is being removed.
-pub(super) fn live_service(state: &State, id: ServiceId) -> Result<&Arc<Service>, ReviseError> {
+pub(crate) fn live_service(state: &State, id: ServiceId) -> Result<&Arc<Service>, ReviseError> {
     let service = state.service(id).filter(|service| service.removed_at.is_none());
     service.ok_or(ReviseError::NotFound(id))
 }

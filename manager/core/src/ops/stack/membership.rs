@@ -8,7 +8,7 @@ use shoal_proto::object::Meta;
 use shoal_proto::object::stack::Stack;
 
 use crate::ops::PlanContext;
-use crate::state::{Guard, ObjectKey, State, Transaction};
+use crate::state::{Guard, ObjectKey, Transaction};
 
 /// Returns the stack named `name` for a new member in `transaction`, and creates it if needed. An empty name means no
 /// stack.
@@ -33,9 +33,4 @@ pub fn join(plan: &mut PlanContext<'_>, transaction: &mut Transaction, name: &st
         removed_at: None,
     });
     Some(id)
-}
-
-/// Returns whether a stack has neither revisions nor members.
-pub(crate) fn is_abandoned(state: &State, stack: &Stack) -> bool {
-    stack.revisions.is_empty() && state.stack_members(stack.id).next().is_none()
 }

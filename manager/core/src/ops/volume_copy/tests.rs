@@ -7,9 +7,10 @@ use shoal_proto::object::task::TaskState;
 use shoal_proto::object::volume::{CopyProblem, FoundCopy, Volume};
 
 use super::{
-    Choice, Sightings, candidates, choose, reclaim, restored, survey, unused, unused_restore_warning, verify,
+    Choice, Sightings, candidates, choose, reclaim, restored, unused, unused_restore_warning, verify,
 };
-use crate::controllers::volume_survey::SurveyTrigger;
+use crate::controllers::volume_move::steps;
+use crate::controllers::volume_survey::{SurveyTrigger, survey};
 use crate::dispatcher::assignment::assignments_for;
 use crate::explain::ExplainContext;
 use crate::fixture::{Fixture, volume_mount};
@@ -165,7 +166,7 @@ impl Site {
     }
 
     fn finish_step(&mut self) {
-        let step = &volume_move::steps(&self.fixture.state)[0];
+        let step = &steps(&self.fixture.state)[0];
         self.commit(step.finish(&self.fixture.state, &Ok::<_, String>(())));
     }
 

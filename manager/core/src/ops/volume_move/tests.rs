@@ -4,7 +4,8 @@ use shoal_proto::id::NodeId;
 use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
 use shoal_proto::object::volume::Volume;
 
-use super::{begin, cancel, steps, users};
+use super::{begin, cancel, users};
+use crate::controllers::volume_move::steps;
 use crate::fixture::{Fixture, volume_mount};
 use crate::ids::IdSource;
 use crate::leader::Leader;

@@ -1,6 +1,7 @@
-//! The steps of the moves in progress, and their results.
+//! Decides the steps of the volume moves in progress, and records their results. [`crate::ops::volume_move`] begins and
+//! cancels a move.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 
@@ -8,8 +9,8 @@ use shoal_proto::id::NodeId;
 use shoal_proto::object::service::Slot;
 use shoal_proto::object::volume::{Relocation, RelocationState, Volume};
 
-use super::{services, tied_volumes, with_relocation};
-use crate::ops::{ErrorKind, PlanError, volume_copy};
+use crate::ops::volume_copy;
+use crate::ops::volume_move::{failed, groups, services, with_relocation};
 use crate::state::predicates::is_lost;
 use crate::state::{State, Transaction};
 
@@ -23,53 +24,10 @@ pub struct MoveStep {
     pub relocation: Relocation,
 }
 
-/// Returns the moves that have a step left to execute.
-fn in_progress(state: &State) -> impl Iterator<Item = (&Arc<Volume>, &Relocation)> {
-    let moves = state
-        .volumes()
-        .filter_map(|volume| Some((volume, volume.relocation.as_ref()?)));
-    moves.filter(|(_, relocation)| !matches!(relocation.state, RelocationState::Failed(_)))
-}
-
-/// Fails while a volume of this name is being moved, because its copies on both nodes then only appear to be unused.
-pub fn check_no_move(state: &State, name: &str) -> Result<(), PlanError> {
-    if in_progress(state).all(|(volume, _)| volume.name != name) {
-        return Ok(());
-    }
-    Err(ErrorKind::FailedPrecondition.error(format!(
-        "volume {name} is being moved: wait, or run `shoal volume move --cancel {name}`"
-    )))
-}
-
 /// Returns the steps to execute.
 pub fn steps(state: &State) -> Vec<MoveStep> {
-    let mut taken = BTreeSet::new();
-    let mut steps = Vec::new();
-    for (volume, relocation) in in_progress(state) {
-        if !taken.contains(&volume.id) {
-            let volumes = with_companions(state, volume);
-            taken.extend(volumes.iter().map(|volume| volume.id));
-            steps.push(MoveStep {
-                volumes,
-                relocation: relocation.clone(),
-            });
-        }
-    }
-    steps
-}
-
-/// Returns a volume, and those that are being copied on the same way and are tied to it through services.
-fn with_companions(state: &State, volume: &Arc<Volume>) -> Vec<Arc<Volume>> {
-    let ends = |volume: &Volume| {
-        volume
-            .copying()
-            .map(|relocation| (relocation.from, relocation.to))
-    };
-    let mut group = tied_volumes(state, volume, |other| {
-        ends(other).is_some() && ends(other) == ends(volume)
-    });
-    group.sort_by_key(|volume| volume.id);
-    group
+    let step = |(volumes, relocation)| MoveStep { volumes, relocation };
+    groups(state).into_iter().map(step).collect()
 }
 
 impl MoveStep {
@@ -93,7 +51,7 @@ impl MoveStep {
     /// Records the step's result.
     pub fn finish(&self, state: &State, result: &Result<(), impl Display>) -> Transaction {
         let result = match result {
-            Ok(()) => self.check_destination(state).map_err(|error| error.message),
+            Ok(()) => self.overwrite_error(state).map_or(Ok(()), Err),
             Err(error) => Err(error.to_string()),
         };
         let mut transaction = Transaction::new();
@@ -101,7 +59,7 @@ impl MoveStep {
             transaction.put(match &result {
                 Ok(()) if self.is_copy() => self.arrived(state, volume),
                 Ok(()) => self.without_source(volume),
-                Err(error) => self.failed(volume, error),
+                Err(error) => failed(volume, &self.relocation, error),
             });
         }
         if result.is_ok() && self.is_copy() {
@@ -115,18 +73,16 @@ impl MoveStep {
         transaction
     }
 
-    /// Fails if a restore that began before the move may have replaced the copied files.
-    fn check_destination(&self, state: &State) -> Result<(), PlanError> {
+    /// Returns an error if a restore that began before the move may have replaced the copied files.
+    fn overwrite_error(&self, state: &State) -> Option<String> {
         let mut recorded = state
             .volumes_on_node(self.relocation.to)
             .filter(|_| self.is_copy());
-        match recorded.find(|other| self.volumes.iter().any(|volume| volume.name == other.name)) {
-            Some(other) => Err(ErrorKind::FailedPrecondition.error(format!(
-                "a restore wrote to volume {} on the destination",
-                other.name
-            ))),
-            None => Ok(()),
-        }
+        let other = recorded.find(|other| self.volumes.iter().any(|volume| volume.name == other.name))?;
+        Some(format!(
+            "a restore wrote to volume {} on the destination",
+            other.name
+        ))
     }
 
     fn pinned_slots<'s>(&'s self, state: &'s State) -> BTreeMap<impl Ord, &'s Arc<Slot>> {
@@ -158,31 +114,4 @@ impl MoveStep {
         }
         next
     }
-
-    fn failed(&self, volume: &Volume, error: &str) -> Volume {
-        let relocation = Relocation {
-            state: RelocationState::Failed(error.to_owned()),
-            ..self.relocation.clone()
-        };
-        with_relocation(volume, Some(relocation))
-    }
-}
-
-/// Fails the copies of these volumes, and of those that move with them.
-pub fn cancel(state: &State, volumes: &[Arc<Volume>]) -> Transaction {
-    let is_named = |step: &MoveStep| {
-        step.volumes
-            .iter()
-            .any(|moved| volumes.iter().any(|named| named.id == moved.id))
-    };
-    let mut transaction = Transaction::new();
-    for step in steps(state)
-        .iter()
-        .filter(|step| step.is_copy() && is_named(step))
-    {
-        for volume in &step.volumes {
-            transaction.put(step.failed(volume, "it was cancelled"));
-        }
-    }
-    transaction
 }
