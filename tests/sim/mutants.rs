@@ -150,7 +150,7 @@ pub(crate) static MUTANTS: [Mutant; 26] = [
     },
     Mutant {
         name: "a run does not use up its scheduled instant",
-        file: "manager/core/src/ops/service/scheduled.rs",
+        file: "manager/core/src/controllers/scheduled_job.rs",
         from: "schedule::mark_handled(calendar, cron, &mut runs.handled, instant)",
         to: "()",
     },
@@ -162,19 +162,19 @@ pub(crate) static MUTANTS: [Mutant; 26] = [
     },
     Mutant {
         name: "the timetable ignores a clock that steps back",
-        file: "manager/core/src/ops/service/scheduled.rs",
+        file: "manager/core/src/controllers/scheduled_job.rs",
         from: "wall < self.last_wall",
         to: "false",
     },
     Mutant {
         name: "a new schedule runs its previous instant",
-        file: "manager/core/src/ops/service/scheduled.rs",
+        file: "manager/core/src/controllers/scheduled_job.rs",
         from: "schedule::skip_past(calendar, cron, &mut runs.handled, enabled_at)",
         to: "()",
     },
     Mutant {
         name: "a missed run starts after its deadline",
-        file: "manager/core/src/ops/service/scheduled.rs",
+        file: "manager/core/src/controllers/scheduled_job.rs",
         from: "wall.ms_since(instant) > policy.deadline_ms",
         to: "false",
     },
@@ -238,7 +238,7 @@ pub(crate) static GUARANTEE_MUTANTS: [Mutant; 11] = [
     },
     Mutant {
         name: "G7: the source of a move is not marked as stale",
-        file: "manager/core/src/ops/volume_copy/reports.rs",
+        file: "manager/core/src/controllers/volume_survey.rs",
         from: "own.since > idle.since",
         to: "false",
     },
