@@ -10,6 +10,7 @@ mod dispatcher;
 pub mod leader;
 mod manager_health;
 mod names;
+mod old_data;
 pub mod peers;
 pub mod raft;
 mod rpc;

@@ -10,7 +10,7 @@ mod images;
 #[cfg(feature = "invariants")]
 pub mod invariants;
 pub mod leader;
-pub mod migration;
+pub mod old_data;
 pub mod ops;
 pub mod orchestrator;
 pub mod ports;

@@ -24,19 +24,16 @@ use shoal_proto::id::RevisionId;
 use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::service::{NetworkTarget, Placement, Service, ServiceSettings, TaskTemplate};
 use shoal_proto::object::target::{EarlierPorts, Frontend};
-use shoal_proto::object::update::RolloutDirection;
 
-use self::rebase::{Occasion, rebase};
+pub(crate) use self::rebase::{Occasion, rebase};
 pub use self::rollback::{PortRollback, rollback_warnings};
+use crate::old_data::{inferred_ports, saved_settings};
 use crate::state::State;
 
 /// Returns the ports of the revisions that differ from the service's settings.
-///
-/// A service that was last updated below level 4 has no record. Its saved settings then give the ports of the version
-/// before the current one.
 pub fn earlier<'s>(state: &State, service: &'s Service) -> Cow<'s, [EarlierPorts]> {
     if service.earlier_ports.is_empty() {
-        return Cow::Owned(Vec::from_iter(inferred(state, service)));
+        return Cow::Owned(Vec::from_iter(inferred_ports(state, service)));
     }
     Cow::Borrowed(&service.earlier_ports)
 }
@@ -113,47 +110,12 @@ pub(crate) fn is_same_version(one: &TaskTemplate, other: &TaskTemplate) -> bool 
     one.container == other.container && (one == other || comparable(one) == comparable(other))
 }
 
-fn has_same_frontends(one: &ServiceSettings, other: &ServiceSettings) -> bool {
+pub(crate) fn has_same_frontends(one: &ServiceSettings, other: &ServiceSettings) -> bool {
     one.ingress_ports == other.ingress_ports && one.routes == other.routes
 }
 
-fn has_differences(ports: &EarlierPorts) -> bool {
+pub(crate) fn has_differences(ports: &EarlierPorts) -> bool {
     !(ports.targets.overrides.is_empty() && ports.removed_ports.is_empty() && ports.removed_routes.is_empty())
-}
-
-/// Returns the settings from before the last rollout, if that changed the frontends.
-fn saved_settings(service: &Service) -> Option<&ServiceSettings> {
-    let rollout = service.rollout.as_ref()?;
-    let is_restored = |name| service.settings_changed_at.get(name) == Some(&rollout.started_at);
-    let saved = match rollout.direction {
-        RolloutDirection::Update => &service.rollback_settings,
-        RolloutDirection::Rollback if is_restored("routes") || is_restored("ingress_ports") => {
-            &service.previous_settings
-        }
-        RolloutDirection::Rollback => return None,
-    };
-    saved
-        .as_deref()
-        .filter(|saved| !has_same_frontends(saved, &service.settings))
-}
-
-fn inferred(state: &State, service: &Service) -> Option<EarlierPorts> {
-    let (saved, rollout) = (saved_settings(service)?, service.rollout.as_ref()?);
-    let (from, current) = (state.revision(rollout.from)?, state.revision(service.revision)?);
-    let is_update = rollout.direction == RolloutDirection::Update;
-    if is_same_version(&from.template, &current.template) || !is_update {
-        return None;
-    }
-    let revisions = state.revisions_of(service.id).filter(|revision| {
-        let is_older = revision.number < from.number;
-        is_same_version(&revision.template, &from.template)
-            || (is_older && !is_same_version(&revision.template, &current.template))
-    });
-    let ports = EarlierPorts {
-        revisions: revisions.map(|revision| revision.id).collect(),
-        ..EarlierPorts::default()
-    };
-    Some(rebase(&ports, saved, &service.settings, Occasion::NewVersion)).filter(has_differences)
 }
 
 #[cfg(test)]

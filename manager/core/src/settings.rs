@@ -7,7 +7,6 @@ pub mod restrictions;
 use std::collections::BTreeMap;
 
 use shoal_proto::object::service::{IngressPort, Service, ServiceSettings};
-use shoal_proto::object::update::UpdateOrder;
 use shoal_proto::spec::route::Route;
 use shoal_proto::time::Timestamp;
 
@@ -33,19 +32,6 @@ pub fn replace(
         service.stopped_replicas = None;
     }
     (!changed.is_empty()).then(|| std::mem::replace(&mut service.settings, settings))
-}
-
-/// Keeps an unset order when a rollback restores settings of level 4, which would roll the service back stop-first.
-pub fn keep_unset_order(restored: &mut ServiceSettings, current: &ServiceSettings) {
-    let pairs = [
-        (&mut restored.update, &current.update),
-        (&mut restored.rollback, &current.rollback),
-    ];
-    for (restored, current) in pairs {
-        if (restored.order, current.order) == (UpdateOrder::StopFirstInUpdates, UpdateOrder::Auto) {
-            restored.order = UpdateOrder::Auto;
-        }
-    }
 }
 
 /// Returns whether an automatic rollback wrote the setting last.

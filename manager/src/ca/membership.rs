@@ -19,6 +19,7 @@ use shoal_proto::spec::docker_api::HOST_SOCKET_ID;
 use shoal_proto::time::Timestamp;
 
 use crate::names::{node_name, task_name, with_names};
+use crate::old_data::unnamed_operator_state;
 
 const READ_LOGS: &str = "/shoal.v1.Control/ReadServiceLogs";
 
@@ -84,25 +85,6 @@ fn named_operator_state(
             MembershipState::Current
         },
     )
-}
-
-/// Returns the state of an operator from an earlier release's shared token, until it has a name. A
-/// root rotation revokes the operators that were created before it, except for one exempt key.
-fn unnamed_operator_state(state: &State, cluster: &Cluster, id: OperatorId, key: &Digest) -> MembershipState {
-    let is_revoked = state
-        .operator(id)
-        .is_some_and(|operator| operator.revoked_at.is_some());
-    if is_revoked
-        || cluster.shared_access_revoked
-        || cluster.is_revoked_by_rotation(id.created_at(), Some(*key))
-    {
-        return MembershipState::Removed;
-    }
-    match (cluster.awaits_confirmation(id), state.operator(id)) {
-        (false, _) => MembershipState::Current,
-        (true, Some(_)) => MembershipState::Unconfirmed,
-        (true, None) => MembershipState::Superseded,
-    }
 }
 
 /// Like `membership_state`, for a state that may lag behind the leader's. An unrecorded key is `Unknown`

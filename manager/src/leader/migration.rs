@@ -1,6 +1,6 @@
 //! Commits the migration of an earlier release's state, before a term begins.
 
-use shoal_core::migration;
+use shoal_core::old_data;
 use shoal_proto::level::{PREVIOUS, PREVIOUS_VERSION};
 
 use super::{LeaderHandle, RETRY_DELAY, commit};
@@ -11,7 +11,7 @@ use crate::raft::RaftHandle;
 pub(super) async fn run(handle: &LeaderHandle, raft: &RaftHandle) {
     loop {
         let state = handle.0.machine.state();
-        let transactions = migration::plan(&state);
+        let transactions = old_data::migration(&state);
         if transactions.is_empty() {
             return;
         }
@@ -32,7 +32,7 @@ pub(super) async fn run(handle: &LeaderHandle, raft: &RaftHandle) {
             }
         } else {
             match commit(handle, raft, transactions).await {
-                Ok(()) if migration::plan(&handle.0.machine.state()).is_empty() => return,
+                Ok(()) if old_data::migration(&handle.0.machine.state()).is_empty() => return,
                 Ok(()) => tracing::warn!("the migration of the state was not applied; retrying"),
                 Err(error) => tracing::warn!(%error, "failed to migrate the state; retrying"),
             }

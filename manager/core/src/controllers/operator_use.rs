@@ -2,10 +2,10 @@
 
 use shoal_proto::digest::Digest;
 use shoal_proto::id::OperatorId;
-use shoal_proto::object::operator::{LastUse, Operator, OperatorRole, Rights};
+use shoal_proto::object::operator::{LastUse, Operator};
 use shoal_proto::time::Timestamp;
 
-use crate::migration;
+use crate::old_data::unrecorded_context;
 use crate::ops::operator::insertion_transaction;
 use crate::state::{State, Transaction};
 
@@ -18,18 +18,12 @@ pub fn is_use_due(operator: &Operator, now: Timestamp) -> bool {
     last.is_none_or(|last| now.ms_since(last.at) >= LAST_USE_INTERVAL_MS)
 }
 
-/// Plans the record of a call by the holder of `key`. An unknown operator is a context of release 0.1.0, which
-/// kept no records, and becomes a named admin. The transaction is empty if there is nothing to write.
+/// Plans the record of a call by the holder of `key`. An unknown operator is a context of the shared token, and gets a
+/// record. The transaction is empty if there is nothing to write.
 pub fn record_use(state: &State, id: OperatorId, key: Digest, last_use: LastUse) -> Transaction {
     let (mut transaction, mut operator) = match (state.operator(id), insertion_transaction(state)) {
         (Some(stored), _) if is_use_due(stored, last_use.at) => (Transaction::new(), Operator::clone(stored)),
-        (None, Some(transaction)) => (
-            transaction,
-            migration::named(Operator {
-                key: Some(key),
-                ..Operator::new(id, Rights::for_role(OperatorRole::Admin))
-            }),
-        ),
+        (None, Some(transaction)) => (transaction, unrecorded_context(id, key)),
         _ => return Transaction::new(),
     };
     operator.last_use = Some(last_use);

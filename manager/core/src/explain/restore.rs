@@ -6,6 +6,7 @@ use std::sync::Arc;
 use shoal_proto::object::job::JobState;
 use shoal_proto::object::service::Service;
 
+use crate::old_data::is_revoked;
 use crate::scheduler::data::TaskData;
 use crate::state::State;
 use crate::status::StatusEvaluator;
@@ -75,13 +76,7 @@ fn undone_lines(state: &State) -> Vec<String> {
         "these nodes are members, even if they were removed",
         nodes.collect(),
     );
-    let operators = state.operators();
-    // The backup's state is not migrated yet.
-    let has_contexts = state
-        .cluster()
-        .is_some_and(|cluster| !cluster.shared_access_revoked);
-    let operators = operators
-        .filter(|operator| operator.revoked_at.is_none() && (operator.name.is_some() || has_contexts));
+    let operators = state.operators().filter(|operator| !is_revoked(state, operator));
     add(
         "these operators are locked out until you confirm them, and then have their rights from the backup",
         operators.map(|operator| operator.display_name()).collect(),

@@ -12,7 +12,7 @@ use shoal_proto::spec::route::Route;
 
 use super::rules::digest;
 use super::{Transition, changed_services, is_by_leader};
-use crate::settings::keep_unset_order;
+use crate::old_data::keep_unset_order;
 
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (before, after) in changed_services(transition) {

@@ -16,6 +16,7 @@ use shoal_proto::object::operator::{
 use shoal_proto::time::Timestamp;
 
 use super::{ErrorKind, PlanContext, PlanError};
+use crate::old_data::is_permanent;
 use crate::state::limit::check_limit;
 use crate::state::{Change, Guard, Object, ObjectKey, State, Transaction, fold_name};
 
@@ -196,15 +197,14 @@ pub fn keep_an_admin(plan: &PlanContext<'_>, transaction: &mut Transaction) -> R
 }
 
 /// Starts the transaction for a new operator. At the limit, the transaction deletes the revoked operator that has been
-/// unchanged for longest. Returns `None` if there is none.
-///
-/// Without its record an operator is denied, but a context of the shared token may be an admin. The record of a revoked
-/// context therefore stays, outside the limit. Such records cannot pile up, because that token admits nobody any more.
+/// unchanged for longest. Returns `None` if there is none. Permanent records do not count.
 pub(crate) fn insertion_transaction(state: &State) -> Option<Transaction> {
-    let admits_contexts = !state.cluster()?.shared_access_revoked;
-    let is_permanent =
-        |operator: &Operator| admits_contexts && operator.used_shared_token && operator.revoked_at.is_some();
-    let counted = || state.operators().filter(|operator| !is_permanent(operator));
+    state.cluster()?;
+    let counted = || {
+        state
+            .operators()
+            .filter(|operator| !is_permanent(state, operator))
+    };
     let mut transaction = Transaction::new();
     if counted().count() >= OPERATORS_MAX {
         let revoked = counted().filter(|operator| operator.revoked_at.is_some());

@@ -18,7 +18,7 @@ use shoal_proto::object::target::{EarlierPorts, Frontend, TargetOverride, Target
 
 /// The cause of a change of frontends.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Occasion {
+pub(crate) enum Occasion {
     Settings,
     NewVersion,
 }
@@ -34,7 +34,7 @@ pub(super) fn targets(ports: &[impl Frontend], routes: &[impl Frontend]) -> Targ
 }
 
 /// Converts `ports`, which differ from the `old` settings, to their differences from the `new` ones.
-pub(super) fn rebase(
+pub(crate) fn rebase(
     ports: &EarlierPorts,
     old: &ServiceSettings,
     new: &ServiceSettings,

@@ -41,8 +41,8 @@ impl PortRollback {
         rollback
     }
 
-    /// Like [`Self::new`], but uses the `declared` settings of a stack's history where the service has no record:
-    /// below level 4, and for a revision from before the service was created again.
+    /// Like [`Self::new`], but uses the `declared` settings of a stack's history for a revision from before the
+    /// service was created again, of which the service has no record.
     pub fn in_stack(
         state: &State,
         service: &Service,

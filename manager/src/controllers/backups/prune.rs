@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use shoal_core::controllers::backup::run::{self, BackupAttempt};
-use shoal_proto::retention::CopyOrigin;
 use shoal_remote::bucket::{Bucket, BucketError};
 use shoal_remote::history::{History, Mark, MarkedBackup};
 use shoal_remote::layout::BackupName;
@@ -11,6 +10,7 @@ use tokio::time::timeout;
 
 use super::commit;
 use crate::commit::Store;
+use crate::old_data::last_backup;
 
 const PRUNE_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -37,23 +37,13 @@ impl Pruner<'_> {
         let Some(origin) = self.attempt.volume().map(run::origin) else {
             return Ok(());
         };
-        // A backup of release 0.3.0 has no mark, but the series knows the copy of the last one.
-        if let Some((name, copy)) = self.previous().filter(|(_, copy)| copy.id != origin.id) {
+        let previous = last_backup(&self.store.state(), &self.attempt.series, self.prefix());
+        if let Some((name, copy)) = previous.filter(|(_, copy)| copy.id != origin.id) {
             Mark::Copy(copy).write(self.bucket, self.prefix(), &name).await?;
         }
         Mark::Copy(origin)
             .write(self.bucket, self.prefix(), self.name)
             .await
-    }
-
-    fn previous(&self) -> Option<(BackupName, CopyOrigin)> {
-        let state = self.store.state();
-        let last = state.backup_series(&self.attempt.series)?.last_success.as_ref()?;
-        let copy = CopyOrigin {
-            id: last.source?.0,
-            restored_at: None,
-        };
-        Some((BackupName::parse(self.prefix(), &last.key)?, copy))
     }
 
     /// Deletes the expired backups. Returns the reason if some remain.

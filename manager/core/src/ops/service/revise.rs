@@ -31,6 +31,7 @@ use crate::allocator::port::PortError;
 use crate::allocator::{address, port};
 use crate::ids::IdSource;
 use crate::images;
+use crate::old_data::keep_unset_order;
 use crate::orchestrator::depends::has_run;
 use crate::orchestrator::release::switch::end_for_rollback;
 use crate::orchestrator::update::new_rollout;
@@ -266,7 +267,7 @@ pub fn restore(
         settings: settings.unwrap_or_else(|| before.settings.clone()),
         template: template.clone(),
     };
-    settings::keep_unset_order(&mut spec.settings, &before.settings);
+    keep_unset_order(&mut spec.settings, &before.settings);
     data::drop_outdated(&mut spec, &before.settings);
     validate(&spec)?;
     validate_change(before, &spec)?;

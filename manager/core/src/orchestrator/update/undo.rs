@@ -28,6 +28,7 @@ use crate::allocator::address::update_ingress_attachment;
 use crate::allocator::{port, route};
 use crate::draft::Draft;
 use crate::images;
+use crate::old_data::keep_unset_order;
 use crate::orchestrator::depends::find_cycle_through;
 use crate::ports::{self, PortRollback};
 use crate::settings::{self, AUTOMATIC_WRITER, restrictions};
@@ -49,7 +50,7 @@ impl Undo {
         let (before, mut kept) = (service.clone(), Vec::new());
         if let Some(earlier) = service.rollback_settings.take() {
             let mut restored = restorable(draft.state, &service, *earlier, &older.template, &mut kept);
-            settings::keep_unset_order(&mut restored, &before.settings);
+            keep_unset_order(&mut restored, &before.settings);
             if !kept.is_empty() {
                 PortRollback::new(draft.state, &before, older.id).retarget(&before, &mut restored);
             }
