@@ -105,11 +105,12 @@ const LAYERINGS: &[Layering] = &[
             &["state"],
             &["seen", "settings", "step", "text"],
             &["allocator"],
-            &["draft", "ports"],
+            // `old_data` infers the ports that an old service did not record.
+            &["draft", "old_data ports"],
             &["images", "scheduler"],
             &["orchestrator"],
             &["dispatcher"],
-            &["leader", "migration", "status"],
+            &["leader", "status"],
             &["ops"],
             &["controllers"],
             &["explain"],
@@ -121,7 +122,7 @@ const LAYERINGS: &[Layering] = &[
         module: "crate",
         layers: &[
             &["clock", "supervisor"],
-            &["names", "raft", "x509"],
+            &["names", "old_data", "raft", "x509"],
             &["ca", "manager_health", "state_machine"],
             &["leader", "peers", "rpc"],
             &["commit"],
