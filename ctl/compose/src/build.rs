@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::object::service::Platform;
 use shoal_proto::spec::image::to_familiar;
+use shoal_proto::value::InvalidValue;
 
 use super::finding::Findings;
 use super::model::ComposeModel;
@@ -156,11 +157,6 @@ fn reject_cycles(builds: &BTreeMap<String, ImageBuild>, findings: &mut Findings)
     }
 }
 
-/// Two services whose images are built on each other, directly or indirectly.
-#[derive(Debug, thiserror::Error)]
-#[error("circular build dependency between the images of {0} and {1}")]
-pub struct BuildCycle(String, String);
-
 /// Returns the services to build for `name` in dependency order, ending with `name` itself. Skips the
 /// services in `done` and adds the returned ones to it.
 ///
@@ -169,7 +165,7 @@ pub fn build_order<'b>(
     builds: &'b BTreeMap<String, ImageBuild>,
     name: &'b str,
     done: &mut BTreeSet<&'b str>,
-) -> Result<Vec<&'b str>, BuildCycle> {
+) -> Result<Vec<&'b str>, InvalidValue> {
     let base_services = |name: &str| {
         let build = builds.get(name).into_iter();
         build.flat_map(|build| build.base_services.values())
@@ -188,7 +184,9 @@ pub fn build_order<'b>(
             }
             Some(base) if done.contains(base.as_str()) => {}
             Some(base) if path.iter().any(|(ancestor, _)| *ancestor == base.as_str()) => {
-                return Err(BuildCycle(name.to_owned(), base.clone()));
+                return Err(InvalidValue(format!(
+                    "circular build dependency between the images of {name} and {base}"
+                )));
             }
             Some(base) => path.push((base.as_str(), base_services(base))),
         }

@@ -47,9 +47,6 @@ const IN_FLIGHT_MAX: usize = 256;
 pub(crate) enum AgentError {
     #[error("its agent is not connected to the managers")]
     NoSession,
-    /// The session did not take the command to open a connection.
-    #[error("{0}")]
-    CommandRefused(String),
     #[error("its agent did not open a connection within {OPEN_TIMEOUT:?}")]
     NotOpened,
     #[error("its agent has reached the limit of {IN_FLIGHT_MAX} concurrent requests")]
@@ -62,7 +59,7 @@ pub(crate) enum AgentError {
     EmptyResponse,
     #[error("unexpected response from the agent")]
     UnexpectedResponse,
-    /// The work itself failed. An agent sends only the text of its error.
+    /// A failure that is known only as text, such as the error that an agent sends.
     #[error("{0}")]
     Failed(String),
 }
@@ -136,9 +133,9 @@ impl Dispatcher {
     /// Sends a request to a node's agent and waits, without a time limit, until the agent ends it. Dropping the
     /// future cancels the request.
     pub(crate) async fn send_request(&self, node: NodeId, request: AgentRequest) -> RequestResult {
-        let mut open = self.ensure_connection(node).map_err(|status| {
-            AgentError::CommandRefused(with_names(&self.store.state(), status.message()))
-        })?;
+        let mut open = self
+            .ensure_connection(node)
+            .map_err(|status| AgentError::Failed(with_names(&self.store.state(), status.message())))?;
         let opened = tokio::time::timeout(OPEN_TIMEOUT, open.wait_for(|open| *open));
         if !opened.await.is_ok_and(|open| open.is_ok()) {
             self.bulk.remove_unopened(node);

@@ -9,6 +9,8 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use shoal_proto::value::InvalidValue;
+
 /// Paths of inherited file descriptors: process substitution (`<(…)`) and standard input. They are already
 /// open, so they are allowed even if they are pipes.
 const INHERITED_FD_PATHS: [&str; 3] = ["/dev/fd", "/proc/self/fd", "/dev/stdin"];
@@ -26,15 +28,6 @@ pub enum FileReadError {
     TooLarge(usize),
     #[error(transparent)]
     Io(#[from] std::io::Error),
-}
-
-/// An error from reading a file as text. The message includes the path.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum TextFileError {
-    #[error("cannot read {0}: {1}")]
-    Read(PathBuf, FileReadError),
-    #[error("{0} is not UTF-8 text: byte {1} is not valid")]
-    NotUtf8(PathBuf, usize),
 }
 
 /// A cache of file contents, so that a file that is referenced many times is held in memory once.
@@ -83,11 +76,15 @@ fn read(path: &Path, limit_bytes: usize) -> Result<Vec<u8>, FileReadError> {
 
 /// Reads a whole file as UTF-8.
 ///
-/// Fails in the same cases as [`read`], and on invalid UTF-8.
-pub(crate) fn read_to_string(path: &Path, limit_bytes: usize) -> Result<String, TextFileError> {
-    let bytes = read(path, limit_bytes).map_err(|error| TextFileError::Read(path.to_owned(), error))?;
-    String::from_utf8(bytes)
-        .map_err(|error| TextFileError::NotUtf8(path.to_owned(), error.utf8_error().valid_up_to()))
+/// Fails in the same cases as [`read`], and on invalid UTF-8. The message includes the path.
+pub(crate) fn read_to_string(path: &Path, limit_bytes: usize) -> Result<String, InvalidValue> {
+    let name = path.display();
+    let bytes =
+        read(path, limit_bytes).map_err(|error| InvalidValue(format!("cannot read {name}: {error}")))?;
+    String::from_utf8(bytes).map_err(|error| {
+        let offset = error.utf8_error().valid_up_to();
+        InvalidValue(format!("{name} is not UTF-8 text: byte {offset} is not valid"))
+    })
 }
 
 #[cfg(test)]

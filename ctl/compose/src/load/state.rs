@@ -69,7 +69,7 @@ impl<'a> LoadState<'a> {
     /// Reads a Compose file specified by the caller.
     ///
     /// Fails if the file cannot be read.
-    pub(super) fn open(&mut self, path: &FilePath) -> Result<FileId, file::TextFileError> {
+    pub(super) fn open(&mut self, path: &FilePath) -> Result<FileId, InvalidValue> {
         let text = file::read_to_string(path, MAX_FILE_BYTES)?;
         Ok(self.sources.add(path.display().to_string(), text))
     }
@@ -77,7 +77,7 @@ impl<'a> LoadState<'a> {
     /// Reads an environment file of the caller or of a project.
     ///
     /// Fails like [`LoadState::open`].
-    pub(super) fn open_env_file(&mut self, path: &FilePath) -> Result<FileId, file::TextFileError> {
+    pub(super) fn open_env_file(&mut self, path: &FilePath) -> Result<FileId, InvalidValue> {
         let text = file::read_to_string(path, MAX_FILE_BYTES)?;
         Ok(self.sources.add_env_file(path.display().to_string(), text))
     }
@@ -87,7 +87,7 @@ impl<'a> LoadState<'a> {
     /// Fails like [`LoadState::open`], or if the limit is exceeded.
     pub(super) fn open_referenced(&mut self, path: &FilePath) -> Result<FileId, InvalidValue> {
         self.count_file()?;
-        self.open(path).map_err(|error| InvalidValue(error.to_string()))
+        self.open(path)
     }
 
     /// Counts one referenced file.

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::rc::Rc;
 
+use shoal_proto::value::InvalidValue;
+
 use super::{ModelReader, Section};
 use crate::load::dotenv::{self, EnvEntry};
 use crate::load::file;
@@ -18,7 +20,7 @@ use crate::yaml::tree::{Node, QuoteStyle, Scalar};
 #[derive(Default)]
 pub struct EnvFileCache {
     /// The loaded file or the read error, by path.
-    texts: HashMap<PathBuf, Result<FileId, Rc<file::TextFileError>>>,
+    texts: HashMap<PathBuf, Result<FileId, InvalidValue>>,
     /// Parsed entries, keyed by the environment file, the `raw` flag, and the Compose file that provides the
     /// variables.
     lines: HashMap<(FileId, bool, FileId), Rc<[EnvEntry]>>,
@@ -30,7 +32,7 @@ pub struct EnvFileCache {
 
 impl EnvFileCache {
     /// Reads a file on first use and registers it in `sources`.
-    fn open(&mut self, path: PathBuf, sources: &mut Sources) -> Result<FileId, Rc<file::TextFileError>> {
+    fn open(&mut self, path: PathBuf, sources: &mut Sources) -> Result<FileId, InvalidValue> {
         let opened = self.texts.entry(path).or_insert_with_key(|path| {
             let text = file::read_to_string(path, MAX_FILE_BYTES)?;
             Ok(sources.add_env_file(path.display().to_string(), text))
