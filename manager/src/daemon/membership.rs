@@ -70,11 +70,14 @@ pub(crate) async fn request_join(
 pub(crate) async fn withdraw(manager: &Manager, membership: &Membership) {
     for address in &membership.managers {
         let expected_peer = ExpectedPeer::manager(membership.cluster);
-        if let Ok(channel) = dial(address, expected_peer, &manager.live_credentials).await
-            && leave_raft(channel).await.is_ok()
-        {
-            return;
-        }
+        let error = match dial(address, expected_peer, &manager.live_credentials).await {
+            Ok(channel) => match leave_raft(channel).await {
+                Ok(()) => return,
+                Err(status) => status.message().to_owned(),
+            },
+            Err(error) => error.to_string(),
+        };
+        tracing::debug!(%address, error, "cannot withdraw the failed join through this manager");
     }
     tracing::warn!("cannot withdraw the failed join; `shoal node ls` may list this host");
 }

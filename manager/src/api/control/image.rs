@@ -78,6 +78,7 @@ async fn inspect_on(api: &Api, nodes: &[&Node], image: &str) -> wire::ImageInspe
             .dispatcher
             .query_agent(node.id, AgentRequest::InspectImage(image.to_owned()))
             .await
+            .inspect_err(|error| tracing::debug!(image, node = %node.id, %error, "cannot inspect an image"))
             .ok();
         (node.id.to_string(), response)
     };

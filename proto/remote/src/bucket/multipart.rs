@@ -102,7 +102,9 @@ impl Bucket {
             .part_sender()
             .send(&mut signer, Bytes::from_static(&[0; 1_024]))
             .await;
-        self.abort_upload(&probe).await.ok();
+        if let Err(error) = self.abort_upload(&probe).await {
+            tracing::warn!(key = probe.key, %error, "cannot abort the upload that probed the bucket");
+        }
         match sent {
             Ok(_) => Some(false),
             Err(error) => (!error.is_transient()).then_some(true),
@@ -179,7 +181,9 @@ impl Bucket {
         let Some(length) = length.filter(|length| *length != sent) else {
             return Ok(());
         };
-        self.delete(key).await.ok();
+        if let Err(error) = self.delete(key).await {
+            tracing::warn!(key, %error, "cannot delete a backup that has the wrong size");
+        }
         Err(BucketError::permanent(format!(
             "the bucket stored {length} bytes of a backup of {sent}: check the server's log, and run the backup again"
         )))
