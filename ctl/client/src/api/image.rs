@@ -8,7 +8,7 @@ use super::{ClusterClient, RegistryCredential, status_to_error};
 impl ClusterClient {
     /// Returns the IDs of the ready nodes that have an image or could not be queried.
     ///
-    /// Fails if no manager responds or the managers are too old for this RPC.
+    /// Fails if no manager responds.
     pub async fn possible_image_nodes(&mut self, image: &str) -> anyhow::Result<Vec<String>> {
         let response = self.inspect_image(image).await?;
         Ok([response.node_ids, response.unknown_node_ids].concat())
@@ -26,7 +26,7 @@ impl ClusterClient {
     /// Returns the paths that an image declares with `VOLUME`. With `pull`, one node pulls the image if none
     /// has it.
     ///
-    /// Fails if no manager responds or the managers are too old for this RPC.
+    /// Fails if no manager responds.
     pub async fn image_volumes(
         &mut self,
         image: &str,

@@ -53,7 +53,7 @@ pub struct ClusterStatus {
     pub level: u64,
     /// Set while scheduling is paused after a restore.
     pub paused: Option<wire::PausedRestore>,
-    /// Overall health, or `None` if the manager is too old to report it.
+    /// Overall health, or `None` in a brief status.
     pub health: Option<Health>,
     /// The objects that need attention, most severe first.
     pub problems: Vec<Problem>,
@@ -94,7 +94,7 @@ pub struct NodeRow {
     /// The number of running tasks on the node.
     pub tasks_running: u64,
     pub health: Health,
-    /// The CPU and memory that no task has reserved. `None` if the manager is too old to report it.
+    /// The CPU and memory that no task has reserved.
     pub unreserved: Option<Resources>,
     /// Milliseconds since its last heartbeat, if the manager has received one.
     pub heartbeat_age_ms: Option<u64>,
