@@ -270,6 +270,7 @@ pub const ADDITIONS: &[Addition] = &[
     added(5, "Overlay", "pending_encryption", ENCRYPTION),
     added(5, "Overlay", "obeys_firewall", FIREWALL),
     added(5, "Overlay", "firewall_bypass", FIREWALL),
+    added(5, "Peer", "ipv4", "a peer's IPv4 addresses"),
 ];
 
 /// Returns an addition that `value` uses and that `level` lacks, if there is one.

@@ -30,6 +30,7 @@ shoal_tests::scenarios!(
     three_nodes,
     cluster,
     [
+        node_reaches_its_own_task_through_an_unadvertised_address,
         no_text_crosses_the_switch_during_a_deploy_restarts_and_a_rotation,
         blocked_wireguard_is_reported_and_nothing_falls_back,
         switch_waits_for_its_proof_and_keeps_connections,
@@ -118,6 +119,21 @@ fn plaintext_during(cluster: &Cluster, action: impl FnOnce() -> Result<()>) -> R
     drop(captures);
     let count = at_switch(&format!("cat h2.pcap h3.pcap | grep -a -c '{PLAINTEXT}' || true"))?;
     Ok(count.trim().parse().expect("grep prints a number"))
+}
+
+/// h2 connects from its private address to that of h3, which sends a third of the connections back to h2.
+fn node_reaches_its_own_task_through_an_unadvertised_address(cluster: &Cluster) -> Result<()> {
+    let (second, target) = (cluster.bed.host(2), cluster.bed.host(3).address());
+    let task = "$(docker ps --quiet --filter label=com.docker.swarm.service.name=shop_web | head -n 1)";
+    for program in [
+        image::traffic()?.display().to_string(),
+        format!("docker exec {task} traffic"),
+    ] {
+        let requests =
+            format!("{program} ask --tcp {target}:9000 --count 30 --fresh yes --wait 500 | tr -s ' '");
+        wait_for_responses(&requests, 3, TIMEOUT, || second.sh(&requests))?;
+    }
+    Ok(())
 }
 
 fn no_text_crosses_the_switch_during_a_deploy_restarts_and_a_rotation(cluster: &Cluster) -> Result<()> {

@@ -16,7 +16,6 @@ mod balance;
 mod chains;
 pub(super) mod diff;
 mod encrypted_peers;
-mod own_address;
 mod proxy;
 pub mod ruleset;
 mod zones;

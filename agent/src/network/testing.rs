@@ -53,6 +53,7 @@ pub(super) fn view(nodes: u8, networks: u8) -> View {
         name: format!("h{k}"),
         key: None,
         ipv6: None,
+        ipv4: Vec::new(),
     };
     let view_network = |n: u8| ViewNetwork {
         name: format!("net{n}"),

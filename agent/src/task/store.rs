@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use shoal_proto::id::TaskId;
@@ -167,6 +168,15 @@ impl StateStore {
                 record.status.mounts = mounts;
             }
         }
+        // The peers' other addresses would do the same. `obeys_firewall` is set once the upgrade is finished.
+        if let Some(view) = &mut saved.assignments.view
+            && !view.overlay.obeys_firewall
+        {
+            let peers = view.peers.iter().filter(|(_, peer)| !peer.ipv4.is_empty());
+            for node in Vec::from_iter(peers.map(|(node, _)| *node)) {
+                Arc::make_mut(view).peers[&node].ipv4.clear();
+            }
+        }
         let saved = &*saved;
         let encode = |format| {
             let mut bytes = Vec::new();
@@ -204,8 +214,12 @@ mod tests {
     use std::assert_matches;
     use std::os::unix::fs::PermissionsExt as _;
 
+    use shoal_proto::id::NodeId;
+    use shoal_proto::net::overlay::OverlayNumber;
+    use shoal_proto::net::view::{Overlay, Peer, View};
     use shoal_proto::object::data::{DataMount, Storage};
     use shoal_proto::object::task::DesiredState;
+    use shoal_proto::time::Timestamp;
 
     use super::{FILE, PersistedState, StateStore, StoreError};
     use crate::engine::RegistryCredentials;
@@ -274,6 +288,33 @@ mod tests {
             )),
             "{error}"
         );
+    }
+
+    #[test]
+    fn stores_the_addresses_of_peers_only_after_the_upgrade() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = StateStore::new(dir.path());
+        let node = NodeId::new(Timestamp::from_ms(1), 1);
+        let peer = Peer {
+            number: OverlayNumber::new(1).unwrap(),
+            host: [192, 0, 2, 1].into(),
+            name: "h1".to_owned(),
+            key: None,
+            ipv6: None,
+            ipv4: vec![[198, 51, 100, 1].into()],
+        };
+        for (is_finished, format, count) in [(false, 1, 0), (true, 5, 1)] {
+            let mut view = View::new(node, Overlay::new("10.255.0.0/16".parse().unwrap()));
+            view.overlay.obeys_firewall = is_finished;
+            view.peers.insert(node, peer.clone());
+            let mut saved = PersistedState::default();
+            saved.assignments.view = Some(view.into());
+            store.save(&saved).unwrap();
+            let bytes = std::fs::read(dir.path().join(FILE)).unwrap();
+            let header: super::StateHeader = rmp_serde::from_slice(&bytes).unwrap();
+            let view = store.load().unwrap().assignments.view.unwrap();
+            assert_eq!((header.format, view.peers[&node].ipv4.len()), (format, count));
+        }
     }
 
     #[test]

@@ -51,6 +51,7 @@ pub(crate) fn view() -> View {
         name: format!("h{n}"),
         key: None,
         ipv6: None,
+        ipv4: Vec::new(),
     };
     let front = ViewNetwork {
         name: "front".to_owned(),

@@ -169,10 +169,26 @@ fn restores_forwarding_on_each_device_of_a_published_port() {
 #[test]
 fn second_address_of_a_node_reaches_its_own_task_through_another_node() {
     let bed = Bed::new("second-address", Bridging::Plain);
-    bed.nodes[1].run("ip addr add 10.99.0.62/24 dev eth0");
-    bed.settle(&READY);
+    // Neither node advertises its address in 198.51.100.0/24, and both have 192.0.2.9.
+    for (namespace, last) in bed.nodes.iter().zip([11, 12]) {
+        namespace.run(&format!(
+            "ip addr add 198.51.100.{last}/24 dev eth0 && ip addr add 192.0.2.9/32 dev eth0"
+        ));
+    }
+    bed.settle_as(&READY, |index, ready| -> View {
+        let mut view = cluster(index, ready);
+        for n in [1, 2] {
+            view.peers[&node(n)].ipv4 = vec![[192, 0, 2, 9].into(), [198, 51, 100, 10 + n].into()];
+        }
+        view
+    });
     let response = bed.nodes[1].run(&format!(
-        "curl -sS -m 2 --interface 10.99.0.62 http://{PUBLISHED}/cgi-bin/who"
+        "curl -sS -m 2 --interface 198.51.100.12 http://{PUBLISHED}/cgi-bin/who"
     ));
     assert!(response.starts_with("task2 "), "{response}");
+    http_get(&bed.nodes[1], "198.51.100.11:8001").expect("from the node to an unadvertised address");
+    http_get(&bed.containers["caller2"], "198.51.100.11:8001").expect("from its container");
+    http_get(&bed.nodes[0], "192.0.2.9:8001").expect("from an address that the task's node has too");
+    let response = http_get(&bed.client, PUBLISHED).expect("from a client");
+    assert!(response.contains("10.99.0.99"), "{response}");
 }

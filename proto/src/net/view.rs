@@ -102,6 +102,10 @@ pub struct Peer {
     /// IPv6.
     #[serde(default)]
     pub ipv6: Option<BTreeSet<Ipv6Addr>>,
+    /// The host's IPv4 addresses besides `host`. Only the node itself vouches for them, and several hosts may
+    /// have the same one, so they must not admit or identify a sender.
+    #[serde(default)]
+    pub ipv4: Vec<Ipv4Addr>,
 }
 
 /// A cluster network in a network view.

@@ -1,4 +1,4 @@
-//! Lists the host's own IPv4 addresses.
+//! Lists the host's own IPv4 addresses. Managers compare DNS records with them, and peers masquerade connections from them.
 
 use std::net::Ipv4Addr;
 
@@ -7,7 +7,7 @@ use shoal_proto::object::node::ADDRESSES_MAX;
 
 use crate::network::model::naming::DEVICE_PREFIX;
 
-/// The devices that no DNS record leads to. Their addresses also change as networks come and go.
+/// The devices that no DNS record leads to. Their addresses repeat on other hosts, and change as networks come and go.
 const INTERNAL_DEVICES: [&str; 4] = [DEVICE_PREFIX, "lo", "docker", "br-"];
 
 /// Returns the addresses in order, or none if the kernel does not list them.

@@ -22,6 +22,7 @@
 //! | `@answering` | task addresses that may reply but not open connections |
 //! | `@by_hand`, `@resolvers` | each bridge with its standalone containers' addresses; their resolver |
 //! | `@peers`, `@entries` | the other nodes' host addresses; their connection marks, by MAC address |
+//! | `@peer_sources` | the addresses from which the other nodes' processes may connect; only for masquerading |
 //! | `@lost` | the addresses of tasks that were given up on a node that is down |
 //! | `@overlapping` | the addresses of ready tasks that share a slot, as an old and a new one do in an update |
 //! | `@selves` | each load-balanced address of a local task, paired with itself |
@@ -34,7 +35,7 @@
 //! | --- | --- |
 //! | A task is balanced to itself | The task would reply to itself and bypass the reverse NAT. |
 //! | From `127.0.0.1` | A task cannot reply to the host's loopback address. |
-//! | From another node's host address, into a tunnel | The task may run on that host, which would keep the reply local. |
+//! | From any address of another node, into a tunnel | The task may run on that host, which would keep the reply local. |
 //! | From an encrypted network, into the plain tunnel | Addresses of encrypted networks must stay off that tunnel. |
 //! | From a task to the outside | Cluster addresses are not routable there. |
 //!
@@ -237,7 +238,7 @@ fn postrouting_nat(family: IpFamily) -> Vec<String> {
         // The task may run on the client's own host, which would deliver the reply locally and bypass this
         // node.
         format!(
-            "ct status dnat {ip} saddr @peers oifname {{ \"{VXLAN_DEVICE}\", \"{ENCRYPTED_DEVICE}\" }} masquerade"
+            "ct status dnat {ip} saddr @peer_sources oifname {{ \"{VXLAN_DEVICE}\", \"{ENCRYPTED_DEVICE}\" }} masquerade"
         ),
         // A task on an encrypted network connects to a published port of an unencrypted one. Keep its address
         // off the plain tunnel.

@@ -71,7 +71,7 @@ impl Ruleset {
         self
     }
 
-    pub(super) fn prepend(&mut self, chain: &str, rule: String) {
+    fn prepend(&mut self, chain: &str, rule: String) {
         if let Some(chain) = self.chains.get_mut(chain) {
             chain.rules.insert(0, NftRule(rule));
         }

@@ -32,6 +32,8 @@ const LOST: SetType = SetType::set("address");
 const OVERLAPPING: SetType = SetType::set("address");
 /// Host addresses of the other nodes.
 const PEERS: SetType = SetType::set("address");
+/// All addresses of the other nodes. Each node reports its own, so no rule may accept a packet by this set.
+const PEER_SOURCES: SetType = SetType::set("address");
 /// `@entries`: maps a peer's MAC address to its connection mark.
 const PEER_MARKS: SetType = SetType::map("ether_addr", "mark");
 /// Protocols that virtual IPs balance.
@@ -146,9 +148,14 @@ fn add_sets(table: &mut Ruleset, view: &View, addressing: FamilyAddressing) {
     table.add_set("claimed_at", CLAIMED_AT, bound.into_iter().map(key));
     let peers = view.remote_peers();
     match addressing {
-        FamilyAddressing::V4 => table.add_set("peers", PEERS, peers.map(|peer| peer.host)),
+        FamilyAddressing::V4 => {
+            table.add_set("peers", PEERS, peers.map(|peer| peer.host));
+            table.add_set("peer_sources", PEER_SOURCES, peer_ipv4_sources(view));
+        }
         FamilyAddressing::V6(_) => {
-            table.add_set("peers", PEERS, peers.flat_map(|peer| peer.ipv6.iter().flatten()))
+            let addresses = Vec::from_iter(peers.flat_map(|peer| peer.ipv6.iter().flatten()));
+            table.add_set("peers", PEERS, &addresses);
+            table.add_set("peer_sources", PEER_SOURCES, addresses);
         }
     }
     for (name, kind) in INITIALLY_EMPTY {
@@ -158,6 +165,19 @@ fn add_sets(table: &mut Ruleset, view: &View, addressing: FamilyAddressing) {
         let mark = naming::mark(peer.number).to_string();
         table.add_element("entries", naming::mac_text(peer.number.mac()), Some(mark));
     }
+}
+
+/// Returns the IPv4 addresses of the other nodes, except those in the cluster's subnets, whose tasks must keep their
+/// source address. One that this host has too, such as a floating address, stays: the peer would drop it as its own.
+fn peer_ipv4_sources(view: &View) -> impl Iterator<Item = Ipv4Addr> {
+    let reported = view.remote_peers().flat_map(|peer| peer.ipv4.iter().copied());
+    let outside = reported.filter(move |address| {
+        let subnets = view.networks.values().map(|network| network.subnet);
+        !subnets
+            .chain([view.overlay.subnet])
+            .any(|subnet| subnet.contains(*address))
+    });
+    view.remote_peers().map(|peer| peer.host).chain(outside)
 }
 
 /// Adds the sets that are keyed by bridge. A *block* is the part of a subnet that belongs to one node. Its

@@ -73,7 +73,6 @@ pub fn desired(view: &View, local: &HostNetwork) -> DesiredNetworkState {
     let ruleset = ruleset::build(view, FamilyAddressing::V4);
     let ruleset = ruleset
         .with_resolver(local.resolver)
-        .with_own_address(view, local)
         .with_proxy(view, local.proxy_uid)
         .with_encrypted_peers(view, local)
         .with_zones(local.conntrack_zones)

@@ -89,6 +89,7 @@ fn applies_complete_and_incremental_network_view_updates() {
     let peer = |number: u16| Peer {
         key: None,
         ipv6: None,
+        ipv4: Vec::new(),
         number: OverlayNumber::new(number).unwrap(),
         host: [192, 0, 2, 1].into(),
         name: format!("n{number}"),

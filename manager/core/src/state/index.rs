@@ -298,12 +298,14 @@ fn peer_of(node: &Node) -> Option<Peer> {
         return None;
     };
     let description = node.status.description.as_ref();
+    let ipv4 = description.into_iter().flat_map(|description| &description.ipv4);
     Some(Peer {
         number: node.plan.overlay?,
         host,
         name: node.name().into_owned(),
         key: description.and_then(|description| description.wireguard_key),
         ipv6: description.and_then(|description| description.ipv6.clone()),
+        ipv4: ipv4.copied().filter(|address| *address != host).collect(),
     })
 }
 

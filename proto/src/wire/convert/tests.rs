@@ -173,3 +173,19 @@ fn accepts_any_node_hostname_as_a_peer_name() {
     }
     assert!(convert(&"x".repeat(1_000)).is_err());
 }
+
+#[test]
+fn peer_has_at_most_as_many_ipv4_addresses_as_a_node_may_report() {
+    let convert = |count: usize| {
+        <(crate::id::NodeId, crate::net::view::Peer)>::try_from(wire::Peer {
+            node: crate::id::NodeId::new(crate::time::Timestamp::from_ms(1), 1).to_string(),
+            number: 1,
+            host: "10.0.0.1".to_owned(),
+            ipv4: (0..count).map(|last| format!("192.0.2.{last}")).collect(),
+            ..wire::Peer::default()
+        })
+    };
+    let limit = crate::object::node::ADDRESSES_MAX;
+    assert_eq!(convert(limit).unwrap().1.ipv4.len(), limit);
+    assert!(convert(limit + 1).is_err());
+}

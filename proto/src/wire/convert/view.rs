@@ -10,13 +10,14 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use super::checks::{entry_count, max_bytes, nonzero_port};
+use super::checks::{entry_count, max_bytes, max_entries, nonzero_port};
 use super::field::Convert;
 use super::{FieldContext as _, InvalidField};
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::limits::{HOSTNAME_MAX, VIEW_ENTRIES_MAX};
 use crate::net::subnet::Subnet;
 use crate::net::view::{Endpoint, MapDiff, Overlay, Peer, ViewChange, ViewNetwork, ViewService};
+use crate::object::node::ADDRESSES_MAX;
 use crate::object::target::{TargetOverride, TargetPorts};
 use crate::wire;
 
@@ -68,6 +69,7 @@ impl From<(&NodeId, &Peer)> for wire::Peer {
             name: peer.name.clone(),
             key: peer.key.to_wire(),
             ipv6: peer.ipv6.to_wire(),
+            ipv4: peer.ipv4.to_wire(),
         }
     }
 }
@@ -78,6 +80,7 @@ impl TryFrom<wire::Peer> for (NodeId, Peer) {
         // This check must accept every hostname that a node's description may have. Otherwise one unusual
         // hostname would invalidate every view.
         max_bytes(HOSTNAME_MAX)(&peer.name).in_field("name")?;
+        max_entries::<String>(ADDRESSES_MAX)(&peer.ipv4).in_field("ipv4")?;
         let node = Convert::from_wire(peer.node, "node")?;
         let value = Peer {
             number: Convert::from_wire(peer.number, "number")?,
@@ -85,6 +88,7 @@ impl TryFrom<wire::Peer> for (NodeId, Peer) {
             name: peer.name,
             key: Convert::from_wire(peer.key, "key")?,
             ipv6: Convert::from_wire(peer.ipv6, "ipv6")?,
+            ipv4: Convert::from_wire(peer.ipv4, "ipv4")?,
         };
         Ok((node, value))
     }

@@ -168,6 +168,27 @@ fn isolated_tasks_reach_only_their_gateway() {
     );
 }
 
+#[test]
+fn reported_addresses_of_peers_are_masqueraded_but_not_trusted() {
+    let mut cluster = view(3, 1);
+    let floating = [192, 0, 2, 9].into();
+    cluster.peers[&node(1)].ipv4 = vec![[192, 0, 2, 1].into(), floating];
+    cluster.peers[&node(2)].ipv4 = vec![[192, 0, 2, 2].into(), floating];
+    cluster.peers[&node(3)].ipv4 = vec![address(1, 101), cluster.overlay.subnet.last(), floating];
+    let table = build(&cluster, FamilyAddressing::V4);
+    assert_eq!(
+        Vec::from_iter(table.sets["peer_sources"].elements.keys()),
+        ["10.99.0.12", "10.99.0.13", "192.0.2.2", "192.0.2.9"]
+    );
+    assert_eq!(
+        Vec::from_iter(table.sets["peers"].elements.keys()),
+        ["10.99.0.12", "10.99.0.13"]
+    );
+    let rules = table.chains.values().flat_map(|chain| &chain.rules);
+    let users = Vec::from_iter(rules.filter(|rule| rule.0.contains("@peer_sources")));
+    assert!(users.len() == 1 && users[0].0.ends_with(" masquerade"));
+}
+
 /// Builds the IPv6 table for a view.
 fn ipv6_table(cluster: &View) -> Ruleset {
     let (addressing, dual) = view::dual_stack(cluster).expect("a dual-stack network");
@@ -191,6 +212,7 @@ fn ipv6_table_mirrors_ipv4_on_a_dual_stack_network() {
     assert!(ipv6.sets["open"].elements.contains_key("tcp . 8080"));
     let peers: Vec<_> = ipv6.sets["peers"].elements.keys().collect();
     assert_eq!(peers, ["fd99::2"], "the other node's own address");
+    assert_eq!(ipv6.sets["peer_sources"].elements, ipv6.sets["peers"].elements);
 }
 
 #[test]

@@ -432,6 +432,20 @@ fn new_ipv6_addresses_change_only_that_peer() {
 }
 
 #[test]
+fn peer_lists_its_ipv4_addresses_besides_the_advertised_one() {
+    let mut fixture = Fixture::new();
+    let (here, there) = (node(&mut fixture), node(&mut fixture));
+    let before = view_for(&fixture.state, here);
+    let (advertised, second) = (before.peers[&there].host, Ipv4Addr::new(198, 51, 100, 7));
+    status(&mut fixture, there, |node| {
+        node.status.description.get_or_insert_default().ipv4 = vec![advertised, second];
+    });
+    let after = view_for(&fixture.state, here);
+    assert_eq!(after.peers[&there].ipv4, [second]);
+    assert!(before.diff(&after).peers.changed.keys().eq([&there]));
+}
+
+#[test]
 fn new_wireguard_key_changes_only_that_peer() {
     let mut fixture = Fixture::new();
     let (here, there) = (node(&mut fixture), node(&mut fixture));
