@@ -286,7 +286,7 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateClusterReques
         protocol,
         ..HostPort::tcp(port, port)
     });
-    let screening = Screening::query(api, &api.state(), serving.collect()).await;
+    let screening = Screening::query(api, &api.state(), serving.collect(), &[]).await;
     screening.keep_open(&mut spec.firewall_bypass);
     let ingress = Some(&request.ingress_subnet).filter(|subnet| !subnet.is_empty());
     let ingress: Option<Subnet> = ingress

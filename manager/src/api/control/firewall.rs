@@ -3,10 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::{OptionFuture, join_all};
+use shoal_core::scheduler::filter::PlacementRequest;
 use shoal_core::short_list;
 use shoal_core::state::State;
+use shoal_proto::id::NodeId;
+use shoal_proto::object::node::Node;
 use shoal_proto::object::port_set::{ClosedPorts, PortRange, PortSet};
-use shoal_proto::object::service::{HostPort, ServiceSpec};
+use shoal_proto::object::service::{HostPort, ServiceSpec, TaskTemplate};
 use shoal_proto::{level, wire};
 
 use crate::api::Api;
@@ -24,9 +27,9 @@ pub(super) struct Screening {
     closed: BTreeMap<ClosedPorts, Vec<String>>,
     /// The names of the nodes that have no closure for a range, but drop some of its clients.
     partly_closed: BTreeMap<PortRange, Vec<String>>,
-    /// The names of the nodes that have given a verdict.
-    screened: Vec<String>,
-    /// The ports, if some node has given no verdict.
+    /// The name of each node that has given a verdict, and the ports that it publishes.
+    screened: Vec<(String, PortSet)>,
+    /// The ports of the nodes that have given no verdict.
     unknown: PortSet,
     /// The connected nodes that did not respond in time.
     slow: Vec<String>,
@@ -47,38 +50,73 @@ pub(super) async fn warnings(api: &Api, state: &State, specs: &[ServiceSpec]) ->
         let allocated = stored
             .into_iter()
             .flat_map(|service| &service.settings.ingress_ports);
-        ingress
-            .chain(allocated)
-            .map(HostPort::from)
-            .chain(spec.template.host_ports.iter().cloned())
+        ingress.chain(allocated).map(HostPort::from)
     });
-    let screening = Screening::query(api, state, written.collect()).await;
+    let templates = Vec::from_iter(specs.iter().map(|spec| &spec.template));
+    let screening = Screening::query(api, state, written.collect(), &templates).await;
     let bypass = &state.cluster_spec().firewall_bypass;
     [screening.messages(bypass), screening.missing_verdicts(bypass)].concat()
 }
 
+/// Returns the id, the name and the external ports of each node that has any. Every node has `ports`, except that a
+/// host-mode port of `templates` is only on the nodes that suit its template.
+fn ports_by_node(
+    nodes: &[&Node],
+    mut ports: BTreeSet<HostPort>,
+    templates: &[&TaskTemplate],
+) -> Vec<(NodeId, String, BTreeSet<HostPort>)> {
+    let mut host_mode = Vec::new();
+    for template in templates
+        .iter()
+        .filter(|template| !template.host_ports.is_empty())
+    {
+        for port in &template.host_ports {
+            ports.remove(port);
+        }
+        host_mode.push((PlacementRequest::for_template(template), &template.host_ports));
+    }
+    let mut by_node = Vec::new();
+    for node in nodes.iter().filter(|node| node.status.description.is_some()) {
+        let mut own = ports.clone();
+        for (placement, host_ports) in &host_mode {
+            if placement.suitability_obstacle(node).is_none() {
+                own.extend(host_ports.iter().cloned());
+            }
+        }
+        own.retain(HostPort::is_external);
+        if !own.is_empty() {
+            by_node.push((node.id, node.name().into_owned(), own));
+        }
+    }
+    by_node
+}
+
+/// Returns the request for a node's verdict on `ports`.
+fn look_for(ports: &BTreeSet<HostPort>) -> AgentRequest {
+    AgentRequest::LookForPorts(wire::LookForPorts {
+        ports: Vec::new(),
+        screened: ports.iter().map(Into::into).collect(),
+    })
+}
+
 impl Screening {
-    pub(super) async fn query(api: &Api, state: &State, mut ports: BTreeSet<HostPort>) -> Self {
-        ports.retain(HostPort::is_external);
-        let request = wire::LookForPorts {
-            ports: Vec::new(),
-            screened: ports.iter().map(Into::into).collect(),
-        };
-        let nodes = state
-            .nodes()
-            .filter(|node| !ports.is_empty() && node.status.description.is_some());
-        let queries = nodes.map(|node| (node.id, node.name().into_owned()));
-        let queries = Vec::from_iter(queries).into_iter().map(async |(node, name)| {
-            let query = api
-                .dispatcher
-                .query_agent(node, AgentRequest::LookForPorts(request.clone()));
-            (
-                name,
-                OptionFuture::from(api.dispatcher.sessions.is_open(node).then_some(query)).await,
-            )
+    /// Queries every node for `ports`, and only the suitable ones for the host-mode ports of `templates`.
+    pub(super) async fn query(
+        api: &Api,
+        state: &State,
+        ports: BTreeSet<HostPort>,
+        templates: &[&TaskTemplate],
+    ) -> Self {
+        let nodes: Vec<&Node> = state.nodes().map(AsRef::as_ref).collect();
+        let queries = ports_by_node(&nodes, ports, templates);
+        let queries = queries.into_iter().map(async |(node, name, ports)| {
+            let request = look_for(&ports);
+            let query = api.dispatcher.query_agent(node, request);
+            let query = OptionFuture::from(api.dispatcher.sessions.is_open(node).then_some(query));
+            (name, query.await, ports)
         });
         let mut screening = Self::default();
-        for (name, response) in join_all(queries).await {
+        for (name, response, ports) in join_all(queries).await {
             screening.add_response(name, response.map(Result::ok), &ports);
         }
         screening
@@ -91,23 +129,20 @@ impl Screening {
         response: Option<Option<AgentResponse>>,
         ports: &BTreeSet<HostPort>,
     ) {
+        let numbers = ports.iter().map(|port| (port.protocol, port.published_port));
         match response {
             Some(Some(AgentResponse::Ports(report))) if report.is_screened => {
-                return self.add_verdict(node, report);
+                self.screened.push((node.clone(), PortSet(numbers.collect())));
+                return self.add_verdict(&node, report);
             }
             Some(Some(_)) => self.unscreened.push(node),
             Some(None) => self.slow.push(node),
             None => {}
         }
-        self.unknown = PortSet(
-            ports
-                .iter()
-                .map(|port| (port.protocol, port.published_port))
-                .collect(),
-        );
+        self.unknown.0.extend(numbers);
     }
 
-    fn add_verdict(&mut self, node: String, report: wire::PortsSeen) {
+    fn add_verdict(&mut self, node: &str, report: wire::PortsSeen) {
         let closures = Vec::from_iter(report.closed.into_iter().flat_map(ClosedPorts::try_from));
         let exemptible = closures
             .iter()
@@ -115,12 +150,11 @@ impl Screening {
         let closed = PortSet::from_iter(exemptible.map(|closure| closure.range));
         let restricted: PortSet = report.restricted.parse().unwrap_or_default();
         for range in PortSet(&restricted.0 - &closed.0).ranges() {
-            self.partly_closed.entry(range).or_default().push(node.clone());
+            self.partly_closed.entry(range).or_default().push(node.to_owned());
         }
         for closure in closures {
-            self.closed.entry(closure).or_default().push(node.clone());
+            self.closed.entry(closure).or_default().push(node.to_owned());
         }
-        self.screened.push(node);
     }
 
     /// Adds each port that would lose clients, or might, to `bypass`.
@@ -213,7 +247,7 @@ impl Screening {
         messages
     }
 
-    /// Describes the ports that some firewalls restrict and others do not. Every node leads to the same tasks.
+    /// Describes the ports that some firewalls restrict, and other nodes that publish them do not.
     fn gaps(&self, bypass: &PortSet) -> Vec<String> {
         let closed_on = |is_wanted: &dyn Fn(&[String]) -> bool| {
             let closures = self
@@ -224,8 +258,9 @@ impl Screening {
         };
         let restricted = &closed_on(&|_| true) - &bypass.0;
         let mut open = BTreeMap::<_, Vec<_>>::new();
-        for node in &self.screened {
-            let ports = PortSet(&restricted - &closed_on(&|nodes| nodes.contains(node)));
+        for (node, published) in &self.screened {
+            let unrestricted = &published.0 - &closed_on(&|nodes| nodes.contains(node));
+            let ports = PortSet(&restricted & &unrestricted);
             for range in ports.ranges() {
                 open.entry(range).or_default().push(node.clone());
             }
@@ -257,11 +292,14 @@ fn for_one_address(command: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use shoal_proto::id::NodeId;
+    use shoal_proto::object::node::{Node, NodeDescription, NodeStatus};
     use shoal_proto::object::port_set::PortSet;
-    use shoal_proto::object::service::HostPort;
+    use shoal_proto::object::service::{HostPort, TaskTemplate};
+    use shoal_proto::time::Timestamp;
     use shoal_proto::wire;
 
-    use super::{AgentResponse, Screening};
+    use super::{AgentResponse, Screening, ports_by_node};
 
     fn ports(text: &str) -> PortSet {
         text.parse().unwrap()
@@ -274,8 +312,8 @@ mod tests {
             ..Default::default()
         };
         let (mut screening, mut bypass) = (Screening::default(), PortSet::default());
-        screening.add_verdict("h1".to_owned(), report);
-        screening.add_verdict("h2".to_owned(), wire::PortsSeen::default());
+        screening.add_verdict("h1", report);
+        screening.add_verdict("h2", wire::PortsSeen::default());
         assert_eq!(screening.messages(&bypass), [""; 0], "a ban is no reason to warn");
         screening.keep_open(&mut bypass);
         assert_eq!(bypass, ports("443"));
@@ -287,7 +325,8 @@ mod tests {
         );
     }
 
-    /// Returns the verdicts of h1, h2 and so on. Each closes one range or none, to all clients or to most.
+    /// Returns the verdicts of h1, h2 and so on, on the ports 80 and 81. Each closes one range or none, to all clients
+    /// or to most.
     fn verdicts(nodes: &[Option<(&str, bool)>]) -> Screening {
         let mut screening = Screening::default();
         for (index, closure) in nodes.iter().enumerate() {
@@ -300,9 +339,12 @@ mod tests {
             let report = wire::PortsSeen {
                 restricted: closure.map_or("", |(range, _)| range).to_owned(),
                 closed: Vec::from_iter(closed),
+                is_screened: true,
                 ..Default::default()
             };
-            screening.add_verdict(format!("h{}", index + 1), report);
+            let response = Some(Some(AgentResponse::Ports(report)));
+            let published = [80, 81].map(|port| HostPort::tcp(port, port));
+            screening.add_response(format!("h{}", index + 1), response, &published.into());
         }
         screening
     }
@@ -333,6 +375,57 @@ mod tests {
             ]
         );
         assert_eq!(screening.gaps(&ports("80-81")), [""; 0]);
+    }
+
+    #[test]
+    fn host_mode_port_is_screened_only_on_the_nodes_that_its_constraints_allow() {
+        let nodes = [1_u8, 2].map(|number| Node {
+            id: NodeId::new(Timestamp::ZERO, number.into()),
+            meta: Default::default(),
+            plan: Default::default(),
+            status: NodeStatus {
+                description: Some(NodeDescription {
+                    hostname: format!("h{number}"),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            },
+        });
+        let mut template = TaskTemplate::default();
+        template.host_ports.push(HostPort::tcp(81, 81));
+        template
+            .placement
+            .constraints
+            .push("node.hostname == h1".to_owned());
+        let screened = |everywhere: &[u16]| {
+            let everywhere = everywhere.iter().map(|port| HostPort::tcp(*port, *port));
+            let mut found = Vec::new();
+            for (_, name, own) in ports_by_node(&nodes.each_ref(), everywhere.collect(), &[&template]) {
+                found.extend(own.iter().map(|port| format!("{name}:{}", port.published_port)));
+            }
+            found
+        };
+        assert_eq!(screened(&[]), ["h1:81"]);
+        assert_eq!(screened(&[80, 81]), ["h1:80", "h1:81", "h2:80"]);
+    }
+
+    #[test]
+    fn node_is_no_gap_for_a_port_that_it_does_not_publish() {
+        let mut screening = verdicts(&[Some(("80-81", true))]);
+        let report = AgentResponse::Ports(wire::PortsSeen {
+            is_screened: true,
+            ..Default::default()
+        });
+        screening.add_response(
+            "h2".to_owned(),
+            Some(Some(report)),
+            &[HostPort::tcp(80, 80)].into(),
+        );
+        let gaps = screening.gaps(&ports("")).concat();
+        assert!(
+            gaps.starts_with("port 80/tcp is open to everyone on h2:"),
+            "{gaps}"
+        );
     }
 
     #[test]
@@ -367,7 +460,7 @@ mod tests {
             ..Default::default()
         };
         let mut screening = Screening::default();
-        screening.add_verdict("h1".to_owned(), report);
+        screening.add_verdict("h1", report);
         screening.messages(&ports(bypass)).concat()
     }
 

@@ -29,7 +29,7 @@ pub(crate) async fn finish(api: &Api, request: Request<wire::FinishUpgradeReques
     // From this level on the hosts' firewalls decide who reaches a published port. No port that serves may close.
     let state = api.state();
     let screening = match state.level() < level::FIFTH {
-        true => Screening::query(api, &state, published_ports(&state)).await,
+        true => Screening::query(api, &state, published_ports(&state), &[]).await,
         false => Screening::default(),
     };
     let outcome = modify_cluster(api, &context, |cluster| {

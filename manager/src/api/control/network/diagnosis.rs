@@ -11,6 +11,7 @@ use shoal_core::state::State;
 use shoal_proto::id::NodeId;
 use shoal_proto::net::probe::Reachability;
 use shoal_proto::object::node::{Node, NodeState};
+use shoal_proto::object::service::TaskTemplate;
 use shoal_proto::{level, wire};
 use tonic::{Request, Response, Status};
 
@@ -34,10 +35,11 @@ pub(crate) async fn diagnose(
     let mut nodes: Vec<&Node> = state.nodes().map(AsRef::as_ref).collect();
     nodes.sort_by_key(|node| (node.name(), node.id));
     let queries = nodes.iter().map(|node| query_network(api, node));
+    let templates = current_templates(state);
     let (responses, late, screening) = tokio::join!(
         join_all(queries),
         lagging_nodes(api, state),
-        Screening::query(api, state, published_ports(state)),
+        Screening::query(api, state, published_ports(state), &templates),
     );
     let notes = match state.level() >= level::FIFTH {
         true => screening.messages(&state.cluster_spec().firewall_bypass),
@@ -71,6 +73,13 @@ pub(crate) async fn diagnose(
         index: state.index(),
         notes,
     }))
+}
+
+fn current_templates(state: &State) -> Vec<&TaskTemplate> {
+    let revisions = state
+        .services()
+        .filter_map(|service| state.revision(service.revision));
+    revisions.map(|revision| &*revision.template).collect()
 }
 
 /// Converts an agent's response, or the error in its place, to the input of `findings`. `late` is true if the
