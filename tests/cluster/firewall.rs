@@ -92,7 +92,7 @@ networks: {default: {enable_ipv6: true}}
     let deploy = || ufw.sh("shoal stack deploy --resolve-image never -c compose.yaml shop 2>&1");
     let output = deploy()?;
     assert!(
-        output.contains("port 5432-5433/tcp is open to everyone on h3:"),
+        output.contains("port 5432/tcp is open to everyone on h3:"),
         "{output}"
     );
     for address in [open.address(), open.ipv6_address()] {
@@ -118,10 +118,11 @@ networks: {default: {enable_ipv6: true}}
     ufw.sh("ufw allow from 192.0.2.0/24 to any port 5432:5433 proto tcp")?;
     assert!(!deploy()?.contains("of h1 blocks") && !reaches(&cluster, ufw.address(), 5432)?);
 
-    for host in [ufw, nftables] {
+    // Only h1 can have the port in host mode.
+    for (host, ports) in [(ufw, "5432-5433"), (nftables, "5432")] {
         host.sh(suggested_command(
             &output,
-            &format!("the firewall of {} blocks port 5432-5433/tcp:", host.name()),
+            &format!("the firewall of {} blocks port {ports}/tcp:", host.name()),
         ))?;
     }
     assert!(!deploy()?.contains("firewall"));
