@@ -7,8 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
+use shoal_proto::id::NetworkId;
 use shoal_proto::net::overlay::{ENCRYPTED_PORT, WIREGUARD_PORT};
 use shoal_proto::net::probe::PROBE_PORT;
+use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::port_set::PortSet;
 
 use shoal_proto::object::service::Protocol;
@@ -16,6 +18,7 @@ use shoal_proto::object::service::Protocol;
 use super::rules::Packet;
 use crate::network::model::addressing::{FamilyAddressing, IpFamily};
 use crate::network::model::naming::{self, DNS_PORT, WIREGUARD_DEVICE, fnv};
+use crate::network::model::routed;
 use crate::network::model::view::{self, View};
 use crate::network::util::join;
 
@@ -55,6 +58,8 @@ pub struct AllowRules {
     pub(super) has_ipv6: bool,
     /// Whether the cluster has routes, whose tasks reply to a proxy.
     has_proxy: bool,
+    /// The overlay subnet, and an address in it from which another node's proxy connects.
+    pub(super) remote_proxy: Option<(Subnet, Ipv4Addr)>,
     /// The TCP ports of the ingress proxy that the agent may open.
     pub(super) proxy_ports: Option<[u16; 2]>,
     /// The ports that the operator's own rules open for some clients only.
@@ -80,6 +85,8 @@ pub(super) struct LocalNetwork {
     pub(super) bridge: String,
     /// The VXLAN device that carries the network to other nodes.
     pub(super) tunnel: &'static str,
+    /// The ports at which proxies reach this node's tasks on the network.
+    pub(super) routed_ports: BTreeSet<u16>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -129,6 +136,12 @@ const REPLIES: &str = "established connections";
 const PUBLISHED: &str = "published ports";
 const PROXY: &str = "the ingress proxy";
 
+fn routed_ports(view: &View, network: NetworkId) -> BTreeSet<u16> {
+    let tasks = view::local_endpoints(view).filter(|(_, task)| task.mesh == Some(network));
+    let ports = tasks.filter_map(|(_, task)| Some(routed::ports(view.services.get(&task.service)?, task)));
+    ports.flatten().collect()
+}
+
 impl AllowRules {
     /// Derives the allow rules from a node's network view.
     pub fn from_view(view: &View) -> Self {
@@ -137,6 +150,7 @@ impl AllowRules {
                 name: network.name.clone(),
                 bridge: naming::bridge(id),
                 tunnel: view::tunnel_for(view, id).device(),
+                routed_ports: routed_ports(view, id),
             };
             FamilyAddressing::all(network.prefix)
                 .map(move |family| (family.block(network.subnet), local.clone()))
@@ -155,6 +169,9 @@ impl AllowRules {
             has_ipv6: view.networks.values().any(|network| network.prefix.is_some()),
             networks: networks.collect(),
             has_proxy: view.services.values().any(|service| !service.routes.is_empty()),
+            remote_proxy: view::overlay_peers(view)
+                .next()
+                .map(|(_, _, address)| (view.overlay.subnet, address)),
             proxy_ports: None,
             restricted_ports: BTreeSet::new(),
             bypass: view

@@ -1,9 +1,11 @@
-//! Finds the operator's rules in `DOCKER-USER` that drop traffic between tasks. Does no I/O.
+//! Finds the operator's rules in `DOCKER-USER` that drop the cluster's own traffic. Does no I/O.
 //!
 //! `DOCKER-USER` sees every forwarded packet, so a rule that is meant for a published port can also match the
-//! overlay. This module runs sample task-to-task connections through the chain: one for each network,
-//! direction and port that a rule mentions. It reports a rule only if it understands all of the rule's
-//! matches and no earlier rule may accept the packet.
+//! overlay. This module runs sample connections through the chain: one between tasks for each network,
+//! direction and port that a rule mentions, and one from another node's proxy to each routed port. It reports a
+//! rule only if it understands all of the rule's matches and no earlier rule may accept the packet.
+//!
+//! A rule that drops only the clients of a published port is the operator's choice, and is not reported here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,7 +23,7 @@ const SAMPLED_PORTS_MAX: usize = 32;
 /// A sample port that represents all ports which no rule mentions.
 const OTHER_PORT: u16 = 49_151;
 
-/// Returns one message for each rule that drops traffic between tasks. `program` names the iptables variant.
+/// Returns one message for each rule that drops the cluster's traffic. `program` names the iptables variant.
 pub(super) fn blocking_rules(
     table: &IptablesTable,
     allow_rules: &AllowRules,
@@ -34,16 +36,40 @@ pub(super) fn blocking_rules(
         let network = &allow_rules.networks[subnet];
         for packet in sample_packets(subnet.addr(), [&network.bridge, network.tunnel], &ports) {
             if let Outcome::Dropped(rule) = chains.run(DOCKER_USER, &packet) {
-                blocking.entry(&rule.origin).or_insert(&network.name);
+                blocking.entry(&rule.origin).or_insert_with(|| {
+                    format!(
+                        "drops traffic between tasks on network {}; limit the rule to the external interface with `-i`",
+                        network.name
+                    )
+                });
+            }
+        }
+        // The proxy reaches tasks over IPv4 only.
+        let Some((overlay, proxy)) = allow_rules.remote_proxy.filter(|_| family == IpFamily::V4) else {
+            continue;
+        };
+        for &port in &network.routed_ports {
+            let packet = Packet {
+                input: Some(network.tunnel),
+                output: Some(&network.bridge),
+                from: proxy.into(),
+                to: subnet.addr(),
+                protocol: Protocol::Tcp,
+                port,
+                state: Some("new"),
+            };
+            if let Outcome::Dropped(rule) = chains.run(DOCKER_USER, &packet) {
+                blocking.entry(&rule.origin).or_insert_with(|| {
+                    format!(
+                        "drops the ingress proxy's connections to tasks on network {}; start {DOCKER_USER} with the rule \
+                         `-s {overlay} -j RETURN`",
+                        network.name
+                    )
+                });
             }
         }
     }
-    let message = |(rule, network)| {
-        format!(
-            "{program} rule `{rule}` drops traffic between tasks on network {network}; limit the rule to the external \
-             interface with `-i`"
-        )
-    };
+    let message = |(rule, effect)| format!("{program} rule `{rule}` {effect}");
     blocking.into_iter().map(message).collect()
 }
 
@@ -83,7 +109,7 @@ fn sampled_ports(chains: &Chains) -> BTreeSet<u16> {
 #[cfg(test)]
 mod tests {
     use super::{AllowRules, IpFamily, IptablesTable, blocking_rules};
-    use crate::network::testing::view;
+    use crate::network::testing::{routed_view, view};
 
     /// Returns the rules that are reported for a `DOCKER-USER` chain with these rules. The node has one
     /// network, 10.128.16.0/20, on devices named `shl*`. The chain `deny` logs and drops every packet.
@@ -118,6 +144,29 @@ mod tests {
         }
         let established = "-m conntrack --ctstate RELATED,ESTABLISHED -j RETURN";
         assert_eq!(reported(&[established, "-j deny"]), ["-A deny -j DROP"]);
+    }
+
+    #[test]
+    fn reports_ufw_docker_only_if_its_subnets_leave_out_the_clusters_own() {
+        let messages = |trusted: &str, routed_tasks: u8| {
+            let table = IptablesTable::parse(&format!(
+                "-A DOCKER-USER -j ufw-user-forward\n\
+                 -A DOCKER-USER -m conntrack --ctstate RELATED,ESTABLISHED -j RETURN\n\
+                 -A DOCKER-USER -s {trusted} -j RETURN\n\
+                 -A DOCKER-USER -d 10.128.0.0/16 -m conntrack --ctstate NEW -j deny\n\
+                 -A deny -j DROP"
+            ));
+            let allow_rules = AllowRules::from_view(&routed_view(routed_tasks));
+            blocking_rules(&table, &allow_rules, ("iptables", IpFamily::V4)).concat()
+        };
+        assert_eq!(messages("10.0.0.0/8", 1), "", "only outside clients are dropped");
+        assert_eq!(messages("10.128.0.0/16", 0), "", "no proxy connects to this node");
+        assert_eq!(
+            messages("10.128.0.0/16", 1),
+            "iptables rule `-A deny -j DROP` drops the ingress proxy's connections to tasks on network net1; start \
+             DOCKER-USER with the rule `-s 10.255.0.0/16 -j RETURN`"
+        );
+        assert!(messages("172.16.0.0/12", 1).contains("drops traffic between tasks"));
     }
 
     #[test]
