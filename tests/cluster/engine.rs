@@ -9,6 +9,8 @@ use shoal_bed::registry::{Access, PASSWORD, Registry, USER};
 use shoal_bed::{Bed, Engine, LiveRestore, Options, Result, image, wait_for};
 use shoal_tests::cluster::{Cluster, ids};
 
+use crate::host_faults::{print_delay, wait_problem};
+
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
@@ -168,6 +170,8 @@ fn hung_engine_marks_its_node_down_after_a_grace_period() -> Result<()> {
     let hung = cluster.bed.host(2);
     hung.kill("docker", "STOP")?;
     let since = Instant::now();
+    wait_problem(cluster.bed.host(1), &["its Docker Engine does not respond"])?;
+    print_delay("hung Engine: status", since);
     let status = || -> std::result::Result<String, String> {
         let nodes = cluster.list("node ls").map_err(|e| e.to_string())?;
         let node = nodes.iter().find(|node| node["Hostname"] == "h2");

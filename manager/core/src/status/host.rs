@@ -1,5 +1,6 @@
-//! Faults that show only between hosts: a path that does not work, and clocks that disagree. Each is laid to the node
-//! that differs from the others, so that one blocked host is one problem.
+//! Faults of ready nodes that only the leader knows: an Engine that does not respond, a path that does not work, and
+//! clocks that disagree. The last two are laid to the node that differs from the others, so that one blocked host is one
+//! problem.
 
 use std::collections::BTreeSet;
 
@@ -18,10 +19,18 @@ use crate::text;
 
 /// The number of peers that a reason names.
 const NAMED_MAX: usize = 3;
+/// How long an Engine may be unresponsive before its node is degraded. A restart takes less. The agent needs up to 20 s to
+/// notice an Engine that hangs, so the status shows that within 30 s.
+const ENGINE_SILENCE_MS: u64 = 8_000;
 
 impl StatusEvaluator<'_> {
-    /// Describes the fault of a node's paths or clock. The text holds only names and numbers.
+    /// Describes the fault of a node's Engine, paths or clock. The text holds only names and numbers.
     pub fn host_fault(&self, node: NodeId) -> Option<String> {
+        if self.engine_silent_since(node).is_some() {
+            return Some(
+                "its Docker Engine does not respond: see `systemctl status docker` on it".to_owned(),
+            );
+        }
         if self.cannot_encrypt(node) {
             return Some(format!(
                 "its agent is too old to encrypt its traffic, so other nodes drop it: install Shoal {VERSION} on it"
@@ -50,7 +59,17 @@ impl StatusEvaluator<'_> {
         let since = self
             .seen
             .and_then(|seen| seen.faults.since.get(&node).or(seen.faults.since.values().min()));
-        since.copied().unwrap_or(self.now)
+        self.engine_silent_since(node)
+            .or(since.copied())
+            .unwrap_or(self.now)
+    }
+
+    /// Returns the start of a lasting outage of a node's Engine, until the grace period ends and the node is down.
+    fn engine_silent_since(&self, node: NodeId) -> Option<Timestamp> {
+        let seen = self.seen.filter(|seen| seen.is_reporting(node))?;
+        let since = seen.node(node)?.engine_unresponsive_since?;
+        let is_ready = self.state.node(node)?.status.state == NodeState::Ready;
+        (is_ready && self.now.ms_since(since) >= ENGINE_SILENCE_MS).then_some(since)
     }
 
     /// Returns whether a ready node is cut off because its agent sends clear text. No open port would help.
@@ -124,11 +143,12 @@ mod tests {
     use shoal_proto::net::probe::ConnectivityProblem::{self, Host, Mtu, Tunnel};
     use shoal_proto::net::probe::PathFault;
     use shoal_proto::object::cluster::Cluster;
+    use shoal_proto::object::health::HealthState::Degraded;
 
     use crate::fixture::Fixture;
     use crate::ids::IdSource;
     use crate::leader::Leader;
-    use crate::seen::Seen;
+    use crate::seen::{EngineHealth, Seen};
     use crate::state::Change;
     use crate::status::StatusEvaluator;
 
@@ -195,6 +215,29 @@ mod tests {
         let status = StatusEvaluator::new(&fixture.state, fixture.now).with_sessions(Some(&seen));
         assert_eq!(status.host_fault(new), None);
         assert!(status.host_fault(old).unwrap().contains("too old to encrypt"));
+    }
+
+    #[test]
+    fn silent_engine_degrades_its_node_before_the_grace_period_ends() {
+        let mut fixture = Fixture::new();
+        let (node, began) = (fixture.node(), fixture.now);
+        let (mut seen, session) = (Seen::new(began), SessionId::new(began, 1));
+        seen.session_opened(node, session, 1, began);
+        seen.heartbeat(node, session, 0, began).unwrap();
+        seen.set_engine_health(node, session, EngineHealth::Unresponsive, began)
+            .unwrap();
+        let after = |seen: &Seen, ms: u64| {
+            let status = StatusEvaluator::new(&fixture.state, began + ms).with_sessions(Some(seen));
+            status.cluster(&[]).problems
+        };
+        assert!(after(&seen, 5_000).is_empty(), "the Engine may be restarting");
+        let health = after(&seen, 10_000).remove(0).health;
+        assert_eq!((health.state, health.since), (Degraded, began));
+        assert!(health.reason.starts_with("its Docker Engine does not respond"));
+
+        seen.set_engine_health(node, session, EngineHealth::Responsive, began + 10_000)
+            .unwrap();
+        assert!(after(&seen, 10_000).is_empty());
     }
 
     #[test]

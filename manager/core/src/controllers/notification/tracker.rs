@@ -58,6 +58,8 @@ pub struct IncidentTracker {
 struct Outage {
     total_ms: u64,
     last_seen: Timestamp,
+    /// Whether the subject is a node that has been down during the outage.
+    has_died: bool,
 }
 
 impl IncidentTracker {
@@ -108,10 +110,14 @@ impl IncidentTracker {
         for finding in findings {
             if open(incidents, &finding.subject).is_none_or(|incident| is_news(incident, finding)) {
                 let outage = self.unreported.entry(finding.subject.clone());
-                outage
+                let outage = outage
                     .and_modify(|outage| outage.total_ms += elapsed_ms)
-                    .or_default()
-                    .last_seen = now;
+                    .or_default();
+                outage.last_seen = now;
+                // The time for which a node was degraded does not count, because its tasks move only once it is down.
+                if finding.is_dead_node() && !outage.has_died {
+                    (outage.total_ms, outage.has_died) = (0, true);
+                }
                 news.push(finding);
             } else {
                 self.unreported.remove(&finding.subject);

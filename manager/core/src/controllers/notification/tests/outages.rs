@@ -1,6 +1,9 @@
 //! Tests of how the messages about nodes and services are delayed, grouped and damped.
 
+use shoal_proto::id::SessionId;
+
 use super::*;
+use crate::seen::EngineHealth;
 
 #[test]
 fn dead_leader_is_one_message_and_its_return_is_another() {
@@ -28,6 +31,29 @@ fn dead_leader_is_one_message_and_its_return_is_another() {
         ["node n1 recovered, manager n1 recovered, service db recovered, service web recovered"]
     );
     assert!((0..2_000).all(|_| watched.step().is_none()));
+}
+
+#[test]
+fn silent_engine_is_notified_and_does_not_hasten_the_message_about_a_dead_node() {
+    let with_silent_engine = || {
+        let mut watched = Watched::new();
+        let (node, now) = (watched.fixture.node(), watched.fixture.now);
+        let (mut seen, session) = (Seen::new(now), SessionId::new(now, 1));
+        seen.session_opened(node, session, 1, now);
+        seen.heartbeat(node, session, 0, now).unwrap();
+        seen.set_engine_health(node, session, EngineHealth::Unresponsive, now)
+            .unwrap();
+        watched.seen = Some(seen);
+        assert_eq!(watched.pass(30), NOTHING);
+        (watched, node)
+    };
+    let (mut watched, _) = with_silent_engine();
+    assert_eq!(watched.pass(20), ["node n1 degraded"]);
+
+    let (mut watched, node) = with_silent_engine();
+    watched.fixture.mark_down(node);
+    assert_eq!(watched.pass(16), NOTHING);
+    assert_eq!(watched.pass(10), ["node n1 down"]);
 }
 
 #[test]
