@@ -89,6 +89,8 @@ struct LeaderState {
     /// Signals that a node has sent a heartbeat or applied its assignments. It is separate from `dirty`, because
     /// every node acknowledges every entry and a step rarely waits for that.
     acknowledged: Notify,
+    /// The same signal, for API requests that hold a roll call.
+    acks: watch::Sender<()>,
     /// The nodes from which the dispatcher has yet to request a heartbeat.
     heartbeat_requests: watch::Sender<BTreeSet<NodeId>>,
     supervisor: Supervisor,
@@ -104,6 +106,7 @@ impl LeaderHandle {
             active_term,
             dirty: Notify::new(),
             acknowledged: Notify::new(),
+            acks: watch::Sender::new(()),
             heartbeat_requests: watch::Sender::default(),
             supervisor: Supervisor::default(),
         }))
@@ -168,6 +171,12 @@ impl LeaderHandle {
     /// acknowledgements.
     pub fn notify_ack(&self) {
         self.0.acknowledged.notify_one();
+        self.0.acks.send_replace(());
+    }
+
+    /// Subscribes to the heartbeats and acknowledgements of all nodes.
+    pub(crate) fn watch_acks(&self) -> watch::Receiver<()> {
+        self.0.acks.subscribe()
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<TermState>> {

@@ -18,6 +18,7 @@ use shoal_proto::time::Timestamp;
 
 pub(crate) use self::hosts::HostFaults;
 pub use self::responses::ReleaseResponses;
+pub use self::roll_call::HeartbeatMark;
 pub(crate) use self::roll_call::{RollCallSubject, RollCalls, Witnesses};
 use crate::state::State;
 

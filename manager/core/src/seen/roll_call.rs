@@ -30,6 +30,10 @@ pub(crate) struct Witnesses {
     pub(crate) needed: usize,
 }
 
+/// The start of a roll call, as the number of heartbeats that the leader had received by then.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct HeartbeatMark(u64);
+
 /// The leader's open roll calls.
 #[derive(Debug, Default)]
 pub(crate) struct RollCalls {
@@ -41,8 +45,7 @@ pub(crate) struct RollCalls {
 #[derive(Debug)]
 struct RollCall {
     opened_at: Timestamp,
-    /// The number of heartbeats that the leader had received by then.
-    heartbeats: u64,
+    mark: HeartbeatMark,
     silent: BTreeSet<NodeId>,
     /// Whether the service's current reconcile waits for this call.
     is_awaited: bool,
@@ -67,11 +70,11 @@ impl RollCalls {
             .entry(subject)
             .or_insert(RollCall {
                 opened_at: now,
-                heartbeats: seen.map_or(0, |seen| seen.heartbeats),
+                mark: seen.map(Seen::heartbeat_mark).unwrap_or_default(),
                 silent: BTreeSet::new(),
                 is_awaited: false,
             });
-        let has_responded = |node: &NodeId| seen.is_some_and(|seen| call.has_response(seen, *node));
+        let has_responded = |node: &NodeId| seen.is_some_and(|seen| seen.has_responded(*node, call.mark));
         let (responded, silent): (Vec<_>, Vec<_>) = witnesses.nodes.iter().copied().partition(has_responded);
         call.is_awaited = responded.len() < witnesses.needed;
         let silent = BTreeSet::from_iter(silent);
@@ -92,7 +95,11 @@ impl RollCalls {
 
     /// Returns the services with a call to which another node has responded.
     pub(crate) fn answered_services(&self, seen: &Seen) -> impl Iterator<Item = ServiceId> {
-        let is_answered = |call: &RollCall| call.silent.iter().any(|node| call.has_response(seen, *node));
+        let is_answered = |call: &RollCall| {
+            call.silent
+                .iter()
+                .any(|node| seen.has_responded(*node, call.mark))
+        };
         let answered = self
             .open
             .iter()
@@ -109,13 +116,41 @@ impl RollCalls {
     }
 }
 
-impl RollCall {
-    /// Returns whether the node has sent a heartbeat since the call opened, and can keep its containers running.
-    fn has_response(&self, seen: &Seen, node: NodeId) -> bool {
-        seen.node(node).is_some_and(|node| {
-            node.last_heartbeat_number > self.heartbeats
+impl Seen {
+    /// Returns the mark of a roll call that starts now.
+    pub const fn heartbeat_mark(&self) -> HeartbeatMark {
+        HeartbeatMark(self.heartbeats)
+    }
+
+    /// Returns whether the node has sent a heartbeat since `mark`, and can keep its containers running.
+    pub fn has_responded(&self, node: NodeId, mark: HeartbeatMark) -> bool {
+        self.node(node).is_some_and(|node| {
+            node.last_heartbeat_number > mark.0
                 && node.engine_unresponsive_since.is_none()
                 && !node.shutting_down
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::id::{NodeId, SessionId};
+    use shoal_proto::time::Timestamp;
+
+    use crate::seen::{EngineHealth, Seen};
+
+    #[test]
+    fn response_is_a_later_heartbeat_of_a_working_node() {
+        let now = Timestamp::ZERO;
+        let (mut seen, node, session) = (Seen::new(now), NodeId::new(now, 1), SessionId::new(now, 1));
+        seen.session_opened(node, session, 1, now);
+        seen.heartbeat(node, session, 0, now).unwrap();
+        let mark = seen.heartbeat_mark();
+        assert!(!seen.has_responded(node, mark));
+        seen.heartbeat(node, session, 0, now).unwrap();
+        assert!(seen.has_responded(node, mark));
+        seen.set_engine_health(node, session, EngineHealth::Unresponsive, now)
+            .unwrap();
+        assert!(!seen.has_responded(node, mark));
     }
 }

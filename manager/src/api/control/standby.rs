@@ -1,8 +1,10 @@
 //! The roll call before an operator switches a release back to its standby tasks.
 //!
 //! That switch is one write, planned from the stored state, in which a dead node stays ready until its heartbeats time
-//! out. The request therefore waits until each standby node has sent a heartbeat or is marked down. If too few standby
-//! tasks are left, the plan is a rolling rollback, during which the new tasks keep serving.
+//! out. The request therefore waits until each standby node has responded or is marked down. If too few standby tasks are
+//! left, the plan is a rolling rollback, during which the new tasks keep serving.
+//!
+//! The fallback set would also undo a switch to a dead node, but requests would fail until that node is marked down.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,13 +16,12 @@ use shoal_core::state::predicates::is_serving;
 use shoal_proto::id::NodeId;
 use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::Service;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use crate::api::{Api, refs};
 
 const ROLL_CALL_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Holds the roll call for a service and those that switch with it. The caller's write reports an unknown name.
 pub(super) async fn confirm_service(api: &Api, reference: &str) -> Result<(), Status> {
@@ -39,27 +40,30 @@ pub(super) async fn confirm_stack(api: &Api, reference: &str) -> Result<(), Stat
 /// Waits until the stored state of the services' standby nodes is known to be true.
 async fn confirm(api: &Api, services: &[Arc<Service>]) -> Result<(), Status> {
     let leader = &api.store.leader;
-    let (asked_at, deadline) = (leader.now(), Instant::now() + ROLL_CALL_TIMEOUT);
+    let (mut acks, mut applied) = (leader.watch_acks(), api.store.machine.applied());
+    let deadline = Instant::now() + ROLL_CALL_TIMEOUT;
+    let mark = leader
+        .with_seen(|seen, _| seen.heartbeat_mark())
+        .unwrap_or_default();
     leader.request_heartbeats(&standby_nodes(&api.state(), services));
-    loop {
+    let silent_node = || {
         let mut nodes = standby_nodes(&api.state(), services).into_iter();
-        let silent = leader.with_seen(|seen, _| {
-            nodes.find(|node| {
-                seen.node(*node)
-                    .is_none_or(|node| node.last_heartbeat_at < asked_at)
-            })
-        });
-        match silent.flatten() {
-            None => return Ok(()),
-            Some(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-            Some(node) => {
-                return Err(Status::failed_precondition(format!(
-                    "node {node} runs standby tasks and does not respond: try again once `shoal node ls` shows it as \
-                     down, or once its agent is back"
-                )));
-            }
+        leader.with_seen(|seen, _| nodes.find(|node| !seen.has_responded(*node, mark)))
+    };
+    while let Some(node) = silent_node().flatten() {
+        if Instant::now() >= deadline {
+            return Err(Status::failed_precondition(format!(
+                "node {node} runs standby tasks and does not respond: try again once `shoal node ls` shows it as \
+                 down, or once its agent is back"
+            )));
+        }
+        tokio::select! {
+            _ = acks.changed() => {}
+            _ = applied.changed() => {}
+            () = sleep_until(deadline) => {}
         }
     }
+    Ok(())
 }
 
 fn standby_nodes(state: &State, services: &[Arc<Service>]) -> BTreeSet<NodeId> {
