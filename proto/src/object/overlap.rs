@@ -13,6 +13,7 @@ use std::fmt;
 use crate::object::service::{NetworkTarget, ServiceSettings, TaskTemplate};
 use crate::object::task::TaskStatus;
 use crate::object::update::UpdateOrder;
+use crate::spec::container::Mount;
 
 /// The facts about a running task that its template does not show.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -83,6 +84,13 @@ impl<'a> Handover<'a> {
         }
     }
 
+    /// Like [`Self::update_obstacle`], but includes a local volume, which two tasks never share, whatever the order. The
+    /// scheduler gives the new task the old one's reservation if there is an obstacle.
+    pub fn placement_obstacle(&self) -> Option<OverlapObstacle<'a>> {
+        let local = exclusive_mount(self.new).map(|mount| OverlapObstacle::Mount(&mount.destination));
+        local.or(self.update_obstacle())
+    }
+
     /// Like [`Self::update_obstacle`], for a move to another node.
     pub fn move_obstacle(&self) -> Option<OverlapObstacle<'a>> {
         match self.order {
@@ -118,6 +126,12 @@ pub fn lasting_mount(template: &TaskTemplate) -> Option<&str> {
     let mut mounts = template.container.mounts.iter();
     let mount = mounts.find(|mount| mount.written_data().is_some());
     mount.map(|mount| mount.destination.as_str())
+}
+
+/// Returns the first writable mount of a node-bound volume. If there is one, two tasks of the template must not run at once.
+pub fn exclusive_mount(template: &TaskTemplate) -> Option<&Mount> {
+    let mut mounts = template.container.mounts.iter();
+    mounts.find(|mount| !mount.read_only && mount.local_volume().is_some())
 }
 
 /// Returns a resource that only one task of a node can hold. Starting on another node would move it away from its users.

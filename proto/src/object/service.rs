@@ -20,7 +20,9 @@ pub use self::settings::{
     DEFAULT_DRAIN_MS, EndpointMode, RestartCondition, RestartPolicy, SchedulingMode, ServiceSettings,
 };
 pub use self::slot::{CrashRecord, CrashStreak, SLOT_ATTEMPTS_MAX, Slot, SlotKey};
-pub use self::template::{NetworkTarget, Placement, Platform, TaskNetwork, TaskTemplate, normalize_arch};
+pub use self::template::{
+    NetworkTarget, Placement, Platform, TaskNetwork, TaskTemplate, differs_only_in_placement, normalize_arch,
+};
 use crate::digest::Digest;
 use crate::id::{NetworkId, RevisionId, ServiceId, StackId};
 use crate::object::Meta;

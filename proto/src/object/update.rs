@@ -57,6 +57,11 @@ impl UpdatePolicy {
         }
     }
 
+    /// Returns whether one batch covers all slots. `slots` counts them, and is called only if the parallelism is limited.
+    pub fn replaces_at_once(&self, slots: impl FnOnce() -> u64) -> bool {
+        self.parallelism == 0 || self.parallelism >= slots()
+    }
+
     /// Sets the delay between batches, which replaces the default pace.
     pub const fn set_delay(&mut self, delay_ms: u64) {
         self.delay_ms = delay_ms;

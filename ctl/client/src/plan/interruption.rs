@@ -1,10 +1,10 @@
 //! Describes the order of a rollout, and warns about one that leaves a service without a running task.
 //!
 //! That happens if one batch covers all tasks, and each old task stops before its replacement starts. A worker without
-//! an order gets no warning, because it has no clients.
+//! an order gets no warning, because it has no clients. Each rule is a function of `shoal_proto` that the managers apply too.
 
 use shoal_proto::object::overlap::{Handover, OverlapObstacle, TaskTraits, node_resource};
-use shoal_proto::object::service::{SchedulingMode, ServiceSpec, TaskTemplate};
+use shoal_proto::object::service::{SchedulingMode, ServiceSpec, TaskTemplate, differs_only_in_placement};
 use shoal_proto::object::update::RolloutDirection;
 
 use crate::api::{DeployResult, ServiceDetail, ServiceRow, StackChange};
@@ -96,9 +96,8 @@ impl<'a> Replacement<'a> {
 
     /// Returns `None` if the old tasks may stay, as after a change of placement alone, or if they are a job's.
     fn unless_tasks_stay(self) -> Option<Self> {
-        let mut kept = self.old.clone();
-        kept.placement = self.new.template.placement.clone();
-        (kept != self.new.template && !self.new.settings.mode.is_job()).then_some(self)
+        let may_stay = differs_only_in_placement(self.old, &self.new.template);
+        (!may_stay && !self.new.settings.mode.is_job()).then_some(self)
     }
 
     /// Describes the order, such as `stop-first, because it uses a device`.
@@ -121,9 +120,7 @@ impl<'a> Replacement<'a> {
             RolloutDirection::Update => ("update", &settings.update),
             RolloutDirection::Rollback => ("rollback", &settings.rollback),
         };
-        // `min_available` never holds back the only task.
-        let keeps_a_task =
-            (1..tasks).contains(&policy.parallelism) || (tasks > 1 && settings.min_available > 0);
+        let keeps_a_task = !policy.replaces_at_once(|| tasks) || settings.min_available_of(tasks) > 0;
         if settings.mode.is_job() || tasks == 0 || keeps_a_task {
             return None;
         }
@@ -153,15 +150,7 @@ impl<'a> Replacement<'a> {
             new: &self.new.template,
             traits: self.traits,
         };
-        // Two tasks never share a local volume, whatever the order.
-        let mut writable = handover
-            .new
-            .container
-            .mounts
-            .iter()
-            .filter(|mount| !mount.read_only);
-        let local = writable.find(|mount| mount.local_volume().is_some());
-        (local.map(|mount| OverlapObstacle::Mount(&mount.destination))).or(handover.update_obstacle())
+        handover.placement_obstacle()
     }
 }
 
@@ -272,6 +261,16 @@ mod tests {
             "deploy: {placement: {constraints: [node.role==worker]}, update_config: {order: stop-first}}",
         )
         .before;
+        assert_eq!(for_planned(&change), None);
+    }
+
+    #[test]
+    fn lower_limit_per_node_replaces_the_tasks() {
+        let limited = "deploy: {placement: {max_replicas_per_node: 1}, update_config: {order: stop-first}}";
+        let mut change = restart(STOP_FIRST);
+        change.after = restart(limited).before;
+        assert!(for_planned(&change).is_some());
+        std::mem::swap(&mut change.before, &mut change.after);
         assert_eq!(for_planned(&change), None);
     }
 

@@ -440,10 +440,11 @@ impl ActionPlan {
 }
 
 fn describe_replacement(row: &ServiceRow, order: &str) -> String {
-    let pace = match row.service.settings.update.parallelism {
+    let policy = &row.service.settings.update;
+    let pace = match policy.replaces_at_once(|| row.desired) {
         _ if row.desired <= 1 => String::new(),
-        batch if (1..row.desired).contains(&batch) => format!(", {batch} at a time"),
-        _ => ", all at once".to_owned(),
+        true => ", all at once".to_owned(),
+        false => format!(", {} at a time", policy.parallelism),
     };
     let tasks = count_of(row.desired, "task");
     format!("Replaces {tasks} of {}{pace}, {order}.", row.service.name)

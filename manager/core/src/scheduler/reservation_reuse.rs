@@ -6,7 +6,6 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::TaskTemplate;
 use shoal_proto::object::task::Task;
 
-use super::volumes;
 use crate::draft::Draft;
 use crate::state::predicates::handover;
 
@@ -35,11 +34,10 @@ impl ReservationReuse {
         };
         let stops_first = draft.service(task.plan.service).is_none_or(|service| {
             handover(draft.state, &service, old, template)
-                .update_obstacle()
+                .placement_obstacle()
                 .is_some()
         });
-        let is_exclusive = volumes::exclusive_volume(template).is_some();
-        if stops_first || is_exclusive || !old.plan.desired.wants_to_run() {
+        if stops_first || !old.plan.desired.wants_to_run() {
             return Self::Preferred(old.id, node);
         }
         Self::Fallback(old.id, node)

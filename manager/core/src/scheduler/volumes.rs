@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::level;
+use shoal_proto::object::overlap::exclusive_mount;
 use shoal_proto::object::service::{Slot, SlotKey, TaskTemplate};
 use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::volume::{CopyProblem, CopyStage, Volume, host_path_name};
@@ -122,13 +123,9 @@ pub fn is_withheld_on(state: &State, name: &str, node: NodeId) -> bool {
         .any(|volume| volume.node == node && is_withheld(state, volume))
 }
 
-/// Returns the first node-bound volume that the template mounts writable. If there is one, two tasks of the
-/// template must not run at once.
+/// Returns the first node-bound volume that the template mounts writable.
 pub fn exclusive_volume(template: &TaskTemplate) -> Option<&str> {
-    let mounts = template.container.mounts.iter();
-    mounts
-        .filter(|mount| !mount.read_only)
-        .find_map(Mount::local_volume)
+    exclusive_mount(template).and_then(Mount::local_volume)
 }
 
 /// Returns the node that holds a slot's data.

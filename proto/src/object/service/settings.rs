@@ -86,6 +86,12 @@ impl ServiceSettings {
         policy
     }
 
+    /// Returns how many of `slots` keep running for `min_available`. One may always be down, or a task that cannot overlap
+    /// with its replacement could never be replaced.
+    pub fn min_available_of(&self, slots: u64) -> u64 {
+        self.min_available.min(slots.saturating_sub(1))
+    }
+
     /// Returns the order of an update or a rollback. A rollback without an order of its own follows the update's.
     pub const fn order(&self, direction: RolloutDirection) -> UpdateOrder {
         match (direction, self.rollback.order) {

@@ -123,7 +123,7 @@ fn min_available_warning(settings: &ServiceSettings) -> Option<String> {
         SchedulingMode::Replicated { replicas } if min_available >= replicas => Some(format!(
             "min_available {min_available} of {replicas} replicas is treated as {}, so that one task at a \
              time can be replaced",
-            replicas.saturating_sub(1)
+            settings.min_available_of(replicas)
         )),
         SchedulingMode::Replicated { .. } | SchedulingMode::Global => None,
     }

@@ -109,9 +109,8 @@ pub(super) fn requires_interruption(draft: &Draft<'_>, service: &Service, reason
                     && (task.plan.desired.wants_to_run()
                         || slot().is_some_and(|slot| slot.exhausted.is_some()))
             };
-            policy.parallelism == 0
-                || (has_failures && tolerates(policy, 1, 1))
-                || policy.parallelism >= slot_count(state, service, is_desired)
+            (has_failures && tolerates(policy, 1, 1))
+                || policy.replaces_at_once(|| slot_count(state, service, is_desired))
         }
         _ if !is_move(reason) => false,
         _ if replicas.is_some() => replicas == Some(1),
