@@ -271,8 +271,6 @@ struct WaitState {
     last_progress_at: Instant,
     timeout: Duration,
     leader: LeaderTracker,
-    /// When each service was first seen in its monitor period, in which new tasks are watched for failures.
-    monitored_since: BTreeMap<String, Instant>,
     /// Unhealthy services that are no longer waited for.
     skipped: BTreeSet<String>,
     /// The nodes that were reported as down.
@@ -301,7 +299,6 @@ impl WaitState {
             last_progress_at: Instant::now(),
             timeout,
             leader: LeaderTracker::default(),
-            monitored_since: BTreeMap::new(),
             skipped: BTreeSet::new(),
             down_nodes: BTreeSet::new(),
             crash_timeout,
@@ -356,7 +353,6 @@ impl WaitState {
             return Some(WaitOutcome::Deleted(deleted));
         }
         self.count_pruned_tasks(&mut snapshots);
-        self.update_countdowns(&mut snapshots);
         self.warn_of_down_nodes(&snapshots);
         if snapshots != self.snapshots {
             self.snapshots = snapshots;
@@ -382,25 +378,6 @@ impl WaitState {
                     "node {node} is down; its tasks do not count as running, and those that can move are replaced on other nodes"
                 ));
             }
-        }
-    }
-
-    /// Replaces each monitor period with its remaining time. Uses the local clock, because the cluster's
-    /// clock may differ.
-    fn update_countdowns(&mut self, snapshots: &mut [Progress]) {
-        for progress in snapshots {
-            let Some(total_ms) = progress.monitor_ms else {
-                self.monitored_since.remove(&progress.id);
-                continue;
-            };
-            let since = self
-                .monitored_since
-                .entry(progress.id.clone())
-                .or_insert_with(Instant::now);
-            let elapsed_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
-            // Round up to whole seconds, so that not every poll counts as a change.
-            let left_ms = total_ms.saturating_sub(elapsed_ms).div_ceil(1_000) * 1_000;
-            progress.monitor_ms = (left_ms > 0).then_some(left_ms);
         }
     }
 

@@ -23,6 +23,7 @@ mod host;
 mod job;
 mod late_failure;
 mod notifier;
+mod rollout;
 mod route;
 mod service;
 mod slot;

@@ -120,6 +120,10 @@ pub struct ServiceRow {
     pub status: ServiceHealth,
     /// The time left in a release's timed pause, or until its old tasks are stopped.
     pub release_left_ms: Option<u64>,
+    /// The time left while all slots are up to date and still monitored. Zero until the leader has accepted the tasks.
+    pub monitor_left_ms: Option<u64>,
+    /// Whether a promoted release has too few standby tasks to switch back to.
+    pub lacks_standby: bool,
 }
 
 /// A service with its desired and previous revisions.
@@ -362,6 +366,8 @@ pub(super) fn service_row(row: wire::ServiceRow) -> anyhow::Result<ServiceRow> {
         ipv6_addresses: row.ipv6_addresses,
         status: row.status.unwrap_or_default().into(),
         release_left_ms: row.release_left_ms,
+        monitor_left_ms: row.monitor_left_ms,
+        lacks_standby: row.lacks_standby,
     })
 }
 

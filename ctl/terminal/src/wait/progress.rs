@@ -204,11 +204,10 @@ fn for_replicas(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
     let tasks: &[TaskRow] = &Vec::from_iter(tasks.iter().filter(is_replica).cloned());
     let newest = newest_per_slot(tasks);
     let is_ready = |t: &&TaskRow| t.up_to_date && (is_settled(t) || is_between_runs(t, tasks));
-    let ready: Vec<&TaskRow> = newest.values().copied().filter(is_ready).collect();
+    let ready = newest.values().copied().filter(is_ready).count();
     // The managers decide which slots are healthy. The tasks are a separate read, so both must agree.
-    let done = row.status.updated.min(ready.len() as u64);
-    let monitor_ms = monitor_ms(row, &ready);
-    let state = state(row, tasks, &newest, done, monitor_ms.is_some());
+    let done = row.status.updated.min(ready as u64);
+    let state = state(row, tasks, &newest, done);
     // Show the newest task of each slot, or its stopping task if the slot or a replica set is being removed.
     let mut shown = stopping(tasks);
     shown.extend(&newest);
@@ -233,7 +232,11 @@ fn for_replicas(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
             Some(RolloutDirection::Rollback) => Phase::RolledBack,
         },
         slots,
-        monitor_ms: monitor_ms.filter(|_| state == ProgressState::InProgress),
+        // Whole seconds, so that not every poll counts as a change.
+        monitor_ms: row
+            .monitor_left_ms
+            .filter(|ms| *ms > 0 && state == ProgressState::InProgress)
+            .map(|ms| ms.next_multiple_of(1_000)),
         state,
         failed,
         replaced: latest
@@ -304,39 +307,6 @@ fn decision(row: &ServiceRow) -> Option<String> {
         _ => return None,
     };
     Some(escape::line(&text))
-}
-
-/// Returns the monitor period if all slots are up to date and still being monitored. That is the case at the
-/// end of a rollout, for a service that has never had a good revision, and after a start from zero replicas. `ready`
-/// holds the newest task of each up-to-date slot.
-fn monitor_ms(row: &ServiceRow, ready: &[&TaskRow]) -> Option<u64> {
-    let (service, settings) = (&row.service, &row.service.settings);
-    let rollout = service.rollout.as_ref();
-    let policy = match rollout.map(|rollout| rollout.direction) {
-        Some(RolloutDirection::Rollback) => &settings.rollback,
-        Some(RolloutDirection::Update) | None => &settings.update,
-    };
-    let is_rolling = rollout.is_some_and(|rollout| rollout.state == RolloutState::Running);
-    // Tasks that completed successfully need no monitoring.
-    let is_running = |task: &&TaskRow| task.task.status.state == TaskState::Running;
-    let is_new = (service.good_revision.is_none() || has_just_started(row, ready, policy.monitor_ms))
-        && ready.iter().all(is_running);
-    let is_monitored = (is_rolling || is_new) && !ready.is_empty() && ready.len() as u64 >= row.desired;
-    is_monitored.then_some(policy.monitor_ms).filter(|ms| *ms > 0)
-}
-
-/// Returns whether all `ready` tasks follow the last scale, with no update since, and one of them has run for less than
-/// `monitor_ms`. The managers keep no record of this period, so the local clock decides. A wrong clock at most doubles
-/// or skips it.
-fn has_just_started(row: &ServiceRow, ready: &[&TaskRow], monitor_ms: u64) -> bool {
-    let Some(scaled_at) = row.service.settings_changed_at.get("replicas") else {
-        return false;
-    };
-    let is_updated = (row.service.rollout.as_ref()).is_some_and(|rollout| rollout.started_at >= *scaled_at);
-    let started_at = ready.iter().filter_map(|row| row.task.status.running_since).max();
-    !is_updated
-        && ready.iter().all(|row| row.task.meta.created_at >= *scaled_at)
-        && started_at.is_some_and(|at| at.as_ms().abs_diff(shoal_client::clock::now().as_ms()) < monitor_ms)
 }
 
 /// Returns the most recent failure of the desired revision or, during and after an automatic rollback, of the
@@ -481,14 +451,13 @@ pub(crate) fn per_slot<'a, R: Ord>(
     best
 }
 
-/// Computes the overall state of a service. `newest` has the newest task of each slot, `done` counts the
-/// up-to-date slots, and `is_monitored` is true during the monitor period.
+/// Computes the overall state of a service. `newest` has the newest task of each slot, and `done` counts the
+/// up-to-date slots.
 fn state(
     row: &ServiceRow,
     tasks: &[TaskRow],
     newest: &BTreeMap<SlotKey, &TaskRow>,
     done: u64,
-    is_monitored: bool,
 ) -> ProgressState {
     let service = &row.service;
     let is_waiting = !service.waits_for.is_empty();
@@ -525,7 +494,7 @@ fn state(
         let has_leaving_tasks = tasks
             .iter()
             .any(|t| is_leaving(t) && is_alive(t) && is_status_known(t));
-        return if is_monitored || has_surplus || has_leaving_tasks {
+        return if row.monitor_left_ms.is_some() || has_surplus || has_leaving_tasks {
             ProgressState::InProgress
         } else {
             rolled_back.map_or(ProgressState::Converged, ProgressState::RolledBack)

@@ -311,7 +311,7 @@ impl ActionPlan {
             template: (*target.template).clone(),
             ..detail.spec()
         };
-        let reverts_release = service.old_set_revision() == Some(target.id);
+        let reverts_release = service.old_set_revision() == Some(target.id) && !row.lacks_standby;
         self.depend_on((target.id, reverts_release, service.unpromoted_release().is_some()));
         let (from, to) = (detail.revision.number, target.number);
         self.effects

@@ -227,6 +227,16 @@ async fn refuses_a_plan_whose_object_changed() {
 }
 
 #[tokio::test]
+async fn plan_promises_no_switch_back_without_standby_tasks() {
+    let mock = MockCluster::start(MockState::release).await;
+    for lacks_standby in [false, true] {
+        mock.state.lock().unwrap().lacks_standby = lacks_standby;
+        let dialog = mock.show("abort&service=shop_api").await.unwrap();
+        assert_eq!(dialog.contains("all traffic returns"), !lacks_standby, "{dialog}");
+    }
+}
+
+#[tokio::test]
 async fn the_progress_of_a_release_does_not_prevent_its_abort() {
     let mock = MockCluster::start(MockState::release).await;
     let dialog = mock.show("abort&service=shop_api").await.unwrap();

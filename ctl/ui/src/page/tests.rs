@@ -114,6 +114,8 @@ fn service_row(number: u128) -> ServiceRow {
         ipv6_addresses: Default::default(),
         status: Default::default(),
         release_left_ms: None,
+        monitor_left_ms: None,
+        lacks_standby: false,
     }
 }
 

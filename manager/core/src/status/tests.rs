@@ -3,7 +3,7 @@
 //! The fixture names its nodes `n1`, `n2` and so on. `fixture.settle` runs the leader, with agents that obey
 //! instantly, until the state stops changing.
 
-use shoal_proto::id::{ServiceId, SessionId, TaskId};
+use shoal_proto::id::{NodeId, ServiceId, SessionId, TaskId};
 use shoal_proto::ingress::{ClosedPort, IngressReport};
 use shoal_proto::object::health::HealthState::{self, Degraded, Down, Healthy, Paused, Unknown, Updating};
 use shoal_proto::object::node::{Node, NodeDescription, NodeRole, NodeStatus};
@@ -16,7 +16,7 @@ use shoal_proto::spec::route::Route;
 use shoal_proto::time::Timestamp;
 
 use super::{ManagerReport, ServiceStatus, StatusEvaluator};
-use crate::fixture::{Fixture, volume_mount};
+use crate::fixture::{Fixture, TestService, volume_mount};
 use crate::ids::IdSource;
 use crate::leader::Leader;
 use crate::seen::Seen;
@@ -444,4 +444,104 @@ fn interrupted_join_is_not_taken_for_an_old_agent() {
     node.plan.role = NodeRole::Manager;
     assert_eq!([health(&joining), health(&node)], [Healthy, Healthy]);
     assert!(!node.has_unsupported_agent());
+}
+
+fn monitor_left_ms(fixture: &Fixture, id: ServiceId) -> Option<u64> {
+    let service = fixture.state.service(id).unwrap();
+    StatusEvaluator::new(&fixture.state, fixture.now).monitor_left_ms(service, &status(fixture, id))
+}
+
+/// Adds a task that has just started running.
+fn start(fixture: &mut Fixture, service: TestService, slot: u64, node: NodeId) {
+    let now = fixture.now;
+    fixture.task_with(service, slot, Some(node), |task| {
+        (task.status.state, task.status.running_since) = (TaskState::Running, Some(now));
+    });
+}
+
+#[test]
+fn new_service_is_monitored_from_its_last_start_until_its_revision_is_good() {
+    let mut fixture = Fixture::new();
+    let (node, web) = (fixture.node(), fixture.service("web", 2));
+    start(&mut fixture, web, 1, node);
+    assert_eq!(monitor_left_ms(&fixture, web.id), None);
+    fixture.now = fixture.now + 60_000;
+    start(&mut fixture, web, 2, node);
+    for left_ms in [5_000, 2_000, 0] {
+        assert_eq!(monitor_left_ms(&fixture, web.id), Some(left_ms));
+        fixture.now = fixture.now + 3_000;
+    }
+    fixture.edit_service(web.id, |it| it.settings.update.monitor_ms = 0);
+    assert_eq!(monitor_left_ms(&fixture, web.id), None);
+    fixture.edit_service(web.id, |it| {
+        (it.settings.update.monitor_ms, it.good_revision) = (5_000, Some(web.revision));
+    });
+    assert_eq!(monitor_left_ms(&fixture, web.id), None);
+}
+
+#[test]
+fn start_from_zero_is_monitored_for_one_period() {
+    let mut fixture = Fixture::new();
+    let (node, web, now) = (fixture.node(), fixture.service("web", 1), fixture.now);
+    fixture.edit_service(web.id, |it| {
+        it.good_revision = Some(web.revision);
+        it.settings_changed_at.insert("replicas".to_owned(), now);
+    });
+    start(&mut fixture, web, 1, node);
+    assert_eq!(monitor_left_ms(&fixture, web.id), Some(5_000));
+    fixture.now = fixture.now + 5_000;
+    assert_eq!(monitor_left_ms(&fixture, web.id), None);
+}
+
+#[test]
+fn rollout_is_monitored_once_a_new_task_runs() {
+    for replicas in [0, 1] {
+        let mut fixture = Fixture::new();
+        let (node, web) = (fixture.node(), fixture.service("web", replicas));
+        fixture.edit_service(web.id, |it| it.good_revision = Some(web.revision));
+        let new = fixture.revision(web.id, 2, TaskTemplate::default());
+        fixture.begin_rollout(web.id, new);
+        assert_eq!(monitor_left_ms(&fixture, web.id), None);
+        start(&mut fixture, web.with_revision(new), 1, node);
+        assert_eq!(monitor_left_ms(&fixture, web.id), Some(5_000));
+    }
+}
+
+#[test]
+fn completed_task_is_not_monitored() {
+    let mut fixture = Fixture::new();
+    let (node, web, now) = (fixture.node(), fixture.service("web", 1), fixture.now);
+    fixture.task_with(web, 1, Some(node), |task| {
+        (task.status.state, task.status.running_since) = (TaskState::Complete, Some(now));
+    });
+    assert_eq!(monitor_left_ms(&fixture, web.id), None);
+}
+
+#[test]
+fn promoted_release_lacks_standby_after_the_loss_of_its_node() {
+    let mut fixture = Fixture::new();
+    let (node, web) = (fixture.node(), fixture.service("web", 1));
+    start(&mut fixture, web, 1, node);
+    let new = fixture.revision(web.id, 2, TaskTemplate::default());
+    fixture.begin_rollout(web.id, new);
+    let release = Release {
+        policy: ReleasePolicy::new(Strategy::BlueGreen),
+        other_set: 0,
+        step: 1,
+        weight: 100,
+        phase: ReleasePhase::Promoted,
+        since: fixture.now,
+        check_revision: None,
+        check_passed_at: None,
+    };
+    fixture.edit_service(web.id, |it| {
+        (it.live_set, it.release) = (2, Some(Box::new(release)))
+    });
+    let lacks_standby = |fixture: &Fixture| {
+        StatusEvaluator::new(&fixture.state, fixture.now)
+            .lacks_standby(fixture.state.service(web.id).unwrap())
+    };
+    assert!(!lacks_standby(&fixture));
+    fixture.mark_down(node);
+    assert!(lacks_standby(&fixture));
 }

@@ -116,6 +116,8 @@ fn row(view: &ReadView, service: &Arc<Service>, redacted: wire::Service) -> wire
         running_tasks: status.running,
         desired_tasks: status.desired,
         completed_tasks: status.completed,
+        monitor_left_ms: view.status().monitor_left_ms(service, &status),
+        lacks_standby: view.status().lacks_standby(service),
         status: Some(status.health.into()),
         release_left_ms: view.status().release_left_ms(service),
         image: container

@@ -68,6 +68,8 @@ fn service(replicas: u64, rollout: Option<(RolloutDirection, RolloutState)>) -> 
             ..Default::default()
         },
         release_left_ms: None,
+        monitor_left_ms: None,
+        lacks_standby: false,
     }
 }
 
@@ -294,35 +296,18 @@ fn scale_down_lists_stopping_tasks() {
 }
 
 #[test]
-fn monitors_the_first_tasks_of_a_new_service() {
-    let mut row = service(1, None);
-    // No revision has run well yet, so the first task is monitored for the default period of 5 s.
-    row.service.good_revision = None;
-    let mut first_task = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
-    let progress = for_service(&row, std::slice::from_ref(&first_task));
-    assert_eq!(
-        (progress.state, progress.monitor_ms),
-        (ProgressState::InProgress, Some(5_000))
-    );
-    // A one-shot task that has completed needs no monitoring.
-    (first_task.task.plan.desired, first_task.task.status.state) =
-        (DesiredState::Shutdown, TaskState::Complete);
-    first_task.task.plan.stop_reason = Some(Box::new(Reason::RestartNotRequired));
-    assert_eq!(
-        for_service(&row, std::slice::from_ref(&first_task)).state,
-        ProgressState::Converged
-    );
-    // A monitor period of zero turns monitoring off.
-    let first_task = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
-    row.service.settings.update.monitor_ms = 0;
-    assert_eq!(for_service(&row, &[first_task]).state, ProgressState::Converged);
-    row.service.settings = service(0, None).service.settings;
-    row.desired = 0;
-    assert_eq!(
-        for_service(&row, &[]).state,
-        ProgressState::Converged,
-        "a service with no replicas has nothing to monitor"
-    );
+fn waits_for_the_monitor_period_that_the_managers_report() {
+    let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
+    for (left_ms, state, shown_ms) in [
+        (Some(4_200), ProgressState::InProgress, Some(5_000)),
+        (Some(0), ProgressState::InProgress, None),
+        (None, ProgressState::Converged, None),
+    ] {
+        let mut row = service(1, None);
+        row.monitor_left_ms = left_ms;
+        let progress = for_service(&row, &tasks);
+        assert_eq!((progress.state, progress.monitor_ms), (state, shown_ms));
+    }
 }
 
 #[test]
@@ -371,13 +356,6 @@ fn running_rollout_is_in_progress_even_if_all_tasks_run() {
 }
 
 #[test]
-fn rollout_without_an_available_node_is_not_being_monitored() {
-    let mut row = service(0, Some((RolloutDirection::Update, RolloutState::Running)));
-    row.service.settings.update.monitor_ms = 5_000;
-    assert_eq!(for_service(&row, &[]).monitor_ms, None);
-}
-
-#[test]
 fn pause_and_rollback_include_the_reason() {
     let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
     let reason_text = "2 of 3 slots failed".to_owned();
@@ -411,9 +389,7 @@ fn periodic_task_converges_between_runs() {
     };
     next.task.plan.replaces = Some(Box::new((ended.task.id, reason)));
     let progress = |ended: &TaskRow, next: &TaskRow| {
-        let mut row = service(1, None);
-        row.service.good_revision = None;
-        for_service(&row, &[ended.clone(), next.clone()]).state
+        for_service(&service(1, None), &[ended.clone(), next.clone()]).state
     };
     assert_eq!(
         progress(&ended, &next),

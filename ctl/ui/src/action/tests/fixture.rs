@@ -33,6 +33,7 @@ pub(super) fn revision_id(number: u64) -> RevisionId {
 
 pub(super) struct MockState {
     pub(super) service: Service,
+    pub(super) lacks_standby: bool,
     pub(super) node: Node,
     pub(super) stack_revisions: u64,
     pub(super) deploy_outcome: Option<DeployOutcome>,
@@ -54,6 +55,7 @@ impl MockState {
                 plan: Default::default(),
                 status: Default::default(),
             },
+            lacks_standby: false,
             stack_revisions: 2,
             deploy_outcome: None,
             drain_result: "moves",
@@ -124,6 +126,7 @@ impl MockState {
             service: Some((&self.service).into()),
             desired_tasks: 1,
             running_tasks: 1,
+            lacks_standby: self.lacks_standby,
             stack_name: "shop".to_owned(),
             ..Default::default()
         };
