@@ -3,6 +3,8 @@
 //! The cluster has one host, h1. `expect_output` runs a shell command there, and checks its exit code and
 //! that it prints every listed fragment.
 
+use std::time::Instant;
+
 use shoal_bed::Result;
 use shoal_tests::cluster::Cluster;
 
@@ -50,11 +52,17 @@ fn progress_is_live_on_a_terminal_and_line_based_otherwise(cluster: &Cluster) ->
         &["many_svc8: 2/2 running", "converged"],
     )?;
     // Without a terminal, each change is one line on stderr, and ids go to stdout.
+    let started = Instant::now();
     let out = cluster.shoal("service create --name single --no-resolve-image shoal/idle:1")?;
     assert_eq!(out.stdout.lines().count(), 1, "{}", out.text());
-    let monitoring = "single: 1/1 running; monitoring for failures, 5 s left\n";
+    // The period of 5 s begins when the task runs. The first poll is at most as late as the rest of the command took.
+    let least = 10_u64.saturating_sub(started.elapsed().as_secs()).clamp(1, 5);
+    let shows = |left: u64| {
+        let line = format!("single: 1/1 running; monitoring for failures, {left} s left\n");
+        out.stderr.contains(&line)
+    };
     assert!(
-        out.stderr.contains(monitoring) && last_line(&out.stderr).starts_with("converged after "),
+        (least..=5).any(shows) && last_line(&out.stderr).starts_with("converged after "),
         "{}",
         out.stderr
     );
