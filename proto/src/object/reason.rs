@@ -384,6 +384,11 @@ impl Reason {
         matches!(self, Self::TooManyFailures { .. } | Self::ReleaseFailed(_))
     }
 
+    /// Returns whether the restart policy gives a task that ended for this reason no successor.
+    pub const fn is_final(&self) -> bool {
+        matches!(self, Self::AttemptsExhausted { .. } | Self::RestartNotRequired)
+    }
+
     /// Returns the reason itself, or its text if a cluster of this level cannot store its kind.
     pub fn storable_at(self, level: u32) -> Self {
         match level::missing_at(level, &self) {

@@ -186,6 +186,31 @@ impl TaskPlan {
     }
 }
 
+/// Returns whether a task's run was a failure, whatever its exit code. A task that is stopped as unhealthy may exit with 0,
+/// and so does a server that puts itself in the background before it listens on its target ports.
+pub fn is_failed_run(task: &Task) -> bool {
+    let has_targets = (task.plan.awaited_ports.as_ref()).is_some_and(|awaited| !awaited.ports.is_empty());
+    match task.status.state {
+        TaskState::Failed => true,
+        TaskState::Complete => has_targets && task.status.running_since.is_none(),
+        _ => false,
+    }
+}
+
+/// Returns whether `task` has yet to start after a successful run of `predecessor`, which the history may have lost.
+pub fn awaits_next_run(task: &Task, predecessor: Option<&Task>) -> bool {
+    let cause = task.plan.replaces().map(|(_, cause)| cause);
+    matches!(
+        cause,
+        Some(Reason::TaskEnded {
+            exit_code: Some(0),
+            ..
+        })
+    ) && !task.status.state.is_terminal()
+        && task.status.running_since.is_none()
+        && !predecessor.is_some_and(is_failed_run)
+}
+
 /// The observed state of a task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskStatus {

@@ -24,7 +24,7 @@ use shoal_client::view::task::note;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::{CHECK_SLOT, TaskRole};
 use shoal_proto::object::service::SlotKey;
-use shoal_proto::object::task::{DesiredState, TaskState};
+use shoal_proto::object::task::{DesiredState, TaskState, awaits_next_run};
 use shoal_proto::object::update::{RolloutDirection, RolloutState};
 use shoal_text::escape;
 use shoal_text::words::text_or_empty;
@@ -407,15 +407,16 @@ fn is_settled(row: &TaskRow) -> bool {
 /// successfully. A service that runs once a day then counts as converged.
 fn is_between_runs(row: &TaskRow, tasks: &[TaskRow]) -> bool {
     let plan = &row.task.plan;
-    // Desired state `Ready` means that the task is prepared but must not start yet.
-    let is_held = plan.desired == DesiredState::Ready && plan.start_after.is_some() && plan.pending.is_none();
-    let predecessor = plan.replaces().map(|(id, _)| id);
-    let is_done = |other: &TaskRow| {
-        Some(other.task.id) == predecessor
-            && other.up_to_date
-            && other.task.status.state == TaskState::Complete
-    };
-    is_held && !row.task.status.state.is_terminal() && tasks.iter().any(is_done)
+    let replaced = plan.replaces().map(|(id, _)| id);
+    let mut others = tasks.iter().map(|other| &other.task);
+    is_delayed(row)
+        && plan.pending.is_none()
+        && awaits_next_run(&row.task, others.find(|other| Some(other.id) == replaced))
+}
+
+/// Returns true if the task is prepared, and must not start before its restart delay ends.
+fn is_delayed(row: &TaskRow) -> bool {
+    row.task.plan.desired == DesiredState::Ready && row.task.plan.start_after.is_some()
 }
 
 /// Returns the newest task of each slot, preferring tasks that should be running. After a failed
@@ -529,11 +530,7 @@ const fn is_status_known(row: &TaskRow) -> bool {
 pub fn final_stop_reason(row: &TaskRow) -> Option<&Reason> {
     let plan = &row.task.plan;
     let reason = plan.stop_reason.as_deref().or(plan.pending.as_deref())?;
-    let is_final = matches!(
-        reason,
-        Reason::AttemptsExhausted { .. } | Reason::RestartNotRequired
-    );
-    (row.task.status.state.is_terminal() && is_final).then_some(reason)
+    (row.task.status.state.is_terminal() && reason.is_final()).then_some(reason)
 }
 
 pub(crate) fn slot_status(row: &TaskRow) -> SlotStatus {

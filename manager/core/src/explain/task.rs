@@ -156,7 +156,7 @@ pub fn crash_loop(state: &State, task: &Task, now: Timestamp) -> Option<String> 
 fn end_reason(ctx: &ExplainContext<'_>, task: &Task) -> String {
     let reported = ctx.reason(&restart::end_reason(task));
     match task.plan.stop_reason.as_deref() {
-        Some(stop @ (Reason::AttemptsExhausted { .. } | Reason::RestartNotRequired)) => {
+        Some(stop) if stop.is_final() => {
             format!("{reported}; {stop}")
         }
         Some(stop) if task.status.state == TaskState::Shutdown => ctx.reason(stop),

@@ -7,9 +7,9 @@ use shoal_proto::level;
 use shoal_proto::object::data::{DataMount, Storage};
 use shoal_proto::object::node::{Availability, Node, NodeState};
 use shoal_proto::object::overlap::{Handover, TaskTraits};
-use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{SchedulingMode, Service, TaskTemplate};
-use shoal_proto::object::task::{DesiredState, Fault, Task, TaskState};
+pub use shoal_proto::object::task::is_failed_run;
+use shoal_proto::object::task::{DesiredState, Fault, Task, TaskState, awaits_next_run};
 use shoal_proto::object::update::{RolloutDirection, RolloutState, UpdateOrder, UpdatePolicy};
 use shoal_proto::time::Timestamp;
 
@@ -107,33 +107,11 @@ pub fn is_serving(state: &State, task: &Task) -> bool {
     would_accept_connections(task) && is_reachable(state, task)
 }
 
-/// Returns whether a task's run was a failure, whatever its exit code. A task that is stopped as unhealthy may exit with 0,
-/// and so does a server that puts itself in the background before it listens on its target ports.
-pub fn is_failed_run(task: &Task) -> bool {
-    let has_targets = (task.plan.awaited_ports.as_ref()).is_some_and(|awaited| !awaited.ports.is_empty());
-    match task.status.state {
-        TaskState::Failed => true,
-        TaskState::Complete => has_targets && task.status.running_since.is_none(),
-        _ => false,
-    }
-}
-
 /// Returns whether `task` waits to start after its predecessor completed, as in a periodic service.
 pub fn is_between_runs(state: &State, task: &Task) -> bool {
-    let Some((
-        old,
-        Reason::TaskEnded {
-            exit_code: Some(0), ..
-        },
-    )) = task.plan.replaces()
-    else {
-        return false;
-    };
-    let has_failed = state.task(old).is_some_and(|old| is_failed_run(old))
-        || state
-            .slot(task.plan.service, task.plan.slot)
-            .is_some_and(|slot| slot.crashes.is_some());
-    is_starting(task) && !has_failed
+    let predecessor = task.plan.replaces().and_then(|(old, _)| state.task(old));
+    let slot = state.slot(task.plan.service, task.plan.slot);
+    awaits_next_run(task, predecessor.map(Arc::as_ref)) && slot.is_none_or(|slot| slot.crashes.is_none())
 }
 
 /// Returns whether a service has one task per node.

@@ -399,6 +399,8 @@ fn periodic_task_converges_between_runs() {
     // A restart delay of one day counts as converged, but only if the previous run succeeded.
     next.task.plan.start_after = Some(Box::new((Timestamp::ZERO, 86_400_000)));
     assert_eq!(progress(&ended, &next), ProgressState::Converged);
+    let without_history = for_service(&service(1, None), std::slice::from_ref(&next));
+    assert_eq!(without_history.state, ProgressState::Converged);
     ended.task.status.state = TaskState::Failed;
     assert_eq!(progress(&ended, &next), ProgressState::InProgress);
 }

@@ -240,8 +240,5 @@ fn is_only_pending(state: &State, slot_tasks: &SlotTasks<'_>) -> bool {
 
 /// Returns whether the restart policy left the slot empty after this task.
 fn was_final_attempt(task: &Task) -> bool {
-    matches!(
-        task.plan.stop_reason.as_deref(),
-        Some(Reason::AttemptsExhausted { .. } | Reason::RestartNotRequired)
-    )
+    task.plan.stop_reason.as_deref().is_some_and(Reason::is_final)
 }
