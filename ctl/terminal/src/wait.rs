@@ -447,7 +447,7 @@ impl WaitState {
                 {
                     rolled_back.push(format!("{name} was rolled back: {reason}"));
                 }
-                ProgressState::Blocked(blocker) => blocked.push(format!("{name} {blocker}")),
+                ProgressState::Blocked(blocker) => blocked.push(format!("{name} is {blocker}")),
                 ProgressState::RolledBack(_) | ProgressState::Converged | ProgressState::InProgress => {}
             }
         }

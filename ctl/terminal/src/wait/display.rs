@@ -349,6 +349,7 @@ mod tests {
                 is_stranded: false,
                 note: String::new(),
                 is_live: false,
+                is_delayed: false,
                 task: String::new(),
             }],
             state: ProgressState::InProgress,

@@ -145,6 +145,8 @@ pub struct SlotStatus {
     /// Whether the note is a live progress message from the agent. Such a message starts with a state that is
     /// newer than the stored one.
     pub is_live: bool,
+    /// Whether the task waits for its restart delay.
+    pub is_delayed: bool,
     /// Id of the newest task, used to fetch its log.
     pub task: String,
 }
@@ -165,7 +167,8 @@ pub enum ProgressState {
     Failed(String),
     /// A release is at a manual pause. Holds the commands that promote and abort it.
     AwaitingPromotion(String),
-    /// The service is waiting for a dependency, or for its stack's other blue-green services.
+    /// The service is waiting for a dependency, or for its stack's other blue-green services. Holds the words that
+    /// follow `web is`.
     Blocked(String),
 }
 
@@ -468,7 +471,7 @@ fn state(
             .iter()
             .map(|dependency| dependency.service.as_str())
             .collect();
-        return ProgressState::Blocked(format!("is waiting for {}", names.join(", ")));
+        return ProgressState::Blocked(format!("waiting for {}", names.join(", ")));
     }
     // A running or paused rollout determines the state by itself.
     let mut rolled_back = None;
@@ -547,6 +550,7 @@ pub(crate) fn slot_status(row: &TaskRow) -> SlotStatus {
         is_stopping: !task.plan.desired.wants_to_run() && !task.status.state.is_terminal(),
         is_stranded: !is_status_known(row) && task.plan.desired.wants_to_run() && task.plan.pending.is_some(),
         is_live: !note.is_empty() && note == row.progress,
+        is_delayed: is_delayed(row),
         note,
         task: task.id.to_string(),
     }

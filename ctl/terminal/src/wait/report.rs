@@ -105,7 +105,7 @@ fn print_manual_pause(snapshots: &[Progress], instructions: &BTreeSet<String>) {
             (Some(release), ProgressState::AwaitingPromotion(_)) => {
                 anstream::eprintln!("{}: {}", progress.name, release.text);
             }
-            (_, ProgressState::Blocked(blocker)) => anstream::eprintln!("{} {blocker}", progress.name),
+            (_, ProgressState::Blocked(blocker)) => anstream::eprintln!("{} is {blocker}", progress.name),
             _ => {}
         }
     }

@@ -10,9 +10,6 @@ use crate::wait::progress::Progress;
 /// Maximum number of snapshots that count as progress, which guarantees that the wait ends.
 const MAX_ADVANCES: usize = 20_000;
 
-/// Part of the managers' messages about a backoff. Their counters keep changing, but that is not progress.
-const BACKOFF_MARK: &str = ", next start in ";
-
 /// The states seen since the wait began.
 #[derive(Debug, Default)]
 pub(crate) struct StallDetector {
@@ -49,7 +46,8 @@ fn state_keys(progress: &Progress) -> impl Iterator<Item = String> {
     let phase = format!("{name} {state:?} {release:?}");
     let service = format!("{phase} {done}/{total} {monitor_ms:?}");
     let slots = progress.slots.iter().map(move |slot| {
-        let is_agent_progress = slot.is_live && !slot.note.contains(BACKOFF_MARK);
+        // The counters in the message of a crash loop keep changing, but that is not progress.
+        let is_agent_progress = slot.is_live && !slot.is_delayed;
         let message = if is_agent_progress { slot.note.as_str() } else { "" };
         format!("{phase} {} {} {message}", slot.slot, slot.state)
     });
@@ -73,6 +71,7 @@ mod tests {
             is_stranded: false,
             note: note.to_owned(),
             is_live: state == TaskState::Assigned,
+            is_delayed: false,
             task: task.to_string(),
         };
         vec![Progress {
@@ -125,7 +124,11 @@ mod tests {
     #[test]
     fn crash_loop_counters_are_not_progress() {
         let mut detector = StallDetector::default();
-        let mut record_note = |note: &str| detector.record(&snapshot(0, TaskState::Assigned, note, 1));
+        let mut record_note = |note: &str| {
+            let mut services = snapshot(0, TaskState::Assigned, note, 1);
+            services[0].slots[0].is_delayed = true;
+            detector.record(&services)
+        };
         assert!(record_note("crash loop: 3 exits in 20 s, next start in 10 s"));
         assert!(!record_note("crash loop: 3 exits in 20 s, next start in 8 s"));
         assert!(!record_note("crash loop: 4 exits in 40 s, next start in 20 s"));

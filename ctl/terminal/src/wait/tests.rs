@@ -96,12 +96,12 @@ fn json_outcome_covers_success_failure_and_detach() {
 
 #[test]
 fn waits_for_blocked_services_until_a_failure() {
-    let blocked = ProgressState::Blocked("waits for s0".to_owned());
+    let blocked = ProgressState::Blocked("waiting for s0".to_owned());
     let outcome_with = |first: ProgressState| waiting(&[first, blocked.clone()]).outcome();
     // `None` means that the wait continues.
     assert_eq!(outcome_with(ProgressState::InProgress), None);
     assert_eq!(outcome_with(ProgressState::Converged), None);
-    let message = "s0: exit code 1; s1 waits for s0".to_owned();
+    let message = "s0: exit code 1; s1 is waiting for s0".to_owned();
     assert_eq!(
         outcome_with(ProgressState::Failed("exit code 1".to_owned())),
         Some(WaitOutcome::Failed(message))
@@ -113,7 +113,7 @@ fn crash_loop_ends_the_wait_only_after_other_services_settle() {
     let mut waiting = waiting(&[
         ProgressState::InProgress,
         ProgressState::InProgress,
-        ProgressState::Blocked("waits for s0".to_owned()),
+        ProgressState::Blocked("waiting for s0".to_owned()),
     ]);
     // `s0` crashes and blocks `s2`. The wait continues while `s1` still makes progress.
     waiting.snapshots[0].is_crashing = true;

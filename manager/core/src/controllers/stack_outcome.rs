@@ -15,9 +15,7 @@
 
 use shoal_proto::object::health::HealthState;
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::stack::{
-    DeployOutcome, DeployState, Stack, StackFailureAction, StackRevision, is_operators_rollback,
-};
+use shoal_proto::object::stack::{DeployOutcome, DeployState, Stack, StackFailureAction, StackRevision};
 use shoal_proto::object::{Cause, ObjectKind};
 use shoal_proto::time::Timestamp;
 
@@ -25,7 +23,7 @@ use crate::ids::IdSource;
 use crate::ops::access::check_leaders_rollback;
 use crate::ops::stack::history::last_good;
 use crate::ops::stack::planner::{RequestMode, StackCaller};
-use crate::ops::stack::progress::{DeployProgress, evaluate, evaluate_routes};
+use crate::ops::stack::progress::{DeployProgress, evaluate, evaluate_routes, rolled_back_by};
 use crate::ops::stack::rollback::{RollbackCause, StackRollbackRequest, rollback};
 use crate::ops::{ErrorKind, PlanContext, PlanError, route};
 use crate::orchestrator::restart;
@@ -108,6 +106,10 @@ fn advance_newest(
         DeployProgress::Converged => evaluate_routes(state, seen, newest, now),
         unfinished => unfinished,
     };
+    let is_rolled_back = |name: &str| {
+        let service = state.service_named(name);
+        service.is_some_and(|service| rolled_back_by(state, newest, service).is_some())
+    };
     match outcome.state {
         DeployState::InProgress => match progress() {
             DeployProgress::InProgress => None,
@@ -142,7 +144,7 @@ fn advance_newest(
             DeployProgress::Converged => Some(transition(DeployState::Converged, None)),
             // An operator rolled it back after the failure.
             DeployProgress::Failed(service, reason)
-                if is_operators_rollback(&reason)
+                if is_rolled_back(&service)
                     && outcome.failure.as_ref().is_none_or(|(_, known)| *known != reason) =>
             {
                 Some(transition(DeployState::Failed, Some((service, reason))))

@@ -110,7 +110,7 @@ fn bar(progress: &Progress, width: usize) -> String {
 /// Describes the wait or the failure of the service as a whole.
 fn stage(progress: &Progress) -> Option<String> {
     let text = match &progress.state {
-        ProgressState::Blocked(blocker) => blocker.trim_start_matches("is "),
+        ProgressState::Blocked(blocker) => blocker.as_str(),
         ProgressState::Paused(_) => "paused",
         ProgressState::Failed(_) => "failed",
         ProgressState::InProgress if progress.is_between_batches => "waiting for the delay between batches",
@@ -191,7 +191,7 @@ mod tests {
     fn shows_bars_changing_tasks_and_stages() {
         let mut services = [service(1, 0), service(2, 0), service(10, 1)];
         services[0].monitor_ms = Some(3_200);
-        services[1].state = ProgressState::Blocked("is waiting for db".to_owned());
+        services[1].state = ProgressState::Blocked("waiting for db".to_owned());
         assert_eq!(
             draw(&services, 66, 24),
             [

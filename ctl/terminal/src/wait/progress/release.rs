@@ -114,7 +114,7 @@ fn state(row: &ServiceRow, release: &Release) -> ProgressState {
     } else if !reason.is_empty()
         && (release.phase == ReleasePhase::Ready || !row.service.waits_for.is_empty())
     {
-        ProgressState::Blocked(format!("is {reason}"))
+        ProgressState::Blocked(reason)
     } else {
         ProgressState::InProgress
     }

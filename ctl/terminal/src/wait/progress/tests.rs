@@ -479,7 +479,7 @@ fn reports_a_blocking_dependency() {
     let prepared = task(1, 1, NEW, DesiredState::Ready, TaskState::Ready);
     assert_eq!(
         for_service(&row, &[prepared]).state,
-        ProgressState::Blocked("is waiting for db".to_owned())
+        ProgressState::Blocked("waiting for db".to_owned())
     );
 }
 
@@ -492,6 +492,7 @@ fn omits_a_note_that_repeats_the_state() {
         is_stranded: false,
         note: "stopping".to_owned(),
         is_live: false,
+        is_delayed: false,
         task: String::new(),
     };
     assert_eq!(slot.describe(), "stopping");

@@ -263,7 +263,11 @@ fn changes_settings(service: &Service, revision: &StackRevision) -> bool {
 }
 
 /// Returns the operator who rolled the service back from the template in the stack revision, if any.
-fn rolled_back_by<'s>(state: &'s State, revision: &StackRevision, service: &Service) -> Option<&'s str> {
+pub(crate) fn rolled_back_by<'s>(
+    state: &'s State,
+    revision: &StackRevision,
+    service: &Service,
+) -> Option<&'s str> {
     if service.rollout.as_ref()?.direction != RolloutDirection::Rollback {
         return None;
     }
