@@ -17,7 +17,7 @@ mod schedule;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_proto::object::service::{ServiceSettings, ServiceSpec, TaskTemplate};
+use shoal_proto::object::service::{ServiceSettings, ServiceSpec, TaskTemplate, is_new_version};
 
 use self::fields::SpecFields;
 pub use self::fields::TaskImpact;
@@ -134,6 +134,11 @@ pub fn from_deployment(deployed: &DeployResult) -> Vec<PlannedChange> {
     deployed.changes.iter().map(change).collect()
 }
 
+/// Returns whether the update of a service from the template `old` to `after` is a canary or blue-green release.
+pub fn starts_release(old: &TaskTemplate, after: &ServiceSpec) -> bool {
+    after.settings.release.is_some() && is_new_version(old, &after.template)
+}
+
 /// Returns the dry run that gives one service the spec `after`.
 pub fn update_of(
     detail: &ServiceDetail,
@@ -148,7 +153,7 @@ pub fn update_of(
         name: after.name.clone(),
         action: if after == before { "unchanged" } else { "updated" }.to_owned(),
         replaces_tasks,
-        starts_release: replaces_tasks && after.settings.release.is_some(),
+        starts_release: starts_release(&before.template, &after),
         reverts_release,
         traits: detail.row.status.traits,
         before: Some(before),

@@ -21,7 +21,8 @@ pub use self::settings::{
 };
 pub use self::slot::{CrashRecord, CrashStreak, SLOT_ATTEMPTS_MAX, Slot, SlotKey};
 pub use self::template::{
-    NetworkTarget, Placement, Platform, TaskNetwork, TaskTemplate, differs_only_in_placement, normalize_arch,
+    NetworkTarget, Placement, Platform, TaskNetwork, TaskTemplate, differs_only_in_placement, is_new_version,
+    normalize_arch,
 };
 use crate::digest::Digest;
 use crate::id::{NetworkId, RevisionId, ServiceId, StackId};

@@ -485,3 +485,18 @@ fn names_each_dependency_and_the_key_of_reset_data_marks() {
         "{text}"
     );
 }
+
+#[test]
+fn only_a_new_version_starts_a_release() {
+    let mut after = ServiceSpec {
+        name: "web".to_owned(),
+        settings: Default::default(),
+        template: Default::default(),
+    };
+    let old = after.template.clone();
+    after.settings.release = Some(Box::new(ReleasePolicy::new(Strategy::BlueGreen)));
+    after.template.force_update += 1;
+    assert!(!super::starts_release(&old, &after));
+    after.template.container.image.push_str("web:2");
+    assert!(super::starts_release(&old, &after));
+}

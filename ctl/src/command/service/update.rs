@@ -299,7 +299,7 @@ async fn dry_run(
     cluster
         .validate_service(&spec, Some((&detail.row.service.id.text(), 0)))
         .await?;
-    if detail.row.running > 0 && spec.settings.release.is_none() {
+    if detail.row.running > 0 && !plan::starts_release(&detail.revision.template, &spec) {
         warn(interruption::for_change(detail, &spec, RolloutDirection::Update).as_slice());
     }
     print_plan(

@@ -214,7 +214,12 @@ impl ActionPlan {
 
     /// Adds the difference between a service's current spec and `after`.
     fn diff(&mut self, detail: &ServiceDetail, after: ServiceSpec, names: SpecNames, reverts_release: bool) {
-        self.add_changes(plan::update_of(detail, after, names, reverts_release));
+        let mut dry_run = plan::update_of(detail, after, names, reverts_release);
+        // Neither a scale nor a rollback starts a release.
+        for change in &mut dry_run.changes {
+            change.starts_release = false;
+        }
+        self.add_changes(dry_run);
     }
 
     fn add_changes(&mut self, mut dry_run: DeployResult) {

@@ -10,7 +10,7 @@ use shoal_client::exit::{self, Exit};
 use shoal_ctl::cli::Cli;
 use shoal_proto::object::node::Availability;
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::release::ReleasePhase;
+use shoal_proto::object::release::{ReleasePhase, ReleasePolicy, Strategy};
 use shoal_proto::object::service::{SchedulingMode, ServiceSpec};
 use shoal_proto::object::stack::{DeployOutcome, DeployState};
 use shoal_proto::object::update::{FailureAction, RolloutDirection, UpdateOrder};
@@ -234,6 +234,16 @@ async fn plan_promises_no_switch_back_without_standby_tasks() {
         let dialog = mock.show("abort&service=shop_api").await.unwrap();
         assert_eq!(dialog.contains("all traffic returns"), !lacks_standby, "{dialog}");
     }
+}
+
+#[tokio::test]
+async fn rollback_is_not_planned_as_a_release() {
+    let blue_green: Change = |state| {
+        state.service.settings.release = Some(Box::new(ReleasePolicy::new(Strategy::BlueGreen)));
+    };
+    let mock = MockCluster::start(blue_green).await;
+    let dialog = mock.show("rollback&service=shop_api").await.unwrap();
+    assert!(!dialog.contains("blue-green preview"), "{dialog}");
 }
 
 #[tokio::test]

@@ -125,6 +125,15 @@ pub enum NetworkTarget {
     None,
 }
 
+/// Returns whether `new` is more than a restart of `old` or a change of its placement. Only such a change starts a release.
+pub fn is_new_version(old: &TaskTemplate, new: &TaskTemplate) -> bool {
+    let restarted = TaskTemplate {
+        force_update: new.force_update,
+        ..old.clone()
+    };
+    !differs_only_in_placement(&restarted, new)
+}
+
 /// Returns whether two templates differ only in constraints, platforms, spread preferences or a raised
 /// per-node replica limit. A lowered limit is a real change, because the excess tasks must move.
 pub fn differs_only_in_placement(old: &TaskTemplate, new: &TaskTemplate) -> bool {

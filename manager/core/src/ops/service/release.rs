@@ -13,7 +13,7 @@ use shoal_proto::object::release::{
     CHECK_REVISION_NUMBER, PREVIEW_LABEL, PREVIEW_VARIABLE, Release, ReleaseAction, ReleaseCheck,
     ReleasePhase, TaskRole,
 };
-use shoal_proto::object::service::{Revision, Service, TaskTemplate};
+use shoal_proto::object::service::{Revision, Service, TaskTemplate, is_new_version};
 use shoal_proto::object::target::published_name;
 use shoal_proto::object::update::{Approval, Rollout, RolloutState};
 use shoal_proto::spec::container::HealthCheck;
@@ -22,7 +22,6 @@ use super::error::ReviseError;
 use super::resolve::guard_references;
 use super::revise::{ReviseRequest, RollbackTrigger, new_revision, plan_rollback};
 use crate::orchestrator::release::{is_in_progress, switch};
-use crate::orchestrator::up_to_date::differs_only_in_placement;
 use crate::ports::PortRollback;
 use crate::settings::restrictions;
 use crate::state::predicates::is_running;
@@ -98,11 +97,10 @@ fn needs_release(state: &State, service: &Service, template: &TaskTemplate) -> b
     else {
         return false;
     };
-    let restarted = restarted_like(&old.template, template);
     let mut tasks = state.tasks_of_service(service.id);
     let has_served = service.good_revision.is_some()
         || tasks.any(|task| service.role_of(&task.plan) == TaskRole::Live && is_running(state, task));
-    has_served && service.settings.mode.scale() > Some(0) && !differs_only_in_placement(&restarted, template)
+    has_served && service.settings.mode.scale() > Some(0) && is_new_version(&old.template, template)
 }
 
 /// Returns `old` with the `force_update` of `new`, which is the counter that a restart increments.
