@@ -101,8 +101,7 @@ fn serving_slots<'s>(draft: &mut Draft<'s>, service: &Service, task: &Task, limi
     slots.into_values().collect()
 }
 
-/// Returns the number of slots that `min_available` keeps running. One slot may always be down, or a task that cannot
-/// overlap with its replacement could never be replaced. Global tasks on lost nodes are not awaited.
+/// Returns the number of slots that `min_available` keeps running. Global tasks on lost nodes are not awaited.
 fn min_available(draft: &Draft<'_>, service: &Service) -> u64 {
     if service.settings.min_available == 0 {
         return 0;
@@ -111,7 +110,7 @@ fn min_available(draft: &Draft<'_>, service: &Service) -> u64 {
         draft.latest_task(task).plan.desired.wants_to_run() && lost_since(draft.state, task).is_none()
     };
     let slots = slot_count(draft.state, service, is_awaited);
-    service.settings.min_available.min(slots.saturating_sub(1))
+    service.settings.min_available_of(slots)
 }
 
 /// Returns the replica count, or for a global service the number of slots with a task that `counts`.
