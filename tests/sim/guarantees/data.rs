@@ -12,8 +12,11 @@
 //!              └──────────────────────────► model ◄───────────────────────┘
 //! ```
 //!
-//! The model sees only the content of the disks and of the bucket, never a mark or a record. The manager's handlers and
-//! controllers do I/O, so `commands` and `controllers` stand in for them, and call the same decisions in the same order.
+//! The model sees the content of the disks and of the bucket, the faults, and the operator's commands with their output.
+//! It never sees a mark or a volume's record. Each exception to G7 is a [`DataException`], and is counted.
+//!
+//! The manager's handlers and controllers do I/O, so `commands` and `controllers` stand in for them, and call the same
+//! decisions in the same order.
 
 mod advice;
 mod bucket;
@@ -27,13 +30,14 @@ mod site;
 mod storage;
 mod story;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
 use self::site::Site;
 use self::story::{DataStory, NAMED};
 use super::Options;
+use super::exceptions::{DataException, ExceptionCounts};
 use super::report::in_parallel;
 use crate::runner::panic_message;
 use crate::trace::TraceMode;
@@ -43,37 +47,53 @@ const CASES_PER_STORY: usize = 4;
 /// It adds one story about another place for this many about a named volume.
 const STORIES_PER_OTHER_PLACE: usize = 4;
 
-/// Replays the story in `words` with its trace. Without words, runs the named stories and a sample.
+/// The result of a story.
+struct StoryOutcome {
+    /// The first violation.
+    violation: Option<String>,
+    /// The exceptions without which the story would have failed.
+    exceptions: BTreeSet<DataException>,
+}
+
+/// Replays the story in `words` with its trace. Without words, runs the named stories, which must need each exception,
+/// and a sample.
 pub(super) fn check(options: &Options, words: &[String]) -> bool {
     if !words.is_empty() {
-        let failure = play(&words.join(" "), TraceMode::Printed);
+        let failure = play(&words.join(" "), TraceMode::Printed).violation;
         println!("{}", failure.as_deref().unwrap_or("passed"));
         return failure.is_none();
     }
-    let (started, count) = (Instant::now(), options.cases / CASES_PER_STORY);
+    let named: Vec<String> = NAMED.iter().map(|text| (*text).to_owned()).collect();
+    let (have_passed, exceptions) = run_stories("named", &named, options.shrink);
+    let are_justified = exceptions.are_all_justified();
+    let count = options.cases / CASES_PER_STORY;
     let random = (0..count).map(|index| story::random((options.sample * count + index) as u64));
     let count = count / STORIES_PER_OTHER_PLACE;
     let elsewhere = (0..count).map(|index| story::random_elsewhere((options.sample * count + index) as u64));
-    let stories: Vec<String> = NAMED
-        .iter()
-        .map(|text| (*text).to_owned())
-        .chain(random)
-        .chain(elsewhere)
-        .collect();
-    let failures = in_parallel(stories.len(), |index| {
-        Some((play(&stories[index], TraceMode::Off)?, index))
-    });
-    println!(
-        "data stories: {} run in {:.0?}, {} failed",
-        stories.len(),
-        started.elapsed(),
-        failures.len()
-    );
-    let mut by_shape = BTreeMap::<_, Vec<&str>>::new();
-    for (shape, index) in &failures {
-        by_shape.entry(shape).or_default().push(&stories[*index]);
+    let sample: Vec<String> = random.chain(elsewhere).collect();
+    (sample.is_empty() || run_stories("random", &sample, options.shrink).0) && have_passed && are_justified
+}
+
+/// Prints the exceptions and the failures of the stories. Returns whether all have passed, and the exceptions.
+fn run_stories(kind: &str, stories: &[String], shrink_max: usize) -> (bool, ExceptionCounts<DataException>) {
+    let started = Instant::now();
+    let outcomes = in_parallel(stories.len(), |index| Some(play(&stories[index], TraceMode::Off)));
+    let mut exceptions = ExceptionCounts::<DataException>::default();
+    let mut by_shape = BTreeMap::<&str, Vec<&str>>::new();
+    for (text, outcome) in stories.iter().zip(&outcomes) {
+        exceptions.add(&outcome.exceptions);
+        if let Some(shape) = outcome.violation.as_deref() {
+            by_shape.entry(shape).or_default().push(text.as_str());
+        }
     }
-    let shrinks = options.shrink.div_ceil(by_shape.len().max(1));
+    let failed: usize = by_shape.values().map(Vec::len).sum();
+    println!(
+        "{kind} data stories: {} run in {:.0?}, {failed} failed; stories that needed each exception:",
+        stories.len(),
+        started.elapsed()
+    );
+    exceptions.print();
+    let shrinks = shrink_max.div_ceil(by_shape.len().max(1));
     for (shape, mut texts) in by_shape {
         println!("G7: {shape} ({} stories)", texts.len());
         texts.sort_by_key(|text| text.len());
@@ -86,24 +106,31 @@ pub(super) fn check(options: &Options, words: &[String]) -> bool {
             println!("    cargo guarantees data {text}");
         }
     }
-    failures.is_empty()
+    (failed == 0, exceptions)
 }
 
-/// Returns the first violation in a story.
-fn play(text: &str, trace_mode: TraceMode) -> Option<String> {
-    let story = match DataStory::parse(text) {
-        Ok(story) => story,
-        Err(error) => return Some(error),
-    };
-    match catch_unwind(AssertUnwindSafe(|| Site::new(&story, trace_mode).play())) {
-        Ok(violation) => violation.map(str::to_owned),
-        Err(panic) => Some(format!("panic: {}", panic_message(&*panic))),
-    }
+/// Runs a story up to its first violation.
+fn play(text: &str, trace_mode: TraceMode) -> StoryOutcome {
+    let outcome = DataStory::parse(text).and_then(|story| {
+        catch_unwind(AssertUnwindSafe(|| {
+            let mut site = Site::new(&story, trace_mode);
+            site.play();
+            StoryOutcome {
+                violation: site.violation.map(str::to_owned),
+                exceptions: site.exceptions,
+            }
+        }))
+        .map_err(|panic| format!("panic: {}", panic_message(&*panic)))
+    });
+    outcome.unwrap_or_else(|error| StoryOutcome {
+        violation: Some(error),
+        exceptions: BTreeSet::new(),
+    })
 }
 
 /// Removes words, and then their timing, while the story still fails with this shape.
 fn shrink(text: &str, shape: &str) -> String {
-    let fails = |words: &[&str]| play(&words.join(" "), TraceMode::Off).as_deref() == Some(shape);
+    let fails = |words: &[&str]| play(&words.join(" "), TraceMode::Off).violation.as_deref() == Some(shape);
     let mut words: Vec<&str> = text.split_whitespace().collect();
     for position in (0..words.len()).rev() {
         let mut smaller = words.clone();

@@ -4,11 +4,19 @@
 //! world, the case's settings and the operator's commands.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
 
 use clap::ValueEnum;
 
 const PAGE: &str = include_str!("../../../deploy/guide/run/guarantees.md");
 
+/// The exceptions of one check.
+pub(super) trait ListedException: ValueEnum + Copy + Ord + Debug {
+    /// Returns the exception's sentence in the guide.
+    fn sentence(self) -> &'static str;
+}
+
+/// An exception to G1 to G6.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(super) enum Exception {
     ScaledToZero,
@@ -27,9 +35,8 @@ pub(super) enum Exception {
     TooRecent,
 }
 
-impl Exception {
-    /// Returns the exception's sentence in the guide.
-    const fn sentence(self) -> &'static str {
+impl ListedException for Exception {
+    fn sentence(self) -> &'static str {
         match self {
             Self::ScaledToZero => "You scale the service to zero.",
             Self::Interrupted => "You pass `--interrupt`.",
@@ -61,19 +68,61 @@ impl Exception {
     }
 }
 
-/// The number of cases that used each exception.
-#[derive(Debug, Default)]
-pub(super) struct ExceptionCounts(BTreeMap<Exception, usize>);
+/// An exception to G7.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub(super) enum DataException {
+    Chosen,
+    Removed,
+    Accepted,
+    FilesDeleted,
+    Unreported,
+    Uninformed,
+    ReturnedInTime,
+    NoTrace,
+    RanThroughRecovery,
+}
 
-impl ExceptionCounts {
-    pub(super) fn add(&mut self, used: &BTreeSet<Exception>) {
+impl ListedException for DataException {
+    fn sentence(self) -> &'static str {
+        match self {
+            Self::Chosen => "You choose or restore a copy that lacks the latest writes.",
+            Self::Removed => {
+                "You remove the service's volume, or deploy a removed stack whose volume is gone."
+            }
+            Self::Accepted => "You accept a backup in place of the earlier ones.",
+            Self::FilesDeleted => "Files inside a volume are deleted or replaced, which may be on purpose.",
+            Self::Unreported => "A new volume is deleted before its node can report it.",
+            Self::Uninformed => "A node starts a task before it learns that you have replaced its copy.",
+            Self::ReturnedInTime => {
+                "A lost node returns before a task is known to run on the copy that you restored without `--use`."
+            }
+            Self::NoTrace => "No reachable node of a recovered cluster has a trace of the newest copy.",
+            Self::RanThroughRecovery => {
+                "A task has run through a recovery, and the newer copy was started afresh or is gone."
+            }
+        }
+    }
+}
+
+/// The number of cases or stories that used each exception.
+#[derive(Debug)]
+pub(super) struct ExceptionCounts<E = Exception>(BTreeMap<E, usize>);
+
+impl<E> Default for ExceptionCounts<E> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<E: ListedException> ExceptionCounts<E> {
+    pub(super) fn add(&mut self, used: &BTreeSet<E>) {
         for exception in used {
             *self.0.entry(*exception).or_default() += 1;
         }
     }
 
     pub(super) fn print(&self) {
-        for exception in Exception::value_variants() {
+        for exception in E::value_variants() {
             let count = self.0.get(exception).copied().unwrap_or_default();
             println!("{count:>8}  {exception:?}");
         }
@@ -82,7 +131,7 @@ impl ExceptionCounts {
     /// Prints the exceptions that no case has used or that the guide lacks. Returns whether there are none.
     pub(super) fn are_all_justified(&self) -> bool {
         let mut are_justified = true;
-        for exception in Exception::value_variants() {
+        for exception in E::value_variants() {
             if !self.0.contains_key(exception) {
                 println!("no named case needs the exception {exception:?}: remove it, or add its case");
                 are_justified = false;

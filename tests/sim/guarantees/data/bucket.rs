@@ -12,6 +12,7 @@ use shoal_proto::spec::backup::BackupMethod;
 
 use super::model::Journal;
 use super::site::{Reply, Site, TARGET, VOLUME, refuse_if};
+use crate::guarantees::exceptions::DataException;
 
 pub(super) struct StoredBackup {
     pub(super) id: String,
@@ -23,8 +24,8 @@ pub(super) struct StoredBackup {
 }
 
 impl StoredBackup {
-    /// Returns whether ordinary pruning may keep this backup in place of `old`.
-    fn replaces(&self, old: &Self) -> bool {
+    /// Returns whether this backup continues `old` without a collapse in size.
+    fn resembles(&self, old: &Self) -> bool {
         self.content.continues(&old.content) && 2 * self.metadata.size_bytes >= old.metadata.size_bytes
     }
 }
@@ -150,11 +151,16 @@ impl Site<'_> {
         let expired: Vec<_> = self.bucket.drain(expired).collect();
         for old in expired {
             self.log(|_| format!("  pruned {}: {:?}", old.id, old.content));
-            let is_replaced = self.bucket.iter().any(|backup| backup.replaces(&old));
-            self.forbid(
-                !is_replaced && !old.is_given_up,
-                "retention deletes the last backup of some data",
-            );
+            let is_last = !self
+                .bucket
+                .iter()
+                .any(|backup| backup.content.preserves(&old.content));
+            let is_lost = self.unless(is_last, |site| {
+                let is_unnoticeable = site.bucket.iter().any(|backup| backup.resembles(&old));
+                let accepted = old.is_given_up.then_some(DataException::Accepted);
+                accepted.or(is_unnoticeable.then_some(DataException::FilesDeleted))
+            });
+            self.forbid(is_lost, "retention deletes the last backup of some data");
         }
     }
 
@@ -179,15 +185,17 @@ impl Site<'_> {
         let content = self.bucket[default.rival.unwrap_or(default.latest)]
             .content
             .clone();
-        let has_better = self
-            .bucket
-            .iter()
-            .any(|backup| !backup.is_given_up && backup.content.rows() > 0);
-        let is_unasked = default.rival.is_none() && !self.was_restored;
-        self.forbid(
-            is_unasked && has_better && content.rows() == 0,
-            "a restore takes an empty backup by default",
-        );
+        let has_rows = |backup: &StoredBackup| backup.content.rows() > 0;
+        let is_empty = default.rival.is_none() && content.rows() == 0 && self.bucket.iter().any(has_rows);
+        let is_wrong = self.unless(is_empty, |site| {
+            let is_accepted = site
+                .bucket
+                .iter()
+                .all(|backup| backup.is_given_up || !has_rows(backup));
+            let accepted = is_accepted.then_some(DataException::Accepted);
+            accepted.or(site.was_restored.then_some(DataException::Chosen))
+        });
+        self.forbid(is_wrong, "a restore takes an empty backup by default");
         Ok(content)
     }
 }

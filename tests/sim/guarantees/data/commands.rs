@@ -25,6 +25,7 @@ use super::model::Journal;
 use super::site::{Reply, SERVICE, STACK, Site, TARGET, VOLUME, refuse_if};
 use super::storage::data_mount;
 use super::story::{HOSTS, Place};
+use crate::guarantees::exceptions::DataException;
 use crate::managers::{Origin, PendingProposal};
 use crate::services::IMAGES;
 
@@ -94,7 +95,6 @@ impl Site<'_> {
         let is_unrecorded = self.state().volumes_named(VOLUME).next().is_none();
         found.retain(|_| is_unrecorded);
         refuse_if(found.len() > 1, "the volume exists on several nodes")?;
-        let is_new = self.stack().is_err();
         self.request(|plan| {
             let request = DeployRequest {
                 spec: &spec,
@@ -116,19 +116,22 @@ impl Site<'_> {
         // Neither the recovered state nor a reachable host has a trace of the live copy.
         let is_forgotten = !std::mem::replace(&mut self.model.is_deployed, true);
         if self.was_recovered && is_forgotten && self.reachable_live_host().is_none() {
-            self.model.permit_unrefuted(self.disks());
-            self.model.permitted.push(Journal::default());
+            self.model.permit_unrefuted(self.disks(), DataException::NoTrace);
+            self.model.permit_fresh_start(DataException::NoTrace);
         }
         // The stack and its volume were both removed.
+        let is_new = !std::mem::replace(&mut self.model.has_stack, true);
         if is_new && self.model.live_host().is_none() {
-            self.model.permitted.push(Journal::default());
+            self.model.permit_fresh_start(DataException::Removed);
         }
         Ok(())
     }
 
     pub(super) fn remove_stack(&mut self) -> Reply {
         let stack = self.stack()?;
-        self.request(|plan| remove::remove(plan, &stack, OPERATOR))
+        self.request(|plan| remove::remove(plan, &stack, OPERATOR))?;
+        self.model.has_stack = false;
+        Ok(())
     }
 
     pub(super) fn set_run_state(&mut self, run_state: RunState) -> Reply {
@@ -213,25 +216,24 @@ impl Site<'_> {
             transaction.is_empty() && self.disk(host).is_none(),
             "there is no such volume",
         )?;
-        let has_mark = |host: usize| {
-            self.world.agents[host]
-                .engine
-                .found_copy(&self.volume)
-                .mark()
-                .is_some()
-        };
-        let is_last_trace = !has_mark(host) && !self.reachable_live_host().is_some_and(has_mark);
+        let is_traceable = self.model.is_traceable;
+        let has_trace =
+            is_traceable[host] || self.reachable_live_host().is_some_and(|live| is_traceable[live]);
         if self.state().node(node).is_some() {
             self.check_idle(host)?;
             self.delete_copy(host)?;
         }
         self.commit(transaction);
-        // The operator has discarded the data, or the record of its loss.
-        let is_forgotten = is_last_trace && self.model.recovered_host == Some(host);
-        if is_forgotten || self.model.live_host().is_none() || self.removed.contains(&host) {
-            self.model.permitted.push(Journal::default());
-            self.model.permit_unrefuted(self.disks());
-        }
+        let exception = if self.model.live_host().is_none() || self.removed.contains(&host) {
+            // The operator has discarded the data, or the record of its loss.
+            DataException::Removed
+        } else if !has_trace && self.model.recovered_host == Some(host) {
+            DataException::NoTrace
+        } else {
+            return Ok(());
+        };
+        self.model.permit_fresh_start(exception);
+        self.model.permit_unrefuted(self.disks(), exception);
         Ok(())
     }
 
@@ -284,7 +286,7 @@ impl Site<'_> {
             .filter(|copy| self.model.allows(copy))
             .collect();
         self.record_choice(host);
-        self.model.permitted = kept;
+        self.model.permit_only_returning(kept);
         Ok(())
     }
 
@@ -293,13 +295,14 @@ impl Site<'_> {
         let ((state, then), now) = (self.saved[position].clone(), self.now() + 1);
         // The evidence of later choices is lost with the managers, unless a reachable host has it.
         if self.reachable_live_host().is_none() || !self.model.is_written {
-            self.model.permit_unrefuted(self.disks());
-            self.model
-                .permitted
-                .extend(then.allows(&Journal::default()).then(Journal::default));
+            self.model.permit_unrefuted(self.disks(), DataException::NoTrace);
+            if then.allows(&Journal::default()) {
+                self.model.permit_fresh_start(DataException::NoTrace);
+            }
         }
         self.was_recovered = true;
-        (self.model.is_deployed, self.model.recovered_host) = (then.is_deployed, then.live_host());
+        (self.model.is_deployed, self.model.has_stack) = (then.is_deployed, then.has_stack);
+        self.model.recovered_host = then.live_host();
         let mut restore = Restore {
             backup_at: state.newest_time(),
             restored_at: now,

@@ -186,6 +186,7 @@ impl Site<'_> {
             .remove_volume(&self.volume)
             .map_err(|error| error.to_string())?;
         self.model.roles[host] = CopyRole::Unused;
+        self.model.is_traceable[host] = false;
         self.world.reconcile_agent(host);
         Ok(())
     }

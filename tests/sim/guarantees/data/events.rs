@@ -7,21 +7,19 @@ use shoal_proto::object::backup::BackupTarget;
 use shoal_proto::object::node::Availability;
 use shoal_proto::object::task::TaskState;
 use shoal_proto::object::update::RolloutState;
-use shoal_proto::object::volume::CopyStage;
 
 use super::model::Journal;
-use super::site::{Reply, Site, TARGET, refuse_if};
+use super::site::{Reply, Site, TARGET};
 use super::story::{HOSTS, Incident, Place};
 use crate::agents::AgentEvent;
+use crate::guarantees::exceptions::DataException;
 
 /// The time for a restart or a move.
 pub(super) const SETTLE_MS: u64 = 9_000;
-/// The time from a start until the managers have the identity of its new volume.
-const REPORT_MS: u64 = 600;
 
 impl Site<'_> {
-    /// Returns the first violation.
-    pub(super) fn play(mut self) -> Option<&'static str> {
+    /// Plays the story up to its first violation.
+    pub(super) fn play(&mut self) {
         let story = self.story;
         self.require(Self::set_up, "the first deploy fails");
         for (word, incident, pause_ms) in &story.events {
@@ -42,11 +40,10 @@ impl Site<'_> {
                 }
             }
             if self.violation.is_some() {
-                return self.violation;
+                return;
             }
         }
         self.require(Self::end, "a command fails after all faults have ended");
-        self.violation
     }
 
     /// Runs commands that Shoal must not refuse.
@@ -59,7 +56,7 @@ impl Site<'_> {
 
     /// Returns whether the stack and all copies of its volume are gone, and every host can report that.
     fn is_cleared(&self) -> bool {
-        self.stack().is_err() && (0..HOSTS).all(|host| self.is_up(host) && self.disk(host).is_none())
+        !self.model.has_stack && (0..HOSTS).all(|host| self.is_up(host) && self.disk(host).is_none())
     }
 
     /// Checks that the service starts with no further command.
@@ -110,16 +107,9 @@ impl Site<'_> {
             Incident::Cut(host) => self.cut_off(host)?,
             Incident::Reboot(host) => self.reboot(host)?,
             Incident::Heal => (0..HOSTS).for_each(|host| self.bring_back(host)),
-            Incident::Wipe(host) | Incident::Recreate(host)
-                if !self.is_up(host) && self.has_new_volume(host) =>
-            {
-                return Err("G7 does not cover a volume that its host could not report yet".to_owned());
-            }
             Incident::Wipe(host) => self.wipe(host)?,
             Incident::Recreate(host) => {
                 self.wipe(host)?;
-                // G7 does not cover a volume that is swapped before it has its identity. It covers the deletion.
-                refuse_if(self.awaits_identity(host), "the volume is only deleted")?;
                 self.fill(host, &Journal::default());
             }
             Incident::Save => self.saved.push((self.state().clone(), self.model.clone())),
@@ -166,28 +156,12 @@ impl Site<'_> {
         }
     }
 
-    /// Returns whether a copy that was just chosen has yet to be reported, or its first task to start.
-    fn awaits_identity(&self, host: usize) -> bool {
-        let (state, node) = (self.state(), self.node(host));
-        let is_reported = state
-            .volumes_on_node(node)
-            .any(|volume| volume.copy_record().stage == CopyStage::Marked);
-        let is_starting = state
-            .tasks_on_node(node)
-            .any(|task| task.status.state < TaskState::Running);
-        self.unreported.contains(&host) && (!is_reported || is_starting)
-    }
-
-    fn has_new_volume(&self, host: usize) -> bool {
-        self.state()
-            .volumes_on_node(self.node(host))
-            .any(|volume| matches!(volume.copy_record().stage, CopyStage::New | CopyStage::Empty))
-    }
-
     pub(super) fn wipe(&mut self, host: usize) -> Reply {
-        // G7 covers a new volume from its node's first report, which must follow the task's start at once.
-        if self.has_new_volume(host) && self.is_running(host) {
-            self.run_for(REPORT_MS);
+        let is_needed = self.disk(host).is_some_and(|copy| self.model.allows(&copy));
+        if self.unreported.remove(&host).is_some() && is_needed {
+            self.model
+                .permitted
+                .push((Journal::default(), DataException::Unreported));
         }
         let engine = &mut self.world.agents[host].engine;
         for container in engine.containers().keys() {
@@ -223,7 +197,7 @@ impl Site<'_> {
         }
         self.settle(SETTLE_MS);
         let is_afresh = self.is_cleared();
-        if self.stack().is_err() && self.deploy().is_err() {
+        if !self.model.has_stack && self.deploy().is_err() {
             // A deploy refuses to choose between copies of which the cluster has no record.
             let mut hosts = self.model.live_host().into_iter().chain(0..HOSTS);
             let host = hosts.find(|host| self.is_up(*host) && self.disk(*host).is_some());
@@ -255,12 +229,12 @@ impl Site<'_> {
 
     fn check_backups_resume(&mut self) -> Reply {
         self.await_rollouts();
-        if self
+        let is_paused = self
             .state()
             .services()
-            .any(|service| rollout_state(service) == RolloutState::Paused)
-        {
-            // A crash has failed an update, which holds back a backup that stops the service.
+            .any(|service| rollout_state(service) == RolloutState::Paused);
+        if is_paused && self.story.has_fault() {
+            // A fault has failed an update, which holds back a backup that stops the service.
             self.deploy()?;
             self.await_rollouts();
         }

@@ -7,7 +7,6 @@ use shoal_core::ops::{PlanContext, PlanError};
 use shoal_core::state::{Proposal, State, Transaction};
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::Cause;
-use shoal_proto::object::volume::FoundCopy;
 use shoal_proto::time::Timestamp;
 
 use super::bucket::StoredBackup;
@@ -16,6 +15,7 @@ use super::lease::GrantedLease;
 use super::model::{CopyRole, Expectation, Journal};
 use super::story::{DataStory, HOSTS, Place};
 use crate::agents::AgentEvent;
+use crate::guarantees::exceptions::DataException;
 use crate::link::{AgentMessage, LeaderMessage};
 use crate::managers::{Origin, PendingProposal};
 use crate::trace::{Trace, TraceMode};
@@ -29,6 +29,8 @@ pub(super) const TARGET: &str = "offsite";
 const TICK_MS: u64 = 200;
 /// The time within which a start that has begun takes effect.
 const START_MS: u64 = 500;
+/// The time from a start until the managers know of its new volume.
+const REPORT_MS: u64 = 600;
 /// The longest wait for a condition.
 const PATIENCE_MS: u64 = 45_000;
 
@@ -69,11 +71,12 @@ pub(super) struct Site<'s> {
     pub(super) was_recovered: bool,
     pub(super) was_restored: bool,
     pub(super) violation: Option<&'static str>,
+    pub(super) exceptions: BTreeSet<DataException>,
     /// The time of the last choice of a copy, and the expectation before it.
     overtaken: Option<(u64, Expectation)>,
     absences: BTreeMap<usize, Absence>,
-    /// The hosts whose copy was chosen without a mark, and that have had no time to report its identity.
-    pub(super) unreported: BTreeSet<usize>,
+    /// The hosts that have had no time to report a new volume, each with the time since which it could.
+    pub(super) unreported: BTreeMap<usize, u64>,
     trace: Trace,
 }
 
@@ -96,9 +99,10 @@ impl<'s> Site<'s> {
             was_recovered: false,
             was_restored: false,
             violation: None,
+            exceptions: BTreeSet::new(),
             overtaken: None,
             absences: BTreeMap::new(),
-            unreported: BTreeSet::new(),
+            unreported: BTreeMap::new(),
             trace: Trace::new(trace_mode),
         }
     }
@@ -157,6 +161,21 @@ impl<'s> Site<'s> {
             let message = message(self);
             self.trace.line(self.world.now - EPOCH_MS, &message);
         }
+    }
+
+    /// Returns whether a violation stands. Otherwise records the exception that `excuse` finds for it.
+    pub(super) fn unless(
+        &mut self,
+        is_violated: bool,
+        excuse: impl FnOnce(&Self) -> Option<DataException>,
+    ) -> bool {
+        let Some(exception) = is_violated.then(|| excuse(self)).flatten() else {
+            return is_violated;
+        };
+        if self.exceptions.insert(exception) {
+            self.log(|_| format!("  exception: {exception:?}"));
+        }
+        false
     }
 
     /// Records the story's first violation.
@@ -230,44 +249,40 @@ impl<'s> Site<'s> {
     pub(super) fn settle(&mut self, duration_ms: u64) {
         self.await_sessions();
         self.run_for(duration_ms);
-        let is_astray = |site: &Self, host| {
-            site.is_up(host)
-                && site.is_running(host)
-                && !site.model.allows(&site.disk(host).unwrap_or_default())
-                && !site.is_reported_rival(host)
-        };
-        let is_settled = self.run_until(|site| !(0..HOSTS).any(|host| is_astray(site, host)));
-        self.forbid(
-            !is_settled,
-            "the service stays on a copy that the operator gave up",
-        );
+        self.run_until(|site| {
+            (0..HOSTS).all(|host| !site.is_astray(host) || site.excuse_astray(host).is_some())
+        });
         for host in 0..HOSTS {
-            if self.is_up(host) {
-                self.unreported.remove(&host);
-            }
+            let stays = self.unless(self.is_astray(host), |site| site.excuse_astray(host));
+            self.forbid(stays, "the service stays on a copy that the operator gave up");
+        }
+        for host in 0..HOSTS {
             if self.is_up(host) && self.is_running(host) && self.serving_host().is_none() {
                 self.write(host, 's');
             }
-            if self.is_up(host) && self.model.roles[host] == CopyRole::Left && !self.was_recovered {
-                self.model.roles[host] = CopyRole::Stale;
+            if !self.is_up(host) || self.was_recovered {
+                continue;
+            }
+            match self.model.roles[host] {
+                CopyRole::Live => self.model.is_traceable[host] = self.disk(host).is_some(),
+                CopyRole::Left => self.model.roles[host] = CopyRole::Stale,
+                CopyRole::Unused | CopyRole::Stale => {}
             }
         }
     }
 
-    /// Returns whether a recovered cluster reports this host's copy as stale, but no disk proves that the operator
-    /// replaced it. G7 then lets a running task continue.
-    fn is_reported_rival(&self, host: usize) -> bool {
-        let lineage = |host: usize| {
-            let mark = self.world.agents[host].engine.found_copy(&self.volume).mark();
-            mark.filter(|mark| !mark.is_superseded)
-                .map(|mark| mark.identity.lineage)
-        };
-        self.was_recovered
-            && lineage(host).is_some()
-            && lineage(host) != self.model.live_host().and_then(lineage)
-            && self
-                .why()
-                .contains(&format!("is a stale copy on node h{}", host + 1))
+    /// Returns whether the database runs on a reachable host, with other content than the wanted one.
+    fn is_astray(&self, host: usize) -> bool {
+        self.is_up(host) && self.is_running(host) && self.disk(host).unwrap_or_default() != self.model.wanted
+    }
+
+    fn excuse_astray(&self, host: usize) -> Option<DataException> {
+        // No disk proves that the operator replaced this copy. The task may then continue, if `why` reports it.
+        let is_unproven = self.model.predates_fresh_start[host] || self.model.live_host().is_none();
+        let report = format!("is a stale copy on node h{}", host + 1);
+        let may_continue = self.was_recovered && is_unproven && self.why().contains(&report);
+        let permit = self.model.permit_for(&self.disk(host).unwrap_or_default());
+        permit.or(may_continue.then_some(DataException::RanThroughRecovery))
     }
 
     pub(super) fn record_absence(&mut self, host: usize) {
@@ -297,6 +312,17 @@ impl<'s> Site<'s> {
         self.absences = absences;
     }
 
+    fn expire_unreported(&mut self) {
+        let mut unreported = std::mem::take(&mut self.unreported);
+        unreported.retain(|host, since| {
+            if !self.is_connected(*host) || self.world.leadership.is_none() {
+                *since = self.world.now;
+            }
+            self.world.now < *since + REPORT_MS
+        });
+        self.unreported = unreported;
+    }
+
     /// Returns whether the condition came to hold in time.
     pub(super) fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) -> bool {
         let deadline = self.world.now + PATIENCE_MS;
@@ -314,6 +340,7 @@ impl<'s> Site<'s> {
                 self.handle(event);
             }
             self.expire_absences();
+            self.expire_unreported();
             self.enforce_leases();
             if self.world.now == tick && self.world.leadership.is_some() {
                 self.run_controllers();
@@ -369,15 +396,25 @@ impl<'s> Site<'s> {
                 .absences
                 .get(&host)
                 .is_some_and(|absence| absence.tasks.contains(&task) && absence.expectation.allows(&content));
-        if (is_overtaken || is_uninformed) && self.model.live_host() != Some(host) {
-            return;
-        }
+        let is_late = (is_overtaken || is_uninformed) && self.model.live_host() != Some(host);
         let shape = if content.0.is_empty() {
             "the service starts empty"
         } else {
             "the service starts on a stale copy"
         };
-        self.forbid(!self.model.allows(&content), shape);
+        let is_other = content != self.model.latest || content != self.model.wanted;
+        let is_wrong = self.unless(is_other, |site| {
+            site.model
+                .excuse(&content)
+                .or(is_late.then_some(DataException::Uninformed))
+        });
+        self.forbid(is_wrong, shape);
+        if is_late {
+            return;
+        }
+        if content.0.is_empty() {
+            self.unreported.insert(host, self.world.now);
+        }
         // A lost host that is already back is still in time, because this start has yet to be reported.
         let returning = self
             .absences
@@ -385,12 +422,12 @@ impl<'s> Site<'s> {
             .filter(|other| **other != host && self.is_up(**other));
         let kept = returning
             .filter_map(|other| self.disk(*other))
-            .filter(|copy| self.model.permitted.contains(copy))
+            .filter(|copy| self.model.permit_for(copy).is_some())
             .collect();
         self.learn_volume_name(host, container);
         self.write(host, 's');
         if self.is_up(host) {
-            self.model.permitted = kept;
+            self.model.permit_only_returning(kept);
         }
     }
 
@@ -398,10 +435,6 @@ impl<'s> Site<'s> {
     pub(super) fn record_choice(&mut self, host: usize) {
         let content = self.disk(host).unwrap_or_default();
         self.overtaken = Some((self.world.now, self.model.clone()));
-        let found = self.world.agents[host].engine.found_copy(&self.volume);
-        if matches!(found, FoundCopy::Missing | FoundCopy::Unmarked) {
-            self.unreported.insert(host);
-        }
         self.model.choose(host, content);
     }
 }

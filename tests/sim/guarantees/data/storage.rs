@@ -117,7 +117,9 @@ impl Site<'_> {
         let permitted = self.model.permitted.clone();
         let after = self.model.write(host, &before, kind);
         // Nobody knows of a write on a host that is cut off, so it cannot overrule the operator's choice.
-        if !self.is_up(host) {
+        if self.is_up(host) {
+            self.model.predates_fresh_start[host] = false;
+        } else {
             self.model.permitted = permitted;
         }
         if self.story.place != Place::Image {

@@ -8,6 +8,20 @@ pub(super) const HOSTS: usize = 3;
 
 /// Stories that always run. Each begins with the database on h1, with rows, and with a saved state of the cluster.
 pub(super) const NAMED: &[&str] = &[
+    // One story for each exception, in their order.
+    "backup write stop restore:1 start",
+    "stop rm:1 start",
+    "backup truncate backup accept backup",
+    "backup truncate write backup backup",
+    "stop use-empty:2 start@120 cut:2 lose:2 heal@0 wipe:2",
+    "backup write stop start@120 cut:1@0 restore-use:2",
+    "backup write lose:1 restore:2@0 heal",
+    "lose:1 recover-early deploy",
+    "cut:1 recover-early deploy recover heal",
+    // The same exceptions, on a host that is cut off and keeps running.
+    "stop use-empty:2 start@120 cut:2 wipe:2",
+    "backup write cut:1 restore:2@0 heal",
+    "backup cut:1 restore:2 write recover wipe:2 heal",
     // The volume vanishes, or an empty one takes its place.
     "backup stop wipe:1 start follow:1",
     "dump backup wipe:1 follow:1",
@@ -277,6 +291,24 @@ impl DataStory {
             }
         }
         Some(())
+    }
+
+    pub(super) fn has_fault(&self) -> bool {
+        self.events.iter().any(|(_, incident, _)| {
+            matches!(
+                incident,
+                Incident::Crash
+                    | Incident::Election
+                    | Incident::Lose(_)
+                    | Incident::Cut(_)
+                    | Incident::Reboot(_)
+                    | Incident::Wipe(_)
+                    | Incident::Recreate(_)
+                    | Incident::Recover
+                    | Incident::RecoverEarly
+                    | Incident::RecoverAndUse(_)
+            )
+        })
     }
 
     pub(super) const fn has_dumps(&self) -> bool {
