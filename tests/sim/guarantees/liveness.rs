@@ -191,14 +191,33 @@ impl Trial<'_> {
         self.case.max_attempts > 0 && rejected.count() > self.case.max_attempts
     }
 
+    /// Checks that the managers give up a good version only for a cause. The other checks may then trust their rollbacks.
+    pub(super) fn check_rollback(&mut self) -> Verdict {
+        let desired = self.desired_version();
+        let before = std::mem::replace(&mut self.observed_version, desired);
+        let gives_up = before != desired
+            && self.commanded_at != self.world.now
+            && self.versions[before].application.is_good();
+        let is_needless = self.unless(gives_up, |trial| {
+            trial.has_setback().then_some(Exception::UpdateFailed)
+        });
+        self.forbid(
+            is_needless,
+            "liveness: a good version is rolled back without a cause",
+        )
+    }
+
+    fn has_setback(&self) -> bool {
+        !self.lost_at.is_empty()
+            || (self.replicas.iter()).any(|replica| replica.is_rejected || replica.phase == Phase::Failed)
+            || self.versions.iter().any(|version| !version.application.is_good())
+    }
+
     /// Excuses an update to a good version that has ended short of its goal, because of a setback in the world.
     fn excuse_unfinished(&self) -> Option<Exception> {
-        let has_setback = !self.lost_at.is_empty()
-            || (self.replicas.iter()).any(|replica| replica.is_rejected || replica.phase == Phase::Failed)
-            || self.versions.iter().any(|version| !version.application.is_good());
         match self.update_state() {
             RolloutState::Running => None,
-            RolloutState::Paused => has_setback.then_some(Exception::UpdateFailed),
+            RolloutState::Paused => self.has_setback().then_some(Exception::UpdateFailed),
             // An update that tolerates failures gives up on a slot once its host has rejected every attempt.
             RolloutState::Completed if self.has_rejected_all_attempts() => Some(Exception::UpdateFailed),
             RolloutState::Completed => self.excuse_empty_slot(),

@@ -64,6 +64,8 @@ pub(super) struct Trial<'c> {
     pub(super) port: u16,
     /// The time of the last command.
     pub(super) commanded_at: u64,
+    /// The version that was desired after the last observed entry.
+    pub(super) observed_version: usize,
     /// The last entry whose orders were observed.
     pub(super) observed_index: u64,
     /// The tasks that a `crash` step ended.
@@ -151,6 +153,7 @@ impl<'c> Trial<'c> {
             returned_at: BTreeMap::new(),
             port: 8_000,
             commanded_at: 0,
+            observed_version: 0,
             observed_index: 0,
             killed: BTreeSet::new(),
             is_interrupting: false,

@@ -126,6 +126,7 @@ impl Trial<'_> {
             return Ok(());
         }
         self.observe_proof();
+        self.check_rollback()?;
         if self.is_rollback() {
             self.restored.insert(self.desired_version());
         }
